@@ -10,9 +10,11 @@
 
 use std::time::Duration;
 
+use super::config::{ensure, within};
+use super::machine::{Effect, Machine, Outbox};
 use super::{ConfigError, LoadSample};
-use crate::time::Time;
-use crate::wire::{LoadReport, Permille, Score};
+use crate::time::{Seconds, Time};
+use crate::wire::{EventKind, LoadReport, Permille, Score};
 
 /// A hot node is cool again when its CPU use is this far below the threshold: 10 points.
 const COOL_BELOW: u64 = 100;
@@ -46,38 +48,14 @@ impl Default for LoadConfig {
 impl LoadConfig {
     /// Checks that the thresholds are within their ranges. The error names the first one that is not.
     pub fn check(&self) -> Result<(), ConfigError> {
-        let range = |setting, value: String, expected: &str| {
-            Err(ConfigError::Range { setting, value, expected: expected.to_owned() })
-        };
-        if !(1..=1_000_000_000).contains(&self.capacity) {
-            return range("capacity", self.capacity.to_string(), "1 to 1000000000 jobs");
-        }
-        if !(1..=self.capacity).contains(&self.release) {
-            let expected = format!("1 to the capacity of {} jobs", self.capacity);
-            return range("release", self.release.to_string(), &expected);
-        }
-        if self.hold > Duration::from_secs(3600) {
-            return range("hold", format!("{} s", self.hold.as_secs()), "0 to 3600 s");
-        }
-        Ok(())
+        within("capacity", self.capacity, 1..=1_000_000_000, "1 to 1000000000 jobs")?;
+        within("release", self.release, 1..=self.capacity, &format!("1 to the capacity of {} jobs", self.capacity))?;
+        ensure(self.hold <= Duration::from_secs(3600), "hold", format_args!("{} s", self.hold.as_secs()), "0 to 3600 s")
     }
 }
 
-/// A change of one of the two states.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LoadChange {
-    /// The pending jobs have been above `capacity` for the hold time.
-    Saturated,
-    /// The pending jobs have been below `release` for the hold time.
-    Released,
-    /// The CPU use is above its threshold.
-    Hot,
-    /// The CPU use is ten points below its threshold.
-    Cool,
-}
-
 /// The load of this node.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Load {
     config: LoadConfig,
     /// Weighted averages in millionths, so that small samples are not rounded away. `None` before the first sample.
@@ -87,63 +65,39 @@ pub(super) struct Load {
     running: u64,
     workers: u64,
     hot: bool,
-    saturated: bool,
+    /// Since when it is saturated.
+    saturated: Option<Time>,
     /// Since when the pending jobs have been beyond the threshold for the next change.
     crossed: Option<Time>,
+    out: Outbox<()>,
 }
 
 impl Load {
     pub(super) fn new(config: LoadConfig) -> Load {
-        Load {
-            config,
-            cpu: None,
-            memory: None,
-            pending: 0,
-            running: 0,
-            workers: 0,
-            hot: false,
-            saturated: false,
-            crossed: None,
-        }
+        Load { config, ..Load::default() }
     }
 
     /// Adds a sample to the averages.
-    pub(super) fn sample(&mut self, sample: LoadSample) -> Option<LoadChange> {
+    pub(super) fn sample(&mut self, sample: LoadSample) {
         self.cpu = Some(average(self.cpu, sample.cpu));
         self.memory = Some(average(self.memory, sample.memory));
         let (cpu, threshold) = (permille(self.cpu).get(), self.config.cpu_threshold.get());
         if !self.hot && threshold > 0 && cpu > threshold {
             self.hot = true;
-            return Some(LoadChange::Hot);
-        }
-        if self.hot && cpu <= threshold.saturating_sub(COOL_BELOW) {
+            self.out.event(EventKind::Hot, None, format!("CPU above {} %", threshold / 10));
+        } else if self.hot && cpu <= threshold.saturating_sub(COOL_BELOW) {
             self.hot = false;
-            return Some(LoadChange::Cool);
+            self.out.event(EventKind::Cool, None, format!("CPU ten points below {} %", threshold / 10));
         }
-        None
     }
 
     /// Records the length of the queue and the number of workers.
-    pub(super) fn queue(&mut self, pending: u64, running: u64, workers: u64, now: Time) -> Option<LoadChange> {
+    pub(super) fn queue(&mut self, pending: u64, running: u64, workers: u64, now: Time) {
         (self.pending, self.running, self.workers) = (pending, running, workers);
-        let crosses = if self.saturated { pending < self.config.release } else { pending > self.config.capacity };
+        let crosses =
+            if self.saturated.is_some() { pending < self.config.release } else { pending > self.config.capacity };
         self.crossed = if crosses { self.crossed.or(Some(now)) } else { None };
-        self.tick(now)
-    }
-
-    /// Changes the state if the pending jobs have been beyond the threshold for the hold time.
-    pub(super) fn tick(&mut self, now: Time) -> Option<LoadChange> {
-        if self.deadline().is_none_or(|due| now < due) {
-            return None;
-        }
-        self.crossed = None;
-        self.saturated = !self.saturated;
-        Some(if self.saturated { LoadChange::Saturated } else { LoadChange::Released })
-    }
-
-    /// When [`Load::tick`] may change the state.
-    pub(super) fn deadline(&self) -> Option<Time> {
-        self.crossed.map(|since| since + self.config.hold)
+        self.tick(now);
     }
 
     pub(super) fn report(&self) -> LoadReport {
@@ -153,7 +107,7 @@ impl Load {
             pending: self.pending,
             running: self.running,
             workers: self.workers,
-            saturated: self.saturated,
+            saturated: self.saturated.is_some(),
         }
     }
 
@@ -166,6 +120,10 @@ impl Load {
         self.config = config;
     }
 
+    pub(super) fn saturated_since(&self) -> Option<Time> {
+        self.saturated
+    }
+
     pub(super) fn is_hot(&self) -> bool {
         self.hot
     }
@@ -173,6 +131,32 @@ impl Load {
     /// The score of this node for itself, without a round-trip time.
     pub(super) fn score(&self) -> Score {
         Score::of(permille(self.cpu), Duration::ZERO)
+    }
+}
+
+impl Machine for Load {
+    type Notice = ();
+    const RUNS_WHILE_STOPPING: bool = true;
+
+    fn deadline(&self) -> Option<Time> {
+        self.crossed.map(|since| since + self.config.hold)
+    }
+
+    fn tick(&mut self, now: Time) {
+        if self.deadline().is_none_or(|due| now < due) {
+            return;
+        }
+        (self.crossed, self.saturated) = (None, self.saturated.xor(Some(now)));
+        let (kind, side, threshold) = match self.saturated {
+            Some(_) => (EventKind::Saturated, "above the capacity", self.config.capacity),
+            None => (EventKind::Released, "below the release", self.config.release),
+        };
+        let detail = format!("{} pending, {side} of {threshold} for {} s", self.pending, Seconds(self.config.hold));
+        self.out.event(kind, None, detail);
+    }
+
+    fn poll_effect(&mut self) -> Option<Effect<()>> {
+        self.out.pop()
     }
 }
 
@@ -196,22 +180,35 @@ mod tests {
         Time::ZERO + Duration::from_secs(n)
     }
 
-    fn cpu(load: &mut Load, thousandths: u64) -> Option<LoadChange> {
-        load.sample(LoadSample { cpu: Permille::new(thousandths), memory: Permille::new(0) })
+    fn cpu(load: &mut Load, thousandths: u64) -> Option<EventKind> {
+        load.sample(LoadSample { cpu: Permille::new(thousandths), memory: Permille::new(0) });
+        event(load)
+    }
+
+    fn event(load: &mut Load) -> Option<EventKind> {
+        let Effect::Event { kind, .. } = load.poll_effect()? else { panic!("expected an event") };
+        Some(kind)
     }
 
     #[test]
     fn saturation_needs_the_hold_time_on_both_ways() {
         let mut load = Load::new(LoadConfig::default());
-        assert_eq!(load.queue(101, 0, 0, second(0)), None);
+        load.queue(101, 0, 0, second(0));
+        assert_eq!(event(&mut load), None);
         assert_eq!(load.deadline(), Some(second(2)));
-        assert_eq!(load.tick(second(1)), None);
-        assert_eq!(load.tick(second(2)), Some(LoadChange::Saturated));
+        load.tick(second(1));
+        assert_eq!(event(&mut load), None);
+        load.tick(second(2));
+        assert_eq!(event(&mut load), Some(EventKind::Saturated));
         // Between release and capacity nothing changes, however long it lasts.
-        assert_eq!(load.queue(60, 0, 0, second(9)), None);
-        assert_eq!(load.tick(second(99)), None);
-        assert_eq!(load.queue(59, 0, 0, second(100)), None);
-        assert_eq!(load.tick(second(102)), Some(LoadChange::Released));
+        load.queue(60, 0, 0, second(9));
+        assert_eq!(event(&mut load), None);
+        load.tick(second(99));
+        assert_eq!(event(&mut load), None);
+        load.queue(59, 0, 0, second(100));
+        assert_eq!(event(&mut load), None);
+        load.tick(second(102));
+        assert_eq!(event(&mut load), Some(EventKind::Released));
         assert!(!load.report().saturated);
     }
 
@@ -236,11 +233,11 @@ mod tests {
     fn hot_until_ten_points_below() {
         let mut load = Load::new(LoadConfig::default());
         assert_eq!(cpu(&mut load, 700), None);
-        assert_eq!(cpu(&mut load, 1000), Some(LoadChange::Hot));
+        assert_eq!(cpu(&mut load, 1000), Some(EventKind::Hot));
         let changes: Vec<_> = (0..40).filter_map(|_| cpu(&mut load, 610)).collect();
         assert_eq!(changes, [], "61 % is not ten points below 70 %");
         let changes: Vec<_> = (0..40).filter_map(|_| cpu(&mut load, 590)).collect();
-        assert_eq!(changes, [LoadChange::Cool]);
+        assert_eq!(changes, [EventKind::Cool]);
     }
 
     #[test]

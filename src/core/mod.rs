@@ -20,6 +20,7 @@
 //! The event loop in `net` and the simulator in `sim` drive nodes in this way. "Event loop" below means either of them.
 
 mod calls;
+mod config;
 mod election;
 mod events;
 mod farm;
@@ -29,6 +30,7 @@ mod ledger;
 mod links;
 mod load;
 mod loans;
+mod machine;
 mod node;
 mod order;
 mod pages;
@@ -44,15 +46,15 @@ mod timeline;
 mod worker;
 mod worker_timing;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::wire::{
-    Address, Attempt, Datagram, Durability, Event, Json, MAX_ATTEMPTS, MAX_SLOTS, MasterReport, Message, Permille,
-    Role, ServerId, ServiceName, ServiceOffer, Stream, Turn, Watch, WorkerView, is_valid_name,
+    Address, Attempt, Datagram, Event, Json, MasterReport, Message, Permille, ServerId, ServiceName, ServiceOffer,
+    Stream, Turn, Watch, WorkerView,
 };
 
+pub use config::{Config, ConfigError, PeerHint, QueueConfig, WorkerConfig};
 pub use election::LogTicket;
 pub(crate) use group::GroupView;
 pub use group::{AgreementConfig, GroupStanding};
@@ -110,239 +112,6 @@ pub struct Identity {
     pub server_id: ServerId,
     /// `--name`: for people, 1 to 64 bytes. Default: the first eight characters of the id.
     pub name: String,
-}
-
-/// The settings of a node. [`Config::check`] verifies that they fit together.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Config {
-    /// Time between two heartbeats to one peer. Default 2 s, range 10 ms to 1 h, below `timeout`. If unsure, a third
-    /// of the timeout.
-    pub interval: Duration,
-    /// Silence after which a peer is TIMEOUT, counted from its last answer. Default 6 s, above `interval`, at most
-    /// 24 h. If unsure, three intervals.
-    pub timeout: Duration,
-    /// The peers to call. May be empty. May include this node itself, which is noticed and left out.
-    pub peers: Vec<Address>,
-    /// What the operator knows about masters of other implementations, by the address at which they are called. Default
-    /// none. Missing facts are detected at run time.
-    pub hints: BTreeMap<Address, PeerHint>,
-    /// Where the listener is bound. Wildcard addresses are allowed.
-    pub bind: SocketAddr,
-    /// The address that others are told to call, instead of the bound address. If unsure, `None`.
-    pub advertise: Option<Address>,
-    /// Master or worker. Default master.
-    pub role: Role,
-    /// The name of the group of masters that this node belongs to, 1 to 64 bytes. Default `default`.
-    pub group: String,
-    /// Time after which a discovered (not configured) peer is forgotten while it is TIMEOUT, LEFT or UNKNOWN. Default
-    /// 10 min, above `timeout`. If unsure, the default.
-    pub forget: Duration,
-    /// Thresholds for the load of this master.
-    pub load: LoadConfig,
-    /// The job queue of a master.
-    pub queue: QueueConfig,
-    /// Whether [`Output::Event`] also reports jobs that end OK. Failed jobs are always reported, and `EVENTS` streams
-    /// get all of them. Default true. If unsure, true, unless nobody reads the events.
-    pub tell_ends: bool,
-    /// Settings of a worker. Present exactly if `role` is worker.
-    pub worker: Option<WorkerConfig>,
-    /// Whether this worker runs the service `shell` even if its master is reachable from other machines, so that
-    /// anybody may have submitted the command. Default false. If unsure, false.
-    pub commands_for_anybody: bool,
-    /// `--forget-owner`: how long the owner of an orphaned worker must be gone before the group assigns a new owner.
-    /// Default 60 s, above `timeout`, at most 48 h. If unsure, longer than a restart of a master takes.
-    pub forget_owner: Duration,
-    /// `--supervisor`: receives a report of this master every ten seconds. Default none. Not allowed on a worker. If
-    /// unsure, `None`.
-    pub supervisor: Option<Address>,
-}
-
-/// What the operator knows about a master of another implementation.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct PeerHint {
-    /// The master speaks protocol version 2025/2: it expects `COMMAND_RELEASE` before its workers go home, and its
-    /// workers do not understand envelopes. Default false. If unsure, false: the version is detected from its offers.
-    pub older: bool,
-    /// The port on which it serves workers, if that differs from the port for masters. Default none, range 1 to 65535.
-    /// If unsure, none.
-    pub workers: Option<u16>,
-}
-
-/// Settings of a master's job queue.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct QueueConfig {
-    /// When a job counts as accepted. Default fsync. If unsure, the default.
-    pub durability: Durability,
-    /// The most jobs that may be waiting or running. Default 1,000,000, range 1 to 100,000,000. If unsure, the default.
-    pub max_jobs: u64,
-    /// The most bytes that all jobs and kept results may use, as counted by `JOBS`. Default 1 GiB, range 64 KiB to 1
-    /// TiB. If unsure, a quarter of the memory.
-    pub max_bytes: u64,
-    /// Attempts for a job that does not set them. Default 3, range 1 to 100.
-    pub attempts: u32,
-    /// Time limit of one attempt for a job that does not set it. Default 10 min, range 1 ms to 24 h.
-    pub job_timeout: Duration,
-    /// Pause after the first failed attempt. It doubles after each further failure, up to 5 min. Default 1 s, range 0
-    /// to 5 min.
-    pub retry_pause: Duration,
-    /// The most ended jobs whose results are kept; the oldest go first. Default 100,000, range 0 to 100,000,000.
-    pub keep_results: u64,
-    /// How long results are kept. Default 24 h, range 1 s to 365 days. Buried jobs are kept ten times as long.
-    pub keep_for: Duration,
-}
-
-impl Default for QueueConfig {
-    fn default() -> QueueConfig {
-        QueueConfig {
-            durability: Durability::Fsync,
-            max_jobs: 1_000_000,
-            max_bytes: 1 << 30,
-            attempts: 3,
-            job_timeout: Duration::from_secs(600),
-            retry_pause: Duration::from_secs(1),
-            keep_results: 100_000,
-            keep_for: Duration::from_secs(24 * 3600),
-        }
-    }
-}
-
-impl QueueConfig {
-    /// Checks that the settings are within their ranges. The error names the first one that is not.
-    pub fn check(&self) -> Result<(), ConfigError> {
-        let range = |setting, value: String, expected: &str| {
-            Err(ConfigError::Range { setting, value, expected: expected.to_owned() })
-        };
-        let within = |value: Duration, low: Duration, high: Duration| low <= value && value <= high;
-        if !(1..=100_000_000).contains(&self.max_jobs) {
-            return range("max-jobs", self.max_jobs.to_string(), "1 to 100000000 jobs");
-        }
-        if !(64 << 10..=1 << 40).contains(&self.max_bytes) {
-            return range("max-bytes", self.max_bytes.to_string(), "65536 to 1099511627776 bytes");
-        }
-        if !(1..=MAX_ATTEMPTS).contains(&self.attempts) {
-            return range("attempts", self.attempts.to_string(), "1 to 100");
-        }
-        if !within(self.job_timeout, Duration::from_millis(1), Duration::from_secs(24 * 3600)) {
-            return range("job-timeout", format!("{:?}", self.job_timeout), "1 ms to 24 h");
-        }
-        if self.retry_pause > Duration::from_secs(300) {
-            return range("retry-pause", format!("{:?}", self.retry_pause), "0 to 5 min");
-        }
-        if self.keep_results > 100_000_000 {
-            return range("keep-results", self.keep_results.to_string(), "0 to 100000000 jobs");
-        }
-        if !within(self.keep_for, Duration::from_secs(1), Duration::from_secs(365 * 24 * 3600)) {
-            return range("keep-for", format!("{:?}", self.keep_for), "1 s to 365 days");
-        }
-        Ok(())
-    }
-}
-
-/// Settings of a worker.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct WorkerConfig {
-    /// The masters to work for, in order of preference: the first that answers is used. If empty, the worker discovers
-    /// one.
-    pub masters: Vec<Address>,
-    /// Jobs that run at the same time. Default one per core, range 1 to 1024.
-    pub slots: u32,
-    /// How long a stopping worker may go on with its running jobs. Default 30 s, range 0 to 24 h.
-    pub grace: Duration,
-}
-
-impl WorkerConfig {
-    /// Checks that the settings are within their ranges. The error names the first one that is not.
-    pub fn check(&self) -> Result<(), ConfigError> {
-        if !(1..=MAX_SLOTS).contains(&self.slots) {
-            let (value, expected) = (self.slots.to_string(), "1 to 1024".to_owned());
-            return Err(ConfigError::Range { setting: "slots", value, expected });
-        }
-        if self.grace > Duration::from_secs(24 * 3600) {
-            let (value, expected) = (format!("{:?}", self.grace), "0 to 24 h".to_owned());
-            return Err(ConfigError::Range { setting: "grace", value, expected });
-        }
-        Ok(())
-    }
-}
-
-impl Default for Config {
-    /// The defaults of the command line: 127.0.0.1:9101, no peers.
-    fn default() -> Config {
-        Config {
-            interval: Duration::from_secs(2),
-            timeout: Duration::from_secs(6),
-            peers: Vec::new(),
-            hints: BTreeMap::new(),
-            bind: SocketAddr::from(([127, 0, 0, 1], 9101)),
-            advertise: None,
-            role: Role::Master,
-            group: "default".to_owned(),
-            forget: Duration::from_secs(600),
-            load: LoadConfig::default(),
-            queue: QueueConfig::default(),
-            tell_ends: true,
-            worker: None,
-            commands_for_anybody: false,
-            forget_owner: Duration::from_secs(60),
-            supervisor: None,
-        }
-    }
-}
-
-impl Config {
-    /// Checks that the settings are within their ranges and fit together. The error names the first one that does not.
-    pub fn check(&self) -> Result<(), ConfigError> {
-        let range = |setting, value: String, expected: &str| {
-            Err(ConfigError::Range { setting, value, expected: expected.to_owned() })
-        };
-        let hours = |n: u64| Duration::from_secs(n * 3600);
-        if self.interval < Duration::from_millis(10) || self.interval > hours(1) {
-            return range("interval", format!("{:?}", self.interval), "10 ms to 1 h");
-        }
-        if self.timeout <= self.interval || self.timeout > hours(24) {
-            let expected = format!("more than the interval of {:?}, and at most 24 h", self.interval);
-            return range("timeout", format!("{:?}", self.timeout), &expected);
-        }
-        if self.forget <= self.timeout {
-            let expected = format!("more than the timeout of {:?}", self.timeout);
-            return range("forget", format!("{:?}", self.forget), &expected);
-        }
-        if self.role == Role::Master && (self.forget_owner <= self.timeout || self.forget_owner > hours(48)) {
-            let expected = format!("more than the timeout of {:?}, and at most 48 h", self.timeout);
-            return range("forget-owner", format!("{:?}", self.forget_owner), &expected);
-        }
-        if !is_valid_name(&self.group) {
-            return range("group", format!("{:?}", self.group), "1 to 64 bytes without control characters");
-        }
-        if (self.role == Role::Worker) != self.worker.is_some() {
-            return range("role", format!("{:?}", self.role), "worker exactly if there are worker settings");
-        }
-        if let Some(supervisor) = self.supervisor.as_ref().filter(|_| self.role == Role::Worker) {
-            return range(
-                "supervisor",
-                supervisor.to_string(),
-                "no supervisor on a worker, because its master reports for it",
-            );
-        }
-        self.worker.as_ref().map_or(Ok(()), WorkerConfig::check)?;
-        self.queue.check()?;
-        self.load.check()
-    }
-}
-
-/// Why the settings were rejected. Nothing was started.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConfigError {
-    /// A setting is outside its range.
-    #[error("{setting} is {value}; expected {expected}")]
-    Range {
-        /// Name of the option on the command line, without dashes.
-        setting: &'static str,
-        /// The rejected value.
-        value: String,
-        /// The allowed values.
-        expected: String,
-    },
 }
 
 /// Something that happened to a node.

@@ -4,16 +4,16 @@
 //! show which node is there. If another id answers at an address, it replaces the old one. If a discovered node turns out to
 //! be at a configured address, only the configured row remains. So the table contains no outdated rows.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::group::{Sight, View};
 use super::heartbeat::{Heartbeat, Step};
-use super::loans;
+use super::machine::{Machine, Outbox};
 use super::peer::Peer;
 use super::rng::Rng;
-use super::{Config, LinkId, LogLevel};
+use super::{Config, LinkId, LogLevel, Output, loans};
 use crate::time::{Seconds, Time, micros};
 use crate::wire::{
     Address, EventKind, HeartbeatAnswer, Host, Learnt, NodeEntry, Permille, Presence, Role, Score, ServerId, Status,
@@ -36,19 +36,15 @@ const STEPS: usize = 4;
 /// The assumed CPU use of a foreign peer, which does not report it: like a native peer that is half busy.
 const UNKNOWN_CPU: u64 = 500;
 
-/// Something that the node must do for the registry.
+type Effect = super::machine::Effect<Notice>;
+
+/// What [`Registry`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Effect {
-    /// Open a connection.
-    Open { link: LinkId, address: Address, within: Duration },
+pub(super) enum Notice {
     /// Send a heartbeat.
     Ask { link: LinkId, sequence: u64 },
-    /// Close a connection.
-    Close { link: LinkId },
-    /// Emit an event.
-    Event { kind: EventKind, server_id: Option<ServerId>, address: Address, detail: String },
-    /// Write a line to the log.
-    Log { level: LogLevel, text: String },
+    /// A peer has come, gone or changed its status. The node publishes the event.
+    Changed { kind: EventKind, server_id: Option<ServerId>, address: Address, detail: String },
 }
 
 /// An ALIVE native master.
@@ -84,7 +80,7 @@ pub(super) struct Registry {
     next_key: u64,
     next_link: u64,
     rng: Rng,
-    effects: VecDeque<Effect>,
+    out: Outbox<Notice>,
     /// Whether the group checks if a node that answers with this node's own id is this node itself.
     asks_doubles: bool,
 }
@@ -103,7 +99,7 @@ impl Registry {
             next_key: 0,
             next_link: 0,
             rng: Rng::new(seed),
-            effects: VecDeque::new(),
+            out: Outbox::default(),
             asks_doubles: false,
         };
         let once: BTreeSet<&Address> = config.peers.iter().collect();
@@ -111,25 +107,6 @@ impl Registry {
             registry.insert(address.clone(), Learnt::Configured, now);
         }
         registry
-    }
-
-    /// When [`Registry::tick`] is due.
-    pub(super) fn deadline(&self) -> Option<Time> {
-        self.agenda.first().map(|(due, _)| *due).filter(|due| *due < Time::FAR)
-    }
-
-    /// Does everything that is due: reports timeouts, forgets peers, sends heartbeats and opens connections.
-    pub(super) fn tick(&mut self, now: Time) {
-        // Handle each row once per tick, so that a row that is due again at once cannot block the others.
-        let due: Vec<Key> = self.agenda.iter().take_while(|(due, _)| *due <= now).map(|(_, key)| *key).collect();
-        for key in due {
-            self.tick_row(key, now);
-            self.rearm(key);
-            debug_assert!(
-                self.peers.get(&key).is_none_or(|peer| peer.armed > now),
-                "a row that was handled is not due"
-            );
-        }
     }
 
     fn tick_row(&mut self, key: Key, now: Time) {
@@ -142,7 +119,7 @@ impl Registry {
             let (server_id, address) = (peer.server_id.clone(), peer.address.clone());
             // An answer on the old connection would come too late, and a new connection may work.
             let stale = peer.beat.redial(now);
-            self.effects.push_back(Effect::Event { kind: EventKind::PeerTimeout, server_id, address, detail });
+            self.out.notice(Notice::Changed { kind: EventKind::PeerTimeout, server_id, address, detail });
             self.hang_up(stale);
         }
         let Some(peer) = self.peers.get_mut(&key) else { return };
@@ -157,7 +134,7 @@ impl Registry {
                 Some(Step::Ask { link, sequence }) => {
                     // The connection works, so earlier problems are over.
                     peer.trouble = None;
-                    self.effects.push_back(Effect::Ask { link, sequence });
+                    self.out.notice(Notice::Ask { link, sequence });
                 }
                 Some(Step::HangUp { link }) => {
                     peer.mute = true;
@@ -169,7 +146,7 @@ impl Registry {
                     self.next_link += 1;
                     peer.beat.dialling(link);
                     self.by_link.insert(link, key);
-                    self.effects.push_back(Effect::Open { link, address: peer.address.clone(), within });
+                    self.out.output(Output::Open { link, address: peer.address.clone(), within });
                 }
             }
         }
@@ -233,7 +210,7 @@ impl Registry {
                 "peer {address} answers heartbeats with tasks, as if this master were a worker: it gets no more heartbeats, and counts \
                  as ALIVE while it can be connected to"
             );
-            self.effects.push_back(Effect::Log { level: LogLevel::Info, text });
+            self.out.log(LogLevel::Info, text);
         }
         quiet
     }
@@ -284,7 +261,7 @@ impl Registry {
         if peer.answered(rtt, now) {
             let detail = "answered the heartbeat, but not with ALIVE".to_owned();
             let server_id = Some(server_id);
-            self.effects.push_back(Effect::Event { kind: EventKind::PeerAlive, server_id, address, detail });
+            self.out.notice(Notice::Changed { kind: EventKind::PeerAlive, server_id, address, detail });
         }
         self.rearm(key);
     }
@@ -317,7 +294,7 @@ impl Registry {
                 "peer {address} answers with the id of this node: it is this node itself, or runs on a copy of its state; \
                  it is ignored"
             );
-            return self.effects.push_back(Effect::Log { level: LogLevel::Warn, text });
+            return self.out.log(LogLevel::Warn, text);
         }
         peer.is_self = false;
         // An id that is just the address was only a substitute, so no real node was replaced.
@@ -330,12 +307,12 @@ impl Registry {
         if let Some(old) = replaced {
             let detail = format!("was {old}");
             let (server_id, address) = (Some(server_id.clone()), address.clone());
-            self.effects.push_back(Effect::Event { kind: EventKind::PeerReplaced, server_id, address, detail });
+            self.out.notice(Notice::Changed { kind: EventKind::PeerReplaced, server_id, address, detail });
         }
         if back {
             let detail = format!("answered in {}.{:03} ms", micros(rtt) / 1000, micros(rtt) % 1000);
             let server_id = Some(server_id.clone());
-            self.effects.push_back(Effect::Event { kind: EventKind::PeerAlive, server_id, address, detail });
+            self.out.notice(Notice::Changed { kind: EventKind::PeerAlive, server_id, address, detail });
         }
         self.rearm(key);
         self.merge(key, &server_id);
@@ -406,20 +383,8 @@ impl Registry {
             let stale = peer.beat.rest(due);
             let (server_id, address) = (peer.server_id.clone(), peer.address.clone());
             let detail = "said goodbye".to_owned();
-            self.effects.push_back(Effect::Event { kind: EventKind::PeerLeft, server_id, address, detail });
+            self.out.notice(Notice::Changed { kind: EventKind::PeerLeft, server_id, address, detail });
             self.hang_up(stale);
-            self.rearm(key);
-        }
-    }
-
-    /// This process did not run for `lost`. That time must not count as silence of peers.
-    pub(super) fn excuse(&mut self, lost: Duration, now: Time) {
-        let keys: Vec<Key> = self.peers.keys().copied().collect();
-        for key in keys {
-            if let Some(peer) = self.peers.get_mut(&key) {
-                peer.silent = (peer.silent + lost).min(now);
-                peer.beat.excuse(lost);
-            }
             self.rearm(key);
         }
     }
@@ -597,16 +562,6 @@ impl Registry {
         self.tick(now);
     }
 
-    /// Whether effects wait to be carried out.
-    pub(super) fn has_effects(&self) -> bool {
-        !self.effects.is_empty()
-    }
-
-    /// The next effect to carry out, or `None`.
-    pub(super) fn poll_effect(&mut self) -> Option<Effect> {
-        self.effects.pop_front()
-    }
-
     /// The rows for users, ordered by key, each id once. If two configured addresses lead to one node, the one that
     /// answered last is shown.
     pub(super) fn view(&self, now: Time) -> Vec<NodeEntry> {
@@ -621,34 +576,15 @@ impl Registry {
         shown.into_values().map(|peer| peer.view(self.timeout, now)).collect()
     }
 
-    /// Panics if the state contradicts itself.
-    pub(super) fn check_invariants(&self) {
-        assert_eq!(self.agenda.len(), self.peers.len(), "each row is on the agenda once");
-        let mut links = 0;
-        for (key, peer) in &self.peers {
-            assert!(self.agenda.contains(&(peer.armed, *key)), "{key:?} is on the agenda at its time");
-            assert_eq!(peer.armed, self.due(peer), "{key:?} is armed for what is due");
-            assert!(peer.seen.is_none_or(|seen| seen <= peer.silent), "silence begins with the last answer or later");
-            assert!((peer.status == Status::Unknown) <= peer.seen.is_none(), "UNKNOWN has never answered");
-            assert!((peer.status == Status::Alive) <= peer.server_id.is_some(), "ALIVE has an id");
-            if let Some(link) = peer.beat.link() {
-                links += 1;
-                assert!(link.is_outbound());
-                assert_eq!(self.by_link.get(&link), Some(key), "{key:?} owns its link");
-            }
-        }
-        assert_eq!(links, self.by_link.len(), "each link belongs to a row");
-    }
-
     fn learn(&mut self, presence: &Presence, called: Address, now: Time) {
         let learnt = || self.peers.values().filter(|peer| peer.learnt == Learnt::Heartbeat);
         let from_host = learnt().filter(|peer| peer.address.host == called.host).count();
         if learnt().count() >= MAX_LEARNT || from_host >= MAX_LEARNT_PER_HOST {
             let text = format!("{} at {called} is not added: too many peers were discovered", presence.server_id);
-            return self.effects.push_back(Effect::Log { level: LogLevel::Debug, text });
+            return self.out.log(LogLevel::Debug, text);
         }
         let detail = format!("{} called from {called}", presence.name);
-        self.effects.push_back(Effect::Event {
+        self.out.notice(Notice::Changed {
             kind: EventKind::PeerLearnt,
             server_id: Some(presence.server_id.clone()),
             address: called.clone(),
@@ -705,7 +641,7 @@ impl Registry {
     fn remove(&mut self, key: Key, kind: EventKind, detail: String) {
         if let Some(peer) = self.peers.get(&key) {
             let (server_id, address) = (peer.server_id.clone(), peer.address.clone());
-            self.effects.push_back(Effect::Event { kind, server_id, address, detail });
+            self.out.notice(Notice::Changed { kind, server_id, address, detail });
         }
         self.drop_row(key);
     }
@@ -721,7 +657,7 @@ impl Registry {
     fn hang_up(&mut self, link: Option<LinkId>) {
         if let Some(link) = link {
             self.by_link.remove(&link);
-            self.effects.push_back(Effect::Close { link });
+            self.out.push(Effect::Close { link });
         }
     }
 
@@ -765,4 +701,58 @@ fn named_in(line: &str) -> Option<ServerId> {
     let serde_json::Value::Object(said) = serde_json::from_str(line).ok()? else { return None };
     let names = |key: &str| ["server_uuid", "server_id"].iter().any(|name| name.eq_ignore_ascii_case(key));
     said.iter().find(|(key, _)| names(key)).and_then(|(_, name)| ServerId::new(name.as_str()?))
+}
+
+impl Machine for Registry {
+    type Notice = Notice;
+
+    fn deadline(&self) -> Option<Time> {
+        self.agenda.first().map(|(due, _)| *due).filter(|due| *due < Time::FAR)
+    }
+
+    fn tick(&mut self, now: Time) {
+        // Handle each row once per tick, so that a row that is due again at once cannot block the others.
+        let due: Vec<Key> = self.agenda.iter().take_while(|(due, _)| *due <= now).map(|(_, key)| *key).collect();
+        for key in due {
+            self.tick_row(key, now);
+            self.rearm(key);
+            debug_assert!(
+                self.peers.get(&key).is_none_or(|peer| peer.armed > now),
+                "a row that was handled is not due"
+            );
+        }
+    }
+
+    fn excuse(&mut self, lost: Duration, now: Time) {
+        let keys: Vec<Key> = self.peers.keys().copied().collect();
+        for key in keys {
+            if let Some(peer) = self.peers.get_mut(&key) {
+                peer.silent = (peer.silent + lost).min(now);
+                peer.beat.excuse(lost);
+            }
+            self.rearm(key);
+        }
+    }
+
+    fn check_invariants(&self) {
+        assert_eq!(self.agenda.len(), self.peers.len(), "each row is on the agenda once");
+        let mut links = 0;
+        for (key, peer) in &self.peers {
+            assert!(self.agenda.contains(&(peer.armed, *key)), "{key:?} is on the agenda at its time");
+            assert_eq!(peer.armed, self.due(peer), "{key:?} is armed for what is due");
+            assert!(peer.seen.is_none_or(|seen| seen <= peer.silent), "silence begins with the last answer or later");
+            assert!((peer.status == Status::Unknown) <= peer.seen.is_none(), "UNKNOWN has never answered");
+            assert!((peer.status == Status::Alive) <= peer.server_id.is_some(), "ALIVE has an id");
+            if let Some(link) = peer.beat.link() {
+                links += 1;
+                assert!(link.is_outbound());
+                assert_eq!(self.by_link.get(&link), Some(key), "{key:?} owns its link");
+            }
+        }
+        assert_eq!(links, self.by_link.len(), "each link belongs to a row");
+    }
+
+    fn poll_effect(&mut self) -> Option<Effect> {
+        self.out.pop()
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::machine::{Effect, Machine};
 use crate::time::Time;
 
 /// Time between two reports, as defined by the course.
@@ -30,11 +31,6 @@ impl Reports {
         Reports { next: now, reached: None }
     }
 
-    /// When the next report is due.
-    pub(super) fn deadline(&self) -> Time {
-        self.next
-    }
-
     /// Whether a report is due now. If so, schedules the next one an interval later. Missed reports are not repeated.
     pub(super) fn take(&mut self, now: Time) -> bool {
         if now < self.next {
@@ -61,6 +57,21 @@ impl Reports {
     }
 }
 
+impl Machine for Reports {
+    type Notice = ();
+
+    fn deadline(&self) -> Option<Time> {
+        Some(self.next)
+    }
+
+    /// The node calls [`Reports::take`] after all other machines have run, so that the figures include their work.
+    fn tick(&mut self, _now: Time) {}
+
+    fn poll_effect(&mut self) -> Option<Effect<()>> {
+        None
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -72,15 +83,15 @@ mod tests {
     #[test]
     fn reports_keep_their_beat_and_are_not_made_up_for() {
         let mut reports = Reports::new(at(500));
-        assert_eq!(reports.deadline(), at(500));
+        assert_eq!(reports.deadline(), Some(at(500)));
         assert!(!reports.take(at(499)));
         assert!(reports.take(at(500)));
         assert!(!reports.take(at(500)), "once");
         assert!(!reports.take(at(10_499)));
         assert!(reports.take(at(10_600)), "somewhat late");
-        assert_eq!(reports.deadline(), at(20_500), "and the beat stays");
+        assert_eq!(reports.deadline(), Some(at(20_500)), "and the beat stays");
         assert!(reports.take(at(95_000)), "the process was suspended");
-        assert_eq!(reports.deadline(), at(105_000), "one report, not eight");
+        assert_eq!(reports.deadline(), Some(at(105_000)), "one report, not eight");
         assert!(!reports.take(at(95_000)));
     }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::*;
 use crate::time::Time;
 use crate::wire::{
-    Address, Body, ErrorCode, EventKind, GroupPresence, Heartbeat, HeartbeatAnswer, Learnt, LoadReport, NodesQuery,
-    Presence, Status,
+    Address, Body, Durability, ErrorCode, EventKind, GroupPresence, Heartbeat, HeartbeatAnswer, Learnt, LoadReport,
+    NodesQuery, Presence, Role, Status,
 };
 
 /// A node with its clock and its unread outputs.

@@ -17,9 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::farm::WorkerKey;
 use super::links::Reply;
+use super::machine::{Machine, Outbox};
 use super::{LinkId, Outcome, RunId};
 use crate::time::{Seconds, Time};
-use crate::wire::{Call, ErrorAnswer, ErrorCode, JobId, Json, ServerId};
+use crate::wire::{Body, Call, CallAnswer, ErrorAnswer, ErrorCode, JobId, ServerId};
 
 use breaker::Breakers;
 
@@ -83,31 +84,16 @@ pub(super) enum Place {
     Peer(LinkId),
 }
 
-/// An action for the node.
+type Effect = super::machine::Effect<Notice>;
+
+/// What [`Calls`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Effect {
+pub(super) enum Notice {
     /// Send the call to this instance. The node reports the result with [`Calls::ended`], [`Calls::lost`] or
     /// [`Calls::refused`].
-    Try {
-        call: CallKey,
-        at: Place,
-        request: Call,
-    },
+    Try { call: CallKey, at: Place, request: Call },
     /// Stop the call, because nobody waits for it any more.
-    Stop {
-        call: CallKey,
-        at: Place,
-    },
-    Done {
-        reply: Reply,
-        result: Json,
-        served_by: ServerId,
-        ignored: Option<String>,
-    },
-    Failed {
-        reply: Reply,
-        error: ErrorAnswer,
-    },
+    Stop { call: CallKey, at: Place },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -132,7 +118,7 @@ pub(super) struct Calls {
     on_links: BTreeSet<(LinkId, CallKey)>,
     breakers: Breakers,
     next: u64,
-    effects: Vec<Effect>,
+    out: Outbox<Notice>,
 }
 
 impl Calls {
@@ -155,7 +141,7 @@ impl Calls {
             None
         };
         if let Some(error) = refused {
-            return self.effects.push(Effect::Failed { reply, error });
+            return self.out.error(reply, error);
         }
         // Instances that failed recently are tried last. If all did, they are still better than none.
         let (mut order, failing): (Vec<Candidate>, Vec<Candidate>) =
@@ -166,7 +152,7 @@ impl Calls {
         let call = CallKey(self.next);
         self.next += 1;
         let deadline = now + request.timeout;
-        self.effects.push(Effect::Try { call, at: at.at.clone(), request: request.clone() });
+        self.out.notice(Notice::Try { call, at: at.at.clone(), request: request.clone() });
         self.agenda.insert((deadline, call));
         self.on_links.insert((reply.link, call));
         if let Place::Peer(link) = at.at {
@@ -183,8 +169,8 @@ impl Calls {
                 self.breakers.succeeded(&pending.at.server_id);
                 let Some(pending) = self.finish(call) else { return };
                 let served_by = by.unwrap_or(pending.at.server_id);
-                let (reply, ignored) = (pending.reply, pending.request.ignored);
-                self.effects.push(Effect::Done { reply, result, served_by, ignored });
+                let answer = CallAnswer { result, served_by, reason: pending.request.ignored };
+                self.out.answer(pending.reply, Body::CallAnswer(Box::new(answer)));
             }
             Outcome::Failed { detail, retry, .. } => {
                 if retry {
@@ -198,7 +184,7 @@ impl Calls {
                 let ignored = pending.request.ignored.map(|ignored| format!("; {ignored}")).unwrap_or_default();
                 let mut error = ErrorAnswer::new("CALL", ErrorCode::Failed, detail + &ignored);
                 error.retry = retry && pending.at.idempotent;
-                self.effects.push(Effect::Failed { reply: pending.reply, error });
+                self.out.error(pending.reply, error);
             }
         }
     }
@@ -212,8 +198,7 @@ impl Calls {
             return;
         }
         let Some(pending) = self.finish(call) else { return };
-        self.effects
-            .push(Effect::Failed { reply: pending.reply, error: ErrorAnswer { task: "CALL".to_owned(), ..error } });
+        self.out.error(pending.reply, ErrorAnswer { task: "CALL".to_owned(), ..error });
     }
 
     /// The instance is lost. The call may have been carried out.
@@ -227,7 +212,7 @@ impl Calls {
         let detail = format!("{} was lost while it served the call: {reason}", pending.at.server_id.tag());
         let mut error = ErrorAnswer::new("CALL", ErrorCode::Lost, detail);
         error.retry = pending.at.idempotent;
-        self.effects.push(Effect::Failed { reply: pending.reply, error });
+        self.out.error(pending.reply, error);
     }
 
     /// Handles the end of a link. Calls that were sent on it are lost, and calls that came on it are stopped.
@@ -240,44 +225,6 @@ impl Calls {
             } else {
                 self.lost(key, reason, now);
             }
-        }
-    }
-
-    /// Ends the calls that have timed out.
-    pub(super) fn tick(&mut self, now: Time) {
-        while let Some((due, call)) = self.agenda.first().copied() {
-            if due > now {
-                break;
-            }
-            let Some(pending) = self.pending.get(&call) else { break };
-            self.breakers.failed(&pending.at.server_id, now);
-            let waited = Seconds(now.since(pending.begun));
-            let detail = format!("no answer from {} within {waited} s", pending.at.server_id.tag());
-            let reply = pending.reply.clone();
-            self.give_up(call);
-            let error = ErrorAnswer::new("CALL", ErrorCode::TimedOut, detail);
-            self.effects.push(Effect::Failed { reply, error });
-        }
-    }
-
-    /// When [`Calls::tick`] is due.
-    pub(super) fn deadline(&self) -> Option<Time> {
-        self.agenda.first().map(|(due, _)| *due)
-    }
-
-    /// The actions for the node, in order.
-    pub(super) fn take_effects(&mut self) -> Vec<Effect> {
-        std::mem::take(&mut self.effects)
-    }
-
-    /// Panics if the tables contradict each other.
-    pub(super) fn check_invariants(&self) {
-        assert_eq!(self.agenda.len(), self.pending.len(), "each call has its deadline once");
-        assert!(self.on_links.len() <= 2 * self.pending.len(), "ended calls are removed from `on_links`");
-        for (call, pending) in self.pending.iter().take(64) {
-            assert!(self.agenda.contains(&(pending.deadline, *call)));
-            assert!(pending.tries <= MAX_TRIES);
-            assert!(self.on_links.contains(&(pending.reply.link, *call)));
         }
     }
 
@@ -298,13 +245,13 @@ impl Calls {
         pending.tries += 1;
         let mut request = pending.request.clone();
         request.timeout = pending.deadline.since(now);
-        self.effects.push(Effect::Try { call, at: pending.at.at.clone(), request });
+        self.out.notice(Notice::Try { call, at: pending.at.at.clone(), request });
         true
     }
 
     fn give_up(&mut self, call: CallKey) {
         if let Some(pending) = self.finish(call) {
-            self.effects.push(Effect::Stop { call, at: pending.at.at });
+            self.out.notice(Notice::Stop { call, at: pending.at.at });
         }
     }
 
@@ -316,6 +263,45 @@ impl Calls {
             self.on_links.remove(&(link, call));
         }
         Some(pending)
+    }
+}
+
+impl Machine for Calls {
+    type Notice = Notice;
+    const RUNS_WHILE_STOPPING: bool = true;
+
+    fn deadline(&self) -> Option<Time> {
+        self.agenda.first().map(|(due, _)| *due)
+    }
+
+    fn tick(&mut self, now: Time) {
+        while let Some((due, call)) = self.agenda.first().copied() {
+            if due > now {
+                break;
+            }
+            let Some(pending) = self.pending.get(&call) else { break };
+            self.breakers.failed(&pending.at.server_id, now);
+            let waited = Seconds(now.since(pending.begun));
+            let detail = format!("no answer from {} within {waited} s", pending.at.server_id.tag());
+            let reply = pending.reply.clone();
+            self.give_up(call);
+            let error = ErrorAnswer::new("CALL", ErrorCode::TimedOut, detail);
+            self.out.error(reply, error);
+        }
+    }
+
+    fn check_invariants(&self) {
+        assert_eq!(self.agenda.len(), self.pending.len(), "each call has its deadline once");
+        assert!(self.on_links.len() <= 2 * self.pending.len(), "ended calls are removed from `on_links`");
+        for (call, pending) in self.pending.iter().take(64) {
+            assert!(self.agenda.contains(&(pending.deadline, *call)));
+            assert!(pending.tries <= MAX_TRIES);
+            assert!(self.on_links.contains(&(pending.reply.link, *call)));
+        }
+    }
+
+    fn poll_effect(&mut self) -> Option<Effect> {
+        self.out.pop()
     }
 }
 

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::wire::{RequestId, ServiceName};
+use crate::wire::{Json, RequestId, ServiceName};
 
 fn at(ms: u64) -> Time {
     Time::ZERO + Duration::from_millis(ms)
@@ -31,10 +31,16 @@ fn begin(calls: &mut Calls, candidates: Vec<Candidate>, ms: u64) {
     calls.check_invariants();
 }
 
+impl Calls {
+    fn take_effects(&mut self) -> Vec<Effect> {
+        std::iter::from_fn(|| self.poll_effect()).collect()
+    }
+}
+
 fn tried(effects: &[Effect]) -> Vec<&Place> {
     fn place(effect: &Effect) -> Option<&Place> {
         match effect {
-            Effect::Try { at, .. } => Some(at),
+            Effect::Notice(Notice::Try { at, .. }) => Some(at),
             _ => None,
         }
     }
@@ -43,7 +49,7 @@ fn tried(effects: &[Effect]) -> Vec<&Place> {
 
 fn code(effects: &[Effect]) -> (ErrorCode, bool) {
     match effects.last().unwrap() {
-        Effect::Failed { error, .. } => (error.code.clone(), error.retry),
+        Effect::Answer { body: Body::Error(error), .. } => (error.code.clone(), error.retry),
         other => panic!("{other:?}"),
     }
 }
@@ -54,7 +60,8 @@ fn the_first_candidate_does_it_and_the_asker_has_the_result() {
     begin(&mut calls, peers(&["a", "b"], false), 0);
     assert_eq!(tried(&calls.take_effects()), [&Place::Peer(LinkId(1))]);
     calls.ended(CallKey(0), None, Outcome::Ok(Json::string("x")), at(5));
-    let done = Effect::Done { reply: reply(2), result: Json::string("x"), served_by: id("a"), ignored: None };
+    let answer = CallAnswer { result: Json::string("x"), served_by: id("a"), reason: None };
+    let done = Effect::Answer { reply: reply(2), body: Body::CallAnswer(Box::new(answer)) };
     assert_eq!((calls.take_effects(), calls.deadline()), (vec![done], None));
     calls.ended(CallKey(0), None, Outcome::Ok(Json::null()), at(6));
     assert_eq!(calls.take_effects(), [], "a second answer is ignored");
@@ -72,7 +79,7 @@ fn what_may_be_done_twice_is_tried_elsewhere_and_what_may_not_is_not() {
             assert_eq!(code(&effects), (ErrorCode::Lost, false));
             continue;
         }
-        let Effect::Try { at: place, request, .. } = &effects[0] else { panic!("{effects:?}") };
+        let Effect::Notice(Notice::Try { at: place, request, .. }) = &effects[0] else { panic!("{effects:?}") };
         assert_eq!((place, request.timeout), (&Place::Peer(LinkId(5)), Duration::from_millis(600)));
         let broken = Outcome::Failed { detail: "crash".to_owned(), result: None, retry: true };
         calls.ended(CallKey(0), None, broken, at(500));
@@ -111,7 +118,7 @@ fn its_time_is_over_at_the_microsecond_and_the_work_is_stopped() {
     assert_eq!(calls.take_effects(), []);
     calls.tick(at(1000));
     let effects = calls.take_effects();
-    assert_eq!(effects[0], Effect::Stop { call: CallKey(0), at: Place::Peer(LinkId(1)) });
+    assert_eq!(effects[0], Effect::Notice(Notice::Stop { call: CallKey(0), at: Place::Peer(LinkId(1)) }));
     assert_eq!(code(&effects), (ErrorCode::TimedOut, false));
 }
 
@@ -121,7 +128,7 @@ fn an_asker_that_is_gone_is_not_worked_for() {
     begin(&mut calls, peers(&["a"], false), 0);
     calls.take_effects();
     calls.link_gone(LinkId(2), "closed", at(1));
-    assert_eq!(calls.take_effects(), [Effect::Stop { call: CallKey(0), at: Place::Peer(LinkId(1)) }]);
+    assert_eq!(calls.take_effects(), [Effect::Notice(Notice::Stop { call: CallKey(0), at: Place::Peer(LinkId(1)) })]);
     calls.check_invariants();
 }
 

@@ -22,7 +22,7 @@ use super::convert::{conf_change_of, head_of, made_by_the_crate, message_of, pee
 use super::log::Log;
 use super::outbox::Outbox;
 use super::reads::Reads;
-use super::{Effect, LogTicket, Pace, PeerMessage, Refused, Standing};
+use super::{Action, LogTicket, Pace, PeerMessage, Refused, Standing};
 
 /// The most bytes of entries in one APPEND, unless a single entry is longer.
 const APPEND_BYTES: u64 = 16 << 10;
@@ -92,7 +92,7 @@ pub(crate) struct Engine {
     /// When this leader last heard from each member.
     pub(super) heard: BTreeMap<RaftId, Time>,
     pub(super) standing: Standing,
-    pub(super) effects: VecDeque<Effect>,
+    pub(super) effects: VecDeque<Action>,
 }
 
 impl fmt::Debug for Engine {
@@ -108,7 +108,7 @@ impl fmt::Debug for Engine {
 
 impl Engine {
     /// Starts the engine of a membership from its stored state, all of which is durable. The first write gets `first_ticket`.
-    /// The caller must have restored the ledger from the stored snapshot. [`Effect::Apply`] then continues with the committed
+    /// The caller must have restored the ledger from the stored snapshot. [`Action::Apply`] then continues with the committed
     /// entries after it. `seed` must differ at each start.
     ///
     /// # Errors
@@ -196,7 +196,7 @@ impl Engine {
     }
 
     /// The next effect to carry out, or `None`.
-    pub(crate) fn poll_effect(&mut self) -> Option<Effect> {
+    pub(crate) fn poll_action(&mut self) -> Option<Action> {
         self.effects.pop_front()
     }
 
@@ -331,7 +331,7 @@ impl Engine {
     }
 
     /// Checks whether this member still leads, so that everything committed up to now can be read. The answer is
-    /// [`Effect::Read`] or [`Effect::ReadLost`] with this mark.
+    /// [`Action::Read`] or [`Action::ReadLost`] with this mark.
     ///
     /// # Errors
     ///
@@ -414,14 +414,14 @@ impl Engine {
 
     /// Sends the messages that wait for the end of the turn.
     pub(super) fn end_turn(&mut self) {
-        self.effects.extend(self.outbox.take().map(|(to, peer_message)| Effect::Send { to, peer_message }));
+        self.effects.extend(self.outbox.take().map(|(to, peer_message)| Action::Send { to, peer_message }));
     }
 
     /// Moves messages that were queued since there were `sent` effects to the end of the turn.
     fn hold_back(&mut self, sent: usize) {
         for effect in self.effects.split_off(sent) {
             match effect {
-                Effect::Send { to, peer_message } => self.outbox.put(to, peer_message, APPEND_BYTES),
+                Action::Send { to, peer_message } => self.outbox.put(to, peer_message, APPEND_BYTES),
                 other => self.effects.push_back(other),
             }
         }
@@ -548,7 +548,7 @@ impl Engine {
 
     pub(super) fn write(&mut self, write: GroupWrite) {
         self.last_ticket = LogTicket(self.last_ticket.0 + 1);
-        self.effects.push_back(Effect::Write { ticket: self.last_ticket, write });
+        self.effects.push_back(Action::Write { ticket: self.last_ticket, write });
     }
 
     fn write_hard(&mut self, hard: HardState) {
@@ -578,7 +578,7 @@ impl Engine {
         let leads = (raft.state == StateRole::Leader).then_some(raft.term);
         if leads != self.leads {
             // Reads and snapshot transfers of an earlier leadership are void.
-            self.effects.extend(self.reads.lose().into_iter().map(|mark| Effect::ReadLost { mark }));
+            self.effects.extend(self.reads.lose().into_iter().map(|mark| Action::ReadLost { mark }));
             self.sendings.retain(|_, _| false);
             self.heard.clear();
             self.leads = leads;
@@ -587,7 +587,7 @@ impl Engine {
             self.receiving = None;
             self.sendings.retain(|to, _| self.raw.raft.prs().get(to.0).is_some());
             let ready = self.reads.ready(self.applied);
-            self.effects.extend(ready.into_iter().map(|(mark, index)| Effect::Read { mark, index }));
+            self.effects.extend(ready.into_iter().map(|(mark, index)| Action::Read { mark, index }));
         }
         if self.receiving.as_ref().is_some_and(|receiving| !receiving.is_of(self.raw.raft.term)) {
             self.receiving = None;
@@ -595,7 +595,7 @@ impl Engine {
         let standing = self.current_standing();
         if standing != self.standing {
             self.standing = standing;
-            self.effects.push_back(Effect::Role(standing));
+            self.effects.push_back(Action::Role(standing));
         }
     }
 
@@ -696,7 +696,7 @@ impl Engine {
         self.members = VecDeque::from([(head.index, head.members.clone())]);
         self.applied = head.index;
         self.write(GroupWrite::Snapshot { head: head.clone(), text: text.clone() });
-        self.effects.push_back(Effect::Install { head, text });
+        self.effects.push_back(Action::Install { head, text });
     }
 
     fn apply(&mut self, committed: &[Entry]) {
@@ -709,7 +709,7 @@ impl Engine {
                 }
             }
             self.applied = entry.index;
-            self.effects.push_back(Effect::Apply(entry));
+            self.effects.push_back(Action::Apply(entry));
         }
         self.advance_applied();
         let raft = &mut self.raw.raft;
@@ -755,7 +755,7 @@ impl Engine {
                     if let PeerMessage::Elect(Elect { envelope, kind: ElectKind::Vote { pre, .. } }) = &peer_message {
                         self.asked = Some((*pre, envelope.term));
                     }
-                    self.effects.push_back(Effect::Send { to, peer_message });
+                    self.effects.push_back(Action::Send { to, peer_message });
                 }
                 Outgoing::Snapshot(to) if self.raw.raft.state == StateRole::Leader => {
                     let (head, text) = self.raw.store().snapshot_parts();

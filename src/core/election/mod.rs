@@ -9,7 +9,7 @@
 //!
 //! ```text
 //!   node ── step, propose, change, read, tick ──> Engine (RawNode + Log)
-//!        <── Effect: Send, Write, Apply, Install, Read, Role ──
+//!        <── Action: Send, Write, Apply, Install, Read, Role ──
 //! ```
 //!
 //! An engine serves one membership. It starts from a [`crate::core::StoredGroup`] that contains one, and ends when the node
@@ -99,7 +99,7 @@ pub struct LogTicket(pub u64);
 
 /// Something that the group must do for the engine, in this order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Effect {
+pub(crate) enum Action {
     /// Send this to a member. It may get lost; the engine repeats what matters.
     Send {
         /// The receiver.
@@ -153,7 +153,7 @@ pub(crate) struct Standing {
 /// The state of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct LogView {
-    /// Index of the last entry handed out by [`Effect::Apply`] or [`Effect::Install`].
+    /// Index of the last entry handed out by [`Action::Apply`] or [`Action::Install`].
     pub(crate) applied: u64,
     /// Index of the last entry known to be committed.
     pub(crate) committed: u64,

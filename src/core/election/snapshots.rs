@@ -5,7 +5,7 @@ use raft::{SnapshotStatus, StateRole};
 use super::chunks::{Progress, Receiving};
 use super::convert::snapshot_message;
 use super::engine::Engine;
-use super::{Effect, PeerMessage};
+use super::{Action, PeerMessage};
 use crate::time::Time;
 use crate::wire::{Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Envelope, RaftId, SnapshotHead};
 
@@ -49,7 +49,7 @@ impl Engine {
         let kind = AgreeAnswerKind::Piece { last_index, next };
         let envelope_back = self.envelope(envelope.from, envelope.term);
         let peer_message = PeerMessage::Answer(AgreeAnswer { envelope: envelope_back, kind });
-        self.effects.push_back(Effect::Send { to: envelope.from, peer_message });
+        self.effects.push_back(Action::Send { to: envelope.from, peer_message });
         if let Some((head, text)) = whole {
             self.step_snapshot(envelope, head, Some(text));
         }
@@ -80,7 +80,7 @@ impl Engine {
                     envelope: self.envelope(to, self.raw.raft.term),
                     kind: sending.piece(),
                 });
-                self.effects.push_back(Effect::Send { to, peer_message });
+                self.effects.push_back(Action::Send { to, peer_message });
                 return;
             }
             Progress::Done => SnapshotStatus::Finish,

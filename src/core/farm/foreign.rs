@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use super::machine::{Farm, ending, outcome, stranger, told};
 use super::worker::{Stage, Worker};
-use super::{Effect, MAX_LISTENING, WorkerKey};
+use super::{Effect, MAX_LISTENING, Notice, WorkerKey};
 use crate::core::links::Reply;
 use crate::core::{LinkId, LogLevel};
 use crate::time::{Seconds, Time};
@@ -40,7 +40,7 @@ impl Farm {
         listens: Option<Address>,
     ) {
         let Some(key) = self.stranger(reply.link, host, id, owner.clone()) else {
-            return self.effect(Effect::Answer { reply, body: Body::NoTask });
+            return self.out.answer(reply, Body::NoTask);
         };
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let heard = self.listening.get(&worker.id);
@@ -55,7 +55,7 @@ impl Farm {
                 Some(_) => format!("worker {} works here", worker.called()),
                 None => format!("worker {} belongs to this master again", worker.id),
             };
-            self.log(LogLevel::Info, text);
+            self.out.log(LogLevel::Info, text);
         }
         self.note_guest(key);
         self.asks(key, reply, false);
@@ -67,11 +67,11 @@ impl Farm {
         let here = here.or_else(|| self.pushed_away_on(reply.link).cloned());
         let Some(id) = id.or(here) else {
             let text = "TASK REQUEST of a worker without an id: NO_TASK";
-            self.log_often(LogLevel::Info, text, text.to_owned());
-            return self.effect(Effect::Answer { reply, body: Body::NoTask });
+            self.out.log_limited(LogLevel::Info, text, text.to_owned());
+            return self.out.answer(reply, Body::NoTask);
         };
         let Some(key) = self.stranger(reply.link, host, id, None) else {
-            return self.effect(Effect::Answer { reply, body: Body::NoTask });
+            return self.out.answer(reply, Body::NoTask);
         };
         if let Some(foreign) = self.workers.get_mut(&key).and_then(Worker::foreign_mut) {
             foreign.requests = true;
@@ -92,7 +92,7 @@ impl Farm {
             Some(key) if self.workers.get(&key).is_some_and(|worker| worker.foreign().is_some()) => key,
             Some(_) => {
                 let text = format!("a program at {host} uses the id {id}, which belongs to a native worker: NO_TASK");
-                self.log_often(LogLevel::Warn, "foreign programs that use the id of a native worker", text);
+                self.out.log_limited(LogLevel::Warn, "foreign programs that use the id of a native worker", text);
                 return None;
             }
             None => {
@@ -100,14 +100,15 @@ impl Farm {
                 let borrowed = owner.as_ref().map_or(String::new(), |o| format!("; borrowed from {}", quote(o, 64)));
                 let Some(key) = self.join(id.clone(), name, owner, host, stranger(self.now)) else {
                     let text = format!("the farm is full: NO_TASK to {id} at {host}");
-                    self.log_often(LogLevel::Debug, "workers refused because the farm is full", text);
+                    self.out.log_limited(LogLevel::Debug, "workers refused because the farm is full", text);
                     return None;
                 };
                 let query = ServiceName::new(QUERY).expect("a valid name");
                 let offer = ServiceOffer { name: query, methods: vec![ServiceName::run()], idempotent: Vec::new() };
                 self.offer(key, vec![offer]);
                 let detail = format!("{id} from {host}: one job at a time, for {QUERY}{borrowed}");
-                self.effect(Effect::Event { kind: EventKind::WorkerJoined, worker: id, detail });
+                self.out.notice(Notice::ForeignJoined { worker: id.clone() });
+                self.out.event(EventKind::WorkerJoined, Some(id), detail);
                 key
             }
         };
@@ -138,7 +139,7 @@ impl Farm {
                 } else {
                     Effect::Answer { reply, body: Body::Query { user } }
                 };
-                self.effect(effect);
+                self.out.push(effect);
             }
             // Nobody waits for its last job any more, so it may get a new one.
             _ => {
@@ -160,11 +161,11 @@ impl Farm {
         let link = worker.link;
         let Some(foreign) = worker.foreign_mut() else { return };
         match std::mem::replace(&mut foreign.stage, Stage::Working { pushed: None }) {
-            Stage::Asking { reply, .. } => self.effect(Effect::Answer { reply, body: Body::Query { user } }),
+            Stage::Asking { reply, .. } => self.out.answer(reply, Body::Query { user }),
             _ => {
                 foreign.stage = Stage::Working { pushed: link };
                 if let Some(link) = link {
-                    self.effect(Effect::Send { link, message: Message::plain(Body::Query { user }) });
+                    self.out.send(link, Message::plain(Body::Query { user }));
                 }
             }
         }
@@ -199,7 +200,7 @@ impl Farm {
             true => format!("worker {called} answers NO_TASK or ACK with NOK: from now on it is only sent tasks"),
             false => format!("worker {called} has reported, but it has no job here: ignored"),
         };
-        self.log_often(LogLevel::Info, "STATUS of workers that have no job here", text);
+        self.out.log_limited(LogLevel::Info, "STATUS of workers that have no job here", text);
         self.settle(key);
         true
     }
@@ -225,7 +226,7 @@ impl Farm {
             foreign.gone = None;
         }
         for attempt in lost {
-            self.effect(Effect::Lost { attempt, worker: id.clone(), reason: reason.clone(), taken: false });
+            self.out.notice(Notice::Lost { attempt, worker: id.clone(), reason: reason.clone(), taken: false });
         }
     }
 
@@ -248,7 +249,7 @@ impl Farm {
         let (id, called) = (worker.id.clone(), worker.called());
         let Some((attempt, running)) = worker.running.pop_first() else { return };
         let late = if running.unwanted { ", too late" } else { "" };
-        self.log(
+        self.out.log(
             LogLevel::Debug,
             format!("worker {called} has finished {}{late}: {}", told(&attempt), ending(&outcome)),
         );
@@ -275,11 +276,11 @@ impl Farm {
         let Some(worker) = self.workers.get_mut(&key) else { return };
         if !called && let Some(ordered) = worker.ordered.take() {
             let body = Body::Move(Box::new(ordered.order));
-            self.effect(Effect::Answer { reply, body });
+            self.out.answer(reply, body);
             return self.remove(key, Some(EventKind::WorkerLeft), "it was sent to another master");
         }
         if worker.foreign().is_some_and(|foreign| foreign.objects) {
-            return self.effect(Effect::Unanswered { reply });
+            return self.out.push(Effect::Unanswered { reply });
         }
         let requests = worker.foreign().is_some_and(|foreign| foreign.requests);
         let body = if requests && !requested {
@@ -287,7 +288,7 @@ impl Farm {
         } else {
             Body::NoTask
         };
-        self.effect(Effect::Answer { reply, body });
+        self.out.answer(reply, body);
     }
 
     /// The link of a worker is closed, or now belongs to another worker. Its job stays.
@@ -295,7 +296,7 @@ impl Farm {
         if stands {
             self.decline(key);
         } else if let Some(Stage::Asking { reply, .. }) = self.stop_asking(key) {
-            self.effect(Effect::Unanswered { reply });
+            self.out.push(Effect::Unanswered { reply });
         }
         let now = self.now;
         if let Some(foreign) = self.workers.get_mut(&key).and_then(Worker::foreign_mut)

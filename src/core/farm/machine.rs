@@ -1,6 +1,6 @@
 //! The state machine of the farm: its inputs, and what native and foreign workers have in common.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -9,15 +9,16 @@ use std::time::Duration;
 use super::index::Index;
 use super::quarantine::Successes;
 use super::worker::{Call, Foreign, Kind, Native, Running, Stage, Worker};
-use super::{Census, Effect, FORGET_AFTER, MAX_CANDIDATES, Order, WorkerKey};
+use super::{Census, Effect, FORGET_AFTER, MAX_CANDIDATES, Notice, Order, WorkerKey};
 use crate::core::links::Reply;
+use crate::core::machine::{Machine, Outbox};
 use crate::core::worker_timing::lost_after;
-use crate::core::{LinkId, LogLevel, Outcome};
+use crate::core::{Config, Identity, LinkId, LogLevel, Outcome};
 use crate::time::{Seconds, Time};
 use crate::wire::{
-    Address, Attempt, Body, EventKind, Host, INSTANCES_PAGE, Instance, JobId, JobOrder, JobOutput, Json, Listens,
-    MAX_QUOTE, Place, ServerId, ServiceName, ServiceOffer, StatusAck, Terms, WORKERS_PAGE, WorkerAlive, WorkerStatus,
-    WorkerView, quote,
+    Address, Attempt, Body, Epoch, EventKind, Host, INSTANCES_PAGE, Instance, JobId, JobOrder, JobOutput, Json,
+    Listens, MAX_QUOTE, Place, ServerId, ServiceName, ServiceOffer, StatusAck, Terms, WORKERS_PAGE, WorkerAlive,
+    WorkerStatus, WorkerView, quote,
 };
 
 /// The workers of a master.
@@ -27,6 +28,8 @@ pub(in crate::core) struct Farm {
     pub(super) name: String,
     pub(super) timeout: Duration,
     pub(super) failover: Vec<Address>,
+    /// Whether this master is reachable from other machines.
+    pub(super) open: bool,
     pub(super) workers: BTreeMap<WorkerKey, Worker>,
     pub(super) by_id: BTreeMap<ServerId, WorkerKey>,
     pub(super) by_link: BTreeMap<LinkId, WorkerKey>,
@@ -53,7 +56,7 @@ pub(in crate::core) struct Farm {
     pub(super) timers: BTreeSet<(Time, WorkerKey)>,
     /// Foreign workers without a link and a job, by host, sorted by their last message.
     pub(super) left_behind: BTreeMap<IpAddr, BTreeSet<(Time, WorkerKey)>>,
-    pub(super) effects: VecDeque<Effect>,
+    pub(super) out: Outbox<Notice>,
     /// Workers whose tables are out of date. They are updated together before the tables are read next.
     pub(super) loose: Vec<WorkerKey>,
     pub(super) next_key: u64,
@@ -74,20 +77,15 @@ pub(super) struct Ack {
 }
 
 impl Farm {
-    /// An empty farm. `timeout`: sent to native workers, which are lost after [`lost_after`] of silence. `failover`:
-    /// the masters that workers try when this one is gone; only the first 16 are used.
-    pub(in crate::core) fn new(
-        server_id: ServerId,
-        name: String,
-        timeout: Duration,
-        mut failover: Vec<Address>,
-    ) -> Farm {
-        failover.truncate(16);
+    /// An empty farm. Native workers are lost after [`lost_after`] the timeout, and try the first 16 peers when this master
+    /// is gone.
+    pub(in crate::core) fn new(identity: &Identity, config: &Config) -> Farm {
         Farm {
-            server_id,
-            name,
-            timeout,
-            failover,
+            server_id: identity.server_id.clone(),
+            name: identity.name.clone(),
+            timeout: config.timeout,
+            failover: config.peers.iter().take(16).cloned().collect(),
+            open: config.is_open(),
             workers: BTreeMap::new(),
             by_id: BTreeMap::new(),
             by_link: BTreeMap::new(),
@@ -103,7 +101,7 @@ impl Farm {
             guests: BTreeSet::new(),
             timers: BTreeSet::new(),
             left_behind: BTreeMap::new(),
-            effects: VecDeque::new(),
+            out: Outbox::default(),
             loose: Vec::new(),
             next_key: 0,
             given: 0,
@@ -165,7 +163,7 @@ impl Farm {
                     match worker.running.is_empty() {
                         false => return self.foreign_status(key, reply, status),
                         true if self.objects(key, &reply, &status) => {
-                            return self.effects.push_back(Effect::Unanswered { reply });
+                            return self.out.push(Effect::Unanswered { reply });
                         }
                         true => {}
                     }
@@ -178,15 +176,15 @@ impl Farm {
             (None, Some(attempt)) => {
                 // Not acknowledged, because the sender would then forget the result.
                 let text = format!("a sender without an id has finished {}: ignored", told(&attempt));
-                self.log_often(LogLevel::Warn, "STATUS of a sender without an id", text);
-                self.effects.push_back(Effect::Unanswered { reply });
+                self.out.log_limited(LogLevel::Warn, "STATUS of a sender without an id", text);
+                self.out.push(Effect::Unanswered { reply });
             }
             (id, None) => {
                 let who = id.as_ref().map_or("a worker without WORKER_UUID", ServerId::as_str);
                 let text = format!("{who} has finished a job, but it has none here: acknowledged and ignored");
-                self.log_often(LogLevel::Info, "STATUS of workers that have no job here", text);
+                self.out.log_limited(LogLevel::Info, "STATUS of workers that have no job here", text);
                 let ack = StatusAck { worker: id, attempt: None };
-                self.effects.push_back(Effect::Answer { reply, body: Body::StatusAck(Box::new(ack)) });
+                self.out.answer(reply, Body::StatusAck(Box::new(ack)));
             }
         }
     }
@@ -202,7 +200,7 @@ impl Farm {
                 || worker.native().is_some_and(|native| native.calls.contains(&attempt.job_id))
         });
         if its {
-            self.effects.push_back(Effect::Printed(link, output));
+            self.out.notice(Notice::Printed(link, output));
         }
     }
 
@@ -237,70 +235,12 @@ impl Farm {
         self.advance(now);
         self.give_back(link);
         if let Some((worker, _)) = self.pushed.remove(&link) {
-            self.effect(Effect::WentAway { worker });
+            self.out.notice(Notice::WentAway { worker });
         }
         if let Some(key) = self.by_link.get(&link).copied() {
             self.unlink(key, false);
             self.settle(key);
         }
-    }
-
-    /// Moves the times of the last messages after a pause: this process did not run for `lost`, so nobody was silent.
-    pub(in crate::core) fn excuse(&mut self, lost: Duration, now: Time) {
-        self.advance(now);
-        let keys: Vec<WorkerKey> = self.workers.keys().copied().collect();
-        for key in keys {
-            if let Some(worker) = self.workers.get_mut(&key) {
-                worker.seen = (worker.seen + lost).min(now);
-                if let Some(Foreign { stage: Stage::Quiet { since }, .. }) = worker.foreign_mut() {
-                    *since = (*since + lost).min(now);
-                }
-                if let Some(Foreign { gone: Some(gone), .. }) = worker.foreign_mut() {
-                    *gone = (*gone + lost).min(now);
-                }
-            }
-            self.settle(key);
-        }
-    }
-
-    /// Does what is due.
-    pub(in crate::core) fn tick(&mut self, now: Time) {
-        self.advance(now);
-        self.settle_loose();
-        // Handle each timer only once. A timer that is due again at once would otherwise block everything else.
-        let due: Vec<_> = self.timers.iter().take_while(|(due, _)| *due <= self.now).copied().collect();
-        for timer in due {
-            if !self.timers.remove(&timer) {
-                continue;
-            }
-            let (_, key) = timer;
-            let Some(worker) = self.workers.get_mut(&key) else { continue };
-            worker.filed.due = None;
-            worker.conduct.lift(self.now);
-            self.call_unanswered(key);
-            self.give_up_report(key);
-            if self.push_order(key) {
-                continue;
-            }
-            let Some(worker) = self.workers.get_mut(&key) else { continue };
-            let silent = self.now.since(worker.seen);
-            let reason = format!("no message for {} s", Seconds(silent));
-            if worker.native().is_some() && silent >= lost_after(self.timeout) {
-                if let Some(link) = worker.link {
-                    self.close(link);
-                }
-                self.remove(key, Some(EventKind::WorkerLost), &reason);
-            } else if worker.is_left_behind() && silent >= self.timeout * FORGET_AFTER {
-                self.remove(key, Some(EventKind::WorkerLost), &reason);
-            } else {
-                self.settle(key);
-            }
-        }
-    }
-
-    /// When [`Farm::tick`] is due.
-    pub(in crate::core) fn deadline(&self) -> Option<Time> {
-        self.timers.first().map(|(due, _)| *due)
     }
 
     /// Ends an input: workers that asked for work and got none are told so.
@@ -325,7 +265,7 @@ impl Farm {
         if !picked.has_room(now) || picked.running.contains_key(&order.attempt) {
             let (attempt, worker) = (order.attempt, picked.id.clone());
             let reason = "the worker had no free slot".to_owned();
-            self.effects.push_back(Effect::Lost { attempt, worker, reason, taken: false });
+            self.out.notice(Notice::Lost { attempt, worker, reason, taken: false });
             return;
         }
         picked.given = given;
@@ -366,7 +306,7 @@ impl Farm {
         let key = worker.as_ref().filter(|_| !native).and_then(|id| self.by_id.get(id)).copied();
         let objects = key.and_then(|key| self.workers.get(&key)?.foreign()).is_some_and(|foreign| foreign.objects);
         let ack = StatusAck { worker, attempt: native.then(|| attempt.clone()) };
-        self.effects.push_back(match objects {
+        self.out.push(match objects {
             true => Effect::Unanswered { reply },
             false => Effect::Answer { reply, body: Body::StatusAck(Box::new(ack)) },
         });
@@ -467,30 +407,8 @@ impl Farm {
         std::mem::take(&mut self.changed)
     }
 
-    pub(in crate::core) fn has_effects(&self) -> bool {
-        !self.effects.is_empty()
-    }
-
-    /// The next action for the node. Call until it returns `None`.
-    pub(in crate::core) fn poll_effect(&mut self) -> Option<Effect> {
-        self.effects.pop_front()
-    }
-
     pub(super) fn advance(&mut self, now: Time) {
         self.now = self.now.max(now);
-    }
-
-    pub(super) fn effect(&mut self, effect: Effect) {
-        self.effects.push_back(effect);
-    }
-
-    pub(super) fn log(&mut self, level: LogLevel, text: String) {
-        self.effects.push_back(Effect::Log { level, text });
-    }
-
-    /// Logs a line that others can trigger at will. `of` names the kind of line.
-    pub(super) fn log_often(&mut self, level: LogLevel, of: &'static str, text: String) {
-        self.effects.push_back(Effect::Often { level, of, text });
     }
 
     /// Handles the end of an attempt, as reported by `worker`. The node is told once, even if several reports arrive
@@ -504,7 +422,7 @@ impl Farm {
             return self.await_record(attempt, Some(ack));
         }
         self.fresh = Some((attempt.clone(), Some(ack)));
-        self.effects.push_back(Effect::Ended { attempt, worker, outcome });
+        self.out.notice(Notice::Ended { attempt, worker, outcome });
     }
 
     /// Keeps an attempt that has ended until it is recorded.
@@ -535,7 +453,8 @@ impl Farm {
                 let begun = worker.conduct.failed(service, now.since(running.begun), proved, now);
                 let Some(quarantine) = begun else { return };
                 let (detail, worker) = (quarantine.reason.clone(), worker.id.clone());
-                self.effects.push_back(Effect::Event { kind: EventKind::WorkerQuarantined, worker, detail });
+                self.out.decision(&worker, format!("quarantined: {detail}"));
+                self.out.event(EventKind::WorkerQuarantined, Some(worker), detail);
             }
         }
     }
@@ -580,5 +499,72 @@ pub(super) fn stranger(now: Time) -> Kind {
 
 /// A new native worker.
 pub(super) fn native(slots: u32) -> Kind {
-    Kind::Native(Native { slots, calls: BTreeSet::new(), called: 0, welcome: None, terms: None })
+    Kind::Native(Native { slots, calls: BTreeSet::new(), called: 0, welcome: None, epoch: Epoch::default() })
+}
+
+impl Machine for Farm {
+    type Notice = Notice;
+
+    fn deadline(&self) -> Option<Time> {
+        self.timers.first().map(|(due, _)| *due)
+    }
+
+    fn tick(&mut self, now: Time) {
+        self.advance(now);
+        self.settle_loose();
+        // Handle each timer only once. A timer that is due again at once would otherwise block everything else.
+        let due: Vec<_> = self.timers.iter().take_while(|(due, _)| *due <= self.now).copied().collect();
+        for timer in due {
+            if !self.timers.remove(&timer) {
+                continue;
+            }
+            let (_, key) = timer;
+            let Some(worker) = self.workers.get_mut(&key) else { continue };
+            worker.filed.due = None;
+            worker.conduct.lift(self.now);
+            self.call_unanswered(key);
+            self.give_up_report(key);
+            if self.push_order(key) {
+                continue;
+            }
+            let Some(worker) = self.workers.get_mut(&key) else { continue };
+            let silent = self.now.since(worker.seen);
+            let reason = format!("no message for {} s", Seconds(silent));
+            if worker.native().is_some() && silent >= lost_after(self.timeout) {
+                if let Some(link) = worker.link {
+                    self.close(link);
+                }
+                self.remove(key, Some(EventKind::WorkerLost), &reason);
+            } else if worker.is_left_behind() && silent >= self.timeout * FORGET_AFTER {
+                self.remove(key, Some(EventKind::WorkerLost), &reason);
+            } else {
+                self.settle(key);
+            }
+        }
+    }
+
+    fn excuse(&mut self, lost: Duration, now: Time) {
+        self.advance(now);
+        let keys: Vec<WorkerKey> = self.workers.keys().copied().collect();
+        for key in keys {
+            if let Some(worker) = self.workers.get_mut(&key) {
+                worker.seen = (worker.seen + lost).min(now);
+                if let Some(Foreign { stage: Stage::Quiet { since }, .. }) = worker.foreign_mut() {
+                    *since = (*since + lost).min(now);
+                }
+                if let Some(Foreign { gone: Some(gone), .. }) = worker.foreign_mut() {
+                    *gone = (*gone + lost).min(now);
+                }
+            }
+            self.settle(key);
+        }
+    }
+
+    fn check_invariants(&self) {
+        self.check_tables();
+    }
+
+    fn poll_effect(&mut self) -> Option<Effect> {
+        self.out.pop()
+    }
 }

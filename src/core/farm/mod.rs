@@ -11,8 +11,8 @@
 //! ```
 //!
 //! The farm knows nothing of the queue. When [`Farm::changed`] is true, the node [`Farm::pick`]s a worker and
-//! [`Farm::assign`]s an attempt to it. The farm reports each attempt exactly once, with [`Effect::Ended`] or
-//! [`Effect::Lost`], unless the node has called [`Farm::unwanted`] before. After each input the node calls
+//! [`Farm::assign`]s an attempt to it. The farm reports each attempt exactly once, with [`Notice::Ended`] or
+//! [`Notice::Lost`], unless the node has called [`Farm::unwanted`] before. After each input the node calls
 //! [`Farm::end_of_input`], which answers foreign workers that got no job.
 //!
 //! Each [`Reply`] that the farm takes comes back in exactly one [`Effect::Answer`] or [`Effect::Unanswered`].
@@ -32,13 +32,11 @@ mod worker;
 
 use std::time::Duration;
 
-use super::links::Reply;
 use super::order::Order;
-use super::{LinkId, LogLevel, Outcome};
-use crate::wire::{Address, Attempt, Body, EventKind, JobId, JobOutput, Message, ServerId, WorkerMove};
+use super::{LinkId, Outcome};
+use crate::wire::{Address, Attempt, JobId, JobOutput, ServerId, WorkerMove};
 
 pub(super) use machine::Farm;
-pub(super) use ownership::Guest;
 
 /// Maximum number of workers of one master. This is ten times what the largest classroom or office has.
 pub(super) const MAX_WORKERS: usize = 20_000;
@@ -97,30 +95,27 @@ pub(super) struct Census {
     pub(super) promised: u64,
 }
 
-/// An action for the node. The node carries out effects in order.
+type Effect = super::machine::Effect<Notice>;
+
+/// What [`Farm`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Effect {
-    /// Answer this request.
-    Answer { reply: Reply, body: Body },
-    /// Drop a request without an answer: its link is gone, or a pushed message has already answered it.
-    Unanswered { reply: Reply },
-    /// Send a message that nobody has requested: JOB, STOP, or a pushed QUERY.
-    Send { link: LinkId, message: Message },
+pub(super) enum Notice {
+    /// A foreign worker has joined. It does not list its running jobs, so it can claim none.
+    ForeignJoined { worker: ServerId },
+    /// A worker has left or is lost.
+    Gone { worker: ServerId },
     /// Connect to this foreign worker, and order it to go. The result comes as [`Farm::called`], unless
-    /// [`Effect::HangUp`] cancels it.
+    /// [`Notice::HangUp`] cancels it.
     Call {
         worker: ServerId,
         /// Where it listens. The host is the worker's own, or one that the operator has configured.
         address: Address,
-        order: WorkerMove,
+        order: Box<WorkerMove>,
     },
     /// Cancel the connection to this worker: its answer is not needed any more.
     HangUp { worker: ServerId },
     /// This foreign worker has left: it was pushed an order to go, and its link has closed.
     WentAway { worker: ServerId },
-    /// Close this connection: its worker has a newer one, or was silent for too long. The farm has forgotten the
-    /// connection.
-    Close { link: LinkId },
     /// An attempt has ended, and the queue must record it. The node calls [`Farm::recorded`] when the record is
     /// durable, or at once if none is needed.
     Ended {
@@ -162,20 +157,4 @@ pub(super) enum Effect {
     },
     /// A job or a call has printed something. The node passes it on to those who watch it.
     Printed(LinkId, JobOutput),
-    /// Publish an event about a worker.
-    Event {
-        kind: EventKind,
-        worker: ServerId,
-        /// One sentence.
-        detail: String,
-    },
-    /// Write a line to the log that others can trigger at will, so the node limits its rate.
-    Often {
-        level: LogLevel,
-        /// The kind of line. Lines above the limit are only counted, by kind.
-        of: &'static str,
-        text: String,
-    },
-    /// Write a line to the log.
-    Log { level: LogLevel, text: String },
 }

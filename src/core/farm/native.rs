@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use super::machine::{Farm, ending, native, outcome, told};
 use super::worker::{Running, Welcome};
-use super::{Effect, MAX_CALLS, MAX_WORKERS, WorkerKey};
+use super::{Effect, MAX_CALLS, MAX_WORKERS, Notice, WorkerKey};
 use crate::core::LogLevel;
 use crate::core::links::Reply;
 use crate::wire::{
@@ -45,7 +45,7 @@ impl Farm {
             // A late message from before the worker reconnected. Links are numbered in the order in which they were
             // accepted.
             let link = reply.link;
-            self.effect(Effect::Unanswered { reply });
+            self.out.push(Effect::Unanswered { reply });
             return self.close(link);
         }
         let joined = known.is_none();
@@ -53,7 +53,7 @@ impl Farm {
         else {
             let detail = format!("this master has {MAX_WORKERS} workers, and takes no more");
             let error = ErrorAnswer::new("WORKER", ErrorCode::Busy, detail);
-            return self.effect(Effect::Answer { reply, body: Body::Error(Box::new(error)) });
+            return self.out.error(reply, error);
         };
         let old = self.workers.get(&key).and_then(|worker| worker.link).filter(|link| *link != reply.link);
         if let Some(old) = old {
@@ -66,7 +66,10 @@ impl Farm {
         let was_guest = worker.owner.is_some();
         (worker.name, worker.owner, worker.host, worker.seen) = (name, owner, host, self.now);
         worker.has_seen(epoch, loan_id.as_ref(), terms.as_ref().map(|terms| terms.epoch));
-        self.set_terms(key, terms);
+        if let Some(terms) = &terms {
+            worker.bind(&self.server_id, &terms.owner, terms.epoch);
+        }
+        self.note_guest(key);
         let Some(worker) = self.workers.get_mut(&key) else { return };
         if was_guest && worker.owner.is_none() {
             // It belongs to this master now: it was adopted, or its process was restarted and has forgotten its owner. So
@@ -88,29 +91,30 @@ impl Farm {
         let before = native.welcome.take();
         let resumes = resumes || before.as_ref().is_some_and(|before| before.resumed.is_some());
         let resumed = resumes.then_some(jobs);
-        native.welcome = Some(Welcome { reply, resumed, claims: claims.clone(), drop: Vec::new() });
+        native.welcome =
+            Some(Welcome { reply, resumed, claims: claims.clone(), drop: Vec::new(), terms: terms.map(Box::new) });
         if joined {
             let borrowed = worker.owner.as_ref().map_or(String::new(), |o| format!("; borrowed from {}", quote(o, 64)));
             let names: Vec<&str> = worker.services.iter().take(8).map(|offer| offer.name.as_str()).collect();
             let names = if worker.services.len() > 8 { names.join(", ") + ", ..." } else { names.join(", ") };
             let detail =
                 format!("{} from {host}: {slots} slots for {names}; brings {brought} jobs{borrowed}", worker.name);
-            self.effect(Effect::Event { kind: EventKind::WorkerJoined, worker: id, detail });
+            self.out.event(EventKind::WorkerJoined, Some(id), detail);
         } else if resumes {
             let text = format!("worker {} resumes; it has {brought} jobs", worker.called());
-            self.log(LogLevel::Info, text);
+            self.out.log(LogLevel::Info, text);
         }
         if let Some(before) = before {
-            self.effect(Effect::Unanswered { reply: before.reply });
+            self.out.push(Effect::Unanswered { reply: before.reply });
         }
         for attempt in claims {
-            self.effect(Effect::Claim { worker: key, attempt });
+            self.out.notice(Notice::Claim { worker: key, attempt });
         }
         self.welcome(key);
         self.settle(key);
     }
 
-    /// Answers an [`Effect::Claim`]. `kept`: the worker may continue this attempt.
+    /// Answers an [`Notice::Claim`]. `kept`: the worker may continue this attempt.
     pub(in crate::core) fn claimed(&mut self, worker: WorkerKey, attempt: &Attempt, kept: bool) {
         let now = self.now;
         let Some(claimant) = self.workers.get_mut(&worker) else { return };
@@ -136,7 +140,6 @@ impl Farm {
         let mut lost = Vec::new();
         let mut again = Vec::new();
         let resumes = welcome.resumed.is_some();
-        let terms = native.terms.clone();
         let ordered = worker.unseen_order();
         if let Some(jobs) = welcome.resumed {
             for (attempt, running) in worker.running.iter_mut().filter(|(attempt, _)| !jobs.contains(attempt)) {
@@ -160,32 +163,31 @@ impl Farm {
             timeout: self.timeout,
             failover: self.failover.clone(),
             drop: welcome.drop,
-            // The node fills this in.
-            open: None,
-            terms,
+            open: Some(self.open),
+            terms: welcome.terms,
         }));
-        self.effect(Effect::Answer { reply: welcome.reply, body });
+        self.out.answer(welcome.reply, body);
         if resumes {
-            self.effect(Effect::Welcomed { worker: id.clone() });
+            self.out.notice(Notice::Welcomed { worker: id.clone() });
         }
         if let (Some(link), Some(order)) = (link, ordered) {
             self.send_order(link, order);
         }
         for order in again {
             if let Some(link) = link {
-                self.effect(Effect::Send { link, message: Message::plain(Body::Job(order)) });
+                self.out.send(link, Message::plain(Body::Job(order)));
             }
         }
         for attempt in lost {
             let reason = format!("worker {id} does not have it any more");
-            self.effect(Effect::Lost { attempt, worker: id.clone(), reason, taken: false });
+            self.out.notice(Notice::Lost { attempt, worker: id.clone(), reason, taken: false });
         }
     }
 
     /// Sends an attempt to a worker. The attempt must already be in the worker's table.
     pub(super) fn native_order(&mut self, key: WorkerKey, order: Arc<JobOrder>) {
         if let Some(link) = self.workers.get(&key).and_then(|worker| worker.link) {
-            self.effect(Effect::Send { link, message: Message::plain(Body::Job(order)) });
+            self.out.send(link, Message::plain(Body::Job(order)));
         }
     }
 
@@ -193,7 +195,7 @@ impl Farm {
     pub(super) fn native_stop(&mut self, key: WorkerKey, attempt: Attempt, reason: String) {
         if let Some(link) = self.workers.get(&key).and_then(|worker| worker.link) {
             let body = Body::JobStop(Box::new(JobStop { attempt, reason }));
-            self.effect(Effect::Send { link, message: Message::plain(body) });
+            self.out.send(link, Message::plain(body));
         }
     }
 
@@ -215,15 +217,15 @@ impl Farm {
         if worker.native_mut().is_some_and(|native| native.calls.remove(&attempt.job_id)) {
             self.calls.remove(&attempt.job_id);
             let ack = StatusAck { worker: Some(id.clone()), attempt: Some(attempt.clone()) };
-            self.effect(Effect::CallEnded { call: attempt.job_id, worker: id, outcome });
-            self.effect(Effect::Answer { reply, body: Body::StatusAck(Box::new(ack)) });
+            self.out.notice(Notice::CallEnded { call: attempt.job_id, worker: id, outcome });
+            self.out.answer(reply, Body::StatusAck(Box::new(ack)));
             return self.settle(key);
         }
         if let Some(running) = worker.running.remove(&attempt) {
             // The log names the jobs of borrowed workers. For other workers the end of the job is logged anyway.
             if worker.owner.is_some() {
                 let text = format!("worker {} has finished {}: {}", worker.called(), told(&attempt), ending(&outcome));
-                self.log(LogLevel::Debug, text);
+                self.out.log(LogLevel::Debug, text);
             }
             self.judge(key, &running, &outcome);
         }
@@ -244,7 +246,7 @@ impl Farm {
         native.called = given;
         native.calls.insert(call.attempt.job_id.clone());
         self.calls.insert(call.attempt.job_id.clone(), key);
-        self.effect(Effect::Send { link, message: Message::plain(Body::Job(Arc::new(call))) });
+        self.out.send(link, Message::plain(Body::Job(Arc::new(call))));
         true
     }
 
@@ -255,12 +257,12 @@ impl Farm {
         let Some(native) = worker.native_mut() else { return };
         let (calls, welcome) = (std::mem::take(&mut native.calls), native.welcome.take());
         if let Some(welcome) = welcome {
-            self.effect(Effect::Unanswered { reply: welcome.reply });
+            self.out.push(Effect::Unanswered { reply: welcome.reply });
         }
         for call in calls {
             self.calls.remove(&call);
             let reason = format!("the link to worker {id} is gone");
-            self.effect(Effect::CallLost { call, worker: id.clone(), reason });
+            self.out.notice(Notice::CallLost { call, worker: id.clone(), reason });
         }
     }
 }

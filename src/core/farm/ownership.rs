@@ -3,55 +3,22 @@
 //! An order is kept until the worker reports an epoch that shows that it has seen the order. So a dropped link loses no
 //! order.
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::machine::Farm;
 use super::worker::{Call, Stage, Worker};
-use super::{Effect, WorkerKey};
+use super::{Notice, WorkerKey};
+use crate::core::links::Links;
+use crate::core::loans::Candidate;
 use crate::core::{LinkId, LogLevel};
 use crate::time::Time;
 use crate::wire::{
-    Attempt, Body, Epoch, EventKind, LoanId, Message, MoveKind, ServerId, ServiceOffer, Terms, WorkerMove,
+    Address, Attempt, Body, Epoch, EventKind, LoanId, Message, MoveKind, NativeMove, ServerId, ServiceName, WorkerMove,
 };
 
 /// How long a foreign worker may take to accept a connection, to answer, and to finish what it is doing.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
-
-/// A native worker that belongs to another master.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::core) struct Guest {
-    pub(in crate::core) worker: ServerId,
-    /// Its owner, epoch, loan and lease.
-    pub(in crate::core) terms: Terms,
-    /// It was already ordered to go, or is not connected.
-    pub(in crate::core) goes: bool,
-}
-
-/// A worker here that belongs to this master.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::core) struct LocalWorker<'a> {
-    pub(in crate::core) worker: &'a ServerId,
-    /// It knows epochs.
-    pub(in crate::core) native: bool,
-    /// It runs nothing and is not reserved.
-    pub(in crate::core) idle: bool,
-    /// It is reserved for another master.
-    pub(in crate::core) promised: bool,
-    pub(in crate::core) quarantined: bool,
-    /// It takes no new jobs.
-    pub(in crate::core) draining: bool,
-    /// The services that it offers.
-    pub(in crate::core) services: &'a [ServiceOffer],
-    /// How many jobs it can run at a time.
-    pub(in crate::core) slots: u32,
-    /// The host of its last message.
-    pub(in crate::core) host: IpAddr,
-    /// Its connection, if it has one.
-    pub(in crate::core) link: Option<LinkId>,
-    /// How often it was adopted, as it reports.
-    pub(in crate::core) generation: u64,
-}
 
 /// An order that the worker may not have seen.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -65,20 +32,43 @@ impl Farm {
     /// Sends a worker to another master, and gives it no new jobs. An order for a native worker must have an epoch.
     /// Returns false if the worker is unknown.
     pub(in crate::core) fn send_off(&mut self, worker: &ServerId, order: WorkerMove, now: Time) -> bool {
-        self.ordered(worker, Ordered { order, goes: true }, None, now)
+        self.ordered(worker, Ordered { order, goes: true }, now)
     }
 
-    /// Tells a native worker its new owner. The worker stays here.
-    pub(in crate::core) fn rebind(&mut self, worker: &ServerId, order: WorkerMove, terms: Terms, now: Time) -> bool {
-        self.ordered(worker, Ordered { order, goes: false }, Some(terms), now)
+    /// Tells a native worker its owner and a new epoch. The worker stays here.
+    pub(in crate::core) fn rebind(&mut self, worker: &ServerId, owner: &ServerId, epoch: Epoch, now: Time) {
+        let Some(key) = self.key_of(worker) else { return };
+        self.workers.entry(key).and_modify(|worker| worker.bind(&self.server_id, owner, epoch));
+        self.note_guest(key);
+        self.ordered(worker, Ordered { order: owner_order(MoveKind::Redirect, None, owner, epoch), goes: false }, now);
     }
 
-    fn ordered(&mut self, worker: &ServerId, ordered: Ordered, terms: Option<Terms>, now: Time) -> bool {
+    /// Sends a native worker that has no loan to its owner at `address`.
+    pub(in crate::core) fn send_to_owner(
+        &mut self,
+        worker: &ServerId,
+        owner: &ServerId,
+        epoch: Epoch,
+        address: Address,
+        now: Time,
+    ) {
+        // A worker returns to the owner that it knows. A new owner needs a redirect, with the epoch of the adoption.
+        let kind = if self.epoch_of(worker) < Some(epoch) { MoveKind::Redirect } else { MoveKind::Return };
+        self.out.log(LogLevel::Info, format!("worker {worker} is sent to its owner {owner}"));
+        self.send_off(worker, owner_order(kind, Some(address), owner, epoch), now);
+    }
+
+    /// Cancels an order to go. A native worker that is still here gets `epoch`, which outranks that order.
+    pub(in crate::core) fn take_back(&mut self, worker: &ServerId, epoch: Epoch, now: Time) {
+        self.keep(worker, now);
+        let Some(known) = self.epoch_of(worker) else { return };
+        let owner = self.get(worker).and_then(|worker| ServerId::new(worker.owner.as_deref()?));
+        self.rebind(worker, &owner.unwrap_or_else(|| self.server_id.clone()), epoch.max(known), now);
+    }
+
+    fn ordered(&mut self, worker: &ServerId, ordered: Ordered, now: Time) -> bool {
         self.advance(now);
         let Some(key) = self.by_id.get(worker).copied() else { return false };
-        if let Some(terms) = terms {
-            self.set_terms(key, Some(terms));
-        }
         let Some(worker) = self.workers.get_mut(&key) else { return false };
         // A native worker gets the order after its welcome. A foreign worker gets it when it asks for work or waits to
         // be pushed.
@@ -111,7 +101,7 @@ impl Farm {
             (Call::UnderWay { .. }, _) => true,
             (Call::None, Some(address)) if idle && !matches!(foreign.stage, Stage::Reported) => {
                 foreign.call = Call::UnderWay { until };
-                self.effect(Effect::Call { worker: id, address, order });
+                self.out.notice(Notice::Call { worker: id, address, order: Box::new(order) });
                 true
             }
             _ => false,
@@ -134,7 +124,7 @@ impl Farm {
                 let text = format!(
                     "worker {worker} could not be reached with its order to go, and gets it at its next ALIVE: {why}"
                 );
-                self.log(LogLevel::Info, text);
+                self.out.log(LogLevel::Info, text);
                 self.settle(key);
             }
         }
@@ -147,18 +137,9 @@ impl Farm {
         let id = worker.id.clone();
         let late = worker.foreign().is_some_and(|it| matches!(it.call, Call::UnderWay { until } if until <= now));
         if late {
-            self.effect(Effect::HangUp { worker: id.clone() });
+            self.out.notice(Notice::HangUp { worker: id.clone() });
             self.called(&id, Err("it did not answer"), now);
         }
-    }
-
-    /// Sets the terms of a native worker, which its welcome contains.
-    pub(super) fn set_terms(&mut self, key: WorkerKey, terms: Option<Terms>) {
-        let own_id = self.server_id.clone();
-        if let Some(worker) = self.workers.get_mut(&key) {
-            worker.bind(&own_id, terms);
-        }
-        self.note_guest(key);
     }
 
     /// Updates `guests` after the worker's owner may have changed.
@@ -167,13 +148,6 @@ impl Farm {
             self.guests.insert(key);
         } else {
             self.guests.remove(&key);
-        }
-    }
-
-    /// Sets the terms of a native worker, which its welcome contains.
-    pub(in crate::core) fn set_terms_of(&mut self, worker: &ServerId, terms: Terms) {
-        if let Some(key) = self.by_id.get(worker).copied() {
-            self.set_terms(key, Some(terms));
         }
     }
 
@@ -198,7 +172,7 @@ impl Farm {
             if let Some(foreign) = worker.foreign_mut()
                 && let Call::UnderWay { .. } = std::mem::replace(&mut foreign.call, Call::None)
             {
-                self.effect(Effect::HangUp { worker: id });
+                self.out.notice(Notice::HangUp { worker: id });
             }
             self.settle(key);
         }
@@ -247,7 +221,7 @@ impl Farm {
                 self.native_stop(key, attempt.clone(), reason.to_owned());
             }
             let reason = format!("worker {id}: {reason}");
-            self.effect(Effect::Lost { attempt, worker: id.clone(), reason, taken: true });
+            self.out.notice(Notice::Lost { attempt, worker: id.clone(), reason, taken: true });
         }
         self.settle(key);
     }
@@ -269,14 +243,15 @@ impl Farm {
     }
 
     /// The workers here that belong to this master.
-    pub(in crate::core) fn own(&self) -> impl Iterator<Item = LocalWorker<'_>> {
+    pub(in crate::core) fn own(&self, links: &Links) -> impl Iterator<Item = Candidate> {
         let own = self.workers.values().filter(|worker| worker.owner.is_none());
         own.map(|worker| {
             // A worker that answers unknown lines with an error would not understand an order to go.
             let quiet = worker.running.is_empty()
                 && worker.foreign().is_none_or(|it| !matches!(it.stage, Stage::Reported) && !it.objects);
-            LocalWorker {
-                worker: &worker.id,
+            let remote = worker.link.and_then(|link| links.get(link)).map(|link| link.remote);
+            Candidate {
+                worker: worker.id.clone(),
                 native: worker.native().is_some(),
                 idle: quiet
                     && !worker.reserved
@@ -284,14 +259,21 @@ impl Farm {
                     && (worker.link.is_some() || worker.foreign().is_some()),
                 promised: worker.reserved,
                 quarantined: worker.conduct.quarantine().is_some(),
-                draining: worker.goes() || worker.native().is_some_and(|native| native.slots == 0),
-                services: &worker.services,
+                draining: worker.is_draining(),
+                services: worker.services.iter().map(|offer| offer.name.clone()).collect(),
                 slots: worker.native().map_or(1, |native| native.slots),
-                host: worker.host,
-                link: worker.link,
-                generation: worker.native().and_then(|it| it.terms.as_ref()).map_or(0, |it| it.epoch.generation),
+                // Some foreign programs read this address. Nothing depends on it. A worker that connects for each
+                // message has no port of its own.
+                address: Some(Address::of(remote.unwrap_or(SocketAddr::new(worker.host, 0)))),
+                generation: worker.native().map_or(0, |it| it.epoch.generation),
             }
         })
+    }
+
+    /// The services of each worker here that belongs to this master and takes jobs.
+    pub(in crate::core) fn own_services(&self) -> impl Iterator<Item = &ServiceName> {
+        let own = self.workers.values().filter(|worker| worker.owner.is_none() && !worker.is_draining());
+        own.flat_map(|worker| &worker.services).map(|offer| &offer.name)
     }
 
     /// The workers of this master that are reserved for another master or on their way there.
@@ -309,7 +291,7 @@ impl Farm {
 
     /// The state of a worker here, and the reason for it. `None`: it is not here.
     pub(in crate::core) fn reason_of(&self, worker: &ServerId, now: Time) -> Option<String> {
-        let worker = self.by_id.get(worker).and_then(|key| self.workers.get(key))?;
+        let worker = self.get(worker)?;
         let view = worker.view(self.timeout, now);
         Some(format!("{}: {}", view.status.as_str(), view.reason))
     }
@@ -320,26 +302,21 @@ impl Farm {
         (self.workers.len() as u64 - borrowed, borrowed)
     }
 
-    /// Whether any worker here, native or foreign, belongs to another master.
-    pub(in crate::core) fn has_guest(&self) -> bool {
-        !self.guests.is_empty()
-    }
-
     /// Whether a worker here belongs to another master. `None`: it is not here.
     pub(in crate::core) fn is_borrowed(&self, worker: &ServerId) -> Option<bool> {
-        let worker = self.by_id.get(worker).and_then(|key| self.workers.get(key))?;
+        let worker = self.get(worker)?;
         Some(worker.owner.is_some())
     }
 
     /// Whether a foreign worker has sent something on another link since then.
     pub(in crate::core) fn spoke_elsewhere(&self, worker: &ServerId, link: LinkId, since: Time) -> bool {
-        let worker = self.by_id.get(worker).and_then(|key| self.workers.get(key));
+        let worker = self.get(worker);
         worker.is_some_and(|it| it.foreign().is_some() && it.link != Some(link) && it.seen > since)
     }
 
     /// The link on which this worker is reached.
     pub(in crate::core) fn link_of(&self, worker: &ServerId) -> Option<LinkId> {
-        self.by_id.get(worker).and_then(|key| self.workers.get(key))?.link
+        self.get(worker)?.link
     }
 
     /// The native worker that is reached on this link.
@@ -349,7 +326,7 @@ impl Farm {
     }
 
     pub(super) fn send_order(&mut self, link: LinkId, order: WorkerMove) {
-        self.effect(Effect::Send { link, message: Message::plain(Body::Move(Box::new(order))) });
+        self.out.send(link, Message::plain(Body::Move(Box::new(order))));
     }
 
     /// Whether any worker here belongs to another master.
@@ -357,34 +334,29 @@ impl Farm {
         !self.guests.is_empty()
     }
 
-    /// The native workers here that belong to other masters, in the order of their arrival.
-    pub(in crate::core) fn guests(&self) -> impl Iterator<Item = Guest> + '_ {
+    /// The connected native workers of other masters that have no order to go, each with its owner and epoch, in the
+    /// order of their arrival.
+    pub(in crate::core) fn staying_guests(&self) -> impl Iterator<Item = (ServerId, ServerId, Epoch)> {
         self.guests.iter().filter_map(|key| {
-            let worker = self.workers.get(key)?;
-            let native = worker.native()?;
-            let terms = native.terms.as_deref().filter(|terms| terms.owner != self.server_id)?;
-            let goes = worker.link.is_none() || worker.goes();
-            Some(Guest { worker: worker.id.clone(), terms: terms.clone(), goes })
+            let worker = self.workers.get(key).filter(|worker| worker.link.is_some() && !worker.goes())?;
+            Some((worker.id.clone(), ServerId::new(worker.owner.as_deref()?)?, worker.native()?.epoch))
         })
     }
 
-    /// The terms of a native worker. `None`: it is foreign or unknown.
-    pub(in crate::core) fn terms_of(&self, worker: &ServerId) -> Option<&Terms> {
-        let worker = self.by_id.get(worker).and_then(|key| self.workers.get(key))?;
-        worker.native()?.terms.as_deref()
+    /// The epoch that a native worker was last told. `None`: it is foreign or unknown.
+    pub(in crate::core) fn epoch_of(&self, worker: &ServerId) -> Option<Epoch> {
+        Some(self.get(worker)?.native()?.epoch)
     }
 }
 
 impl Worker {
-    /// Applies new terms with the master `own_id`.
-    pub(super) fn bind(&mut self, own_id: &ServerId, terms: Option<Terms>) {
-        if let Some(terms) = &terms {
-            // A guest that was cut off may be used again once it belongs to this master.
-            self.reserved &= self.owner.is_none() || terms.owner != *own_id;
-            self.owner = (terms.owner != *own_id).then(|| terms.owner.as_str().to_owned());
-        }
+    /// Sets the owner and the epoch of a worker at the master `own_id`.
+    pub(super) fn bind(&mut self, own_id: &ServerId, owner: &ServerId, epoch: Epoch) {
+        // A guest that was cut off may be used again once it belongs to this master.
+        self.reserved &= self.owner.is_none() || owner != own_id;
+        self.owner = (owner != own_id).then(|| owner.as_str().to_owned());
         if let Some(native) = self.native_mut() {
-            native.terms = terms.map(Box::new);
+            native.epoch = epoch;
         }
     }
 
@@ -410,4 +382,11 @@ impl Worker {
         // The worker may have been cut off on a loan that is over now.
         self.reserved &= done.is_none_or(|done| !done.goes);
     }
+}
+
+/// An order that names the owner of a worker, and no loan.
+fn owner_order(kind: MoveKind, target: Option<Address>, owner: &ServerId, epoch: Epoch) -> WorkerMove {
+    let native = Some(NativeMove { owner: owner.clone(), epoch, loan_id: None, lease: None, stay: None, grace: None });
+    let target_id = Some(owner.clone());
+    WorkerMove { kind, target, target_id, target_name: None, native, dialect: None, registers: false }
 }

@@ -10,13 +10,17 @@ use super::index::{Standing, by_name};
 use super::machine::{Ack, Farm};
 use super::quarantine::Conduct;
 use super::worker::{Call, Filed, Kind, Stage, Worker};
-use super::{Effect, MAX_LEFT_BEHIND, MAX_WORKERS, WorkerKey};
+use super::{Effect, MAX_LEFT_BEHIND, MAX_WORKERS, Notice, WorkerKey};
 use crate::core::LinkId;
 use crate::wire::{EventKind, ServerId, ServiceOffer, quote};
 
 impl Farm {
     pub(super) fn key_of(&self, id: &ServerId) -> Option<WorkerKey> {
         self.by_id.get(id).copied()
+    }
+
+    pub(super) fn get(&self, id: &ServerId) -> Option<&Worker> {
+        self.workers.get(self.by_id.get(id)?)
     }
 
     pub(super) fn key_on(&self, link: LinkId) -> Option<WorkerKey> {
@@ -126,7 +130,7 @@ impl Farm {
             self.unlink(key, false);
             self.settle(key);
         }
-        self.effects.push_back(Effect::Close { link });
+        self.out.push(Effect::Close { link });
     }
 
     /// Gives back the replies of a closed link.
@@ -134,13 +138,13 @@ impl Farm {
         if let Some((_, fresh)) = &mut self.fresh
             && let Some(ack) = fresh.take_if(|ack| ack.reply.link == link)
         {
-            self.effects.push_back(Effect::Unanswered { reply: ack.reply });
+            self.out.push(Effect::Unanswered { reply: ack.reply });
         }
         for attempt in self.ack_links.remove(&link).unwrap_or_default() {
             // The attempt stays in the table until it is recorded.
             let Some(acks) = self.ended.get_mut(&attempt) else { continue };
             for ack in acks.extract_if(.., |ack| ack.reply.link == link) {
-                self.effects.push_back(Effect::Unanswered { reply: ack.reply });
+                self.out.push(Effect::Unanswered { reply: ack.reply });
             }
         }
     }
@@ -153,7 +157,7 @@ impl Farm {
         self.asking.remove(&key);
         self.guests.remove(&key);
         if worker.foreign().is_some_and(|foreign| matches!(foreign.call, Call::UnderWay { .. })) {
-            self.effects.push_back(Effect::HangUp { worker: worker.id.clone() });
+            self.out.notice(Notice::HangUp { worker: worker.id.clone() });
         }
         self.index.place(&worker.variants, &worker.filed.standing, &Standing::default());
         self.index.leave(&worker.variants);
@@ -166,13 +170,14 @@ impl Farm {
             };
             let borrowed = worker.owner.as_ref().map_or(String::new(), |o| format!("; borrowed from {}", quote(o, 64)));
             let detail = format!("{}: {reason}{had}{borrowed}", worker.name);
-            self.effects.push_back(Effect::Event { kind, worker: worker.id.clone(), detail });
+            self.out.notice(Notice::Gone { worker: worker.id.clone() });
+            self.out.event(kind, Some(worker.id.clone()), detail);
         }
         // The worker is a guest that left as it was told.
         let taken = worker.owner.is_some() && worker.goes();
         for (attempt, _) in worker.running.into_sorted().into_iter().filter(|(_, running)| !running.unwanted) {
             let (worker, reason) = (worker.id.clone(), format!("worker {}: {reason}", worker.id));
-            self.effects.push_back(Effect::Lost { attempt, worker, reason, taken });
+            self.out.notice(Notice::Lost { attempt, worker, reason, taken });
         }
     }
 
@@ -242,7 +247,7 @@ impl Farm {
     }
 
     /// Panics if the tables contradict each other.
-    pub(in crate::core) fn check_invariants(&self) {
+    pub(super) fn check_tables(&self) {
         self.index.check_invariants();
         assert!(self.workers.len() <= MAX_WORKERS);
         assert_eq!(self.by_id.len(), self.workers.len());

@@ -9,9 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use super::{Effect, Farm, Order, WorkerKey};
+use super::{Effect, Farm, Notice, Order, WorkerKey};
 use crate::core::links::Reply;
-use crate::core::{LinkId, Outcome};
+use crate::core::machine::Machine;
+use crate::core::{Config, Identity, LinkId, Outcome, Output};
 use crate::time::Time;
 use crate::wire::{
     Attempt, Body, EventKind, JobId, JobOrder, Json, Message, NativeWorker, ServerId, ServiceName, ServiceOffer, Turn,
@@ -62,7 +63,10 @@ struct World {
 
 impl World {
     fn new() -> World {
-        let farm = Farm::new(id("master"), "m".to_owned(), TIMEOUT, Vec::new());
+        let farm = Farm::new(
+            &Identity { server_id: id("master"), name: "m".to_owned() },
+            &Config { timeout: TIMEOUT, ..Config::default() },
+        );
         World { farm, now: Time::ZERO, turn: 0, held: BTreeSet::new() }
     }
 
@@ -77,7 +81,17 @@ impl World {
     fn effects(&mut self) -> Vec<Effect> {
         let all = self.all_effects();
         all.into_iter()
-            .filter(|effect| !matches!(effect, Effect::Event { .. } | Effect::Log { .. } | Effect::Often { .. }))
+            .filter(|effect| {
+                !matches!(effect, Effect::Event { .. } | Effect::Output(Output::Log { .. }) | Effect::LogLimited { .. })
+            })
+            .filter(|effect| {
+                !matches!(
+                    effect,
+                    Effect::Decision { .. }
+                        | Effect::Notice(Notice::Gone { .. })
+                        | Effect::Notice(Notice::ForeignJoined { .. })
+                )
+            })
             .collect()
     }
 
@@ -177,7 +191,7 @@ fn said(effects: &[Effect]) -> Vec<Option<&Body>> {
         .iter()
         .filter_map(|effect| match effect {
             Effect::Answer { body, .. } => Some(Some(body)),
-            Effect::Send { message, .. } => Some(Some(&message.body)),
+            Effect::Output(Output::Send { message, .. }) => Some(Some(&message.body)),
             Effect::Unanswered { .. } => Some(None),
             _ => None,
         })
@@ -188,7 +202,7 @@ fn ended(effects: &[Effect]) -> Vec<(&Attempt, &str, &Outcome)> {
     effects
         .iter()
         .filter_map(|effect| match effect {
-            Effect::Ended { attempt, worker, outcome } => Some((attempt, worker.as_str(), outcome)),
+            Effect::Notice(Notice::Ended { attempt, worker, outcome }) => Some((attempt, worker.as_str(), outcome)),
             _ => None,
         })
         .collect()
@@ -198,7 +212,7 @@ fn lost(effects: &[Effect]) -> Vec<&Attempt> {
     effects
         .iter()
         .filter_map(|effect| match effect {
-            Effect::Lost { attempt, .. } => Some(attempt),
+            Effect::Notice(Notice::Lost { attempt, .. }) => Some(attempt),
             _ => None,
         })
         .collect()

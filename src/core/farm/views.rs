@@ -19,13 +19,12 @@ impl Farm {
 
     /// Whether this worker is known and native.
     pub(in crate::core) fn is_native(&self, id: &ServerId) -> bool {
-        self.by_id.get(id).and_then(|key| self.workers.get(key)).is_some_and(|worker| worker.native().is_some())
+        self.get(id).is_some_and(|worker| worker.native().is_some())
     }
 
     /// A worker's name, and whether it is local or borrowed, for display. `None`: it is not known any more.
-    pub(in crate::core) fn describe(&self, id: &str) -> Option<String> {
-        let id = ServerId::new(id)?;
-        let worker = self.workers.get(self.by_id.get(&id)?)?;
+    pub(in crate::core) fn describe(&self, id: &ServerId) -> Option<String> {
+        let worker = self.workers.get(self.by_id.get(id)?)?;
         Some(match &worker.owner {
             Some(owner) => format!("{}, borrowed from {}", worker.name, quote(owner, 64)),
             None => format!("{}, local", worker.name),

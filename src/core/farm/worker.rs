@@ -17,7 +17,7 @@ use crate::core::links::Reply;
 use crate::core::worker_timing::lost_after;
 use crate::time::{Seconds, Time};
 use crate::wire::{
-    Address, Attempt, JobId, JobOrder, ServerId, ServiceOffer, Terms, WorkerMove, WorkerState, WorkerView, quote,
+    Address, Attempt, Epoch, JobId, JobOrder, ServerId, ServiceOffer, Terms, WorkerMove, WorkerState, WorkerView, quote,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -80,8 +80,8 @@ pub(super) struct Native {
     pub(super) called: u64,
     /// The welcome that waits until all claims are answered. The worker gets no jobs until then.
     pub(super) welcome: Option<Welcome>,
-    /// Its owner, epoch and loan, if known.
-    pub(super) terms: Option<Box<Terms>>,
+    /// The epoch that it was last told.
+    pub(super) epoch: Epoch,
 }
 
 /// The answer to a native ALIVE that is being prepared.
@@ -93,6 +93,8 @@ pub(super) struct Welcome {
     /// Claims that are not answered yet.
     pub(super) claims: BTreeSet<Attempt>,
     pub(super) drop: Vec<Attempt>,
+    /// What the worker is told about its owner and loan.
+    pub(super) terms: Option<Box<Terms>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -173,6 +175,11 @@ impl Worker {
     /// Whether it was ordered to go to another master.
     pub(super) fn goes(&self) -> bool {
         self.ordered.as_ref().is_some_and(|ordered| ordered.goes)
+    }
+
+    /// Whether it takes no new jobs any more.
+    pub(super) fn is_draining(&self) -> bool {
+        self.goes() || self.native().is_some_and(|native| native.slots == 0)
     }
 
     /// The worker for display, such as `W-B1, borrowed from SERVER_2`.

@@ -102,7 +102,7 @@ impl Group {
         if !can_be && !self.wall.told {
             let text = "the clock of this machine is wrong by years; until it is set, a new group may grant smaller fencing numbers than the one \
                         before";
-            self.log(LogLevel::Warn, text.to_owned());
+            self.out.log(LogLevel::Warn, text.to_owned());
         }
         self.wall = WallClock { read: can_be.then_some((unix, now)), told: !can_be };
     }

@@ -16,8 +16,8 @@ use crate::wire::{
 };
 
 impl Group {
-    /// Sends a request of this node itself. The answer is an [`super::Effect::Answer`] whose reply has the link
-    /// [`LinkId::OWN`] and the turn `mark`. It comes within five seconds plus an election.
+    /// Sends a request of this node itself. The answer is a [`super::Notice::Answered`] with this `mark`.
+    /// It comes within five seconds plus an election.
     pub(in crate::core) fn ask(&mut self, mark: u64, action: LoanAction, now: Time) {
         let reply = Reply { link: LinkId::OWN, id: None, turn: Turn::new(mark) };
         self.asked(LinkId::OWN, reply, Body::LoanAction(Box::new(action)), now);

@@ -9,16 +9,17 @@ use super::founding::{Search, View};
 use super::pending::{Closed, PendingRequests};
 use super::proof::{Countered, Failed, Me};
 use super::secret::Entropy;
-use super::{AgreementConfig, Effect};
+use super::{AgreementConfig, Effect, Notice};
 use crate::core::election::{self, Engine, LogTicket, Pace, PeerMessage};
 use crate::core::ledger::{Applied, Ledger};
 use crate::core::links::Reply;
+use crate::core::machine::{Machine, Outbox};
 use crate::core::rng::Rng;
-use crate::core::{GroupWrite, LinkId, LogLevel, StoredGroup};
+use crate::core::{GroupWrite, LinkId, LogLevel, Output, StoredGroup};
 use crate::time::{Seconds, Time};
 use crate::wire::{
-    Address, Body, ErrorAnswer, ErrorCode, EventKind, GroupId, GroupPresence, GroupRole, LedgerEntry, Message, Proof,
-    RaftId, Refuses, RequestId, ServerId, SettingName, SnapshotHead,
+    Address, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, GroupPresence, GroupRole, LedgerEntry,
+    LedgerItem, Message, Proof, RaftId, Refuses, RequestId, ServerId, SettingName, SnapshotHead, Turn,
 };
 
 /// The longest time between two checks of the peers.
@@ -68,7 +69,7 @@ pub(in crate::core) struct Group {
     pub(super) wall: WallClock,
     /// A snapshot is taken after this many entries.
     pub(super) snapshot_every: u64,
-    pub(super) effects: VecDeque<Effect>,
+    pub(super) out: Outbox<Notice>,
 }
 
 /// The identity of this node, as its group needs it.
@@ -126,7 +127,7 @@ impl Group {
             watched: BTreeSet::new(),
             wall: WallClock::default(),
             snapshot_every: SNAPSHOT_EVERY,
-            effects: VecDeque::new(),
+            out: Outbox::default(),
         };
         if stored.membership.is_some() {
             new.resume(stored, now)?;
@@ -152,9 +153,9 @@ impl Group {
             stored.entries.len(),
             stored.snapshot.as_ref().map_or(0, |(head, _)| head.index),
         );
-        self.log(LogLevel::Info, text);
+        self.out.log(LogLevel::Info, text);
         self.active_member = Some(Box::new(ActiveMember::new(membership, engine, ledger, now)));
-        self.all_settings();
+        self.ledger_replaced();
         self.carry_out(now);
         Ok(())
     }
@@ -174,15 +175,6 @@ impl Group {
         &self.said
     }
 
-    /// When [`Group::tick`] is due.
-    pub(in crate::core) fn deadline(&self) -> Option<Time> {
-        // A repeated request to join is sent by the next look, so it needs no deadline here.
-        let active_member = self.active_member.as_ref();
-        let engine = active_member.and_then(|active_member| active_member.engine.deadline());
-        let clock = active_member.and_then(|active_member| active_member.clock.deadline());
-        [Some(self.look_at), engine, clock, self.requests.deadline()].into_iter().flatten().min()
-    }
-
     /// Whether [`Group::look`] is due.
     pub(in crate::core) fn wants_look(&self, now: Time) -> bool {
         self.look_at <= now
@@ -191,30 +183,6 @@ impl Group {
     /// Makes [`Group::look`] due now, because a peer has changed.
     pub(in crate::core) fn look_soon(&mut self, now: Time) {
         self.look_at = self.look_at.min(now);
-    }
-
-    /// The next effect to carry out, or `None`.
-    pub(in crate::core) fn poll_effect(&mut self) -> Option<Effect> {
-        self.effects.pop_front()
-    }
-
-    /// Does everything that is due.
-    pub(in crate::core) fn tick(&mut self, now: Time) {
-        if let Some(active_member) = &mut self.active_member {
-            active_member.engine.tick(now);
-        }
-        self.expire_leases(now);
-        self.answer_overdue(now);
-        self.carry_out(now);
-    }
-
-    /// This process did not run for `lost`. That time must not count as silence.
-    pub(in crate::core) fn excuse(&mut self, lost: Duration) {
-        if let Some(active_member) = &mut self.active_member {
-            active_member.engine.delayed(lost);
-            active_member.policy.excuse(lost);
-            active_member.clock.excuse(lost);
-        }
     }
 
     /// Every write up to this one is durable.
@@ -235,9 +203,9 @@ impl Group {
                 let text = format!(
                     "the ledger cannot be written: {reason}; until it can, this node takes no part in decisions"
                 );
-                self.log(LogLevel::Warn, text);
+                self.out.log(LogLevel::Warn, text);
             }
-            (None, Some(_)) => self.log(LogLevel::Info, "the ledger can be written again".to_owned()),
+            (None, Some(_)) => self.out.log(LogLevel::Info, "the ledger can be written again".to_owned()),
             _ => {}
         }
         self.trouble = reason;
@@ -317,7 +285,7 @@ impl Group {
             || now_said.founder != self.said.founder
             || now_said.sees != self.said.sees;
         if news {
-            self.effects.push_back(Effect::Hurry);
+            self.out.notice(Notice::Hurry);
         }
         self.said = now_said;
     }
@@ -325,7 +293,7 @@ impl Group {
     /// Asks the node to keep calling a member.
     pub(super) fn watch(&mut self, address: Address) {
         if !address.is_wildcard() && address != self.address && self.watched.insert(address.clone()) {
-            self.effects.push_back(Effect::Watch(address));
+            self.out.notice(Notice::Watch(address));
         }
     }
 
@@ -341,7 +309,7 @@ impl Group {
         let Some(active_member) = &mut self.active_member else {
             if let Some(reply) = reply {
                 let error = ErrorAnswer::new("HELLO", ErrorCode::NoGroup, "this node has no group yet");
-                self.effects.push_back(Effect::Answer { reply, body: Body::Error(Box::new(error)) });
+                self.out.error(reply, error);
             }
             return;
         };
@@ -398,11 +366,11 @@ impl Group {
         };
         match (said, reply) {
             (Ok(Some(said)), Some(reply)) => {
-                self.effects.push_back(Effect::Answer { reply, body: Body::Proof(Box::new(said)) });
+                self.out.answer(reply, Body::Proof(Box::new(said)));
             }
             (Ok(Some(said)), None) => {
                 let message = Message { id, body: Body::Proof(Box::new(said)) };
-                self.effects.push_back(Effect::Send { link, message });
+                self.out.send(link, message);
             }
             (Err(failed), Some(reply)) => {
                 let detail = match failed {
@@ -413,7 +381,7 @@ impl Group {
                 };
                 let code = if failed == Failed::Busy { ErrorCode::Busy } else { ErrorCode::NotAMember };
                 let error = ErrorAnswer::new("HELLO", code, detail);
-                self.effects.push_back(Effect::Answer { reply, body: Body::Error(Box::new(error)) });
+                self.out.error(reply, error);
             }
             (Ok(None), _) | (Err(_), None) => {}
         }
@@ -449,7 +417,7 @@ impl Group {
             return true;
         }
         if let Err(refused) = active_member.engine.step(peer_message, now) {
-            self.log(LogLevel::Debug, format!("dropped a message of member {from}: {refused}"));
+            self.out.log(LogLevel::Debug, format!("dropped a message of member {from}: {refused}"));
         }
         self.carry_out(now);
         true
@@ -458,30 +426,30 @@ impl Group {
     pub(super) fn write(&mut self, write: GroupWrite) {
         let ticket = self.next_ticket;
         self.next_ticket = LogTicket(ticket.0 + 1);
-        self.effects.push_back(Effect::Write { ticket, write });
+        self.out.output(Output::WriteGroup { ticket, write });
     }
 
     /// Carries out all effects of the Raft engine.
     pub(super) fn carry_out(&mut self, now: Time) {
         while let Some(effect) =
-            self.active_member.as_mut().and_then(|active_member| active_member.engine.poll_effect())
+            self.active_member.as_mut().and_then(|active_member| active_member.engine.poll_action())
         {
             match effect {
-                election::Effect::Send { to, peer_message } => self.post(to, peer_message),
-                election::Effect::Write { ticket, write } => {
+                election::Action::Send { to, peer_message } => self.post(to, peer_message),
+                election::Action::Write { ticket, write } => {
                     self.next_ticket = self.next_ticket.max(LogTicket(ticket.0 + 1));
                     self.writing.push_back((ticket, now));
-                    self.effects.push_back(Effect::Write { ticket, write });
+                    self.out.output(Output::WriteGroup { ticket, write });
                 }
-                election::Effect::Apply(entry) => self.apply(&entry, now),
-                election::Effect::Install { head, text } => self.install(&head, &text, now),
-                election::Effect::Read { mark, index } => self.confirmed(mark, index, now),
-                election::Effect::ReadLost { mark } => {
+                election::Action::Apply(entry) => self.apply(&entry, now),
+                election::Action::Install { head, text } => self.install(&head, &text, now),
+                election::Action::Read { mark, index } => self.confirmed(mark, index, now),
+                election::Action::ReadLost { mark } => {
                     if let Some(pending_request) = self.requests.confirmed(mark) {
                         self.dispatch(pending_request, now);
                     }
                 }
-                election::Effect::Role(standing) => self.standing_changed(standing, now),
+                election::Action::Role(standing) => self.standing_changed(standing, now),
             }
         }
     }
@@ -503,7 +471,7 @@ impl Group {
             PeerMessage::Agree(agree) => Body::Agree(Box::new(agree)),
             PeerMessage::Answer(answer) => Body::AgreeAnswer(Box::new(answer)),
         };
-        self.effects.push_back(Effect::Send { link, message: Message::plain(body) });
+        self.out.send(link, Message::plain(body));
     }
 
     fn apply(&mut self, entry: &LedgerEntry, now: Time) {
@@ -513,6 +481,11 @@ impl Group {
         if active_member.ledger.index() >= active_member.engine.view().snapshot + self.snapshot_every {
             let (index, text) = (active_member.ledger.index(), active_member.ledger.text());
             active_member.engine.compact(index, text, now);
+        }
+        if let LedgerItem::Command(command) = &entry.what
+            && matches!(**command, Command::Lend(_) | Command::End { .. } | Command::Adopt { .. })
+        {
+            self.out.notice(Notice::LoansChanged);
         }
         self.entry_applied(&applied, now);
         self.answer_agreed(entry, &applied, now);
@@ -536,18 +509,18 @@ impl Group {
                 let member = active_member.ledger.member(*raft_id);
                 let detail = member.map(|it| format!("member {raft_id} is `{}` at {}", it.name, it.address));
                 let server_id = member.map(|it| it.server_id.clone());
-                self.event(EventKind::MemberAdmitted, server_id, detail.unwrap_or_default());
+                self.out.event(EventKind::MemberAdmitted, server_id, detail.unwrap_or_default());
                 self.look_soon(now);
             }
             Applied::Settled => self.look_soon(now),
             Applied::Removed(gone) => {
                 let gone: Vec<String> = gone.iter().map(RaftId::to_string).collect();
-                self.event(EventKind::MemberRemoved, None, format!("member {} is removed", gone.join(", ")));
+                self.out.event(EventKind::MemberRemoved, None, format!("member {} is removed", gone.join(", ")));
                 self.look_soon(now);
             }
             Applied::Adopted(adopted) => {
                 let adopted = adopted.clone();
-                self.effects.push_back(Effect::Adopted(adopted));
+                self.out.notice(Notice::Adopted(adopted));
             }
             Applied::Granted(_) | Applied::Freed { .. } | Applied::Done | Applied::Refused(_) => {}
         }
@@ -558,7 +531,7 @@ impl Group {
         match Ledger::restored(text) {
             Ok(ledger) => {
                 active_member.ledger = ledger;
-                self.all_settings();
+                self.ledger_replaced();
                 self.look_soon(now);
             }
             // The engine has already accepted the snapshot, but this version cannot read it. Continuing would need
@@ -566,7 +539,7 @@ impl Group {
             Err(why) => {
                 let text =
                     format!("the snapshot at index {} cannot be read: {why}; this node leaves the group", head.index);
-                self.log(LogLevel::Warn, text);
+                self.out.log(LogLevel::Warn, text);
                 self.give_up("its ledger could not be read", now);
             }
         }
@@ -574,10 +547,12 @@ impl Group {
 
     fn setting(&mut self, name: SettingName) {
         let value = self.ledger().agreed(name);
-        self.effects.push_back(Effect::Setting { name, value });
+        self.out.notice(Notice::Setting { name, value });
     }
 
-    fn all_settings(&mut self) {
+    /// Tells the node about everything in a ledger that was loaded as a whole.
+    fn ledger_replaced(&mut self) {
+        self.out.notice(Notice::LoansChanged);
         SettingName::ALL.into_iter().for_each(|name| self.setting(name));
     }
 
@@ -629,23 +604,14 @@ impl Group {
             0 => format!("{who} leads at term {}; the ledger has not arrived yet", standing.term),
             _ => format!("{who} leads at term {}; {voters} of {members} vote, {spare} spare", standing.term),
         };
-        self.event(EventKind::Leader, server_id, detail);
-    }
-
-    pub(super) fn event(&mut self, kind: EventKind, server_id: Option<ServerId>, detail: String) {
-        self.effects.push_back(Effect::Event { kind, server_id, detail });
-    }
-
-    pub(super) fn log(&mut self, level: LogLevel, text: String) {
-        self.effects.push_back(Effect::Log { level, text });
-    }
-
-    pub(super) fn send(&mut self, link: LinkId, message: Message) {
-        self.effects.push_back(Effect::Send { link, message });
+        self.out.event(EventKind::Leader, server_id, detail);
     }
 
     pub(super) fn answer(&mut self, reply: Reply, body: Body) {
-        self.effects.push_back(Effect::Answer { reply, body });
+        match reply.link {
+            LinkId::OWN => self.out.notice(Notice::Answered { mark: reply.turn.map_or(0, Turn::number), body }),
+            _ => self.out.answer(reply, body),
+        }
     }
 
     /// The name of a member, for messages.
@@ -674,8 +640,41 @@ impl Group {
         )
     }
 
-    /// Panics if the state contradicts itself.
-    pub(in crate::core) fn check_invariants(&self) {
+    /// The timeout for silent peers, for messages.
+    pub(super) fn timeout_text(&self) -> String {
+        format!("{} s", Seconds(self.timeout))
+    }
+}
+
+impl Machine for Group {
+    type Notice = Notice;
+
+    fn deadline(&self) -> Option<Time> {
+        // A repeated request to join is sent by the next look, so it needs no deadline here.
+        let active_member = self.active_member.as_ref();
+        let engine = active_member.and_then(|active_member| active_member.engine.deadline());
+        let clock = active_member.and_then(|active_member| active_member.clock.deadline());
+        [Some(self.look_at), engine, clock, self.requests.deadline()].into_iter().flatten().min()
+    }
+
+    fn tick(&mut self, now: Time) {
+        if let Some(active_member) = &mut self.active_member {
+            active_member.engine.tick(now);
+        }
+        self.expire_leases(now);
+        self.answer_overdue(now);
+        self.carry_out(now);
+    }
+
+    fn excuse(&mut self, lost: Duration, _now: Time) {
+        if let Some(active_member) = &mut self.active_member {
+            active_member.engine.delayed(lost);
+            active_member.policy.excuse(lost);
+            active_member.clock.excuse(lost);
+        }
+    }
+
+    fn check_invariants(&self) {
         let Some(active_member) = &self.active_member else { return };
         active_member.proofs.check_invariants();
         active_member.engine.check_invariants();
@@ -685,8 +684,7 @@ impl Group {
         );
     }
 
-    /// The timeout for silent peers, for messages.
-    pub(super) fn timeout_text(&self) -> String {
-        format!("{} s", Seconds(self.timeout))
+    fn poll_effect(&mut self) -> Option<Effect> {
+        self.out.pop()
     }
 }

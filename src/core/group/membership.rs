@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use super::Effect;
+use super::Notice;
 use super::founding::{Search, Verdict};
 use super::machine::Group;
-use crate::core::election;
 use crate::core::ledger::Ledger;
-use crate::core::{GroupWrite, LinkId, LogLevel, Membership, StoredGroup};
+use crate::core::{GroupWrite, LinkId, LogLevel, Membership, StoredGroup, election};
 use crate::time::Time;
 use crate::wire::{
     Address, Admission, Admit, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, LEDGER_VERSION, LedgerEntry,
@@ -29,7 +28,7 @@ impl Group {
         match self.search.verdict(&self.view, self.given_up.as_ref(), now) {
             Verdict::Wait(why) => {
                 if why != self.waits_for {
-                    self.log(LogLevel::Info, format!("no group yet: {why}"));
+                    self.out.log(LogLevel::Info, format!("no group yet: {why}"));
                 }
                 self.waits_for = why;
             }
@@ -45,7 +44,7 @@ impl Group {
                         self.group,
                         group_id.short()
                     );
-                    self.log(LogLevel::Warn, text);
+                    self.out.log(LogLevel::Warn, text);
                 }
                 self.waits_for = format!("asks to join group {}", group_id.short());
                 self.asked = Some((link, now + ASK_AGAIN));
@@ -59,7 +58,7 @@ impl Group {
                 };
                 let body = Body::Members(Box::new(MembersAction::Admit(Box::new(admit))));
                 let message = Message { id: RequestId::new(ADMIT_ID), body };
-                self.effects.push_back(Effect::Send { link, message });
+                self.out.send(link, message);
             }
         }
     }
@@ -87,7 +86,7 @@ impl Group {
             active_member.policy.founders = with.into_iter().collect();
         }
         let detail = format!("this node has founded group {} `{}`", group_id.short(), self.group);
-        self.event(EventKind::GroupJoined, None, detail);
+        self.out.event(EventKind::GroupJoined, None, detail);
     }
 
     /// Starts a group with this ledger and this node as its only voter.
@@ -103,7 +102,7 @@ impl Group {
         self.asked = None;
         if let Err(why) = self.resume(stored, now) {
             // The state was created here and must be valid. If it is not, the operator must know.
-            self.log(LogLevel::Warn, format!("this node cannot start its membership: {why}"));
+            self.out.log(LogLevel::Warn, format!("this node cannot start its membership: {why}"));
         }
         self.look_soon(now);
     }
@@ -124,7 +123,7 @@ impl Group {
             self.watch(member.address);
         }
         let detail = format!("group {} `{}` has admitted this node as member {raft_id}", group_id.short(), self.group);
-        self.event(EventKind::GroupJoined, None, detail);
+        self.out.event(EventKind::GroupJoined, None, detail);
         self.carry_out(now);
     }
 
@@ -151,15 +150,15 @@ impl Group {
         self.write(GroupWrite::Belong { state_id: self.state_id.clone(), membership: None });
         self.search = Search::new(self.own_id.clone(), self.group.clone(), self.settings.expect, self.timeout, now);
         for address in std::mem::take(&mut self.watched) {
-            self.effects.push_back(Effect::Unwatch(address));
+            self.out.notice(Notice::Unwatch(address));
         }
         for name in SettingName::ALL {
-            self.effects.push_back(Effect::Setting { name, value: None });
+            self.out.notice(Notice::Setting { name, value: None });
         }
         for pending_request in self.requests.drain() {
             self.refuse(&pending_request, ErrorCode::NoGroup, "this node has just left its group");
         }
-        self.event(
+        self.out.event(
             EventKind::GroupLeft,
             None,
             format!("this node has left group {} `{}`: {why}", group_id.short(), self.group),
@@ -189,7 +188,11 @@ impl Group {
         let raft_id = active_member.membership.raft_id;
         let membership = Membership { group_id: group_id.clone(), raft_id, key: self.entropy.key() };
         self.begin(membership, &ledger, term, now);
-        self.event(EventKind::GroupJoined, None, format!("this node continues alone as group {}", group_id.short()));
+        self.out.event(
+            EventKind::GroupJoined,
+            None,
+            format!("this node continues alone as group {}", group_id.short()),
+        );
         Some(group_id)
     }
 }

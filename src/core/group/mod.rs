@@ -32,12 +32,9 @@ mod voters;
 
 use std::time::Duration;
 
-use super::election::LogTicket;
-use super::links::Reply;
-use super::{ConfigError, GroupWrite, LinkId, LogLevel};
-use crate::wire::{
-    Address, Adoption, Body, EventKind, GroupId, GroupRole, Message, RaftId, ServerId, SettingName, VoterSets,
-};
+use super::config::within;
+use super::{ConfigError, LinkId};
+use crate::wire::{Address, Adoption, Body, GroupId, GroupRole, RaftId, SettingName, VoterSets};
 
 pub(super) use founding::{Sight, View};
 pub(super) use machine::{Group, LocalNode};
@@ -68,20 +65,10 @@ impl Default for AgreementConfig {
 impl AgreementConfig {
     /// Checks that the settings are within their ranges. The error names the first one that is not.
     pub fn check(&self) -> Result<(), ConfigError> {
-        let range = |setting, value: String, expected: &str| {
-            Err(ConfigError::Range { setting, value, expected: expected.to_owned() })
-        };
-        if self.expect.is_some_and(|expect| !(1..=crate::wire::MAX_VOTERS).contains(&(expect as usize))) {
-            return range("expect", self.expect.unwrap_or(0).to_string(), "1 to 5 masters");
-        }
-        if !(Duration::from_millis(20)..=Duration::from_secs(60)).contains(&self.election) {
-            return range("election", format!("{:?}", self.election), "20 ms to 60 s");
-        }
-        if self.heartbeat < Duration::from_millis(5) || self.heartbeat * 3 > self.election {
-            let expected = format!("5 ms to a third of the election time-out of {:?}", self.election);
-            return range("group-heartbeat", format!("{:?}", self.heartbeat), &expected);
-        }
-        Ok(())
+        within("expect", self.expect.unwrap_or(1) as usize, 1..=crate::wire::MAX_VOTERS, "1 to 5 masters")?;
+        within("election", self.election, Duration::from_millis(20)..=Duration::from_secs(60), "20 ms to 60 s")?;
+        let expected = format!("5 ms to a third of the election time-out of {:?}", self.election);
+        within("group-heartbeat", self.heartbeat, Duration::from_millis(5)..=self.election / 3, &expected)
     }
 }
 
@@ -113,32 +100,13 @@ pub(crate) struct GroupView {
     pub(crate) voters: VoterSets,
 }
 
-/// Something that the node must do for the group, in this order.
+type Effect = super::machine::Effect<Notice>;
+
+/// What [`Group`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Effect {
-    /// Send a message.
-    Send {
-        /// The link.
-        link: LinkId,
-        /// The message.
-        message: Message,
-    },
-    /// Answer a request.
-    Answer {
-        /// The request.
-        reply: Reply,
-        /// The answer.
-        body: Body,
-    },
-    /// Close this link, because the proof made on it is no longer valid.
-    Close(LinkId),
-    /// Make this durable, then call [`Group::written`].
-    Write {
-        /// The number of the write.
-        ticket: LogTicket,
-        /// The content.
-        write: GroupWrite,
-    },
+pub(super) enum Notice {
+    /// The answer to [`Group::ask`].
+    Answered { mark: u64, body: Body },
     /// A member listens at this address: keep calling it.
     Watch(Address),
     /// No member listens at this address any more. Configured peers are still called.
@@ -147,22 +115,8 @@ pub(super) enum Effect {
     Itself(LinkId),
     /// The part of the heartbeats about the group has changed: send one now.
     Hurry,
-    /// Emit an event.
-    Event {
-        /// The kind of event.
-        kind: EventKind,
-        /// The node that it is about, if any.
-        server_id: Option<ServerId>,
-        /// A description in one sentence.
-        detail: String,
-    },
-    /// Write a line to the log.
-    Log {
-        /// Its importance.
-        level: LogLevel,
-        /// The line.
-        text: String,
-    },
+    /// The open loans in the ledger may have changed.
+    LoansChanged,
     /// These workers have new owners.
     Adopted(Vec<Adoption>),
     /// Apply a setting of the group. `None`: the group has none any more.

@@ -93,7 +93,7 @@ impl Group {
                 let body = pending_request.body.clone();
                 let id = self.requests.forward(link, pending_request);
                 let message = crate::wire::Message { id, body };
-                self.send(link, message);
+                self.out.send(link, message);
             }
         }
     }
@@ -405,7 +405,7 @@ impl Group {
         let Body::Lease(request) = pending_request.body else { return };
         let LeaseAction::Acquire { holder, .. } = request.action else { return };
         let request = LeaseRequest { name: request.name, action: LeaseAction::Cancel { holder } };
-        self.send(over, Message { id: Some(id), body: Body::Lease(Box::new(request)) });
+        self.out.send(over, Message { id: Some(id), body: Body::Lease(Box::new(request)) });
     }
 
     /// Cancels a lease request because a member says that its sender is gone.

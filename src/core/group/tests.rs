@@ -1,13 +1,14 @@
 //! Edge cases in the life of a membership.
 
 use super::*;
-use crate::core::election;
 use crate::core::ledger::Ledger;
-use crate::core::{Membership, StoredGroup};
+use crate::core::links::Reply;
+use crate::core::machine::Machine;
+use crate::core::{GroupWrite, Membership, Output, StoredGroup, election};
 use crate::time::Time;
 use crate::wire::{
     Command, Epoch, ErrorCode, GroupPresence, Json, LeaseAction, LeaseRequest, LedgerEntry, LedgerItem, LentWorker,
-    LoanAction, LoanId, LoanRecord, MembersAction, NewMember, SettingsQuery, Turn,
+    LoanAction, LoanId, LoanRecord, MembersAction, NewMember, ServerId, SettingsQuery, Turn,
 };
 
 const OTHER: LinkId = LinkId(1);
@@ -78,7 +79,7 @@ fn drain(group: &mut Group) -> Vec<Effect> {
 fn who_asked_to_be_taken_in_and_sees_nobody_any_more_has_nothing_due() {
     let mut group = group(StoredGroup::fresh(id("00000002")));
     look(&mut group, view("aaaaaaaa", 3), 0);
-    assert!(drain(&mut group).iter().any(|effect| matches!(effect, Effect::Send { link: OTHER, .. })));
+    assert!(drain(&mut group).iter().any(|effect| matches!(effect, Effect::Output(Output::Send { link: OTHER, .. }))));
     look(&mut group, View { unanswered: 1, ..View::default() }, 5000);
     assert!(group.deadline().is_some_and(|due| due > at(5000)), "{:?}", group.deadline());
 }
@@ -90,7 +91,7 @@ fn a_founding_is_one_write() {
     let writes: Vec<GroupWrite> = drain(&mut group)
         .into_iter()
         .filter_map(|effect| match effect {
-            Effect::Write { write, .. } => Some(write),
+            Effect::Output(Output::WriteGroup { write, .. }) => Some(write),
             _ => None,
         })
         .collect();
@@ -132,7 +133,7 @@ fn lease(action: LeaseAction) -> Body {
 /// Reports these and all earlier writes as durable.
 fn write_all(group: &mut Group, effects: &[Effect], now: Time) {
     let tickets = effects.iter().filter_map(|effect| match effect {
-        Effect::Write { ticket, .. } => Some(*ticket),
+        Effect::Output(Output::WriteGroup { ticket, .. }) => Some(*ticket),
         _ => None,
     });
     if let Some(last) = tickets.max() {
@@ -306,7 +307,7 @@ fn a_loan_whose_lease_is_no_whole_milliseconds_is_the_same_loan_when_it_is_said_
             said.extend(effects);
             effects = drain(&mut group);
         }
-        let done = |effect: &Effect| matches!(effect, Effect::Answer { body: Body::LoanDone(_), .. });
+        let done = |effect: &Effect| matches!(effect, Effect::Notice(Notice::Answered { body: Body::LoanDone(_), .. }));
         assert!(said.iter().any(done), "{said:?}");
         assert_eq!(group.loans_of(&master(1)), [loan(mark, whole)]);
         assert_eq!(Ledger::restored(&group.ledger().text()).as_ref(), Ok(group.ledger()));

@@ -12,9 +12,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Effect;
 use super::machine::Group;
 use super::proof::{Me, Responded};
+use super::{Effect, Notice};
 use crate::core::{LinkId, LogLevel};
 use crate::time::{Seconds, Time};
 use crate::wire::{Body, EventKind, Message, RequestId, ServerId};
@@ -122,8 +122,8 @@ impl Group {
                  directory copied?",
                 Seconds(timeout)
             );
-            self.log(LogLevel::Warn, detail.clone());
-            self.event(EventKind::Twins, Some(party.server_id.clone()), detail);
+            self.out.log(LogLevel::Warn, detail.clone());
+            self.out.event(EventKind::Twins, Some(party.server_id.clone()), detail);
         }
         let Some(active_member) = &mut self.active_member else { return false };
         // Links of an ended process are dead. A twin will connect again and prove that it is alive.
@@ -134,7 +134,7 @@ impl Group {
         }
         for link in others {
             active_member.proofs.closed(link);
-            self.effects.push_back(Effect::Close(link));
+            self.out.push(Effect::Close { link });
         }
         believed
     }
@@ -143,7 +143,7 @@ impl Group {
     pub(super) fn found_double(&mut self, link: LinkId, is_copy: bool, now: Time) {
         match is_copy {
             true => self.twin_detected(self.own_id.clone(), now),
-            false => self.effects.push_back(Effect::Itself(link)),
+            false => self.out.notice(Notice::Itself(link)),
         }
     }
 
@@ -157,7 +157,7 @@ impl Group {
             }
             if let Some(proof) = active_member.proofs.challenge(*link, me, &mut self.entropy, now) {
                 let message = Message { id: RequestId::new("proof"), body: Body::Proof(Box::new(proof)) };
-                self.effects.push_back(Effect::Send { link: *link, message });
+                self.out.send(*link, message);
             }
         }
     }
@@ -168,8 +168,8 @@ impl Group {
         let Some(active_member) = &mut self.active_member else { return };
         if active_member.twin_until.replace(until).is_none() {
             let detail = format!("{}, says {}", self.twin_text(), by.tag());
-            self.log(LogLevel::Warn, detail.clone());
-            self.event(EventKind::Twins, Some(self.own_id.clone()), detail);
+            self.out.log(LogLevel::Warn, detail.clone());
+            self.out.event(EventKind::Twins, Some(self.own_id.clone()), detail);
         }
     }
 
@@ -190,10 +190,10 @@ impl Group {
         let over = active_member.twins.over(now, timeout);
         if active_member.twin_until.is_some_and(|until| until <= now) {
             active_member.twin_until = None;
-            self.log(LogLevel::Info, "the id of this node is at one address only again: it votes again".to_owned());
+            self.out.log(LogLevel::Info, "the id of this node is at one address only again: it votes again".to_owned());
         }
         for id in over {
-            self.log(LogLevel::Info, format!("the id {} is at one address again", id.tag()));
+            self.out.log(LogLevel::Info, format!("the id {} is at one address again", id.tag()));
         }
     }
 }

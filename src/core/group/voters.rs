@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::Effect;
+use super::Notice;
 use super::machine::Group;
 use super::policy::{Patience, Step};
 use super::proof::Me;
@@ -65,12 +65,12 @@ impl Group {
             );
             if let Some(proof) = proof {
                 let message = Message { id: RequestId::new("proof"), body: Body::Proof(Box::new(proof)) };
-                self.effects.push_back(Effect::Send { link, message });
+                self.out.send(link, message);
             }
         }
         for address in stale {
             self.watched.remove(&address);
-            self.effects.push_back(Effect::Unwatch(address));
+            self.out.notice(Notice::Unwatch(address));
         }
         for address in missing {
             self.watch(address);
@@ -108,8 +108,8 @@ impl Group {
                 own.short()
             );
             let server_id = Some(sight.server_id.clone());
-            self.event(EventKind::GroupsMeet, server_id, detail.clone());
-            self.log(LogLevel::Warn, detail);
+            self.out.event(EventKind::GroupsMeet, server_id, detail.clone());
+            self.out.log(LogLevel::Warn, detail);
         }
     }
 
@@ -121,12 +121,12 @@ impl Group {
         match missing {
             Some(missing) if !was => {
                 let text = self.no_quorum_text(&missing);
-                self.event(EventKind::QuorumLost, None, text);
+                self.out.event(EventKind::QuorumLost, None, text);
                 for pending_request in self.requests.take_held() {
                     self.dispatch(pending_request, now);
                 }
             }
-            None if was => self.event(EventKind::QuorumBack, None, "a majority is available again".to_owned()),
+            None if was => self.out.event(EventKind::QuorumBack, None, "a majority is available again".to_owned()),
             _ => {}
         }
     }
@@ -186,7 +186,9 @@ impl Group {
         match taken {
             Ok((index, _)) => active_member.pending = Some(index),
             Err(Refused::NotLeader | Refused::NotNow(_)) => {}
-            Err(Refused::Invalid(why)) => self.log(LogLevel::Warn, format!("a change of voters was rejected: {why}")),
+            Err(Refused::Invalid(why)) => {
+                self.out.log(LogLevel::Warn, format!("a change of voters was rejected: {why}"))
+            }
         }
     }
 

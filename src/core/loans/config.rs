@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::core::ConfigError;
+use crate::core::config::within;
 
 /// Who may borrow workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
@@ -77,16 +78,10 @@ impl Default for LoanConfig {
 impl LoanConfig {
     /// Checks that all settings are in range. The error names the first one that is not.
     pub fn check(&self) -> Result<(), ConfigError> {
-        let workers = |setting, value: u32, least: u32| {
-            let expected = format!("{least} to 20000 workers");
-            let fits = (least..=20_000).contains(&value);
-            if fits { Ok(()) } else { Err(ConfigError::Range { setting, value: value.to_string(), expected }) }
-        };
-        let span = |setting, value: Duration, least: Duration| {
-            let expected = format!("{least:?} to 1 h");
-            let fits = (least..=Duration::from_secs(3600)).contains(&value);
-            if fits { Ok(()) } else { Err(ConfigError::Range { setting, value: format!("{value:?}"), expected }) }
-        };
+        let workers =
+            |setting, value, least| within(setting, value, least..=20_000, &format!("{least} to 20000 workers"));
+        let hour = Duration::from_secs(3600);
+        let span = |setting, value, least| within(setting, value, least..=hour, &format!("{least:?} to 1 h"));
         workers("keep", self.keep, 0)?;
         workers("cap", self.cap.unwrap_or(1), 1)?;
         span("cooldown", self.cooldown, Duration::ZERO)?;

@@ -1,10 +1,10 @@
 //! What the borrower's and the owner's side share: identity, settings, counters and the queue of effects.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::{Effect, LoanConfig, LocalMaster, Proposal, Token};
+use super::{Effect, LoanConfig, LocalMaster, Notice, Proposal, Token};
 use crate::core::LogLevel;
+use crate::core::machine::Outbox;
 use crate::core::rng::Rng;
 use crate::time::Seconds;
 use crate::wire::{Address, Epoch, EventKind, LoanId, RequestId, ServerId};
@@ -25,22 +25,14 @@ pub(super) struct Context {
     tokens: u64,
     proposals: u64,
     pub(super) rng: Rng,
-    effects: VecDeque<Effect>,
+    pub(super) out: Outbox<Notice>,
 }
 
 impl Context {
     pub(super) fn new(own: LocalMaster, config: LoanConfig, boot: u64, seed: u64) -> Context {
         let (orders, tokens, proposals) = (0, 0, 0);
-        let (rng, effects) = (Rng::new(seed), VecDeque::new());
-        Context { own, config, boot: boot.min(MAX_BOOT), orders, tokens, proposals, rng, effects }
-    }
-
-    pub(super) fn push(&mut self, effect: Effect) {
-        self.effects.push_back(effect);
-    }
-
-    pub(super) fn poll(&mut self) -> Option<Effect> {
-        self.effects.pop_front()
+        let (rng, out) = (Rng::new(seed), Outbox::default());
+        Context { own, config, boot: boot.min(MAX_BOOT), orders, tokens, proposals, rng, out }
     }
 
     pub(super) fn token(&mut self) -> Token {
@@ -103,28 +95,30 @@ impl Context {
         peer: Option<&ServerId>,
         detail: String,
     ) {
-        self.push(Effect::Event { kind, worker: worker.cloned(), peer: peer.cloned(), detail });
+        self.out.notice(Notice::Changed { kind, worker: worker.cloned(), peer: peer.cloned(), detail });
     }
 
     pub(super) fn record_decision(&mut self, about: impl Into<String>, text: String) {
-        self.push(Effect::Decision { about: about.into(), text, folds: false });
+        self.record(about.into(), text, false);
     }
 
     /// Records a repeatable decision, which replaces the last one about the same subject.
     pub(super) fn record_repeatable(&mut self, about: impl Into<String>, text: String) {
-        self.push(Effect::Decision { about: about.into(), text, folds: true });
+        self.record(about.into(), text, true);
+    }
+
+    fn record(&mut self, about: String, text: String, folds: bool) {
+        let subject = format!("decided about {about}");
+        self.out.log_limited(LogLevel::Debug, &subject, format!("{subject}: {text}"));
+        self.out.push(Effect::Decision { about, text, folds });
     }
 
     pub(super) fn trace_sent(&mut self, kind: &'static str, request_id: Option<&RequestId>, peer: &str) {
-        self.push(Effect::Trace { out: true, kind, request_id: request_id.cloned(), peer: peer.to_owned() });
+        self.out.notice(Notice::Trace { out: true, kind, request_id: request_id.cloned(), peer: peer.to_owned() });
     }
 
     pub(super) fn trace_received(&mut self, kind: &'static str, request_id: Option<&RequestId>, peer: &str) {
-        self.push(Effect::Trace { out: false, kind, request_id: request_id.cloned(), peer: peer.to_owned() });
-    }
-
-    pub(super) fn log(&mut self, level: LogLevel, text: String) {
-        self.push(Effect::Log { level, text });
+        self.out.notice(Notice::Trace { out: false, kind, request_id: request_id.cloned(), peer: peer.to_owned() });
     }
 
     /// How much longer than the lease an owner waits for a worker that is lent now.

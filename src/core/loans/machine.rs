@@ -7,10 +7,11 @@ use super::borrower::Borrower;
 use super::context::Context;
 use super::owner::{Borrows, Owner};
 use super::{
-    Asked, Candidate, Effect, Guest, LoanConfig, LocalMaster, Neighbour, Proposal, Saturation, Token, Unagreed,
+    Asked, Candidate, Effect, Guest, LoanConfig, LocalMaster, Neighbour, Notice, Proposal, Saturation, Token, Unagreed,
 };
 use crate::core::LinkId;
 use crate::core::links::Reply;
+use crate::core::machine::Machine;
 use crate::time::Time;
 use crate::wire::{
     Epoch, LentWorker, LoanAction, LoanAnswer, LoanDone, LoanId, LoanState, LoanView, LoansAnswer, Release,
@@ -71,35 +72,11 @@ impl Loans {
         }
     }
 
-    /// Reports the answer to an [`Effect::Act`], which was a RENEW or a RECALL.
+    /// Reports the answer to an [`Notice::Act`], which was a RENEW or a RECALL.
     pub(in crate::core) fn done_by(&mut self, token: Token, done: LoanDone, now: Time) {
         if !self.owner.recall_done(&mut self.ctx, token) {
             self.borrower.renewed(&mut self.ctx, token, done, now);
         }
-    }
-
-    /// Does what is due.
-    pub(in crate::core) fn tick(&mut self, now: Time) {
-        self.owner.tick(&mut self.ctx, now);
-        self.borrower.tick(&mut self.ctx, now);
-    }
-
-    /// When [`Loans::tick`] is due, or when [`Loans::wants_neighbours`] may become true.
-    pub(in crate::core) fn deadline(&self) -> Option<Time> {
-        [self.owner.deadline(), self.borrower.deadline()].into_iter().flatten().min()
-    }
-
-    /// Corrects deadlines after a pause: this process did not run for `lost`, until now. The leases of guests kept
-    /// running, so those that are over end at once. Deadlines for answers from others move by `lost`. Leases of lent
-    /// workers are not shortened.
-    pub(in crate::core) fn excuse(&mut self, lost: Duration, now: Time) {
-        self.owner.excuse(&self.ctx, lost);
-        self.borrower.excuse(&mut self.ctx, lost, now);
-    }
-
-    /// The next action for the node, in order.
-    pub(in crate::core) fn poll_effect(&mut self) -> Option<Effect> {
-        self.ctx.poll()
     }
 
     /// What the farm tells a native guest that registers or refreshes: its owner, epoch, loan and remaining lease,
@@ -166,7 +143,7 @@ impl Loans {
         self.borrower.recalled(&mut self.ctx, reply, from, action, now);
     }
 
-    /// Handles the answer to an [`Effect::GiveBack`]. An unrequested `RELEASE_COMPLETED` comes here, too, with any
+    /// Handles the answer to an [`Notice::GiveBack`]. An unrequested `RELEASE_COMPLETED` comes here, too, with any
     /// token.
     pub(in crate::core) fn release_answered(&mut self, token: Token, answer: ReleaseAnswer, now: Time) {
         self.borrower.release_answered(&mut self.ctx, token, answer, now);
@@ -186,7 +163,7 @@ impl Loans {
     }
 
     /// Passes in this owner's loans that the ledger holds as begun and not ended. The node calls this after a start and
-    /// then regularly. Loans from before a crash, which are unknown here, are ended in the ledger: at once if the
+    /// when they change. Loans from before a crash, which are unknown here, are ended in the ledger: at once if the
     /// worker is home (`here`), otherwise when it comes home or its time is over.
     pub(in crate::core) fn in_ledger(&mut self, loans: &[LentWorker], here: impl Fn(&ServerId) -> bool, now: Time) {
         self.owner.in_ledger(&mut self.ctx, loans, here, now);
@@ -346,12 +323,6 @@ impl Loans {
     pub(in crate::core) fn guests(&self) -> impl Iterator<Item = (&ServerId, &ServerId)> {
         self.borrower.owners()
     }
-
-    /// Panics if the state is inconsistent.
-    pub(in crate::core) fn check_invariants(&self) {
-        self.owner.check_invariants();
-        self.borrower.check_invariants();
-    }
 }
 
 /// The numbers of workers that `LOANS` shows. Each worker is in at most one of them. A worker that is reserved for a
@@ -364,4 +335,35 @@ pub(in crate::core) struct Counts {
     pub(in crate::core) lent: u64,
     /// Workers of other masters that are here.
     pub(in crate::core) borrowed: u64,
+}
+
+impl Machine for Loans {
+    type Notice = Notice;
+
+    /// When [`Loans::tick`] is due, or when [`Loans::wants_neighbours`] may become true.
+    fn deadline(&self) -> Option<Time> {
+        [self.owner.deadline(), self.borrower.deadline()].into_iter().flatten().min()
+    }
+
+    fn tick(&mut self, now: Time) {
+        self.owner.tick(&mut self.ctx, now);
+        self.borrower.tick(&mut self.ctx, now);
+    }
+
+    /// Corrects deadlines after a pause: this process did not run for `lost`, until now. The leases of guests kept
+    /// running, so those that are over end at once. Deadlines for answers from others move by `lost`. Leases of lent
+    /// workers are not shortened.
+    fn excuse(&mut self, lost: Duration, now: Time) {
+        self.owner.excuse(&self.ctx, lost);
+        self.borrower.excuse(&mut self.ctx, lost, now);
+    }
+
+    fn check_invariants(&self) {
+        self.owner.check_invariants();
+        self.borrower.check_invariants();
+    }
+
+    fn poll_effect(&mut self) -> Option<Effect> {
+        self.ctx.out.pop()
+    }
 }

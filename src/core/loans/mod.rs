@@ -26,7 +26,7 @@
 //!   so no epoch is used twice and no order needs a write of its own.
 //! - **A borrower may only send a guest home.** That order carries the epoch of the loan that it ends and its
 //!   [`NativeMove::loan_id`](crate::wire::NativeMove). The owner then welcomes the worker with a new epoch
-//!   ([`Effect::AtHome`]), which outranks any older order that arrives late.
+//!   ([`Notice::AtHome`]), which outranks any older order that arrives late.
 //! - **The user of a worker stops before its owner expects it to.** The borrower counts the lease from when it *sent*
 //!   the request or renewal, the worker from when it *asked* the borrower for its terms, and the owner from when it
 //!   *answered*. The owner also adds a margin of a twentieth, because clocks run at different speeds. The worker takes
@@ -78,10 +78,10 @@ mod tests;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::LinkId;
 use super::links::Reply;
-use super::{LinkId, LogLevel};
 use crate::wire::{
-    Address, Body, Epoch, EventKind, LoanAction, LoanId, LoanRecord, LoanRequest, Release, ReleaseAnswer, RequestId,
+    Address, Epoch, EventKind, LoanAction, LoanId, LoanRecord, LoanRequest, Release, ReleaseAnswer, RequestId,
     Returned, ServerId, ServiceName, WorkerMove,
 };
 
@@ -156,7 +156,7 @@ pub(super) struct LocalMaster {
 }
 
 /// Identifies a request to another master. Tokens are never reused. The node reports exactly one result for each,
-/// unless [`Effect::Drop`] cancels it.
+/// unless [`Notice::Drop`] cancels it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Token(pub(super) u64);
 
@@ -308,11 +308,13 @@ pub(super) struct Party {
     pub(super) address: Option<Address>,
 }
 
-/// An action for the node. The node carries out effects in order.
+type Effect = super::machine::Effect<Notice>;
+
+/// What [`Loans`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Effect {
+pub(super) enum Notice {
     /// Ask this master for workers. The result comes as [`Loans::answered`] or [`Loans::failed`], unless
-    /// [`Effect::Drop`] cancels it.
+    /// [`Notice::Drop`] cancels it.
     Ask {
         token: Token,
         to: Party,
@@ -323,7 +325,7 @@ pub(super) enum Effect {
         request: LoanRequest,
     },
     /// Send a renewal to an owner, or a recall to a borrower. The result comes as [`Loans::done_by`] or
-    /// [`Loans::failed`], unless [`Effect::Drop`] cancels it.
+    /// [`Loans::failed`], unless [`Notice::Drop`] cancels it.
     Act {
         token: Token,
         to: Party,
@@ -332,7 +334,7 @@ pub(super) enum Effect {
         action: LoanAction,
     },
     /// Send `COMMAND_RELEASE` to an owner. The result comes as [`Loans::release_answered`] or [`Loans::failed`], unless
-    /// [`Effect::Drop`] cancels it.
+    /// [`Notice::Drop`] cancels it.
     GiveBack { token: Token, to: Party, release: Release },
     /// Cancel a request: its answer is not needed any more. Close the connection if it was opened for this request.
     Drop { token: Token },
@@ -343,10 +345,6 @@ pub(super) enum Effect {
         request_id: Option<RequestId>,
         returned: Returned,
     },
-    /// Answer a request.
-    Answer { reply: Reply, body: Body },
-    /// Drop a request without an answer: its link is gone.
-    Unanswered { reply: Reply },
     /// Send `RELEASE_COMPLETED` on `link`. If the link is gone, send it to the peer `to`, if that is known. Each worker
     /// of a `COMMAND_RELEASE` is reported in exactly one of these.
     Completed {
@@ -374,7 +372,7 @@ pub(super) enum Effect {
         /// One sentence.
         reason: String,
     },
-    /// This worker is home: put this epoch into its welcome. An [`Effect::Order`] may follow at once.
+    /// This worker is home: put this epoch into its welcome. An [`Notice::Order`] may follow at once.
     AtHome {
         worker: ServerId,
         /// Higher than all epochs before.
@@ -389,14 +387,8 @@ pub(super) enum Effect {
         /// One sentence.
         reason: String,
     },
-    /// The lease of this guest has changed; see [`Loans::terms`].
-    Lease {
-        worker: ServerId,
-        /// How much longer the guest may be used. `None`: open-ended.
-        rest: Option<Duration>,
-    },
-    /// Publish an event.
-    Event {
+    /// A loan has changed. The node adds the numbers of workers to `detail`, and publishes the event.
+    Changed {
         kind: EventKind,
         /// The worker that it is about, if any.
         worker: Option<ServerId>,
@@ -415,15 +407,4 @@ pub(super) enum Effect {
         /// The other master.
         peer: String,
     },
-    /// Record a decision and its reason in the list that `WHY` shows.
-    Decision {
-        /// The id of a worker, peer or loan.
-        about: String,
-        /// One sentence.
-        text: String,
-        /// Repeatable: replaces the last decision about the same subject if that one was repeatable, too.
-        folds: bool,
-    },
-    /// Write a line to the log.
-    Log { level: LogLevel, text: String },
 }

@@ -18,12 +18,13 @@ use std::net::IpAddr;
 use stateright::{Checker, Model, Property};
 
 use super::{
-    Asked, Candidate, Effect, Guest, LoanConfig, Loans, LocalMaster, Need, Neighbour, Proposal, Saturation, Token,
-    Unagreed,
+    Asked, Candidate, Effect, Guest, LoanConfig, Loans, LocalMaster, Need, Neighbour, Notice, Proposal, Saturation,
+    Token, Unagreed,
 };
-use crate::core::LinkId;
 use crate::core::links::Reply;
+use crate::core::machine::Machine;
 use crate::core::rng::Rng;
+use crate::core::{LinkId, Output};
 use crate::time::Time;
 use crate::wire::{
     Body, Epoch, LoanAction, LoanAnswer, LoanDone, LoanId, LoanRecord, LoanRequest, MoveKind, Returned, ServerId,
@@ -277,8 +278,8 @@ impl World {
     fn carry_out(&mut self, master: usize, effect: Effect) {
         let (other, life) = (1 - master, self.boots[master]);
         match effect {
-            Effect::Ask { token, .. } => self.send(other, Said::Ask(life, token)),
-            Effect::Act { token, action, .. } => match action {
+            Effect::Notice(Notice::Ask { token, .. }) => self.send(other, Said::Ask(life, token)),
+            Effect::Notice(Notice::Act { token, action, .. }) => match action {
                 LoanAction::Renew { loans } => self.send(other, Said::Renew(life, token, loans)),
                 LoanAction::Recall { loan_id, epoch, .. } => {
                     self.recalled = true;
@@ -286,7 +287,7 @@ impl World {
                 }
                 action => panic!("{action:?}"),
             },
-            Effect::Notify { returned, .. } => self.send(other, Said::Returned(returned.loan_id)),
+            Effect::Notice(Notice::Notify { returned, .. }) => self.send(other, Said::Returned(returned.loan_id)),
             Effect::Answer { reply, body } => {
                 let token = Token(reply.turn.map_or(0, Turn::number));
                 let said = match body {
@@ -305,29 +306,34 @@ impl World {
                     self.send(other, said);
                 }
             }
-            Effect::Propose { proposal, record: LoanRecord::Lend(_) } => self.proposed.push(proposal),
-            Effect::Propose { proposal, record: LoanRecord::End { .. } } => {
+            Effect::Notice(Notice::Propose { proposal, record: LoanRecord::Lend(_) }) => self.proposed.push(proposal),
+            Effect::Notice(Notice::Propose { proposal, record: LoanRecord::End { .. } }) => {
                 self.with(master, |loans| loans.agreed(proposal, Ok(1), NOW));
             }
-            Effect::Reserve { .. } => self.reserved = true,
-            Effect::Free { .. } => self.reserved = false,
-            Effect::Order { order, .. } => self.tell(B, MoveKind::Redirect, order.native.unwrap()),
-            Effect::Release { order, .. } => self.tell(A, MoveKind::Return, order.native.unwrap()),
-            Effect::TakeBack { epoch, .. } => {
+            Effect::Notice(Notice::Reserve { .. }) => self.reserved = true,
+            Effect::Notice(Notice::Free { .. }) => self.reserved = false,
+            Effect::Notice(Notice::Order { order, .. }) => self.tell(B, MoveKind::Redirect, order.native.unwrap()),
+            Effect::Notice(Notice::Release { order, .. }) => self.tell(A, MoveKind::Return, order.native.unwrap()),
+            Effect::Notice(Notice::TakeBack { epoch, .. }) => {
                 self.reserved = false;
                 if self.worker.at == Some(B) {
                     self.worker.orders.push_back(Order { away: false, epoch, loan_id: None, ends: false });
                 }
             }
-            Effect::AtHome { epoch, .. } => {
+            Effect::Notice(Notice::AtHome { epoch, .. }) => {
                 // The worker reads the welcome before anything else.
                 if self.worker.at == Some(B) && self.worker.seen.is_none_or(|seen| seen < epoch) {
                     (self.worker.seen, self.worker.works, self.worker.target) = (Some(epoch), epoch, None);
                 }
             }
-            Effect::GiveBack { .. } | Effect::Completed { .. } => panic!("{effect:?}"),
-            Effect::Drop { .. } | Effect::Stop { .. } | Effect::Lease { .. } | Effect::Unanswered { .. } => {}
-            Effect::Event { .. } | Effect::Trace { .. } | Effect::Decision { .. } | Effect::Log { .. } => {}
+
+            Effect::Notice(Notice::Drop { .. }) | Effect::Notice(Notice::Stop { .. }) | Effect::Unanswered { .. } => {}
+            Effect::Notice(Notice::Changed { .. })
+            | Effect::Notice(Notice::Trace { .. })
+            | Effect::Decision { .. }
+            | Effect::Output(Output::Log { .. })
+            | Effect::LogLimited { .. } => {}
+            other => panic!("unexpected between native masters: {other:?}"),
         }
     }
 

@@ -13,11 +13,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{
-    Asked, Candidate, Effect, Guest, LoanConfig, Loans, LocalMaster, Need, Neighbour, Party, Proposal, Saturation,
-    Token, Unagreed,
+    Asked, Candidate, Effect, Guest, LoanConfig, Loans, LocalMaster, Need, Neighbour, Notice, Party, Proposal,
+    Saturation, Token, Unagreed,
 };
-use crate::core::LinkId;
 use crate::core::links::Reply;
+use crate::core::machine::Machine;
+use crate::core::{LinkId, Output};
 use crate::time::Time;
 use crate::wire::{
     Address, Body, Epoch, EventKind, LentWorker, LoanAction, LoanAnswer, LoanDone, LoanId, LoanRecord, LoanRequest,
@@ -159,10 +160,12 @@ impl Harness {
         let mut rest = Vec::new();
         while let Some(effect) = self.loans.poll_effect() {
             match effect {
-                Effect::Event { kind, detail, .. } => self.events.push((kind, detail)),
-                Effect::Trace { out, kind, request_id, peer } => self.traces.push((out, kind, request_id, peer)),
+                Effect::Notice(Notice::Changed { kind, detail, .. }) => self.events.push((kind, detail)),
+                Effect::Notice(Notice::Trace { out, kind, request_id, peer }) => {
+                    self.traces.push((out, kind, request_id, peer))
+                }
                 Effect::Decision { text, .. } => self.decisions.push(text),
-                Effect::Log { .. } => {}
+                Effect::Output(Output::Log { .. }) | Effect::LogLimited { .. } => {}
                 effect => rest.push(effect),
             }
         }
@@ -197,7 +200,7 @@ impl Harness {
         let mut rest = Vec::new();
         for effect in effects {
             match effect {
-                Effect::Propose { proposal, .. } => self.loans.agreed(proposal, Ok(9), self.now),
+                Effect::Notice(Notice::Propose { proposal, .. }) => self.loans.agreed(proposal, Ok(9), self.now),
                 effect => rest.push(effect),
             }
         }
@@ -223,7 +226,7 @@ fn refusal_of(effects: &[Effect]) -> &str {
 
 fn orders(effects: &[Effect]) -> Vec<(ServerId, WorkerMove)> {
     let orders = effects.iter().filter_map(|effect| match effect {
-        Effect::Order { worker, order } => Some((worker.clone(), order.clone())),
+        Effect::Notice(Notice::Order { worker, order }) => Some((worker.clone(), order.clone())),
         _ => None,
     });
     orders.collect()
@@ -231,7 +234,7 @@ fn orders(effects: &[Effect]) -> Vec<(ServerId, WorkerMove)> {
 
 fn proposals(effects: &[Effect]) -> Vec<(Proposal, LoanRecord)> {
     let all = effects.iter().filter_map(|effect| match effect {
-        Effect::Propose { proposal, record } => Some((*proposal, record.clone())),
+        Effect::Notice(Notice::Propose { proposal, record }) => Some((*proposal, record.clone())),
         _ => None,
     });
     all.collect()
@@ -239,7 +242,7 @@ fn proposals(effects: &[Effect]) -> Vec<(Proposal, LoanRecord)> {
 
 fn actions(effects: &[Effect]) -> Vec<(Token, Party, LoanAction)> {
     let all = effects.iter().filter_map(|effect| match effect {
-        Effect::Act { token, to, action, .. } => Some((*token, to.clone(), action.clone())),
+        Effect::Notice(Notice::Act { token, to, action, .. }) => Some((*token, to.clone(), action.clone())),
         _ => None,
     });
     all.collect()
@@ -247,7 +250,7 @@ fn actions(effects: &[Effect]) -> Vec<(Token, Party, LoanAction)> {
 
 fn asks(effects: &[Effect]) -> Vec<(Token, ServerId, u32)> {
     let all = effects.iter().filter_map(|effect| match effect {
-        Effect::Ask { token, to, request, .. } => Some((*token, to.peer.clone(), request.needed)),
+        Effect::Notice(Notice::Ask { token, to, request, .. }) => Some((*token, to.peer.clone(), request.needed)),
         _ => None,
     });
     all.collect()

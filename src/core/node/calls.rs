@@ -1,13 +1,13 @@
 //! CALL and REDIRECT: finds nodes and workers that can serve a call, and asks them.
 
 use super::Node;
-use crate::core::calls::{CallKey, Candidate, Effect, Place};
+use crate::core::calls::{CallKey, Candidate, Notice, Place};
 use crate::core::links::Reply;
 use crate::core::{LinkId, Outcome, Output, Run};
 use crate::time::Time;
 use crate::wire::{
-    Attempt, Body, Call, CallAnswer, ErrorAnswer, ErrorCode, INSTANCES_PAGE, Instance, JobOrder, MAX_HOPS,
-    MAX_SERVICES, Message, Place as Where, Redirect, RequestId, ServiceName, ServiceOffer, Watch,
+    Attempt, Body, Call, ErrorAnswer, ErrorCode, INSTANCES_PAGE, Instance, JobOrder, MAX_HOPS, MAX_SERVICES, Message,
+    Place as Where, Redirect, RequestId, ServiceName, ServiceOffer, Watch,
 };
 
 /// A hot node redirects clients only to a peer whose score is lower by this much, in thousandths. Below that, the extra
@@ -69,7 +69,7 @@ impl Node {
             },
             None => {
                 let reason = if busy { "no neighbour is less busy" } else { "this node is not busy" };
-                let target = self.address_on(reply.link);
+                let target = self.directory().address_on(reply.link);
                 Redirect { task: "REDIRECT".to_owned(), target, hops, reason: reason.to_owned() }
             }
         };
@@ -157,26 +157,16 @@ impl Node {
         }
     }
 
-    /// Carries out the effects of the state machine for calls. Returns whether there were any.
-    pub(super) fn carry_out_calls(&mut self, now: Time) -> bool {
-        let effects = self.calls.take_effects();
-        let any = !effects.is_empty();
-        for effect in effects {
-            match effect {
-                Effect::Try { call, at, request } => self.try_call(call, &at, request, now),
-                Effect::Stop { call, at } => match at {
-                    Place::Here => self.outputs.push_back(Output::StopRun { run: call.run() }),
-                    Place::Worker(_) => self.farm.call_stop(&call.job_id()),
-                    // The peer stops the call by itself at the same deadline.
-                    Place::Peer(_) => {}
-                },
-                Effect::Done { reply, result, served_by, ignored: reason } => {
-                    self.reply(&reply, Body::CallAnswer(Box::new(CallAnswer { result, served_by, reason })));
-                }
-                Effect::Failed { reply, error } => self.reply_error(&reply, error),
-            }
+    pub(super) fn on_calls(&mut self, notice: Notice, now: Time) {
+        match notice {
+            Notice::Try { call, at, request } => self.try_call(call, &at, request, now),
+            Notice::Stop { call, at } => match at {
+                Place::Here => self.outputs.push_back(Output::StopRun { run: call.run() }),
+                Place::Worker(_) => self.farm.call_stop(&call.job_id()),
+                // The peer stops the call by itself at the same deadline.
+                Place::Peer(_) => {}
+            },
         }
-        any
     }
 
     fn try_call(&mut self, call: CallKey, at: &Place, request: Call, now: Time) {
@@ -191,7 +181,11 @@ impl Node {
                 let attempt = Attempt { job_id: call.job_id(), attempt: 1 };
                 let order = JobOrder { attempt, call: true, service, method, params, timeout, output: Watch::No };
                 if !self.farm.call(worker, order, now) {
-                    self.calls.refused(call, self.no_call_here(), now);
+                    self.calls.refused(
+                        call,
+                        ErrorAnswer::new("CALL", ErrorCode::NoService, "that worker is gone"),
+                        now,
+                    );
                 }
             }
             Place::Peer(link) => {
@@ -222,7 +216,8 @@ mod tests {
     use super::*;
     use crate::core::{Config, Identity, Input, LoadConfig, LoadSample, Outcome, QueueConfig};
     use crate::wire::{
-        Durability, GroupPresence, HeartbeatAnswer, Json, LoadReport, Permille, Presence, Role, ServerId, Submit,
+        CallAnswer, Durability, GroupPresence, HeartbeatAnswer, Json, LoadReport, Permille, Presence, Role, ServerId,
+        Submit,
     };
 
     fn id(text: &str) -> ServerId {

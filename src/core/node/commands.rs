@@ -18,19 +18,6 @@ const SHELL: &str = "shell";
 const OPTION: &str = "start the worker with --allow-exec-from-anybody to run them all the same";
 
 impl Node {
-    /// Whether this node is reachable from other machines.
-    fn is_open(&self) -> bool {
-        let told = self.config.advertise.as_ref().is_some_and(|address| !address.is_loopback());
-        told || !self.config.bind.ip().to_canonical().is_loopback()
-    }
-
-    /// Tells a new worker whether this master is reachable from other machines.
-    pub(super) fn say_open(&self, body: &mut Body) {
-        if let Body::WorkerWelcome(welcome) = body {
-            welcome.open = Some(self.is_open());
-        }
-    }
-
     /// Handles the welcome of this worker's master.
     pub(super) fn welcomed(&mut self, link: LinkId, welcome: &WorkerWelcome) {
         let is_far = self.links.get(link).is_some_and(|link| !link.remote.ip().to_canonical().is_loopback());
@@ -59,7 +46,7 @@ impl Node {
         );
         let outcome = Outcome::Failed { detail: detail.clone(), result: None, retry: false };
         worker.finished(run.run, outcome, now);
-        self.log_often(LogLevel::Warn, "refused commands", format!("a command is refused: {detail}"), now);
+        self.log_limited(LogLevel::Warn, "refused commands", format!("a command is refused: {detail}"), now);
     }
 
     /// Refuses work from a node that this node has called. A node that serves only its own machine still calls others,
@@ -74,6 +61,6 @@ impl Node {
     /// offers only to its own machine.
     pub(super) fn withholds(&self, call: &Call, link: LinkId) -> bool {
         let is_near = || self.links.get(link).is_some_and(|link| link.remote.ip().to_canonical().is_loopback());
-        call.service.as_str() == SHELL && self.is_open() && is_near()
+        call.service.as_str() == SHELL && self.config.is_open() && is_near()
     }
 }

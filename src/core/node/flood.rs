@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::Node;
 use crate::core::LogLevel;
+use crate::core::machine::{Effect, Machine, Outbox};
 use crate::time::Time;
 use crate::wire::{EventKind, RequestId, ServerId};
 
@@ -93,11 +94,12 @@ impl Count {
 pub(super) struct Floods {
     of: BTreeMap<Subject, Count>,
     all: Count,
+    out: Outbox<()>,
 }
 
 impl Default for Floods {
     fn default() -> Floods {
-        Floods { of: BTreeMap::new(), all: Count::new(LogLevel::Info) }
+        Floods { of: BTreeMap::new(), all: Count::new(LogLevel::Info), out: Outbox::default() }
     }
 }
 
@@ -133,16 +135,35 @@ impl Floods {
         }
         told
     }
+}
 
-    /// When the next count is due.
-    pub(super) fn deadline(&self) -> Option<Time> {
+impl Machine for Floods {
+    type Notice = ();
+    const RUNS_WHILE_STOPPING: bool = true;
+
+    fn deadline(&self) -> Option<Time> {
         self.of.values().chain([&self.all]).filter_map(Count::due).min()
+    }
+
+    fn tick(&mut self, now: Time) {
+        for (subject, level, untold) in self.take_due(now) {
+            let more = format!("and {untold} more like it");
+            match subject {
+                Subject::Lines(of) => self.out.log(level, format!("{of}: {more}")),
+                Subject::Refusals(peer) => self.out.event(EventKind::LoanRefused, Some(peer), more),
+                Subject::Rest => self.out.log(level, format!("and {untold} more lines of various kinds")),
+            }
+        }
+    }
+
+    fn poll_effect(&mut self) -> Option<Effect<()>> {
+        self.out.pop()
     }
 }
 
 impl Node {
     /// Logs a line that others can cause as often as they like. `of` names its kind in the line with the count.
-    pub(super) fn log_often(&mut self, level: LogLevel, of: &str, text: String, now: Time) {
+    pub(super) fn log_limited(&mut self, level: LogLevel, of: &str, text: String, now: Time) {
         if self.floods.tells(Subject::Lines(of.to_owned()), level, now) {
             self.log(level, text);
         }
@@ -155,29 +176,13 @@ impl Node {
         let text = format!("{what}, request_id {mark}");
         // Renewals repeat as long as a loan lasts.
         let level = if kind.starts_with("loans_renew") { LogLevel::Debug } else { LogLevel::Info };
-        self.log_often(level, &what, text, now);
+        self.log_limited(level, &what, text, now);
     }
 
     /// Emits LOAN_REFUSED, limited like log lines, because a peer may ask again and again.
     pub(super) fn refusal(&mut self, peer: ServerId, detail: String, now: Time) {
         if self.floods.tells(Subject::Refusals(peer.clone()), LogLevel::Info, now) {
             self.event(EventKind::LoanRefused, Some(peer), None, detail);
-        }
-    }
-
-    /// Reports the counts that are due.
-    pub(super) fn tell_floods(&mut self, now: Time) {
-        for (subject, level, untold) in self.floods.take_due(now) {
-            match subject {
-                Subject::Lines(of) => self.log(level, format!("{of}: and {untold} more like it")),
-                Subject::Refusals(peer) => {
-                    let detail = format!("and {untold} more like it");
-                    self.event(EventKind::LoanRefused, Some(peer), None, detail);
-                }
-                Subject::Rest => {
-                    self.log(level, format!("and {untold} more lines of various kinds"));
-                }
-            }
         }
     }
 }

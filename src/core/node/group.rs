@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use super::Node;
+use super::ownership::ADOPTION;
 use crate::core::election::PeerMessage;
-use crate::core::group::{AgreementConfig, Effect, Entropy, Group, GroupStanding, GroupView, LocalNode, is_forwarded};
-use crate::core::{LinkId, Output, StoredGroup};
+use crate::core::group::{AgreementConfig, Entropy, Group, GroupStanding, GroupView, LocalNode, Notice, is_forwarded};
+use crate::core::{LinkId, StoredGroup};
 use crate::time::Time;
-use crate::wire::{Address, Body, ErrorAnswer, ErrorCode, GroupPresence, RequestId, Turn};
+use crate::wire::{Body, ErrorAnswer, ErrorCode, GroupPresence, RequestId};
 
 impl Node {
     /// Makes this master take part in agreement, starting from the stored state. Call it once, before the first input.
@@ -27,12 +28,13 @@ impl Node {
         let own = LocalNode {
             server_id: self.identity.server_id.clone(),
             name: self.identity.name.clone(),
-            address: self.own_address(),
+            address: self.directory().own_address(),
             group: self.config.group.clone(),
         };
         let times = (self.config.timeout, self.config.forget);
         let group = Group::new(settings, own, times, stored, Entropy::new(entropy), seed, now)?;
         self.group = Some(Box::new(group));
+        self.ledger_check.due = Some(now);
         self.registry.ask_doubles();
         self.carry_out(now);
         Ok(())
@@ -79,23 +81,12 @@ impl Node {
         }
     }
 
-    /// The address of this node for others, as far as it is known without a link: the advertised one, otherwise the
-    /// bound one. For a wildcard, this end of a link to another master.
-    pub(super) fn own_address(&self) -> Address {
-        let bound = Address::of(self.config.bind);
-        if let Some(advertise) = &self.config.advertise {
-            return advertise.clone();
-        }
-        let link = self.registry.native_links().find(|_| bound.is_wildcard());
-        link.map_or(bound, |link| self.address_on(link))
-    }
-
     /// Shows the group the current state of the peers if it is due.
     pub(super) fn look_for_group(&mut self, now: Time) {
         if self.stopped || !self.group.as_ref().is_some_and(|group| group.wants_look(now)) {
             return;
         }
-        let (mut view, address) = (self.registry.masters_seen(), self.own_address());
+        let (mut view, address) = (self.registry.masters_seen(), self.directory().own_address());
         let load = self.load.report();
         view.own_load = (load.pending, load.workers);
         if let Some(group) = &mut self.group {
@@ -196,44 +187,29 @@ impl Node {
         true
     }
 
-    /// Carries out the effects of the group. Returns whether there were any.
-    pub(super) fn carry_out_group(&mut self, now: Time) -> bool {
-        let mut any = false;
-        while let Some(effect) = self.group.as_mut().and_then(|group| group.poll_effect()) {
-            any = true;
-            match effect {
-                Effect::Send { link, message } => self.send(link, message),
-                Effect::Close(link) => {
-                    self.forget_link(link, "another process has its id", now);
-                    self.outputs.push_back(Output::Close { link });
+    pub(super) fn on_group(&mut self, notice: Notice, now: Time) {
+        match notice {
+            Notice::Watch(address) => self.registry.watch(&address, now),
+            Notice::Unwatch(address) => {
+                if !self.config.peers.contains(&address) {
+                    self.registry.unwatch(&address);
                 }
-                Effect::Answer { reply, body } if reply.link == LinkId::OWN => {
-                    self.group_answered_itself(reply.turn.map_or(0, Turn::number), &body, now);
-                }
-                Effect::Answer { reply, body } => self.reply(&reply, body),
-                Effect::Write { ticket, write } => self.outputs.push_back(Output::WriteGroup { ticket, write }),
-                Effect::Watch(address) => self.registry.watch(&address, now),
-                Effect::Unwatch(address) => {
-                    if !self.config.peers.contains(&address) {
-                        self.registry.unwatch(&address);
-                    }
-                }
-                Effect::Itself(link) => self.registry.is_self(link, now),
-                Effect::Hurry => self.registry.hurry(now),
-                Effect::Event { kind, server_id, detail } => self.event(kind, server_id, None, detail),
-                Effect::Log { level, text } => self.log(level, text),
-                Effect::Setting { name, value } => self.apply_setting(name, value),
-                Effect::Adopted(adoptions) => self.adopted(adoptions, now),
             }
+            Notice::Itself(link) => self.registry.is_self(link, now),
+            Notice::Hurry => self.registry.hurry(now),
+            Notice::Setting { name, value } => self.apply_setting(name, value),
+            Notice::Adopted(adoptions) => self.adopted(adoptions, now),
+            Notice::Answered { mark: ADOPTION, body } => self.adoption_answered(&body, now),
+            Notice::Answered { mark, body } => self.proposal_answered(mark, &body, now),
+            Notice::LoansChanged => self.check_ledger_soon(now),
         }
-        any
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{Config, Identity, Input, QueueConfig};
+    use crate::core::{Config, Identity, Input, Output, QueueConfig};
     use crate::wire::{Durability, EventKind, ServerId, ServiceName, SettingName, Submit};
 
     fn node() -> Node {

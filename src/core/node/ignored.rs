@@ -47,7 +47,7 @@ impl Node {
         let Some(peer) = self.links.get(link).map(|link| link.remote.ip().to_canonical().to_string()) else { return };
         self.trace(false, "request_help", refusal.id.as_ref(), &peer, now);
         let text = format!("a request for workers from {peer} is refused: {why}: `{line}`");
-        self.log_often(LogLevel::Warn, &format!("unreadable requests for workers from {peer}"), text, now);
+        self.log_limited(LogLevel::Warn, &format!("unreadable requests for workers from {peer}"), text, now);
         let mut body = refusal.body;
         if let Body::LoanAnswer(answer) = &mut body {
             let (LoanAnswer::Accepted { master, .. } | LoanAnswer::Rejected { master, .. }) = &mut **answer;

@@ -1,15 +1,37 @@
 //! The identity of this node and the nodes that it knows: HEARTBEAT, LEAVE, HELLO, NODES, EVENTS.
 
 use super::Node;
-use crate::core::LinkId;
+use crate::core::registry::Notice;
 use crate::core::report::Reports;
+use crate::core::{LinkId, Output};
 use crate::time::Time;
 use crate::wire::{
-    Address, Body, Dialect, ErrorAnswer, ErrorCode, Heartbeat, HeartbeatAnswer, HelloAnswer, Listens, MAX_LINE_BYTES,
-    NODES_PAGE, NodeEntry, NodesAnswer, NodesQuery, Presence, RequestId, Role, ServerId,
+    Address, Body, Dialect, ErrorAnswer, ErrorCode, EventKind, Heartbeat, HeartbeatAnswer, HelloAnswer, Listens,
+    MAX_LINE_BYTES, Message, NODES_PAGE, NodeEntry, NodesAnswer, NodesQuery, Presence, RequestId, Role, ServerId,
 };
 
 impl Node {
+    pub(super) fn on_registry(&mut self, notice: Notice, now: Time) {
+        match notice {
+            Notice::Ask { link, sequence } => {
+                let presence = Some(Box::new(self.presence(link)));
+                let sender = Some(self.identity.server_id.clone());
+                let body = Body::Heartbeat(Heartbeat { sender, presence, listens: None });
+                let message = Message { id: RequestId::new(sequence.to_string()), body };
+                self.outputs.push_back(Output::Send { link, message });
+            }
+            Notice::Changed { kind, server_id, address, detail } => {
+                self.master_news(kind, &address, now);
+                if let (EventKind::PeerTimeout | EventKind::PeerLeft, Some(peer), Some(loans)) =
+                    (kind, &server_id, &mut self.loans)
+                {
+                    loans.peer_timeout(peer, now);
+                }
+                self.event(kind, server_id, Some(address), detail);
+            }
+        }
+    }
+
     pub(super) fn heartbeat(&mut self, link: LinkId, id: Option<RequestId>, heartbeat: Heartbeat, now: Time) {
         self.heartbeats = self.heartbeats.saturating_add(1);
         let native = heartbeat.presence.is_some();
@@ -19,7 +41,8 @@ impl Node {
         let Some(remote) = self.links.get(link).map(|link| link.remote) else { return };
         if let Some((worker, listens)) = heartbeat.listens.map(|listens| *listens)
             && self.worker.is_none()
-            && let Some(Listens { host: Some(host), port }) = self.checked_listen_address(Some(listens), remote.ip())
+            && let Some(Listens { host: Some(host), port }) =
+                self.directory().checked_listen_address(Some(listens), remote.ip())
         {
             self.farm.listens_at(worker, Address { host, port }, now);
         }
@@ -58,7 +81,7 @@ impl Node {
             interval: self.config.interval,
             timeout: self.config.timeout,
             supervisor: self.config.supervisor.clone(),
-            supervisor_reached: self.reports.as_ref().and_then(Reports::reached),
+            supervisor_reached: self.reports.as_deref().and_then(Reports::reached),
         }
     }
 
@@ -97,25 +120,12 @@ impl Node {
         Presence {
             server_id: self.identity.server_id.clone(),
             name: self.identity.name.clone(),
-            address: self.address_on(link),
+            address: self.directory().address_on(link),
             role: self.config.role,
             group: self.config.group.clone(),
             group_presence: self.group_presence(),
             load: self.load.report(),
             services: self.known_services(),
-        }
-    }
-
-    /// The address that others are told to call: the advertised one, otherwise the bound one. For a wildcard, this end
-    /// of the link.
-    pub(super) fn address_on(&self, link: LinkId) -> Address {
-        if let Some(advertise) = &self.config.advertise {
-            return advertise.clone();
-        }
-        let bound = Address::of(self.config.bind);
-        match self.links.get(link) {
-            Some(link) if bound.is_wildcard() => Address { port: bound.port, ..Address::of(link.local) },
-            _ => bound,
         }
     }
 }

@@ -1,17 +1,16 @@
-//! Handles job requests of clients, assigns jobs to workers, and tells clients about results.
+//! Handles job requests of clients, and tells them about results.
 
 use std::time::Duration;
 
 use super::Node;
 use super::waiters::{MAX_WAITERS, Until, Waiter};
-use crate::core::farm::WorkerKey;
 use crate::core::links::Reply;
-use crate::core::queue::{self, Finish, Submitted};
-use crate::core::{JobNumber, LogLevel, Outcome, Output};
+use crate::core::queue::{Notice, Submitted};
+use crate::core::{JobNumber, LogLevel};
 use crate::time::Time;
 use crate::wire::{
-    Attempt, Body, ErrorAnswer, ErrorCode, JobAnswer, JobRef, JobStatus, JobTask, JobsAnswer, JobsQuery, Json,
-    MAX_HOPS, MAX_WAIT, Redirect, ResultQuery, ServerId, ServiceName, Submit, Watch,
+    Body, ErrorAnswer, ErrorCode, JobAnswer, JobRef, JobStatus, JobTask, JobsAnswer, JobsQuery, Json, MAX_HOPS,
+    MAX_WAIT, Redirect, ResultQuery, ServiceName, Submit, Watch,
 };
 
 /// How long a client without a timeout of its own waits until its change is on disk. A busy disk needs less, and
@@ -45,7 +44,7 @@ impl Node {
             return self.reply_error(&reply, Self::stopping("SUBMIT"));
         }
         let long = |since: Time| since + NO_HELP <= now;
-        let helpless = self.saturated_since.is_some_and(long) && self.helped.is_none_or(long);
+        let helpless = self.load.saturated_since().is_some_and(long) && self.helped.is_none_or(long);
         if submit.follow && submit.hops < MAX_HOPS && helpless {
             let better = self.registry.masters().into_iter().find(|neighbour| !neighbour.presence.load.saturated);
             if let Some(neighbour) = better {
@@ -253,114 +252,49 @@ impl Node {
         }
     }
 
-    /// Answers clients whose wait has timed out. A state that is not durable is not reported: these clients wait until
-    /// it is, or until the disk counts as slow.
-    pub(super) fn tick_waiters(&mut self, now: Time) {
-        while let Some(number) = self.waiters.due(now) {
-            let over = |waiter: &Waiter| matches!(waiter.until, Until::Ended(at) | Until::Settled(at) if at <= now);
-            for mut waiter in self.waiters.take(number, over) {
-                if self.queue.is_settled(number) {
-                    self.answer_waiter(number, &waiter, now);
-                } else if let Some(error) = self.unstored(number, waiter.task) {
-                    self.reply_error(&waiter.reply, error);
-                } else if let Some(at) = self.queue.slow_at().filter(|at| *at > now) {
-                    waiter.until = Until::Settled(at);
-                    self.waiters.add(number, waiter);
-                } else {
-                    let error = self.too_slow(number, waiter.task, now);
-                    self.reply_error(&waiter.reply, error);
-                }
-            }
+    /// Answers a client whose wait has timed out. A state that is not durable is not reported: the client waits until it
+    /// is, or until the disk counts as slow.
+    pub(super) fn on_wait_over(&mut self, (number, waiter): (JobNumber, Waiter), now: Time) {
+        if self.queue.is_settled(number) {
+            self.answer_waiter(number, &waiter, now);
+        } else if let Some(error) = self.unstored(number, waiter.task) {
+            self.reply_error(&waiter.reply, error);
+        } else if let Some(at) = self.queue.slow_at().filter(|at| *at > now) {
+            self.waiters.add(number, Waiter { until: Until::Settled(at), ..waiter });
+        } else {
+            self.reply_error(&waiter.reply, self.too_slow(number, waiter.task, now));
         }
     }
 
-    /// Why a job waits for a worker, in one sentence. `None` if it does not.
-    pub(super) fn why_queued(&self, number: JobNumber) -> Option<String> {
-        let ahead = self.queue.ahead_of(number)?;
-        let (_, service, method) = self.queue.pair_of(number)?;
-        Some(self.why_waits(service, method, ahead))
-    }
-
-    /// Why a job of this method waits, with `ahead` jobs before it.
-    fn why_waits(&self, service: &ServiceName, method: &ServiceName, ahead: usize) -> String {
-        let census = self.farm.census(service, method);
-        let ahead = match ahead {
-            0 => "it is next".to_owned(),
-            1 => "1 job ahead of it".to_owned(),
-            more => format!("{more} jobs ahead of it"),
-        };
-        match (census.offering, census.alive, census.idle) {
-            (0, _, _) => format!("waits: no worker offers the service `{service}`"),
-            (1, 0, _) => format!("waits: the only worker that offers `{service}` is not ALIVE"),
-            (offering, 0, _) => format!("waits: {offering} workers offer `{service}`, none of them is ALIVE"),
-            (_, 1, 0) if census.draining == 1 => {
-                format!("waits: the only worker that offers `{service}` is draining")
+    pub(super) fn on_queue(&mut self, notice: Notice, now: Time) {
+        match notice {
+            Notice::Accepted(number) => {
+                self.may_assign = true;
+                self.answer_ready_waiters(number, now);
             }
-            (_, alive, 0) if census.draining == alive => {
-                format!("waits: all {alive} workers that offer `{service}` are draining")
-            }
-            (_, 1, 0) if census.promised == 1 => {
-                format!("waits: the only worker that offers `{service}` is promised to another master")
-            }
-            (_, alive, 0) if census.promised == alive => {
-                format!("waits: all {alive} workers that offer `{service}` are promised to other masters")
-            }
-            (_, alive, 0) if census.quarantined >= alive => {
-                format!("waits: all {alive} workers that offer `{service}` are quarantined")
-            }
-            (_, alive, 0) if census.quarantined + census.draining >= alive => {
-                format!("waits: all {alive} workers that offer `{service}` are quarantined or draining")
-            }
-            (_, alive, 0) if census.quarantined + census.draining + census.promised >= alive => format!(
-                "waits: all {alive} workers that offer `{service}` are quarantined, draining or promised to other masters"
-            ),
-            (_, 1, 0) => format!("waits: the only worker that offers `{service}` is busy; {ahead}"),
-            (_, alive, 0) if census.promised > 0 => format!(
-                "waits: {alive} workers offer `{service}`; those that are not quarantined, draining or promised to other masters are busy; {ahead}"
-            ),
-            (_, alive, 0) if census.quarantined + census.draining > 0 => format!(
-                "waits: {alive} workers offer `{service}`; those that are not quarantined or draining are busy; {ahead}"
-            ),
-            (_, 2, 0) => format!("waits: 2 workers offer `{service}`, both busy; {ahead}"),
-            (_, alive, 0) => format!("waits: {alive} workers offer `{service}`, all busy; {ahead}"),
-            (..) => "waits: a worker is about to get it".to_owned(),
-        }
-    }
-
-    /// Carries out the effects of the queue.
-    pub(super) fn carry_out_queue(&mut self, now: Time) {
-        while let Some(effect) = self.queue.poll_effect() {
-            match effect {
-                queue::Effect::Write { ticket, write } => self.outputs.push_back(Output::Write { ticket, write }),
-                queue::Effect::Accepted(number) => {
-                    self.may_assign = true;
-                    self.answer_ready_waiters(number, now);
+            Notice::Refused { number, error } => {
+                for waiter in self.waiters.take(number, |_| true) {
+                    let error = ErrorAnswer { task: waiter.task.as_str().to_owned(), ..error.clone() };
+                    self.reply_error(&waiter.reply, error);
                 }
-                queue::Effect::Refused { number, error } => {
-                    for waiter in self.waiters.take(number, |_| true) {
-                        let error = ErrorAnswer { task: waiter.task.as_str().to_owned(), ..error.clone() };
-                        self.reply_error(&waiter.reply, error);
-                    }
+            }
+            Notice::Settled(number) => {
+                for attempt in self.unacknowledged.remove(&number).unwrap_or_default() {
+                    self.farm.recorded(&attempt);
                 }
-                queue::Effect::Settled(number) => {
-                    for attempt in self.unacknowledged.remove(&number).unwrap_or_default() {
-                        self.farm.recorded(&attempt);
-                    }
-                    self.may_assign = true;
-                    self.answer_ready_waiters(number, now);
+                self.may_assign = true;
+                self.answer_ready_waiters(number, now);
+            }
+            Notice::Unwanted { attempt, worker, reason } => {
+                self.farm.unwanted(&worker, &attempt, reason, now);
+                self.may_assign = true;
+            }
+            Notice::Ended { kind, mut detail, worker } => {
+                if let Some(known) = worker.and_then(|worker| self.farm.describe(&worker)) {
+                    detail.push_str("; ");
+                    detail.push_str(&known);
                 }
-                queue::Effect::Unwanted { attempt, worker, reason } => {
-                    self.farm.unwanted(&worker, &attempt, reason, now);
-                    self.may_assign = true;
-                }
-                queue::Effect::Event { kind, mut detail, worker } => {
-                    if let Some(known) = worker.and_then(|worker| self.farm.describe(&worker)) {
-                        detail.push_str("; ");
-                        detail.push_str(&known);
-                    }
-                    self.event(kind, None, None, detail);
-                }
-                queue::Effect::Log { level, text } => self.log(level, text),
+                self.event(kind, None, None, detail);
             }
         }
     }
@@ -376,84 +310,6 @@ impl Node {
         if told && ended {
             self.queue.told(number);
         }
-    }
-
-    /// Records the end of an attempt, as reported by its worker.
-    pub(super) fn attempt_ended(&mut self, attempt: Attempt, worker: &ServerId, outcome: Outcome, now: Time) {
-        if let Some(lending) = &mut self.lending {
-            lending.loans.done(worker, now);
-        }
-        match self.queue.finish(&attempt, worker, outcome, now) {
-            Finish::Late => self.farm.recorded(&attempt),
-            Finish::Recorded(number) if self.queue.is_settled(number) => self.farm.recorded(&attempt),
-            Finish::Recorded(number) => self.unacknowledged.entry(number).or_default().push(attempt),
-        }
-        self.may_assign = true;
-    }
-
-    /// Assigns jobs to idle workers, the most urgent first.
-    pub(super) fn dispatch(&mut self, now: Time) {
-        if !(std::mem::take(&mut self.may_assign) | self.farm.changed()) || self.stopped {
-            return;
-        }
-        // If the next job is of the same kind as the last one and the same worker is still the best choice, the search
-        // is skipped.
-        let mut row: Option<(queue::Pair, WorkerKey, usize)> = None;
-        loop {
-            let again = row.as_mut().filter(|(.., left)| *left > 0).and_then(|(pair, worker, left)| {
-                let (_, number) = self.queue.most_urgent().filter(|(first, _)| first == pair)?;
-                *left -= 1;
-                Some((number, *worker))
-            });
-            let (number, worker) = match again {
-                Some(found) => found,
-                None => {
-                    self.farm.settle_loose();
-                    let Some((number, worker)) = self.next_assignment() else { break };
-                    row = self
-                        .queue
-                        .pair_of(number)
-                        .map(|(pair, service, method)| (pair, worker, self.farm.in_a_row(worker, service, method) - 1));
-                    (number, worker)
-                }
-            };
-            let Some(id) = self.farm.id_of(worker) else { break };
-            let Some(mut order) = self.queue.start(number, id, now) else { break };
-            order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
-            self.farm.assign(worker, order, now);
-        }
-    }
-
-    /// The most urgent job for which a worker has room, and that worker. Searches either the services with waiting jobs
-    /// or those with idle workers, whichever are fewer, because thousands of jobs may wait for workers that never come.
-    fn next_assignment(&self) -> Option<(JobNumber, WorkerKey)> {
-        if self.queue.waiting_lanes() <= self.farm.kinds_with_room() {
-            self.next_by_waiting()
-        } else {
-            self.next_by_room()
-        }
-    }
-
-    fn next_by_waiting(&self) -> Option<(JobNumber, WorkerKey)> {
-        self.queue.waiting().find_map(|(service, method, number)| self.assignment(service, method, number))
-    }
-
-    fn next_by_room(&self) -> Option<(JobNumber, WorkerKey)> {
-        let heads = self.farm.services_with_room().flat_map(|service| {
-            let heads = self.queue.heads_of(service);
-            heads
-                .filter_map(move |(method, urgency, number)| Some((urgency, self.assignment(service, method, number)?)))
-        });
-        heads.min_by_key(|(urgency, _)| *urgency).map(|(_, found)| found)
-    }
-
-    fn assignment(
-        &self,
-        service: &ServiceName,
-        method: &ServiceName,
-        number: JobNumber,
-    ) -> Option<(JobNumber, WorkerKey)> {
-        Some((number, self.farm.pick(service, method)?))
     }
 
     /// Logs what was restored from disk. Called before the first input.
@@ -486,8 +342,9 @@ fn waiter(reply: Reply, task: JobTask, wait: Option<Duration>, output: Watch, no
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{Config, Identity, Input, LinkId, QueueConfig};
-    use crate::wire::{Durability, JobStatus, Message, NativeWorker, ServiceOffer, WorkerAlive};
+    use crate::core::machine::Machine;
+    use crate::core::{Config, Identity, Input, LinkId, Output, QueueConfig};
+    use crate::wire::{Attempt, Durability, JobStatus, Message, NativeWorker, ServerId, ServiceOffer, WorkerAlive};
     use proptest::prelude::*;
 
     fn node(durability: Durability) -> Node {
@@ -875,7 +732,7 @@ mod tests {
             node.handle(Input::LinkOpened { link: LinkId(link), local: near, remote: near }, Time::ZERO);
         }
         (0..2).for_each(|_| drop(says(&mut node, 2, Body::Submit(Box::new(job("nobody", "run"))), Time::ZERO)));
-        assert!(node.saturated_since.is_some());
+        assert!(node.load.saturated_since().is_some());
         let sent_on = |node: &mut Node, at: u64| {
             pass(node, at);
             let submit = Submit { follow: true, ..job("nobody", "run") };

@@ -12,25 +12,12 @@ use crate::wire::ServiceName;
 const TELL_EVERY: Duration = Duration::from_millis(100);
 
 /// The last report.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct ReportedLoad {
     load: Saturation,
     at: Time,
     /// Whether workers were borrowed at that time.
     borrowing: bool,
-    /// Whether something may have changed since.
-    stale: bool,
-}
-
-impl ReportedLoad {
-    pub(super) fn new(now: Time) -> ReportedLoad {
-        ReportedLoad { load: Saturation::default(), at: now, borrowing: false, stale: false }
-    }
-
-    /// When changes since the last report must be reported.
-    pub(super) fn deadline(&self) -> Option<Time> {
-        self.stale.then(|| self.at + TELL_EVERY)
-    }
 }
 
 impl Node {
@@ -38,11 +25,13 @@ impl Node {
     /// waiting jobs, so a change of that number alone is reported only every [`TELL_EVERY`].
     pub(super) fn tell_loans_load(&mut self, now: Time) {
         let load = self.saturation(Vec::new());
-        let Some(lending) = &mut self.lending else { return };
-        let borrowing = lending.loans.is_borrowing();
-        let turned = borrowing != lending.reported.borrowing || !load.differs_only_in_jobs(&lending.reported.load);
-        if !turned && now.since(lending.reported.at) < TELL_EVERY {
-            lending.reported.stale |= load.saturated || borrowing || load.pending != lending.reported.load.pending;
+        let Some(loans) = &mut self.loans else { return };
+        let borrowing = loans.is_borrowing();
+        let turned = borrowing != self.reported.borrowing || !load.differs_only_in_jobs(&self.reported.load);
+        if !turned && now.since(self.reported.at) < TELL_EVERY {
+            if load.saturated || borrowing || load.pending != self.reported.load.pending {
+                self.load_report.due = Some(self.reported.at + TELL_EVERY);
+            }
             return;
         }
         self.tell_loans_load_now(now);
@@ -50,15 +39,16 @@ impl Node {
 
     /// Like [`Node::tell_loans_load`], but without delay.
     pub(super) fn tell_loans_load_now(&mut self, now: Time) {
-        let Some(borrowing) = self.lending.as_ref().map(|lending| lending.loans.is_borrowing()) else { return };
+        let Some(borrowing) = self.loans.as_ref().map(|loans| loans.is_borrowing()) else { return };
         // The waiting services matter only when they decide which master is asked or which guest goes home.
         let counts = borrowing || self.load.report().saturated;
         let load = self.saturation(if counts { self.needs() } else { Vec::new() });
-        let Some(lending) = &mut self.lending else { return };
-        let told = ReportedLoad { load: load.clone(), at: now, borrowing, stale: false };
-        let before = std::mem::replace(&mut lending.reported, told);
+        let Some(loans) = &mut self.loans else { return };
+        let told = ReportedLoad { load: load.clone(), at: now, borrowing };
+        self.load_report.due = None;
+        let before = std::mem::replace(&mut self.reported, told);
         if before.load != load {
-            lending.loans.load(load, now);
+            loans.load(load, now);
         }
     }
 
@@ -85,12 +75,12 @@ impl Node {
             waiting.sort();
         }
         let mut stranded: BTreeSet<&ServiceName> = waiting.iter().map(|(service, _)| service).collect();
-        for worker in self.farm.own().filter(|worker| !worker.draining) {
+        for service in self.farm.own_services() {
             // Usually the first few workers offer all services.
             if stranded.is_empty() {
                 break;
             }
-            worker.services.iter().for_each(|offer| _ = stranded.remove(&offer.name));
+            stranded.remove(service);
         }
         let own: Vec<bool> = waiting.iter().map(|(service, _)| !stranded.contains(service)).collect();
         let all = waiting.into_iter().zip(own);
@@ -103,8 +93,10 @@ mod tests {
     use std::net::SocketAddr;
 
     use super::*;
-    use crate::core::loans::{Effect, LoanConfig, Neighbour};
-    use crate::core::{Config, Durability, Identity, Input, LinkId, LoadConfig, Output, QueueConfig};
+    use crate::core::loans::{LoanConfig, Neighbour, Notice};
+    use crate::core::machine::{Effect, Machine};
+    use crate::core::{Config, Identity, Input, LinkId, LoadConfig, Output, QueueConfig};
+    use crate::wire::Durability;
     use crate::wire::{
         Body, Epoch, Json, LoanAnswer, LoanId, Message, MoveKind, NativeWorker, OfferTerms, OfferedWorker, ServerId,
         ServiceOffer, Submit, WhyQuery, WorkerAlive,
@@ -206,7 +198,7 @@ mod tests {
         let mut node = master(2000);
         submit(&mut node, "query", at(1_000));
         submit(&mut node, "query", at(1_010));
-        let pending = |node: &Node| node.lending.as_ref().unwrap().reported.load.pending;
+        let pending = |node: &Node| node.reported.load.pending;
         assert_eq!((pending(&node), node.load.report().pending), (1, 2));
         let due = node.deadline().unwrap();
         assert_eq!(due, at(1_100));
@@ -235,7 +227,7 @@ mod tests {
 
     /// B has promised the worker `w` to A for this loan, at the start.
     fn promised(node: &mut Node, loan: &LoanId) {
-        let loans = &mut node.lending.as_mut().unwrap().loans;
+        let loans = node.loans.as_mut().unwrap();
         let needs = vec![Need { service: service("query"), waiting: 3, own: true }];
         let saturated = Saturation { saturated: true, pending: 3, capacity: 2, needs, ..Saturation::default() };
         loans.load(saturated, Time::ZERO);
@@ -254,7 +246,7 @@ mod tests {
         };
         loans.neighbours(vec![known], Time::ZERO);
         let token = std::iter::from_fn(|| loans.poll_effect()).find_map(|effect| match effect {
-            Effect::Ask { token, .. } => Some(token),
+            Effect::Notice(Notice::Ask { token, .. }) => Some(token),
             _ => None,
         });
         let epoch = Epoch { generation: 0, counter: 7 };

@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::core::LinkId;
-use crate::core::loans::Token;
-use crate::wire::{Address, Message, RequestId, ServerId};
+use super::Node;
+use crate::core::loans::{Party, Token};
+use crate::core::{LinkId, LogLevel, Output};
+use crate::time::Time;
+use crate::wire::{Address, Body, LoanAnswer, Message, RequestId, ServerId, WorkerMove};
 
 /// Time limit for opening a connection. Whoever waits for the answer has a timeout of its own.
-pub(super) const DIAL: Duration = Duration::from_secs(5);
+const DIAL: Duration = Duration::from_secs(5);
 
 /// The most connections for single requests at a time. Each loan to a foreign master needs one now and then.
 const MAX_DIALLED: usize = 256;
@@ -146,12 +148,167 @@ impl OutgoingRequests {
     }
 }
 
-/// How to reach the receiver of a message.
-pub(super) enum Route {
-    /// Over this native link.
-    Link(LinkId),
-    /// Over a new connection to this address.
-    Dial(Address),
+impl Node {
+    /// Whether a message on a link that this master opened answers one of its requests. If so, it is handled here.
+    pub(super) fn outgoing_answered(&mut self, link: LinkId, id: Option<&RequestId>, body: &Body, now: Time) -> bool {
+        let answers = matches!(
+            body,
+            Body::LoanAnswer(_) | Body::LoanDone(_) | Body::ReleaseAnswer(_) | Body::Error(_) | Body::StatusAck(_)
+        );
+        let Some(loans) = self.loans.as_mut().filter(|_| answers) else { return false };
+        // On a connection of its own it can only be this answer. Some programs give each message a new ID.
+        let marked_anew = matches!(body, Body::LoanAnswer(_)) && self.outgoing.is_dialled(link);
+        let id = id.filter(|_| !marked_anew);
+        let Some((waits, done_with)) = self.outgoing.answered(link, id) else { return false };
+        match (waits, body.clone()) {
+            (AnswerTo::Nobody, _) => {}
+            (AnswerTo::Worker(worker), Body::StatusAck(_)) => self.farm.called(&worker, Ok(()), now),
+            (AnswerTo::Worker(worker), _) => self.farm.called(&worker, Err("unexpected answer"), now),
+            (AnswerTo::Loans(token), Body::LoanAnswer(answer)) => loans.answered(token, *answer, now),
+            (AnswerTo::Loans(token), Body::LoanDone(done)) => loans.done_by(token, *done, now),
+            (AnswerTo::Loans(token), Body::ReleaseAnswer(answer)) => loans.release_answered(token, *answer, now),
+            (AnswerTo::Loans(token), Body::Error(error)) => {
+                loans.not_understood(token, &format!("{}: {}", error.code.as_str(), error.detail), now);
+            }
+            (AnswerTo::Loans(token), _) => loans.failed(token, "the answer is a bare ACK", now),
+        }
+        if let Some(link) = done_with {
+            self.hang_up(link);
+        }
+        true
+    }
+
+    /// The receiver of a request about loans sent something that is not an answer.
+    pub(super) fn outgoing_failed(&mut self, link: LinkId, reason: &str, now: Time) {
+        let Some(loans) = &mut self.loans else { return };
+        let Some(token) = self.outgoing.failed(link) else { return };
+        loans.failed(token, reason, now);
+        self.hang_up(link);
+    }
+
+    /// Logs an answer on a long-lived link that nobody waits for any more.
+    pub(super) fn late_answer(&mut self, link: LinkId, id: Option<&RequestId>, body: &Body, now: Time) {
+        let kind = match body {
+            Body::LoanAnswer(answer) => match **answer {
+                LoanAnswer::Accepted { .. } => "response_accepted",
+                LoanAnswer::Rejected { .. } => "response_rejected",
+            },
+            Body::LoanDone(done) if done.action == "RENEW" => "loans_renewed",
+            _ => "loans_recalled",
+        };
+        let peer = self.registry.peer_of(link).map_or_else(|| "somebody".to_owned(), ToString::to_string);
+        self.trace(false, kind, id, &peer, now);
+        let text = format!("{kind} of {peer} is ignored: it came too late, or was not requested");
+        self.log_limited(LogLevel::Info, &format!("{kind} of {peer} that nobody waits for"), text, now);
+    }
+
+    /// The connection for a single request is open: sends the request.
+    pub(super) fn outgoing_opened(&mut self, link: LinkId) {
+        let Some((message, waits)) = self.outgoing.opened(link) else {
+            return;
+        };
+        self.trace_sent(link, &message);
+        self.send(link, message);
+        if !waits {
+            self.hang_up(link);
+        }
+    }
+
+    /// A link was closed or could not be opened: tells whoever waits for an answer on it.
+    pub(super) fn outgoing_closed(&mut self, link: LinkId, reason: &str, now: Time) {
+        let unsaid = self.outgoing.unsaid(link).map(|message| message.body.clone());
+        if let Some(Body::Returned(returned)) = unsaid {
+            let text = format!("notify_worker_returned for {} could not be sent: {reason}", returned.worker);
+            self.log_limited(LogLevel::Warn, "notify_worker_returned that could not be sent", text, now);
+        }
+        let Some(loans) = &mut self.loans else { return };
+        let said = self.outgoing.unsaid(link).is_none();
+        match self.outgoing.closed(link) {
+            Some(AnswerTo::Loans(token)) if said => loans.not_understood(token, reason, now),
+            Some(AnswerTo::Loans(token)) => loans.failed(token, reason, now),
+            // Some workers read the order, close the connection and go, without an answer.
+            Some(AnswerTo::Worker(worker)) if said => {
+                loans.may_not_have_read(&worker, now);
+                self.farm.called(&worker, Ok(()), now);
+            }
+            Some(AnswerTo::Worker(worker)) => self.farm.called(&worker, Err(reason), now),
+            Some(AnswerTo::Nobody) | None => {}
+        }
+        for token in self.outgoing.lost(link) {
+            loans.failed(token, reason, now);
+        }
+        loans.link_closed(link, now);
+    }
+
+    /// Calls a foreign worker to tell it where to go.
+    pub(super) fn call_worker(&mut self, worker: ServerId, address: Address, order: WorkerMove, now: Time) {
+        let mut message = Message::plain(Body::Move(Box::new(order)));
+        self.mark_order(&mut message.id, &message.body);
+        if let Err(why) = self.dial(AnswerTo::Worker(worker.clone()), address, message) {
+            self.farm.called(&worker, Err(why), now);
+        }
+    }
+
+    /// Closes the connection on which a worker was called, because nobody waits for its answer any more.
+    pub(super) fn hang_up_worker(&mut self, worker: ServerId) {
+        let link = self.outgoing.hang_up(&AnswerTo::Worker(worker));
+        if let Some(link) = link {
+            self.hang_up(link);
+        }
+    }
+
+    /// Sends a message to another master, over `link` or the native link if there is one, otherwise over a new
+    /// connection. If that is impossible, the loans learn it by the token.
+    pub(super) fn send_to_master(
+        &mut self,
+        token: Option<Token>,
+        to: &Party,
+        link: Option<LinkId>,
+        message: Message,
+        now: Time,
+    ) -> Result<(), &'static str> {
+        let link = link.or_else(|| self.registry.native_link_to(&to.peer));
+        if let Some(link) = link.filter(|link| self.links.get(*link).is_some()) {
+            if let (Some(token), Some(id)) = (token, &message.id) {
+                self.outgoing.share(token, link, id.clone());
+            }
+            self.trace_sent(link, &message);
+            self.send(link, message);
+            return Ok(());
+        }
+        let address =
+            to.address.clone().or_else(|| self.directory().standing_of(&to.peer).map(|(.., address)| address));
+        let sent =
+            address.ok_or("its address is unknown").and_then(|address| self.dial(token.into(), address, message));
+        if let (Err(why), Some(token), Some(loans)) = (sent, token, &mut self.loans) {
+            loans.failed(token, why, now);
+        }
+        sent
+    }
+
+    fn dial(&mut self, answer_to: AnswerTo, address: Address, message: Message) -> Result<(), &'static str> {
+        let link = self.outgoing.dial(answer_to, message).ok_or("too many connections for loans are open")?;
+        self.outputs.push_back(Output::Open { link, address, within: DIAL });
+        Ok(())
+    }
+
+    /// Closes the connection of a single request, which no state machine knows.
+    pub(super) fn hang_up(&mut self, link: LinkId) {
+        self.links.closed(link);
+        self.outputs.push_back(Output::Close { link });
+    }
+
+    /// Logs `notify_worker_returned` when it is sent. It gets no answer, so this is the only trace of it.
+    fn trace_sent(&mut self, link: LinkId, message: &Message) {
+        if let Body::Returned(returned) = &message.body
+            && let Some(to) = self.links.get(link).map(|link| link.remote)
+        {
+            let mark = message.id.as_ref().map_or("none", RequestId::as_str);
+            let worker = &returned.worker;
+            let text = format!("loan message notify_worker_returned to {to}, request_id {mark}: worker {worker}");
+            self.log(LogLevel::Info, text);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Protects the node from a state machine that stays due.
+//! The time of a node: its next deadline, suspensions of the process, and state machines that stay due.
 //!
 //! After a tick at a time `now`, no deadline may be at or before `now`. Otherwise the node would be ticked again and again
 //! without a pause. That is a bug of the state machine: a debug build panics, and the simulator reports it. A release build
@@ -9,10 +9,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Node;
-use crate::core::report::Reports;
+use crate::core::machine::Machine;
 use crate::core::timeline::earlier;
 use crate::core::{Input, JobNumber, LogLevel};
-use crate::time::Time;
+use crate::time::{Seconds, Time};
+
+/// If an input comes this much later than the announced deadline, the process was suspended or starved. A smaller delay
+/// only means that it was busy. The limit is never longer than a heartbeat interval.
+const PAUSE: Duration = Duration::from_millis(500);
 
 /// Pause after the first tick that left a machine due. It doubles with each further one in a row.
 const PAUSE_FIRST: Duration = Duration::from_millis(1);
@@ -26,9 +30,14 @@ const FOLLOWING: usize = 8;
 /// The most doublings of the pause: about a second.
 const MOST_DOUBLINGS: u32 = 10;
 
-/// The machines that were still due after a tick.
+/// What the node knows about its own progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Progress {
+    /// Wake up at this time even if nothing else is due, so that a suspension of the process is noticed within an
+    /// interval.
+    pulse: Time,
+    /// Delays before this time were already counted as a suspension.
+    excused: Time,
     /// Machines that are held back, by name.
     stuck: BTreeMap<&'static str, Stuck>,
     /// What the last tick has left due, in one sentence.
@@ -47,6 +56,10 @@ struct Stuck {
 }
 
 impl Progress {
+    pub(super) fn new(pulse: Time, now: Time) -> Progress {
+        Progress { pulse, excused: now, ..Progress::default() }
+    }
+
     /// The deadline of this machine, or the end of its pause if that is later.
     fn deadline(&self, machine: &'static str, due: Option<Time>) -> Option<Time> {
         match self.stuck.get(machine) {
@@ -88,8 +101,26 @@ impl Node {
     /// When to pass [`Input::Tick`] at the latest. `None` if nothing is due without another input.
     pub fn deadline(&self) -> Option<Time> {
         debug_assert!(!self.unsettled, "unsettled work may have a deadline");
-        let all = self.deadlines().into_iter();
-        all.map(|(machine, due)| self.progress.deadline(machine, due)).fold(None, earlier)
+        // A node that calls nobody cannot misjudge a silence, so it needs no regular wake-up.
+        let pulse = self.registry.deadline().filter(|_| !self.stopped).map(|_| self.progress.pulse);
+        self.deadlines().iter().map(|(machine, due)| self.progress.deadline(machine, *due)).fold(pulse, earlier)
+    }
+
+    /// Moves on to a later time. If the last deadline was missed by far, this process did not run, and that time must not
+    /// count as silence of the peers.
+    pub(super) fn advance(&mut self, now: Time) {
+        let lost = self.deadline().map_or(Duration::ZERO, |due| now.since(due.max(self.progress.excused)));
+        if lost > PAUSE.min(self.config.interval) {
+            self.progress.excused = now;
+            self.excuse_machines(lost, now);
+            let lost = Seconds(lost);
+            let text = format!("this process was suspended for {lost} s; this time does not count as silence of peers");
+            self.log(LogLevel::Info, text);
+        }
+        self.now = now;
+        if self.progress.pulse <= now {
+            self.progress.pulse = now + self.config.interval;
+        }
     }
 
     /// What the last tick has wrongly left due, for tests. `None` if nothing.
@@ -121,7 +152,7 @@ impl Node {
 
     /// The deadlines after a tick. The queue does due work in batches, so that a node with a million jobs still
     /// answers. As long as its front changes, it is not stuck, and the rest waits for the next tick.
-    fn left_due(&mut self) -> [(&'static str, Option<Time>); 12] {
+    fn left_due(&mut self) -> [(&'static str, Option<Time>); Node::MACHINES] {
         let mut deadlines = self.deadlines();
         let front = self.queue.front();
         if self.progress.queue.replace(front) != Some(front)
@@ -130,32 +161,6 @@ impl Node {
             *due = None;
         }
         deadlines
-    }
-
-    /// The deadline of each machine, by name.
-    fn deadlines(&self) -> [(&'static str, Option<Time>); 12] {
-        if self.ended {
-            return [("node", None); 12];
-        }
-        // A stopped node that only waits for the disk does not run these machines, so their deadlines would stay due
-        // for ever.
-        let runs = |due: Option<Time>| due.filter(|_| !self.stopped);
-        // A node that calls nobody cannot misjudge a silence, so it needs no regular wake-up.
-        let calls = self.registry.deadline().map(|due| due.min(self.pulse));
-        [
-            ("registry", runs(calls)),
-            ("farm", runs(self.farm.deadline())),
-            ("look at guests", runs(self.guests_deadline())),
-            ("report to the supervisor", runs(self.reports.as_ref().map(Reports::deadline))),
-            ("lending", runs(self.loans_deadline())),
-            ("group", runs(self.group.as_ref().and_then(|group| group.deadline()))),
-            (QUEUE, self.queue.deadline()),
-            ("answer to who waits for a job", self.waiters.deadline()),
-            ("calls of services", self.calls.deadline()),
-            ("load", self.load.deadline()),
-            ("count of repeated events", self.floods.deadline()),
-            ("worker", self.worker.as_ref().and_then(|worker| worker.deadline())),
-        ]
     }
 }
 

@@ -1,14 +1,11 @@
 //! Reports to the supervisor, with the same figures as `LOAD`, `WORKERS`, `LOANS`, `JOBS` and `NODES` at that moment.
 
-use std::collections::BTreeMap;
-
 use super::Node;
 use crate::core::Output;
 use crate::core::report::{REPORT_EVERY, ReportNews};
 use crate::time::{Seconds, Time};
 use crate::wire::{
-    BorrowedWorker, EventKind, MasterReport, NeighbourReport, Permille, Role, ServerId, Status, TasksReport,
-    ThresholdsReport, WorkersReport, quote,
+    EventKind, MasterReport, NeighbourReport, Permille, Role, Status, TasksReport, ThresholdsReport, quote,
 };
 
 /// A threshold that is never reached.
@@ -53,7 +50,7 @@ impl Node {
         MasterReport {
             server_id: self.identity.server_id.clone(),
             cpu: load.cpu,
-            workers: self.workers_report(now),
+            workers: self.roster().report(),
             tasks: TasksReport { pending: load.pending, running: load.running, completed, failed, oldest },
             thresholds: ThresholdsReport {
                 max_tasks: config.capacity,
@@ -65,15 +62,6 @@ impl Node {
         }
     }
 
-    fn workers_report(&self, now: Time) -> WorkersReport {
-        let lent = self.lending.iter().flat_map(|lending| lending.loans.lent());
-        let lent = lent.map(|(_, borrower)| BorrowedWorker { out: true, peer: borrower.to_string() });
-        let guests = self.guests_here().into_values();
-        let guests = guests.map(|owner| BorrowedWorker { out: false, peer: owner.to_owned() });
-        let away_from_home = lent.chain(guests).collect();
-        WorkersReport { home: self.worker_counts().local, away_from_home, ..self.farm.figures(now) }
-    }
-
     fn neighbours_report(&self, now: Time) -> Vec<NeighbourReport> {
         // Foreign nodes do not state their role. They count as masters, because nobody configures a worker as a peer.
         let masters = self.registry.view(now).into_iter().filter(|entry| entry.role != Some(Role::Worker));
@@ -83,14 +71,6 @@ impl Node {
             silent: entry.last_seen,
         });
         neighbours.collect()
-    }
-
-    /// The guests here, each with its owner. Includes workers that have registered but not asked for work yet, and
-    /// orphans without a loan.
-    fn guests_here(&self) -> BTreeMap<&ServerId, &str> {
-        let coming = self.lending.iter().flat_map(|lending| lending.loans.guests());
-        let coming = coming.filter(|(worker, _)| self.farm.is_borrowed(worker).is_none());
-        self.farm.owners().chain(coming.map(|(worker, owner)| (worker, owner.as_str()))).collect()
     }
 }
 
@@ -104,8 +84,8 @@ mod tests {
         Command, Config, Identity, Input, LinkId, LoadConfig, LoadSample, LoanConfig, QueueConfig, WorkerConfig,
     };
     use crate::wire::{
-        Attempt, Body, Durability, Event, HeartbeatAnswer, JobsAnswer, LoanState, LoansAnswer, Message, NodesQuery,
-        WorkerState, WorkerView, decode,
+        Attempt, Body, BorrowedWorker, Durability, Event, HeartbeatAnswer, JobsAnswer, LoanState, LoansAnswer, Message,
+        NodesQuery, ServerId, WorkerState, WorkerView, WorkersReport, decode,
     };
 
     fn at(ms: u64) -> Time {

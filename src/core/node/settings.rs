@@ -81,7 +81,7 @@ impl Node {
         }
         // Computed from all settings each time, so that all members get the same result whatever the order of changes
         // and restarts.
-        let loans = self.lending.as_ref().map_or_else(LoanConfig::default, |lending| lending.own.clone());
+        let loans = self.loan_options.clone();
         let mut options = Options { load: self.config.load.clone(), loans, forget: self.config.forget };
         self.agreed.iter().for_each(|(name, number)| options.set(*name, *number));
         // The agreed capacity may be below this node's own release threshold.
@@ -91,8 +91,8 @@ impl Node {
             return self.log(LogLevel::Warn, what);
         }
         self.load.configure(options.load);
-        if let Some(lending) = &mut self.lending {
-            lending.loans.configure(options.loans);
+        if let Some(loans) = &mut self.loans {
+            loans.configure(options.loans);
         }
         if let Some(group) = &mut self.group {
             group.forget_after(options.forget.max(self.config.timeout));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::links::Reply;
+use crate::core::machine::{Effect, Machine, Outbox};
 use crate::core::pages::Pages;
 use crate::core::timeline::Timeline;
 use crate::core::{JobNumber, LinkId};
@@ -50,6 +51,7 @@ pub(super) struct Waiters {
     count: usize,
     /// How many of the clients want the output of their job.
     watching: usize,
+    out: Outbox<(JobNumber, Waiter)>,
 }
 
 /// The clients that wait for one job. Usually only the one that submitted it.
@@ -191,13 +193,8 @@ impl Waiters {
     }
 
     /// A job with a client whose wait has timed out.
-    pub(super) fn due(&self, now: Time) -> Option<JobNumber> {
+    fn due(&self, now: Time) -> Option<JobNumber> {
         self.agenda.first().filter(|(at, _)| *at <= now).map(|(_, number)| *number)
-    }
-
-    /// When the next wait times out.
-    pub(super) fn deadline(&self) -> Option<Time> {
-        self.agenda.first().map(|(at, _)| *at)
     }
 
     /// Removes the clients on a closed link.
@@ -218,8 +215,29 @@ impl Waiters {
             self.by_link.remove(&link);
         }
     }
+}
 
-    pub(super) fn check_invariants(&self) {
+impl Machine for Waiters {
+    /// The wait of this client has timed out.
+    type Notice = (JobNumber, Waiter);
+    const RUNS_WHILE_STOPPING: bool = true;
+
+    fn tick(&mut self, now: Time) {
+        while let Some(number) = self.due(now) {
+            self.take(number, |waiter| waiter.until.end() <= now).for_each(|waiter| self.out.notice((number, waiter)));
+        }
+    }
+
+    fn poll_effect(&mut self) -> Option<Effect<Self::Notice>> {
+        self.out.pop()
+    }
+
+    /// When the next wait times out.
+    fn deadline(&self) -> Option<Time> {
+        self.agenda.first().map(|(at, _)| *at)
+    }
+
+    fn check_invariants(&self) {
         if self.count <= 1000 {
             assert_eq!(self.by_job.len() + self.free.len(), self.rows.len(), "each row is taken or free");
             let all = || {

@@ -192,7 +192,10 @@ impl Node {
             return Ok(machine.why(now));
         }
         let here = self.farm.reason_of(worker, now);
-        let lent = self.lending.as_ref().and_then(|lending| lending.loans.why(worker, &self.candidates_to_lend(), now));
+        let lent = self
+            .loans
+            .as_ref()
+            .and_then(|loans| loans.why(worker, &self.farm.own(&self.links).collect::<Vec<_>>(), now));
         match (here, lent) {
             (Some(here), Some(lent)) => Ok(format!("{here}; {lent}")),
             (Some(why), None) | (None, Some(why)) => Ok(why),
@@ -203,21 +206,14 @@ impl Node {
     }
 
     fn why_peer(&self, peer: &str, now: Time) -> Result<(String, String), String> {
-        let all = self.registry.view(now);
-        let is = |entry: &&crate::wire::NodeEntry| {
-            entry.key == peer
-                || entry.server_id.as_ref().is_some_and(|id| id.as_str() == peer)
-                || entry.name.as_deref() == Some(peer)
-                || entry.address.to_string() == peer
-        };
-        let entry = all.iter().find(is);
+        let entry = self.directory().entry(peer);
         if self.is_this_master(peer, entry.is_some()) {
             return Ok((self.identity.server_id.as_str().to_owned(), self.why_itself(now)));
         }
         let Some(entry) = entry else {
             return Err(format!("no peer `{}` is known here; NODES lists them", quote(peer, MAX_QUOTE)));
         };
-        let asks = self.lending.as_ref().map(|lending| lending.loans.why_asks(now)).unwrap_or_default();
+        let asks = self.loans.as_ref().map(|loans| loans.why_asks(now)).unwrap_or_default();
         let asks = if asks.is_empty() { asks } else { format!("; for workers this master {asks}") };
         Ok((entry.key.clone(), format!("{}: {}{asks}", entry.status.as_str(), entry.reason)))
     }
@@ -225,22 +221,22 @@ impl Node {
     /// Whether `peer` means this master: by its id, its address, or its name if no peer has the same.
     fn is_this_master(&self, peer: &str, known: bool) -> bool {
         let Identity { server_id, name } = &self.identity;
-        let called = peer == server_id.as_str() || peer == self.own_address().to_string() || (peer == name && !known);
+        let called = peer == server_id.as_str()
+            || peer == self.directory().own_address().to_string()
+            || (peer == name && !known);
         self.worker.is_none() && called
     }
 
     /// Whether this master is saturated, and why it does or does not ask for workers.
     fn why_itself(&self, now: Time) -> String {
         let (report, config) = (self.load.report(), self.load.config());
-        let saturated = match self.saturated_since {
+        let saturated = match self.load.saturated_since() {
             Some(since) => format!("saturated for {} s", Seconds(now.since(since))),
             None => "not saturated".to_owned(),
         };
         let (pending, capacity, release) = (report.pending, config.capacity, config.release);
-        let asks = self
-            .lending
-            .as_ref()
-            .map_or_else(|| "neither lends nor borrows".to_owned(), |lending| lending.loans.why_asks(now));
+        let asks =
+            self.loans.as_ref().map_or_else(|| "neither lends nor borrows".to_owned(), |loans| loans.why_asks(now));
         format!(
             "it is this master itself, {saturated}: {pending} jobs pending, capacity={capacity}, release={release}; \
              for workers it {asks}"
@@ -248,7 +244,7 @@ impl Node {
     }
 
     fn why_loan(&self, loan: &LoanId, now: Time) -> Result<String, String> {
-        let why = self.lending.as_ref().and_then(|lending| lending.loans.why_loan(loan, now));
+        let why = self.loans.as_ref().and_then(|loans| loans.why_loan(loan, now));
         why.ok_or_else(|| format!("no loan `{loan}` is known here; LOANS lists them"))
     }
 }

@@ -2,8 +2,8 @@
 
 use super::Node;
 use crate::core::links::Reply;
-use crate::core::worker::{AssignmentView, Effect};
-use crate::core::{Input, LinkId, LogLevel, Output};
+use crate::core::worker::{AssignmentView, Notice, Worker};
+use crate::core::{Config, Identity, Input, LinkId, LogLevel, Output};
 use crate::time::Time;
 use crate::wire::{Address, Body, Datagram, EventKind, Host, Json, MasterOffer, RequestId, StatusAck, WorkerMove};
 
@@ -57,14 +57,6 @@ impl Node {
         self.unanswered(reply);
     }
 
-    /// The address at which the other end of a link can call this node. `None` if this node does not listen there.
-    pub(super) fn callable_on(&self, link: LinkId) -> Option<Address> {
-        let bound = self.config.bind.ip();
-        let local = self.links.get(link)?.local.ip();
-        let reachable = bound.is_unspecified() || bound.to_canonical() == local.to_canonical();
-        (self.config.advertise.is_some() || reachable).then(|| self.address_on(link)).filter(|at| at.port != 0)
-    }
-
     /// Why this worker is not with its owner. `None` if it is, if it has no owner yet, or on a master.
     pub(crate) fn away_from_home(&self) -> Option<String> {
         self.worker.as_ref().and_then(|worker| worker.away_from_home())
@@ -106,7 +98,6 @@ impl Node {
 
     /// Handles a discovery datagram.
     pub(super) fn datagram(&mut self, from: std::net::SocketAddr, datagram: Datagram, now: Time) {
-        self.datagrams = self.datagrams.saturating_add(1);
         if let Some(worker) = &mut self.worker {
             return worker.datagram(from, datagram, now);
         }
@@ -142,39 +133,19 @@ impl Node {
         }
     }
 
-    /// Carries out the effects of the worker's state machine. Returns whether there were any.
-    pub(super) fn carry_out_worker(&mut self, now: Time) -> bool {
-        let mut any = false;
-        while let Some(effect) = self.worker.as_mut().and_then(|worker| worker.poll_effect()) {
-            any = true;
-            match effect {
-                Effect::Open { link, address, within } => {
-                    self.outputs.push_back(Output::Open { link, address, within });
-                }
-                Effect::Close { link } => {
-                    self.links.closed(link);
-                    self.outputs.push_back(Output::Close { link });
-                }
-                Effect::Send { link, message } => {
-                    if matches!(&message.body, Body::WorkerStatus(status) if status.attempt.is_none()) {
-                        self.registry.go_on(link, now);
-                    }
-                    self.send(link, message);
-                }
-                Effect::Start(run) => self.run_for_master(run, now),
-                Effect::StopRun { run } => self.outputs.push_back(Output::StopRun { run }),
-                Effect::Taken { run, through } => self.outputs.push_back(Output::Taken { run, through }),
-                Effect::Datagram { to, datagram } => self.outputs.push_back(Output::Datagram { to, datagram }),
-                Effect::Watch(address) => self.registry.watch(&address, now),
-                Effect::Unwatch(address) => self.registry.unwatch(&address),
-                Effect::Event { kind, server_id, address, detail } => self.event(kind, server_id, address, detail),
-                Effect::Decided { text } => {
-                    self.decisions.note(self.identity.server_id.as_str().to_owned(), text, now);
-                }
-                Effect::Log { level, text } => self.log(level, text),
-                Effect::Drained => self.stop_now(),
-            }
+    pub(super) fn on_worker(&mut self, notice: Notice, now: Time) {
+        match notice {
+            Notice::Start(run) => self.run_for_master(run, now),
+            Notice::Watch(address) => self.registry.watch(&address, now),
+            Notice::Unwatch(address) => self.registry.unwatch(&address),
+            Notice::Drained => self.stop_now(),
+            Notice::TaskReported(link) => self.registry.go_on(link, now),
         }
-        any
     }
+}
+
+/// The state machine of a node that is a worker.
+pub(super) fn machine(config: &Config, identity: &Identity, seed: u64, now: Time) -> Option<Box<Worker>> {
+    let Identity { server_id, name } = identity.clone();
+    Some(Box::new(Worker::new(config.worker.clone()?, server_id, name, config.interval, config.timeout, seed, now)))
 }

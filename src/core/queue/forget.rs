@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use super::super::{JobNumber, LogLevel};
-use super::Effect;
 use super::machine::{Queue, TICK_BATCH};
 use super::retention::Why;
 use crate::time::Time;
@@ -49,7 +48,7 @@ impl Queue {
                 };
                 let (id, task) = (self.id(number), self.names.task(job.pair));
                 let text = format!("buried job {id} ({task}) is forgotten: {reason}");
-                self.effects.push_back(Effect::Log { level: LogLevel::Warn, text });
+                self.out.log(LogLevel::Warn, text);
             }
             self.names.give_back(job.pair);
             if self.is_durable() {

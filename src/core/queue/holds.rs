@@ -16,11 +16,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::super::{JobNumber, JobWrite};
+use super::LogLevel;
 use super::disk::Kind;
 use super::job::{Job, Run, State};
 use super::machine::Queue;
 use super::moment::Moment;
-use super::{Effect, LogLevel};
+use crate::core::Output;
 use crate::time::{Seconds, Time};
 use crate::wire::{JobStatus, JobView, ServerId};
 
@@ -119,7 +120,7 @@ impl Queue {
         });
         self.admit(number);
         let text = format!("job {} was started before the restart, and runs again: {why}", self.id(number));
-        self.effects.push_back(Effect::Log { level: LogLevel::Debug, text });
+        self.out.log(LogLevel::Debug, text);
     }
 
     /// Explains the state of a job that is held back.
@@ -155,7 +156,7 @@ impl Queue {
             });
             let Some(state) = state else { continue };
             let ticket = self.disk.send(number, Kind::Note, now);
-            self.effects.push_back(Effect::Write { ticket, write: Box::new(JobWrite::State { number, state }) });
+            self.out.output(Output::Write { ticket, write: Box::new(JobWrite::State { number, state }) });
         }
     }
 

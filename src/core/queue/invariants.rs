@@ -7,7 +7,7 @@ use crate::wire::JobStatus;
 
 impl Queue {
     /// Panics if the tables contradict each other. With more than a thousand jobs, only some of them are checked.
-    pub(in crate::core) fn check_invariants(&self) {
+    pub(super) fn check_tables(&self) {
         const WHOLE: u64 = 1000;
         let counts = self.counts();
         assert_eq!(self.lanes.len(), counts.queued, "each QUEUED job is in a lane");

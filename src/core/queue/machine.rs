@@ -1,6 +1,6 @@
 //! The state machine of the queue: its inputs, and the changes of jobs that follow from them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +17,9 @@ use super::moment::Moment;
 use super::names::{Names, Pair};
 use super::retention::Retention;
 use super::table::Table;
-use super::{Effect, Finish, Order, Submitted};
+use super::{Effect, Finish, Notice, Order, Submitted};
+use crate::core::Output;
+use crate::core::machine::{Machine, Outbox};
 use crate::time::{Seconds, Time};
 use crate::wire::{
     Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JobId, JobRef, JobStatus, JobTask, JobView, MAX_QUOTE,
@@ -57,7 +59,7 @@ pub(in crate::core) struct Queue {
     pub(super) retention: Retention,
     pub(super) disk: Disk,
     pub(super) holds: Holds,
-    pub(super) effects: VecDeque<Effect>,
+    pub(super) out: Outbox<Notice>,
     /// How many jobs were removed since the start: those that were OK, and those that were NOK or BURIED.
     pub(super) forgotten: (u64, u64),
     /// Nobody listens to the ends of jobs, so no text is made for them.
@@ -80,7 +82,7 @@ impl Queue {
             retention: Retention::default(),
             disk: Disk::default(),
             holds: Holds::default(),
-            effects: VecDeque::new(),
+            out: Outbox::default(),
             forgotten: (0, 0),
             mute: false,
         }
@@ -166,7 +168,7 @@ impl Queue {
             let key = key.as_deref().map(Box::from);
             let spec = JobSpec { service, method, params, priority, delay, timeout, attempts, key };
             let ticket = self.disk.send(number, Kind::Put, now);
-            self.effects.push_back(Effect::Write { ticket, write: Box::new(JobWrite::Put { number, spec }) });
+            self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Put { number, spec }) });
         }
         let names = names_of(&service, &method);
         let pair = self.names.take(service, method);
@@ -183,7 +185,7 @@ impl Queue {
         job.writes = u32::from(durable);
         if !durable {
             self.file(number, &job);
-            self.effects.push_back(Effect::Accepted(number));
+            self.out.notice(Notice::Accepted(number));
         }
         self.table.insert(number, job);
         self.next = JobNumber(number.0 + 1);
@@ -437,9 +439,13 @@ impl Queue {
             }
         }
         if any && self.disk.recovers(through) {
-            self.event(EventKind::StoreWell, "the disk writes again".to_owned());
+            self.out.event(EventKind::StoreWell, None, "the disk writes again".to_owned());
         } else if let Some(took) = self.disk.catches_up(now) {
-            self.event(EventKind::StoreWell, format!("the disk keeps up again; it was slow for {} s", Seconds(took)));
+            self.out.event(
+                EventKind::StoreWell,
+                None,
+                format!("the disk keeps up again; it was slow for {} s", Seconds(took)),
+            );
         }
         self.flush(now);
     }
@@ -450,7 +456,7 @@ impl Queue {
         if begins {
             let reason = quote(reason, MAX_QUOTE);
             let detail = format!("the disk refuses to write: {reason}; new jobs are refused until it works");
-            self.event(EventKind::StoreFailed, detail);
+            self.out.event(EventKind::StoreFailed, None, detail);
         }
         for flight in failed {
             match flight.kind {
@@ -460,7 +466,7 @@ impl Queue {
                         self.close_lane(job.pair);
                         self.names.give_back(job.pair);
                     }
-                    self.effects.push_back(Effect::Refused { number: flight.number, error });
+                    self.out.notice(Notice::Refused { number: flight.number, error });
                 }
                 Kind::State => {
                     let kept = self.table.change_writes(flight.number, |job| {
@@ -477,58 +483,6 @@ impl Queue {
         }
     }
 
-    /// Does what is due: see [`Queue::deadline`].
-    pub(in crate::core) fn tick(&mut self, now: Time) {
-        for _ in 0..TICK_BATCH {
-            let Some((due, number)) = self.agenda.first().copied().filter(|(due, _)| *due <= Moment::at(now)) else {
-                break;
-            };
-            let Some(job) = self.table.get(number) else { break };
-            let (nth, timeout) = (job.attempt, job.timeout());
-            match &job.state {
-                State::Running(run) => {
-                    let reason = format!("no answer within {} s", Seconds(timeout));
-                    let (attempt, worker) = (Attempt { job_id: self.id(number), attempt: nth }, run.worker.clone());
-                    self.effects.push_back(Effect::Unwanted { attempt, worker, reason: reason.clone() });
-                    self.fail(number, nth, Failure::Overdue, reason, now);
-                }
-                _ if self.holds.has(number) => {
-                    self.release(number, "its worker has not come back in time", now);
-                }
-                _ => {
-                    self.agenda.remove(&(due, number));
-                    self.table.change(number, |job| job.state = State::Queued);
-                    self.admit(number);
-                }
-            }
-        }
-        self.forget_old(now);
-        self.flush(now);
-        self.note_runs(now);
-        if self.disk.becomes_slow(now)
-            && let Some(detail) = self.disk_trouble(now)
-        {
-            self.event(EventKind::StoreSlow, detail);
-        }
-    }
-
-    /// Moves the disk's deadlines after a pause of the process.
-    pub(in crate::core) fn excuse(&mut self, lost: Duration) {
-        self.disk.excuse(lost);
-    }
-
-    /// When [`Queue::tick`] is due. Earlier ticks do no harm.
-    pub(in crate::core) fn deadline(&self) -> Option<Time> {
-        let agenda = self.agenda.first().map(|(due, _)| due.time());
-        let retention = self.retention.deadline(&self.config, self.kept_bytes());
-        earlier(earlier(agenda, retention), earlier(self.disk.deadline(), self.notes_due()))
-    }
-
-    /// The next action for the node. Call until it returns `None` after each input.
-    pub(in crate::core) fn poll_effect(&mut self) -> Option<Effect> {
-        self.effects.pop_front()
-    }
-
     pub(super) fn is_durable(&self) -> bool {
         self.config.durability != Durability::Memory
     }
@@ -543,7 +497,7 @@ impl Queue {
         let accepted = self.table.change(number, |job| job.state = waits(job.since, now));
         if accepted.is_some() {
             self.admit(number);
-            self.effects.push_back(Effect::Accepted(number));
+            self.out.notice(Notice::Accepted(number));
         }
     }
 
@@ -598,7 +552,7 @@ impl Queue {
             && let Some((attempt, worker)) = self.table.get(number).and_then(Job::running)
         {
             let (attempt, worker) = (Attempt { job_id: self.id(number), attempt }, worker.clone());
-            self.effects.push_back(Effect::Unwanted { attempt, worker, reason: reason.to_owned() });
+            self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
         }
         let buried = end.status == JobStatus::Buried;
         let change = |job: &mut Job| {
@@ -638,7 +592,7 @@ impl Queue {
             worker.as_ref().map_or("unknown", ServerId::as_str),
             quote(&why, MAX_QUOTE),
         );
-        self.effects.push_back(Effect::Log { level: LogLevel::Debug, text });
+        self.out.log(LogLevel::Debug, text);
         if last {
             let counted = job.counted(nth);
             let attempts = if counted == 1 { "1 attempt".to_owned() } else { format!("{counted} attempts") };
@@ -686,13 +640,13 @@ impl Queue {
         });
         if let Some(state) = state {
             let ticket = self.disk.send(number, Kind::State, now);
-            self.effects.push_back(Effect::Write { ticket, write: Box::new(JobWrite::State { number, state }) });
+            self.out.output(Output::Write { ticket, write: Box::new(JobWrite::State { number, state }) });
         }
     }
 
     pub(super) fn send_remove(&mut self, number: JobNumber, now: Time) {
         let ticket = self.disk.send(number, Kind::Remove, now);
-        self.effects.push_back(Effect::Write { ticket, write: Box::new(JobWrite::Remove { number }) });
+        self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Remove { number }) });
     }
 
     /// Sends the postponed writes that the disk can take now.
@@ -718,16 +672,12 @@ impl Queue {
         if let Some(job) = self.table.get(number).filter(|_| tells) {
             let (kind, detail) = self.describe_end(number, job);
             let worker = match &job.state {
-                State::Ended(end) => end.worker.as_ref().map(|worker| worker.as_str().into()),
+                State::Ended(end) => end.worker.clone(),
                 _ => None,
             };
-            self.effects.push_back(Effect::Event { kind, detail, worker });
+            self.out.notice(Notice::Ended { kind, detail, worker });
         }
-        self.effects.push_back(Effect::Settled(number));
-    }
-
-    fn event(&mut self, kind: EventKind, detail: String) {
-        self.effects.push_back(Effect::Event { kind, detail, worker: None });
+        self.out.notice(Notice::Settled(number));
     }
 
     /// Removes a job from the table and the keys. It must be in no other index. The caller gives back its names.
@@ -779,4 +729,61 @@ fn unstored(reason: &str) -> String {
 fn wrong_state(task: JobTask, job: &Job, expected: &str) -> ErrorAnswer {
     let status = job.status().map_or("being accepted", JobStatus::as_str);
     refusal(task, ErrorCode::WrongState, format!("the job is {status}; expected {expected}"))
+}
+
+impl Machine for Queue {
+    type Notice = Notice;
+    const RUNS_WHILE_STOPPING: bool = true;
+
+    fn deadline(&self) -> Option<Time> {
+        let agenda = self.agenda.first().map(|(due, _)| due.time());
+        let retention = self.retention.deadline(&self.config, self.kept_bytes());
+        earlier(earlier(agenda, retention), earlier(self.disk.deadline(), self.notes_due()))
+    }
+
+    fn tick(&mut self, now: Time) {
+        for _ in 0..TICK_BATCH {
+            let Some((due, number)) = self.agenda.first().copied().filter(|(due, _)| *due <= Moment::at(now)) else {
+                break;
+            };
+            let Some(job) = self.table.get(number) else { break };
+            let (nth, timeout) = (job.attempt, job.timeout());
+            match &job.state {
+                State::Running(run) => {
+                    let reason = format!("no answer within {} s", Seconds(timeout));
+                    let (attempt, worker) = (Attempt { job_id: self.id(number), attempt: nth }, run.worker.clone());
+                    self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.clone() });
+                    self.fail(number, nth, Failure::Overdue, reason, now);
+                }
+                _ if self.holds.has(number) => {
+                    self.release(number, "its worker has not come back in time", now);
+                }
+                _ => {
+                    self.agenda.remove(&(due, number));
+                    self.table.change(number, |job| job.state = State::Queued);
+                    self.admit(number);
+                }
+            }
+        }
+        self.forget_old(now);
+        self.flush(now);
+        self.note_runs(now);
+        if self.disk.becomes_slow(now)
+            && let Some(detail) = self.disk_trouble(now)
+        {
+            self.out.event(EventKind::StoreSlow, None, detail);
+        }
+    }
+
+    fn excuse(&mut self, lost: Duration, _now: Time) {
+        self.disk.excuse(lost);
+    }
+
+    fn check_invariants(&self) {
+        self.check_tables();
+    }
+
+    fn poll_effect(&mut self) -> Option<Effect> {
+        self.out.pop()
+    }
 }

@@ -40,7 +40,7 @@ mod tests;
 mod views;
 
 use super::order::Order;
-use super::{JobNumber, JobWrite, LogLevel, Ticket};
+use super::{JobNumber, LogLevel};
 use crate::wire::{Attempt, ErrorAnswer, EventKind, ServerId};
 
 pub(super) use machine::Queue;
@@ -49,7 +49,7 @@ pub(super) use names::Pair;
 /// The result of a submission that was not refused at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Submitted {
-    /// It is a new job. [`Effect::Accepted`] or [`Effect::Refused`] follows. Until then nothing is reported about it.
+    /// It is a new job. [`Notice::Accepted`] or [`Notice::Refused`] follows. Until then nothing is reported about it.
     New(JobNumber),
     /// This job already has the key. If it is not accepted yet, the answer must wait for that.
     Known(JobNumber),
@@ -59,23 +59,20 @@ pub(super) enum Submitted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Finish {
     /// It counts. The worker gets its ACK when the job is settled: at once if [`Queue::is_settled`], otherwise at
-    /// [`Effect::Settled`].
+    /// [`Notice::Settled`].
     Recorded(JobNumber),
     /// It changes nothing: the job has ended or is unknown, or the attempt already counts as failed. The worker gets
     /// its ACK at once, so that it can forget the result.
     Late,
 }
 
-/// An action for the node.
+type Effect = super::machine::Effect<Notice>;
+
+/// What [`Queue`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Effect {
-    /// Make this durable, in the order of the tickets, then call [`Queue::written`] or [`Queue::write_failed`]. Not
-    /// used if jobs are only kept in memory.
-    Write {
-        /// Counts up from 1.
-        ticket: Ticket,
-        write: Box<JobWrite>,
-    },
+pub(super) enum Notice {
+    /// A job has ended. The node adds what it knows about the worker to `detail`, and publishes the event.
+    Ended { kind: EventKind, detail: String, worker: Option<ServerId> },
     /// A new job is accepted. The node answers the client that submitted it, and all that have used its key since.
     Accepted(JobNumber),
     /// A new job is refused and removed. The node answers the same clients.
@@ -90,14 +87,4 @@ pub(super) enum Effect {
         /// One sentence without a full stop.
         reason: String,
     },
-    /// Publish an event.
-    Event {
-        kind: EventKind,
-        /// One sentence.
-        detail: String,
-        /// The worker that it mentions, so that the node can add details.
-        worker: Option<Box<str>>,
-    },
-    /// Write a line to the log.
-    Log { level: LogLevel, text: String },
 }

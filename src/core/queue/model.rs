@@ -8,7 +8,9 @@ use proptest::prelude::*;
 
 use super::super::{JobNumber, JobSpec, JobWrite, Outcome, QueueConfig, StoredJob, StoredState, Ticket};
 use super::tests::job;
-use super::{Effect, Finish, Queue, Submitted};
+use super::{Effect, Finish, Notice, Queue, Submitted};
+use crate::core::Output;
+use crate::core::machine::Machine;
 use crate::time::Time;
 use crate::wire::{Attempt, Durability, EventKind, JobRef, JobStatus, Json, ServerId, Submit};
 
@@ -176,21 +178,21 @@ impl World {
     fn after_input(&mut self) {
         while let Some(effect) = self.queue.poll_effect() {
             match effect {
-                Effect::Write { ticket, write } => {
+                Effect::Output(Output::Write { ticket, write }) => {
                     assert!(self.is_durable() && ticket.0 == self.last.0 + 1);
                     self.last = ticket;
                     self.writes.push_back((ticket, *write));
                 }
-                Effect::Accepted(number) => {
+                Effect::Notice(Notice::Accepted(number)) => {
                     assert!(!self.is_durable() || self.disk.contains_key(&number), "accepted means durable");
                     let promise = Promise { attempts: self.submitted[&number], ..Promise::default() };
                     assert!(self.promises.insert(number, promise).is_none(), "accepted once");
                 }
-                Effect::Refused { number, .. } => {
+                Effect::Notice(Notice::Refused { number, .. }) => {
                     assert!(!self.disk.contains_key(&number) && !self.promises.contains_key(&number));
                     assert!(self.refused.insert(number), "refused once");
                 }
-                Effect::Settled(number) => self.settled(number),
+                Effect::Notice(Notice::Settled(number)) => self.settled(number),
                 Effect::Event { kind: EventKind::StoreFailed, .. } => {
                     assert!(!std::mem::replace(&mut self.failing, true), "reported only once");
                 }
@@ -205,7 +207,11 @@ impl World {
                         assert!(!self.failing && was_slow, "it was slow");
                     }
                 }
-                Effect::Unwanted { .. } | Effect::Event { .. } | Effect::Log { .. } => {}
+                Effect::Notice(Notice::Unwanted { .. })
+                | Effect::Event { .. }
+                | Effect::Notice(Notice::Ended { .. })
+                | Effect::Output(Output::Log { .. }) => {}
+                other => panic!("{other:?}"),
             }
         }
         self.check();

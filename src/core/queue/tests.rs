@@ -5,7 +5,9 @@ use std::time::Duration;
 use super::super::{
     JobEnd, JobNumber, JobSpec, JobWrite, LogLevel, Outcome, QueueConfig, StoredJob, StoredState, Ticket,
 };
-use super::{Effect, Finish, Order, Queue, Submitted};
+use super::{Effect, Finish, Notice, Order, Queue, Submitted};
+use crate::core::Output;
+use crate::core::machine::Machine;
 use crate::time::Time;
 use crate::wire::{
     Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JOBS_PAGE, JobId, JobRef, JobStatus, JobView, JobsQuery,
@@ -68,7 +70,7 @@ impl Harness {
     /// Takes the effects of the last input, and checks the state.
     fn collect(&mut self) {
         while let Some(effect) = self.queue.poll_effect() {
-            if let Effect::Write { ticket, .. } = &effect {
+            if let Effect::Output(Output::Write { ticket, .. }) = &effect {
                 assert_eq!(ticket.0, self.last.0 + 1, "tickets count 1, 2, 3");
                 self.last = *ticket;
             }
@@ -157,7 +159,7 @@ fn writes(effects: &[Effect]) -> Vec<&JobWrite> {
     effects
         .iter()
         .filter_map(|effect| match effect {
-            Effect::Write { write, .. } => Some(&**write),
+            Effect::Output(Output::Write { write, .. }) => Some(&**write),
             _ => None,
         })
         .collect()
@@ -167,7 +169,9 @@ fn events(effects: &[Effect]) -> Vec<(EventKind, &str)> {
     effects
         .iter()
         .filter_map(|effect| match effect {
-            Effect::Event { kind, detail, .. } => Some((*kind, detail.as_str())),
+            Effect::Event { kind, detail, .. } | Effect::Notice(Notice::Ended { kind, detail, .. }) => {
+                Some((*kind, detail.as_str()))
+            }
             _ => None,
         })
         .collect()
@@ -177,7 +181,9 @@ fn unwanted(effects: &[Effect]) -> Vec<(u32, &str, &str)> {
     effects
         .iter()
         .filter_map(|effect| match effect {
-            Effect::Unwanted { attempt, worker, reason } => Some((attempt.attempt, worker.as_str(), reason.as_str())),
+            Effect::Notice(Notice::Unwanted { attempt, worker, reason }) => {
+                Some((attempt.attempt, worker.as_str(), reason.as_str()))
+            }
             _ => None,
         })
         .collect()
@@ -198,7 +204,7 @@ fn spec(delay: Duration, priority: u8) -> JobSpec {
 fn in_memory_a_job_is_accepted_and_settled_at_once_and_nothing_is_written() {
     let mut harness = Harness::memory();
     let number = harness.submit(job("query"));
-    assert_eq!(harness.effects(), [Effect::Accepted(number)]);
+    assert_eq!(harness.effects(), [Effect::Notice(Notice::Accepted(number))]);
     let order = harness.start(number, "W1");
     assert_eq!(order.attempt.job_id.as_str(), "3fa9c1d2-7-0");
     assert_eq!((order.attempt.attempt, order.params.as_str(), order.timeout), (1, r#"{"n":1}"#, SECOND * 600));
@@ -207,7 +213,7 @@ fn in_memory_a_job_is_accepted_and_settled_at_once_and_nothing_is_written() {
     let effects = harness.effects();
     let event = "job 3fa9c1d2-7-0 (query.run) is OK by worker W1, attempt 1";
     assert_eq!(events(&effects), [(EventKind::JobEnded, event)]);
-    assert_eq!(effects.last(), Some(&Effect::Settled(number)));
+    assert_eq!(effects.last(), Some(&Effect::Notice(Notice::Settled(number))));
     let view = harness.view(number);
     assert_eq!((view.status, view.attempt, view.worker.as_ref().map(ServerId::as_str)), (JobStatus::Ok, 1, Some("W1")));
     assert_eq!((view.result, view.reason), (Json::new("42"), None));
@@ -219,7 +225,7 @@ fn a_job_waits_only_when_its_put_is_written() {
     let mut harness = Harness::durable();
     let number = harness.submit(keyed("a"));
     let effects = harness.effects();
-    let [Effect::Write { ticket: Ticket(1), write }] = &effects[..] else { panic!("{effects:?}") };
+    let [Effect::Output(Output::Write { ticket: Ticket(1), write })] = &effects[..] else { panic!("{effects:?}") };
     let JobWrite::Put { number: put, spec } = &**write else { panic!("{write:?}") };
     assert_eq!((*put, spec.key.as_deref(), spec.attempts, spec.timeout), (number, Some("a"), 3, SECOND * 600));
     assert_eq!(harness.next(), []);
@@ -228,7 +234,7 @@ fn a_job_waits_only_when_its_put_is_written() {
     assert_eq!(harness.queue.cancel(number, harness.now).unwrap_err().code, ErrorCode::WrongState);
     assert_eq!(harness.queue.submit(keyed("a"), harness.now), Ok(Submitted::Known(number)));
     harness.written();
-    assert_eq!(harness.effects(), [Effect::Accepted(number)]);
+    assert_eq!(harness.effects(), [Effect::Notice(Notice::Accepted(number))]);
     assert!(harness.queue.is_settled(number));
     assert_eq!(harness.next(), [number]);
 }
@@ -242,7 +248,7 @@ fn a_put_that_fails_refuses_the_job_and_leaves_nothing() {
     harness.write_failed(1, 1);
     let effects = harness.effects();
     assert_eq!(events(&effects)[0].0, EventKind::StoreFailed);
-    let Some(Effect::Refused { number: gone, error }) = effects.last() else { panic!("{effects:?}") };
+    let Some(Effect::Notice(Notice::Refused { number: gone, error })) = effects.last() else { panic!("{effects:?}") };
     assert_eq!((*gone, &error.code, error.retry), (number, &ErrorCode::StoreFailed, true));
     assert!(error.detail.contains("no space left"), "{}", error.detail);
     assert_eq!(harness.queue.find(&JobRef::Key("a".to_owned())), None);
@@ -263,13 +269,17 @@ fn an_ill_disk_refuses_at_once_but_for_one_probe_a_second() {
     harness.write_failed(2, 2);
     let effects = harness.effects();
     assert!(events(&effects).is_empty(), "one event an episode: {effects:?}");
-    assert!(effects.iter().any(|effect| matches!(effect, Effect::Refused { number, .. } if *number == probe)));
+    assert!(
+        effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Notice(Notice::Refused { number, .. }) if *number == probe))
+    );
     harness.pass(SECOND);
     let probe = harness.submit(job("query"));
     harness.effects();
     harness.written();
     let effects = harness.effects();
-    assert_eq!(effects[0], Effect::Accepted(probe));
+    assert_eq!(effects[0], Effect::Notice(Notice::Accepted(probe)));
     assert_eq!(events(&effects), [(EventKind::StoreWell, "the disk writes again")]);
     harness.submit(job("query"));
 }
@@ -455,7 +465,7 @@ fn a_failed_attempt_is_followed_by_another_after_ever_longer_pauses_and_then_it_
             [&JobWrite::State { number, state: StoredState::Open { attempt: nth, spared: 0 } }]
         );
         harness.written();
-        assert_eq!(harness.effects(), [Effect::Settled(number)], "the farm may acknowledge");
+        assert_eq!(harness.effects(), [Effect::Notice(Notice::Settled(number))], "the farm may acknowledge");
         assert_eq!(harness.status(number), JobStatus::Delayed);
         assert_eq!(harness.reason(number), format!("attempt {} of 3 in {pause}.0 s: boom", nth + 1));
         harness.pass(SECOND * pause - Duration::from_micros(1));
@@ -698,7 +708,10 @@ fn a_held_job_always_goes_on() {
     harness.pass(Duration::from_micros(1));
     assert_eq!(harness.status(two), JobStatus::Queued);
     assert!(
-        harness.effects().iter().any(|effect| matches!(effect, Effect::Log { text, .. } if text.contains("in time")))
+        harness
+            .effects()
+            .iter()
+            .any(|effect| matches!(effect, Effect::Output(Output::Log { text, .. }) if text.contains("in time")))
     );
     assert!(harness.next().contains(&two) && !harness.next().contains(&one));
     // Cancelled and buried jobs are not held any more, either.
@@ -726,11 +739,11 @@ fn a_cancelled_job_is_not_done_and_its_attempt_is_stopped() {
     harness.queue.cancel(number, harness.now).unwrap();
     let effects = harness.effects();
     assert_eq!(unwanted(&effects), [(1, "W1", "it is cancelled")]);
-    assert!(!effects.contains(&Effect::Settled(number)) && !harness.queue.is_settled(number));
+    assert!(!effects.contains(&Effect::Notice(Notice::Settled(number))) && !harness.queue.is_settled(number));
     harness.written();
     let effects = harness.effects();
     assert_eq!(events(&effects)[0].0, EventKind::JobEnded);
-    assert_eq!(effects.last(), Some(&Effect::Settled(number)));
+    assert_eq!(effects.last(), Some(&Effect::Notice(Notice::Settled(number))));
     assert_eq!(harness.finish(&order.attempt, "W1", done()), Finish::Late);
     assert_eq!(harness.status(number), JobStatus::Cancelled);
     harness.queue.cancel(number, harness.now).unwrap();
@@ -825,7 +838,7 @@ fn an_end_that_could_not_be_written_is_written_until_it_is_and_not_said_before()
     let effects = harness.effects();
     let kinds: Vec<_> = events(&effects).into_iter().map(|(kind, _)| kind).collect();
     assert_eq!(kinds, [EventKind::JobEnded, EventKind::StoreWell]);
-    assert!(effects.contains(&Effect::Settled(number)) && harness.queue.is_settled(number));
+    assert!(effects.contains(&Effect::Notice(Notice::Settled(number))) && harness.queue.is_settled(number));
 }
 
 #[test]
@@ -840,15 +853,20 @@ fn work_goes_on_while_the_disk_is_ill_and_is_settled_when_it_is_well() {
         harness.finish(&order.attempt, "W1", done());
     }
     let effects = harness.effects();
-    assert!(!effects.iter().any(|effect| matches!(effect, Effect::Settled(_))));
-    assert!(effects.iter().any(|effect| matches!(effect, Effect::Refused { number, .. } if *number == probe)));
+    assert!(!effects.iter().any(|effect| matches!(effect, Effect::Notice(Notice::Settled(_)))));
+    assert!(
+        effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Notice(Notice::Refused { number, .. }) if *number == probe))
+    );
     assert_eq!(harness.last, Ticket(301), "nothing is written to a failing disk before its time");
     harness.pass(SECOND);
     assert_eq!(harness.last, Ticket(301 + 64), "first a small batch");
     harness.written();
     assert_eq!(harness.last, Ticket(301 + 300), "then the rest");
     harness.written();
-    let settled = harness.effects().iter().filter(|effect| matches!(effect, Effect::Settled(_))).count();
+    let settled =
+        harness.effects().iter().filter(|effect| matches!(effect, Effect::Notice(Notice::Settled(_)))).count();
     assert_eq!(settled, 300);
 }
 
@@ -866,10 +884,10 @@ fn a_later_write_of_a_job_does_not_settle_it_while_an_earlier_one_is_owed() {
     harness.write_failed(2, 2);
     harness.queue.written(Ticket(3), harness.now);
     let effects = harness.effects();
-    assert!(!effects.contains(&Effect::Settled(number)), "{effects:?}");
+    assert!(!effects.contains(&Effect::Notice(Notice::Settled(number))), "{effects:?}");
     assert!(matches!(writes(&effects)[..], [JobWrite::State { state: StoredState::Ended(_), .. }]), "{effects:?}");
     harness.written();
-    assert_eq!(harness.effects().last(), Some(&Effect::Settled(number)));
+    assert_eq!(harness.effects().last(), Some(&Effect::Notice(Notice::Settled(number))));
 }
 
 // ---- retention --------------------------------------------------------------------------------------------------
@@ -914,7 +932,7 @@ fn buried_jobs_are_kept_longer_and_their_end_is_told() {
     assert_eq!(harness.status(number), JobStatus::Buried);
     harness.pass(Duration::from_micros(1));
     let effects = harness.effects();
-    assert!(matches!(&effects[..], [Effect::Log { level: LogLevel::Warn, .. }]), "{effects:?}");
+    assert!(matches!(&effects[..], [Effect::Output(Output::Log { level: LogLevel::Warn, .. })]), "{effects:?}");
     let other = harness.submit(job("query"));
     let order = harness.start(other, "W1");
     harness.finish(&order.attempt, "W1", done());

@@ -137,10 +137,6 @@ impl Queue {
         self.disk.in_flight() > 0
     }
 
-    pub(in crate::core) fn has_effects(&self) -> bool {
-        !self.effects.is_empty()
-    }
-
     /// Describes the end of a job, for display.
     pub(super) fn describe_end(&self, number: JobNumber, job: &Job) -> (EventKind, String) {
         let (id, task) = (self.id(number), self.names.task(job.pair));

@@ -30,10 +30,11 @@
 
 use std::time::Duration;
 
+use super::Standing;
 use super::phases::{Owner, Place, Worker};
-use super::{Effect, Standing};
 use crate::core::LogLevel;
 use crate::core::loans::longest_stay;
+use crate::core::machine::Machine;
 use crate::time::{Seconds, Time};
 use crate::wire::{Address, Body, Epoch, EventKind, LoanId, MoveKind, NativeMove, ServerId, Terms, WorkerMove};
 
@@ -269,8 +270,8 @@ impl Worker {
                     "it stays with this master: a newer order, epoch {}, replaces the order to leave",
                     terms.epoch
                 );
-                self.log(LogLevel::Info, text.clone());
-                self.effect(Effect::Decided { text });
+                self.out.log(LogLevel::Info, text.clone());
+                self.out.decision(&self.me, text);
             }
             (self.assignment.owner, self.assignment.home, self.assignment.loan) =
                 (Some(terms.owner), Some(address), None);
@@ -340,8 +341,8 @@ impl Worker {
             // The worker is already there. Either only its owner has changed, or it was about to leave and now stays.
             (self.assignment.home, self.assignment.loan, self.assignment.moving) = (Some(here), None, None);
             let text = format!("it belongs to the master here now, epoch {}", native.epoch);
-            self.log(LogLevel::Info, text.clone());
-            self.effect(Effect::Decided { text });
+            self.out.log(LogLevel::Info, text.clone());
+            self.out.decision(&self.me, text);
             return self.refresh(now);
         }
         let Some(target) = order.target else { return };
@@ -439,18 +440,18 @@ impl Worker {
 
     /// Logs why an order is ignored, and records it for `WHY`.
     fn disobeys(&mut self, text: String) {
-        self.log(LogLevel::Warn, text.clone());
-        self.effect(Effect::Decided { text });
+        self.out.log(LogLevel::Warn, text.clone());
+        self.out.decision(&self.me, text);
     }
 
     /// Takes no new jobs, finishes the running ones, and then moves.
     fn begin_move(&mut self, target: Address, loan: Option<Loan>, until: Time, why: &str, now: Time) {
         let running = self.jobs.running();
         let rest = if running > 0 { format!(", once its running jobs ({running}) are done") } else { String::new() };
-        self.log(LogLevel::Info, format!("goes to {target}{rest}: {why}"));
+        self.out.log(LogLevel::Info, format!("goes to {target}{rest}: {why}"));
         let text = format!("it goes to {target}{rest}: {why}");
         self.explain(text.clone());
-        self.effect(Effect::Decided { text });
+        self.out.decision(&self.me, text);
         self.assignment.moving = Some(Moving { target, loan, until });
         if !self.jobs.is_idle() {
             self.refresh(now);
@@ -485,7 +486,7 @@ impl Worker {
         } else {
             let text = format!("it goes home to {home}: its lease of {lease} s ended before {} accepted it", loan.at);
             (self.assignment.loan, self.assignment.next) = (None, Some(home));
-            self.effect(Effect::Decided { text });
+            self.out.decision(&self.me, text);
         }
         true
     }
@@ -516,7 +517,7 @@ impl Worker {
         let away = self.assignment.home.as_ref().is_some_and(|home| home != address);
         if away && self.assignment.loan.take().is_some() {
             self.assignment.next = self.assignment.home.clone();
-            self.effect(Effect::Decided { text: format!("it goes home: its borrower at {address} is lost") });
+            self.out.decision(&self.me, format!("it goes home: its borrower at {address} is lost"));
         }
     }
 }

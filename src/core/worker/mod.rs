@@ -14,14 +14,12 @@
 //!
 //! The master that gave the running jobs is their **owner**. The jobs keep running when the link breaks. They are
 //! stopped when another master takes the worker, because a worker never works for two masters. The node sends the
-//! heartbeats: the worker names the master to watch by [`Effect::Watch`], and the node reports how it does.
+//! heartbeats: the worker names the master to watch by [`Notice::Watch`], and the node reports how it does.
 
 use std::fmt;
-use std::net::SocketAddr;
-use std::time::Duration;
 
-use super::{LinkId, LogLevel, Run, RunId};
-use crate::wire::{Address, Datagram, EventKind, Message, ServerId};
+use super::{LinkId, Run};
+use crate::wire::Address;
 
 mod assignment;
 mod discovery;
@@ -38,55 +36,20 @@ mod unread;
 pub(crate) use assignment::AssignmentView;
 pub(super) use phases::Worker;
 
-/// An action for the node.
+type Effect = super::machine::Effect<Notice>;
+
+/// What [`Worker`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Effect {
-    /// Open a connection, then call `opened` or `refused`.
-    Open {
-        /// The id for the connection, from [`LinkId::of_worker`].
-        link: LinkId,
-        address: Address,
-        /// The longest time for the attempt.
-        within: Duration,
-    },
-    /// Close this connection after everything sent on it is written. The node reports nothing more about it.
-    Close { link: LinkId },
-    /// Send this message on the session link.
-    Send { link: LinkId, message: Message },
-    /// Start this run, and call `finished` when it ends. Its id is even.
+pub(super) enum Notice {
+    /// The result of a foreign task is sent on this link, so heartbeats may go on there.
+    TaskReported(LinkId),
+    /// Start this run if the master may order it, and call `finished` when it ends. Its id is even.
     Start(Box<Run>),
-    /// Stop this run. The node still calls `finished`, which is then ignored.
-    StopRun { run: RunId },
-    /// The output of this run was received up to this byte.
-    Taken {
-        run: RunId,
-        /// The first byte that was not received.
-        through: u64,
-    },
-    /// Send a datagram to `to`. `None`: to everybody who listens for discovery.
-    Datagram { to: Option<SocketAddr>, datagram: Datagram },
     /// Send heartbeats to this master, and call `master_alive` and `master_timeout`. Only one master is watched at a
     /// time.
     Watch(Address),
     /// Stop the heartbeats to this master.
     Unwatch(Address),
-    /// Publish an event about the worker's master.
-    Event {
-        kind: EventKind,
-        /// The master's id, if known.
-        server_id: Option<ServerId>,
-        /// The master's address.
-        address: Option<Address>,
-        /// One sentence.
-        detail: String,
-    },
-    /// Record a decision about this worker in the list that `WHY` shows.
-    Decided {
-        /// One sentence.
-        text: String,
-    },
-    /// Write a line to the log.
-    Log { level: LogLevel, text: String },
     /// The worker has drained: nothing runs, it has said goodbye, and nothing more is due. The node stops.
     Drained,
 }

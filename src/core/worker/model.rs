@@ -17,10 +17,11 @@ use stateright::{Checker, Model, Property};
 use super::masters::Masters;
 use super::phases::{Line, Place, Source};
 use super::session::Stage;
-use super::{Effect, Worker};
+use super::{Effect, Notice, Worker};
+use crate::core::machine::Machine;
 use crate::core::rng::Rng;
 use crate::core::worker_timing::lost_after;
-use crate::core::{LinkId, Outcome, RunId, WorkerConfig};
+use crate::core::{LinkId, Outcome, Output, RunId, WorkerConfig};
 use crate::time::Time;
 use crate::wire::{
     Address, Attempt, Body, JobId, JobOrder, JobStop, Json, ServerId, ServiceName, StatusAck, Watch, WorkerAlive,
@@ -169,7 +170,7 @@ impl World {
         self.worker.check_invariants();
         while let Some(effect) = self.worker.poll_effect() {
             match effect {
-                Effect::Open { address: called, .. } => {
+                Effect::Output(Output::Open { address: called, .. }) => {
                     let master = (0..self.masters.len()).find(|master| address(*master) == called).unwrap();
                     assert!(self.links.iter().all(|link| !link.worker_end), "one session link at a time");
                     let (up, down) = (VecDeque::new(), VecDeque::new());
@@ -183,26 +184,26 @@ impl World {
                     (link.worker_end, link.cut) = (false, true);
                     link.down.clear();
                 }
-                Effect::Send { message, .. } => {
+                Effect::Output(Output::Send { message, .. }) => {
                     let link = self.links.iter_mut().find(|link| link.worker_end).unwrap();
                     if !link.cut {
                         link.up.push_back(message.body);
                     }
                 }
-                Effect::Start(run) => {
+                Effect::Notice(Notice::Start(run)) => {
                     let attempt = run.attempt.expect("only jobs are ordered here");
                     let (master, _) = parts(&attempt);
                     self.started_twice |= !self.started.insert(attempt);
                     self.runs.insert(run.run, master);
                 }
-                Effect::StopRun { run } => {
+                Effect::Output(Output::StopRun { run }) => {
                     self.runs.remove(&run).expect("only what runs is stopped, and once");
                     let outcome = Outcome::Failed { detail: String::new(), result: None, retry: true };
                     self.worker.finished(run, outcome, NOW);
                 }
-                Effect::Watch(_) | Effect::Unwatch(_) | Effect::Event { .. } => {}
-                Effect::Decided { .. } | Effect::Log { .. } => {}
-                Effect::Datagram { .. } | Effect::Taken { .. } | Effect::Drained => panic!("{effect:?}"),
+                Effect::Notice(Notice::Watch(_)) | Effect::Notice(Notice::Unwatch(_)) | Effect::Event { .. } => {}
+                Effect::Decision { .. } | Effect::Output(Output::Log { .. }) => {}
+                _ => panic!("{effect:?}"),
             }
         }
         self.links.retain(|link| link.worker_end || link.master_end);

@@ -14,10 +14,11 @@ use super::discovery::{Discovery, Step};
 use super::jobs::{Ended, Jobs, Task};
 use super::masters::{Masters, Next, ROUND_FIRST, backoff};
 use super::session::Stage;
-use super::{Effect, Phase, Standing};
+use super::{Effect, Notice, Phase, Standing};
+use crate::core::machine::{Machine, Outbox};
 use crate::core::rng::Rng;
 use crate::core::worker_timing::{AGAIN, ANSWER, DIAL, lost_after};
-use crate::core::{LinkId, LogLevel, Outcome, RunId, WorkerConfig};
+use crate::core::{LinkId, LogLevel, Outcome, Output, RunId, WorkerConfig};
 use crate::time::{Seconds, Time};
 use crate::wire::{
     Address, Attempt, Body, Datagram, EventKind, JobOutput, Json, MAX_NAME_BYTES, MAX_QUOTE, Message, ServerId,
@@ -154,7 +155,7 @@ pub(in crate::core) struct Worker {
     reason: String,
     pub(super) rng: Rng,
     pub(super) next_link: u64,
-    effects: VecDeque<Effect>,
+    pub(super) out: Outbox<Notice>,
 }
 
 impl Worker {
@@ -192,53 +193,7 @@ impl Worker {
             reason: "it has just started".to_owned(),
             rng: Rng::new(seed),
             next_link: 0,
-            effects: VecDeque::new(),
-        }
-    }
-
-    /// The next action for the node. Call until it returns `None`.
-    pub(in crate::core) fn poll_effect(&mut self) -> Option<Effect> {
-        self.effects.pop_front()
-    }
-
-    /// When [`Worker::tick`] is due. `None`: nothing is due.
-    pub(in crate::core) fn deadline(&self) -> Option<Time> {
-        let due = match &self.place {
-            Place::Gone => return None,
-            Place::Nowhere { due } => *due,
-            Place::Seeking => match &self.source {
-                Source::Discovery(discovery) => discovery.deadline(),
-                Source::List(_) => Time::FAR,
-            },
-            Place::Tied(tie) => {
-                let line = match &tie.line {
-                    Line::Down { due } => *due,
-                    Line::Dialling { .. } => Time::FAR,
-                    Line::Up { stage, .. } => stage.deadline(),
-                };
-                line.min(self.timeout_due(tie))
-            }
-        };
-        Some(due.min(self.draining.unwrap_or_else(|| self.assignment.deadline()))).filter(|due| *due < Time::FAR)
-    }
-
-    pub(in crate::core) fn tick(&mut self, now: Time) {
-        for _ in 0..STEPS {
-            if let Some(until) = self.draining.filter(|_| self.place != Place::Gone) {
-                if self.jobs.is_idle() {
-                    return self.leave("nothing runs, and every result is acknowledged");
-                }
-                if until <= now {
-                    return self.leave("the time to finish is over");
-                }
-            }
-            if self.tick_assignment(now) {
-                continue;
-            }
-            if self.deadline().is_none_or(|due| due > now) {
-                return;
-            }
-            self.step(now);
+            out: Outbox::default(),
         }
     }
 
@@ -406,7 +361,7 @@ impl Worker {
         self.tick(now);
     }
 
-    /// Takes no new jobs, lets the running ones finish within the grace period, then emits [`Effect::Drained`]. A
+    /// Takes no new jobs, lets the running ones finish within the grace period, then emits [`Notice::Drained`]. A
     /// second call ends the wait at once.
     pub(in crate::core) fn drain(&mut self, now: Time) {
         if self.draining.is_none() && self.place != Place::Gone {
@@ -414,7 +369,7 @@ impl Worker {
             self.reason = "it was told to stop".to_owned();
             if !self.jobs.is_idle() {
                 let (running, within) = (self.jobs.running(), Seconds(self.grace));
-                self.log(
+                self.out.log(
                     LogLevel::Info,
                     format!("draining: {running} jobs are still running and have {within} s to finish"),
                 );
@@ -451,31 +406,6 @@ impl Worker {
         let draining = self.draining.is_some() && phase != Phase::Gone;
         let phase = if draining { Phase::Draining } else { phase };
         Standing { phase, master, running: self.jobs.running(), reason: self.reason.clone() }
-    }
-
-    /// Panics if the state is inconsistent.
-    pub(in crate::core) fn check_invariants(&self) {
-        self.jobs.check_invariants();
-        if self.jobs.holds_attempts() {
-            assert!(matches!(self.owner, Some(Owner::Native(_))), "only native masters give attempts");
-            assert!(self.jobs.task().is_none(), "never the work of two masters");
-        }
-        if self.jobs.task().is_some() {
-            assert!(matches!(self.owner, Some(Owner::Foreign(_))), "only foreign masters give tasks");
-        }
-        match &self.place {
-            Place::Gone => assert!(self.jobs.is_idle()),
-            Place::Seeking => assert!(matches!(self.source, Source::Discovery(_))),
-            Place::Nowhere { .. } => {}
-            Place::Tied(tie) => {
-                if let Line::Up { stage, .. } = &tie.line {
-                    assert!(*stage != Stage::Fresh, "nothing was sent on an open link");
-                    assert!(tie.joined || !matches!(stage, Stage::Native { .. }));
-                }
-                assert!(!tie.joined || self.owner.is_some());
-                assert!(tie.link().is_none_or(|link| link.0 % 4 == 3 && link.0 < self.next_link * 4));
-            }
-        }
     }
 
     pub(super) fn tie(&mut self) -> Option<&mut Tie> {
@@ -526,7 +456,7 @@ impl Worker {
                 Next::Call(address) => self.choose(address, None, now),
                 Next::Pause(pause) => {
                     let text = format!("no master can be reached; all are tried again in {} s", Seconds(pause));
-                    self.log(LogLevel::Info, text);
+                    self.out.log(LogLevel::Info, text);
                     self.place = Place::Nowhere { due: now + pause };
                 }
             },
@@ -539,15 +469,15 @@ impl Worker {
             None => {}
             Some(Step::Ask { first }) => {
                 if first {
-                    self.log(LogLevel::Info, "DISCOVERY: looking for masters for 3 s".to_owned());
+                    self.out.log(LogLevel::Info, "DISCOVERY: looking for masters for 3 s".to_owned());
                     self.reason = "it is looking for a master".to_owned();
                 }
                 let datagram = Datagram::Discovery { worker: self.me.clone() };
-                self.effects.push_back(Effect::Datagram { to: None, datagram });
+                self.out.output(Output::Datagram { to: None, datagram });
             }
             Some(Step::Nobody { pause }) => {
                 let text = format!("NO_MASTER_FOUND: nobody answered; discovery again in {} s", Seconds(pause));
-                self.log(LogLevel::Warn, text);
+                self.out.log(LogLevel::Warn, text);
                 self.reason = "no master answered its discovery".to_owned();
             }
             Some(Step::Elected { name, address, all }) => {
@@ -556,7 +486,7 @@ impl Worker {
                 let (listed, shown) = (listed.join(", "), quote(&name, MAX_NAME_BYTES));
                 let answered = all.len();
                 let text = format!("ELECTION: {answered} answered: {listed}{more}; elected {shown} at {address}");
-                self.log(LogLevel::Info, text);
+                self.out.log(LogLevel::Info, text);
                 self.choose(address, Some(name), now);
             }
         }
@@ -564,7 +494,7 @@ impl Worker {
 
     pub(super) fn choose(&mut self, address: Address, elected: Option<String>, now: Time) {
         let shown = elected.as_ref().map(|name| format!("{} at ", quote(name, MAX_NAME_BYTES))).unwrap_or_default();
-        self.log(LogLevel::Info, format!("CONNECTING to {shown}{address}"));
+        self.out.log(LogLevel::Info, format!("CONNECTING to {shown}{address}"));
         self.reason = format!("it is connecting to {address}");
         let tell_election = elected.is_some();
         self.place = Place::Tied(Box::new(Tie {
@@ -600,7 +530,7 @@ impl Worker {
         tie.line = Line::Dialling { link, since: now };
         let address = tie.address.clone();
         self.next_link += 1;
-        self.effects.push_back(Effect::Open { link, address, within });
+        self.out.output(Output::Open { link, address, within });
     }
 
     /// Plans the next connection to the same master after the link dropped or could not be opened. `since`: when the
@@ -635,13 +565,13 @@ impl Worker {
         tie.line = Line::Down { due: Time::FAR };
         let first = tie.away.is_none();
         self.hang_up_calls(link);
-        self.effects.push_back(Effect::Close { link });
+        self.out.push(Effect::Close { link });
         self.redial_later(now, now);
         if let Some(tie) = self.tie().filter(|_| first) {
             // The master was already gone when it last answered.
             tie.away = Some(tie.contact);
         }
-        self.log(LogLevel::Info, format!("its master has not answered ALIVE for {waited} s: reconnecting"));
+        self.out.log(LogLevel::Info, format!("its master has not answered ALIVE for {waited} s: reconnecting"));
         self.reason = format!("its master has not answered ALIVE for {waited} s");
     }
 
@@ -656,7 +586,7 @@ impl Worker {
     /// Running jobs continue.
     pub(super) fn give_up(&mut self, why: &str, now: Time) {
         let Place::Tied(tie) = std::mem::replace(&mut self.place, Place::Nowhere { due: now }) else { return };
-        self.log(LogLevel::Warn, format!("FALLBACK: master {} {why}", tie.address));
+        self.out.log(LogLevel::Warn, format!("FALLBACK: master {} {why}", tie.address));
         self.reason = format!("master {} {why}", tie.address);
         self.lost_master(&tie.address);
         if let (Source::Discovery(discovery), Some(name), false) = (&mut self.source, &tie.elected, tie.joined) {
@@ -669,21 +599,21 @@ impl Worker {
     pub(super) fn untie(&mut self, tie: Tie, kind: EventKind, detail: String) {
         if let Some(link) = tie.link() {
             self.hang_up_calls(link);
-            self.effects.push_back(Effect::Close { link });
+            self.out.push(Effect::Close { link });
         }
         if tie.watched {
-            self.effects.push_back(Effect::Unwatch(tie.address.clone()));
+            self.out.notice(Notice::Unwatch(tie.address.clone()));
         }
         if tie.joined {
             let server_id = if let Some(Owner::Native(id)) = &self.owner { Some(id.clone()) } else { None };
-            self.effects.push_back(Effect::Event { kind, server_id, address: Some(tie.address), detail });
+            self.out.push(Effect::Event { kind, server_id, address: Some(tie.address), detail });
         }
     }
 
     /// A link is gone, so the calls from it are stopped.
     pub(in crate::core) fn hang_up_calls(&mut self, link: LinkId) {
         for run in self.jobs.link_gone(link) {
-            self.effects.push_back(Effect::StopRun { run });
+            self.out.output(Output::StopRun { run });
         }
     }
 
@@ -703,28 +633,23 @@ impl Worker {
             self.untie(tie, EventKind::WorkerLeft, "this worker stops".to_owned());
         }
         self.stop_all();
-        self.log(LogLevel::Info, format!("drained: {why}"));
+        self.out.log(LogLevel::Info, format!("drained: {why}"));
         self.reason = format!("it has drained: {why}");
-        self.effects.push_back(Effect::Drained);
+        self.out.notice(Notice::Drained);
     }
 
     /// Stops and forgets everything that the owner gave.
     pub(super) fn stop_all(&mut self) {
         for run in self.jobs.abandon() {
-            self.effects.push_back(Effect::StopRun { run });
+            self.out.output(Output::StopRun { run });
         }
     }
 
     pub(super) fn send(&mut self, link: LinkId, body: Body) {
-        self.effects.push_back(Effect::Send { link, message: Message::plain(body) });
-    }
-
-    pub(super) fn effect(&mut self, effect: Effect) {
-        self.effects.push_back(effect);
-    }
-
-    pub(super) fn log(&mut self, level: LogLevel, text: String) {
-        self.effects.push_back(Effect::Log { level, text });
+        if matches!(&body, Body::WorkerStatus(status) if status.attempt.is_none()) {
+            self.out.notice(Notice::TaskReported(link));
+        }
+        self.out.send(link, Message::plain(body));
     }
 
     pub(super) fn explain(&mut self, reason: String) {
@@ -760,5 +685,78 @@ impl Tie {
             let rtt = now.since(said);
             self.rtt = Some(self.rtt.map_or(rtt, |before| rtt.min((before * 2).max(ANSWER / 4))));
         }
+    }
+}
+
+impl Machine for Worker {
+    type Notice = Notice;
+    const RUNS_WHILE_STOPPING: bool = true;
+
+    fn deadline(&self) -> Option<Time> {
+        let due = match &self.place {
+            Place::Gone => return None,
+            Place::Nowhere { due } => *due,
+            Place::Seeking => match &self.source {
+                Source::Discovery(discovery) => discovery.deadline(),
+                Source::List(_) => Time::FAR,
+            },
+            Place::Tied(tie) => {
+                let line = match &tie.line {
+                    Line::Down { due } => *due,
+                    Line::Dialling { .. } => Time::FAR,
+                    Line::Up { stage, .. } => stage.deadline(),
+                };
+                line.min(self.timeout_due(tie))
+            }
+        };
+        Some(due.min(self.draining.unwrap_or_else(|| self.assignment.deadline()))).filter(|due| *due < Time::FAR)
+    }
+
+    fn tick(&mut self, now: Time) {
+        for _ in 0..STEPS {
+            if let Some(until) = self.draining.filter(|_| self.place != Place::Gone) {
+                if self.jobs.is_idle() {
+                    return self.leave("nothing runs, and every result is acknowledged");
+                }
+                if until <= now {
+                    return self.leave("the time to finish is over");
+                }
+            }
+            if self.tick_assignment(now) {
+                continue;
+            }
+            if self.deadline().is_none_or(|due| due > now) {
+                return;
+            }
+            self.step(now);
+        }
+    }
+
+    fn check_invariants(&self) {
+        self.jobs.check_invariants();
+        if self.jobs.holds_attempts() {
+            assert!(matches!(self.owner, Some(Owner::Native(_))), "only native masters give attempts");
+            assert!(self.jobs.task().is_none(), "never the work of two masters");
+        }
+        if self.jobs.task().is_some() {
+            assert!(matches!(self.owner, Some(Owner::Foreign(_))), "only foreign masters give tasks");
+        }
+        match &self.place {
+            Place::Gone => assert!(self.jobs.is_idle()),
+            Place::Seeking => assert!(matches!(self.source, Source::Discovery(_))),
+            Place::Nowhere { .. } => {}
+            Place::Tied(tie) => {
+                if let Line::Up { stage, .. } = &tie.line {
+                    assert!(*stage != Stage::Fresh, "nothing was sent on an open link");
+                    assert!(tie.joined || !matches!(stage, Stage::Native { .. }));
+                }
+                assert!(!tie.joined || self.owner.is_some());
+                assert!(tie.link().is_none_or(|link| link.0 % 4 == 3 && link.0 < self.next_link * 4));
+            }
+        }
+    }
+
+    fn poll_effect(&mut self) -> Option<Effect> {
+        self.out.pop()
     }
 }

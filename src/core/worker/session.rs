@@ -19,11 +19,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Effect;
 use super::jobs::{Taken, Task};
 use super::phases::{Line, Owner, Place, Source, Worker};
+use super::{Effect, Notice};
+use crate::core::machine::Machine;
 use crate::core::worker_timing::refresh_within;
-use crate::core::{LinkId, LogLevel};
+use crate::core::{LinkId, LogLevel, Output};
 use crate::time::Time;
 use crate::wire::{
     Address, Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, Json, MAX_METHODS, MAX_NAME_BYTES, MAX_QUOTE,
@@ -130,8 +131,8 @@ impl Worker {
                 if native && let Some(run) = self.jobs.stop(&stop.attempt, link) {
                     let Attempt { job_id, attempt } = stop.attempt;
                     let reason = quote(&stop.reason, MAX_QUOTE);
-                    self.log(LogLevel::Debug, format!("{job_id}, attempt {attempt}, is stopped: {reason}"));
-                    self.effect(Effect::StopRun { run });
+                    self.out.log(LogLevel::Debug, format!("{job_id}, attempt {attempt}, is stopped: {reason}"));
+                    self.out.output(Output::StopRun { run });
                 }
             }
             Body::StatusAck(ack) => {
@@ -145,7 +146,7 @@ impl Worker {
             Body::OutputTaken(taken) => {
                 self.heard(now);
                 if native && let Some(run) = self.jobs.taken(&taken) {
-                    self.effect(Effect::Taken { run, through: taken.through });
+                    self.out.output(Output::Taken { run, through: taken.through });
                 }
             }
             Body::Move(order) => {
@@ -163,7 +164,7 @@ impl Worker {
             Body::KeepAlive => {
                 self.heard(now);
                 let pong = Body::Pong { worker: Some(self.me.clone()) };
-                self.effect(Effect::Send { link, message: Message { id, body: pong } });
+                self.out.send(link, Message { id, body: pong });
                 if let Some(tie) = self.tie() {
                     tie.pushes = true;
                 }
@@ -173,7 +174,7 @@ impl Worker {
                 self.heard(now);
                 if let Some(Stage::Electing { .. }) = self.stage() {
                     let text = format!("{} accepted its election", quote(&master, MAX_NAME_BYTES));
-                    self.log(LogLevel::Info, text);
+                    self.out.log(LogLevel::Info, text);
                     self.begin_cycle(link, now);
                 }
             }
@@ -202,7 +203,7 @@ impl Worker {
         let Some(tie) = self.tie() else { return };
         let (ask_task, address) = (std::mem::take(&mut tie.ask_task), tie.address.clone());
         if !std::mem::replace(&mut tie.watched, true) {
-            self.effect(Effect::Watch(address));
+            self.out.notice(Notice::Watch(address));
         }
         if self.register(link, now) {
             return;
@@ -250,7 +251,7 @@ impl Worker {
         let wants_ack = owner.is_some() || listens.is_some();
         let body = Body::Register(Box::new(Registration { worker, home, owner, listens, wants_ack }));
         let id = Some(self.mark());
-        self.effect(Effect::Send { link, message: Message { id, body } });
+        self.out.send(link, Message { id, body });
         self.turn(Stage::Registering { until: now + REGISTERED });
         true
     }
@@ -267,7 +268,7 @@ impl Worker {
     /// connection, and some never answer a registration.
     fn registered(&mut self, link: LinkId, now: Time) {
         self.assignment.has_registered();
-        self.effect(Effect::Close { link });
+        self.out.push(Effect::Close { link });
         self.set_due(now);
     }
 
@@ -313,7 +314,7 @@ impl Worker {
         if let Some(tie) = self.tie() {
             tie.said.get_or_insert(now);
         }
-        self.effect(Effect::Send { link, message: Message { id, body } });
+        self.out.send(link, Message { id, body });
     }
 
     /// How long the native owner has to answer.
@@ -429,7 +430,7 @@ impl Worker {
         }
         for attempt in &welcome.drop {
             if let Some(run) = self.jobs.drop_attempt(attempt) {
-                self.effect(Effect::StopRun { run });
+                self.out.output(Output::StopRun { run });
             }
         }
         let next = self.next_refresh(now);
@@ -461,7 +462,7 @@ impl Worker {
         let Attempt { job_id, attempt } = order.attempt.clone();
         if self.native_link().is_none() {
             let text = format!("{job_id}, attempt {attempt}, came before the welcome and is ignored");
-            return self.log(LogLevel::Warn, text);
+            return self.out.log(LogLevel::Warn, text);
         }
         let closed = match (self.draining, &self.assignment.moving) {
             (Some(_), _) => Some("the worker is draining"),
@@ -469,9 +470,9 @@ impl Worker {
             (None, None) => None,
         };
         match self.jobs.take(order, link, closed) {
-            Taken::Start(run) => self.effect(Effect::Start(run)),
+            Taken::Start(run) => self.out.notice(Notice::Start(run)),
             Taken::Say(status) => self.send(link, Body::WorkerStatus(status)),
-            Taken::Known => self.log(LogLevel::Debug, format!("{job_id}, attempt {attempt}, is already running")),
+            Taken::Known => self.out.log(LogLevel::Debug, format!("{job_id}, attempt {attempt}, is already running")),
         }
     }
 
@@ -480,7 +481,7 @@ impl Worker {
         let Some((_, stage)) = self.session() else { return };
         if let Stage::Native { .. } = stage {
             if let Said::Query(_) | Said::NoTask = said {
-                self.log(LogLevel::Debug, "QUERY or NO_TASK from a native master is ignored".to_owned());
+                self.out.log(LogLevel::Debug, "QUERY or NO_TASK from a native master is ignored".to_owned());
             }
             return;
         }
@@ -513,7 +514,7 @@ impl Worker {
         }
         match (stage, said) {
             (_, Said::Query(_)) if self.takes_nothing() => {
-                self.log(LogLevel::Info, "QUERY is ignored: this worker is draining or about to leave".to_owned());
+                self.out.log(LogLevel::Info, "QUERY is ignored: this worker is draining or about to leave".to_owned());
             }
             (_, Said::Query(user)) if matches!(self.jobs.task(), Some(Task::Running(_))) => {
                 self.put_behind(user);
@@ -552,7 +553,7 @@ impl Worker {
             Some((_, Stage::Asked { .. })) => {
                 let joined = self.tie().is_some_and(|tie| tie.joined);
                 if joined && error.retry {
-                    self.effect(Effect::Close { link });
+                    self.out.push(Effect::Close { link });
                     self.redial_later(now, now);
                     self.explain(format!("its master answered ALIVE with {code}: {detail}"));
                 } else {
@@ -563,7 +564,7 @@ impl Worker {
                 self.give_up(&format!("is not a master any more: {detail}"), now);
             }
             _ => {
-                self.log(LogLevel::Warn, format!("the master answered with {code}: {detail}"));
+                self.out.log(LogLevel::Warn, format!("the master answered with {code}: {detail}"));
                 self.foreign(link, Said::Refused, now);
             }
         }
@@ -575,7 +576,7 @@ impl Worker {
         if tie.pushed.len() < MAX_PUSHED {
             tie.pushed.push_back(user);
         } else {
-            self.log(LogLevel::Warn, format!("QUERY is ignored: {MAX_PUSHED} tasks are already waiting"));
+            self.out.log(LogLevel::Warn, format!("QUERY is ignored: {MAX_PUSHED} tasks are already waiting"));
         }
     }
 
@@ -585,7 +586,7 @@ impl Worker {
         let closed = self.takes_nothing();
         let Some(user) = self.tie().filter(|_| !closed).and_then(|tie| tie.pushed.pop_front()) else { return false };
         let run = self.jobs.take_task(&user);
-        self.effect(Effect::Start(Box::new(run)));
+        self.out.notice(Notice::Start(Box::new(run)));
         self.turn(Stage::Working);
         true
     }
@@ -638,7 +639,7 @@ impl Worker {
         }
         let run = if self.takes_nothing() { None } else { self.jobs.take_task_on(link, user) };
         match run {
-            Some(run) => self.effect(Effect::Start(Box::new(run))),
+            Some(run) => self.out.notice(Notice::Start(Box::new(run))),
             // The master may give the task to another worker.
             None => {
                 let status = self.jobs.task_given_up("the worker takes no jobs now");
@@ -662,7 +663,7 @@ impl Worker {
             let running = self.jobs.running();
             if running > 0 {
                 let text = format!("stops {running} jobs of its former master, which will run them again");
-                self.log(LogLevel::Warn, text);
+                self.out.log(LogLevel::Warn, text);
             }
             self.stop_all();
             self.owner = Some(owner.clone());
@@ -686,7 +687,7 @@ impl Worker {
             let name = name.map(|name| format!("{name}, ")).unwrap_or_default();
             let detail = format!("works for {name}a {form} master at {address}");
             self.explain(format!("it {detail}"));
-            self.effect(Effect::Event { kind: EventKind::WorkerJoined, server_id, address: Some(address), detail });
+            self.out.push(Effect::Event { kind: EventKind::WorkerJoined, server_id, address: Some(address), detail });
         }
     }
 

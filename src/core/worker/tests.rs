@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use super::*;
+use crate::core::machine::Machine;
 use crate::core::worker_timing::{AGAIN, ANSWER, DIAL, lost_after, pace};
-use crate::core::{Outcome, WorkerConfig};
+use crate::core::{Outcome, Output, RunId, WorkerConfig};
 use crate::time::Time;
 use crate::wire::*;
 
@@ -97,12 +98,12 @@ impl Harness {
     /// The only link that was requested since the last call, and its address.
     fn dialled(&mut self) -> (LinkId, Address) {
         let opens = self.seen.iter().filter_map(|effect| match effect {
-            Effect::Open { link, address, .. } => Some((*link, address.clone())),
+            Effect::Output(Output::Open { link, address, .. }) => Some((*link, address.clone())),
             _ => None,
         });
         let all: Vec<_> = opens.collect();
         assert_eq!(all.len(), 1, "{:?}", self.seen);
-        self.seen.retain(|effect| !matches!(effect, Effect::Open { .. }));
+        self.seen.retain(|effect| !matches!(effect, Effect::Output(Output::Open { .. })));
         all[0].clone()
     }
 
@@ -121,22 +122,26 @@ impl Harness {
     fn said(&mut self) -> Vec<Body> {
         let sends = self.take().into_iter();
         sends
-            .filter_map(|effect| if let Effect::Send { message, .. } = effect { Some(message.body) } else { None })
+            .filter_map(|effect| {
+                if let Effect::Output(Output::Send { message, .. }) = effect { Some(message.body) } else { None }
+            })
             .collect()
     }
 
     fn logged(&self, word: &str) -> bool {
-        self.seen.iter().any(|effect| matches!(effect, Effect::Log { text, .. } if text.contains(word)))
+        self.seen.iter().any(|effect| matches!(effect, Effect::Output(Output::Log { text, .. }) if text.contains(word)))
     }
 
     fn started(&mut self) -> Vec<RunId> {
-        let starts =
-            self.seen.iter().filter_map(|effect| if let Effect::Start(run) = effect { Some(run.run) } else { None });
+        let starts = self
+            .seen
+            .iter()
+            .filter_map(|effect| if let Effect::Notice(Notice::Start(run)) = effect { Some(run.run) } else { None });
         starts.collect()
     }
 
     fn stopped(&self) -> usize {
-        self.seen.iter().filter(|effect| matches!(effect, Effect::StopRun { .. })).count()
+        self.seen.iter().filter(|effect| matches!(effect, Effect::Output(Output::StopRun { .. }))).count()
     }
 
     fn finish(&mut self, run: RunId, ok: bool) {
@@ -173,7 +178,9 @@ impl Harness {
                 self.pass(Duration::from_millis(50));
             }
             waits.push(self.now.since(begun));
-            while !self.logged("FALLBACK") && !self.seen.iter().any(|effect| matches!(effect, Effect::Open { .. })) {
+            while !self.logged("FALLBACK")
+                && !self.seen.iter().any(|effect| matches!(effect, Effect::Output(Output::Open { .. })))
+            {
                 self.pass(Duration::from_millis(50));
             }
         }
@@ -242,11 +249,14 @@ fn s21_ct01_one_master_is_connected_to_and_heartbeaten() {
     harness.hear(reply("MASTER_X", 7), 7);
     harness.pass(Duration::from_secs(3));
     assert!(harness.logged("ELECTION") && harness.logged("CONNECTING"));
-    assert_eq!(harness.seen.iter().filter(|effect| matches!(effect, Effect::Datagram { .. })).count(), 2);
+    assert_eq!(
+        harness.seen.iter().filter(|effect| matches!(effect, Effect::Output(Output::Datagram { .. }))).count(),
+        2
+    );
     let link = harness.open();
-    assert!(!harness.take().contains(&Effect::Watch(at(7))));
+    assert!(!harness.take().contains(&Effect::Notice(Notice::Watch(at(7)))));
     harness.say(link, Body::ElectionAccepted { master: "MASTER_X".to_owned() });
-    assert!(harness.seen.contains(&Effect::Watch(at(7))));
+    assert!(harness.seen.contains(&Effect::Notice(Notice::Watch(at(7)))));
     assert!(matches!(harness.said().as_slice(), [Body::WorkerAlive(_)]));
 }
 
@@ -293,7 +303,7 @@ fn s21_ct04_the_elected_master_dies() {
     harness.take();
     harness.pass(TIMEOUT);
     assert!(harness.logged("FALLBACK") && harness.logged("DISCOVERY"));
-    assert!(harness.seen.contains(&Effect::Unwatch(at(1))));
+    assert!(harness.seen.contains(&Effect::Notice(Notice::Unwatch(at(1)))));
     harness.pass(Duration::from_secs(3));
     assert!(harness.logged("NO_MASTER_FOUND"), "earlier answers do not count any more");
 }
@@ -335,7 +345,10 @@ fn a_link_that_dropped_is_redialled_at_once_and_then_with_backoff_until_timeout(
     let (link, address) = harness.dialled();
     assert_eq!(address, at(1));
     harness.refuse(link);
-    assert!(harness.seen.iter().all(|effect| !matches!(effect, Effect::Open { .. })), "not at once again");
+    assert!(
+        harness.seen.iter().all(|effect| !matches!(effect, Effect::Output(Output::Open { .. }))),
+        "not at once again"
+    );
     assert_eq!(harness.worker.state().phase, Phase::Away);
     harness.pass(Duration::from_millis(500));
     harness.dialled();
@@ -472,7 +485,7 @@ fn a_master_that_refuses_at_once_is_called_about_once_a_second() {
         let link = harness.dialled().0;
         calls.push(harness.now.since(begun));
         harness.refuse(link);
-        while !harness.seen.iter().any(|effect| matches!(effect, Effect::Open { .. })) {
+        while !harness.seen.iter().any(|effect| matches!(effect, Effect::Output(Output::Open { .. }))) {
             harness.pass(Duration::from_millis(10));
         }
     }
@@ -614,9 +627,9 @@ fn draining_takes_nothing_new_and_ends_when_all_is_acknowledged() {
     harness.say(link, job(one(2, 1)));
     assert!(matches!(harness.said().as_slice(), [Body::WorkerStatus(status)] if status.retry));
     harness.finish(run, true);
-    assert!(!harness.seen.contains(&Effect::Drained));
+    assert!(!harness.seen.contains(&Effect::Notice(Notice::Drained)));
     harness.say(link, ack(Some(one(1, 1))));
-    assert!(harness.seen.contains(&Effect::Drained) && harness.seen.contains(&Effect::Close { link }));
+    assert!(harness.seen.contains(&Effect::Notice(Notice::Drained)) && harness.seen.contains(&Effect::Close { link }));
     assert!(harness.said().iter().any(|body| matches!(body, Body::Leave { .. })));
     assert_eq!(harness.worker.deadline(), None);
 }
@@ -655,14 +668,14 @@ fn who_drains_or_goes_while_an_ack_is_owed_waits_for_it_no_longer_than_for_any_a
     let (mut harness, _) = owed();
     harness.worker.drain(harness.now);
     harness.pass(Duration::from_millis(2900));
-    assert!(!harness.seen.contains(&Effect::Drained), "the ACK may still come");
+    assert!(!harness.seen.contains(&Effect::Notice(Notice::Drained)), "the ACK may still come");
     harness.pass(Duration::from_millis(200));
-    assert!(harness.seen.contains(&Effect::Drained));
+    assert!(harness.seen.contains(&Effect::Notice(Notice::Drained)));
 
     let (mut harness, link) = owed();
     harness.worker.drain(harness.now);
     harness.say(link, ack(None));
-    assert!(harness.seen.contains(&Effect::Drained), "the ACK ends it at once");
+    assert!(harness.seen.contains(&Effect::Notice(Notice::Drained)), "the ACK ends it at once");
 
     let (mut harness, link) = owed();
     let order = WorkerMove {
@@ -684,14 +697,14 @@ fn draining_ends_at_once_when_idle_and_at_the_latest_after_the_grace() {
     let (mut harness, _) = Harness::native();
     harness.worker.drain(harness.now);
     harness.collect();
-    assert!(harness.seen.contains(&Effect::Drained));
+    assert!(harness.seen.contains(&Effect::Notice(Notice::Drained)));
 
     let (mut harness, link) = Harness::native();
     harness.say(link, job(one(1, 1)));
     for told in 1..=2 {
         harness.worker.drain(harness.now);
         harness.collect();
-        assert_eq!(harness.seen.contains(&Effect::Drained), told == 2, "the second call ends the wait");
+        assert_eq!(harness.seen.contains(&Effect::Notice(Notice::Drained)), told == 2, "the second call ends the wait");
     }
     assert_eq!(harness.stopped(), 1);
     assert!(harness.said().iter().any(|body| matches!(body, Body::Leave { .. })));
@@ -699,9 +712,9 @@ fn draining_ends_at_once_when_idle_and_at_the_latest_after_the_grace() {
     let (mut harness, link, _) = Harness::at_work();
     harness.worker.drain(harness.now);
     harness.pass(Duration::from_secs(29));
-    assert!(!harness.seen.contains(&Effect::Drained));
+    assert!(!harness.seen.contains(&Effect::Notice(Notice::Drained)));
     harness.pass(Duration::from_secs(1));
-    assert!(harness.seen.contains(&Effect::Drained) && harness.seen.contains(&Effect::Close { link }));
+    assert!(harness.seen.contains(&Effect::Notice(Notice::Drained)) && harness.seen.contains(&Effect::Close { link }));
     assert_eq!(harness.stopped(), 1);
 }
 

@@ -209,16 +209,16 @@ impl Bench {
     }
 
     fn drain(&mut self, id: u64) {
-        while let Some(effect) = self.members.get_mut(&id).unwrap().engine.as_mut().unwrap().poll_effect() {
+        while let Some(effect) = self.members.get_mut(&id).unwrap().engine.as_mut().unwrap().poll_action() {
             (id, &effect).hash(&mut self.trace);
             self.carry_out(id, effect);
         }
         self.engine(id).check_invariants();
     }
 
-    fn carry_out(&mut self, id: u64, effect: Effect) {
+    fn carry_out(&mut self, id: u64, effect: Action) {
         match effect {
-            Effect::Send { to, peer_message } => {
+            Action::Send { to, peer_message } => {
                 assert_eq!(peer_message.envelope().to, to);
                 self.check_durable(id, &peer_message);
                 self.pieces += u64::from(matches!(
@@ -233,13 +233,13 @@ impl Bench {
                     }
                 }
             }
-            Effect::Write { ticket, write } => {
+            Action::Write { ticket, write } => {
                 let ready = self.now + Duration::from_millis(self.rng.below(self.weather.disk + 1));
                 let pending = &mut self.members.get_mut(&id).unwrap().pending;
                 assert!(pending.back().is_none_or(|(before, ..)| before.0 + 1 == ticket.0), "tickets are consecutive");
                 pending.push_back((ticket, write, ready));
             }
-            Effect::Apply(entry) => {
+            Action::Apply(entry) => {
                 let known = self.agreed.entry(entry.index).or_insert_with(|| entry.clone());
                 assert_eq!(*known, entry, "all members apply the same entry");
                 let member = self.members.get_mut(&id).unwrap();
@@ -247,7 +247,7 @@ impl Bench {
                 member.applied = entry.index;
                 member.text += &line(&entry);
             }
-            Effect::Install { head, text } => {
+            Action::Install { head, text } => {
                 self.installs += 1;
                 let known: String = (2..=head.index).map(|index| line(&self.agreed[&index])).collect();
                 assert_eq!(known, text, "a snapshot must equal the committed entries up to {}", head.index);
@@ -255,14 +255,14 @@ impl Bench {
                 assert!(member.applied < head.index, "a snapshot must not be older than the ledger");
                 (member.applied, member.text) = (head.index, text);
             }
-            Effect::Read { mark, index } => {
+            Action::Read { mark, index } => {
                 let member = self.members.get_mut(&id).unwrap();
                 assert!(member.applied >= index, "a read must wait until its index is applied");
                 assert!(index >= self.marks[&mark], "read {mark} at {index} misses earlier committed entries");
                 member.reads.push((mark, Some(index)));
             }
-            Effect::ReadLost { mark } => self.members.get_mut(&id).unwrap().reads.push((mark, None)),
-            Effect::Role(standing) => {
+            Action::ReadLost { mark } => self.members.get_mut(&id).unwrap().reads.push((mark, None)),
+            Action::Role(standing) => {
                 if standing.role == GroupRole::Leader {
                     let leader = *self.leaders.entry(standing.term).or_insert(id);
                     assert_eq!(leader, id, "one leader in term {}", standing.term);

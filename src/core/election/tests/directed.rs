@@ -498,8 +498,8 @@ fn election_timeouts_are_spread_and_drawn_from_the_seed() {
         for ms in 0..4000 {
             let now = crate::time::Time::from_micros(ms * 1000);
             engine.tick(now);
-            while let Some(effect) = engine.poll_effect() {
-                if let Effect::Send { to: RaftId(2), peer_message: PeerMessage::Elect(_) } = effect {
+            while let Some(effect) = engine.poll_action() {
+                if let Action::Send { to: RaftId(2), peer_message: PeerMessage::Elect(_) } = effect {
                     stood.push(ms);
                 }
             }

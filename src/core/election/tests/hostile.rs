@@ -194,10 +194,10 @@ struct Victim {
 
 impl Victim {
     fn drain(&mut self) {
-        while let Some(effect) = self.engine.poll_effect() {
+        while let Some(effect) = self.engine.poll_action() {
             match effect {
-                Effect::Write { ticket, write } => self.pending.push((ticket, write)),
-                Effect::Send { peer_message: peer_message @ PeerMessage::Elect(_), .. } => {
+                Action::Write { ticket, write } => self.pending.push((ticket, write)),
+                Action::Send { peer_message: peer_message @ PeerMessage::Elect(_), .. } => {
                     self.asked.push(peer_message)
                 }
                 _ => {}

@@ -1,6 +1,8 @@
 //! Tests of connections to foreign workers that listen, which order them to go.
 
 use super::*;
+use crate::core::Output;
+use crate::core::farm::Notice;
 use crate::wire::{Address, Listens, MoveKind, WorkerMove};
 
 fn redirect() -> WorkerMove {
@@ -34,7 +36,7 @@ impl World {
 }
 
 fn call(worker: &str, port: u16) -> Effect {
-    Effect::Call { worker: id(worker), address: at(port), order: redirect() }
+    Effect::Notice(Notice::Call { worker: id(worker), address: at(port), order: Box::new(redirect()) })
 }
 
 #[test]
@@ -44,7 +46,7 @@ fn a_worker_that_listens_is_called_and_is_gone_when_it_has_acknowledged() {
     assert_eq!(world.send_off("B1"), [call("B1", 7001)]);
     assert_eq!(said(&world.listening(0, "B1", 7001)), [Some(&Body::NoTask)], "it is not told twice");
     world.farm.called(&id("B1"), Ok(()), world.now);
-    assert!(world.effects().iter().all(|effect| matches!(effect, Effect::HangUp { .. })));
+    assert!(world.effects().iter().all(|effect| matches!(effect, Effect::Notice(Notice::HangUp { .. }))));
     assert!(!world.knows("B1"));
 }
 
@@ -55,7 +57,7 @@ fn one_that_has_waited_in_silence_is_told_at_once() {
     world.wait(Duration::from_secs(20));
     world.effects();
     let told = Message::plain(Body::Move(Box::new(redirect())));
-    assert_eq!(world.send_off("B1"), [Effect::Send { link: LinkId(0), message: told }]);
+    assert_eq!(world.send_off("B1"), [Effect::Output(Output::Send { link: LinkId(0), message: told })]);
     assert!(!world.knows("B1"));
 }
 
@@ -72,7 +74,7 @@ fn one_that_cannot_be_called_is_told_when_it_asks() {
             // On an open connection it would be pushed the order now.
             world.closed(0);
             world.wait(Duration::from_secs(5));
-            assert_eq!(world.effects(), [Effect::HangUp { worker: id("B1") }]);
+            assert_eq!(world.effects(), [Effect::Notice(Notice::HangUp { worker: id("B1") })]);
         }
         world.farm.called(&id("B1"), Ok(()), world.now);
         assert!(world.knows("B1"), "too late");
@@ -102,11 +104,11 @@ fn a_void_order_and_a_worker_that_is_lost_hang_up() {
     world.listening(0, "B1", 7001);
     world.send_off("B1");
     world.farm.keep(&id("B1"), world.now);
-    assert_eq!(world.effects(), [Effect::HangUp { worker: id("B1") }]);
+    assert_eq!(world.effects(), [Effect::Notice(Notice::HangUp { worker: id("B1") })]);
     assert!(world.knows("B1"));
     world.send_off("B1");
     world.farm.left(&id("B1"), world.now);
-    assert!(world.effects().contains(&Effect::HangUp { worker: id("B1") }));
+    assert!(world.effects().contains(&Effect::Notice(Notice::HangUp { worker: id("B1") })));
 }
 
 #[test]

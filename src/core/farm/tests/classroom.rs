@@ -1,7 +1,9 @@
 //! Tests of the classroom's workers, in the variants of their protocol.
 
 use super::*;
+use crate::core::Output;
 use crate::core::farm::{MAX_LEFT_BEHIND, PAUSE_BEFORE_PUSH, REPORTS_WITHIN, WAITS_FOR_PUSH};
+use crate::core::links::Links;
 
 const CPF: &str = r#"{"USER":"11111111111"}"#;
 
@@ -31,7 +33,9 @@ fn s2_ct02_a_borrowed_worker_is_known_as_one_and_served_all_the_same() {
     let status = WorkerStatus { worker, attempt: None, ok: true, result: None, detail: None, retry: true };
     world.farm.status(reply, status, world.now);
     let finished = "worker W-B1, borrowed from SERVER_2 has finished job j, attempt 1: OK";
-    assert!(world.all_effects().iter().any(|e| matches!(e, Effect::Log { text, .. } if text == finished)));
+    assert!(
+        world.all_effects().iter().any(|e| matches!(e, Effect::Output(Output::Log { text, .. }) if text == finished))
+    );
 }
 
 #[test]
@@ -126,7 +130,7 @@ fn a_report_without_a_job_answers_a_line_that_its_worker_does_not_know() {
     let mut world = World::new();
     assert_eq!(said(&world.alive(0, "W")), [Some(&Body::NoTask)]);
     assert_eq!(said(&world.status(0, None, None, false)), [None]);
-    assert!(!world.farm.own().any(|own| own.idle), "it would not understand an order to go");
+    assert!(!world.farm.own(&Links::default()).any(|own| own.idle), "it would not understand an order to go");
     assert_eq!(said(&world.alive(0, "W")), [None], "it is not told NO_TASK again");
     world.wait(PAUSE_BEFORE_PUSH);
     assert!(world.give(order("j", "query", CPF)).is_some());
@@ -175,7 +179,7 @@ fn a_silent_worker_on_a_kept_link_is_pushed_after_a_while() {
     let effects = world.effects();
     assert!(matches!(
         &effects[..],
-        [Effect::Send { link: LinkId(0), message: Message { body: Body::Query { .. }, .. } }]
+        [Effect::Output(Output::Send { link: LinkId(0), message: Message { body: Body::Query { .. }, .. } })]
     ));
     assert_eq!(world.give(order("k", "query", CPF)), None, "one unasked line at most");
     // Its ALIVE and the pushed QUERY crossed, so the QUERY has answered it.

@@ -1,7 +1,9 @@
 //! Tests of native workers: slots, resumption, calls, quarantine and size.
 
 use super::*;
-use crate::core::farm::{MAX_CALLS, MAX_CANDIDATES, MAX_WORKERS};
+use crate::core::farm::{MAX_CALLS, MAX_CANDIDATES, MAX_WORKERS, Notice};
+use crate::core::links::Links;
+use crate::core::machine::Machine;
 use crate::core::worker_timing::lost_after;
 use crate::wire::{Epoch, ErrorCode, JobOutput, LoanId, MoveKind, NativeMove, Stream, Terms, Turn, WorkerMove};
 
@@ -31,7 +33,7 @@ fn claims(effects: &[Effect]) -> Vec<(WorkerKey, Attempt)> {
     effects
         .iter()
         .filter_map(|effect| match effect {
-            Effect::Claim { worker, attempt } => Some((*worker, attempt.clone())),
+            Effect::Notice(Notice::Claim { worker, attempt }) => Some((*worker, attempt.clone())),
             _ => None,
         })
         .collect()
@@ -191,7 +193,7 @@ fn a_newer_link_closes_the_older_one() {
                 Effect::Unanswered { .. },
                 Effect::Close { link: LinkId(0) },
                 Effect::Answer { body: Body::WorkerWelcome(_), .. },
-                Effect::Welcomed { .. },
+                Effect::Notice(Notice::Welcomed { .. }),
             ]
         ),
         "{effects:?}"
@@ -310,14 +312,23 @@ fn calls_take_no_slot_and_go_with_the_link() {
     };
     for (job, its) in [("a", true), ("call-1", true), ("b", false)] {
         world.farm.printed(LinkId(0), output(job), world.now);
-        assert_eq!(world.effects(), Vec::from_iter(its.then(|| Effect::Printed(LinkId(0), output(job)))));
+        assert_eq!(
+            world.effects(),
+            Vec::from_iter(its.then(|| Effect::Notice(Notice::Printed(LinkId(0), output(job)))))
+        );
     }
     let effects = world.status(0, Some("A"), Some(attempt("call-1", 1)), true);
-    assert!(matches!(&effects[..], [Effect::CallEnded { .. }, Effect::Answer { body: Body::StatusAck(_), .. }]));
+    assert!(matches!(
+        &effects[..],
+        [Effect::Notice(Notice::CallEnded { .. }), Effect::Answer { body: Body::StatusAck(_), .. }]
+    ));
     world.farm.call_stop(&JobId::new("call-2").unwrap());
     assert!(matches!(said(&world.effects())[..], [Some(Body::JobStop(_))]));
     let effects = world.closed(0);
-    assert!(matches!(&effects[..], [Effect::CallLost { call, .. }] if call.as_str() == "call-3"), "{effects:?}");
+    assert!(
+        matches!(&effects[..], [Effect::Notice(Notice::CallLost { call, .. })] if call.as_str() == "call-3"),
+        "{effects:?}"
+    );
     assert!(!world.farm.call(a, call(4), world.now), "there is no link");
     assert_eq!(world.view("A").running, 1, "the job stays");
 }
@@ -515,8 +526,11 @@ fn an_order_that_a_guest_would_not_obey_any_more_is_forgotten_when_it_comes_agai
         world.closed(0);
         let effects = bound(&mut world, 2, seen, welcome);
         let told = said(&effects).iter().any(|body| matches!(body, Some(Body::Move(_))));
-        let guest = world.farm.guests().next().unwrap();
-        assert_eq!((told, guest.goes), (goes, goes), "{kind:?} {seen:?}: {effects:?}");
+        assert_eq!(
+            (told, world.farm.staying_guests().count()),
+            (goes, usize::from(!goes)),
+            "{kind:?} {seen:?}: {effects:?}"
+        );
     }
 }
 
@@ -536,17 +550,7 @@ fn a_guest_that_could_be_used_no_longer_is_given_work_once_it_is_an_own_one() {
         let terms = Terms { owner: owner.clone(), owner_address: None, epoch: epoch(1), loan_id: None, lease: None };
         if rebound {
             // It was adopted while its link was cut, and is told so when it comes back.
-            let native = NativeMove { owner, epoch: epoch(1), loan_id: None, lease: None, stay: None, grace: None };
-            let order = WorkerMove {
-                kind: MoveKind::Redirect,
-                target: None,
-                target_id: None,
-                target_name: None,
-                native: Some(native),
-                dialect: None,
-                registers: false,
-            };
-            world.farm.rebind(&id("N"), order, terms.clone(), world.now);
+            world.farm.rebind(&id("N"), &owner, epoch(1), world.now);
         }
         world.closed(0);
         let reply = world.reply(2);
@@ -557,7 +561,7 @@ fn a_guest_that_could_be_used_no_longer_is_given_work_once_it_is_an_own_one() {
         world.effects();
         assert_eq!(world.farm.spoken_for().count(), 0);
         assert!(
-            world.farm.own().next().is_some_and(|own| own.idle && !own.promised),
+            world.farm.own(&Links::default()).next().is_some_and(|own| own.idle && !own.promised),
             "rebound: {rebound}, sent home: {sent_home}"
         );
     }

@@ -3,6 +3,8 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::core::farm::Notice;
+use crate::core::machine::Machine;
 
 /// A random input. There are few workers, links and jobs, so that they often interact.
 #[derive(Clone, Debug)]
@@ -182,7 +184,7 @@ impl Books {
             }
             for effect in effects {
                 match effect {
-                    Effect::Ended { attempt, worker, .. } => {
+                    Effect::Notice(Notice::Ended { attempt, worker, .. }) => {
                         assert!(!self.ended.contains(&attempt), "reported twice before it was recorded: {attempt:?}");
                         match self.has.remove(&attempt) {
                             // Nobody waits for this attempt, so the queue confirms it at once.
@@ -195,12 +197,12 @@ impl Books {
                             }
                         }
                     }
-                    Effect::Lost { attempt, worker, .. } => {
+                    Effect::Notice(Notice::Lost { attempt, worker, .. }) => {
                         let had = self.has.remove(&attempt);
                         let out = had == Some(worker) || (had.is_none() && self.settled.remove(&attempt));
                         assert!(out, "lost, but no worker had it: {attempt:?}");
                     }
-                    Effect::Claim { worker, attempt } => {
+                    Effect::Notice(Notice::Claim { worker, attempt }) => {
                         // Nobody can have attempts that are not started yet.
                         let kept = keep
                             && (0..self.next).any(|n| named(n) == attempt)
@@ -212,7 +214,7 @@ impl Books {
                         }
                         self.world.farm.claimed(worker, &attempt, kept);
                     }
-                    Effect::CallEnded { call, .. } | Effect::CallLost { call, .. } => {
+                    Effect::Notice(Notice::CallEnded { call, .. }) | Effect::Notice(Notice::CallLost { call, .. }) => {
                         assert!(self.calls.remove(&call), "ended twice: {call:?}");
                     }
                     _ => {}

@@ -20,7 +20,7 @@ use super::{Borrower, MAX_OLDER};
 use crate::core::LogLevel;
 use crate::core::loans::agenda::take_out;
 use crate::core::loans::context::{Context, span, workers};
-use crate::core::loans::{Effect, MAX_PROMISED, MAX_ROUND, Neighbour, Party, Token};
+use crate::core::loans::{MAX_PROMISED, MAX_ROUND, Neighbour, Notice, Party, Token};
 use crate::time::Time;
 use crate::wire::{
     Epoch, EventKind, LoanAnswer, LoanForm, LoanId, LoanRequest, LoanState, LoanView, MAX_QUOTE, MAX_WORKERS_NEEDED,
@@ -267,7 +267,7 @@ impl Borrower {
         };
         ctx.trace_sent("request_help", Some(&request_id), whom.peer.as_str());
         let to = whom.party();
-        ctx.push(Effect::Ask { token, to, link: whom.link, request_id: request_id.clone(), request });
+        ctx.out.notice(Notice::Ask { token, to, link: whom.link, request_id: request_id.clone(), request });
         let ask = Ask { token, request_id, whom, needed, sent: now, until: now + ctx.config.answer };
         if let Some(round) = &mut self.round {
             round.ask = Some(ask);
@@ -296,7 +296,7 @@ impl Borrower {
             let (LoanAnswer::Accepted { master, .. } | LoanAnswer::Rejected { master, .. }) = &answer;
             let who = master.as_ref().map_or("a master without an id", ServerId::as_str);
             let text = format!("a late answer from {who} to a request for workers is ignored");
-            return ctx.log(LogLevel::Info, text);
+            return ctx.out.log(LogLevel::Info, text);
         };
         let (name, peer) = (ask.whom.name.clone(), ask.whom.peer.clone());
         if !ask.whom.native && (self.request_forms.len() < MAX_OLDER || self.request_forms.contains_key(&peer)) {
@@ -422,7 +422,7 @@ impl Borrower {
         if self.form_failed(&ask.whom) {
             let why =
                 format!("{} does not answer this form of request_help: {}", ask.whom.name, quote(reason, MAX_QUOTE));
-            ctx.log(LogLevel::Info, format!("{why}; trying another form"));
+            ctx.out.log(LogLevel::Info, format!("{why}; trying another form"));
             self.ask(ctx, ask.whom, ask.needed, now);
             return true;
         }
@@ -446,9 +446,9 @@ impl Borrower {
         if let Some(token) = late.map(|ask| ask.token)
             && let Some(ask) = self.take_ask(token)
         {
-            ctx.push(Effect::Drop { token });
+            ctx.out.notice(Notice::Drop { token });
             let why = format!("{} did not answer within {}", ask.whom.name, span(now.since(ask.sent)));
-            ctx.log(LogLevel::Warn, format!("request_help: {why}"));
+            ctx.out.log(LogLevel::Warn, format!("request_help: {why}"));
             self.form_failed(&ask.whom);
             self.refused(ctx, &ask.whom, &why);
             self.ask_next(ctx, now);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Borrower;
 use super::ask::Promise;
 use crate::core::loans::context::{Context, named_by, span, workers};
-use crate::core::loans::{Effect, Guest, MAX_LOANS, Neighbour, Party, Token};
+use crate::core::loans::{Guest, MAX_LOANS, Neighbour, Notice, Party, Token};
 use crate::time::Time;
 use crate::wire::{
     Address, Epoch, EventKind, LoanAction, LoanDone, LoanId, LoanState, LoanView, MAX_NAME_BYTES, MAX_WORKERS_NEEDED,
@@ -146,14 +146,7 @@ impl Borrower {
             // The guest is already known: its link was cut. Repeat what the cut may have lost.
             visit.epoch = visit.epoch.max(guest.epoch);
             self.offers(ctx, &worker, guest.services.iter(), now);
-            let visit = &self.guests[&worker];
-            let rest = visit.lease.map(|lease| lease.since(now));
-            ctx.push(Effect::Lease { worker: worker.clone(), rest });
-            match visit.stage {
-                Stage::Active | Stage::Announced { .. } => {}
-                Stage::Leaving { .. } | Stage::Over => self.say_go(ctx, &worker, now),
-            }
-            return;
+            return self.say_go(ctx, &worker, now);
         }
         if self.guests.contains_key(&worker) {
             self.forget(ctx, &worker, EventKind::WorkerReturned, "it is here on another loan now", now);
@@ -220,7 +213,6 @@ impl Borrower {
         let detail = format!("{worker} of {name} works here on loan {id}{epoch}, {lease}; {here} borrowed in total");
         ctx.record_decision(worker.as_str(), detail.clone());
         ctx.event(EventKind::WorkerBorrowed, Some(&worker), Some(&peer), detail);
-        ctx.push(Effect::Lease { worker: worker.clone(), rest });
         self.settle(&worker);
         // The first renewal tells the owner that its worker has arrived.
         self.due(ctx, &worker, now);
@@ -301,7 +293,7 @@ impl Borrower {
         all.sort();
         for token in late {
             if self.renewing.remove(&token).is_some() {
-                ctx.push(Effect::Drop { token });
+                ctx.out.notice(Notice::Drop { token });
             }
         }
         for some in all.chunks(MAX_WORKERS_NEEDED as usize) {
@@ -329,7 +321,7 @@ impl Borrower {
         let request_id = ctx.request_id();
         let action = LoanAction::Renew { loans: loans.iter().map(|(id, _)| id.clone()).collect() };
         ctx.trace_sent("loans_renew", Some(&request_id), owner.peer.as_str());
-        ctx.push(Effect::Act { token, to: owner.clone(), request_id: request_id.clone(), action });
+        ctx.out.notice(Notice::Act { token, to: owner.clone(), request_id: request_id.clone(), action });
         self.renewing.insert(token, Renewing { owner: owner.peer.clone(), request_id, loans, sent: now });
     }
 
@@ -358,8 +350,6 @@ impl Borrower {
             (visit.lease, visit.granted) = (Some(sent + *lease), true);
             (visit.invited, visit.stays) = (true, None);
             visit.renew = Some((sent + *lease / 3).max(now + *lease / 12));
-            let rest = (sent + *lease).since(now);
-            ctx.push(Effect::Lease { worker: worker.clone(), rest: Some(rest) });
             self.settle(&worker);
         }
     }
@@ -405,7 +395,7 @@ impl Borrower {
             None => Some(ctx.request_id()),
         };
         let returned = Returned { worker: worker.clone(), loan_id };
-        ctx.push(Effect::Notify { to: owner, request_id, returned });
+        ctx.out.notice(Notice::Notify { to: owner, request_id, returned });
     }
 
     /// Ends a stay.
@@ -432,7 +422,7 @@ impl Borrower {
         let waits = |worker| self.guests.get(worker).is_some_and(|visit: &Visit| visit.renewing == Some(token));
         if !renewing.loans.iter().any(|(_, worker)| waits(worker)) {
             self.renewing.remove(&token);
-            ctx.push(Effect::Drop { token });
+            ctx.out.notice(Notice::Drop { token });
         }
     }
 }

@@ -9,7 +9,7 @@ use super::{Borrower, MAX_SILENT};
 use crate::core::LogLevel;
 use crate::core::links::Reply;
 use crate::core::loans::context::{Context, span, workers};
-use crate::core::loans::{Effect, Party, Token};
+use crate::core::loans::{Notice, Party, Token};
 use crate::time::Time;
 use crate::wire::{
     Body, Epoch, ErrorAnswer, ErrorCode, EventKind, LoanAction, LoanDone, LoanForm, LoanId, MAX_WORKERS_NEEDED,
@@ -79,7 +79,7 @@ impl Borrower {
         }
         let release = Release { master: Some(ctx.own.server_id.clone()), workers: workers.to_vec() };
         ctx.trace_sent("command_release", None, owner.peer.as_str());
-        ctx.push(Effect::GiveBack { token, to: owner.clone(), release });
+        ctx.out.notice(Notice::GiveBack { token, to: owner.clone(), release });
         let workers = workers.iter().cloned().collect();
         self.releases.insert(token, PendingRelease { workers, until: now + ctx.config.answer });
     }
@@ -110,7 +110,10 @@ impl Borrower {
     pub(super) fn give_failed(&mut self, ctx: &mut Context, token: Token, reason: &str, now: Time) -> bool {
         if let Some(pending) = self.releases.get(&token) {
             let count = workers(pending.workers.len());
-            ctx.log(LogLevel::Warn, format!("command_release: {count} sent home without the owner's answer: {reason}"));
+            ctx.out.log(
+                LogLevel::Warn,
+                format!("command_release: {count} sent home without the owner's answer: {reason}"),
+            );
         }
         self.given(ctx, token, now)
     }
@@ -119,7 +122,7 @@ impl Borrower {
         let late = |pending: &PendingRelease| pending.until <= now;
         let late: Vec<Token> = self.releases.iter().filter(|(_, one)| late(one)).map(|(token, _)| *token).collect();
         for token in late {
-            ctx.push(Effect::Drop { token });
+            ctx.out.notice(Notice::Drop { token });
             self.given(ctx, token, now);
         }
     }
@@ -130,7 +133,7 @@ impl Borrower {
         pending.workers.remove(worker);
         if pending.workers.is_empty() {
             self.releases.remove(&token);
-            ctx.push(Effect::Drop { token });
+            ctx.out.notice(Notice::Drop { token });
         }
     }
 
@@ -183,7 +186,7 @@ impl Borrower {
             registers: false,
         };
         ctx.trace_sent("command_release", None, worker.as_str());
-        ctx.push(Effect::Release { worker: worker.clone(), order });
+        ctx.out.notice(Notice::Release { worker: worker.clone(), order });
     }
 
     /// Stops using a guest.
@@ -200,7 +203,7 @@ impl Borrower {
         let peer = visit.owner.peer.clone();
         ctx.record_decision(worker.as_str(), reason.clone());
         ctx.event(EventKind::LoanEnded, Some(worker), Some(&peer), format!("{worker}: {reason}"));
-        ctx.push(Effect::Stop { worker: worker.clone(), reason });
+        ctx.out.notice(Notice::Stop { worker: worker.clone(), reason });
         self.settle(worker);
         if !told {
             self.say_go(ctx, worker, now);
@@ -219,13 +222,13 @@ impl Borrower {
         ctx.trace_received("loans_recall", reply.id.as_ref(), from.as_str());
         let LoanAction::Recall { loan_id, worker, epoch, grace } = action else {
             let error = ErrorAnswer::new("LOANS", ErrorCode::BadField, "`ACTION` is something else; expected RECALL");
-            return ctx.push(Effect::Answer { reply, body: Body::Error(Box::new(error)) });
+            return ctx.out.error(reply, error);
         };
         self.recall(ctx, from, (loan_id, worker), epoch, grace, now);
         // The answer is the same if the worker is not here.
         ctx.trace_sent("loans_recalled", reply.id.as_ref(), from.as_str());
         let done = LoanDone { action: "RECALL".to_owned(), index: None, renewed: Vec::new() };
-        ctx.push(Effect::Answer { reply, body: Body::LoanDone(Box::new(done)) });
+        ctx.out.answer(reply, Body::LoanDone(Box::new(done)));
     }
 
     fn recall(

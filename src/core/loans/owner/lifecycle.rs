@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{Lent, OrderForm, Owner, Renewal, Stage};
 use crate::core::links::Reply;
 use crate::core::loans::context::{Context, workers};
-use crate::core::loans::{Effect, Lend, MAX_LOANS, MAX_RELEASES, longest_stay};
+use crate::core::loans::{Lend, MAX_LOANS, MAX_RELEASES, Notice, longest_stay};
 use crate::time::Time;
 use crate::wire::{
     Body, Epoch, EventKind, Host, LoanDone, LoanForm, LoanId, MAX_WORKERS_NEEDED, Release, ReleaseAnswer, RequestId,
@@ -86,7 +86,7 @@ impl Owner {
         }
         ctx.trace_sent("loans_renewed", reply.id.as_ref(), from.as_str());
         let done = LoanDone { action: "RENEW".to_owned(), index: None, renewed };
-        ctx.push(Effect::Answer { reply, body: Body::LoanDone(Box::new(done)) });
+        ctx.out.answer(reply, Body::LoanDone(Box::new(done)));
     }
 
     /// Why the current settings forbid to renew this worker's loan, as one clause. `None`: they allow it.
@@ -234,7 +234,7 @@ impl Owner {
         loan.reason = format!("it was ordered to go to {}", loan.name);
         let order = loan.order(ctx, loan.lease.since(now));
         ctx.record_decision(worker.as_str(), format!("it has not gone to {}, so the order is repeated", loan.name));
-        ctx.push(Effect::Order { worker: worker.clone(), order });
+        ctx.out.notice(Notice::Order { worker: worker.clone(), order });
         self.settle(ctx, worker);
     }
 
@@ -247,8 +247,8 @@ impl Owner {
         (loan.here, loan.ordered, loan.epoch) = (true, epoch, epoch);
         let order = loan.order(ctx, loan.lease.since(now));
         self.note_order(worker, epoch, false);
-        ctx.push(Effect::AtHome { worker: worker.clone(), epoch: home });
-        ctx.push(Effect::Order { worker: worker.clone(), order });
+        ctx.out.notice(Notice::AtHome { worker: worker.clone(), epoch: home });
+        ctx.out.notice(Notice::Order { worker: worker.clone(), order });
     }
 
     /// Sets the epoch of the worker's welcome. It must outrank every order that is still on its way.
@@ -263,7 +263,7 @@ impl Owner {
         });
         let Some(epoch) = told.map(|last| last.epoch).or_else(|| ctx.epoch(generation)) else { return };
         self.note_order(worker, epoch, true);
-        ctx.push(Effect::AtHome { worker: worker.clone(), epoch });
+        ctx.out.notice(Notice::AtHome { worker: worker.clone(), epoch });
     }
 
     /// This worker has a new owner.
@@ -309,7 +309,7 @@ impl Owner {
         let link = reply.link;
         let master = Some(ctx.own.server_id.clone());
         let answer = ReleaseAnswer { master, workers: may_come, completed: false };
-        ctx.push(Effect::Answer { reply, body: Body::ReleaseAnswer(Box::new(answer)) });
+        ctx.out.answer(reply, Body::ReleaseAnswer(Box::new(answer)));
         if waits.is_empty() || (self.releases.len() >= MAX_RELEASES && !self.releases.contains_key(&link)) {
             return;
         }
@@ -335,7 +335,7 @@ impl Owner {
             let Some((_, workers)) = pending.home.take_if(|(due, _)| *due <= now) else { continue };
             ctx.trace_sent("release_completed", None, pending.to.as_ref().map_or("the borrower", ServerId::as_str));
             let answer = ReleaseAnswer { master: Some(ctx.own.server_id.clone()), workers, completed: true };
-            ctx.push(Effect::Completed { link: *link, to: pending.to.clone(), answer });
+            ctx.out.notice(Notice::Completed { link: *link, to: pending.to.clone(), answer });
         }
         self.releases.retain(|_, pending| !pending.is_over());
     }

@@ -24,8 +24,9 @@ use std::time::Duration;
 use super::agenda::Agenda;
 use super::context::{Context, span};
 use super::history::History;
-use super::{Effect, MAX_COOLING, MAX_LOANS, MAX_UNRECORDED, Party, Proposal, Token, longest_stay};
+use super::{MAX_COOLING, MAX_LOANS, MAX_UNRECORDED, Party, Proposal, Token, longest_stay};
 use crate::core::LinkId;
+use crate::core::loans::Notice;
 use crate::core::loans::agenda::take_out;
 use crate::time::Time;
 use crate::wire::{Epoch, EventKind, LentWorker, LoanForm, LoanId, RequestId, ServerId, ServiceName};
@@ -250,7 +251,7 @@ impl Owner {
         self.agenda.set(worker, None);
         self.lends_due.remove(worker);
         for (token, _) in take_out(&mut self.recalls, |_, (of, _)| of == worker) {
-            ctx.push(Effect::Drop { token });
+            ctx.out.notice(Notice::Drop { token });
         }
         // A borrower that was never offered the worker needs no cool-down.
         if !matches!(loan.stage, Stage::Proposed { .. }) {
@@ -317,7 +318,7 @@ impl Owner {
         // If no higher epoch is left, the order stays valid, and only the worker's return ends it.
         if let Some(epoch) = ctx.epoch(generation) {
             self.note_order(worker, epoch, true);
-            ctx.push(Effect::TakeBack { worker: worker.clone(), epoch, reason: reason.to_owned() });
+            ctx.out.notice(Notice::TakeBack { worker: worker.clone(), epoch, reason: reason.to_owned() });
         }
         let kind = if here { EventKind::WorkerReturned } else { EventKind::LoanEnded };
         self.end(ctx, worker, kind, reason, now);

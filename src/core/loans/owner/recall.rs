@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{Owner, Renewal, Stage};
 use crate::core::loans::agenda::take_out;
 use crate::core::loans::context::{Context, span};
-use crate::core::loans::{Effect, Saturation, Token};
+use crate::core::loans::{Notice, Saturation, Token};
 use crate::time::Time;
 use crate::wire::{EventKind, LoanAction, ServerId, ServiceName};
 
@@ -81,7 +81,7 @@ impl Owner {
     /// Sends the recall to the borrower, for the first time or again.
     pub(super) fn say_recall(&mut self, ctx: &mut Context, worker: &ServerId, now: Time) {
         for (token, _) in take_out(&mut self.recalls, |_, (of, _)| of == worker) {
-            ctx.push(Effect::Drop { token });
+            ctx.out.notice(Notice::Drop { token });
         }
         let (token, request_id) = (ctx.token(), ctx.request_id());
         let Some(loan) = self.lent.get_mut(worker) else { return };
@@ -91,7 +91,7 @@ impl Owner {
             LoanAction::Recall { loan_id: loan.loan_id.clone(), worker: worker.clone(), epoch: loan.epoch, grace };
         self.recalls.insert(token, (worker.clone(), request_id.clone()));
         ctx.trace_sent("loans_recall", Some(&request_id), to.peer.as_str());
-        ctx.push(Effect::Act { token, to, request_id, action });
+        ctx.out.notice(Notice::Act { token, to, request_id, action });
     }
 
     /// The borrower has answered a recall. Returns false if the token does not belong to a recall.
@@ -113,7 +113,7 @@ impl Owner {
         let Some((worker, _)) = self.recalls.remove(&token) else { return false };
         if let Some(loan) = self.lent.get(&worker) {
             let text = format!("{} did not get the recall of {worker}: {reason}", loan.name);
-            ctx.log(crate::core::LogLevel::Warn, text);
+            ctx.out.log(crate::core::LogLevel::Warn, text);
         }
         true
     }

@@ -10,7 +10,7 @@
 
 use super::{Lent, Owner, Record, Renewal, Stage};
 use crate::core::loans::context::Context;
-use crate::core::loans::{Effect, MAX_LOANS, MAX_PROPOSED, MAX_UNRECORDED, PROPOSE_AGAIN, Party, Proposal, Unagreed};
+use crate::core::loans::{MAX_LOANS, MAX_PROPOSED, MAX_UNRECORDED, Notice, PROPOSE_AGAIN, Party, Proposal, Unagreed};
 use crate::time::Time;
 use crate::wire::{EventKind, LentWorker, LoanId, LoanRecord, ServerId};
 
@@ -77,7 +77,7 @@ impl Owner {
     pub(super) fn record_end(&mut self, ctx: &mut Context, loan_id: LoanId, reason: String) {
         let proposal = ctx.proposal();
         let record = LoanRecord::End { loan_id: loan_id.clone(), reason: reason.clone() };
-        ctx.push(Effect::Propose { proposal, record });
+        ctx.out.notice(Notice::Propose { proposal, record });
         self.proposed.insert(proposal, Proposed::End { loan_id, reason });
     }
 
@@ -104,7 +104,7 @@ impl Owner {
                 let proposal = ctx.proposal();
                 let entry = loan.entry(&worker, &ctx.own.server_id, ctx.config.lease);
                 let (loan_id, unsure) = (loan.loan_id.clone(), loan.unsure);
-                ctx.push(Effect::Propose { proposal, record: LoanRecord::Lend(entry) });
+                ctx.out.notice(Notice::Propose { proposal, record: LoanRecord::Lend(entry) });
                 self.proposed.insert(proposal, Proposed::Lend { worker, loan_id, unsure });
             } else {
                 break;

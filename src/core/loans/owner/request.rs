@@ -10,7 +10,7 @@ use crate::core::LinkId;
 use crate::core::links::Reply;
 use crate::core::loans::address::of_borrower;
 use crate::core::loans::context::{Context, named_by, span, workers};
-use crate::core::loans::{AGREE_WITHIN, Asked, Candidate, Effect, Party, UNHEARD_FOR, longest_stay};
+use crate::core::loans::{AGREE_WITHIN, Asked, Candidate, Effect, Notice, Party, UNHEARD_FOR, longest_stay};
 use crate::time::Time;
 use crate::wire::{
     Body, Epoch, EventKind, LoanAnswer, LoanForm, LoanRecord, LoanRequest, MAX_NAME_BYTES, MoveKind, NativeMove,
@@ -49,7 +49,7 @@ impl Owner {
         let said = request.master.clone().filter(|_| stranger).or_else(|| known_id.clone());
         let said = said.or_else(|| request.master.clone());
         let by_address = || target.as_ref().map(named_by).or_else(|| ServerId::new(from.to_canonical().to_string()));
-        let Some(peer) = known_id.or_else(by_address) else { return ctx.push(Effect::Unanswered { reply }) };
+        let Some(peer) = known_id.or_else(by_address) else { return ctx.out.push(Effect::Unanswered { reply }) };
         let name = name_of(&request, known.as_ref().map(|peer| peer.name.as_str()), said.as_ref().unwrap_or(&peer));
         ctx.trace_received("request_help", reply.id.as_ref(), peer.as_str());
 
@@ -148,10 +148,10 @@ impl Owner {
                 remembered: false,
                 reason: "the group is asked to agree".to_owned(),
             };
-            ctx.push(Effect::Reserve { worker: worker.clone() });
+            ctx.out.notice(Notice::Reserve { worker: worker.clone() });
             let entry = loan.entry(&worker, &ctx.own.server_id, ctx.config.lease);
             let proposal = ctx.proposal();
-            ctx.push(Effect::Propose { proposal, record: LoanRecord::Lend(entry) });
+            ctx.out.notice(Notice::Propose { proposal, record: LoanRecord::Lend(entry) });
             let asked = Proposed::Lend { worker: worker.clone(), loan_id: loan.loan_id.clone(), unsure: false };
             self.proposed.insert(proposal, asked);
             self.begin(&worker, loan);
@@ -212,7 +212,7 @@ impl Owner {
         let offered = u32::try_from(offers.len()).unwrap_or(u32::MAX);
         ctx.trace_sent("response_accepted", reply.id.as_ref(), borrower.as_str());
         let answer = LoanAnswer::Accepted { master, offered, workers: offers, dialect: None };
-        ctx.push(Effect::Answer { reply, body: Body::LoanAnswer(Box::new(answer)) });
+        ctx.out.answer(reply, Body::LoanAnswer(Box::new(answer)));
         let detail = format!("{} lent to {name}", workers(promised.len()));
         ctx.event(EventKind::LoanAccepted, None, Some(&borrower), detail);
         for (worker, order) in orders {
@@ -221,7 +221,7 @@ impl Owner {
             let (id, lease) = (&loan.loan_id, span(lease));
             let detail = format!("{worker} goes to {name} on loan {id}, epoch {}, lease {lease}, {agreed}", loan.epoch);
             ctx.event(EventKind::WorkerLent, Some(&worker), Some(&borrower), detail);
-            ctx.push(Effect::Order { worker, order });
+            ctx.out.notice(Notice::Order { worker, order });
         }
     }
 
@@ -230,12 +230,12 @@ impl Owner {
         let Some(Deal { reply, workers, .. }) = self.deals.remove(&deal) else { return };
         let borrower = workers.first().and_then(|worker| self.lent.get(worker)).map(|loan| loan.borrower.peer.clone());
         for worker in workers {
-            ctx.push(Effect::Free { worker: worker.clone() });
+            ctx.out.notice(Notice::Free { worker: worker.clone() });
             self.end(ctx, &worker, EventKind::LoanEnded, why, now);
         }
         match (answer, borrower) {
             (Some(reason), Some(borrower)) => self.reject(ctx, reply, &borrower, reason),
-            _ => ctx.push(Effect::Unanswered { reply }),
+            _ => ctx.out.push(Effect::Unanswered { reply }),
         }
     }
 
@@ -252,7 +252,7 @@ impl Owner {
             );
         }
         // Free it: it may come back soon.
-        ctx.push(Effect::Free { worker: worker.clone() });
+        ctx.out.notice(Notice::Free { worker: worker.clone() });
         entry.workers.retain(|one| one != worker);
         entry.offers.retain(|offer| offer.worker != *worker);
         self.end(ctx, worker, EventKind::LoanEnded, "it left before it got the order", now);
@@ -274,7 +274,7 @@ impl Owner {
     fn reject(&self, ctx: &mut Context, reply: Reply, borrower: &ServerId, reason: &'static str) {
         ctx.trace_sent("response_rejected", reply.id.as_ref(), borrower.as_str());
         let answer = LoanAnswer::Rejected { master: Some(ctx.own.server_id.clone()), reason: reason.to_owned() };
-        ctx.push(Effect::Answer { reply, body: Body::LoanAnswer(Box::new(answer)) });
+        ctx.out.answer(reply, Body::LoanAnswer(Box::new(answer)));
     }
 }
 

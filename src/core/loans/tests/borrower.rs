@@ -1,6 +1,8 @@
 //! Tests of the borrower's side.
 
 use super::*;
+use crate::core::loans::Notice;
+use crate::core::machine::Machine;
 use crate::wire::{LoanState, MoveKind, RequestId};
 
 const EPOCH: Epoch = Epoch { generation: 0, counter: 7 };
@@ -76,7 +78,7 @@ fn rest_of(harness: &Harness, worker: &str, now: Time) -> Option<Duration> {
 
 pub(super) fn releases(effects: &[Effect]) -> Vec<(ServerId, WorkerMove)> {
     let all = effects.iter().filter_map(|effect| match effect {
-        Effect::Release { worker, order } => Some((worker.clone(), order.clone())),
+        Effect::Notice(Notice::Release { worker, order }) => Some((worker.clone(), order.clone())),
         _ => None,
     });
     all.collect()
@@ -84,7 +86,7 @@ pub(super) fn releases(effects: &[Effect]) -> Vec<(ServerId, WorkerMove)> {
 
 pub(super) fn stopped(effects: &[Effect]) -> Vec<ServerId> {
     let all = effects.iter().filter_map(|effect| match effect {
-        Effect::Stop { worker, .. } => Some(worker.clone()),
+        Effect::Notice(Notice::Stop { worker, .. }) => Some(worker.clone()),
         _ => None,
     });
     all.collect()
@@ -100,7 +102,7 @@ fn only_a_saturated_master_asks_and_for_as_many_as_it_needs() {
     assert!(harness.loans.wants_neighbours(at(0)));
     harness.loans.neighbours(vec![neighbour("B", 9102)], at(0));
     let effects = harness.effects();
-    let Effect::Ask { to, request, request_id, link, .. } = &effects[0] else { panic!("{effects:?}") };
+    let Effect::Notice(Notice::Ask { to, request, request_id, link, .. }) = &effects[0] else { panic!("{effects:?}") };
     assert_eq!((to.peer.as_str(), request.needed, request.load, request.capacity), ("B", 2, 150, 100));
     assert_eq!((request.master.clone(), request.address.clone()), (Some(id("A")), Some(address("10.0.0.1:9101"))));
     assert_eq!(request.native.as_ref().unwrap().services, [service("query"), service("sleep")]);
@@ -142,7 +144,7 @@ fn a_neighbour_that_is_silent_for_five_seconds_is_given_up_and_the_next_is_asked
     assert_eq!(first.1, id("B"));
     assert_eq!(harness.pass(at(4_999)), []);
     let effects = harness.pass(at(5_000));
-    assert!(effects.contains(&Effect::Drop { token: first.0 }));
+    assert!(effects.contains(&Effect::Notice(Notice::Drop { token: first.0 })));
     assert_eq!(asks(&effects)[0].1, id("C"));
     assert!(harness.events.iter().any(|(_, text)| text == "b did not answer within 5.0 s"), "{:?}", harness.events);
     // The late answer promises nothing.
@@ -222,7 +224,7 @@ fn a_worker_that_comes_is_borrowed_and_its_owner_hears_of_it_at_once() {
     harness.loans.came(guest("w1", 1), at(1_000));
     let effects = harness.effects();
     // The lease counts from when the worker was requested, at 0 s.
-    assert_eq!(effects[0], Effect::Lease { worker: id("w1"), rest: Some(seconds(29)) });
+    assert_eq!(harness.loans.terms(&id("w1"), at(1_000)).unwrap().lease, Some(seconds(29)));
     let (token, to, action) = actions(&effects)[0].clone();
     assert_eq!((to.peer.as_str(), action), ("B", LoanAction::Renew { loans: vec![loan(1)] }));
     assert_eq!(harness.told(EventKind::WorkerBorrowed), 1);
@@ -322,7 +324,7 @@ fn a_worker_that_nobody_promised_is_used_while_its_owner_is_asked() {
     harness.loans.load(saturated(101, 4), at(0));
     harness.loans.came(guest("w9", 9), at(0));
     let effects = harness.effects();
-    assert_eq!(effects[0], Effect::Lease { worker: id("w9"), rest: Some(seconds(5)) });
+    assert_eq!(harness.loans.terms(&id("w9"), at(0)).unwrap().lease, Some(seconds(5)));
     let token = actions(&effects)[0].0;
     harness.loans.done_by(token, renewed(&[]), at(100));
     assert_eq!(releases(&harness.effects())[0].0, id("w9"), "its owner has taken it back");
@@ -360,7 +362,7 @@ fn when_the_load_falls_guests_go_home_the_oldest_first_and_the_owner_is_told() {
     assert_eq!(loans.len(), 2);
     harness.loans.gone(&id("w1"), at(11_000));
     let effects = harness.effects();
-    let Effect::Notify { to, returned, .. } = &effects[0] else { panic!("{effects:?}") };
+    let Effect::Notice(Notice::Notify { to, returned, .. }) = &effects[0] else { panic!("{effects:?}") };
     assert_eq!((to.peer.as_str(), returned.worker.as_str(), &returned.loan_id), ("B", "w1", &Some(loan(1))));
     harness.loans.load(calm(0), at(12_000));
     assert_eq!(releases(&harness.effects())[0].0, id("w2"));
@@ -429,7 +431,8 @@ fn a_guest_that_resumes_is_the_same_guest_and_on_another_loan_it_is_another() {
     let mut harness = hosting(&["w1"]);
     harness.loans.done(&id("w1"), at(1_500));
     harness.loans.came(guest("w1", 1), at(2_000));
-    assert_eq!(harness.effects(), [Effect::Lease { worker: id("w1"), rest: Some(seconds(28)) }]);
+    assert_eq!(harness.effects(), []);
+    assert_eq!(harness.loans.terms(&id("w1"), at(2_000)).unwrap().lease, Some(seconds(28)));
     assert_eq!(harness.loans.answer(None, Default::default(), at(2_000)).loans[0].done, 1);
     harness.loans.came(guest("w1", 5), at(3_000));
     harness.effects();

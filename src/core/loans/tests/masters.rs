@@ -6,7 +6,10 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
+use crate::core::Output;
+use crate::core::loans::Notice;
 use crate::core::loans::context::named_by;
+use crate::core::machine::Machine;
 use crate::core::rng::Rng;
 use crate::wire::{MoveKind, Returned, Terms, Turn};
 
@@ -216,7 +219,13 @@ impl World {
             effects.push(effect);
         }
         for effect in effects {
-            if !matches!(effect, Effect::Event { .. } | Effect::Trace { .. } | Effect::Decision { .. }) {
+            if !matches!(
+                effect,
+                Effect::Notice(Notice::Changed { .. })
+                    | Effect::Notice(Notice::Trace { .. })
+                    | Effect::Decision { .. }
+                    | Effect::LogLimited { .. }
+            ) {
                 self.log.push(format!("{:?} {} {effect:?}", self.now, own_of(master).server_id));
             }
             self.carry_out(master, effect);
@@ -246,15 +255,15 @@ impl World {
 
     fn carry_out(&mut self, master: usize, effect: Effect) {
         match effect {
-            Effect::Ask { token, to, request, .. } => {
+            Effect::Notice(Notice::Ask { token, to, request, .. }) => {
                 let to = master_of(&to.peer).unwrap();
                 self.send(master, to, Said::Ask { token, request });
             }
-            Effect::Act { token, to, action, .. } => match master_of(&to.peer) {
+            Effect::Notice(Notice::Act { token, to, action, .. }) => match master_of(&to.peer) {
                 Some(to) => self.send(master, to, Said::Act { token, action }),
                 None => panic!("{to:?}"),
             },
-            Effect::Notify { to, returned, .. } => {
+            Effect::Notice(Notice::Notify { to, returned, .. }) => {
                 if let Some(to) = master_of(&to.peer) {
                     self.send(master, to, Said::Notify(returned));
                 }
@@ -274,7 +283,7 @@ impl World {
             Effect::Unanswered { reply } => {
                 self.replies.remove(&reply.turn.map_or(0, Turn::number)).expect("given back once");
             }
-            Effect::Propose { proposal, record } => {
+            Effect::Notice(Notice::Propose { proposal, record }) => {
                 let roll = if self.faults == 0 { 0 } else { self.rng.below(6) };
                 let outcome = match roll {
                     4 => Err(Unagreed::Unknown("cut".into())),
@@ -291,20 +300,21 @@ impl World {
                 let life = self.lives[master];
                 self.later(ms, Coming::Agreed { master, life, proposal, outcome });
             }
-            Effect::Reserve { worker } => {
+            Effect::Notice(Notice::Reserve { worker }) => {
                 self.reserved.insert(worker);
             }
-            Effect::Free { worker } => {
+            Effect::Notice(Notice::Free { worker }) => {
                 self.reserved.remove(&worker);
             }
-            Effect::Order { worker, order } => {
+            Effect::Notice(Notice::Order { worker, order }) => {
                 let index = self.index(&worker);
                 assert_eq!(self.workers[index].owner, master, "only the owner lends");
                 assert!(!self.loads[master].saturated, "a saturated master lends nobody");
                 self.tell(index, master, order);
             }
-            Effect::Release { worker, order } => self.tell(self.index(&worker), master, order),
-            Effect::TakeBack { worker, epoch, .. } | Effect::AtHome { worker, epoch } => {
+            Effect::Notice(Notice::Release { worker, order }) => self.tell(self.index(&worker), master, order),
+            Effect::Notice(Notice::TakeBack { worker, epoch, .. })
+            | Effect::Notice(Notice::AtHome { worker, epoch }) => {
                 // The worker reads the welcome before anything else.
                 let index = self.index(&worker);
                 self.reserved.remove(&worker);
@@ -314,10 +324,14 @@ impl World {
                     one.obeyed += 1;
                 }
             }
-            Effect::Stop { .. } => self.stops += 1,
-            Effect::GiveBack { .. } | Effect::Completed { .. } => panic!("no strangers here"),
-            Effect::Drop { .. } | Effect::Lease { .. } | Effect::Event { .. } => {}
-            Effect::Trace { .. } | Effect::Decision { .. } | Effect::Log { .. } => {}
+            Effect::Notice(Notice::Stop { .. }) => self.stops += 1,
+
+            Effect::Notice(Notice::Drop { .. }) | Effect::Notice(Notice::Changed { .. }) => {}
+            Effect::Notice(Notice::Trace { .. })
+            | Effect::Decision { .. }
+            | Effect::Output(Output::Log { .. })
+            | Effect::LogLimited { .. } => {}
+            other => panic!("unexpected between native masters: {other:?}"),
         }
     }
 

@@ -2,6 +2,8 @@
 
 use super::borrower::*;
 use super::*;
+use crate::core::loans::Notice;
+use crate::core::machine::Machine;
 use crate::wire::{LoanState, MAX_WORKERS_NEEDED};
 
 /// A queue with these jobs, above the capacity of 100, at a master with 4 workers.
@@ -236,7 +238,10 @@ fn the_loans_of_many_guests_are_renewed_by_several_requests_each_with_its_own() 
         }
         let (count, each) = (named.len(), named.into_iter().collect::<BTreeSet<_>>());
         assert_eq!((count, each.len()), (150, 150), "turn {turn}: each once");
-        assert!(effects.iter().all(|effect| !matches!(effect, Effect::Drop { .. })), "no renewal cancels another");
+        assert!(
+            effects.iter().all(|effect| !matches!(effect, Effect::Notice(Notice::Drop { .. }))),
+            "no renewal cancels another"
+        );
         // Answers may come in any order.
         for (token, _, action) in all.into_iter().rev() {
             let LoanAction::Renew { loans } = action else { panic!() };
@@ -263,7 +268,7 @@ fn a_renewal_that_is_lost_is_repeated_and_one_that_nobody_waits_for_is_dropped()
     let again = harness.loans.deadline().unwrap();
     assert_eq!(again, due + seconds(5));
     let effects = harness.pass(again);
-    assert!(effects.contains(&Effect::Drop { token: all[0].0 }));
+    assert!(effects.contains(&Effect::Notice(Notice::Drop { token: all[0].0 })));
     let repeated = actions(&effects);
     assert_eq!((repeated.len(), &repeated[0].2), (3, &all[0].2));
     let (token, LoanAction::Renew { loans }) = (repeated[0].0, &repeated[0].2) else { panic!() };
@@ -273,9 +278,9 @@ fn a_renewal_that_is_lost_is_repeated_and_one_that_nobody_waits_for_is_dropped()
     for loan in others {
         harness.loans.gone(&worker(loan), harness.now);
     }
-    assert!(!harness.effects().contains(&Effect::Drop { token }));
+    assert!(!harness.effects().contains(&Effect::Notice(Notice::Drop { token })));
     harness.loans.gone(&worker(last), harness.now);
-    assert!(harness.effects().contains(&Effect::Drop { token }));
+    assert!(harness.effects().contains(&Effect::Notice(Notice::Drop { token })));
 }
 
 /// The neighbours that are asked in each of `count` rounds. The neighbours in `gives` promise a worker that never

@@ -1,7 +1,8 @@
 //! Tests of the owner's side.
 
 use super::*;
-use crate::core::loans::{AGREE_WITHIN, Lend, MAX_COOLING, MAX_PROPOSED, PROPOSE_AGAIN};
+use crate::core::loans::{AGREE_WITHIN, Lend, MAX_COOLING, MAX_PROPOSED, Notice, PROPOSE_AGAIN};
+use crate::core::machine::Machine;
 use crate::wire::{LoanState, MoveKind, Returned};
 
 /// An owner that has just lent these workers to A, and the epochs of the orders.
@@ -43,7 +44,8 @@ fn a_loan_is_agreed_on_then_answered_then_ordered() {
     let mut harness = Harness::new("B", 9102);
     harness.loans.asked(asked(2, &["w1", "w2", "w3", "w4"]), at(0));
     let effects = harness.effects();
-    let reserved: Vec<&Effect> = effects.iter().filter(|one| matches!(one, Effect::Reserve { .. })).collect();
+    let reserved: Vec<&Effect> =
+        effects.iter().filter(|one| matches!(one, Effect::Notice(Notice::Reserve { .. }))).collect();
     assert_eq!(reserved.len(), 2);
     assert!(orders(&effects).is_empty(), "no order before the group has agreed");
     let all = proposals(&effects);
@@ -130,7 +132,7 @@ fn ends_of_loans_wait_for_nobody_and_are_recorded_when_that_can_be() {
     let loan = loan_of(&harness, "w1");
     harness.loans.home(&id("w1"), Some(epochs[0]), 0, at(100));
     let effects = harness.effects();
-    assert!(effects.iter().any(|effect| matches!(effect, Effect::AtHome { .. })), "{effects:?}");
+    assert!(effects.iter().any(|effect| matches!(effect, Effect::Notice(Notice::AtHome { .. }))), "{effects:?}");
     let end = proposals(&effects)[0].0;
     assert_eq!(harness.loans.counts().0, 0, "over at once");
     let mut proposal = end;
@@ -197,7 +199,7 @@ fn workers_that_were_lent_before_a_start_count_as_lent_until_they_are_home() {
     let effects = harness.effects();
     assert_eq!(ended(&effects), [one.loan_id]);
     let home = effects.iter().find_map(|effect| match effect {
-        Effect::AtHome { epoch, .. } => Some(*epoch),
+        Effect::Notice(Notice::AtHome { epoch, .. }) => Some(*epoch),
         _ => None,
     });
     assert!(home.unwrap() > one.epoch);
@@ -423,7 +425,7 @@ fn a_worker_that_does_not_show_itself_is_taken_back() {
     let (mut harness, epochs) = lent(&["w1"]);
     assert_eq!(harness.pass(at(9_999)), []);
     let effects = harness.pass(at(10_000));
-    let Effect::TakeBack { worker, epoch, .. } = &effects[0] else { panic!("{effects:?}") };
+    let Effect::Notice(Notice::TakeBack { worker, epoch, .. }) = &effects[0] else { panic!("{effects:?}") };
     assert_eq!(*worker, id("w1"));
     assert!(*epoch > epochs[0], "the order is outranked");
     assert_eq!(harness.loans.counts().0, 0);
@@ -472,7 +474,7 @@ fn the_return_of_a_worker_ends_its_loan_and_gives_it_a_new_epoch() {
     harness.loans.home(&id("w1"), Some(epochs[0]), 0, at(500));
     let effects = harness.effects();
     let home = effects.iter().find_map(|effect| match effect {
-        Effect::AtHome { epoch, .. } => Some(*epoch),
+        Effect::Notice(Notice::AtHome { epoch, .. }) => Some(*epoch),
         _ => None,
     });
     assert!(home.unwrap() > epochs[0]);
@@ -480,7 +482,7 @@ fn the_return_of_a_worker_ends_its_loan_and_gives_it_a_new_epoch() {
     assert_eq!(state_of(&harness, "w1"), LoanState::Ended);
     // The worker registers again after a cut. Nothing has changed, so no new epoch is used.
     harness.loans.home(&id("w1"), home, 0, at(600));
-    assert_eq!(harness.effects(), [Effect::AtHome { worker: id("w1"), epoch: home.unwrap() }]);
+    assert_eq!(harness.effects(), [Effect::Notice(Notice::AtHome { worker: id("w1"), epoch: home.unwrap() })]);
 }
 
 #[test]
@@ -489,7 +491,7 @@ fn an_order_that_was_lost_with_its_link_is_given_again() {
     harness.loans.left(&id("w1"), at(10));
     harness.loans.home(&id("w1"), None, 0, at(1000));
     let effects = harness.effects();
-    let Effect::AtHome { epoch: home, .. } = &effects[0] else { panic!("{effects:?}") };
+    let Effect::Notice(Notice::AtHome { epoch: home, .. }) = &effects[0] else { panic!("{effects:?}") };
     let again = orders(&effects);
     let native = again[0].1.native.as_ref().unwrap();
     // Each order has its own epoch, which outranks every earlier one.
@@ -509,7 +511,7 @@ fn a_borrower_that_claims_a_worker_which_never_went_does_not_keep_it() {
     assert_eq!(renew(&mut harness, "A", vec![loan.clone()]).len(), 1);
     harness.loans.home(&id("w1"), None, 0, at(10));
     let effects = harness.effects();
-    assert!(matches!(&effects[0], Effect::TakeBack { epoch, .. } if *epoch > epochs[0]), "{effects:?}");
+    assert!(matches!(&effects[0], Effect::Notice(Notice::TakeBack { epoch, .. }) if *epoch > epochs[0]), "{effects:?}");
     assert_eq!(renew(&mut harness, "A", vec![loan]), []);
 }
 
@@ -519,7 +521,7 @@ fn a_worker_that_was_promised_and_leaves_is_not_offered() {
     harness.loans.asked(asked(2, &["w1", "w2"]), at(0));
     let all = proposals(&harness.effects());
     harness.loans.left(&id("w1"), at(5));
-    assert_eq!(harness.effects(), [Effect::Free { worker: id("w1") }], "it may resume");
+    assert_eq!(harness.effects(), [Effect::Notice(Notice::Free { worker: id("w1") })], "it may resume");
     harness.loans.agreed(all[1].0, Ok(2), at(6));
     let effects = harness.effects();
     let LoanAnswer::Accepted { offered, workers, .. } = answer_of(&effects) else { panic!() };
@@ -540,7 +542,7 @@ fn a_promised_worker_that_registers_anew_is_told_an_order_that_it_will_obey() {
     let effects = harness.effects();
     harness.loans.home(&id("w1"), Some(Epoch { generation: 0, counter: 5 }), 0, at(1));
     let home = match harness.effects()[..] {
-        [Effect::AtHome { epoch, .. }] => epoch,
+        [Effect::Notice(Notice::AtHome { epoch, .. })] => epoch,
         ref effects => panic!("{effects:?}"),
     };
     let effects = harness.agree(effects);
@@ -554,7 +556,10 @@ fn an_asker_that_hangs_up_gets_nobody() {
     harness.effects();
     harness.loans.link_closed(LinkId(4), at(1));
     let effects = harness.effects();
-    assert_eq!(effects, [Effect::Free { worker: id("w1") }, Effect::Unanswered { reply: reply(4, "r-1") }]);
+    assert_eq!(
+        effects,
+        [Effect::Notice(Notice::Free { worker: id("w1") }), Effect::Unanswered { reply: reply(4, "r-1") }]
+    );
     assert_eq!((harness.loans.counts().0, harness.loans.deadline()), (0, None));
 }
 
@@ -616,8 +621,10 @@ fn an_owner_that_saturates_recalls_as_many_as_it_needs_the_oldest_first() {
     let seen = *epoch;
     harness.loans.home(&id("w1"), Some(seen), 0, at(7000));
     let effects = harness.effects();
-    assert!(effects.iter().any(|effect| matches!(effect, Effect::Drop { .. })));
-    assert!(effects.iter().any(|effect| matches!(effect, Effect::AtHome { epoch, .. } if *epoch > seen)));
+    assert!(effects.iter().any(|effect| matches!(effect, Effect::Notice(Notice::Drop { .. }))));
+    assert!(
+        effects.iter().any(|effect| matches!(effect, Effect::Notice(Notice::AtHome { epoch, .. }) if *epoch > seen))
+    );
     assert_eq!(harness.told(EventKind::WorkerRecalled), 2);
 }
 
@@ -647,12 +654,12 @@ fn an_owner_that_saturates_keeps_whom_it_has_only_promised() {
     harness.loans.load(saturated(101, 4), at(500));
     let effects = harness.effects();
     assert_eq!(refusal_of(&effects), "high_load");
-    assert!(effects.contains(&Effect::Free { worker: id("w1") }));
+    assert!(effects.contains(&Effect::Notice(Notice::Free { worker: id("w1") })));
     // A worker that was ordered to go and is still here is taken back, without a message to the borrower.
     let (mut harness, epochs) = lent(&["w1"]);
     harness.loans.load(saturated(101, 4), at(500));
     let effects = harness.effects();
-    assert!(matches!(&effects[0], Effect::TakeBack { epoch, .. } if *epoch > epochs[0]));
+    assert!(matches!(&effects[0], Effect::Notice(Notice::TakeBack { epoch, .. }) if *epoch > epochs[0]));
     assert_eq!(actions(&effects), []);
 }
 
@@ -664,12 +671,13 @@ fn a_borrower_that_is_timeout_has_no_loans() {
     renew(&mut harness, "A", vec![loan.clone()]);
     harness.loans.peer_timeout(&id("A"), at(1000));
     let effects = harness.effects();
-    let taken: Vec<&Effect> = effects.iter().filter(|effect| matches!(effect, Effect::TakeBack { .. })).collect();
+    let taken: Vec<&Effect> =
+        effects.iter().filter(|effect| matches!(effect, Effect::Notice(Notice::TakeBack { .. }))).collect();
     assert_eq!(taken.len(), 1, "w2 has not gone yet: {effects:?}");
     assert_eq!(harness.loans.counts().0, 0);
     assert_eq!(renew(&mut harness, "A", vec![loan]), [], "the borrower was only cut off, and sends its guest home");
     harness.loans.home(&id("w1"), Some(epochs[0]), 0, at(5000));
-    assert!(harness.effects().iter().any(|effect| matches!(effect, Effect::AtHome { .. })));
+    assert!(harness.effects().iter().any(|effect| matches!(effect, Effect::Notice(Notice::AtHome { .. }))));
 }
 
 #[test]
@@ -694,7 +702,7 @@ fn an_adopted_worker_is_nobodys_business_any_more() {
     let (mut harness, _) = lent(&["w1", "w2"]);
     harness.loans.disowned(&id("w1"), at(10));
     let effects = harness.effects();
-    assert!(effects.iter().all(|effect| matches!(effect, Effect::Propose { .. })), "{effects:?}");
+    assert!(effects.iter().all(|effect| matches!(effect, Effect::Notice(Notice::Propose { .. }))), "{effects:?}");
     assert_eq!(harness.loans.counts().0, 1);
 }
 

@@ -1,7 +1,7 @@
 //! Tests with masters and workers of the classroom, which know no leases or recalls and use other forms of messages.
 
 use super::*;
-use crate::core::loans::UNHEARD_FOR;
+use crate::core::loans::{Notice, UNHEARD_FOR};
 use crate::wire::{LoanForm, LoanState, Release, ReleaseAnswer, Returned};
 
 const HOST: [u8; 4] = [10, 0, 0, 7];
@@ -160,7 +160,7 @@ fn a_native_worker_that_does_not_come_back_is_not_counted_as_lent_for_ever() {
 #[test]
 fn a_worker_that_never_goes_to_it_is_taken_back() {
     let mut harness = lent(true, &["w1"], false);
-    assert!(harness.pass(at(10_000)).iter().any(|effect| matches!(effect, Effect::TakeBack { .. })));
+    assert!(harness.pass(at(10_000)).iter().any(|effect| matches!(effect, Effect::Notice(Notice::TakeBack { .. }))));
 }
 
 /// Course test S3-CT08.
@@ -203,7 +203,7 @@ fn command_release_is_acknowledged_and_completed_once() {
     harness.loans.home(&id("w1"), None, 0, at(2_000));
     let completed = |effects: Vec<Effect>| {
         effects.into_iter().find_map(|effect| match effect {
-            Effect::Completed { link, answer, .. } => Some((link, answer)),
+            Effect::Notice(Notice::Completed { link, answer, .. }) => Some((link, answer)),
             _ => None,
         })
     };
@@ -231,12 +231,15 @@ fn workers_that_come_home_together_are_told_of_by_one_line() {
     harness.effects();
     harness.loans.home(&id("w2"), None, 0, at(2_000));
     let early = harness.pass(at(2_100));
-    assert!(!early.iter().any(|effect| matches!(effect, Effect::Completed { .. })), "others may follow: {early:?}");
+    assert!(
+        !early.iter().any(|effect| matches!(effect, Effect::Notice(Notice::Completed { .. }))),
+        "others may follow: {early:?}"
+    );
     harness.loans.home(&id("w1"), None, 0, at(2_100));
     harness.effects();
     let told: Vec<Vec<ServerId>> = (harness.pass(at(9_000)).into_iter())
         .filter_map(|effect| match effect {
-            Effect::Completed { answer, .. } => Some(answer.workers),
+            Effect::Notice(Notice::Completed { answer, .. }) => Some(answer.workers),
             _ => None,
         })
         .collect();
@@ -253,7 +256,7 @@ fn a_release_whose_link_is_gone_is_not_completed() {
     harness.effects();
     harness.loans.home(&id("w1"), None, 0, at(2_000));
     assert!(
-        !harness.pass(at(3_000)).iter().any(|effect| matches!(effect, Effect::Completed { .. })),
+        !harness.pass(at(3_000)).iter().any(|effect| matches!(effect, Effect::Notice(Notice::Completed { .. }))),
         "the receiver is unknown"
     );
 }
@@ -267,7 +270,7 @@ fn a_release_of_somebody_who_says_who_he_is_is_completed_though_its_link_is_gone
     harness.loans.link_closed(LinkId(6), at(1_100));
     harness.effects();
     harness.loans.home(&id("w1"), None, 0, at(2_000));
-    let told = |effect: &Effect| matches!(effect, Effect::Completed { to: Some(to), .. } if *to == id("SERVER_1"));
+    let told = |effect: &Effect| matches!(effect, Effect::Notice(Notice::Completed { to: Some(to), .. }) if *to == id("SERVER_1"));
     assert_eq!(harness.pass(at(3_000)).iter().filter(|effect| told(effect)).count(), 1);
 }
 
@@ -316,14 +319,14 @@ fn a_guest_of_a_stranger_has_no_lease_and_goes_home_by_return() {
     assert_eq!(harness.pass(at(600_000)), []);
     harness.loans.load(calm(0), at(600_000));
     let effects = harness.effects();
-    let Effect::Release { order, .. } = &effects[0] else { panic!("{effects:?}") };
+    let Effect::Notice(Notice::Release { order, .. }) = &effects[0] else { panic!("{effects:?}") };
     assert_eq!((order.native.clone(), order.target.clone()), (None, Some(address("10.0.0.7:21201"))));
     // The worker asks once more before it leaves, and gets the order again.
     harness.loans.came(foreign("W-B1"), at(600_100));
-    assert!(harness.effects().iter().any(|effect| matches!(effect, Effect::Release { .. })));
+    assert!(harness.effects().iter().any(|effect| matches!(effect, Effect::Notice(Notice::Release { .. }))));
     harness.loans.gone(&id("W-B1"), at(601_000));
     let effects = harness.effects();
-    let Effect::Notify { to, .. } = &effects[0] else { panic!("{effects:?}") };
+    let Effect::Notice(Notice::Notify { to, .. }) = &effects[0] else { panic!("{effects:?}") };
     assert_eq!(to.address, Some(address("10.0.0.7:9107")));
 }
 
@@ -332,18 +335,19 @@ fn an_owner_of_2025_is_asked_before_its_workers_go() {
     let mut harness = hosting(true, &["W-B1", "W-B2"]);
     harness.loans.load(calm(0), at(1_000));
     let effects = harness.effects();
-    let [Effect::GiveBack { token, release, .. }] = &effects[..] else { panic!("{effects:?}") };
+    let [Effect::Notice(Notice::GiveBack { token, release, .. })] = &effects[..] else { panic!("{effects:?}") };
     assert_eq!(release.workers, [id("W-B1"), id("W-B2")]);
     let answer = ReleaseAnswer { master: Some(id("SERVER_2")), workers: release.workers.clone(), completed: false };
     harness.loans.release_answered(*token, answer, at(1_100));
-    let sent = harness.effects().iter().filter(|effect| matches!(effect, Effect::Release { .. })).count();
+    let sent =
+        harness.effects().iter().filter(|effect| matches!(effect, Effect::Notice(Notice::Release { .. }))).count();
     assert_eq!(sent, 2);
     // There is no answer, and the deadline passes.
     let mut harness = hosting(true, &["W-B1"]);
     harness.loans.load(calm(0), at(1_000));
     harness.effects();
     assert_eq!(harness.pass(at(5_999)), []);
-    assert!(harness.pass(at(6_000)).iter().any(|effect| matches!(effect, Effect::Release { .. })));
+    assert!(harness.pass(at(6_000)).iter().any(|effect| matches!(effect, Effect::Notice(Notice::Release { .. }))));
 }
 
 /// Course test S2-CT02: a guest that nobody asked for is served.
@@ -352,10 +356,11 @@ fn an_uninvited_guest_is_given_work_before_it_is_sent_home() {
     let mut harness = Harness::new("A", 9101);
     harness.loans.load(calm(3), at(0));
     harness.loans.came(foreign("W-X"), at(0));
-    assert_eq!(harness.effects(), [Effect::Lease { worker: id("W-X"), rest: None }]);
+    assert_eq!(harness.effects(), []);
+    assert_eq!(harness.loans.terms(&id("W-X"), at(0)).unwrap().lease, None);
     assert_eq!(harness.loans.borrower.borrows(), 0, "uninvited workers do not keep this master from lending");
     assert_eq!(harness.pass(at(9_999)), []);
-    assert!(matches!(&harness.pass(at(10_000))[..], [Effect::Release { .. }]));
+    assert!(matches!(&harness.pass(at(10_000))[..], [Effect::Notice(Notice::Release { .. })]));
 }
 
 #[test]
@@ -374,7 +379,10 @@ fn a_foreign_worker_of_a_native_owner_is_on_the_loan_that_was_promised() {
     harness.loans.came(foreign("W-B1"), at(200));
     assert_eq!(harness.loans.counts().1, 1, "its next ALIVE does not count as another guest");
     let effects = harness.pass(at(30_000));
-    assert!(effects.iter().any(|effect| matches!(effect, Effect::Stop { .. })), "the borrower must keep to the lease");
+    assert!(
+        effects.iter().any(|effect| matches!(effect, Effect::Notice(Notice::Stop { .. }))),
+        "the borrower must keep to the lease"
+    );
 }
 
 /// A borrower to which the stranger SERVER_2 has offered one unnamed worker in the form of protocol 2025/2.
@@ -399,12 +407,12 @@ fn a_guest_that_was_promised_without_a_name_is_given_back_to_who_promised_it() {
     assert_eq!(harness.loans.borrower.borrows(), 1, "it is the one that was promised, and no other is awaited");
     harness.loans.load(calm(0), at(1_000));
     let effects = harness.effects();
-    let [Effect::GiveBack { token, to, release }] = &effects[..] else { panic!("{effects:?}") };
+    let [Effect::Notice(Notice::GiveBack { token, to, release })] = &effects[..] else { panic!("{effects:?}") };
     assert_eq!((to.peer.as_str(), &to.address), ("SERVER_2", &Some(address("10.0.0.7:9107"))));
     assert_eq!(release.workers, [id("W-B1")]);
     harness.loans.failed(*token, "connection refused", at(1_100));
     let effects = harness.effects();
-    let [Effect::Release { order, .. }] = &effects[..] else { panic!("{effects:?}") };
+    let [Effect::Notice(Notice::Release { order, .. })] = &effects[..] else { panic!("{effects:?}") };
     assert_eq!((order.dialect, &order.target), (Some(LoanForm::Older), &Some(address("10.0.0.7:9107"))));
 }
 
@@ -430,7 +438,10 @@ fn a_master_of_2025_is_asked_for_a_worker_too_that_comes_under_another_name() {
     harness.effects();
     harness.loans.load(calm(0), at(30_000));
     let effects = harness.effects();
-    assert!(matches!(&effects[..], [Effect::GiveBack { to, .. }] if to.address.is_some()), "{effects:?}");
+    assert!(
+        matches!(&effects[..], [Effect::Notice(Notice::GiveBack { to, .. })] if to.address.is_some()),
+        "{effects:?}"
+    );
 }
 
 /// A worker that understands only one form of order cannot say so. It simply asks for work again.

@@ -3,9 +3,10 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::core::WorkerConfig;
 use crate::core::loans::model::{A, B, Order, Worker as Checked};
-use crate::core::worker::{self, Worker};
+use crate::core::machine::{Effect, Machine};
+use crate::core::worker::Worker;
+use crate::core::{Output, WorkerConfig};
 use crate::wire::{MoveKind, NativeMove, Terms, WorkerWelcome};
 
 /// A message to the worker from the master that it is connected to.
@@ -64,7 +65,7 @@ impl Running {
     fn called(&mut self) -> Option<usize> {
         let mut called = None;
         while let Some(effect) = self.worker.poll_effect() {
-            if let worker::Effect::Open { link, address, .. } = effect {
+            if let Effect::Output(Output::Open { link, address, .. }) = effect {
                 self.link = link;
                 called = Some(if address == master(A).address { A } else { B });
                 assert_eq!(address, master(called.unwrap()).address);

@@ -1,6 +1,8 @@
 //! Tests of where a worker belongs, and where it goes.
 
 use super::*;
+use crate::core::Output;
+use crate::core::machine::Machine;
 
 fn server(name: &str) -> ServerId {
     ServerId::new(name).unwrap()
@@ -89,7 +91,7 @@ fn it_finishes_what_it_runs_before_it_goes() {
     harness.say(link, ack(Some(one(2, 1))));
     harness.finish(run, true);
     assert!(
-        harness.seen.iter().all(|effect| !matches!(effect, Effect::Open { .. })),
+        harness.seen.iter().all(|effect| !matches!(effect, Effect::Output(Output::Open { .. }))),
         "its result is not acknowledged yet"
     );
     harness.say(link, ack(Some(one(1, 1))));
@@ -112,7 +114,7 @@ fn an_order_to_go_is_void_by_a_higher_epoch_of_its_owner_however_that_comes() {
             harness.say(link, body);
         }
         let told = harness.seen.iter().rev().find_map(|effect| match effect {
-            Effect::Send { message, .. } => match &message.body {
+            Effect::Output(Output::Send { message, .. }) => match &message.body {
                 Body::WorkerAlive(alive) => alive.native.as_ref().map(|native| native.slots),
                 _ => None,
             },
@@ -123,7 +125,7 @@ fn an_order_to_go_is_void_by_a_higher_epoch_of_its_owner_however_that_comes() {
         harness.say(link, ack(Some(one(1, 1))));
         harness.pass(Duration::from_secs(1));
         assert!(
-            harness.seen.iter().all(|effect| !matches!(effect, Effect::Open { .. })),
+            harness.seen.iter().all(|effect| !matches!(effect, Effect::Output(Output::Open { .. }))),
             "it stays: {:?}",
             harness.seen
         );
@@ -137,11 +139,11 @@ fn an_order_that_is_not_higher_than_all_before_is_not_obeyed() {
     let (mut harness, link) = lent();
     for stale in [epoch(0, 4), epoch(0, 5)] {
         harness.say(link, order(MoveKind::Redirect, 9, "M9", "M1", stale, Some(30)));
-        assert!(harness.seen.iter().all(|effect| !matches!(effect, Effect::Open { .. })), "{stale}");
+        assert!(harness.seen.iter().all(|effect| !matches!(effect, Effect::Output(Output::Open { .. }))), "{stale}");
     }
     harness.say(link, order(MoveKind::Redirect, 9, "M9", "M1", epoch(0, 6), Some(30)));
     assert!(harness.logged("was not adopted"), "a borrower cannot lend it to another master, whatever epoch it claims");
-    assert!(harness.seen.iter().all(|effect| !matches!(effect, Effect::Open { .. })));
+    assert!(harness.seen.iter().all(|effect| !matches!(effect, Effect::Output(Output::Open { .. }))));
     assert_eq!(harness.worker.assignment_view().epoch, Some(epoch(0, 5)));
 }
 
@@ -153,7 +155,7 @@ fn an_owner_that_was_replaced_is_outranked() {
     assert_eq!(harness.said().len(), 1, "it is there already, and says so");
     harness.say(link, order(MoveKind::Redirect, 9, "M9", "M9", epoch(0, 900_000), None));
     assert!(
-        harness.seen.iter().all(|effect| !matches!(effect, Effect::Open { .. })),
+        harness.seen.iter().all(|effect| !matches!(effect, Effect::Output(Output::Open { .. }))),
         "any counter of an older generation is lower"
     );
     harness.say(link, order(MoveKind::Redirect, 3, "M3", "M3", epoch(2, 0), None));
@@ -179,7 +181,8 @@ fn a_lease_counts_from_when_it_was_asked_for_and_ends_by_itself() {
     let begun = harness.now;
     let gone = loop {
         harness.pass(Duration::from_millis(100));
-        let home = |effect: &Effect| matches!(effect, Effect::Open { address, .. } if *address == at(1));
+        let home =
+            |effect: &Effect| matches!(effect, Effect::Output(Output::Open { address, .. }) if *address == at(1));
         if harness.seen.iter().any(home) {
             break harness.now.since(begun);
         }
@@ -216,7 +219,12 @@ fn what_runs_when_the_lease_ends_has_ten_seconds_to_end() {
     harness.take();
     harness.pass(Duration::from_secs(2));
     assert_eq!(harness.stopped(), 1);
-    assert!(harness.seen.iter().any(|effect| matches!(effect, Effect::Open { address, .. } if *address == at(1))));
+    assert!(
+        harness
+            .seen
+            .iter()
+            .any(|effect| matches!(effect, Effect::Output(Output::Open { address, .. }) if *address == at(1)))
+    );
 }
 
 #[test]
@@ -256,9 +264,9 @@ fn a_lease_of_a_second_is_heard_of_in_time_at_the_default_intervals() {
     while harness.now.since(begun) < Duration::from_secs(20) {
         harness.pass(Duration::from_millis(10));
         let seen = harness.take();
-        let home = |effect: &Effect| matches!(effect, Effect::Open { .. });
+        let home = |effect: &Effect| matches!(effect, Effect::Output(Output::Open { .. }));
         assert!(!seen.iter().any(home), "it leaves after {:?}", harness.now.since(begun));
-        let alive = |effect: &&Effect| matches!(effect, Effect::Send { message, .. } if matches!(message.body, Body::WorkerAlive(_)));
+        let alive = |effect: &&Effect| matches!(effect, Effect::Output(Output::Send { message, .. }) if matches!(message.body, Body::WorkerAlive(_)));
         let count = seen.iter().filter(alive).count();
         if count > 0 {
             harness.say(link, leased(rest(harness.now)));
@@ -300,7 +308,7 @@ fn it_says_why_it_is_where_it_is() {
 fn orders_are_kept_for_who_asks_why_obeyed_or_not() {
     let decided = |harness: &mut Harness| {
         let texts = harness.take().into_iter().filter_map(|effect| match effect {
-            Effect::Decided { text } => Some(text),
+            Effect::Decision { text, .. } => Some(text),
             _ => None,
         });
         texts.collect::<Vec<String>>()
@@ -325,7 +333,7 @@ fn when_the_borrower_dies_it_goes_home() {
             .take()
             .into_iter()
             .filter_map(|effect| match effect {
-                Effect::Open { link, address, .. } => Some((link, address)),
+                Effect::Output(Output::Open { link, address, .. }) => Some((link, address)),
                 _ => None,
             })
             .collect();
@@ -365,8 +373,8 @@ fn an_orphan_says_whose_it_is_and_goes_to_who_adopts_it() {
         let mut second = None;
         for effect in harness.take() {
             match effect {
-                Effect::Open { link, address, .. } if address == at(2) => second = Some(link),
-                Effect::Open { link, .. } => harness.refuse(link),
+                Effect::Output(Output::Open { link, address, .. }) if address == at(2) => second = Some(link),
+                Effect::Output(Output::Open { link, .. }) => harness.refuse(link),
                 _ => {}
             }
         }
@@ -432,7 +440,7 @@ fn who_answers_a_registration_with_a_task_has_it_done_and_who_says_nothing_is_as
     harness.take();
     harness.say(link, query());
     let seen = harness.take();
-    assert!(seen.iter().any(|effect| matches!(effect, Effect::Start(_))), "{seen:?}");
+    assert!(seen.iter().any(|effect| matches!(effect, Effect::Notice(Notice::Start(_)))), "{seen:?}");
     for closes in [false, true] {
         let (mut harness, link, _) = registering();
         harness.take();
@@ -525,7 +533,8 @@ fn a_stranger_that_lives_keeps_a_worker_for_ten_minutes_at_most() {
         harness.pass(Duration::from_secs(1));
         harness.worker.master_alive(&at(7), harness.now);
         harness.collect();
-        let home = |effect: &Effect| matches!(effect, Effect::Open { address, .. } if *address == at(1));
+        let home =
+            |effect: &Effect| matches!(effect, Effect::Output(Output::Open { address, .. }) if *address == at(1));
         if harness.take().iter().any(home) || harness.now.since(begun) > Duration::from_secs(700) {
             break harness.now.since(begun);
         }
@@ -571,13 +580,13 @@ fn stay(harness: &mut Harness, link: LinkId, answer: &Body, most: Duration) -> O
         harness.pass(Duration::from_millis(500));
         let seen = harness.take();
         let opened = seen.iter().find_map(|effect| match effect {
-            Effect::Open { link, address, .. } => Some((*link, address.clone())),
+            Effect::Output(Output::Open { link, address, .. }) => Some((*link, address.clone())),
             _ => None,
         });
         if let Some((link, address)) = opened {
             return Some((harness.now.since(begun), link, address));
         }
-        let asked = |effect: &Effect| matches!(effect, Effect::Send { message, .. } if matches!(message.body, Body::WorkerAlive(_)));
+        let asked = |effect: &Effect| matches!(effect, Effect::Output(Output::Send { message, .. }) if matches!(message.body, Body::WorkerAlive(_)));
         if seen.iter().any(asked) {
             harness.say(link, answer.clone());
         }
@@ -648,7 +657,7 @@ fn a_borrower_sends_it_home_to_where_it_knows_its_home_to_be_and_raises_no_epoch
         harness.say(link, Body::Move(other));
         assert!(harness.logged("this worker is there on loan M1-1"), "{:?}", harness.seen);
         assert!(
-            harness.seen.iter().all(|effect| !matches!(effect, Effect::Open { .. })),
+            harness.seen.iter().all(|effect| !matches!(effect, Effect::Output(Output::Open { .. }))),
             "it names another loan, or none"
         );
         harness.take();
@@ -694,13 +703,13 @@ fn orphan() -> (Harness, LinkId) {
         harness.pass(Duration::from_millis(100));
         for effect in harness.take() {
             match effect {
-                Effect::Open { link, address, .. } if address == at(2) => {
+                Effect::Output(Output::Open { link, address, .. }) if address == at(2) => {
                     harness.worker.opened(link, harness.now);
                     harness.collect();
                     harness.take();
                     return (harness, link);
                 }
-                Effect::Open { link, .. } => harness.refuse(link),
+                Effect::Output(Output::Open { link, .. }) => harness.refuse(link),
                 _ => {}
             }
         }
@@ -718,7 +727,7 @@ fn the_host_of_an_orphan_raises_no_counter_and_may_send_it_to_where_its_owner_is
     }
     harness.say(link, order(MoveKind::Redirect, 9, "M9", "M9", epoch(0, TOP), None));
     harness.say(link, order(MoveKind::Redirect, 9, "M9", "M9", epoch(3, 0), Some(30)));
-    assert!(harness.seen.iter().all(|effect| !matches!(effect, Effect::Open { .. })), "no adoption");
+    assert!(harness.seen.iter().all(|effect| !matches!(effect, Effect::Output(Output::Open { .. }))), "no adoption");
     harness.take();
     // Its owner is back, at another address.
     harness.say(link, order(MoveKind::Return, 3, "M1", "M1", epoch(0, 4), None));
@@ -750,7 +759,7 @@ fn who_was_adopted_while_it_was_lent_hears_of_it_at_home() {
     let (mut harness, link) = lent();
     harness.say(link, order(MoveKind::Redirect, 3, "M3", "M3", epoch(1, 0), None));
     assert!(
-        harness.seen.iter().all(|effect| !matches!(effect, Effect::Open { .. })),
+        harness.seen.iter().all(|effect| !matches!(effect, Effect::Output(Output::Open { .. }))),
         "a borrower cannot change its owner"
     );
     harness.take();
@@ -776,7 +785,7 @@ fn a_stranger_is_not_called_again_when_the_owner_is_gone_nor_whom_it_names() {
         let mut called = std::collections::BTreeSet::new();
         for _ in 0..200 {
             for effect in harness.take() {
-                if let Effect::Open { link, address, .. } = effect {
+                if let Effect::Output(Output::Open { link, address, .. }) = effect {
                     called.insert(address);
                     harness.refuse(link);
                 }

@@ -1,175 +1,217 @@
-//! Identifies masters by the names and addresses that others use for them, and workers that claim an owner.
+//! Workers that arrive, ask for work or leave: decides whether one is a guest, an orphan or back from a loan, and tells
+//! the loans before the farm answers it.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use super::Node;
 use crate::core::links::Reply;
-use crate::core::loans::{Neighbour, Party, of_borrower};
+use crate::core::loans::{FOREIGN_SERVICE, Guest, Notice, Party};
+use crate::core::machine::{Effect, Machine};
 use crate::core::{LinkId, LogLevel};
 use crate::time::Time;
-use crate::wire::{Address, Body, Host, Listens, LoanRequest, ServerId, WorkerAlive};
+use crate::wire::{
+    Address, Body, Epoch, REGISTER_WAIT, Registration, ServerId, ServiceName, StatusAck, Terms, WorkerAlive,
+};
+
+/// A forwarded registration may be this old, because registrations are held back for a while. If the worker has spoken
+/// on another link since then, the registration is obsolete.
+const SINCE: Duration = REGISTER_WAIT.saturating_mul(4);
 
 impl Node {
-    /// Whether a link from this host can belong to this master: the master's address names this host, or this node has
-    /// reached the master there by its host name.
-    pub(super) fn is_at(&self, neighbour: &Neighbour, from: IpAddr) -> bool {
-        let from = from.to_canonical();
-        let reached = || self.registry.link_to(&neighbour.peer).and_then(|link| self.links.get(link));
-        match &neighbour.address.host {
-            // All loopback addresses mean this machine.
-            Host::Ip(ip) => ip.to_canonical() == from || ip.to_canonical().is_loopback() && from.is_loopback(),
-            Host::Name(name) if name == "localhost" => from.is_loopback(),
-            Host::Name(_) => reached().is_some_and(|link| link.remote.ip().to_canonical() == from),
+    /// Handles a message of a worker on a link that is not this node's own connection to a master.
+    pub(super) fn worker_says(&mut self, reply: Reply, body: Body, now: Time) {
+        if self.worker.is_some() {
+            // Two workers that mistake each other for a master would otherwise ask each other for ever.
+            return self.unanswered(&reply);
         }
-    }
-
-    /// Finds which of `all` neighbours sends a request for workers over a link from the host `from`. `speaker` is the
-    /// sender's id if it has proved it on this link.
-    pub(super) fn who_asks(
-        &self,
-        all: &[Neighbour],
-        request: &LoanRequest,
-        from: IpAddr,
-        speaker: Option<ServerId>,
-        trusted: &[Address],
-    ) -> Option<Neighbour> {
-        // A sender that claims to be a member of the group without proof is treated as unknown.
-        let is_member = |id: &ServerId| self.group.as_ref().is_some_and(|group| group.has_member(id));
-        let proved = speaker.is_some();
-        let named = speaker.or_else(|| request.master.clone().filter(|id| !is_member(id)));
-        // A claimed id counts only if the link comes from that master's host.
-        let known = named.and_then(|id| all.iter().find(|one| one.peer == id));
-        let known = known.filter(|one| proved || self.is_at(one, from));
-        // Many requests carry no id, or another one than in heartbeats. Then the sender is the only peer on this host
-        // whose port is the one that the request names for borrowed workers.
-        let known = known.or_else(|| {
-            let port = of_borrower(request, from, None, trusted, self.own_address().port)?.port;
-            let is_it =
-                |one: &&Neighbour| self.has_port(&one.address, port) && !is_member(&one.peer) && self.is_at(one, from);
-            let mut found = all.iter().filter(is_it);
-            found.next().filter(|_| found.next().is_none())
-        });
-        known.cloned()
-    }
-
-    /// Whether a master with this address uses this port, either for masters or for workers.
-    fn has_port(&self, called: &Address, port: u16) -> bool {
-        let hinted = self.config.hints.get(called).and_then(|hint| hint.workers);
-        called.port == port || hinted == Some(port)
-    }
-
-    /// Where this master serves workers: at its address, unless the operator has configured another port.
-    pub(super) fn address_for_workers(&self, called: Address) -> Address {
-        let hints = &self.config.hints;
-        if hints.values().all(|hint| hint.workers.is_none()) {
-            return called;
-        }
-        let same = |one: &&Neighbour| match &called.host {
-            Host::Ip(ip) => one.address.port == called.port && self.is_at(one, *ip),
-            Host::Name(_) => false,
+        let Some(host) = self.links.get(reply.link).map(|link| link.remote.ip()) else {
+            return self.unanswered(&reply);
         };
-        let hint = hints.get(&called).copied().or_else(|| {
-            let peers = self.registry.neighbours();
-            hints.get(&peers.iter().find(same)?.address).copied()
-        });
-        Address { port: hint.and_then(|hint| hint.workers).unwrap_or(called.port), ..called }
-    }
-
-    /// Whether `said` means this master: its id, its name, its address on this link, or its bare host if no other
-    /// master is known there.
-    pub(super) fn is_own(&self, said: &str, link: LinkId) -> bool {
-        if said == self.identity.server_id.as_str() {
-            return true;
-        }
-        let others = || self.registry.neighbours().into_iter();
-        if said == self.identity.name {
-            return !others().any(|other| other.peer.as_str() == said || other.name == said);
-        }
-        let own = [Some(self.own_address()), self.links.get(link).map(|link| Address::of(link.local))];
-        let mut own = own.into_iter().flatten();
-        let is_host = |one: &Host, other: &Host| match (one, other) {
-            (Host::Ip(one), Host::Ip(other)) => one.to_canonical() == other.to_canonical(),
-            (Host::Name(name), Host::Ip(ip)) => name == "localhost" && ip.to_canonical().is_loopback(),
-            (one, other) => one == other,
-        };
-        if let Ok(address) = said.parse::<Address>() {
-            return own.any(|own| own.port == address.port && is_host(&address.host, &own.host));
-        }
-        let Ok(ip) = said.parse::<IpAddr>() else { return false };
-        let host = Host::Ip(ip);
-        let there = |other: &Address| is_host(&host, &other.host) || is_host(&other.host, &host);
-        let shared = others().any(|other| there(&other.address)) || self.peers_but_self().any(there);
-        own.any(|own| is_host(&host, &own.host)) && !shared
-    }
-
-    /// The configured peers without this master itself.
-    fn peers_but_self(&self) -> impl Iterator<Item = &Address> {
-        let own = self.own_address();
-        self.config.peers.iter().filter(move |peer| **peer != own)
-    }
-
-    /// Finds the master that an owner's id, name or address means, with its address. `None` if no peer or several peers
-    /// match.
-    pub(super) fn peer_named(&self, said: &str) -> Option<Party> {
-        let all = self.registry.neighbours();
-        let address = said.parse::<Address>().ok();
-        let host = said.parse::<IpAddr>().ok().map(|ip| Host::Ip(ip.to_canonical()));
-        let party = |one: &Neighbour| Party { peer: one.peer.clone(), address: Some(one.address.clone()) };
-        if let Some(one) = all.iter().find(|one| one.peer.as_str() == said) {
-            return Some(party(one));
-        }
-        let called = |one: &&Neighbour| {
-            let there = |it: &Address| one.address.host == it.host && self.has_port(&one.address, it.port);
-            one.name == said || address.as_ref().is_some_and(there) || Some(&one.address.host) == host.as_ref()
-        };
-        let mut found = all.iter().filter(called);
-        match (found.next(), found.next()) {
-            (Some(only), None) => return Some(party(only)),
-            (Some(_), Some(_)) => return None,
-            (None, _) => {}
-        }
-        // A peer that has not answered yet has no id.
-        let is_it = |peer: &&Address| Some(*peer) == address.as_ref() || Some(&peer.host) == host.as_ref();
-        let mut there = self.peers_but_self().filter(is_it);
-        let (first, second) = (there.next(), there.next());
-        let only = first.filter(|_| second.is_none())?;
-        Some(Party { peer: ServerId::new(said)?, address: Some(only.clone()) })
-    }
-
-    /// Where a foreign worker may be called: at the host that it connects from, or at the host of a configured peer.
-    /// Any other host is rejected.
-    pub(super) fn checked_listen_address(&self, listens: Option<Listens>, host: IpAddr) -> Option<Listens> {
-        let Listens { host: said, port } = listens?;
-        let own = Some(Listens { host: Some(Host::Ip(host.to_canonical())), port });
-        match said {
-            None => own,
-            Some(Host::Ip(ip)) if ip.to_canonical() == host.to_canonical() || ip.is_unspecified() => own,
-            Some(Host::Name(name)) if name == "localhost" && host.to_canonical().is_loopback() => own,
-            Some(said) if self.config.peers.iter().any(|peer| peer.host == said) => {
-                Some(Listens { host: Some(said), port })
+        match body {
+            Body::WorkerAlive(mut alive) => {
+                alive.listens = self.directory().checked_listen_address(alive.listens.take(), host);
+                if self.is_impostor(host, &alive) {
+                    return self.reply(&reply, Body::NoTask);
+                }
+                let terms = self.worker_says_alive(reply.link, &mut alive, now);
+                self.farm.alive_with(reply, host, *alive, terms, now);
             }
-            Some(_) => None,
+            Body::Register(registration) => self.registers(reply, host, *registration, now),
+            Body::TaskRequest { worker } => self.worker_requests(reply, host, worker, now),
+            Body::WorkerStatus(status) => self.farm.status(reply, *status, now),
+            Body::ElectionAck { worker, selected } => {
+                let text = format!("worker {worker} has elected `{selected}`, and asks this master");
+                self.log_limited(crate::core::LogLevel::Info, "ELECTION_ACK of workers", text, now);
+                let master = self.identity.name.clone();
+                self.reply(&reply, Body::ElectionAccepted { master });
+            }
+            _ => self.unanswered(&reply),
+        }
+    }
+
+    /// Handles ALIVE of a worker. Returns the owner and epoch to tell a native worker.
+    pub(super) fn worker_says_alive(&mut self, link: LinkId, alive: &mut WorkerAlive, now: Time) -> Option<Terms> {
+        // Some programs name their own master as owner. These workers are not guests.
+        if alive.native.is_none() && alive.owner.as_deref().is_some_and(|owner| self.directory().is_own(owner, link)) {
+            alive.owner = None;
+        }
+        self.worker_seen(link, alive, None, now)
+    }
+
+    /// Like [`Node::worker_says_alive`], for workers that may include the address of their owner.
+    pub(super) fn worker_seen(
+        &mut self,
+        link: LinkId,
+        alive: &WorkerAlive,
+        home: Option<Address>,
+        now: Time,
+    ) -> Option<Terms> {
+        let terms = self.roster().terms_for(alive);
+        let own_id = self.identity.server_id.clone();
+        let (worker, native) = (alive.worker.clone(), alive.native.as_deref());
+        let owner = match &terms {
+            Some(terms) => (terms.owner != own_id).then(|| terms.owner.clone()),
+            None => alive.owner.as_deref().and_then(ServerId::new).filter(|owner| *owner != own_id),
+        };
+        let epoch = native.and_then(|native| native.epoch);
+        // A foreign worker that was sent away is no longer in the farm. If it speaks here again, it has come back.
+        let fresh = match native {
+            Some(_) => self.farm.link_of(&worker) != Some(link),
+            None => self.farm.is_borrowed(&worker) != Some(owner.is_some()),
+        };
+        let home = home.or_else(|| alive.owner.as_deref().and_then(|text| text.parse().ok()));
+        let lender = owner.as_ref().filter(|_| fresh).and_then(|owner| {
+            let at_home = || self.directory().peer_named(&home.as_ref()?.to_string());
+            self.directory().peer_named(owner.as_str()).or_else(at_home)
+        });
+        let older = |lender: &&Party| {
+            let hint = lender.address.as_ref().and_then(|address| self.config.hints.get(address));
+            hint.is_some_and(|hint| hint.older)
+        };
+        let older = lender.as_ref().filter(older).map(|lender| lender.peer.clone());
+        let Some(loans) = &mut self.loans else { return terms };
+        if let Some(owner) = owner {
+            older.into_iter().for_each(|lender| loans.speaks_older(&lender));
+            // A native worker that has an owner elsewhere but no loan is an orphan, or has not heard of its new owner
+            // yet.
+            let orphan = native.is_some_and(|native| native.loan_id.is_none());
+            if fresh && orphan {
+                loans.gone(&worker, now);
+            } else if fresh {
+                let loan_id = native.and_then(|native| native.loan_id.clone());
+                let services = match native {
+                    Some(native) => native.services.iter().map(|offer| offer.name.clone()).collect(),
+                    None => ServiceName::new(FOREIGN_SERVICE).into_iter().collect(),
+                };
+                let guest = Guest {
+                    worker: worker.clone(),
+                    owner: Some(owner),
+                    lender,
+                    home,
+                    loan_id,
+                    epoch,
+                    native: native.is_some(),
+                    services,
+                };
+                loans.came(guest, now);
+                // An order to a worker that the farm does not know yet must wait until it does.
+                if self.farm.is_borrowed(&worker).is_some() {
+                    self.carry_out_before_welcome(&worker, now);
+                }
+            } else if let Some(native) = native {
+                loans.offers(&worker, native.services.iter().map(|offer| &offer.name), now);
+            }
+            let lent = self.loans.as_ref().filter(|_| !orphan).and_then(|loans| loans.terms(&worker, now));
+            // The registry may know the owner's address if the loan does not.
+            return match (terms, lent.filter(|_| native.is_some())) {
+                (Some(terms), Some(lent)) => {
+                    let owner_address = lent.owner_address.or(terms.owner_address);
+                    let epoch = lent.epoch.max(terms.epoch);
+                    Some(Terms { owner_address, epoch, ..lent })
+                }
+                (terms, _) => terms,
+            };
+        }
+        if !fresh {
+            let known = self.farm.epoch_of(&worker).unwrap_or_default();
+            return terms.map(|terms| Terms { epoch: terms.epoch.max(known), ..terms });
+        }
+        let generation = terms.as_ref().map_or(0, |terms| terms.epoch.generation);
+        // A restarted worker process does not know its loan any more.
+        loans.gone(&worker, now);
+        loans.home(&worker, epoch, generation, now);
+        // An order to a worker that the farm does not know yet must wait until it does.
+        let known = native.is_some() || self.farm.is_borrowed(&worker).is_some();
+        let home = known.then(|| self.carry_out_before_welcome(&worker, now)).flatten();
+        terms.map(|terms| Terms { epoch: terms.epoch.max(home.unwrap_or_default()), ..terms })
+    }
+
+    /// Carries out what the arrival of a worker means for loans. Returns the epoch for its welcome if it has come home.
+    fn carry_out_before_welcome(&mut self, arrived: &ServerId, now: Time) -> Option<Epoch> {
+        let mut home = None;
+        while let Some(effect) = self.loans.poll_effect() {
+            match effect {
+                Effect::Notice(Notice::AtHome { worker, epoch }) if worker == *arrived => home = Some(epoch),
+                effect => self.apply(effect, Node::on_loans, now),
+            }
+        }
+        home
+    }
+
+    /// Handles `register_temporary_worker` that no ALIVE follows.
+    pub(super) fn registers(&mut self, reply: Reply, host: IpAddr, registration: Registration, now: Time) {
+        let Registration { worker, home, owner, listens, wants_ack } = registration;
+        // The worker has spoken on another link since it sent this, so nobody waits for the answer.
+        if self.farm.spoke_elsewhere(&worker, reply.link, now - SINCE) {
+            return self.unanswered(&reply);
+        }
+        let owner = owner.or_else(|| home.as_ref().map(Address::to_string));
+        let owner = owner.filter(|owner| !self.directory().is_own(owner, reply.link));
+        let listens = self.directory().checked_listen_address(listens.map(Into::into), host);
+        let alive = WorkerAlive { worker: worker.clone(), owner, listens, native: None };
+        if self.is_impostor(host, &alive) {
+            return self.reply(&reply, Body::NoTask);
+        }
+        self.worker_seen(reply.link, &alive, home, now);
+        if wants_ack {
+            let ack = StatusAck { worker: Some(worker), attempt: None };
+            return self.reply(&reply, Body::StatusAck(Box::new(ack)));
+        }
+        self.farm.alive_with(reply, host, alive, None, now);
+    }
+
+    /// A worker has disconnected. It may be an own worker that leaves for a borrower, or a guest that goes home.
+    pub(super) fn worker_gone(&mut self, worker: &ServerId, now: Time) {
+        let pushed = self.farm.is_pushed_away(worker);
+        let Some(loans) = &mut self.loans else { return };
+        loans.gone(worker, now);
+        if pushed {
+            // It was sent its order, but may not have read it.
+            loans.told(worker, now);
+        } else {
+            loans.left(worker, now);
         }
     }
 
     /// Whether a foreign program uses the id of a native worker. What it says must not change the state of the native
     /// worker.
     pub(super) fn is_impostor(&mut self, host: IpAddr, alive: &WorkerAlive) -> bool {
-        let lent = self.lending.as_ref().is_some_and(|lending| lending.loans.has_lent_native(&alive.worker));
+        let lent = self.loans.as_ref().is_some_and(|loans| loans.has_lent_native(&alive.worker));
         if alive.native.is_some() || !(lent || self.farm.is_native(&alive.worker)) {
             return false;
         }
         let (worker, is) = (&alive.worker, if lent { "is lent" } else { "is here" });
         let text =
             format!("a program at {host} uses the id {worker}, which belongs to a native worker that {is}: NO_TASK");
-        self.log_often(LogLevel::Warn, "programs that use the id of a native worker", text, self.now);
+        self.log_limited(LogLevel::Warn, "programs that use the id of a native worker", text, self.now);
         true
     }
 
     /// Handles TASK REQUEST. From a lent worker it shows that the worker has come back.
     pub(super) fn worker_requests(&mut self, reply: Reply, host: IpAddr, worker: Option<ServerId>, now: Time) {
         let who = worker.as_ref().or_else(|| self.farm.pushed_away_on(reply.link)).cloned();
-        let lent = |worker: &ServerId| self.lending.as_ref().is_some_and(|lending| lending.loans.has_lent(worker));
+        let lent = |worker: &ServerId| self.loans.as_ref().is_some_and(|loans| loans.has_lent(worker));
         if let Some(who) = who.filter(lent) {
             let alive = WorkerAlive { worker: who, owner: None, listens: None, native: None };
             if self.is_impostor(host, &alive) {
@@ -190,8 +232,8 @@ mod tests {
     use crate::core::loans::{Counts, LoanConfig};
     use crate::core::{Config, Identity, Input, Output, PeerHint};
     use crate::wire::{
-        HeartbeatAnswer, LoanAnswer, LoanForm, LoanState, Message, MoveKind, NativeWorker, Registration, Release,
-        RequestId, ServiceName, ServiceOffer,
+        HeartbeatAnswer, LoanAnswer, LoanForm, LoanRequest, LoanState, Message, MoveKind, NativeWorker, Registration,
+        Release, RequestId, ServiceName, ServiceOffer,
     };
 
     const OWN: &str = "10.0.0.1:9101";
@@ -377,7 +419,7 @@ mod tests {
         let request = LoanRequest { address: Some("10.0.0.2:9103".parse().unwrap()), ..bare() };
         fixture.say(8, None, Body::LoanRequest(Box::new(request)));
         assert_eq!(fixture.loans(), [("SERVER_2".to_owned(), LoanState::Moving)]);
-        assert!(fixture.node.peer_named("10.0.0.2:9103").is_some_and(|party| party.peer == id("SERVER_2")));
+        assert!(fixture.node.directory().peer_named("10.0.0.2:9103").is_some_and(|party| party.peer == id("SERVER_2")));
         // The same request from another host.
         let mut fixture = Fixture::new();
         fixture.link(6, "10.0.0.9:40000");
@@ -416,7 +458,7 @@ mod tests {
             let mut fixture = Fixture::knowing(hint);
             fixture.link(6, "10.0.0.9:40000");
             fixture.alive(6, "W", Some("SERVER_2"));
-            assert_eq!(fixture.node.worker_counts().borrowed, 1);
+            assert_eq!(fixture.node.roster().counts().borrowed, 1);
             let moved = |fixture: &mut Fixture| {
                 fixture.told(6).into_iter().find_map(|body| match body {
                     Body::Move(order) => Some((order.dialect, order.target.as_ref().unwrap().to_string())),
@@ -442,13 +484,13 @@ mod tests {
             let mut fixture = Fixture::new();
             fixture.link(6, "10.0.0.9:40000");
             fixture.alive(6, "W", Some(name));
-            assert_eq!(fixture.node.worker_counts(), Counts { local: 1, lent: 0, borrowed: 0 }, "{name}");
+            assert_eq!(fixture.node.roster().counts(), Counts { local: 1, lent: 0, borrowed: 0 }, "{name}");
         }
         for name in ["SERVER_2", PEER, "10.0.0.2", "10.0.0.1:9109", "B"] {
             let mut fixture = Fixture::new();
             fixture.link(6, "10.0.0.9:40000");
             fixture.alive(6, "W", Some(name));
-            assert_eq!(fixture.node.worker_counts(), Counts { local: 0, lent: 0, borrowed: 1 }, "{name}");
+            assert_eq!(fixture.node.roster().counts(), Counts { local: 0, lent: 0, borrowed: 1 }, "{name}");
         }
     }
 
@@ -456,11 +498,11 @@ mod tests {
     fn a_worker_that_is_lent_and_comes_home_under_its_masters_name_is_counted_once() {
         let mut fixture = Fixture::pushed_away();
         fixture.close(6);
-        assert_eq!(fixture.node.worker_counts(), Counts { local: 0, lent: 1, borrowed: 0 });
+        assert_eq!(fixture.node.roster().counts(), Counts { local: 0, lent: 1, borrowed: 0 });
         fixture.pass(10_000);
         fixture.link(10, "10.0.0.9:40001");
         fixture.alive(10, "W", Some("ana"));
-        assert_eq!(fixture.node.worker_counts(), Counts { local: 1, lent: 0, borrowed: 0 });
+        assert_eq!(fixture.node.roster().counts(), Counts { local: 1, lent: 0, borrowed: 0 });
         let mut fixture = Fixture::pushed_away();
         fixture.close(6);
         fixture.pass(10_000);
@@ -476,7 +518,9 @@ mod tests {
     fn the_bare_host_that_another_master_shares_is_not_ones_own() {
         let mut fixture = Fixture::new();
         fixture.node.config.peers.push("10.0.0.1:9105".parse().unwrap());
-        assert!(!fixture.node.is_own("10.0.0.1", LinkId(6)) && fixture.node.is_own(OWN, LinkId(6)));
+        assert!(
+            !fixture.node.directory().is_own("10.0.0.1", LinkId(6)) && fixture.node.directory().is_own(OWN, LinkId(6))
+        );
     }
 
     #[test]
@@ -542,7 +586,7 @@ mod tests {
                 .iter()
                 .any(|text| text.contains("uses the id W, which belongs to a native worker that is lent"))
         );
-        assert_eq!(fixture.node.worker_counts(), Counts { local: 0, lent: 1, borrowed: 0 });
+        assert_eq!(fixture.node.roster().counts(), Counts { local: 0, lent: 1, borrowed: 0 });
         for _ in 0..200 {
             assert_eq!(fixture.alive(10, "W", None), [Body::NoTask]);
         }
@@ -562,7 +606,7 @@ mod tests {
         fixture.pass(200);
         assert_eq!(fixture.loans(), []);
         assert_eq!(
-            fixture.node.worker_counts(),
+            fixture.node.roster().counts(),
             Counts { local: 1, lent: 0, borrowed: 0 },
             "the worker belongs to the farm again"
         );
@@ -592,7 +636,7 @@ mod tests {
         // This order was an answer to the worker's request. If it asks again, it has come back.
         assert_eq!(fixture.alive(10, "W", None), [Body::NoTask]);
         assert_eq!(fixture.loans(), []);
-        assert_eq!(fixture.node.worker_counts(), Counts { local: 1, lent: 0, borrowed: 0 });
+        assert_eq!(fixture.node.roster().counts(), Counts { local: 1, lent: 0, borrowed: 0 });
     }
 
     #[test]

@@ -1,0 +1,141 @@
+//! Connects the queue with the farm: assigns jobs to workers, records their results, and explains why a job waits.
+
+use super::Node;
+use crate::core::farm::WorkerKey;
+use crate::core::queue::{self, Finish};
+use crate::core::{JobNumber, Outcome};
+use crate::time::Time;
+use crate::wire::{Attempt, ServerId, ServiceName, Watch};
+
+impl Node {
+    /// Assigns jobs to idle workers, the most urgent first.
+    pub(super) fn dispatch(&mut self, now: Time) {
+        if !(std::mem::take(&mut self.may_assign) | self.farm.changed()) || self.stopped {
+            return;
+        }
+        // If the next job is of the same kind as the last one and the same worker is still the best choice, the search
+        // is skipped.
+        let mut row: Option<(queue::Pair, WorkerKey, usize)> = None;
+        loop {
+            let again = row.as_mut().filter(|(.., left)| *left > 0).and_then(|(pair, worker, left)| {
+                let (_, number) = self.queue.most_urgent().filter(|(first, _)| first == pair)?;
+                *left -= 1;
+                Some((number, *worker))
+            });
+            let (number, worker) = match again {
+                Some(found) => found,
+                None => {
+                    self.farm.settle_loose();
+                    let Some((number, worker)) = self.next_assignment() else { break };
+                    row = self
+                        .queue
+                        .pair_of(number)
+                        .map(|(pair, service, method)| (pair, worker, self.farm.in_a_row(worker, service, method) - 1));
+                    (number, worker)
+                }
+            };
+            let Some(id) = self.farm.id_of(worker) else { break };
+            let Some(mut order) = self.queue.start(number, id, now) else { break };
+            order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
+            self.farm.assign(worker, order, now);
+        }
+    }
+
+    /// The most urgent job for which a worker has room, and that worker. Searches either the services with waiting jobs
+    /// or those with idle workers, whichever are fewer, because thousands of jobs may wait for workers that never come.
+    pub(super) fn next_assignment(&self) -> Option<(JobNumber, WorkerKey)> {
+        if self.queue.waiting_lanes() <= self.farm.kinds_with_room() {
+            self.next_by_waiting()
+        } else {
+            self.next_by_room()
+        }
+    }
+
+    pub(super) fn next_by_waiting(&self) -> Option<(JobNumber, WorkerKey)> {
+        self.queue.waiting().find_map(|(service, method, number)| self.assignment(service, method, number))
+    }
+
+    pub(super) fn next_by_room(&self) -> Option<(JobNumber, WorkerKey)> {
+        let heads = self.farm.services_with_room().flat_map(|service| {
+            let heads = self.queue.heads_of(service);
+            heads
+                .filter_map(move |(method, urgency, number)| Some((urgency, self.assignment(service, method, number)?)))
+        });
+        heads.min_by_key(|(urgency, _)| *urgency).map(|(_, found)| found)
+    }
+
+    fn assignment(
+        &self,
+        service: &ServiceName,
+        method: &ServiceName,
+        number: JobNumber,
+    ) -> Option<(JobNumber, WorkerKey)> {
+        Some((number, self.farm.pick(service, method)?))
+    }
+
+    /// Records the end of an attempt, as reported by its worker.
+    pub(super) fn attempt_ended(&mut self, attempt: Attempt, worker: &ServerId, outcome: Outcome, now: Time) {
+        if let Some(loans) = &mut self.loans {
+            loans.done(worker, now);
+        }
+        match self.queue.finish(&attempt, worker, outcome, now) {
+            Finish::Late => self.farm.recorded(&attempt),
+            Finish::Recorded(number) if self.queue.is_settled(number) => self.farm.recorded(&attempt),
+            Finish::Recorded(number) => self.unacknowledged.entry(number).or_default().push(attempt),
+        }
+        self.may_assign = true;
+    }
+
+    /// Why a job waits for a worker, in one sentence. `None` if it does not.
+    pub(super) fn why_queued(&self, number: JobNumber) -> Option<String> {
+        let ahead = self.queue.ahead_of(number)?;
+        let (_, service, method) = self.queue.pair_of(number)?;
+        Some(self.why_waits(service, method, ahead))
+    }
+
+    /// Why a job of this method waits, with `ahead` jobs before it.
+    pub(super) fn why_waits(&self, service: &ServiceName, method: &ServiceName, ahead: usize) -> String {
+        let census = self.farm.census(service, method);
+        let ahead = match ahead {
+            0 => "it is next".to_owned(),
+            1 => "1 job ahead of it".to_owned(),
+            more => format!("{more} jobs ahead of it"),
+        };
+        match (census.offering, census.alive, census.idle) {
+            (0, _, _) => format!("waits: no worker offers the service `{service}`"),
+            (1, 0, _) => format!("waits: the only worker that offers `{service}` is not ALIVE"),
+            (offering, 0, _) => format!("waits: {offering} workers offer `{service}`, none of them is ALIVE"),
+            (_, 1, 0) if census.draining == 1 => {
+                format!("waits: the only worker that offers `{service}` is draining")
+            }
+            (_, alive, 0) if census.draining == alive => {
+                format!("waits: all {alive} workers that offer `{service}` are draining")
+            }
+            (_, 1, 0) if census.promised == 1 => {
+                format!("waits: the only worker that offers `{service}` is promised to another master")
+            }
+            (_, alive, 0) if census.promised == alive => {
+                format!("waits: all {alive} workers that offer `{service}` are promised to other masters")
+            }
+            (_, alive, 0) if census.quarantined >= alive => {
+                format!("waits: all {alive} workers that offer `{service}` are quarantined")
+            }
+            (_, alive, 0) if census.quarantined + census.draining >= alive => {
+                format!("waits: all {alive} workers that offer `{service}` are quarantined or draining")
+            }
+            (_, alive, 0) if census.quarantined + census.draining + census.promised >= alive => format!(
+                "waits: all {alive} workers that offer `{service}` are quarantined, draining or promised to other masters"
+            ),
+            (_, 1, 0) => format!("waits: the only worker that offers `{service}` is busy; {ahead}"),
+            (_, alive, 0) if census.promised > 0 => format!(
+                "waits: {alive} workers offer `{service}`; those that are not quarantined, draining or promised to other masters are busy; {ahead}"
+            ),
+            (_, alive, 0) if census.quarantined + census.draining > 0 => format!(
+                "waits: {alive} workers offer `{service}`; those that are not quarantined or draining are busy; {ahead}"
+            ),
+            (_, 2, 0) => format!("waits: 2 workers offer `{service}`, both busy; {ahead}"),
+            (_, alive, 0) => format!("waits: {alive} workers offer `{service}`, all busy; {ahead}"),
+            (..) => "waits: a worker is about to get it".to_owned(),
+        }
+    }
+}
