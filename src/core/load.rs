@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use super::config::{ensure, within};
-use super::machine::{Effect, Machine, Outbox};
+use super::machine::{Machine, Outbox};
 use super::{ConfigError, LoadSample};
 use crate::time::{Seconds, Time};
 use crate::wire::{EventKind, LoadReport, Permille, Score};
@@ -155,8 +155,8 @@ impl Machine for Load {
         self.out.event(kind, None, detail);
     }
 
-    fn poll_effect(&mut self) -> Option<Effect<()>> {
-        self.out.pop()
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
+        Some(&mut self.out)
     }
 }
 
@@ -175,6 +175,7 @@ fn permille(average: Option<u64>) -> Permille {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::machine::Effect;
 
     fn second(n: u64) -> Time {
         Time::ZERO + Duration::from_secs(n)

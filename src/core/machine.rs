@@ -29,8 +29,13 @@ pub(super) trait Machine {
     /// This process did not run for `lost`, until `now`. That time must not count as silence of others.
     fn excuse(&mut self, _lost: Duration, _now: Time) {}
 
+    /// Where the machine leaves its effects. `None`: it has none.
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>>;
+
     /// The next effect to carry out.
-    fn poll_effect(&mut self) -> Option<Effect<Self::Notice>>;
+    fn poll_effect(&mut self) -> Option<Effect<Self::Notice>> {
+        self.outbox()?.0.pop_front()
+    }
 
     /// Panics if the state contradicts itself.
     fn check_invariants(&self) {}
@@ -53,8 +58,8 @@ impl<M: Machine> Machine for Option<Box<M>> {
         self.iter_mut().for_each(|machine| machine.excuse(lost, now));
     }
 
-    fn poll_effect(&mut self) -> Option<Effect<M::Notice>> {
-        self.as_mut()?.poll_effect()
+    fn outbox(&mut self) -> Option<&mut Outbox<M::Notice>> {
+        self.as_mut()?.outbox()
     }
 
     fn check_invariants(&self) {
@@ -95,8 +100,8 @@ impl<N> Default for Outbox<N> {
 }
 
 impl<N> Outbox<N> {
-    pub(super) fn pop(&mut self) -> Option<Effect<N>> {
-        self.0.pop_front()
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     pub(super) fn push(&mut self, effect: Effect<N>) {
@@ -145,7 +150,7 @@ impl<N> Outbox<N> {
 pub(super) struct Timer {
     /// `None`: it is not set.
     pub(super) due: Option<Time>,
-    expired: bool,
+    out: Outbox<()>,
 }
 
 impl Machine for Timer {
@@ -156,10 +161,12 @@ impl Machine for Timer {
     }
 
     fn tick(&mut self, now: Time) {
-        self.expired |= self.due.take_if(|due| *due <= now).is_some();
+        if self.due.take_if(|due| *due <= now).is_some() {
+            self.out.notice(());
+        }
     }
 
-    fn poll_effect(&mut self) -> Option<Effect<()>> {
-        std::mem::take(&mut self.expired).then_some(Effect::Notice(()))
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
+        Some(&mut self.out)
     }
 }

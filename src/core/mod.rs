@@ -32,13 +32,13 @@ mod load;
 mod loans;
 mod machine;
 mod node;
-mod order;
 mod pages;
 mod peer;
 mod queue;
 mod record;
 mod registry;
 mod report;
+mod ring_map;
 pub(crate) mod rng;
 #[cfg(test)]
 mod tests;

@@ -1,9 +1,9 @@
-//! A map from nearly consecutive numbers to positions. Each access is a look-up in a small tree, and entries never
+//! A map from nearly consecutive numbers to positions. Each access is a look-up in a small map, and entries never
 //! move.
 //!
 //! Numbers are stored in pages of 64. A page is freed with its last number, so a single old number costs one page.
 
-use std::collections::BTreeMap;
+use super::ring_map::RingMap;
 
 /// Numbers per page.
 const PAGE: u64 = 64;
@@ -21,7 +21,7 @@ struct Page {
 /// The map. A position may be any number except `u32::MAX`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Pages {
-    pages: BTreeMap<u64, Box<Page>>,
+    pages: RingMap<u64, Box<Page>>,
     len: usize,
 }
 
@@ -31,17 +31,19 @@ const fn split(number: u64) -> (u64, usize) {
 
 impl Pages {
     /// The position of a number.
+    #[inline]
     pub(super) fn get(&self, number: u64) -> Option<u32> {
         let (page, at) = split(number);
         Some(self.pages.get(&page)?.places[at]).filter(|place| *place != NOWHERE)
     }
 
     /// Sets the position of a number.
+    #[inline]
     pub(super) fn insert(&mut self, number: u64, place: u32) {
         debug_assert!(place != NOWHERE);
         let (page, at) = split(number);
         let page =
-            self.pages.entry(page).or_insert_with(|| Box::new(Page { places: [NOWHERE; PAGE as usize], count: 0 }));
+            self.pages.get_or_insert_with(page, || Box::new(Page { places: [NOWHERE; PAGE as usize], count: 0 }));
         if std::mem::replace(&mut page.places[at], place) == NOWHERE {
             page.count += 1;
             self.len += 1;
@@ -49,6 +51,7 @@ impl Pages {
     }
 
     /// Removes a number and returns its position.
+    #[inline]
     pub(super) fn remove(&mut self, number: u64) -> Option<u32> {
         let (index, at) = split(number);
         let page = self.pages.get_mut(&index)?;
@@ -77,6 +80,8 @@ impl Pages {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use proptest::prelude::*;
 

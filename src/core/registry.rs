@@ -752,7 +752,7 @@ impl Machine for Registry {
         assert_eq!(links, self.by_link.len(), "each link belongs to a row");
     }
 
-    fn poll_effect(&mut self) -> Option<Effect> {
-        self.out.pop()
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
+        Some(&mut self.out)
     }
 }

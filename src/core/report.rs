@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::machine::{Effect, Machine};
+use super::machine::{Machine, Outbox};
 use crate::time::Time;
 
 /// Time between two reports, as defined by the course.
@@ -67,7 +67,7 @@ impl Machine for Reports {
     /// The node calls [`Reports::take`] after all other machines have run, so that the figures include their work.
     fn tick(&mut self, _now: Time) {}
 
-    fn poll_effect(&mut self) -> Option<Effect<()>> {
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
         None
     }
 }

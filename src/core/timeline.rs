@@ -46,14 +46,17 @@ impl<T> Default for Timeline<T> {
 
 impl<T: Copy + Ord> Timeline<T> {
     /// Adds an entry. Returns `false` if it was already there.
+    #[inline]
     pub(super) fn insert(&mut self, entry: T) -> bool {
-        if self.ring.back().is_none_or(|last| *last < entry) {
-            if self.odd.is_some() && self.contains(&entry) {
-                return false;
-            }
+        if self.odd.is_none() && self.ring.back().is_none_or(|last| *last < entry) {
             self.ring.push_back(entry);
             return true;
         }
+        self.insert_anywhere(entry)
+    }
+
+    #[inline(never)]
+    fn insert_anywhere(&mut self, entry: T) -> bool {
         let Err(at) = self.ring.binary_search(&entry) else {
             let back = self.odd.as_mut().is_some_and(|odd| odd.gone.remove(&entry));
             self.tidy();
@@ -71,12 +74,18 @@ impl<T: Copy + Ord> Timeline<T> {
     }
 
     /// Removes an entry. Returns `false` if it was not there.
+    #[inline]
     pub(super) fn remove(&mut self, entry: &T) -> bool {
         if self.odd.is_none() && self.ring.front() == Some(entry) {
             self.ring.pop_front();
             self.shrink();
             return true;
         }
+        self.remove_anywhere(entry)
+    }
+
+    #[inline(never)]
+    fn remove_anywhere(&mut self, entry: &T) -> bool {
         let Ok(at) = self.ring.binary_search(entry) else {
             let was = self.odd.as_mut().is_some_and(|odd| odd.strays.remove(entry));
             self.tidy();

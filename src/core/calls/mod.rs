@@ -84,8 +84,6 @@ pub(super) enum Place {
     Peer(LinkId),
 }
 
-type Effect = super::machine::Effect<Notice>;
-
 /// What [`Calls`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Notice {
@@ -300,8 +298,8 @@ impl Machine for Calls {
         }
     }
 
-    fn poll_effect(&mut self) -> Option<Effect> {
-        self.out.pop()
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
+        Some(&mut self.out)
     }
 }
 

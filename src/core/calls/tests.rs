@@ -3,6 +3,8 @@ use std::time::Duration;
 use super::*;
 use crate::wire::{Json, RequestId, ServiceName};
 
+type Effect = crate::core::machine::Effect<Notice>;
+
 fn at(ms: u64) -> Time {
     Time::ZERO + Duration::from_millis(ms)
 }

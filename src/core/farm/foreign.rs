@@ -15,7 +15,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::machine::{Farm, ending, outcome, stranger, told};
+use super::machine::{Ack, Ended, Farm, ending, outcome, stranger, told};
 use super::worker::{Stage, Worker};
 use super::{Effect, MAX_LISTENING, Notice, WorkerKey};
 use crate::core::links::Reply;
@@ -144,7 +144,7 @@ impl Farm {
             // Nobody waits for its last job any more, so it may get a new one.
             _ => {
                 foreign.waits = false;
-                worker.running.clear();
+                worker.running.pop_first();
                 self.set_stage(key, Stage::Asking { reply, requested });
                 self.asking.insert(key);
             }
@@ -231,7 +231,7 @@ impl Farm {
     }
 
     /// Handles the result of a worker's attempt.
-    pub(super) fn foreign_status(&mut self, key: WorkerKey, reply: Reply, status: WorkerStatus) {
+    pub(super) fn foreign_status(&mut self, key: WorkerKey, reply: Reply, status: WorkerStatus) -> Option<Ended> {
         let now = self.now;
         if let Some(worker) = self.workers.get_mut(&key).filter(|worker| worker.link.is_none()) {
             let took = worker.running.values().next().map_or(Duration::ZERO, |running| now.since(running.begun));
@@ -245,17 +245,17 @@ impl Farm {
             foreign.waits |= matches!(before, Some(Stage::Working { pushed: Some(_) }));
         }
         let outcome = outcome(status, r#"{"STATUS":"OK"}"#, true);
-        let Some(worker) = self.workers.get_mut(&key) else { return };
+        let worker = self.workers.get_mut(&key)?;
         let (id, called) = (worker.id.clone(), worker.called());
-        let Some((attempt, running)) = worker.running.pop_first() else { return };
+        let (attempt, running) = worker.running.pop_first()?;
         let late = if running.unwanted { ", too late" } else { "" };
         self.out.log(
             LogLevel::Debug,
             format!("worker {called} has finished {}{late}: {}", told(&attempt), ending(&outcome)),
         );
         self.judge(key, &running, &outcome);
-        self.end(attempt, id, false, outcome, reply);
         self.settle(key);
+        self.unless_repeated(Ended { attempt, outcome, ack: Ack { reply, worker: id, native: false } })
     }
 
     /// The ACK to a worker's report was sent.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::index::Index;
 use super::quarantine::Successes;
 use super::worker::{Call, Foreign, Kind, Native, Running, Stage, Worker};
-use super::{Census, Effect, FORGET_AFTER, MAX_CANDIDATES, Notice, Order, WorkerKey};
+use super::{Census, Effect, FORGET_AFTER, MAX_CANDIDATES, Notice, WorkerKey};
 use crate::core::links::Reply;
 use crate::core::machine::{Machine, Outbox};
 use crate::core::worker_timing::lost_after;
@@ -45,9 +45,6 @@ pub(in crate::core) struct Farm {
     pub(super) calls: BTreeMap<JobId, WorkerKey>,
     /// Attempts that have ended but are not recorded yet, with the workers that wait for an ACK.
     pub(super) ended: BTreeMap<Attempt, Vec<Ack>>,
-    /// The attempt that ended last, unless it is in `ended`. In memory, an attempt is recorded before the next one
-    /// ends, so most never get there.
-    pub(super) fresh: Option<(Attempt, Option<Ack>)>,
     /// The attempts in `ended` by the link of their reply.
     pub(super) ack_links: BTreeMap<LinkId, BTreeSet<Attempt>>,
     pub(super) successes: Successes,
@@ -69,11 +66,20 @@ pub(in crate::core) struct Farm {
 
 /// A worker that waits until an attempt is recorded.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Ack {
-    pub(super) reply: Reply,
-    worker: Option<ServerId>,
+pub(in crate::core) struct Ack {
+    pub(in crate::core) reply: Reply,
+    pub(in crate::core) worker: ServerId,
     /// Whether the ACK names the attempt.
-    native: bool,
+    pub(in crate::core) native: bool,
+}
+
+/// An attempt that has ended. The node lets the queue record it, and acknowledges it. If the record is not durable
+/// yet, it leaves that to [`Farm::await_record`].
+#[derive(Debug)]
+pub(in crate::core) struct Ended {
+    pub(in crate::core) attempt: Attempt,
+    pub(in crate::core) outcome: Outcome,
+    pub(in crate::core) ack: Ack,
 }
 
 impl Farm {
@@ -95,7 +101,7 @@ impl Farm {
             asking: BTreeSet::new(),
             calls: BTreeMap::new(),
             ended: BTreeMap::new(),
-            fresh: None,
+
             ack_links: BTreeMap::new(),
             successes: Successes::default(),
             guests: BTreeSet::new(),
@@ -143,36 +149,34 @@ impl Farm {
         self.foreign_request(reply, host, worker);
     }
 
-    /// Handles the result of a worker.
-    pub(in crate::core) fn status(&mut self, reply: Reply, mut status: WorkerStatus, now: Time) {
+    /// Handles the result of a worker. An attempt is returned once, even if several reports arrive before it is recorded.
+    #[inline]
+    pub(in crate::core) fn status(&mut self, reply: Reply, mut status: WorkerStatus, now: Time) -> Option<Ended> {
         self.advance(now);
-        let key = match &status.worker {
-            Some(id) => self.by_id.get(id).copied(),
-            None => self.by_link.get(&reply.link).copied(),
-        };
-        if let Some(key) = key
-            && let Some(worker) = self.workers.get_mut(&key)
-        {
-            if worker.native().is_some() && status.attempt.is_some() {
-                // The worker is settled below, once for both changes.
-                worker.seen = self.now;
-                status.worker = Some(worker.id.clone());
-            } else {
+        let key = status.worker.as_ref().map_or_else(|| self.key_on(reply.link), |id| self.key_of(id));
+        let known = key.and_then(|key| self.workers.get_mut(&key));
+        let id = status.worker.take().or_else(|| known.as_ref().map(|worker| worker.id.clone()));
+        match known {
+            // The worker is settled later, once for all changes.
+            Some(worker) if worker.native().is_some() && status.attempt.is_some() => worker.seen = self.now,
+            Some(worker) => {
+                let (key, works) = (worker.key, worker.foreign().is_some() && !worker.running.is_empty());
                 self.note_word(key);
-                if let Some(worker) = self.workers.get(&key).filter(|worker| worker.foreign().is_some()) {
-                    match worker.running.is_empty() {
-                        false => return self.foreign_status(key, reply, status),
-                        true if self.objects(key, &reply, &status) => {
-                            return self.out.push(Effect::Unanswered { reply });
-                        }
-                        true => {}
-                    }
+                if works {
+                    return self.foreign_status(key, reply, status);
                 }
-                status.worker = self.workers.get(&key).map(|worker| worker.id.clone()).or(status.worker);
+                if self.objects(key, &reply, &status) {
+                    self.out.push(Effect::Unanswered { reply });
+                    return None;
+                }
             }
+            None => {}
         }
-        match (status.worker.take(), status.attempt.take()) {
-            (Some(id), Some(attempt)) => self.native_status(key, id, attempt, reply, status),
+        match (id, status.attempt.take()) {
+            (Some(worker), Some(attempt)) => {
+                let (ack, retry) = (Ack { reply, worker, native: true }, status.retry);
+                return self.native_status(key, Ended { attempt, outcome: outcome(status, "null", retry), ack });
+            }
             (None, Some(attempt)) => {
                 // Not acknowledged, because the sender would then forget the result.
                 let text = format!("a sender without an id has finished {}: ignored", told(&attempt));
@@ -183,10 +187,20 @@ impl Farm {
                 let who = id.as_ref().map_or("a worker without WORKER_UUID", ServerId::as_str);
                 let text = format!("{who} has finished a job, but it has none here: acknowledged and ignored");
                 self.out.log_limited(LogLevel::Info, "STATUS of workers that have no job here", text);
-                let ack = StatusAck { worker: id, attempt: None };
-                self.out.answer(reply, Body::StatusAck(Box::new(ack)));
+                self.out.answer(reply, Body::StatusAck(Box::new(StatusAck { worker: id, attempt: None })));
             }
         }
+        None
+    }
+
+    /// Returns the end of an attempt, unless an earlier report of it waits to be recorded. Then this one waits, too.
+    #[inline]
+    pub(super) fn unless_repeated(&mut self, ended: Ended) -> Option<Ended> {
+        if !self.ended.contains_key(&ended.attempt) {
+            return Some(ended);
+        }
+        self.await_record(ended.attempt, ended.ack);
+        None
     }
 
     /// Handles output that a native worker has passed on.
@@ -196,7 +210,7 @@ impl Farm {
         self.note_word(key);
         let attempt = Attempt { job_id: output.job_id.clone(), attempt: output.attempt };
         let its = self.workers.get(&key).is_some_and(|worker| {
-            worker.running.contains_key(&attempt)
+            worker.running.get(&attempt).is_some()
                 || worker.native().is_some_and(|native| native.calls.contains(&attempt.job_id))
         });
         if its {
@@ -253,43 +267,39 @@ impl Farm {
         }
     }
 
-    /// Gives an attempt to a worker that was picked since the last input.
-    pub(in crate::core) fn assign(&mut self, worker: WorkerKey, order: Order, now: Time) {
+    /// Gives an attempt to a worker that was picked since the last input. For a native worker, returns the link on which
+    /// the node must send the order.
+    pub(in crate::core) fn assign(&mut self, worker: WorkerKey, order: &Arc<JobOrder>, now: Time) -> Option<LinkId> {
         self.advance(now);
         self.given += 1;
-        let given = self.given;
         let Some(picked) = self.workers.get_mut(&worker) else {
             debug_assert!(false, "a worker that is gone was not picked");
-            return;
+            return None;
         };
-        if !picked.has_room(now) || picked.running.contains_key(&order.attempt) {
-            let (attempt, worker) = (order.attempt, picked.id.clone());
+        let had = picked.running.len();
+        if picked.has_room(now) {
+            let running = || Running { order: Some(order.clone()), begun: now, unwanted: false };
+            picked.running.get_or_insert_with(order.attempt.clone(), running);
+        }
+        if picked.running.len() == had {
+            let (attempt, worker) = (order.attempt.clone(), picked.id.clone());
             let reason = "the worker had no free slot".to_owned();
             self.out.notice(Notice::Lost { attempt, worker, reason, taken: false });
-            return;
+            return None;
         }
-        picked.given = given;
-        let Order { attempt, service, method, params, timeout, output } = order;
-        let order = Arc::new(JobOrder { attempt, call: false, service, method, params, timeout, output });
-        let running = Running { order: Some(order.clone()), begun: now, unwanted: false };
-        picked.running.insert(order.attempt.clone(), running);
-        match picked.kind {
-            Kind::Native(_) => {
-                self.native_order(worker, order);
-                self.settle_later(worker);
-            }
-            Kind::Foreign(_) => {
-                self.foreign_order(worker, &order);
-                self.settle(worker);
-            }
+        picked.given = self.given;
+        if picked.foreign().is_some() {
+            self.foreign_order(worker, order);
+            self.settle(worker);
+            return None;
         }
+        let link = picked.link;
+        self.settle_later(worker);
+        link
     }
 
     /// The end of this attempt is durable, or not needed by anybody. The worker gets its ACK and may forget the result.
     pub(in crate::core) fn recorded(&mut self, attempt: &Attempt) {
-        if let Some((_, ack)) = self.fresh.take_if(|(fresh, _)| fresh == attempt) {
-            return ack.into_iter().for_each(|ack| self.acknowledge(attempt, ack));
-        }
         for ack in self.ended.remove(attempt).unwrap_or_default() {
             if let Some(attempts) = self.ack_links.get_mut(&ack.reply.link) {
                 attempts.remove(attempt);
@@ -297,15 +307,16 @@ impl Farm {
                     self.ack_links.remove(&ack.reply.link);
                 }
             }
-            self.acknowledge(attempt, ack);
+            self.acknowledge(attempt.clone(), ack);
         }
     }
 
-    fn acknowledge(&mut self, attempt: &Attempt, ack: Ack) {
+    /// Tells a worker that it may forget the result of an attempt.
+    pub(in crate::core) fn acknowledge(&mut self, attempt: Attempt, ack: Ack) {
         let Ack { reply, worker, native } = ack;
-        let key = worker.as_ref().filter(|_| !native).and_then(|id| self.by_id.get(id)).copied();
+        let key = if native { None } else { self.key_of(&worker) };
         let objects = key.and_then(|key| self.workers.get(&key)?.foreign()).is_some_and(|foreign| foreign.objects);
-        let ack = StatusAck { worker, attempt: native.then(|| attempt.clone()) };
+        let ack = StatusAck { worker: Some(worker), attempt: native.then_some(attempt) };
         self.out.push(match objects {
             true => Effect::Unanswered { reply },
             false => Effect::Answer { reply, body: Body::StatusAck(Box::new(ack)) },
@@ -411,26 +422,10 @@ impl Farm {
         self.now = self.now.max(now);
     }
 
-    /// Handles the end of an attempt, as reported by `worker`. The node is told once, even if several reports arrive
-    /// before the end is recorded.
-    pub(super) fn end(&mut self, attempt: Attempt, worker: ServerId, native: bool, outcome: Outcome, reply: Reply) {
-        if let Some((before, ack)) = self.fresh.take() {
-            self.await_record(before, ack);
-        }
-        let ack = Ack { reply, worker: Some(worker.clone()), native };
-        if self.ended.contains_key(&attempt) {
-            return self.await_record(attempt, Some(ack));
-        }
-        self.fresh = Some((attempt.clone(), Some(ack)));
-        self.out.notice(Notice::Ended { attempt, worker, outcome });
-    }
-
-    /// Keeps an attempt that has ended until it is recorded.
-    fn await_record(&mut self, attempt: Attempt, ack: Option<Ack>) {
-        if let Some(ack) = &ack {
-            self.ack_links.entry(ack.reply.link).or_default().insert(attempt.clone());
-        }
-        self.ended.entry(attempt).or_default().extend(ack);
+    /// Keeps the ACK of an attempt until [`Farm::recorded`].
+    pub(in crate::core) fn await_record(&mut self, attempt: Attempt, ack: Ack) {
+        self.ack_links.entry(ack.reply.link).or_default().insert(attempt.clone());
+        self.ended.entry(attempt).or_default().push(ack);
     }
 
     /// Counts how an attempt has ended, and puts the worker into quarantine if necessary.
@@ -564,7 +559,7 @@ impl Machine for Farm {
         self.check_tables();
     }
 
-    fn poll_effect(&mut self) -> Option<Effect> {
-        self.out.pop()
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
+        Some(&mut self.out)
     }
 }

@@ -11,13 +11,12 @@
 //! ```
 //!
 //! The farm knows nothing of the queue. When [`Farm::changed`] is true, the node [`Farm::pick`]s a worker and
-//! [`Farm::assign`]s an attempt to it. The farm reports each attempt exactly once, with [`Notice::Ended`] or
+//! [`Farm::assign`]s an attempt to it. The farm reports each attempt exactly once, as [`Ended`] or by
 //! [`Notice::Lost`], unless the node has called [`Farm::unwanted`] before. After each input the node calls
 //! [`Farm::end_of_input`], which answers foreign workers that got no job.
 //!
 //! Each [`Reply`] that the farm takes comes back in exactly one [`Effect::Answer`] or [`Effect::Unanswered`].
 
-mod attempts;
 mod foreign;
 mod index;
 mod machine;
@@ -32,11 +31,10 @@ mod worker;
 
 use std::time::Duration;
 
-use super::order::Order;
 use super::{LinkId, Outcome};
 use crate::wire::{Address, Attempt, JobId, JobOutput, ServerId, WorkerMove};
 
-pub(super) use machine::Farm;
+pub(super) use machine::{Ended, Farm};
 
 /// Maximum number of workers of one master. This is ten times what the largest classroom or office has.
 pub(super) const MAX_WORKERS: usize = 20_000;
@@ -116,14 +114,6 @@ pub(super) enum Notice {
     HangUp { worker: ServerId },
     /// This foreign worker has left: it was pushed an order to go, and its link has closed.
     WentAway { worker: ServerId },
-    /// An attempt has ended, and the queue must record it. The node calls [`Farm::recorded`] when the record is
-    /// durable, or at once if none is needed.
-    Ended {
-        attempt: Attempt,
-        /// The worker that reported it.
-        worker: ServerId,
-        outcome: Outcome,
-    },
     /// The worker of an attempt is lost. The queue takes the job back.
     Lost {
         attempt: Attempt,

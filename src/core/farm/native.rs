@@ -13,14 +13,14 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::machine::{Farm, ending, native, outcome, told};
+use super::machine::{Ended, Farm, ending, native, told};
 use super::worker::{Running, Welcome};
 use super::{Effect, MAX_CALLS, MAX_WORKERS, Notice, WorkerKey};
 use crate::core::LogLevel;
 use crate::core::links::Reply;
 use crate::wire::{
     Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, JobStop, Message, MoveKind, NativeWorker, ServerId,
-    StatusAck, Terms, WorkerStatus, WorkerWelcome, quote,
+    Terms, WorkerWelcome, quote,
 };
 
 impl Farm {
@@ -81,8 +81,7 @@ impl Farm {
         let unknown = |attempt: &&Attempt| {
             // An attempt that has ended is acknowledged after it is recorded. If the worker dropped it earlier, a crash
             // could lose the result.
-            let fresh = self.fresh.as_ref().is_some_and(|(fresh, _)| fresh == *attempt);
-            !worker.running.contains_key(attempt) && !self.ended.contains_key(*attempt) && !fresh
+            worker.running.get(attempt).is_none() && !self.ended.contains_key(*attempt)
         };
         let claims: BTreeSet<Attempt> = jobs.iter().filter(unknown).cloned().collect();
         let brought = jobs.len();
@@ -123,7 +122,11 @@ impl Farm {
             return;
         }
         if kept {
-            claimant.running.insert(attempt.clone(), Running { order: None, begun: now, unwanted: false });
+            claimant.running.get_or_insert_with(attempt.clone(), || Running {
+                order: None,
+                begun: now,
+                unwanted: false,
+            });
         } else {
             welcome.drop.push(attempt.clone());
         }
@@ -184,13 +187,6 @@ impl Farm {
         }
     }
 
-    /// Sends an attempt to a worker. The attempt must already be in the worker's table.
-    pub(super) fn native_order(&mut self, key: WorkerKey, order: Arc<JobOrder>) {
-        if let Some(link) = self.workers.get(&key).and_then(|worker| worker.link) {
-            self.out.send(link, Message::plain(Body::Job(order)));
-        }
-    }
-
     /// Tells a worker to stop an attempt or a call. A worker that is away learns this when it resumes.
     pub(super) fn native_stop(&mut self, key: WorkerKey, attempt: Attempt, reason: String) {
         if let Some(link) = self.workers.get(&key).and_then(|worker| worker.link) {
@@ -200,37 +196,27 @@ impl Farm {
     }
 
     /// Handles a result that names its attempt. The worker and the attempt may both be unknown here.
-    pub(super) fn native_status(
-        &mut self,
-        key: Option<WorkerKey>,
-        id: ServerId,
-        attempt: Attempt,
-        reply: Reply,
-        status: WorkerStatus,
-    ) {
-        let retry = status.retry;
-        let outcome = outcome(status, "null", retry);
-        let Some(worker) = key.and_then(|key| self.workers.get_mut(&key)) else {
-            return self.end(attempt, id, true, outcome, reply);
-        };
-        let key = worker.key;
-        if worker.native_mut().is_some_and(|native| native.calls.remove(&attempt.job_id)) {
-            self.calls.remove(&attempt.job_id);
-            let ack = StatusAck { worker: Some(id.clone()), attempt: Some(attempt.clone()) };
-            self.out.notice(Notice::CallEnded { call: attempt.job_id, worker: id, outcome });
-            self.out.answer(reply, Body::StatusAck(Box::new(ack)));
-            return self.settle(key);
-        }
-        if let Some(running) = worker.running.remove(&attempt) {
+    #[inline]
+    pub(super) fn native_status(&mut self, key: Option<WorkerKey>, ended: Ended) -> Option<Ended> {
+        let Some(worker) = key.and_then(|key| self.workers.get_mut(&key)) else { return self.unless_repeated(ended) };
+        let (key, Ended { attempt, outcome, .. }) = (worker.key, &ended);
+        if let Some(running) = worker.running.remove(attempt) {
             // The log names the jobs of borrowed workers. For other workers the end of the job is logged anyway.
             if worker.owner.is_some() {
-                let text = format!("worker {} has finished {}: {}", worker.called(), told(&attempt), ending(&outcome));
+                let text = format!("worker {} has finished {}: {}", worker.called(), told(attempt), ending(outcome));
                 self.out.log(LogLevel::Debug, text);
             }
-            self.judge(key, &running, &outcome);
+            self.judge(key, &running, outcome);
+        } else if worker.native_mut().is_some_and(|native| native.calls.remove(&attempt.job_id)) {
+            let Ended { attempt, outcome, ack } = ended;
+            self.calls.remove(&attempt.job_id);
+            self.out.notice(Notice::CallEnded { call: attempt.job_id.clone(), worker: ack.worker.clone(), outcome });
+            self.acknowledge(attempt, ack);
+            self.settle(key);
+            return None;
         }
-        self.end(attempt, id, true, outcome, reply);
         self.settle_later(key);
+        self.unless_repeated(ended)
     }
 
     /// Gives a call to a worker if it has room for one.

@@ -5,13 +5,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::attempts::Attempts;
 use super::index::{Standing, by_name};
 use super::machine::{Ack, Farm};
 use super::quarantine::Conduct;
 use super::worker::{Call, Filed, Kind, Stage, Worker};
 use super::{Effect, MAX_LEFT_BEHIND, MAX_WORKERS, Notice, WorkerKey};
 use crate::core::LinkId;
+use crate::core::ring_map::RingMap;
 use crate::wire::{EventKind, ServerId, ServiceOffer, quote};
 
 impl Farm {
@@ -67,7 +67,7 @@ impl Farm {
             done: 0,
             failed: 0,
             given: 0,
-            running: Attempts::default(),
+            running: RingMap::default(),
             conduct: Conduct::default(),
             kind,
             reserved: false,
@@ -135,11 +135,6 @@ impl Farm {
 
     /// Gives back the replies of a closed link.
     pub(super) fn give_back(&mut self, link: LinkId) {
-        if let Some((_, fresh)) = &mut self.fresh
-            && let Some(ack) = fresh.take_if(|ack| ack.reply.link == link)
-        {
-            self.out.push(Effect::Unanswered { reply: ack.reply });
-        }
         for attempt in self.ack_links.remove(&link).unwrap_or_default() {
             // The attempt stays in the table until it is recorded.
             let Some(acks) = self.ended.get_mut(&attempt) else { continue };
@@ -175,9 +170,9 @@ impl Farm {
         }
         // The worker is a guest that left as it was told.
         let taken = worker.owner.is_some() && worker.goes();
-        for (attempt, _) in worker.running.into_sorted().into_iter().filter(|(_, running)| !running.unwanted) {
+        for (attempt, _) in worker.running.iter().filter(|(_, running)| !running.unwanted) {
             let (worker, reason) = (worker.id.clone(), format!("worker {}: {reason}", worker.id));
-            self.out.notice(Notice::Lost { attempt, worker, reason, taken });
+            self.out.notice(Notice::Lost { attempt: attempt.clone(), worker, reason, taken });
         }
     }
 
@@ -264,7 +259,6 @@ impl Farm {
             }
             assert!(worker.filed.due.is_none_or(|due| self.timers.contains(&(due, *key))));
             assert!(worker.variants.len() == worker.services.len());
-            worker.running.check_invariants();
             match &worker.kind {
                 Kind::Native(native) => {
                     assert!(worker.running.values().all(|running| !running.unwanted), "its slot is freed at once");
@@ -291,7 +285,6 @@ impl Farm {
         assert_eq!(self.timers.len(), self.workers.values().filter(|worker| worker.filed.due.is_some()).count());
         let crowds: usize = self.left_behind.values().map(BTreeSet::len).sum();
         assert_eq!(crowds, self.workers.values().filter(|worker| worker.is_left_behind()).count());
-        assert!(self.fresh.as_ref().is_none_or(|(attempt, _)| !self.ended.contains_key(attempt)));
         for (attempt, acks) in &self.ended {
             let linked = |ack: &Ack| self.ack_links.get(&ack.reply.link).is_some_and(|all| all.contains(attempt));
             assert!(acks.iter().all(linked), "closing the link would not return the reply");

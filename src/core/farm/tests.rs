@@ -7,9 +7,10 @@ mod random;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Effect, Farm, Notice, Order, WorkerKey};
+use super::{Effect, Ended, Farm, Notice, WorkerKey};
 use crate::core::links::Reply;
 use crate::core::machine::Machine;
 use crate::core::{Config, Identity, LinkId, Outcome, Output};
@@ -37,8 +38,9 @@ fn attempt(job: &str, attempt: u32) -> Attempt {
     Attempt { job_id: JobId::new(job).unwrap(), attempt }
 }
 
-fn order(job: &str, of: &str, params: &str) -> Order {
-    Order {
+fn order(job: &str, of: &str, params: &str) -> JobOrder {
+    JobOrder {
+        call: false,
         attempt: attempt(job, 1),
         service: service(of),
         method: ServiceName::run(),
@@ -59,6 +61,8 @@ struct World {
     turn: u64,
     /// Replies that the farm has not given back yet.
     held: BTreeSet<Reply>,
+    /// The attempt that the last STATUS has ended.
+    ended: Option<(Attempt, ServerId, Outcome)>,
 }
 
 impl World {
@@ -67,7 +71,7 @@ impl World {
             &Identity { server_id: id("master"), name: "m".to_owned() },
             &Config { timeout: TIMEOUT, ..Config::default() },
         );
-        World { farm, now: Time::ZERO, turn: 0, held: BTreeSet::new() }
+        World { farm, now: Time::ZERO, turn: 0, held: BTreeSet::new(), ended: None }
     }
 
     fn reply(&mut self, link: u64) -> Reply {
@@ -153,15 +157,31 @@ impl World {
     fn status(&mut self, link: u64, worker: Option<&str>, attempt: Option<Attempt>, ok: bool) -> Vec<Effect> {
         let reply = self.reply(link);
         let status = WorkerStatus { worker: worker.map(id), attempt, ok, result: None, detail: None, retry: true };
-        self.farm.status(reply, status, self.now);
+        self.report(reply, status);
         self.effects()
     }
 
+    /// Passes a STATUS to the farm, as a node does whose disk takes some time.
+    fn report(&mut self, reply: Reply, status: WorkerStatus) {
+        self.ended = self.farm.status(reply, status, self.now).map(|Ended { attempt, outcome, ack }| {
+            let worker = ack.worker.clone();
+            self.farm.await_record(attempt.clone(), ack);
+            (attempt, worker, outcome)
+        });
+    }
+
+    fn ended(&self) -> Vec<(&Attempt, &str, &Outcome)> {
+        self.ended.iter().map(|(attempt, worker, outcome)| (attempt, worker.as_str(), outcome)).collect()
+    }
+
     /// Picks a worker for this order and assigns it, as the node does.
-    fn give(&mut self, order: Order) -> Option<WorkerKey> {
+    fn give(&mut self, order: JobOrder) -> Option<WorkerKey> {
         self.farm.settle_loose();
         let worker = self.farm.pick(&order.service, &order.method)?;
-        self.farm.assign(worker, order, self.now);
+        let order = Arc::new(order);
+        if let Some(link) = self.farm.assign(worker, &order, self.now) {
+            self.farm.out.send(link, Message::plain(Body::Job(order)));
+        }
         Some(worker)
     }
 
@@ -193,16 +213,6 @@ fn said(effects: &[Effect]) -> Vec<Option<&Body>> {
             Effect::Answer { body, .. } => Some(Some(body)),
             Effect::Output(Output::Send { message, .. }) => Some(Some(&message.body)),
             Effect::Unanswered { .. } => Some(None),
-            _ => None,
-        })
-        .collect()
-}
-
-fn ended(effects: &[Effect]) -> Vec<(&Attempt, &str, &Outcome)> {
-    effects
-        .iter()
-        .filter_map(|effect| match effect {
-            Effect::Notice(Notice::Ended { attempt, worker, outcome }) => Some((attempt, worker.as_str(), outcome)),
             _ => None,
         })
         .collect()

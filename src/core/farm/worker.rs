@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempts::Attempts;
 use super::index::{Rank, Standing, Variant};
 use super::ownership::Ordered;
 use super::quarantine::Conduct;
@@ -14,6 +13,7 @@ use super::{
 };
 use crate::core::LinkId;
 use crate::core::links::Reply;
+use crate::core::ring_map::RingMap;
 use crate::core::worker_timing::lost_after;
 use crate::time::{Seconds, Time};
 use crate::wire::{
@@ -41,7 +41,7 @@ pub(super) struct Worker {
     pub(super) failed: u64,
     /// The counter value of the last job that it got.
     pub(super) given: u64,
-    pub(super) running: Attempts<Running>,
+    pub(super) running: RingMap<Attempt, Running>,
     pub(super) conduct: Conduct,
     pub(super) kind: Kind,
     /// It is reserved for another master and gets no new jobs.

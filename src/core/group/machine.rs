@@ -9,7 +9,7 @@ use super::founding::{Search, View};
 use super::pending::{Closed, PendingRequests};
 use super::proof::{Countered, Failed, Me};
 use super::secret::Entropy;
-use super::{AgreementConfig, Effect, Notice};
+use super::{AgreementConfig, Notice};
 use crate::core::election::{self, Engine, LogTicket, Pace, PeerMessage};
 use crate::core::ledger::{Applied, Ledger};
 use crate::core::links::Reply;
@@ -684,7 +684,7 @@ impl Machine for Group {
         );
     }
 
-    fn poll_effect(&mut self) -> Option<Effect> {
-        self.out.pop()
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
+        Some(&mut self.out)
     }
 }

@@ -7,11 +7,11 @@ use super::borrower::Borrower;
 use super::context::Context;
 use super::owner::{Borrows, Owner};
 use super::{
-    Asked, Candidate, Effect, Guest, LoanConfig, LocalMaster, Neighbour, Notice, Proposal, Saturation, Token, Unagreed,
+    Asked, Candidate, Guest, LoanConfig, LocalMaster, Neighbour, Notice, Proposal, Saturation, Token, Unagreed,
 };
 use crate::core::LinkId;
 use crate::core::links::Reply;
-use crate::core::machine::Machine;
+use crate::core::machine::{Machine, Outbox};
 use crate::time::Time;
 use crate::wire::{
     Epoch, LentWorker, LoanAction, LoanAnswer, LoanDone, LoanId, LoanState, LoanView, LoansAnswer, Release,
@@ -363,7 +363,7 @@ impl Machine for Loans {
         self.borrower.check_invariants();
     }
 
-    fn poll_effect(&mut self) -> Option<Effect> {
-        self.ctx.out.pop()
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
+        Some(&mut self.ctx.out)
     }
 }

@@ -39,7 +39,7 @@ impl Node {
             }
             Body::Register(registration) => self.registers(reply, host, *registration, now),
             Body::TaskRequest { worker } => self.worker_requests(reply, host, worker, now),
-            Body::WorkerStatus(status) => self.farm.status(reply, *status, now),
+
             Body::ElectionAck { worker, selected } => {
                 let text = format!("worker {worker} has elected `{selected}`, and asks this master");
                 self.log_limited(crate::core::LogLevel::Info, "ELECTION_ACK of workers", text, now);

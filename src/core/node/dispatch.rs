@@ -1,11 +1,14 @@
 //! Connects the queue with the farm: assigns jobs to workers, records their results, and explains why a job waits.
 
+use std::sync::Arc;
+
 use super::Node;
-use crate::core::farm::WorkerKey;
+use crate::core::JobNumber;
+use crate::core::farm::{Ended, WorkerKey};
+use crate::core::links::Reply;
 use crate::core::queue::{self, Finish};
-use crate::core::{JobNumber, Outcome};
 use crate::time::Time;
-use crate::wire::{Attempt, ServerId, ServiceName, Watch};
+use crate::wire::{Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
 
 impl Node {
     /// Assigns jobs to idle workers, the most urgent first.
@@ -37,7 +40,10 @@ impl Node {
             let Some(id) = self.farm.id_of(worker) else { break };
             let Some(mut order) = self.queue.start(number, id, now) else { break };
             order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
-            self.farm.assign(worker, order, now);
+            let order = Arc::new(order);
+            if let Some(link) = self.farm.assign(worker, &order, now) {
+                self.send(link, Message::plain(Body::Job(order)));
+            }
         }
     }
 
@@ -73,15 +79,26 @@ impl Node {
         Some((number, self.farm.pick(service, method)?))
     }
 
-    /// Records the end of an attempt, as reported by its worker.
-    pub(super) fn attempt_ended(&mut self, attempt: Attempt, worker: &ServerId, outcome: Outcome, now: Time) {
-        if let Some(loans) = &mut self.loans {
-            loans.done(worker, now);
+    /// Records the end of an attempt, as reported by its worker. The worker gets its ACK when the record is durable.
+    pub(super) fn status(&mut self, reply: Reply, status: WorkerStatus, now: Time) {
+        if self.worker.is_some() || self.links.get(reply.link).is_none() {
+            return self.unanswered(&reply);
         }
-        match self.queue.finish(&attempt, worker, outcome, now) {
-            Finish::Late => self.farm.recorded(&attempt),
-            Finish::Recorded(number) if self.queue.is_settled(number) => self.farm.recorded(&attempt),
-            Finish::Recorded(number) => self.unacknowledged.entry(number).or_default().push(attempt),
+        let Some(Ended { attempt, outcome, ack }) = self.farm.status(reply, status, now) else { return };
+        if let Some(loans) = self.loans.as_mut().filter(|loans| loans.counts().1 > 0) {
+            loans.done(&ack.worker, now);
+        }
+        match self.queue.finish(&attempt, &ack.worker, outcome, now) {
+            Finish::Recorded(number) if !self.queue.is_settled(number) => {
+                self.unacknowledged.entry(number).or_default().push(attempt.clone());
+                self.farm.await_record(attempt, ack);
+            }
+            // The ACK changes nothing in the farm for a native worker.
+            _ if ack.native => {
+                let answer = StatusAck { worker: Some(ack.worker), attempt: Some(attempt) };
+                self.reply(&ack.reply, Body::StatusAck(Box::new(answer)));
+            }
+            _ => self.farm.acknowledge(attempt, ack),
         }
         self.may_assign = true;
     }

@@ -37,7 +37,6 @@ impl Node {
             }
             Notice::Call { worker, address, order } => self.call_worker(worker, address, *order, now),
             Notice::HangUp { worker } => self.hang_up_worker(worker),
-            Notice::Ended { attempt, worker, outcome } => self.attempt_ended(attempt, &worker, outcome, now),
             Notice::Lost { attempt, reason, taken, .. } => {
                 match taken {
                     true => self.queue.taken_away(&attempt, &reason, now),

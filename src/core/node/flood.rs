@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::Node;
 use crate::core::LogLevel;
-use crate::core::machine::{Effect, Machine, Outbox};
+use crate::core::machine::{Machine, Outbox};
 use crate::time::Time;
 use crate::wire::{EventKind, RequestId, ServerId};
 
@@ -156,8 +156,8 @@ impl Machine for Floods {
         }
     }
 
-    fn poll_effect(&mut self) -> Option<Effect<()>> {
-        self.out.pop()
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
+        Some(&mut self.out)
     }
 }
 

@@ -36,6 +36,7 @@ impl Node {
         Some(ErrorAnswer::new(task, ErrorCode::NotAMaster, detail))
     }
 
+    #[inline]
     pub(super) fn submit(&mut self, reply: Reply, mut submit: Submit, now: Time) {
         if let Some(error) = self.not_a_master("SUBMIT") {
             return self.reply_error(&reply, error);
@@ -61,6 +62,7 @@ impl Node {
         match self.queue.submit(submit, now) {
             Err(error) => self.reply_error(&reply, error),
             Ok(submitted) => {
+                self.may_assign = true;
                 let (number, duplicate) = match submitted {
                     Submitted::New(number) => (number, false),
                     Submitted::Known(number) => (number, true),
@@ -159,6 +161,7 @@ impl Node {
     }
 
     /// Answers now if the client's condition is met, and otherwise when it is.
+    #[inline]
     fn answer_when(&mut self, number: JobNumber, mut waiter: Waiter, now: Time) {
         if matches!(waiter.until, Until::Ended(_)) {
             self.postpone(&mut waiter.reply);
@@ -226,21 +229,23 @@ impl Node {
     }
 
     fn answer_waiter(&mut self, number: JobNumber, waiter: &Waiter, now: Time) {
-        let Some(mut job) = self.queue.view(number, now, false) else {
+        let answer = |job| Box::new(JobAnswer { task: waiter.task, duplicate: waiter.duplicate, job });
+        let Some(mut answer) = self.queue.view(number, now, false).map(answer) else {
             let mut error = ErrorAnswer::new(waiter.task.as_str(), ErrorCode::NotFound, "the job has been forgotten");
             error.retry = false;
             return self.reply_error(&waiter.reply, error);
         };
+        let job = &mut answer.job;
         let asked = waiter.task == JobTask::Result || matches!(waiter.until, Until::Ended(_));
         if job.status == JobStatus::Queued {
             // A client that has just submitted the job does not need the reason.
             job.reason = asked.then(|| self.why_queued(number)).flatten();
         }
         if let Some(ignored) = &waiter.ignored {
-            job.reason = Some(job.reason.map_or_else(|| ignored.clone(), |reason| format!("{reason}; {ignored}")));
+            job.reason =
+                Some(job.reason.take().map_or_else(|| ignored.clone(), |reason| format!("{reason}; {ignored}")));
         }
-        let answer = JobAnswer { task: waiter.task, duplicate: waiter.duplicate, job };
-        self.reply(&waiter.reply, Body::JobAnswer(Box::new(answer)));
+        self.reply(&waiter.reply, Body::JobAnswer(answer));
     }
 
     /// This node stops: sends errors to clients that wait for the end of a job.
@@ -595,7 +600,7 @@ mod tests {
                 if let Some((number, worker)) = node.next_assignment().filter(|_| step % 3 == 0) {
                     let id = node.farm.id_of(worker).unwrap().clone();
                     let order = node.queue.start(number, &id, now).unwrap();
-                    node.farm.assign(worker, order, now);
+                    node.farm.assign(worker, &order.into(), now);
                     prop_assert_eq!(node.next_by_waiting(), node.next_by_room());
                 }
             }

@@ -48,14 +48,18 @@ macro_rules! node {
                 $(self.$name.check_invariants();)+
             }
 
-            /// Carries out the effects of one machine after the other. Returns whether there were any.
-            fn round(&mut self, now: Time) -> bool {
-                let mut any = false;
-                $(while let Some(effect) = self.$name.poll_effect() {
-                    self.apply(effect, $handler, now);
-                    any = true;
+            #[inline]
+            fn has_effects(&mut self) -> bool {
+                $(self.$name.outbox().is_some_and(|outbox| !outbox.is_empty()))||+
+            }
+
+            /// Carries out the effects of one machine after the other.
+            fn round(&mut self, now: Time) {
+                $(while self.$name.outbox().is_some_and(|outbox| !outbox.is_empty()) {
+                    if let Some(effect) = self.$name.poll_effect() {
+                        self.apply(effect, $handler, now);
+                    }
                 })+
-                any
             }
         }
     };
@@ -71,10 +75,15 @@ impl Node {
 
     /// Carries out the effects of all state machines until none is left. Returns whether there were any.
     pub(super) fn carry_out_effects(&mut self, now: Time) -> bool {
+        for round in 0..ROUNDS {
+            if !self.has_effects() {
+                return round > 0;
+            }
+            self.round(now);
+        }
         // Normally a few rounds are enough. Beyond the limit, the rest waits for the next input.
-        let idle = (0..ROUNDS).find(|_| !self.round(now));
-        debug_assert!(idle.is_some(), "the state machines of this node trigger each other without end");
-        idle != Some(0)
+        debug_assert!(false, "the state machines of this node trigger each other without end");
+        true
     }
 
     /// Carries out one effect of any machine.

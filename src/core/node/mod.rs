@@ -33,7 +33,7 @@ use super::calls::Calls;
 use super::events::Events;
 use super::farm::Farm;
 use super::group::Group;
-use super::links::Links;
+use super::links::{Links, Reply};
 use super::load::Load;
 use super::loans::Loans;
 use super::machine::{Machine, Timer};
@@ -151,7 +151,6 @@ impl Node {
         let ticks = matches!(input, Input::Tick);
         self.settle(now);
         self.take(input, now);
-        self.unsettled = true;
         self.settle(now);
         if ticks {
             self.finish_tick();
@@ -162,22 +161,20 @@ impl Node {
     /// them, such as assigning jobs, may be left to the next [`Node::handle`] or [`Node::settle`]. Call one of the two
     /// before you call [`Node::deadline`]. All other outputs are available at once, in the same order.
     pub fn handle_one_of_many(&mut self, input: Input, now: Time) {
-        let waits = match &input {
-            Input::Message { message, .. } | Input::Request { message, .. } => match &message.body {
-                Body::Submit(_) => true,
-                Body::WorkerStatus(status) => status.attempt.is_some(),
-                _ => false,
-            },
-            _ => false,
+        let (link, turn, Message { id, body }) = match input {
+            Input::Message { link, message } if is_batched(link, &message) => (link, None, message),
+            Input::Request { link, turn, message } if is_batched(link, &message) => (link, Some(turn), message),
+            input => return self.handle(input, now),
         };
-        if !waits {
-            return self.handle(input, now);
-        }
         if now != self.now {
             self.settle(now);
         }
-        self.take(input, now);
-        self.unsettled = true;
+        let (now, reply) = (self.begin_input(now), Reply { link, id, turn });
+        match body {
+            Body::Submit(submit) => self.submit(reply, *submit, now),
+            Body::WorkerStatus(status) => self.status(reply, *status, now),
+            _ => self.unanswered(&reply),
+        }
         self.carry_out_effects(now);
     }
 
@@ -196,7 +193,9 @@ impl Node {
         }
     }
 
-    fn take(&mut self, input: Input, now: Time) {
+    /// Does what every input needs first. Returns its time, which never goes backwards.
+    #[inline]
+    fn begin_input(&mut self, now: Time) -> Time {
         let now = now.max(self.now);
         // Only the first input with a new time matters. The event loop may pass hundreds with the same time.
         if now != self.now {
@@ -206,6 +205,12 @@ impl Node {
             self.helped = Some(now);
         }
         self.queue.mute(!self.config.tell_ends && !self.events.is_heard());
+        self.unsettled = true;
+        now
+    }
+
+    fn take(&mut self, input: Input, now: Time) {
+        let now = self.begin_input(now);
         match input {
             Input::LinkOpened { link, local, remote } => {
                 self.links.opened(link, local, remote);
@@ -397,4 +402,10 @@ impl Node {
         self.calls.link_gone(link, reason, now);
         self.waiters.link_gone(link);
     }
+}
+
+/// Whether this is a new job or the result of one, after which the node need not settle at once.
+fn is_batched(link: LinkId, message: &Message) -> bool {
+    let is_result = matches!(&message.body, Body::WorkerStatus(status) if status.attempt.is_some());
+    !link.is_outbound() && (is_result || matches!(message.body, Body::Submit(_)))
 }

@@ -96,10 +96,9 @@ mod tests {
     use crate::core::loans::{LoanConfig, Neighbour, Notice};
     use crate::core::machine::{Effect, Machine};
     use crate::core::{Config, Identity, Input, LinkId, LoadConfig, Output, QueueConfig};
-    use crate::wire::Durability;
     use crate::wire::{
-        Body, Epoch, Json, LoanAnswer, LoanId, Message, MoveKind, NativeWorker, OfferTerms, OfferedWorker, ServerId,
-        ServiceOffer, Submit, WhyQuery, WorkerAlive,
+        Body, Durability, Epoch, Json, LoanAnswer, LoanId, Message, MoveKind, NativeWorker, OfferTerms, OfferedWorker,
+        ServerId, ServiceOffer, Submit, WhyQuery, WorkerAlive,
     };
 
     fn id(text: &str) -> ServerId {

@@ -136,7 +136,6 @@ impl Node {
                 break;
             }
             self.take(Input::Tick, now);
-            self.unsettled = true;
             self.settle(now);
         }
         let left = self.left_due();

@@ -102,6 +102,7 @@ impl Node {
         let reply = self.links.take(link, id);
         match body {
             Body::Submit(submit) => self.submit(reply, *submit, now),
+            Body::WorkerStatus(status) => self.status(reply, *status, now),
             Body::Result(query) => self.result(reply, &query, now),
             Body::Cancel(job) => self.change_job(reply, JobTask::Cancel, &job, now),
             Body::Bury(job) => self.change_job(reply, JobTask::Bury, &job, now),
@@ -117,11 +118,9 @@ impl Node {
                 self.loan_request(reply, body, now)
             }
             Body::Move(order) => self.called_to_go(&reply, *order, now),
-            Body::WorkerAlive(_)
-            | Body::TaskRequest { .. }
-            | Body::WorkerStatus(_)
-            | Body::ElectionAck { .. }
-            | Body::Register(_) => self.worker_says(reply, body, now),
+            Body::WorkerAlive(_) | Body::TaskRequest { .. } | Body::ElectionAck { .. } | Body::Register(_) => {
+                self.worker_says(reply, body, now)
+            }
             // Unexpected answers, and orders from nodes that may not give any.
             _ => self.unanswered(&reply),
         }

@@ -13,6 +13,7 @@ impl Node {
     }
 
     /// Answers a request.
+    #[inline]
     pub(super) fn reply(&mut self, reply: &Reply, body: Body) {
         let (link, message) = (reply.link, Message { id: reply.id.clone(), body });
         self.outputs.push_back(match reply.turn {
@@ -41,6 +42,7 @@ impl Node {
     }
 
     /// Lets the answers to later requests of the same link overtake this one.
+    #[inline]
     pub(super) fn postpone(&mut self, reply: &mut Reply) {
         if let Some(turn) = reply.turn.filter(|turn| *turn != Turn::ANY) {
             self.outputs.push_back(Output::Postpone { link: reply.link, turn });

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::links::Reply;
-use crate::core::machine::{Effect, Machine, Outbox};
+use crate::core::machine::{Machine, Outbox};
 use crate::core::pages::Pages;
 use crate::core::timeline::Timeline;
 use crate::core::{JobNumber, LinkId};
@@ -92,6 +92,7 @@ pub(super) const MAX_WAITERS: usize = 100_000;
 const SMALL: usize = 1024;
 
 impl Waiters {
+    #[inline]
     pub(super) fn add(&mut self, number: JobNumber, waiter: Waiter) {
         self.agenda.insert((waiter.until.end(), number));
         self.count += 1;
@@ -111,6 +112,7 @@ impl Waiters {
         self.by_job.get(number.0)
     }
 
+    #[inline]
     fn place(&mut self, number: JobNumber, waiting: Waiting) {
         let row = self.free.pop().unwrap_or_else(|| {
             self.rows.push(None);
@@ -121,6 +123,7 @@ impl Waiters {
     }
 
     /// Frees the row of a job that nobody waits for any more.
+    #[inline]
     fn vacate(&mut self, number: JobNumber, row: u32) -> Option<Waiting> {
         self.by_job.remove(number.0);
         let waiting = self.rows[row as usize].take();
@@ -205,15 +208,13 @@ impl Waiters {
                 self.unlist(link, number);
             }
         }
+        self.by_link.remove(&link);
     }
 
     /// Notes that no client on this link waits for this job any more.
     fn unlist(&mut self, link: LinkId, number: JobNumber) {
-        let Some(jobs) = self.by_link.get_mut(&link) else { return };
-        jobs.remove(&number);
-        if jobs.is_empty() {
-            self.by_link.remove(&link);
-        }
+        // The empty set stays until the link is gone, because its client will probably wait again.
+        self.by_link.get_mut(&link).map(|jobs| jobs.remove(&number));
     }
 }
 
@@ -228,8 +229,8 @@ impl Machine for Waiters {
         }
     }
 
-    fn poll_effect(&mut self) -> Option<Effect<Self::Notice>> {
-        self.out.pop()
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
+        Some(&mut self.out)
     }
 
     /// When the next wait times out.

@@ -74,8 +74,11 @@ fn joined(stem: &str, count: u64) -> Option<JobId> {
 
 /// Parses a number that has no sign and no leading zeros, so that each job has only one id.
 fn decimal(text: &str) -> Option<u64> {
-    let canonical = text.bytes().all(|byte| byte.is_ascii_digit()) && (text.len() == 1 || !text.starts_with('0'));
-    canonical.then(|| text.parse().ok()).flatten()
+    // Nineteen digits cannot overflow, and no count has more.
+    if !(1..=19).contains(&text.len()) || (text.len() > 1 && text.starts_with('0')) {
+        return None;
+    }
+    text.bytes().try_fold(0, |number, byte| byte.is_ascii_digit().then(|| number * 10 + u64::from(byte - b'0')))
 }
 
 #[cfg(test)]

@@ -112,9 +112,10 @@ pub(super) struct Making {
 
 impl Job {
     /// A job without attempts.
-    pub(super) fn new(making: Making) -> Job {
+    #[inline]
+    pub(super) fn new(making: Making) -> Box<Job> {
         let Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state } = making;
-        Job {
+        Box::new(Job {
             pair,
             names,
             params: Some(params),
@@ -134,7 +135,7 @@ impl Job {
             restored: false,
             resumable: false,
             noted: false,
-        }
+        })
     }
 
     /// Its status. `None`: it is not accepted yet.
@@ -154,6 +155,7 @@ impl Job {
     }
 
     /// Its size in bytes: [`JOB_BYTES`] and the length of each of its texts.
+    #[inline]
     pub(super) fn cost(&self) -> u64 {
         let text = |text: &Option<Box<str>>| text.as_ref().map_or(0, |text| text.len());
         let state = match &self.state {
@@ -227,6 +229,7 @@ impl Job {
     }
 
     /// Starts attempt `nth` on `worker`. Returns when it is overdue.
+    #[inline]
     pub(super) fn run(&mut self, nth: u32, worker: &ServerId, now: Moment) -> Moment {
         let due = now.after(self.timeout()).after(MARGIN);
         self.attempt = nth;
@@ -242,6 +245,7 @@ impl Job {
     }
 
     /// Ends the job. `attempt`: how many attempts were begun. `why`: the reason if it is not OK.
+    #[inline]
     pub(super) fn end(&mut self, end: End, attempt: u32, why: Option<Box<str>>, now: Moment) {
         if matches!(end.status, JobStatus::Ok | JobStatus::Cancelled) {
             self.params = None;
@@ -275,6 +279,7 @@ impl Job {
 
     /// What is reported about the job. `None`: it is not accepted yet. `names`: its service and method, if these and
     /// the age are to be included.
+    #[inline]
     pub(super) fn view(
         &self,
         job_id: JobId,
@@ -347,7 +352,7 @@ pub(super) fn clipped(mut reason: String) -> Box<str> {
 mod tests {
     use super::*;
 
-    fn job(attempts: u32) -> Job {
+    fn job(attempts: u32) -> Box<Job> {
         let start = Moment::at(Time::ZERO);
         Job::new(Making {
             pair: Pair::new(0),

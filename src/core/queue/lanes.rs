@@ -12,6 +12,7 @@ use super::super::JobNumber;
 use super::super::timeline::{Timeline, earlier};
 use super::moment::Moment;
 use super::names::Pair;
+use crate::core::ring_map::RingMap;
 use crate::wire::{MAX_PRIORITY, ServiceName};
 
 /// How much waiting time one step of priority is worth.
@@ -58,7 +59,7 @@ pub(super) struct Lanes {
     lanes: Vec<Option<Box<Lane>>>,
     /// The pairs that have a lane, by service and then by method.
     services: BTreeMap<ServiceName, BTreeMap<ServiceName, Pair>>,
-    heads: BTreeMap<Urgency, Pair>,
+    heads: RingMap<Urgency, Pair>,
     /// The number of lanes.
     count: usize,
     /// The number of waiting jobs.
@@ -157,7 +158,7 @@ impl Lanes {
             if let Some(before) = lane.head.replace(urgency) {
                 self.heads.remove(&before);
             }
-            self.heads.insert(urgency, pair);
+            self.heads.get_or_insert_with(urgency, || pair);
         }
     }
 
@@ -175,7 +176,7 @@ impl Lanes {
             lane.head = lane.first();
             self.heads.remove(&urgency);
             if let Some(head) = lane.head {
-                self.heads.insert(head, pair);
+                self.heads.get_or_insert_with(head, || pair);
             }
         }
     }

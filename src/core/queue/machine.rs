@@ -17,13 +17,13 @@ use super::moment::Moment;
 use super::names::{Names, Pair};
 use super::retention::Retention;
 use super::table::Table;
-use super::{Effect, Finish, Notice, Order, Submitted};
+use super::{Finish, Notice, Submitted};
 use crate::core::Output;
 use crate::core::machine::{Machine, Outbox};
 use crate::time::{Seconds, Time};
 use crate::wire::{
-    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JobId, JobRef, JobStatus, JobTask, JobView, MAX_QUOTE,
-    ServerId, ServiceName, Submit, Watch, quote,
+    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JobId, JobOrder, JobRef, JobStatus, JobTask, JobView,
+    MAX_QUOTE, ServerId, ServiceName, Submit, Watch, quote,
 };
 
 /// Maximum number of due jobs that one tick handles. The next tick is then due at once, so other inputs need not wait
@@ -145,6 +145,7 @@ impl Queue {
     }
 
     /// Submits a job. After an error, nothing has changed.
+    #[inline]
     pub(in crate::core) fn submit(&mut self, submit: Submit, now: Time) -> Result<Submitted, ErrorAnswer> {
         if let Some(number) = submit.key.as_deref().and_then(|key| self.keys.get(key)) {
             return Ok(Submitted::Known(*number));
@@ -180,12 +181,11 @@ impl Queue {
         let accepted = Moment::at(now);
         let since = accepted.after(delay);
         let state = if durable { State::Accepting } else { waits(since, now) };
-        let mut job =
-            Job::new(Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state });
+        let making = Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state };
+        let mut job = Job::new(making);
         job.writes = u32::from(durable);
         if !durable {
-            self.file(number, &job);
-            self.out.notice(Notice::Accepted(number));
+            enter(&mut self.lanes, &mut self.agenda, &mut self.retention, number, &job);
         }
         self.table.insert(number, job);
         self.next = JobNumber(number.0 + 1);
@@ -242,7 +242,7 @@ impl Queue {
 
     /// Whether all writes about this job are done, so that its state may be reported. True if the job is not kept.
     pub(in crate::core) fn is_settled(&self, number: JobNumber) -> bool {
-        self.table.get(number).is_none_or(Job::is_settled)
+        !self.is_durable() || self.table.get(number).is_none_or(Job::is_settled)
     }
 
     /// Cancels a job. A job that has ended stays as it is, unless it is buried. The node answers when the job is
@@ -324,8 +324,9 @@ impl Queue {
     }
 
     /// Starts the next attempt at this job on `worker`. `None`: the job is not waiting.
-    pub(in crate::core) fn start(&mut self, number: JobNumber, worker: &ServerId, now: Time) -> Option<Order> {
-        let job = self.table.get(number).filter(|job| job.state == State::Queued)?;
+    #[inline]
+    pub(in crate::core) fn start(&mut self, number: JobNumber, worker: &ServerId, now: Time) -> Option<JobOrder> {
+        let job = self.table.get(number).filter(|job| matches!(job.state, State::Queued))?;
         self.lanes.remove(job.pair, job.priority, job.since, number);
         let (due, pair, attempt, params, timeout) = self.table.change(number, |job| {
             let due = job.run(job.attempt.saturating_add(1), worker, Moment::at(now));
@@ -334,9 +335,16 @@ impl Queue {
         self.agenda.insert((due, number));
         self.holds.begins(now);
         let job_id = self.id(number);
-        self.ids.remember(number, job_id.clone());
         let (service, method) = (self.names.service(pair).clone(), self.names.method(pair).clone());
-        Some(Order { attempt: Attempt { job_id, attempt }, service, method, params, timeout, output: Watch::No })
+        Some(JobOrder {
+            attempt: Attempt { job_id, attempt },
+            call: false,
+            service,
+            method,
+            params,
+            timeout,
+            output: Watch::No,
+        })
     }
 
     /// Handles a worker's claim that it runs this attempt, after a cut or a restart of this node. Returns whether the
@@ -366,7 +374,7 @@ impl Queue {
         now: Time,
     ) -> Finish {
         let nth = attempt.attempt;
-        let Some(number) = self.number(&attempt.job_id) else { return Finish::Late };
+        let Some(number) = self.ids.place(&attempt.job_id) else { return Finish::Late };
         let Some(job) = self.table.get(number) else { return Finish::Late };
         if matches!(job.state, State::Accepting | State::Ended(_)) || !job.may_have_begun(nth) {
             return Finish::Late;
@@ -508,11 +516,6 @@ impl Queue {
         }
     }
 
-    /// Adds a job that is not in the table yet to the index for its state.
-    fn file(&mut self, number: JobNumber, job: &Job) {
-        enter(&mut self.lanes, &mut self.agenda, &mut self.retention, number, job);
-    }
-
     /// Removes a job from the index for its state. The caller must change its state.
     pub(super) fn withdraw(&mut self, number: JobNumber) {
         let Some(job) = self.table.get(number) else { return };
@@ -528,10 +531,12 @@ impl Queue {
         }
     }
 
+    #[inline]
     fn open_lane(&mut self, pair: Pair) {
         self.lanes.open(pair, self.names.service(pair), self.names.method(pair));
     }
 
+    #[inline]
     fn close_lane(&mut self, pair: Pair) {
         self.lanes.close(pair, self.names.service(pair), self.names.method(pair));
     }
@@ -681,6 +686,7 @@ impl Queue {
     }
 
     /// Removes a job from the table and the keys. It must be in no other index. The caller gives back its names.
+    #[inline]
     pub(super) fn drop_job(&mut self, number: JobNumber) -> Option<Box<Job>> {
         let job = self.table.remove(number)?;
         match job.status() {
@@ -703,6 +709,7 @@ fn waits(since: Moment, now: Time) -> State {
 }
 
 /// Adds a job to the index for its state.
+#[inline]
 fn enter(
     lanes: &mut Lanes,
     agenda: &mut Timeline<(Moment, JobNumber)>,
@@ -783,7 +790,7 @@ impl Machine for Queue {
         self.check_tables();
     }
 
-    fn poll_effect(&mut self) -> Option<Effect> {
-        self.out.pop()
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
+        Some(&mut self.out)
     }
 }

@@ -39,7 +39,6 @@ mod table;
 mod tests;
 mod views;
 
-use super::order::Order;
 use super::{JobNumber, LogLevel};
 use crate::wire::{Attempt, ErrorAnswer, EventKind, ServerId};
 
@@ -49,7 +48,8 @@ pub(super) use names::Pair;
 /// The result of a submission that was not refused at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Submitted {
-    /// It is a new job. [`Notice::Accepted`] or [`Notice::Refused`] follows. Until then nothing is reported about it.
+    /// It is a new job. Without a disk it is accepted at once. Otherwise [`Notice::Accepted`] or [`Notice::Refused`]
+    /// follows, and until then nothing is reported about it.
     New(JobNumber),
     /// This job already has the key. If it is not accepted yet, the answer must wait for that.
     Known(JobNumber),
@@ -65,8 +65,6 @@ pub(super) enum Finish {
     /// its ACK at once, so that it can forget the result.
     Late,
 }
-
-type Effect = super::machine::Effect<Notice>;
 
 /// What [`Queue`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -8,9 +8,9 @@ use proptest::prelude::*;
 
 use super::super::{JobNumber, JobSpec, JobWrite, Outcome, QueueConfig, StoredJob, StoredState, Ticket};
 use super::tests::job;
-use super::{Effect, Finish, Notice, Queue, Submitted};
+use super::{Finish, Notice, Queue, Submitted};
 use crate::core::Output;
-use crate::core::machine::Machine;
+use crate::core::machine::{Effect, Machine};
 use crate::time::Time;
 use crate::wire::{Attempt, Durability, EventKind, JobRef, JobStatus, Json, ServerId, Submit};
 
@@ -184,7 +184,7 @@ impl World {
                     self.writes.push_back((ticket, *write));
                 }
                 Effect::Notice(Notice::Accepted(number)) => {
-                    assert!(!self.is_durable() || self.disk.contains_key(&number), "accepted means durable");
+                    assert!(self.disk.contains_key(&number), "accepted means durable");
                     let promise = Promise { attempts: self.submitted[&number], ..Promise::default() };
                     assert!(self.promises.insert(number, promise).is_none(), "accepted once");
                 }
@@ -279,6 +279,9 @@ impl World {
                     Ok(Submitted::New(number)) => {
                         assert_eq!(known, None);
                         assert!(self.submitted.insert(number, attempts).is_none(), "numbers are never reused");
+                        if !self.is_durable() {
+                            self.promises.insert(number, Promise { attempts, ..Promise::default() });
+                        }
                     }
                     Ok(Submitted::Known(number)) => assert_eq!(known, Some(number)),
                     Err(error) => assert!(error.retry && known.is_none(), "{error:?}"),

@@ -47,6 +47,7 @@ impl Names {
     }
 
     /// The pair of these names, for another job.
+    #[inline]
     pub(super) fn take(&mut self, service: ServiceName, method: ServiceName) -> Pair {
         // Jobs of one kind often come in rows.
         if let Some(entry) = self.entries.get_mut(self.last.index())

@@ -2,13 +2,12 @@
 //!
 //! Numbers are nearly consecutive, so jobs are stored in pages of 64. That takes eight bytes for each place. For each
 //! status, a page has a word with one bit for each job, so a search for running jobs can skip most of a million others.
-//! Pages are grouped into books of 64. This keeps the tree above them small, which matters because every step of a job
+//! Pages are grouped into books of 64. This keeps the map above them small, which matters because every step of a job
 //! begins with a look-up.
-
-use std::collections::BTreeMap;
 
 use super::super::JobNumber;
 use super::job::{Job, State};
+use crate::core::ring_map::RingMap;
 use crate::wire::JobStatus;
 
 /// The number of jobs in a page.
@@ -53,7 +52,7 @@ pub(super) struct Tally {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Table {
-    books: BTreeMap<u64, Box<Book>>,
+    books: RingMap<u64, Box<Book>>,
     tallies: [Tally; STATUSES],
 }
 
@@ -70,22 +69,25 @@ const fn column(status: Option<JobStatus>) -> usize {
 }
 
 impl Table {
+    #[inline]
     pub(super) fn get(&self, number: JobNumber) -> Option<&Job> {
         let (page, slot) = place(number);
         self.page(page)?.jobs[slot].as_deref()
     }
 
+    #[inline]
     fn page(&self, at: u64) -> Option<&Page> {
         self.books.get(&(at / BOOK))?.pages[(at % BOOK) as usize].as_deref()
     }
 
+    #[inline]
     fn page_mut(&mut self, at: u64) -> Option<&mut Page> {
         self.books.get_mut(&(at / BOOK))?.pages[(at % BOOK) as usize].as_deref_mut()
     }
 
     /// The pages from this one on, in order.
     fn pages(&self, from: u64) -> impl DoubleEndedIterator<Item = (u64, &Page)> {
-        let pages = self.books.range(from / BOOK..).flat_map(|(book, pages)| {
+        let pages = self.books.starting_at(from / BOOK).flat_map(|(book, pages)| {
             let pages = pages.pages.iter().enumerate();
             pages.filter_map(move |(at, page)| Some((book * BOOK + at as u64, page.as_deref()?)))
         });
@@ -93,23 +95,25 @@ impl Table {
     }
 
     /// Adds a job. Its number must be new.
-    pub(super) fn insert(&mut self, number: JobNumber, job: Job) {
+    #[inline]
+    pub(super) fn insert(&mut self, number: JobNumber, job: Box<Job>) {
         let (at, slot) = place(number);
         let column = column(job.status());
         self.tallies[column].jobs += 1;
         self.tallies[column].bytes += job.cost();
-        let book = self.books.entry(at / BOOK);
-        let book = book.or_insert_with(|| Box::new(Book { pages: [const { None }; BOOK as usize], count: 0 }));
+        let new = || Box::new(Book { pages: [const { None }; BOOK as usize], count: 0 });
+        let book = self.books.get_or_insert_with(at / BOOK, new);
         let page = book.pages[(at % BOOK) as usize].get_or_insert_with(|| {
             book.count += 1;
             Page::new()
         });
         page.with[column] |= 1 << slot;
-        let before = page.jobs[slot].replace(Box::new(job));
+        let before = page.jobs[slot].replace(job);
         debug_assert!(before.is_none(), "numbers are never reused");
     }
 
     /// Changes a job and updates the counts. Every change of the status or the size must go through here.
+    #[inline]
     pub(super) fn change<R>(&mut self, number: JobNumber, change: impl FnOnce(&mut Job) -> R) -> Option<R> {
         let (page, slot) = place(number);
         let books = &mut self.books;
@@ -130,11 +134,13 @@ impl Table {
     }
 
     /// Changes a job without updating the counts. Only for data that affect neither its status nor its size.
+    #[inline]
     pub(super) fn change_writes<R>(&mut self, number: JobNumber, change: impl FnOnce(&mut Job) -> R) -> Option<R> {
         let (page, slot) = place(number);
         self.page_mut(page)?.jobs[slot].as_deref_mut().map(change)
     }
 
+    #[inline]
     pub(super) fn remove(&mut self, number: JobNumber) -> Option<Box<Job>> {
         let (at, slot) = place(number);
         let book = self.books.get_mut(&(at / BOOK))?;

@@ -5,13 +5,13 @@ use std::time::Duration;
 use super::super::{
     JobEnd, JobNumber, JobSpec, JobWrite, LogLevel, Outcome, QueueConfig, StoredJob, StoredState, Ticket,
 };
-use super::{Effect, Finish, Notice, Order, Queue, Submitted};
+use super::{Finish, Notice, Queue, Submitted};
 use crate::core::Output;
 use crate::core::machine::Machine;
 use crate::time::Time;
 use crate::wire::{
-    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JOBS_PAGE, JobId, JobRef, JobStatus, JobView, JobsQuery,
-    Json, ServerId, ServiceName, Submit,
+    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JOBS_PAGE, JobId, JobOrder, JobRef, JobStatus, JobView,
+    JobsQuery, Json, ServerId, ServiceName, Submit,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -43,6 +43,8 @@ fn failed(detail: &str) -> Outcome {
 fn hopeless(detail: &str) -> Outcome {
     Outcome::Failed { detail: detail.to_owned(), result: Some(Json::new("\"why\"").unwrap()), retry: false }
 }
+
+type Effect = crate::core::machine::Effect<Notice>;
 
 /// A queue with a clock, and the effects since the last check.
 struct Harness {
@@ -103,7 +105,7 @@ impl Harness {
         error
     }
 
-    fn start(&mut self, number: JobNumber, by: &str) -> Order {
+    fn start(&mut self, number: JobNumber, by: &str) -> JobOrder {
         let order = self.queue.start(number, &worker(by), self.now).expect("it waits");
         self.collect();
         order
@@ -204,7 +206,7 @@ fn spec(delay: Duration, priority: u8) -> JobSpec {
 fn in_memory_a_job_is_accepted_and_settled_at_once_and_nothing_is_written() {
     let mut harness = Harness::memory();
     let number = harness.submit(job("query"));
-    assert_eq!(harness.effects(), [Effect::Notice(Notice::Accepted(number))]);
+    assert!(harness.effects().is_empty() && harness.queue.is_accepted(number));
     let order = harness.start(number, "W1");
     assert_eq!(order.attempt.job_id.as_str(), "3fa9c1d2-7-0");
     assert_eq!((order.attempt.attempt, order.params.as_str(), order.timeout), (1, r#"{"n":1}"#, SECOND * 600));

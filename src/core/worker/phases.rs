@@ -756,7 +756,7 @@ impl Machine for Worker {
         }
     }
 
-    fn poll_effect(&mut self) -> Option<Effect> {
-        self.out.pop()
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
+        Some(&mut self.out)
     }
 }

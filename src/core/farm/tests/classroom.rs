@@ -31,7 +31,7 @@ fn s2_ct02_a_borrowed_worker_is_known_as_one_and_served_all_the_same() {
     let reply = world.reply(0);
     let worker = Some(id("W-B1"));
     let status = WorkerStatus { worker, attempt: None, ok: true, result: None, detail: None, retry: true };
-    world.farm.status(reply, status, world.now);
+    world.report(reply, status);
     let finished = "worker W-B1, borrowed from SERVER_2 has finished job j, attempt 1: OK";
     assert!(
         world.all_effects().iter().any(|e| matches!(e, Effect::Output(Output::Log { text, .. }) if text == finished))
@@ -53,7 +53,7 @@ fn s2_ct04_status_ok_is_acknowledged_when_it_is_recorded() {
     world.end();
     let effects = world.status(0, Some("W-B1"), None, true);
     let result = Outcome::Ok(Json::new(r#"{"STATUS":"OK"}"#).unwrap());
-    assert_eq!(ended(&effects), [(&attempt("j", 1), "W-B1", &result)]);
+    assert_eq!(world.ended(), [(&attempt("j", 1), "W-B1", &result)]);
     assert_eq!(said(&effects), [], "not before it is durable");
     let effects = world.recorded("j");
     assert!(matches!(said(&effects)[..], [Some(Body::StatusAck(_))]));
@@ -67,8 +67,8 @@ fn s2_ct05_status_nok_is_acknowledged_and_the_failure_is_recorded() {
     world.alive_from(here(), 0, "W-B1", None);
     world.give(order("j", "query", CPF));
     world.end();
-    let effects = world.status(0, Some("W-B1"), None, false);
-    assert!(matches!(ended(&effects)[..], [(_, "W-B1", Outcome::Failed { retry: true, .. })]));
+    world.status(0, Some("W-B1"), None, false);
+    assert!(matches!(world.ended()[..], [(_, "W-B1", Outcome::Failed { retry: true, .. })]));
     assert!(is_ack(said(&world.recorded("j"))[0]));
     assert_eq!((world.view("W-B1").done, world.view("W-B1").failed), (0, 1));
 }
@@ -92,7 +92,8 @@ fn one_message_a_connection_status_comes_on_a_new_one() {
     assert_eq!(world.closed(0), [], "it may report on another");
     world.wait(REPORTS_WITHIN - Duration::from_millis(1));
     assert_eq!(world.effects(), []);
-    assert_eq!(ended(&world.status(2, Some("W"), None, true)).len(), 1);
+    world.status(2, Some("W"), None, true);
+    assert_eq!(world.ended().len(), 1);
     assert!(is_ack(said(&world.recorded("j"))[0]));
     world.closed(2);
     assert_eq!(said(&world.alive(4, "W")), [Some(&Body::NoTask)]);
@@ -114,7 +115,8 @@ fn the_job_of_a_worker_that_closes_and_does_not_report_is_lost_and_its_late_resu
     assert_eq!(lost(&world.effects()), [&attempt("j", 1)]);
     world.wait(REPORTS_WITHIN);
     assert_eq!(world.effects(), [], "once");
-    assert_eq!(ended(&world.status(2, Some("W"), None, true)).len(), 1);
+    world.status(2, Some("W"), None, true);
+    assert_eq!(world.ended().len(), 1);
     assert!(is_ack(said(&world.recorded("j"))[0]));
     world.closed(2);
     // This shows that the worker is slow.
@@ -135,7 +137,8 @@ fn a_report_without_a_job_answers_a_line_that_its_worker_does_not_know() {
     world.wait(PAUSE_BEFORE_PUSH);
     assert!(world.give(order("j", "query", CPF)).is_some());
     world.effects();
-    assert_eq!(ended(&world.status(0, Some("W"), None, true)).len(), 1);
+    world.status(0, Some("W"), None, true);
+    assert_eq!(world.ended().len(), 1);
     assert_eq!(said(&world.recorded("j")), [None], "nor ACK");
     // A repeated report on another connection means that its ACK was lost.
     let mut world = World::new();
@@ -150,9 +153,10 @@ fn status_without_worker_uuid_is_matched_by_its_link() {
     world.give(order("j", "query", CPF));
     world.end();
     let effects = world.status(2, None, None, true);
-    assert_eq!(ended(&effects), [], "nobody is known on that link");
+    assert_eq!(world.ended(), [], "nobody is known on that link");
     assert!(is_ack(said(&effects)[0]), "but it wants an ACK and gets one");
-    assert_eq!(ended(&world.status(0, None, None, true)).len(), 1);
+    world.status(0, None, None, true);
+    assert_eq!(world.ended().len(), 1);
 }
 
 #[test]
@@ -163,8 +167,8 @@ fn an_alive_with_a_job_outstanding_is_answered_by_the_same_query() {
     world.end();
     assert_eq!(said(&world.alive(0, "W")), [Some(&query(r#""11111111111""#))]);
     assert_eq!(said(&world.alive(2, "W")), [Some(&query(r#""11111111111""#))], "on another link as well");
-    let effects = world.status(2, Some("W"), None, true);
-    assert_eq!(ended(&effects)[0].0, &attempt("j", 1), "the same attempt");
+    world.status(2, Some("W"), None, true);
+    assert_eq!(world.ended()[0].0, &attempt("j", 1), "the same attempt");
 }
 
 #[test]
@@ -185,7 +189,8 @@ fn a_silent_worker_on_a_kept_link_is_pushed_after_a_while() {
     // Its ALIVE and the pushed QUERY crossed, so the QUERY has answered it.
     assert_eq!(said(&world.alive(0, "W")), [None]);
     assert_eq!(said(&world.alive(0, "W")), [Some(&query(r#""11111111111""#))], "but not the next one");
-    assert_eq!(ended(&world.status(0, Some("W"), None, true)).len(), 1);
+    world.status(0, Some("W"), None, true);
+    assert_eq!(world.ended().len(), 1);
 }
 
 #[test]
@@ -231,7 +236,8 @@ fn the_family_of_task_request_gets_ack_for_alive_and_the_task_for_its_request() 
     world.request(0, Some("W"));
     assert!(world.give(order("j", "query", CPF)).is_some());
     assert_eq!(said(&world.end()), [Some(&query(r#""11111111111""#))]);
-    assert_eq!(ended(&world.status(0, Some("W"), None, true)).len(), 1);
+    world.status(0, Some("W"), None, true);
+    assert_eq!(world.ended().len(), 1);
     world.request(8, None);
     assert_eq!(said(&world.end()), [Some(&Body::NoTask)], "nobody is known there");
 }
@@ -246,13 +252,15 @@ fn what_nobody_waits_for_keeps_the_slot_until_the_worker_speaks() {
     assert_eq!(world.effects(), [], "a foreign worker cannot be told");
     assert_eq!(world.give(order("k", "query", CPF)), None);
     let mut late = World { farm: world.farm.clone(), held: world.held.clone(), ..World::new() };
-    assert_eq!(ended(&late.status(0, Some("W"), None, true)).len(), 1, "a late result is reported");
+    late.status(0, Some("W"), None, true);
+    assert_eq!(late.ended().len(), 1, "a late result is reported");
     assert_eq!((late.view("W").done, late.view("W").failed), (0, 1));
     assert!(is_ack(said(&late.recorded("j"))[0]));
     world.alive_from(here(), 0, "W", None);
     assert!(world.give(order("k", "query", CPF)).is_some(), "it asks for more: the slot is free");
     assert_eq!(said(&world.end()), [Some(&query(r#""11111111111""#))]);
-    assert_eq!(ended(&world.status(0, Some("W"), None, true))[0].0, &attempt("k", 1));
+    world.status(0, Some("W"), None, true);
+    assert_eq!(world.ended()[0].0, &attempt("k", 1));
 }
 
 #[test]
@@ -287,9 +295,9 @@ fn the_recorded_cycle_of_2025_2() {
         let result = Json::new(r#"{"CPF":"11111111111","SALDO":"25.000"}"#);
         let who = Some(id(worker));
         let status = WorkerStatus { worker: who, attempt: None, ok: true, result, detail: None, retry: true };
-        world.farm.status(reply, status, world.now);
-        let effects = world.effects();
-        assert!(matches!(ended(&effects)[..], [(_, _, Outcome::Ok(result))] if result.as_str().contains("SALDO")));
+        world.report(reply, status);
+        world.effects();
+        assert!(matches!(world.ended()[..], [(_, _, Outcome::Ok(result))] if result.as_str().contains("SALDO")));
         assert!(is_ack(said(&world.recorded(worker))[0]));
     }
     world.wait(WAITS_FOR_PUSH);
@@ -332,7 +340,8 @@ fn two_names_on_one_link_are_two_workers_of_which_the_last_is_reached() {
     world.give(order("j", "query", CPF));
     assert_eq!(said(&world.end()), [Some(&query(r#""11111111111""#))]);
     assert_eq!(world.view("B").running, 1);
-    assert_eq!(ended(&world.status(0, Some("B"), None, true)).len(), 1);
+    world.status(0, Some("B"), None, true);
+    assert_eq!(world.ended().len(), 1);
     world.closed(0);
     assert!(world.held.is_empty(), "{:?}", world.held);
 }

@@ -64,7 +64,8 @@ fn it_is_welcomed_and_pushed_up_to_its_slots() {
     assert_eq!(world.give(order("c", "primes", "1")), None);
     assert_eq!(jobs(&world.effects()), [&attempt("a", 1), &attempt("b", 1)]);
     assert!(!world.farm.changed());
-    assert_eq!(ended(&world.status(0, Some("N"), Some(attempt("a", 1)), true)).len(), 1);
+    world.status(0, Some("N"), Some(attempt("a", 1)), true);
+    assert_eq!(world.ended().len(), 1);
     assert!(world.farm.changed(), "the slot is free before the result is recorded");
     assert!(world.give(order("c", "primes", "1")).is_some());
     world.effects();
@@ -94,7 +95,8 @@ fn draining_it_gets_nothing_new_and_keeps_what_it_runs() {
     assert_eq!(world.give(order("b", "primes", "1")), None);
     assert_eq!(world.farm.call_candidates(&service("primes"), &ServiceName::run()), []);
     assert_eq!(world.view("N").status, WorkerState::Draining);
-    assert_eq!(ended(&world.status(0, Some("N"), Some(attempt("a", 1)), true)).len(), 1);
+    world.status(0, Some("N"), Some(attempt("a", 1)), true);
+    assert_eq!(world.ended().len(), 1);
     world.farm.left(&id("N"), world.now);
     assert_eq!(lost(&world.effects()), [] as [&Attempt; 0]);
     assert!(is_ack(said(&world.recorded("a"))[0]), "even after it left");
@@ -108,7 +110,8 @@ fn a_cut_shorter_than_the_timeout_starts_nothing_twice() {
         world.give(order(job, "primes", "1"));
     }
     world.effects();
-    assert_eq!(ended(&world.status(0, Some("N"), Some(attempt("done", 1)), true)).len(), 1);
+    world.status(0, Some("N"), Some(attempt("done", 1)), true);
+    assert_eq!(world.ended().len(), 1);
     assert_eq!(said(&world.closed(0)), [None], "its STATUS is not answered");
     assert_eq!(world.view("N").status, WorkerState::Away);
     assert_eq!(world.give(order("b", "primes", "1")), None);
@@ -129,9 +132,10 @@ fn a_cut_shorter_than_the_timeout_starts_nothing_twice() {
     assert_eq!(lost(&effects), [] as [&Attempt; 0]);
     // The worker repeats a result that was not acknowledged. That is not a second result.
     let effects = world.status(2, Some("N"), Some(attempt("done", 1)), true);
-    assert_eq!(effects, []);
+    assert_eq!((effects, world.ended()), (vec![], vec![]));
     assert!(is_ack(said(&world.recorded("done"))[0]));
-    assert_eq!(ended(&world.status(2, Some("N"), Some(attempt("runs", 1)), true)).len(), 1);
+    world.status(2, Some("N"), Some(attempt("runs", 1)), true);
+    assert_eq!(world.ended().len(), 1);
 }
 
 #[test]
@@ -148,7 +152,8 @@ fn what_was_recorded_meanwhile_is_acknowledged_when_it_is_said_again() {
     world.farm.claimed(key, &claim, false);
     assert_eq!(welcome(&world.effects()).drop, [attempt("done", 1)]);
     // Its STATUS may also have been on the way already. Then the queue treats it as late, and it is acknowledged.
-    assert_eq!(ended(&world.status(2, Some("N"), Some(attempt("done", 1)), true)).len(), 1);
+    world.status(2, Some("N"), Some(attempt("done", 1)), true);
+    assert_eq!(world.ended().len(), 1);
     assert!(is_ack(said(&world.recorded("done"))[0]));
 }
 
@@ -270,15 +275,16 @@ fn what_nobody_waits_for_is_stopped_and_its_slot_is_free() {
     assert!(matches!(said(&effects)[..], [Some(Body::JobStop(stop))] if stop.attempt == attempt("a", 1)));
     assert!(world.give(order("b", "primes", "1")).is_some());
     world.effects();
-    let effects = world.status(0, Some("N"), Some(attempt("a", 1)), true);
-    assert_eq!(ended(&effects).len(), 1, "the job was done anyway, and the queue decides");
+    world.status(0, Some("N"), Some(attempt("a", 1)), true);
+    assert_eq!(world.ended().len(), 1, "the job was done anyway, and the queue decides");
     assert_eq!(world.view("N").running, 1);
 }
 
 #[test]
 fn a_status_of_somebody_unknown_is_told_and_one_of_nobody_is_not_acknowledged() {
     let mut world = World::new();
-    assert_eq!(ended(&world.status(0, Some("gone"), Some(attempt("a", 1)), true))[0].1, "gone");
+    world.status(0, Some("gone"), Some(attempt("a", 1)), true);
+    assert_eq!(world.ended()[0].1, "gone");
     assert!(is_ack(said(&world.recorded("a"))[0]));
     let effects = world.status(0, None, Some(attempt("a", 1)), true);
     assert_eq!(said(&effects), [None]);
@@ -356,12 +362,12 @@ fn a_worker_that_fails_fast_while_others_succeed_gets_no_work_for_a_while() {
     for n in 0..4 {
         let good = world.farm.key_of(&id("good")).unwrap();
         let bad = world.farm.key_of(&id("bad")).unwrap();
-        world.farm.assign(good, order(&format!("g{n}"), "primes", "1"), world.now);
+        world.farm.assign(good, &order(&format!("g{n}"), "primes", "1").into(), world.now);
         world.status(2, Some("good"), Some(attempt(&format!("g{n}"), 1)), true);
         if n == 3 {
             break;
         }
-        world.farm.assign(bad, order(&format!("b{n}"), "primes", "1"), world.now);
+        world.farm.assign(bad, &order(&format!("b{n}"), "primes", "1").into(), world.now);
         world.farm.poll_effect();
         world.status(0, Some("bad"), Some(attempt(&format!("b{n}"), 1)), false);
     }

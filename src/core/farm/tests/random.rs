@@ -115,7 +115,20 @@ impl Books {
                     detail: None,
                     retry: true,
                 };
-                self.world.farm.status(reply, status, now);
+                self.world.report(reply, status);
+                if let Some((attempt, worker, _)) = self.world.ended.take() {
+                    assert!(!self.ended.contains(&attempt), "reported twice before it was recorded: {attempt:?}");
+                    match self.has.remove(&attempt) {
+                        // Nobody waits for this attempt, so the queue confirms it at once.
+                        None => self.world.farm.recorded(&attempt),
+                        Some(had) => {
+                            if had != worker {
+                                self.settled.insert(attempt.clone());
+                            }
+                            self.ended.insert(attempt);
+                        }
+                    }
+                }
             }
             Step::Closed { link } => {
                 self.world.farm.closed(LinkId(link), now);
@@ -136,8 +149,7 @@ impl Books {
             Step::Call { worker } => {
                 if let Some(key) = self.world.farm.key_of(&id(WORKERS[worker])) {
                     let order = order(&format!("call-{}", self.next), "query", "1");
-                    let Order { attempt, service, method, params, timeout, output } = order;
-                    let call = JobOrder { attempt, call: true, service, method, params, timeout, output };
+                    let call = JobOrder { call: true, ..order };
                     let name = call.attempt.job_id.clone();
                     if self.world.farm.call(key, call, now) {
                         self.calls.insert(name);
@@ -184,19 +196,6 @@ impl Books {
             }
             for effect in effects {
                 match effect {
-                    Effect::Notice(Notice::Ended { attempt, worker, .. }) => {
-                        assert!(!self.ended.contains(&attempt), "reported twice before it was recorded: {attempt:?}");
-                        match self.has.remove(&attempt) {
-                            // Nobody waits for this attempt, so the queue confirms it at once.
-                            None => self.world.farm.recorded(&attempt),
-                            Some(had) => {
-                                if had != worker {
-                                    self.settled.insert(attempt.clone());
-                                }
-                                self.ended.insert(attempt);
-                            }
-                        }
-                    }
                     Effect::Notice(Notice::Lost { attempt, worker, .. }) => {
                         let had = self.has.remove(&attempt);
                         let out = had == Some(worker) || (had.is_none() && self.settled.remove(&attempt));
