@@ -127,14 +127,14 @@ impl Calls {
         reply: Reply,
         request: Call,
         candidates: Vec<Candidate>,
-        missing: impl FnOnce() -> String,
+        missing: String,
         now: Time,
     ) {
         let refused = if self.pending.len() >= MAX_CALLS {
             let detail = format!("{MAX_CALLS} calls are under way; try again later");
             Some(ErrorAnswer::new("CALL", ErrorCode::Busy, detail))
         } else if candidates.is_empty() {
-            Some(ErrorAnswer::new("CALL", ErrorCode::NoService, missing()))
+            Some(ErrorAnswer::new("CALL", ErrorCode::NoService, missing))
         } else {
             None
         };

@@ -29,7 +29,7 @@ fn peers(names: &[&str], idempotent: bool) -> Vec<Candidate> {
 }
 
 fn begin(calls: &mut Calls, candidates: Vec<Candidate>, ms: u64) {
-    calls.begin(reply(2), request(), candidates, || "nobody".to_owned(), at(ms));
+    calls.begin(reply(2), request(), candidates, "nobody".to_owned(), at(ms));
     calls.check_invariants();
 }
 
@@ -170,7 +170,7 @@ fn names_of_calls_read_back() {
 fn links_that_go_take_their_calls_with_them_and_nothing_of_them_stays() {
     let mut calls = Calls::default();
     for link in 0..MAX_CALLS as u64 {
-        calls.begin(reply(2 * link), request(), peers(&["a"], false), String::new, at(0));
+        calls.begin(reply(2 * link), request(), peers(&["a"], false), String::new(), at(0));
     }
     assert_eq!(calls.take_effects().len(), MAX_CALLS);
     for link in 0..MAX_CALLS as u64 {

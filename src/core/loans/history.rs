@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::MAX_SHOWN_ENDED;
 use crate::time::Time;
-use crate::wire::{LoanId, LoanState, LoanView, ServerId};
+use crate::wire::{LoanState, LoanView};
 
 /// The latest ended loans, oldest first, each with the time of its end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -26,19 +26,10 @@ impl History {
         self.0.iter().map(|(view, _)| view)
     }
 
-    /// The last ended loan of a worker, and how long ago it ended.
-    pub(super) fn of(&self, worker: &ServerId, now: Time) -> Option<(LoanView, Duration)> {
-        self.latest(|view| view.worker == *worker, now)
-    }
-
-    /// An ended loan, and how long ago it ended.
-    pub(super) fn by_id(&self, id: &LoanId, now: Time) -> Option<(LoanView, Duration)> {
-        self.latest(|view| view.loan_id == *id, now)
-    }
-
-    fn latest(&self, fits: impl Fn(&LoanView) -> bool, now: Time) -> Option<(LoanView, Duration)> {
-        let found = self.0.iter().rev().find(|(view, _)| fits(view));
-        found.map(|(view, since)| (view.clone(), now.since(*since)))
+    /// The last ended loan that fits, and how long ago it ended.
+    pub(super) fn latest(&self, fits: impl Fn(&LoanView) -> bool, now: Time) -> Option<(LoanView, Duration)> {
+        let (view, since) = self.0.iter().rev().find(|(view, _)| fits(view))?;
+        Some((view.clone(), now.since(*since)))
     }
 
     pub(super) fn check_invariants(&self) {

@@ -6,16 +6,14 @@ use std::time::Duration;
 use super::borrower::Borrower;
 use super::context::Context;
 use super::owner::{Borrows, Owner};
-use super::{
-    Asked, Candidate, Guest, LoanConfig, LocalMaster, Neighbour, Notice, Proposal, Saturation, Token, Unagreed,
-};
+use super::{Asked, Guest, LoanConfig, LocalMaster, Neighbour, Notice, Proposal, Saturation, Token, Unagreed};
 use crate::core::LinkId;
 use crate::core::links::Reply;
 use crate::core::machine::{Machine, Outbox};
 use crate::time::Time;
 use crate::wire::{
-    Epoch, LentWorker, LoanAction, LoanAnswer, LoanDone, LoanId, LoanState, LoanView, LoansAnswer, Release,
-    ReleaseAnswer, RequestId, Returned, ServerId, ServiceName, Terms,
+    Epoch, LentWorker, LoanAction, LoanAnswer, LoanDone, LoanId, LoanState, LoanView, Release, ReleaseAnswer,
+    RequestId, Returned, ServerId, ServiceName, Terms,
 };
 
 /// The loans of a master, both as owner and as borrower.
@@ -267,31 +265,10 @@ impl Loans {
         Borrows { here: self.borrower.borrows() - promised, promised }
     }
 
-    /// The answer to `LOANS`. `counts` comes from the farm.
-    pub(in crate::core) fn answer(&self, after: Option<&LoanId>, counts: Counts, now: Time) -> LoansAnswer {
-        super::show::answer(self, after, counts, now)
-    }
-
     /// The current loans, lent and borrowed.
     pub(in crate::core) fn views(&self, now: Time) -> Vec<LoanView> {
         let all = self.owner.views(now).into_iter().chain(self.borrower.views(now));
         all.filter(|view| view.status != LoanState::Ended).collect()
-    }
-
-    /// Why this worker is where it is, and whether it is lent. `candidates`: all of this master's workers that are
-    /// here. `None`: nothing is known about the worker.
-    pub(in crate::core) fn why(&self, worker: &ServerId, candidates: &[Candidate], now: Time) -> Option<String> {
-        super::show::why(self, worker, candidates, now)
-    }
-
-    /// The state of this loan, and the reason for it. `None`: it is unknown, or ended long ago.
-    pub(in crate::core) fn why_loan(&self, loan: &LoanId, now: Time) -> Option<String> {
-        super::show::why_loan(self, loan, now)
-    }
-
-    /// Why this master asks its neighbours for workers, or does not.
-    pub(in crate::core) fn why_asks(&self, now: Time) -> String {
-        super::show::why_asks(self, now)
     }
 
     /// A request id for a message to a stranger: a uuid v4.
@@ -340,7 +317,7 @@ pub(in crate::core) struct Counts {
 impl Machine for Loans {
     type Notice = Notice;
 
-    /// When [`Loans::tick`] is due, or when [`Loans::wants_neighbours`] may become true.
+    /// When `tick` is due, or when [`Loans::wants_neighbours`] may become true.
     fn deadline(&self) -> Option<Time> {
         [self.owner.deadline(), self.borrower.deadline()].into_iter().flatten().min()
     }

@@ -58,8 +58,8 @@
 //!
 //! # Timing
 //!
-//! The node calls [`Loans::tick`] at [`Loans::deadline`] at the latest and [`Loans::wants_neighbours`] after each
-//! input. After a pause of the process it calls [`Loans::excuse`] first.
+//! The node calls `tick` at `deadline` at the latest and [`Loans::wants_neighbours`] after each
+//! input. After a pause of the process it calls `excuse` first.
 
 mod address;
 mod agenda;

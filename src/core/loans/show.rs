@@ -9,68 +9,62 @@ use super::{Candidate, Counts, Lend, Loans};
 use crate::time::Time;
 use crate::wire::{LOANS_PAGE, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
 
-/// One page of the list, sorted by id.
-pub(super) fn answer(loans: &Loans, after: Option<&LoanId>, counts: Counts, now: Time) -> LoansAnswer {
-    let all = loans.owner.views(now).into_iter().chain(loans.borrower.views(now));
-    // A loan may have ended as a lent one and go on as a borrowed one, or the reverse. Show the side that goes on.
-    let mut listed: BTreeMap<LoanId, LoanView> = BTreeMap::new();
-    for view in all.filter(|view| after.is_none_or(|after| view.loan_id > *after)) {
-        let over = |view: &LoanView| view.status == LoanState::Ended;
-        if listed.get(&view.loan_id).is_none_or(|before| over(before) || !over(&view)) {
-            listed.insert(view.loan_id.clone(), view);
+impl Loans {
+    /// The answer to `LOANS`. `counts` comes from the farm.
+    pub(in crate::core) fn answer(&self, after: Option<&LoanId>, counts: Counts, now: Time) -> LoansAnswer {
+        let all = self.owner.views(now).into_iter().chain(self.borrower.views(now));
+        // A loan may have ended as a lent one and go on as a borrowed one, or the reverse. Show the side that goes on.
+        let mut listed: BTreeMap<LoanId, LoanView> = BTreeMap::new();
+        for view in all.filter(|view| after.is_none_or(|after| view.loan_id > *after)) {
+            let over = |view: &LoanView| view.status == LoanState::Ended;
+            if listed.get(&view.loan_id).is_none_or(|before| over(before) || !over(&view)) {
+                listed.insert(view.loan_id.clone(), view);
+            }
+        }
+        let more = listed.len() > LOANS_PAGE;
+        let Counts { local, lent, borrowed } = counts;
+        LoansAnswer {
+            server_id: self.ctx.own.server_id.clone(),
+            local,
+            lent,
+            borrowed,
+            asks: self.borrower.why_asks(now),
+            loans: listed.into_values().take(LOANS_PAGE).collect(),
+            more,
         }
     }
-    let more = listed.len() > LOANS_PAGE;
-    let Counts { local, lent, borrowed } = counts;
-    LoansAnswer {
-        server_id: loans.ctx.own.server_id.clone(),
-        local,
-        lent,
-        borrowed,
-        asks: loans.borrower.why_asks(now),
-        loans: listed.into_values().take(LOANS_PAGE).collect(),
-        more,
-    }
-}
 
-/// Why a worker is where it is.
-pub(super) fn why(loans: &Loans, worker: &ServerId, candidates: &[Candidate], now: Time) -> Option<String> {
-    let live = |found: &Option<(LoanView, Option<Duration>)>| matches!(found, Some((_, None)));
-    let (lent, guest) = (loans.owner.view_of(worker, now), loans.borrower.view_of(worker, now));
-    if let Some((view, None)) = &lent {
-        return Some(format!("lent to {}", sentence(view)));
+    /// Why this worker is where it is, and whether it is lent. `candidates`: all of this master's workers that are
+    /// here. `None`: nothing is known about the worker.
+    pub(in crate::core) fn why(&self, worker: &ServerId, candidates: &[Candidate], now: Time) -> Option<String> {
+        if let Some(view) = self.views(now).iter().find(|view| view.worker == *worker) {
+            return Some(sentence(view));
+        }
+        if let Some(candidate) = candidates.iter().find(|one| one.worker == *worker) {
+            return Some(format!("not lent: {}", not_lent(self, candidate, candidates, now)));
+        }
+        let (view, ago) = self.ended(|view| view.worker == *worker, now)?;
+        let (way, peer, ago) = (way(&view), &view.peer, span(ago));
+        Some(format!("not here: its loan {} ({way} {peer}) ended {ago} ago: {}", view.loan_id, view.reason))
     }
-    if let Some((view, None)) = &guest {
-        return Some(format!("borrowed from {}", sentence(view)));
-    }
-    if let Some(candidate) = candidates.iter().find(|one| one.worker == *worker) {
-        return Some(format!("not lent: {}", not_lent(loans, candidate, candidates, now)));
-    }
-    debug_assert!(!live(&lent) && !live(&guest));
-    let (view, ago) = lent.or(guest)?;
-    let (peer, ago) = (&view.peer, span(ago.unwrap_or_default()));
-    let way = if view.out { "lent to" } else { "borrowed from" };
-    Some(format!("not here: its loan {} ({way} {peer}) ended {ago} ago: {}", view.loan_id, view.reason))
-}
 
-/// Why a loan is in its state.
-pub(super) fn why_loan(loans: &Loans, loan: &LoanId, now: Time) -> Option<String> {
-    let (lent, guest) = (loans.owner.view_by_id(loan, now), loans.borrower.view_by_id(loan, now));
-    let (view, ago) = match (lent, guest) {
-        (Some((_, Some(_))), Some(live @ (_, None))) => live,
-        (Some(lent), _) => lent,
-        (None, guest) => guest?,
-    };
-    let way = if view.out { "lent to" } else { "borrowed from" };
-    match ago {
-        None => Some(format!("{} is {way} {}", view.worker, sentence(&view))),
-        Some(ago) => Some(format!("over for {}: {} was {way} {}: {}", span(ago), view.worker, view.peer, view.reason)),
+    /// The state of this loan, and the reason for it. `None`: it is unknown, or ended long ago.
+    pub(in crate::core) fn why_loan(&self, loan: &LoanId, now: Time) -> Option<String> {
+        if let Some(view) = self.views(now).iter().find(|view| view.loan_id == *loan) {
+            return Some(format!("{} is {}", view.worker, sentence(view)));
+        }
+        let (view, ago) = self.ended(|view| view.loan_id == *loan, now)?;
+        Some(format!("over for {}: {} was {} {}: {}", span(ago), view.worker, way(&view), view.peer, view.reason))
     }
-}
 
-/// Why this master asks for workers, or does not.
-pub(super) fn why_asks(loans: &Loans, now: Time) -> String {
-    loans.borrower.why_asks(now)
+    pub(super) fn ended(&self, fits: impl Fn(&LoanView) -> bool, now: Time) -> Option<(LoanView, Duration)> {
+        self.owner.over.latest(&fits, now).or_else(|| self.borrower.over.latest(&fits, now))
+    }
+
+    /// Why this master asks its neighbours for workers, or does not.
+    pub(in crate::core) fn why_asks(&self, now: Time) -> String {
+        self.borrower.why_asks(now)
+    }
 }
 
 /// Describes a loan: the other master, its age, its state and the reason.
@@ -78,7 +72,11 @@ fn sentence(view: &LoanView) -> String {
     let LoanView { peer, loan_id, age, reason, .. } = view;
     let lease = view.lease.map_or("open-ended".to_owned(), |lease| format!("{} of its lease left", span(lease)));
     let status = view.status.as_str();
-    format!("{peer} for {} on loan {loan_id}, {status}, {lease}: {reason}", span(*age))
+    format!("{} {peer} for {} on loan {loan_id}, {status}, {lease}: {reason}", way(view), span(*age))
+}
+
+fn way(view: &LoanView) -> &'static str {
+    if view.out { "lent to" } else { "borrowed from" }
 }
 
 fn not_lent(loans: &Loans, candidate: &Candidate, candidates: &[Candidate], now: Time) -> String {

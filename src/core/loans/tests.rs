@@ -145,6 +145,12 @@ struct Harness {
 }
 
 impl Harness {
+    /// The current loan of a worker, or its last one.
+    fn view(&self, worker: &str) -> Option<crate::wire::LoanView> {
+        let fits = |view: &crate::wire::LoanView| view.worker == id(worker);
+        self.loans.views(self.now).into_iter().find(fits).or_else(|| Some(self.loans.ended(fits, self.now)?.0))
+    }
+
     fn new(name: &str, port: u16) -> Harness {
         Harness::with(name, port, LoanConfig::default())
     }

@@ -3,7 +3,7 @@
 use super::Node;
 use crate::core::calls::{CallKey, Candidate, Notice, Place};
 use crate::core::links::Reply;
-use crate::core::{LinkId, Outcome, Output, Run};
+use crate::core::{Outcome, Output, Run};
 use crate::time::Time;
 use crate::wire::{
     Attempt, Body, Call, ErrorAnswer, ErrorCode, INSTANCES_PAGE, Instance, JobOrder, MAX_HOPS, MAX_SERVICES, Message,
@@ -23,19 +23,15 @@ impl Node {
             return self.reply(&reply, Body::Redirect(Box::new(redirect)));
         }
         let candidates = self.candidates(&call);
-        let (service, method) = (call.service.clone(), call.method.clone());
-        let known = self.known_services();
-        let missing = || {
-            let methods: Vec<&ServiceOffer> = known.iter().filter(|offer| offer.name == service).collect();
-            match methods.first() {
-                Some(_) => format!(
-                    "no node or worker that is ALIVE offers the method `{method}` of `{service}`; CALL without fields lists what there is"
-                ),
-                None => format!(
-                    "no node or worker that is ALIVE offers the service `{service}`; CALL without fields lists what there is"
-                ),
-            }
-        };
+        let mut missing = String::new();
+        if candidates.is_empty() {
+            let Call { service, method, .. } = &call;
+            let what = match self.known_services().iter().any(|offer| offer.name == *service) {
+                true => format!("the method `{method}` of `{service}`"),
+                false => format!("the service `{service}`"),
+            };
+            missing = format!("no node or worker that is ALIVE offers {what}; CALL without fields lists what there is");
+        }
         self.calls.begin(reply, call, candidates, missing, now);
     }
 
@@ -190,14 +186,9 @@ impl Node {
             }
             Place::Peer(link) => {
                 let request = Call { service, method, params, timeout, hops: hops + 1, ignored: None };
-                self.ask_peer(link, call, request);
+                self.send(link, Message { id: RequestId::new(call.id()), body: Body::Call(Box::new(request)) });
             }
         }
-    }
-
-    fn ask_peer(&mut self, link: LinkId, call: CallKey, request: Call) {
-        let message = Message { id: RequestId::new(call.id()), body: Body::Call(Box::new(request)) };
-        self.send(link, message);
     }
 }
 
@@ -214,7 +205,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::core::{Config, Identity, Input, LoadConfig, LoadSample, Outcome, QueueConfig};
+    use crate::core::{Config, Identity, Input, LinkId, LoadConfig, LoadSample, Outcome, QueueConfig};
     use crate::wire::{
         CallAnswer, Durability, GroupPresence, HeartbeatAnswer, Json, LoadReport, Permille, Presence, Role, ServerId,
         Submit,

@@ -1,4 +1,4 @@
-//! Connects the farm with the node: passes on what workers say, and carries out the effects.
+//! Connects the farm with the node: lists the workers, and tells the queue, the calls and the loans what happens to them.
 
 use super::Node;
 use crate::core::FarmView;

@@ -1,5 +1,5 @@
-//! Connects the state machine for loans with the node: passes on what masters and workers say, and carries out the
-//! effects.
+//! Connects the state machine for loans with the node: passes on what other masters say, and tells the farm and the
+//! group what the loans need of them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -321,7 +321,8 @@ mod tests {
     use crate::core::machine::{Effect, Machine};
     use crate::core::{Config, Identity, Input, Output};
     use crate::wire::{
-        Epoch, LoanId, MoveKind, NativeWorker, OfferTerms, OfferedWorker, ServiceName, ServiceOffer, WorkerAlive,
+        Epoch, GroupId, LentWorker, LoanId, LoanRecord, MoveKind, NativeWorker, OfferTerms, OfferedWorker, ServiceName,
+        ServiceOffer, WorkerAlive,
     };
     use std::net::SocketAddr;
     use std::time::Duration;
@@ -538,5 +539,39 @@ mod tests {
         promised_for_nothing(&mut node, &loan);
         comes(&mut node, 4, "w", Some("B"), Some(&loan));
         assert_eq!(node.roster().counts(), Counts { local: 0, lent: 0, borrowed: 1 });
+    }
+
+    #[test]
+    fn a_loan_that_only_the_ledger_knows_is_ended_there_and_a_quiet_ledger_is_not_checked() {
+        let run = |node: &mut Node, span: Duration| {
+            let until = node.now + span;
+            while let Some(due) = node.deadline().filter(|due| *due <= until) {
+                node.handle(Input::Tick, due);
+                while let Some(output) = node.poll_output() {
+                    if let Output::WriteGroup { ticket, .. } = output {
+                        node.handle(Input::GroupWritten { through: ticket }, due);
+                    }
+                }
+            }
+        };
+        let [owner, borrower, worker] = ["A", "B", "w"].map(|id| ServerId::new(id).unwrap());
+        let identity = Identity { server_id: owner.clone(), name: "a".to_owned() };
+        let mut node = Node::new(Config::default(), identity, 1, Time::ZERO).unwrap();
+        let stored = crate::core::StoredGroup::fresh(GroupId::new("12345678").unwrap());
+        node.agree(Default::default(), stored, [7; 32], 1, Time::ZERO).unwrap();
+        node.lend(LoanConfig::default(), 2, 1, Time::ZERO).unwrap();
+        run(&mut node, CHECK_AFTER * 5);
+        assert_eq!(node.ledger_check.due, None);
+
+        // A proposal from before the restart is committed late.
+        let (loan_id, lease) = (LoanId::new("A-1").unwrap(), Duration::from_secs(30));
+        let epoch = Epoch { generation: 0, counter: 1 };
+        let loan = LentWorker { loan_id: loan_id.clone(), worker, owner, borrower, epoch, lease };
+        node.group.as_mut().unwrap().ask(99, LoanAction::Record(LoanRecord::Lend(loan)), node.now);
+        run(&mut node, CHECK_AFTER / 2);
+        assert!(node.group.as_ref().unwrap().holds(&loan_id));
+        run(&mut node, CHECK_AFTER * 5);
+        assert!(!node.group.as_ref().unwrap().holds(&loan_id));
+        assert_eq!(node.ledger_check.due, None);
     }
 }

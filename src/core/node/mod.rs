@@ -1,4 +1,8 @@
 //! The node: combines all state machines of the core and passes messages between them.
+//!
+//! The table below names the machines, and `machines` drives them. `routes` passes each message to its handler. Decisions
+//! that involve several machines have a module each: `dispatch`, `arrivals`, `ownership` and `needs`. They look masters up
+//! in the `directory`, and workers in the `roster`.
 
 mod arrivals;
 mod calls;
@@ -29,7 +33,7 @@ mod work;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::calls::Calls;
+use super::calls::{CallKey, Calls};
 use super::events::Events;
 use super::farm::Farm;
 use super::group::Group;
@@ -264,7 +268,22 @@ impl Node {
                 self.release_unstored();
             }
             Input::Reader { link, slow } => self.reader(link, slow),
-            told @ (Input::Finished { .. } | Input::Printed { .. } | Input::Offers(_)) => self.run_told(told, now),
+            Input::Finished { run, outcome } => match (CallKey::of_run(run), &mut self.worker) {
+                (Some(call), _) => self.calls.ended(call, None, outcome, now),
+                (None, Some(worker)) => worker.finished(run, outcome, now),
+                (None, None) => {}
+            },
+            Input::Printed { run, stream, data, at } => {
+                if let Some(worker) = &mut self.worker {
+                    worker.printed(run, stream, data, at);
+                }
+            }
+            Input::Offers(offers) => {
+                if let Some(worker) = &mut self.worker {
+                    worker.offers(offers.clone(), now);
+                }
+                self.offers = offers;
+            }
             Input::GroupWritten { through } => {
                 if let Some(group) = &mut self.group {
                     group.written(through, now);

@@ -3,7 +3,7 @@
 use super::Node;
 use crate::core::links::Reply;
 use crate::core::worker::{AssignmentView, Notice, Worker};
-use crate::core::{Config, Identity, Input, LinkId, LogLevel, Output};
+use crate::core::{Config, Identity, LinkId, LogLevel, Output};
 use crate::time::Time;
 use crate::wire::{Address, Body, Datagram, EventKind, Host, Json, MasterOffer, RequestId, StatusAck, WorkerMove};
 
@@ -72,30 +72,6 @@ impl Node {
         self.worker.as_ref().is_some_and(|worker| worker.is_session(link))
     }
 
-    /// Handles what a run on this node reports.
-    pub(super) fn run_told(&mut self, input: Input, now: Time) {
-        use crate::core::calls::CallKey;
-        match input {
-            Input::Finished { run, outcome } => match (CallKey::of_run(run), &mut self.worker) {
-                (Some(call), _) => self.calls.ended(call, None, outcome, now),
-                (None, Some(worker)) => worker.finished(run, outcome, now),
-                (None, None) => {}
-            },
-            Input::Printed { run, stream, data, at } => {
-                if let Some(worker) = &mut self.worker {
-                    worker.printed(run, stream, data, at);
-                }
-            }
-            Input::Offers(offers) => {
-                if let Some(worker) = &mut self.worker {
-                    worker.offers(offers.clone(), now);
-                }
-                self.offers = offers;
-            }
-            _ => {}
-        }
-    }
-
     /// Handles a discovery datagram.
     pub(super) fn datagram(&mut self, from: std::net::SocketAddr, datagram: Datagram, now: Time) {
         if let Some(worker) = &mut self.worker {
@@ -104,7 +80,9 @@ impl Node {
         if self.stopped {
             return;
         }
-        let offer = || MasterOffer { name: self.identity.name.clone(), address: self.address_for_datagrams() };
+        // The event loop replaces a wildcard by the address from which the datagram is sent.
+        let address = self.config.advertise.clone().unwrap_or_else(|| Address::of(self.config.bind));
+        let offer = || MasterOffer { name: self.identity.name.clone(), address };
         let answer = match datagram {
             Datagram::Discovery { .. } => Datagram::Reply(offer()),
             // A worker that looks for this master by id expects the id as its name.
@@ -115,12 +93,6 @@ impl Node {
             Datagram::Reply(_) | Datagram::Found(_) => return,
         };
         self.outputs.push_back(Output::Datagram { to: Some(from), datagram: answer });
-    }
-
-    /// The address that discovery answers contain. If it is a wildcard, the event loop replaces it by the address from
-    /// which the datagram is sent.
-    fn address_for_datagrams(&self) -> Address {
-        self.config.advertise.clone().unwrap_or_else(|| Address::of(self.config.bind))
     }
 
     /// Tells the worker if its master is alive, has timed out or has left.

@@ -44,9 +44,7 @@ impl Queue {
     }
 
     fn listed(&self, number: JobNumber, job: &Job, now: Time) -> Option<JobView> {
-        let names = (self.names.service(job.pair), self.names.method(job.pair));
-        let mut view = job.view(self.id(number), now, Some(names))?;
-        self.explain_hold(number, &mut view, now);
+        let view = self.view(number, now, true)?;
         if shown(job) == Some(view.status) {
             return Some(view);
         }

@@ -1,8 +1,8 @@
 //! The job queue of a master. No accepted job is lost, no result is recorded twice, attempts are limited, and
 //! priorities let no job starve.
 //!
-//! The queue is a pure state machine. After each input the node takes the [`Effect`]s with [`Queue::poll_effect`] until
-//! it returns `None`. [`Queue::deadline`] says when the next [`Queue::tick`] is due.
+//! The queue is a pure state machine. After each input the node takes the effects with `poll_effect` until
+//! it returns `None`. `deadline` says when the next `tick` is due.
 //!
 //! ```text
 //!   submit ─> New ─> Write(Put) ─ written ─> Accepted ─> DELAYED or QUEUED

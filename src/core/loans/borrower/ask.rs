@@ -173,8 +173,7 @@ impl Borrower {
 
     /// Whether a round may begin.
     pub(in crate::core::loans) fn wants_neighbours(&self, now: Time) -> bool {
-        let waits = !self.promises.is_empty() || self.unnamed.count() > 0;
-        self.round.is_none() && !waits && self.again <= now && self.lacks()
+        self.round.is_none() && self.awaits() == 0 && self.again <= now && self.lacks()
     }
 
     /// Begins a round with the neighbours that are worth asking.
@@ -375,7 +374,7 @@ impl Borrower {
         }
         if listed == 0 && offered > 0 {
             got = offered.min(ask.needed);
-            let coming = self.promises.len() + self.unnamed.count() as usize;
+            let coming = self.awaits();
             got = got.min(u32::try_from(MAX_PROMISED.saturating_sub(coming)).unwrap_or(0));
             if got > 0 {
                 self.unnamed.by.push((ask.whom.clone(), got));
@@ -486,7 +485,7 @@ impl Borrower {
             };
         }
         if let Some(promise) = self.promises.values().next() {
-            let count = workers(self.promises.len() + self.unnamed.count() as usize);
+            let count = workers(self.awaits());
             let since = span(now.since(promise.since));
             return format!("asks nobody: {count} on the way, promised {since} ago by {}", promise.name);
         }

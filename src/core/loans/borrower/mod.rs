@@ -30,7 +30,7 @@ use super::context::Context;
 use super::history::History;
 use super::{MAX_LOANS, MAX_NEEDS, MAX_PROMISED, Saturation, Token};
 use crate::time::Time;
-use crate::wire::{LoanId, LoanState, LoanView, ServerId, Terms};
+use crate::wire::{LoanId, LoanView, ServerId, Terms};
 
 use ask::{Promise, RequestForm, Round, Unnamed};
 use guests::{Renewing, Stage, Visit};
@@ -73,7 +73,7 @@ pub(super) struct Borrower {
     request_forms: BTreeMap<ServerId, RequestForm>,
     /// Masters that are TIMEOUT. No guest is sent home to them.
     silent: BTreeSet<ServerId>,
-    over: History,
+    pub(super) over: History,
 }
 
 impl Borrower {
@@ -108,7 +108,7 @@ impl Borrower {
     /// How many workers were promised, plus the active guests that match.
     fn coming(&self, fits: impl Fn(&Visit) -> bool) -> u32 {
         let here = self.guests.values().filter(|visit| visit.stage == Stage::Active && fits(visit)).count();
-        let coming = here + self.promises.len() + self.unnamed.count() as usize;
+        let coming = here + self.awaits();
         u32::try_from(coming).unwrap_or(u32::MAX)
     }
 
@@ -142,7 +142,7 @@ impl Borrower {
         let promise = self.promises.values().map(|promise| promise.until).min();
         let unnamed = (self.unnamed.count() > 0).then_some(self.unnamed.until);
         let pending = self.releases.values().map(|pending| pending.until).min();
-        let waits = self.lacks() && self.round.is_none() && self.promises.is_empty() && self.unnamed.count() == 0;
+        let waits = self.lacks() && self.round.is_none() && self.awaits() == 0;
         let round = waits.then_some(self.again);
         [ask, promise, unnamed, pending, round, self.agenda.first()].into_iter().flatten().min()
     }
@@ -190,7 +190,7 @@ impl Borrower {
     /// Borrowed workers that this master uses or expects. It does not lend while there are any.
     pub(super) fn borrows(&self) -> usize {
         let here = self.guests.values().filter(|visit| visit.stage == Stage::Active && visit.invited).count();
-        here + self.promises.len() + self.unnamed.count() as usize
+        here + self.awaits()
     }
 
     /// How many of these are promised but have not arrived.
@@ -219,20 +219,6 @@ impl Borrower {
         let guests = self.guests.iter().map(|(worker, visit)| visit.view(worker, now));
         let promised = self.promises.iter().filter_map(|(worker, promise)| promise.view(worker, now));
         guests.chain(promised).chain(self.over.views().cloned()).collect()
-    }
-
-    /// The current stay of a worker, or its last one and how long ago it ended.
-    pub(super) fn view_of(&self, worker: &ServerId, now: Time) -> Option<(LoanView, Option<Duration>)> {
-        let live = self.guests.get(worker).map(|visit| (visit.view(worker, now), None));
-        let promised = || self.promises.get(worker)?.view(worker, now).map(|view| (view, None));
-        live.or_else(promised).or_else(|| self.over.of(worker, now).map(|(view, ago)| (view, Some(ago))))
-    }
-
-    /// A loan by its id; the result is as in [`Borrower::view_of`].
-    pub(super) fn view_by_id(&self, id: &LoanId, now: Time) -> Option<(LoanView, Option<Duration>)> {
-        let live = self.views(now).into_iter().find(|view| view.loan_id == *id && view.status != LoanState::Ended);
-        let live = live.map(|view| (view, None));
-        live.or_else(|| self.over.by_id(id, now).map(|(view, ago)| (view, Some(ago))))
     }
 
     /// Panics if the tables contradict each other.

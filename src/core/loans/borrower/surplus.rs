@@ -65,14 +65,9 @@ impl Borrower {
 
     /// Moves the deadlines of unneeded guests after a pause of the process, because no jobs could arrive meanwhile.
     pub(super) fn excuse_spare(&mut self, lost: Duration) {
-        let spare = |visit: &Visit| visit.spare.is_some();
-        let all: Vec<ServerId> =
-            self.guests.iter().filter(|(_, visit)| spare(visit)).map(|(worker, _)| worker.clone()).collect();
-        for worker in all {
-            if let Some(visit) = self.guests.get_mut(&worker) {
-                visit.spare = visit.spare.map(|spare| spare + lost);
-            }
-            self.settle(&worker);
+        for (worker, visit) in &mut self.guests {
+            visit.spare = visit.spare.map(|spare| spare + lost);
+            self.agenda.set(worker, visit.due());
         }
     }
 

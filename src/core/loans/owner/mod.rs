@@ -163,7 +163,7 @@ pub(super) struct Owner {
     ends_due: BTreeMap<LoanId, String>,
     /// When to repeat these proposals. `None`: there are none.
     propose_at: Option<Time>,
-    over: History,
+    pub(super) over: History,
     saturated: bool,
     /// The result of the last request, and its time.
     last_asked: Option<(String, Time)>,

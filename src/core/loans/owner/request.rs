@@ -102,13 +102,8 @@ impl Owner {
                     (_, Some(_)) => Renewal::Heartbeats,
                     (_, None) => Renewal::Unheard,
                 };
-                self.promise(
-                    ctx,
-                    reply,
-                    Terms { borrower, name, said, renewal, dialect: request.dialect },
-                    chosen,
-                    now,
-                );
+                let terms = Terms { borrower, name, said, renewal, dialect: request.dialect };
+                self.promise(ctx, reply, terms, chosen, now);
             }
         }
     }

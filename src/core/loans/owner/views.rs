@@ -6,7 +6,7 @@ use super::{Lent, Owner, Record, Renewal, Stage};
 use crate::core::loans::context::Context;
 use crate::core::loans::{MAX_DEALS, MAX_LOANS};
 use crate::time::Time;
-use crate::wire::{LoanId, LoanState, LoanView, ServerId};
+use crate::wire::{LoanState, LoanView, ServerId};
 
 impl Owner {
     /// The number of lent workers: reserved, on their way, or at a borrower.
@@ -18,18 +18,6 @@ impl Owner {
     pub(in crate::core::loans) fn views(&self, now: Time) -> Vec<LoanView> {
         let live = self.lent.iter().map(|(worker, loan)| loan.view(worker, now));
         live.chain(self.over.views().cloned()).collect()
-    }
-
-    /// The current loan of a worker, or its last one and how long ago it ended.
-    pub(in crate::core::loans) fn view_of(&self, worker: &ServerId, now: Time) -> Option<(LoanView, Option<Duration>)> {
-        let live = self.lent.get(worker).map(|loan| (loan.view(worker, now), None));
-        live.or_else(|| self.over.of(worker, now).map(|(view, ago)| (view, Some(ago))))
-    }
-
-    /// A loan by its id; the result is as in [`Owner::view_of`].
-    pub(in crate::core::loans) fn view_by_id(&self, id: &LoanId, now: Time) -> Option<(LoanView, Option<Duration>)> {
-        let live = self.by_id.get(id).and_then(|worker| self.view_of(worker, now));
-        live.or_else(|| self.over.by_id(id, now).map(|(view, ago)| (view, Some(ago))))
     }
 
     /// Whether this worker is lent: reserved, on its way, or at a borrower.

@@ -69,7 +69,7 @@ pub(super) fn hosting(workers: &[&str]) -> Harness {
 }
 
 pub(super) fn state_of(harness: &Harness, worker: &str) -> LoanState {
-    harness.loans.borrower.view_of(&id(worker), harness.now).unwrap().0.status
+    harness.view(worker).unwrap().status
 }
 
 fn rest_of(harness: &Harness, worker: &str, now: Time) -> Option<Duration> {
@@ -239,7 +239,7 @@ fn a_worker_that_comes_is_borrowed_and_its_owner_hears_of_it_at_once() {
     assert_eq!(actions(&harness.pass(at(10_199))), []);
     let effects = harness.pass(at(11_000));
     assert_eq!(actions(&effects).len(), 1);
-    assert_eq!(harness.loans.borrower.view_of(&id("w2"), at(11_000)), None, "it did not come, and is forgotten");
+    assert_eq!(harness.view("w2"), None, "it did not come, and is forgotten");
 }
 
 #[test]

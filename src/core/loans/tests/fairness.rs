@@ -61,7 +61,7 @@ fn recalled(effects: &[Effect]) -> Vec<ServerId> {
 }
 
 fn comes_home(harness: &mut Harness, worker: &str) {
-    let epoch = harness.loans.owner.view_of(&id(worker), harness.now).unwrap().0.epoch;
+    let epoch = harness.view(worker).unwrap().epoch;
     harness.loans.home(&id(worker), epoch, 0, harness.now);
     harness.effects();
 }

@@ -431,7 +431,8 @@ impl World {
                 let (worker, epoch) = (view.worker.clone(), view.epoch.unwrap_or_default());
                 self.uses(borrower, &worker, epoch);
                 let Some(of_owner) = self.masters[owner].as_ref() else { continue };
-                let Some((at_owner, None)) = of_owner.owner.view_by_id(&view.loan_id, self.now) else { continue };
+                let lent = of_owner.views(self.now).into_iter().find(|lent| lent.out && lent.loan_id == view.loan_id);
+                let Some(at_owner) = lent else { continue };
                 assert!(view.lease <= at_owner.lease || view.lease <= Some(seconds(5)), "{view:?} {at_owner:?}");
             }
         }

@@ -20,11 +20,11 @@ fn lent_with(config: LoanConfig, workers: &[&str]) -> (Harness, Vec<Epoch>) {
 }
 
 fn loan_of(harness: &Harness, worker: &str) -> LoanId {
-    harness.loans.owner.view_of(&id(worker), harness.now).unwrap().0.loan_id
+    harness.view(worker).unwrap().loan_id
 }
 
 fn state_of(harness: &Harness, worker: &str) -> LoanState {
-    harness.loans.owner.view_of(&id(worker), harness.now).unwrap().0.status
+    harness.view(worker).unwrap().status
 }
 
 fn renew(harness: &mut Harness, from: &str, loans: Vec<LoanId>) -> Vec<LoanId> {

@@ -37,7 +37,7 @@ fn lent(known: bool, workers: &[&str], native: bool) -> Harness {
 }
 
 fn state_of(harness: &Harness, worker: &str) -> LoanState {
-    harness.loans.owner.view_of(&id(worker), harness.now).unwrap().0.status
+    harness.view(worker).unwrap().status
 }
 
 #[test]
