@@ -798,4 +798,20 @@ mod tests {
         assert_eq!(why(&node), "waits: a worker is about to get it");
         node.farm.check_invariants();
     }
+
+    #[test]
+    fn a_worker_may_forget_a_result_only_when_it_is_durable() {
+        let line = |text: &str| crate::wire::decode(text.as_bytes()).unwrap().body;
+        let (mut node, now) = (node(Durability::Fsync), Time::ZERO);
+        says(&mut node, 2, line(r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["sleep"]}"#), now);
+        says(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), now);
+        node.handle(Input::Written { through: crate::core::Ticket(1) }, now);
+        let Some(Body::Job(order)) = said(&mut node, 2).pop() else { panic!("the worker got no job") };
+        let id = &order.attempt.job_id;
+        let status = format!(r#"{{"STATUS":"OK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"{id}","ATTEMPT":1}}"#);
+        assert_eq!(says(&mut node, 2, line(&status), now), []);
+        assert_eq!(says(&mut node, 2, line(&status), now), [], "a repeated report waits, too");
+        node.handle(Input::Written { through: crate::core::Ticket(2) }, now);
+        assert!(matches!(said(&mut node, 2)[..], [Body::StatusAck(_), Body::StatusAck(_)]));
+    }
 }

@@ -574,4 +574,24 @@ mod tests {
         assert!(!node.group.as_ref().unwrap().holds(&loan_id));
         assert_eq!(node.ledger_check.due, None);
     }
+
+    #[test]
+    fn a_guest_is_an_orphan_only_without_a_loan() {
+        let mut node = master();
+        alive_on(&mut node, 2, "lent", Some("B"), LoanId::new("B-7").as_ref(), Time::ZERO);
+        alive_on(&mut node, 4, "orphan", Some("B"), None, Time::ZERO);
+        assert_eq!(node.roster().orphans(), [(id("orphan"), id("B"), Epoch::default())]);
+    }
+
+    #[test]
+    fn a_worker_that_comes_home_gets_a_higher_epoch_and_keeps_it() {
+        let mut node = master();
+        let mut welcome = || match alive_on(&mut node, 2, "w", None, LoanId::new("A-7").as_ref(), Time::ZERO).pop() {
+            Some(Body::WorkerWelcome(welcome)) => welcome.terms.unwrap().epoch,
+            other => panic!("{other:?}"),
+        };
+        let first = welcome();
+        assert!(first > Epoch { generation: 0, counter: 7 });
+        assert_eq!(welcome(), first, "it asks again before it has read the first welcome");
+    }
 }
