@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::wire::{Attempt, Stream};
 
-use super::running::{Counts, Running};
+use super::running::Running;
 
 /// A run, as its service sees it. It is cheap to clone and can be passed to other threads.
 #[derive(Clone)]
@@ -30,7 +30,7 @@ impl Context {
 
     /// Whether nobody waits for the result any more, because the run was stopped or its time is over.
     pub fn is_stopped(&self) -> bool {
-        self.0.is_stopped()
+        self.0.why().is_some()
     }
 
     /// Waits for `time` and returns true. Returns false immediately when the run is stopped or its time is over.
@@ -46,10 +46,5 @@ impl Context {
     /// Like [`Context::print`], for bytes that need not be UTF-8. They arrive unchanged.
     pub fn print_bytes(&self, stream: Stream, bytes: &[u8]) {
         self.0.write(stream, bytes);
-    }
-
-    /// Statistics of the executor.
-    pub(super) fn counts(&self) -> &Counts {
-        &self.0.counts
     }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{any, io};
@@ -11,30 +11,20 @@ use std::{any, io};
 use crate::core::{Outcome, Run, RunId};
 use crate::wire::{MAX_SERVICES, ServiceName, ServiceOffer};
 
-use super::pool::Pool;
 use super::program::Programs;
-use super::running::{Counts, Running};
+use super::running::{Running, Why};
 use super::runs::Runs;
 use super::shell::Shell;
-use super::{Context, ExecutorConfig, Failure, Report, Service};
+use super::{Context, ExecutorConfig, Failure, Report, STOP_GRACE, Service};
 
 /// Executes runs for the core. Dropping it ends all runs immediately.
 pub struct Executor {
-    shared: Arc<Shared>,
+    services: BTreeMap<ServiceName, RustService>,
+    runs: Arc<Runs>,
     programs: Option<Programs>,
     watch: Option<JoinHandle<()>>,
 }
 
-struct Shared {
-    services: BTreeMap<ServiceName, RustService>,
-    runs: Arc<Runs>,
-    counts: Arc<Counts>,
-    pool: Pool,
-    report: Arc<dyn Report>,
-    stops: AtomicBool,
-}
-
-#[derive(Clone)]
 struct RustService {
     offer: ServiceOffer,
     service: Arc<dyn Service>,
@@ -64,19 +54,14 @@ impl Executor {
         if services.len() > MAX_SERVICES {
             return invalid(format!("{} services; at most {MAX_SERVICES} are allowed", services.len()));
         }
-        let (counts, pool) = (Arc::new(Counts::new()), Pool::new(config.threads));
-        let replaced = pool.clone();
-        let runs = Arc::new(Runs::new(Arc::clone(&report), Arc::clone(&counts), move || replaced.abandon()));
+        let runs = Arc::new(Runs::new(report, config.threads));
         let watch = runs.watch()?;
         let own: Vec<ServiceOffer> = services.values().map(|service| service.offer.clone()).collect();
-        let stops = AtomicBool::new(false);
-        let shared = Shared { services, runs: Arc::clone(&runs), counts, pool, report: Arc::clone(&report), stops };
-        let mut executor = Executor { shared: Arc::new(shared), programs: None, watch: Some(watch) };
-        let board = OfferReporter::new(own, report);
+        let mut executor = Executor { services, runs: Arc::clone(&runs), programs: None, watch: Some(watch) };
         match config.directory {
             // An error drops the executor, which also ends the watch thread.
-            Some(path) => executor.programs = Some(Programs::start(path, config.rescan, board, runs)?),
-            None => board.tell(Vec::new()),
+            Some(path) => executor.programs = Some(Programs::start(path, config.rescan, own, runs)?),
+            None => runs.report.offers(own),
         }
         Ok(executor)
     }
@@ -84,17 +69,11 @@ impl Executor {
     /// Starts a run and returns immediately. The outcome is sent to the [`Report`]; for a cheap method this happens
     /// before the function returns. The time limit includes waiting for a thread or a program.
     pub fn run(&self, run: Run) {
-        self.shared.counts.begun.fetch_add(1, Ordering::Relaxed);
+        self.runs.counts.begun.fetch_add(1, Ordering::Relaxed);
         let id = run.run;
-        let refuse = |failure: Failure| self.shared.runs.tell(id, failure.into());
-        if self.shared.stops.load(Ordering::SeqCst) {
-            return refuse(Failure::broken("this node stops"));
-        }
-        let running = |run, most| {
-            let (counts, report) = (Arc::clone(&self.shared.counts), Arc::clone(&self.shared.report));
-            Arc::new(Running::new(run, most, counts, report))
-        };
-        if let Some(found) = self.shared.services.get(&run.service) {
+        let refuse = |failure: Failure| self.runs.tell(id, failure.into());
+        let running = |run, most| Arc::new(Running::new(run, most, &self.runs));
+        if let Some(found) = self.services.get(&run.service) {
             if !found.offer.has(&run.method) {
                 return refuse(no_method(&found.offer, &run.method));
             }
@@ -103,34 +82,36 @@ impl Executor {
                 running.never_waits();
                 let outcome = call(&*found.service, &running);
                 running.end();
-                return self.shared.runs.tell(id, outcome);
+                return self.runs.tell(id, outcome);
             }
             return self.hand_to_pool(running, Arc::clone(&found.service));
         }
         let Some(program) = self.programs.as_ref().and_then(|programs| programs.find(&run.service)) else {
             return refuse(Failure::broken(format!("this node has no service {}", run.service)));
         };
-        if !program.offer().has(&run.method) {
-            return refuse(no_method(program.offer(), &run.method));
+        if !program.offer.has(&run.method) {
+            return refuse(no_method(&program.offer, &run.method));
         }
-        let running = running(run, program.timeout());
-        if self.shared.runs.add(Arc::clone(&running)) {
-            program.request(running);
+        let running = running(run, program.timeout);
+        if self.runs.add(Arc::clone(&running))
+            && let Err(failure) = program.request(running)
+        {
+            self.runs.finish(id, failure.into());
         }
     }
 
     /// Asks a run to stop, and forces it after two seconds. Its end is still reported. Unknown and ended runs are
     /// ignored.
     pub fn stop(&self, run: RunId) {
-        self.shared.runs.stop(run);
+        self.runs.stop(run, Why::Stopped, STOP_GRACE);
     }
 
     /// Acknowledges the output of a run up to this byte, so that the run may print more.
     pub fn taken(&self, run: RunId, through: u64) {
-        self.shared.runs.taken(run, through);
+        self.runs.taken(run, through);
     }
 
-    /// Ends everything: asks all runs to stop and forces them after `grace`. New runs fail. Returns when all runs and
+    /// Ends everything: asks all runs to stop and forces them after `grace`. Returns when all runs and
     /// processes have ended, at most about two seconds after `grace`.
     pub fn finish(mut self, grace: Duration) {
         self.shut_down(grace);
@@ -139,14 +120,10 @@ impl Executor {
     fn shut_down(&mut self, grace: Duration) {
         let Some(watch) = self.watch.take() else { return };
         let until = Instant::now() + grace;
-        self.shared.stops.store(true, Ordering::SeqCst);
-        if let Some(programs) = &self.programs {
+        if let Some(programs) = &mut self.programs {
             programs.end(until);
         }
-        self.shared.runs.stop_all(grace);
-        self.shared.runs.wait_for_none(until + Duration::from_secs(1));
-        self.shared.runs.end();
-        self.shared.pool.end();
+        self.runs.end(grace, until + Duration::from_secs(1));
         if let Some(programs) = self.programs.take() {
             programs.join();
         }
@@ -155,10 +132,10 @@ impl Executor {
     }
 
     fn hand_to_pool(&self, running: Arc<Running>, service: Arc<dyn Service>) {
-        if !self.shared.runs.add(Arc::clone(&running)) {
+        if !self.runs.add(Arc::clone(&running)) {
             return;
         }
-        let (runs, pool, id) = (Arc::clone(&self.shared.runs), self.shared.pool.clone(), running.run.run);
+        let (runs, id) = (Arc::clone(&self.runs), running.run.run);
         let job = move || {
             if !running.take() {
                 return;
@@ -166,11 +143,11 @@ impl Executor {
             let outcome = call(&*service, &running);
             runs.finish(id, running.judged(outcome));
             if !running.leave() {
-                pool.returned();
+                runs.pool.returned();
             }
         };
-        if let Err(reason) = self.shared.pool.run(Box::new(job)) {
-            self.shared.runs.finish(id, Failure::broken(reason).into());
+        if let Err(reason) = self.runs.pool.run(Box::new(job)) {
+            self.runs.finish(id, Failure::broken(reason).into());
         }
     }
 }
@@ -203,44 +180,4 @@ fn call(service: &dyn Service, running: &Arc<Running>) -> Outcome {
 fn text_of(panic: &(dyn any::Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no text")
-}
-
-/// Reports the available services in order, whenever they change.
-pub(super) struct OfferReporter {
-    own: Vec<ServiceOffer>,
-    report: Arc<dyn Report>,
-    told: Mutex<Option<Vec<ServiceOffer>>>,
-}
-
-impl OfferReporter {
-    fn new(own: Vec<ServiceOffer>, report: Arc<dyn Report>) -> OfferReporter {
-        OfferReporter { own, report, told: Mutex::new(None) }
-    }
-
-    /// Whether a Rust service has this name.
-    pub(super) fn is_taken(&self, name: &ServiceName) -> bool {
-        self.own.iter().any(|offer| offer.name == *name)
-    }
-
-    /// How many programs are allowed.
-    pub(super) fn room(&self) -> usize {
-        MAX_SERVICES - self.own.len()
-    }
-
-    /// Reports these programs as available.
-    pub(super) fn tell(&self, programs: Vec<ServiceOffer>) {
-        self.tell_now(|| programs);
-    }
-
-    /// Like [`OfferReporter::tell`], but calls `programs` under the lock, so that the last report is always the newest.
-    pub(super) fn tell_now(&self, programs: impl FnOnce() -> Vec<ServiceOffer>) {
-        let mut told = self.told.lock().expect("no holder of this lock panics");
-        let mut offers = self.own.clone();
-        offers.extend(programs());
-        offers.sort();
-        if told.as_ref() != Some(&offers) {
-            self.report.offers(offers.clone());
-            *told = Some(offers);
-        }
-    }
 }

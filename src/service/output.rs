@@ -27,14 +27,8 @@ impl Joiner {
 
 /// Number of bytes at the end that may be the start of an incomplete character.
 fn unfinished(bytes: &[u8]) -> usize {
-    for back in 1..=bytes.len().min(3) {
-        let tail = &bytes[bytes.len() - back..];
-        match std::str::from_utf8(tail) {
-            Err(error) if error.error_len().is_none() && error.valid_up_to() == 0 => return back,
-            _ => {}
-        }
-    }
-    0
+    let is_begun = |tail| std::str::from_utf8(tail).is_err_and(|it| it.error_len().is_none() && it.valid_up_to() == 0);
+    (1..=bytes.len().min(3)).find(|back| is_begun(&bytes[bytes.len() - back..])).unwrap_or(0)
 }
 
 /// Splits `bytes` into pieces of at most `most` bytes, which must be at least four. Characters are never split.

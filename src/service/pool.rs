@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::thread;
 use std::time::Duration;
-use std::{io, thread};
 
 /// Idle time after which a thread ends.
 const IDLE: Duration = Duration::from_secs(10);
@@ -77,17 +77,15 @@ impl Pool {
             return Ok(());
         }
         state.started += 1;
-        match self.start(state.started) {
-            Ok(()) => Ok(()),
-            Err(error) => {
-                state.threads -= 1;
-                if state.threads > 0 {
-                    return Ok(());
-                }
+        let shared = Arc::clone(&self.0);
+        if let Err(error) = thread::Builder::new().name(format!("run-{}", state.started)).spawn(move || work(&shared)) {
+            state.threads -= 1;
+            if state.threads == 0 {
                 state.waiting.pop_back();
-                Err(format!("cannot start a thread: {error}"))
+                return Err(format!("cannot start a thread: {error}"));
             }
         }
+        Ok(())
     }
 
     /// Gives up a blocked thread, so that another one may replace it.
@@ -116,17 +114,6 @@ impl Pool {
     #[cfg(test)]
     fn threads(&self) -> usize {
         self.0.state().threads
-    }
-
-    fn start(&self, number: u64) -> io::Result<()> {
-        let shared = Arc::clone(&self.0);
-        thread::Builder::new().name(format!("run-{number}")).spawn(move || work(&shared)).map(drop)
-    }
-}
-
-impl Clone for Pool {
-    fn clone(&self) -> Pool {
-        Pool(Arc::clone(&self.0))
     }
 }
 

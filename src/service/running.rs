@@ -13,6 +13,7 @@ use crate::core::{Outcome, Run};
 use crate::wire::{MAX_OUTPUT_BYTES, Stream, Watch};
 
 use super::output::pieces;
+use super::runs::Runs;
 use super::{Failure, Report, spoken};
 
 /// Maximum number of unacknowledged bytes before a run pauses. This equals the capacity of a link and four times the acknowledgement
@@ -41,16 +42,10 @@ pub(super) struct Counts {
 }
 
 impl Counts {
-    /// Creates empty statistics.
-    pub(super) fn new() -> Counts {
-        let zero = || AtomicU64::new(0);
-        Counts { since: Instant::now(), begun: zero(), ok: zero(), failed: zero() }
-    }
-
-    /// Counts an ended run.
-    pub(super) fn count(&self, outcome: &Outcome) {
-        let ended = if matches!(outcome, Outcome::Ok(_)) { &self.ok } else { &self.failed };
-        ended.fetch_add(1, Ordering::Relaxed);
+    /// Number of runs that have not ended.
+    pub(super) fn running(&self) -> u64 {
+        let ended = self.ok.load(Ordering::Relaxed) + self.failed.load(Ordering::Relaxed);
+        self.begun.load(Ordering::Relaxed).saturating_sub(ended)
     }
 }
 
@@ -64,9 +59,10 @@ pub(super) enum Why {
 }
 
 /// State of a run in the thread pool.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum ThreadState {
     /// Waiting for a thread, finished, or executed by a program.
+    #[default]
     Elsewhere,
     /// Executed by a thread.
     OnThread,
@@ -88,6 +84,7 @@ pub(super) struct Running {
     changed: Condvar,
 }
 
+#[derive(Default)]
 struct State {
     stop: Option<Why>,
     /// Time of the forced end.
@@ -121,25 +118,11 @@ impl State {
 
 impl Running {
     /// Creates a run whose time starts immediately. `most` is the time limit of its service.
-    pub(super) fn new(run: Run, most: Option<Duration>, counts: Arc<Counts>, report: Arc<dyn Report>) -> Running {
+    pub(super) fn new(run: Run, most: Option<Duration>, runs: &Runs) -> Running {
         let timeout = most.map_or(run.timeout, |most| most.min(run.timeout));
-        let state = State {
-            stop: None,
-            kill_at: None,
-            place: ThreadState::Elsewhere,
-            kept: false,
-            ended: false,
-            shown: 0,
-            taken: 0,
-            mute: false,
-            replaces: false,
-            hurries: false,
-            waiting: 0,
-            waited: false,
-            on_stop: None,
-        };
+        let (counts, report) = (Arc::clone(&runs.counts), Arc::clone(&runs.report));
         let deadline = Instant::now() + timeout;
-        Running { run, deadline, timeout, counts, report, state: Mutex::new(state), changed: Condvar::new() }
+        Running { run, deadline, timeout, counts, report, state: Mutex::default(), changed: Condvar::new() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -184,11 +167,6 @@ impl Running {
         told.or_else(|| (Instant::now() >= self.deadline).then_some(Why::TimedOut))
     }
 
-    /// Whether the run shall stop.
-    pub(super) fn is_stopped(&self) -> bool {
-        self.why().is_some()
-    }
-
     /// Waits for `time`, but returns early when the run shall stop. Returns whether all of `time` has passed.
     pub(super) fn wait(&self, time: Duration) -> bool {
         let now = Instant::now();
@@ -200,19 +178,9 @@ impl Running {
         !is_told && time <= waits
     }
 
-    /// Marks the run as executed by a thread that must not pause.
+    /// Marks the run as executed by a thread that must not pause, because it also serves other runs.
     pub(super) fn never_waits(&self) {
         self.state().hurries = true;
-    }
-
-    /// Reports text output without ever pausing, for threads that also serve other runs.
-    pub(super) fn print(&self, stream: Stream, text: &str) {
-        self.show(stream, text.as_bytes(), false);
-    }
-
-    /// Reports output at the speed of its readers.
-    pub(super) fn write(&self, stream: Stream, bytes: &[u8]) {
-        self.show(stream, bytes, true);
     }
 
     /// Acknowledges output up to this byte.
@@ -229,18 +197,19 @@ impl Running {
         std::mem::take(&mut state.waited) || state.waiting > 0
     }
 
-    fn show(&self, stream: Stream, bytes: &[u8], waits: bool) {
+    /// Reports output at the speed of its readers, unless the run [never waits](Running::never_waits).
+    pub(super) fn write(&self, stream: Stream, bytes: &[u8]) {
         match self.run.output {
             Watch::No => {}
             Watch::Text => self.show_text(stream, String::from_utf8_lossy(bytes)),
-            Watch::Bytes => pieces(bytes, MAX_OUTPUT_BYTES).for_each(|piece| self.show_piece(stream, piece, waits)),
+            Watch::Bytes => pieces(bytes, MAX_OUTPUT_BYTES).for_each(|piece| self.show_piece(stream, piece)),
         }
     }
 
-    fn show_piece(&self, stream: Stream, piece: &[u8], waits: bool) {
+    fn show_piece(&self, stream: Stream, piece: &[u8]) {
         // Report under the lock, so that positions stay in order and nothing follows the end of the run.
         let mut state = self.state();
-        let waits = waits && !state.hurries;
+        let waits = !state.hurries;
         let mut why = "its readers are too far behind";
         while waits && state.is_to_wait() {
             let taken = state.taken;
@@ -331,19 +300,18 @@ impl Running {
         state.kept || state.place != ThreadState::Elsewhere
     }
 
-    /// The outcome of a stopped run.
-    pub(super) fn stopped(&self, why: Why) -> Outcome {
+    /// The failure of a stopped run.
+    pub(super) fn stopped(&self, why: Why) -> Failure {
         Failure::broken(match why {
             Why::TimedOut => format!("no result within {}; stopped", spoken(self.timeout)),
             Why::Stopped => "stopped before it had a result".to_owned(),
         })
-        .into()
     }
 
     /// Corrects the outcome of a run: if it failed because it was stopped, this becomes the reason.
     pub(super) fn judged(&self, outcome: Outcome) -> Outcome {
         match (&outcome, self.why()) {
-            (Outcome::Failed { retry: true, .. }, Some(why)) => self.stopped(why),
+            (Outcome::Failed { retry: true, .. }, Some(why)) => self.stopped(why).into(),
             _ => outcome,
         }
     }

@@ -11,6 +11,7 @@ use std::{io, mem};
 
 use crate::core::{Outcome, RunId};
 
+use super::pool::Pool;
 use super::running::{Counts, Running, Why};
 use super::{Report, STOP_GRACE, within_limits};
 
@@ -19,14 +20,15 @@ const FORCE_TAKES: Duration = Duration::from_secs(1);
 
 /// Table of runs.
 pub(super) struct Runs {
-    report: Arc<dyn Report>,
-    counts: Arc<Counts>,
+    pub(super) report: Arc<dyn Report>,
+    pub(super) counts: Arc<Counts>,
+    /// Threads for the runs of Rust services.
+    pub(super) pool: Pool,
     state: Mutex<State>,
     changed: Condvar,
-    /// Called when a thread of the pool is given up.
-    abandoned: Box<dyn Fn() + Send + Sync>,
 }
 
+#[derive(Default)]
 struct State {
     runs: BTreeMap<RunId, Entry>,
     alarms: BTreeSet<(Instant, RunId)>,
@@ -41,15 +43,10 @@ struct Entry {
 }
 
 impl Runs {
-    /// Creates an empty table. `abandoned` is called when a thread is given up because its run does not stop.
-    pub(super) fn new(
-        report: Arc<dyn Report>,
-        counts: Arc<Counts>,
-        abandoned: impl Fn() + Send + Sync + 'static,
-    ) -> Runs {
-        let state = State { runs: BTreeMap::new(), alarms: BTreeSet::new(), ended: false };
-        let abandoned = Box::new(abandoned);
-        Runs { report, counts, state: Mutex::new(state), changed: Condvar::new(), abandoned }
+    /// Creates an empty table, and a pool with at most this many working threads.
+    pub(super) fn new(report: Arc<dyn Report>, threads: usize) -> Runs {
+        let counts = Arc::new(Counts { since: Instant::now(), begun: 0.into(), ok: 0.into(), failed: 0.into() });
+        Runs { report, counts, pool: Pool::new(threads), state: Mutex::default(), changed: Condvar::new() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -94,13 +91,9 @@ impl Runs {
     /// Reports the end of a run that is not in the table.
     pub(super) fn tell(&self, run: RunId, outcome: Outcome) {
         let outcome = within_limits(outcome);
-        self.counts.count(&outcome);
+        let ended = if matches!(outcome, Outcome::Ok(_)) { &self.counts.ok } else { &self.counts.failed };
+        ended.fetch_add(1, Ordering::Relaxed);
         self.report.finished(run, outcome);
-    }
-
-    /// Stops a run on request.
-    pub(super) fn stop(&self, run: RunId) {
-        self.tell_to_stop(run, Why::Stopped, STOP_GRACE);
     }
 
     /// Acknowledges the output of a run up to this byte.
@@ -111,46 +104,35 @@ impl Runs {
         }
     }
 
-    /// Stops all runs, by force after `grace`.
-    pub(super) fn stop_all(&self, grace: Duration) {
+    /// Stops all runs, by force after `grace`, and gives up those that are left at `until`. Then ends all threads.
+    pub(super) fn end(&self, grace: Duration, until: Instant) {
         let all: Vec<RunId> = self.state().runs.keys().copied().collect();
-        all.into_iter().for_each(|run| self.tell_to_stop(run, Why::Stopped, grace));
-    }
-
-    /// Waits until all runs have ended, but no longer than `until`.
-    pub(super) fn wait_for_none(&self, until: Instant) {
+        all.into_iter().for_each(|run| self.stop(run, Why::Stopped, grace));
         let mut state = self.state();
-        while !state.runs.is_empty() {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return;
-            }
+        while !state.runs.is_empty()
+            && let Some(left) = until.checked_duration_since(Instant::now())
+        {
             // Ended runs do not trigger `changed`, because only this shutdown code waits for them.
             let step = left.min(Duration::from_millis(5));
             state = self.changed.wait_timeout(state, step).expect("no holder of this lock panics").0;
         }
-    }
-
-    /// Ends the monitoring thread and gives up the remaining runs.
-    pub(super) fn end(&self) {
-        let left: Vec<Arc<Running>> = {
-            let mut state = self.state();
-            state.ended = true;
-            state.runs.values().map(|entry| Arc::clone(&entry.running)).collect()
-        };
+        state.ended = true;
+        let left: Vec<Arc<Running>> = state.runs.values().map(|entry| Arc::clone(&entry.running)).collect();
+        drop(state);
         self.changed.notify_all();
-        left.iter().for_each(|running| self.give_up(running, Why::Stopped));
+        left.iter().for_each(|running| self.give_up(running));
+        self.pool.end();
     }
 
-    fn tell_to_stop(&self, run: RunId, why: Why, grace: Duration) {
+    /// Asks a run to stop, and forces it after `grace`.
+    pub(super) fn stop(&self, run: RunId, why: Why, grace: Duration) {
         let now = Instant::now();
         let mut state = self.state();
         let Some(entry) = state.runs.get_mut(&run) else { return };
         let running = Arc::clone(&entry.running);
         // Repeated requests do not postpone the forced end.
-        let last = if mem::replace(&mut entry.is_told, true) { Some(entry.alarm) } else { None };
         let alarm = now + grace + FORCE_TAKES;
-        let alarm = last.map_or(alarm, |last| last.min(alarm));
+        let alarm = if mem::replace(&mut entry.is_told, true) { alarm.min(entry.alarm) } else { alarm };
         let old = mem::replace(&mut entry.alarm, alarm);
         state.alarms.remove(&(old, run));
         state.alarms.insert((alarm, run));
@@ -159,18 +141,18 @@ impl Runs {
         self.changed.notify_all();
         running.stop(why, now + grace);
         if !running.is_kept() {
-            self.finish(run, running.stopped(why));
+            self.finish(run, running.stopped(why).into());
         }
     }
 
     /// Gives up a run that did not stop when told to.
-    fn give_up(&self, running: &Arc<Running>, why: Why) {
+    fn give_up(&self, running: &Running) {
         if running.abandon() {
             let run = &running.run;
             log::warn!("{}.{} did not stop when told to; giving up its thread", run.service, run.method);
-            (self.abandoned)();
+            self.pool.abandon();
         }
-        self.finish(running.run.run, running.stopped(running.why().unwrap_or(why)));
+        self.finish(running.run.run, running.stopped(running.why().unwrap_or(Why::Stopped)).into());
     }
 
     fn watch_deadlines(&self) {
@@ -188,19 +170,11 @@ impl Runs {
             let entry = state.runs.get(&run).map(|entry| (Arc::clone(&entry.running), entry.is_told));
             drop(state);
             match entry {
-                Some((running, true)) => self.give_up(&running, Why::Stopped),
-                Some((_, false)) => self.tell_to_stop(run, Why::TimedOut, STOP_GRACE),
+                Some((running, true)) => self.give_up(&running),
+                Some((_, false)) => self.stop(run, Why::TimedOut, STOP_GRACE),
                 None => {}
             }
             state = self.state();
         }
-    }
-}
-
-impl Counts {
-    /// Number of runs that have not ended.
-    pub(super) fn running(&self) -> u64 {
-        let ended = self.ok.load(Ordering::Relaxed) + self.failed.load(Ordering::Relaxed);
-        self.begun.load(Ordering::Relaxed).saturating_sub(ended)
     }
 }

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
+use crossbeam_channel::{Sender, bounded};
 use serde_json::{Map, Value, json};
 
-use crate::wire::{MAX_JSON_BYTES, ServiceName, ServiceOffer, Stream};
+use crate::wire::{MAX_JSON_BYTES, ServiceOffer, Stream};
 
 use super::output::{Joiner, Tail};
 use super::start_error::explain_start_error;
@@ -39,8 +39,7 @@ pub(super) struct Shell;
 
 impl Service for Shell {
     fn offer(&self) -> ServiceOffer {
-        let name = |name| ServiceName::new(name).expect("a name of this program is a name");
-        ServiceOffer { name: name("shell"), methods: vec![name("run")], idempotent: Vec::new() }
+        super::builtin::offer("shell", &["run"], &[])
     }
 
     fn call(&self, _: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
@@ -62,20 +61,16 @@ fn read(params: &Value) -> Result<(Command, Option<String>), String> {
         Err(format!("PARAMS `{field}` is {found}; expected {expected}"))
     };
     let mut command = match (fields.get("command"), fields.get("line")) {
-        (Some(Value::Array(words)), None) => {
-            let texts: Option<Vec<&str>> = words.iter().map(Value::as_str).collect();
+        (Some(words), None) => {
+            let texts: Option<Vec<&str>> = words.as_array().and_then(|words| words.iter().map(Value::as_str).collect());
             match texts.as_deref() {
-                Some([program, arguments @ ..]) if !program.is_empty() => {
-                    let mut command = Command::new(program);
-                    command.args(arguments);
-                    command
-                }
+                Some([program, arguments @ ..]) if !program.is_empty() => command_of(program, arguments),
                 _ => return wrong("command", "a list of texts, the program first"),
             }
         }
-        (None, Some(Value::String(line))) => shell(line),
+        (None, Some(Value::String(line))) if cfg!(windows) => command_of("cmd", &["/C", line]),
+        (None, Some(Value::String(line))) => command_of("sh", &["-c", line]),
         (Some(_), Some(_)) => return Err("PARAMS has both `command` and `line`; expected one of them".to_owned()),
-        (Some(_), None) => return wrong("command", "a list of texts, the program first"),
         (None, Some(_)) => return wrong("line", "a text"),
         (None, None) => return Err("PARAMS has neither `command` nor `line`; expected one of them".to_owned()),
     };
@@ -112,17 +107,9 @@ fn set(command: &mut Command, variables: &Map<String, Value>) -> Result<(), Stri
     Ok(())
 }
 
-#[cfg(not(windows))]
-fn shell(line: &str) -> Command {
-    let mut command = Command::new("sh");
-    command.arg("-c").arg(line);
-    command
-}
-
-#[cfg(windows)]
-fn shell(line: &str) -> Command {
-    let mut command = Command::new("cmd");
-    command.arg("/C").arg(line);
+fn command_of(program: &str, arguments: &[&str]) -> Command {
+    let mut command = Command::new(program);
+    command.args(arguments);
     command
 }
 
@@ -178,18 +165,11 @@ fn run(mut command: Command, input: Option<String>, context: &Context) -> Result
     let mut open = 2;
     let mut kill_at = None;
     loop {
-        let note = match kill_at {
-            None => told.recv().unwrap_or(Note::Ended),
-            Some(at) => match told.recv_deadline(at) {
-                Ok(note) => note,
-                Err(RecvTimeoutError::Timeout) => break,
-                Err(RecvTimeoutError::Disconnected) => Note::Ended,
-            },
-        };
+        let note = kill_at.map_or_else(|| told.recv().ok(), |at| told.recv_deadline(at).ok());
         match note {
-            Note::Ended => break,
-            Note::Closed => open -= 1,
-            Note::Stop => {
+            None | Some(Note::Ended) => break,
+            Some(Note::Closed) => open -= 1,
+            Some(Note::Stop) => {
                 kill_at = context.0.kill_at();
                 tree.signal(Stop::Gracefully);
             }
@@ -208,11 +188,7 @@ fn run(mut command: Command, input: Option<String>, context: &Context) -> Result
         }
     }
     if let (true, Some(why)) = (kill_at.is_some(), context.0.why()) {
-        let stopped = match context.0.stopped(why) {
-            crate::core::Outcome::Failed { detail, .. } => detail,
-            crate::core::Outcome::Ok(_) => String::new(),
-        };
-        return Err(Failure::broken(stopped));
+        return Err(context.0.stopped(why));
     }
     let tail = |tail: &Mutex<Tail>, most| tail.lock().expect("no holder of this lock panics").end(most);
     let Some(status) = status else { return Err(Failure::broken("the command was killed but has not ended")) };

@@ -23,7 +23,7 @@ pub fn builtins() -> Vec<Box<dyn Service>> {
 }
 
 /// Creates an offer. The names are constants of this program.
-fn offer(name: &str, methods: &[&str], idempotent: &[&str]) -> ServiceOffer {
+pub(super) fn offer(name: &str, methods: &[&str], idempotent: &[&str]) -> ServiceOffer {
     let name_of = |name: &str| ServiceName::new(name).expect("a name of this program is a name");
     let names = |names: &[&str]| names.iter().map(|name| name_of(name)).collect();
     ServiceOffer { name: name_of(name), methods: names(methods), idempotent: names(idempotent) }

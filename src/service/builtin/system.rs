@@ -73,7 +73,7 @@ impl Service for System {
     }
 
     fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
-        let counts = context.counts();
+        let counts = &context.0.counts;
         let uptime = u64::try_from(counts.since.elapsed().as_millis()).unwrap_or(u64::MAX);
         match method {
             "echo" => Ok(params.clone()),

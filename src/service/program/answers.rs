@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 
 use serde_json::value::RawValue;
 
+use crate::core::Outcome;
 use crate::service::output::head;
 use crate::wire::Json;
 
-use super::lines::Line;
+use super::lines::{Line, leading_number};
 
 /// Longest quote from an invalid answer, in bytes.
 const QUOTED: usize = 300;
@@ -20,8 +21,8 @@ const QUOTED: usize = 300;
 /// A parsed piece of output.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Parsed {
-    /// The answer to a request.
-    Answer(Answer),
+    /// The answer to the request with this `ID`. `RESULT` is as the program wrote it.
+    Answer(u64, Outcome),
     /// Looks like an answer but is invalid.
     Unreadable {
         /// The `ID`, if there is one and it is a number.
@@ -33,26 +34,6 @@ pub(super) enum Parsed {
     },
     /// A line that is not an answer.
     Other(String),
-}
-
-/// An answer.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct Answer {
-    /// `ID`.
-    pub(super) id: u64,
-    /// `RESULT` as written by the program, or the error.
-    pub(super) result: Result<Json, Fault>,
-}
-
-/// An answer with `ERROR`.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct Fault {
-    /// `ERROR`.
-    pub(super) detail: String,
-    /// `RETRY`. Default false: a program that answers has understood the request, and would give the same answer again.
-    pub(super) retry: bool,
-    /// `RESULT` next to `ERROR`.
-    pub(super) result: Option<Json>,
 }
 
 /// Parser for the output of one process.
@@ -77,7 +58,8 @@ impl AnswerParser {
         let mut said = Vec::new();
         if let Some(encoding) = line.foreign {
             said.extend(self.give_up());
-            said.push(in_other_encoding(line.text, encoding));
+            let answer = unreadable(&line.text, || format!("it is in {encoding}; expected UTF-8"));
+            said.push(answer.unwrap_or(Parsed::Other(line.text)));
             return said;
         }
         let text = line.text;
@@ -107,12 +89,10 @@ impl AnswerParser {
     /// Gives up waiting for the rest of an incomplete object.
     pub(super) fn give_up(&mut self) -> Vec<Parsed> {
         let lines = std::mem::take(self).begun;
-        let text = lines.join("\n");
-        let outline = Outline::of(&text);
-        if outline.looks_like_answer() {
-            return vec![outline.unreadable("its end is missing", &text)];
+        match unreadable(&lines.join("\n"), || "its end is missing".to_owned()) {
+            Some(answer) => vec![answer],
+            None => lines.into_iter().map(Parsed::Other).collect(),
         }
-        lines.into_iter().map(Parsed::Other).collect()
     }
 
     fn add(&mut self, text: String, depth: i32) {
@@ -140,19 +120,12 @@ fn read(text: &str, said: &mut Vec<Parsed>) {
         rest = &rest[at..];
     }
     while !rest.is_empty() {
-        match whole(rest) {
-            Some((fields, length)) => {
-                said.push(of_object(&fields, &rest[..length]));
-                rest = rest[length..].trim_start();
-            }
-            None => {
-                let outline = Outline::of(rest);
-                return said.push(match outline.looks_like_answer() {
-                    true => outline.unreadable(&why_not_json(rest), rest),
-                    false => Parsed::Other(rest.to_owned()),
-                });
-            }
-        }
+        let Some((fields, length)) = whole(rest) else {
+            return said
+                .push(unreadable(rest, || why_not_json(rest)).unwrap_or_else(|| Parsed::Other(rest.to_owned())));
+        };
+        said.push(of_object(&fields, &rest[..length]));
+        rest = rest[length..].trim_start();
     }
 }
 
@@ -177,16 +150,17 @@ fn of_object(fields: &BTreeMap<String, &RawValue>, text: &str) -> Parsed {
         None => return unreadable("it has no `ID`; expected that of the request"),
     };
     let json = |text: &str| if text.contains('\n') { Json::compact(text) } else { Json::trusted(text) };
-    let result = match (field("ERROR").filter(|error| *error != "null"), field("RESULT")) {
+    let outcome = match (field("ERROR").filter(|error| *error != "null"), field("RESULT")) {
         (None, None) => return unreadable("it has neither `RESULT` nor `ERROR`"),
-        (None, Some(result)) => Ok(json(result)),
-        (Some(error), result) => Err(Fault {
+        (None, Some(result)) => Outcome::Ok(json(result)),
+        (Some(error), result) => Outcome::Failed {
             detail: serde_json::from_str(error).unwrap_or_else(|_| error.to_owned()),
+            // Default false: a program that answers has understood the request, and would give the same answer again.
             retry: field("RETRY") == Some("true"),
             result: result.map(json),
-        }),
+        },
     };
-    Parsed::Answer(Answer { id, result })
+    Parsed::Answer(id, outcome)
 }
 
 /// Whether an object with these keys looks like an answer. Programs also print requests, progress and structured logs,
@@ -204,12 +178,13 @@ fn quoted(why: &str, text: &str) -> String {
     format!("its answer is invalid: {why}. It printed: {}", head(text, QUOTED))
 }
 
-fn in_other_encoding(text: String, encoding: &str) -> Parsed {
-    let outline = Outline::of(&text);
-    match outline.looks_like_answer() {
-        true => outline.unreadable(&format!("it is in {encoding}; expected UTF-8"), &text),
-        false => Parsed::Other(text),
-    }
+/// Describes a text that cannot be parsed, if it looks like an answer.
+fn unreadable(text: &str, why: impl FnOnce() -> String) -> Option<Parsed> {
+    let members = Outline::of(text).members;
+    let keys: Vec<&str> = members.iter().map(|(key, _)| *key).collect();
+    let id = members.iter().find(|(key, _)| key.eq_ignore_ascii_case("ID"));
+    let id = id.and_then(|(_, value)| leading_number(value.trim_start_matches(['"', '\''])));
+    looks_like_answer(&keys).then(|| Parsed::Unreadable { id, detail: quoted(&why(), text), text: text.to_owned() })
 }
 
 /// Explains why an object is not valid JSON, with special messages for common mistakes.
@@ -275,19 +250,6 @@ impl<'a> Outline<'a> {
         }
         outline
     }
-
-    fn looks_like_answer(&self) -> bool {
-        looks_like_answer(&self.members.iter().map(|(key, _)| *key).collect::<Vec<_>>())
-    }
-
-    fn unreadable(&self, why: &str, text: &str) -> Parsed {
-        let id = self.members.iter().find(|(key, _)| key.eq_ignore_ascii_case("ID")).and_then(|(_, value)| {
-            let value = value.trim_start_matches(['"', '\'']);
-            let digits = value.bytes().take_while(u8::is_ascii_digit).count();
-            value[..digits].parse().ok()
-        });
-        Parsed::Unreadable { id, detail: quoted(why, text), text: text.to_owned() }
-    }
 }
 
 #[cfg(test)]
@@ -307,7 +269,7 @@ mod tests {
     }
 
     fn ok(id: u64, result: &str) -> Parsed {
-        Parsed::Answer(Answer { id, result: Ok(Json::new(result).unwrap()) })
+        Parsed::Answer(id, Outcome::Ok(Json::new(result).unwrap()))
     }
 
     fn other(line: &str) -> Parsed {
@@ -328,7 +290,7 @@ mod tests {
     fn errors_are_texts_or_anything_else() {
         let fault = |detail: &str, retry, result: Option<&str>| {
             let result = result.and_then(Json::new);
-            [Parsed::Answer(Answer { id: 1, result: Err(Fault { detail: detail.into(), retry, result }) })]
+            [Parsed::Answer(1, Outcome::Failed { detail: detail.into(), retry, result })]
         };
         assert_eq!(said("{\"ID\":\"1\",\"ERROR\":\"no\"}"), fault("no", false, None));
         assert_eq!(

@@ -25,9 +25,10 @@ pub(super) struct Directory {
     is_gone: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Seen {
-    text: String,
+    /// The text of the file, or why it cannot be read. Each problem is reported only once.
+    text: Option<Result<String, String>>,
     /// Last valid manifest of this file.
     good: Option<Good>,
 }
@@ -98,50 +99,27 @@ impl Directory {
 
     /// Repeats the check. If the directory cannot be read, this logs one warning.
     pub(super) fn look_again(&mut self) -> Option<Changes> {
-        match self.look() {
-            Ok(changes) => {
-                self.is_gone = false;
-                Some(changes)
-            }
-            Err(error) => {
-                if !std::mem::replace(&mut self.is_gone, true) {
-                    log::warn!("{}: {error}; its services stay as they are", self.path.display());
-                }
-                None
-            }
+        let changes = self.look();
+        if let (Err(error), false) = (&changes, self.is_gone) {
+            log::warn!("{}: {error}; its services stay as they are", self.path.display());
         }
+        self.is_gone = changes.is_err();
+        changes.ok()
     }
 
     /// Checks one manifest. Returns whether it is valid, and it or its program is new or has changed.
     fn look_at(&mut self, path: &Path, warnings: &mut Vec<String>) -> bool {
-        let text = match read(path) {
-            Ok(text) => text,
-            Err(error) => {
-                // Remember the error as a text that no manifest can have, so that it is reported only once.
-                let text = format!("\0{error}");
-                let seen = self.seen.entry(path.to_owned()).or_insert(Seen { text: String::new(), good: None });
-                if std::mem::replace(&mut seen.text, text.clone()) != text {
-                    warnings.push(format!("{}: {error}", path.display()));
-                }
-                return false;
-            }
+        let seen = self.seen.entry(path.to_owned()).or_default();
+        let text = read(path).map_err(|error| format!("{}: {error}", path.display()));
+        let is_same = seen.text.as_ref() == Some(&text);
+        let stays = if seen.good.is_some() { "; the service stays as it was" } else { "" };
+        let manifest = match (seen.text.insert(text), &seen.good) {
+            (Ok(_), Some(good)) if is_same => Ok(good.manifest.clone()),
+            _ if is_same => return false,
+            (Ok(text), _) => Manifest::read(path, text).map_err(|error| error + stays),
+            (Err(error), _) => Err(error.clone()),
         };
-        let seen = self.seen.entry(path.to_owned()).or_insert(Seen { text: "\0".to_owned(), good: None });
-        let manifest = match (&seen.good, seen.text == text) {
-            (None, true) => return false,
-            (Some(good), true) => good.manifest.clone(),
-            (_, false) => {
-                seen.text = text;
-                match Manifest::read(path, &seen.text) {
-                    Ok(manifest) => manifest,
-                    Err(error) => {
-                        let stays = if seen.good.is_some() { "; the service stays as it was" } else { "" };
-                        warnings.push(format!("{error}{stays}"));
-                        return false;
-                    }
-                }
-            }
-        };
+        let Ok(manifest) = manifest.map_err(|warning| warnings.push(warning)) else { return false };
         let state = |file: PathBuf| {
             let data = fs::metadata(&file).ok()?;
             Some((file, (data.modified().ok(), data.len())))

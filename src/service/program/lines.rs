@@ -126,9 +126,12 @@ fn head(id: u64, method: &str) -> String {
 pub(super) fn id_of_head(head: &str) -> Option<u64> {
     let (_, after) = head.split_once("\"ID\"")?;
     let value = after.trim_start().strip_prefix(':')?.trim_start();
-    let value = value.strip_prefix('"').unwrap_or(value);
-    let digits = value.bytes().take_while(u8::is_ascii_digit).count();
-    value[..digits].parse().ok()
+    leading_number(value.strip_prefix('"').unwrap_or(value))
+}
+
+/// The number that a text begins with.
+pub(super) fn leading_number(text: &str) -> Option<u64> {
+    text.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
 #[cfg(test)]

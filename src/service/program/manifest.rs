@@ -119,20 +119,15 @@ impl Manifest {
 
     /// Creates the command, with pipes for all standard streams.
     pub(super) fn command(&self) -> Command {
-        let (program, arguments) = self.command.split_first().expect("a manifest has a command");
-        let mut command = Command::new(self.place_of(program));
-        command.args(arguments).current_dir(&self.dir).envs(&self.env);
+        let mut command = Command::new(self.program());
+        command.args(&self.command[1..]).current_dir(&self.dir).envs(&self.env);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
 
-    /// Path of the program, without its arguments.
+    /// Path of the program, resolved relative to the manifest. Names without a `/` are left to PATH.
     pub(super) fn program(&self) -> PathBuf {
-        self.place_of(self.command.first().expect("a manifest has a command"))
-    }
-
-    /// Resolves a program path relative to the manifest. Names without a `/` are left to PATH.
-    fn place_of(&self, program: &str) -> PathBuf {
+        let program = self.command.first().expect("a manifest has a command");
         if !program.contains(['/', std::path::MAIN_SEPARATOR]) {
             return PathBuf::from(program);
         }
@@ -144,8 +139,7 @@ impl Manifest {
     /// Files that belong to the program, as far as the command names them. Arguments may be scripts.
     pub(super) fn files(&self) -> impl Iterator<Item = PathBuf> {
         let named = self.command.iter().skip(1).map(|word| self.dir.join(word));
-        let program = self.command.first().map(|program| self.place_of(program));
-        program.into_iter().chain(named).filter(|path| path.is_file())
+        std::iter::once(self.program()).chain(named).filter(|path| path.is_file())
     }
 }
 
@@ -156,10 +150,7 @@ impl Keys {
     /// Reads a key; `None` if it is missing. The error contains the value and what was expected.
     fn take<T>(&mut self, key: &str, expected: &str, read: impl Fn(&Value) -> Option<T>) -> Result<Option<T>, String> {
         let Some(value) = self.0.remove(key) else { return Ok(None) };
-        match read(&value) {
-            Some(read) => Ok(Some(read)),
-            None => Err(format!("`{key}` is {}; expected {expected}", value.to_string().trim())),
-        }
+        read(&value).map(Some).ok_or_else(|| format!("`{key}` is {}; expected {expected}", value.to_string().trim()))
     }
 }
 

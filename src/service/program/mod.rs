@@ -18,7 +18,6 @@
 mod answers;
 mod backoff;
 mod directory;
-mod handle;
 mod lines;
 mod log_limiter;
 mod manifest;
@@ -27,135 +26,137 @@ mod supervisor;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
-use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
+use crossbeam_channel::{RecvTimeoutError, Sender, bounded, unbounded};
 
-use crate::wire::{ServiceName, ServiceOffer};
+use crate::wire::{MAX_SERVICES, ServiceName, ServiceOffer};
 
-use super::executor::OfferReporter;
+use super::Failure;
 use super::running::Running;
 use super::runs::Runs;
 
 use directory::{Changes, Directory};
-use handle::{Command, Facts, ProgramHandle};
+use manifest::Manifest;
+use supervisor::{Command, Supervisor};
 
 pub use manifest::manifest_help;
 
 /// All programs of this node.
 pub(super) struct Programs {
     shelf: Arc<Shared>,
-    looking: Mutex<Option<DirectoryWatch>>,
-}
-
-/// The thread that monitors the directory.
-struct DirectoryWatch {
-    /// Closing this channel ends the thread.
-    alive: Sender<()>,
-    thread: JoinHandle<()>,
+    /// The thread that monitors the directory. Closing the channel ends it.
+    looking: Option<(Sender<()>, JoinHandle<()>)>,
 }
 
 struct Shared {
-    programs: Mutex<BTreeMap<ServiceName, ProgramHandle>>,
-    /// Programs without a manifest, until they have ended.
-    retired: Mutex<Vec<ProgramHandle>>,
-    board: OfferReporter,
+    programs: Mutex<Table>,
+    /// The Rust services.
+    own: Vec<ServiceOffer>,
+    /// The services that were last reported as available.
+    told: Mutex<Option<Vec<ServiceOffer>>>,
     runs: Arc<Runs>,
+}
+
+#[derive(Default)]
+struct Table {
+    active: BTreeMap<ServiceName, Supervised>,
+    /// Programs without a manifest, until they have ended.
+    retired: Vec<Supervised>,
+}
+
+/// A program with its thread.
+struct Supervised {
+    program: Arc<Program>,
+    /// Whether the service should be offered.
+    is_up: Arc<AtomicBool>,
+    thread: JoinHandle<()>,
 }
 
 /// A handle for sending requests to a program.
 pub(super) struct Program {
-    facts: Arc<Facts>,
+    pub(super) offer: ServiceOffer,
+    /// Time limit for one request.
+    pub(super) timeout: Option<Duration>,
     commands: Sender<Command>,
-    runs: Arc<Runs>,
 }
 
 impl Program {
-    /// The offered service.
-    pub(super) fn offer(&self) -> &ServiceOffer {
-        &self.facts.offer
-    }
-
-    /// Time limit for one request.
-    pub(super) fn timeout(&self) -> Option<Duration> {
-        self.facts.timeout
+    fn new(manifest: &Manifest, commands: Sender<Command>) -> Arc<Program> {
+        Arc::new(Program { offer: manifest.offer.clone(), timeout: manifest.timeout, commands })
     }
 
     /// Sends a request. The run must already be in the table.
-    pub(super) fn request(&self, running: Arc<Running>) {
+    pub(super) fn request(&self, running: Arc<Running>) -> Result<(), Failure> {
+        running.never_waits();
         let (run, commands) = (running.run.run, self.commands.clone());
         running.on_stop(move || drop(commands.send(Command::Stop(run))));
-        if self.commands.send(Command::Request(running)).is_err() {
-            let gone = super::Failure::broken(format!("{} has just been removed", self.facts.offer.name));
-            self.runs.finish(run, gone.into());
-        }
+        let sent = self.commands.send(Command::Request(running));
+        sent.map_err(|_| Failure::broken(format!("{} has just been removed", self.offer.name)))
     }
 }
 
 impl Programs {
-    /// Starts the programs of a directory, and checks it for changes every `rescan`.
+    /// Starts the programs of a directory, and checks it for changes every `rescan`. They are offered together with
+    /// `own`, the Rust services.
     pub(super) fn start(
         path: PathBuf,
         rescan: Duration,
-        board: OfferReporter,
+        own: Vec<ServiceOffer>,
         runs: Arc<Runs>,
     ) -> io::Result<Programs> {
-        let programs = Mutex::new(BTreeMap::new());
-        let shelf = Arc::new(Shared { programs, retired: Mutex::default(), board, runs });
+        let shelf = Arc::new(Shared { programs: Mutex::default(), own, told: Mutex::default(), runs });
         let mut directory = Directory::new(path.clone());
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-        let changes = directory.look().map_err(named)?;
-        let all = Programs { shelf: Arc::clone(&shelf), looking: Mutex::new(None) };
-        shelf.apply(changes);
+        shelf.apply(directory.look().map_err(named)?);
+        let shared = Arc::clone(&shelf);
         let (alive, ended) = bounded::<()>(0);
         let thread = thread::Builder::new().name("services-dir".into()).stack_size(512 * 1024).spawn(move || {
             while ended.recv_timeout(rescan) == Err(RecvTimeoutError::Timeout) {
                 if let Some(changes) = directory.look_again() {
-                    shelf.apply(changes);
+                    shared.apply(changes);
                 }
             }
         })?;
-        *all.looking.lock().expect("no holder of this lock panics") = Some(DirectoryWatch { alive, thread });
-        Ok(all)
+        Ok(Programs { shelf, looking: Some((alive, thread)) })
     }
 
     /// Finds a program by name.
-    pub(super) fn find(&self, name: &ServiceName) -> Option<Program> {
-        let programs = self.shelf.programs();
-        let found = programs.get(name)?;
-        Some(Program { facts: found.facts(), commands: found.commands(), runs: Arc::clone(&self.shelf.runs) })
+    pub(super) fn find(&self, name: &ServiceName) -> Option<Arc<Program>> {
+        self.shelf.programs().active.get(name).map(|found| Arc::clone(&found.program))
     }
 
     /// Tells all programs to end, by force at this time.
-    pub(super) fn end(&self, by: Instant) {
-        let looking = self.looking.lock().expect("no holder of this lock panics").take();
-        if let Some(DirectoryWatch { alive, thread }) = looking {
+    pub(super) fn end(&mut self, by: Instant) {
+        if let Some((alive, thread)) = self.looking.take() {
             drop(alive);
             // Checking the directory takes only some milliseconds. After it, no program is started any more.
             let _ = thread.join();
         }
-        self.shelf.programs().values().for_each(|program| program.end(by));
-        self.shelf.retired().iter().for_each(|program| program.end(by));
+        let programs = self.shelf.programs();
+        for one in programs.active.values().chain(&programs.retired) {
+            let _ = one.program.commands.send(Command::End(by));
+        }
     }
 
     /// Waits until all programs have ended.
     pub(super) fn join(self) {
-        let programs = mem::take(&mut *self.shelf.programs());
-        let retired = mem::take(&mut *self.shelf.retired());
-        programs.into_values().chain(retired).for_each(ProgramHandle::join);
+        let Table { active, retired } = mem::take(&mut *self.shelf.programs());
+        for one in active.into_values().chain(retired) {
+            if one.thread.join().is_err() {
+                log::warn!("the thread of the program {} panicked", one.program.offer.name);
+            }
+        }
     }
 }
 
 impl Shared {
-    fn programs(&self) -> MutexGuard<'_, BTreeMap<ServiceName, ProgramHandle>> {
+    fn programs(&self) -> MutexGuard<'_, Table> {
         self.programs.lock().expect("no holder of this lock panics")
-    }
-
-    fn retired(&self) -> MutexGuard<'_, Vec<ProgramHandle>> {
-        self.retired.lock().expect("no holder of this lock panics")
     }
 
     /// Starts, changes and removes programs to match the directory.
@@ -164,9 +165,9 @@ impl Shared {
         let mut wanted = BTreeSet::new();
         for (manifest, is_new) in changes.manifests {
             let name = manifest.offer.name.clone();
-            let problem = if self.board.is_taken(&name) {
+            let problem = if self.own.iter().any(|offer| offer.name == name) {
                 Some("is the name of a built-in service")
-            } else if wanted.len() >= self.board.room() {
+            } else if wanted.len() + self.own.len() >= MAX_SERVICES {
                 Some("exceeds the number of services that a node may have")
             } else {
                 None
@@ -179,42 +180,50 @@ impl Shared {
             }
             wanted.insert(name.clone());
             let mut programs = self.programs();
-            match programs.get(&name) {
-                Some(program) if is_new => program.change(manifest),
-                Some(_) => {}
-                None => {
-                    let shelf = Arc::downgrade(self);
-                    let changed = move || {
-                        if let Some(shelf) = shelf.upgrade() {
-                            shelf.tell();
-                        }
-                    };
-                    match ProgramHandle::start(manifest, Arc::clone(&self.runs), changed) {
-                        Ok(program) => drop(programs.insert(name, program)),
-                        Err(error) => log::warn!("service {name}: cannot start a thread: {error}"),
-                    }
+            match programs.active.get_mut(&name) {
+                Some(Supervised { program, .. }) if is_new => {
+                    *program = Program::new(&manifest, program.commands.clone());
+                    let _ = program.commands.send(Command::Change(Box::new(manifest)));
                 }
+                Some(_) => {}
+                None => match self.supervise(manifest) {
+                    Ok(program) => drop(programs.active.insert(name, program)),
+                    Err(error) => log::warn!("service {name}: cannot start a thread: {error}"),
+                },
             }
         }
-        let gone: Vec<ProgramHandle> = {
-            let mut programs = self.programs();
-            let names: Vec<ServiceName> = programs.keys().filter(|name| !wanted.contains(*name)).cloned().collect();
-            names.iter().filter_map(|name| programs.remove(name)).collect()
-        };
-        gone.iter().for_each(ProgramHandle::retire);
-        {
-            let mut retired = self.retired();
-            retired.retain(|program| !program.has_ended());
-            retired.extend(gone);
+        let mut programs = self.programs();
+        programs.retired.retain(|one| !one.thread.is_finished());
+        let (kept, gone) = mem::take(&mut programs.active).into_iter().partition(|(name, _)| wanted.contains(name));
+        programs.active = kept;
+        for one in gone.into_values() {
+            let _ = one.program.commands.send(Command::Retire);
+            programs.retired.push(one);
         }
+        drop(programs);
         self.tell();
     }
 
-    /// Reports the available services.
+    /// Starts the thread of a program, which starts the program.
+    fn supervise(self: &Arc<Shared>, manifest: Manifest) -> io::Result<Supervised> {
+        let (commands, told) = unbounded();
+        let (program, is_up) = (Program::new(&manifest, commands), Arc::new(AtomicBool::new(true)));
+        let supervisor = Supervisor::new(manifest, self, Arc::clone(&is_up));
+        let thread = thread::Builder::new().name(format!("program-{}", program.offer.name)).stack_size(512 * 1024);
+        Ok(Supervised { program, is_up, thread: thread.spawn(move || supervisor.run(&told))? })
+    }
+
+    /// Reports the available services in order, if they have changed.
     fn tell(&self) {
-        self.board.tell_now(|| {
-            let programs = self.programs();
-            programs.values().filter(|program| program.is_up()).map(|program| program.facts().offer.clone()).collect()
-        });
+        // Collect them under this lock, so that the last report is always the newest.
+        let mut told = self.told.lock().expect("no holder of this lock panics");
+        let offered = |one: &Supervised| one.is_up.load(Ordering::SeqCst).then(|| one.program.offer.clone());
+        let mut offers = self.own.clone();
+        offers.extend(self.programs().active.values().filter_map(offered));
+        offers.sort();
+        if told.as_ref() != Some(&offers) {
+            self.runs.report.offers(offers.clone());
+            *told = Some(offers);
+        }
     }
 }

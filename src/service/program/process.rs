@@ -1,14 +1,13 @@
 //! A process of a program, with the threads for its pipes.
 
 use std::io::{self, Read, Write};
-use std::process::ExitStatus;
 use std::time::Instant;
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 
 use crate::service::output::{Tail, head};
 use crate::service::shell::said;
-use crate::service::tree::{Stop, Tree, small_thread};
+use crate::service::tree::{Tree, small_thread};
 use crate::wire::Stream;
 
 use super::lines::{Line, read_lines};
@@ -35,7 +34,7 @@ pub(super) enum Note {
 
 /// A running process.
 pub(super) struct Process {
-    tree: Tree,
+    pub(super) tree: Tree,
     /// Dropped to close the standard input of the process.
     requests: Option<Sender<Vec<u8>>>,
     /// Messages from the threads. Dropping the receiver ends them.
@@ -77,11 +76,6 @@ impl Process {
         Ok(Process { tree, requests: Some(requests), notes, started, has_answered: false, stderr })
     }
 
-    /// Process id.
-    pub(super) fn id(&self) -> u32 {
-        self.tree.id()
-    }
-
     /// Queues a line for the standard input.
     pub(super) fn write(&self, line: Vec<u8>) {
         if let Some(requests) = &self.requests {
@@ -101,15 +95,9 @@ impl Process {
         self.stderr.push(b"\n");
     }
 
-    /// Signals the whole process tree.
-    pub(super) fn signal(&self, how: Stop) {
-        self.tree.signal(how);
-    }
-
     /// Kills the remaining processes, and describes how the first one ended.
     pub(super) fn end(self) -> String {
-        let status: Option<ExitStatus> = self.tree.end();
-        let status = status.map_or("it was killed but has not ended".to_owned(), said);
+        let status = self.tree.end().map_or("it was killed but has not ended".to_owned(), said);
         let last = self.stderr.text();
         if last.trim().is_empty() {
             status

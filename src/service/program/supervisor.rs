@@ -12,8 +12,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, never, select};
@@ -27,9 +27,9 @@ use crate::service::tree::Stop;
 use crate::service::{Failure, STOP_GRACE, spoken};
 use crate::wire::Stream;
 
-use super::answers::{Answer, AnswerParser, Parsed};
+use super::Shared;
+use super::answers::{AnswerParser, Parsed};
 use super::backoff::Backoff;
-use super::handle::Command;
 use super::lines::{self, Line};
 use super::log_limiter::LogLimiter;
 use super::manifest::Manifest;
@@ -67,6 +67,20 @@ const HEALTH: Duration = Duration::from_secs(5);
 /// Time limit for the first health check of a process, which may still be starting.
 const STARTING: Duration = Duration::from_secs(30);
 
+/// A command for the thread of a program.
+pub(super) enum Command {
+    /// Execute this run.
+    Request(Arc<Running>),
+    /// Stop this run.
+    Stop(RunId),
+    /// The manifest or a file of the program has changed.
+    Change(Box<Manifest>),
+    /// The manifest was removed: finish all requests, then end.
+    Retire,
+    /// The node is stopping: end the program, by force at this time.
+    End(Instant),
+}
+
 /// A request that was sent to the program.
 struct Flight {
     /// The run that gets the answer. `None` for a health check, or if the run was stopped while the program had other
@@ -80,18 +94,10 @@ struct Flight {
 enum Phase {
     /// It gets requests.
     Serving,
-    /// It is being ended.
-    Ending {
-        /// Reason for failing the open requests.
-        reason: String,
-        next: Next,
-        /// Time for TERM.
-        ask_at: Option<Instant>,
-        /// Time for KILL.
-        kill_at: Option<Instant>,
-    },
+    /// It is being ended: with TERM at `ask_at`, unless that was sent, and with KILL at `kill_at`.
+    Ending { ask_at: Option<Instant>, kill_at: Instant },
     /// All its processes have ended or were killed. The outputs are read until `until`.
-    Over { until: Instant, ending: Option<(String, Next)> },
+    Over { until: Instant },
 }
 
 /// When to restart a program that was ended.
@@ -105,10 +111,10 @@ enum Next {
 pub(super) struct Supervisor {
     manifest: Manifest,
     change: Option<Manifest>,
-    interval: Duration,
     runs: Arc<Runs>,
     is_up: Arc<AtomicBool>,
-    changed: Box<dyn Fn() + Send>,
+    /// Is told when `is_up` changes.
+    shelf: Weak<Shared>,
     waiting: VecDeque<Arc<Running>>,
     flights: BTreeMap<u64, Flight>,
     last_id: u64,
@@ -124,6 +130,8 @@ pub(super) struct Supervisor {
     remark: Option<String>,
     process: Option<Process>,
     phase: Phase,
+    /// If the process was told to end: the reason for failing its open requests, and when to restart it.
+    ending: Option<(String, Next)>,
     is_mute_since: Option<Instant>,
     /// Number of outputs that are still open.
     open: u8,
@@ -140,20 +148,14 @@ pub(super) struct Supervisor {
 
 impl Supervisor {
     /// Creates the state. The program is started by [`Supervisor::run`].
-    pub(super) fn new(
-        manifest: Manifest,
-        runs: Arc<Runs>,
-        is_up: Arc<AtomicBool>,
-        changed: Box<dyn Fn() + Send>,
-    ) -> Supervisor {
+    pub(super) fn new(manifest: Manifest, shelf: &Arc<Shared>, is_up: Arc<AtomicBool>) -> Supervisor {
         let now = Instant::now();
         Supervisor {
-            interval: manifest.interval,
             manifest,
             change: None,
-            runs,
+            runs: Arc::clone(&shelf.runs),
             is_up,
-            changed,
+            shelf: Arc::downgrade(shelf),
             waiting: VecDeque::new(),
             flights: BTreeMap::new(),
             last_id: 0,
@@ -164,6 +166,7 @@ impl Supervisor {
             remark: None,
             process: None,
             phase: Phase::Serving,
+            ending: None,
             is_mute_since: None,
             open: 0,
             start_at: now,
@@ -178,16 +181,12 @@ impl Supervisor {
 
     /// Runs until the program was told to end and has ended.
     pub(super) fn run(mut self, commands: &Receiver<Command>) {
-        loop {
-            let Some(deadline) = self.advance(Instant::now()) else { return };
+        while let Some(deadline) = self.advance(Instant::now()) {
             let notes = self.process.as_ref().map_or_else(never, |process| process.notes.clone());
             let wait = deadline.saturating_duration_since(Instant::now());
             select! {
-                recv(commands) -> command => match command {
-                    Ok(command) => self.obey(command),
-                    // All senders are gone, so no further command can arrive.
-                    Err(_) => self.obey(Command::End(Instant::now())),
-                },
+                // An error means that all senders are gone, so no further command can arrive.
+                recv(commands) -> command => self.obey(command.unwrap_or_else(|_| Command::End(Instant::now()))),
                 recv(notes) -> note => if let Ok(note) = note { self.handle(note) },
                 default(wait) => {}
             }
@@ -198,12 +197,10 @@ impl Supervisor {
     fn advance(&mut self, now: Instant) -> Option<Instant> {
         if self.process.is_none() {
             if self.end_by.is_some() || (self.retires && self.waiting.is_empty()) {
-                let stops = Failure::broken("this node stops");
-                self.refuse_waiting(&stops);
+                self.refuse_waiting(&Failure::broken("this node stops"));
                 return None;
             }
             if let Some(manifest) = self.change.take() {
-                self.interval = manifest.interval;
                 self.manifest = manifest;
                 self.backoff = Backoff::new();
                 self.start_at = now;
@@ -212,9 +209,7 @@ impl Supervisor {
                 self.start(now);
             }
         }
-        if self.process.is_some() {
-            self.advance_process(now);
-        }
+        self.advance_process(now);
         if self.process.is_none() {
             // The next call decides whether to start or to end.
             return Some(if self.end_by.is_some() || self.retires { now } else { self.start_at });
@@ -223,53 +218,39 @@ impl Supervisor {
     }
 
     fn advance_process(&mut self, now: Instant) {
-        match &mut self.phase {
+        let Some(process) = &self.process else { return };
+        match self.phase {
             Phase::Serving => self.serve(now),
-            Phase::Ending { ask_at, kill_at, .. } => {
-                let is_due = |at: &mut Option<Instant>| at.take_if(|at| *at <= now).is_some();
-                let (kills, asks) = (is_due(kill_at), is_due(ask_at));
-                if let Some(process) = self.process.as_ref().filter(|_| kills || asks) {
-                    process.signal(if kills { Stop::Kill } else { Stop::Gracefully });
-                }
-                if kills {
-                    self.last_words(now);
-                }
+            Phase::Ending { kill_at, .. } if kill_at <= now => self.kill(),
+            Phase::Ending { ask_at: Some(ask_at), kill_at } if ask_at <= now => {
+                process.tree.signal(Stop::Gracefully);
+                self.phase = Phase::Ending { ask_at: None, kill_at };
             }
-            Phase::Over { until, .. } => {
-                if self.open == 0 || now >= *until {
-                    self.settle(now);
-                }
-            }
+            Phase::Over { until } if self.open == 0 || now >= until => self.settle(now),
+            Phase::Ending { .. } | Phase::Over { .. } => {}
         }
     }
 
     /// Time of the next action.
     fn deadline(&self, now: Instant) -> Instant {
-        let far = now + Duration::from_secs(3600);
         match &self.phase {
             Phase::Serving => {
                 let flights = self.flights.values().filter(|flight| flight.running.is_none()).map(|it| it.deadline);
                 let health = self.is_checked().then_some(self.health_at);
                 let mute = self.is_mute_since.map(|since| since + MUTE);
                 let settled = self.process.as_ref().filter(|_| !self.is_up()).map(|process| process.started + SETTLED);
-                flights
-                    .chain(health)
-                    .chain(mute)
-                    .chain(settled)
-                    .chain(self.rest_by)
-                    .chain(self.fail_at)
-                    .min()
-                    .unwrap_or(far)
+                let timers = [health, mute, settled, self.rest_by, self.fail_at].into_iter().flatten();
+                flights.chain(timers).min().unwrap_or(now + Duration::from_secs(3600))
             }
-            Phase::Ending { ask_at, kill_at, .. } => ask_at.iter().chain(kill_at).min().copied().unwrap_or(far),
-            Phase::Over { until, .. } => *until,
+            Phase::Ending { ask_at, kill_at } => ask_at.map_or(*kill_at, |at| at.min(*kill_at)),
+            Phase::Over { until } => *until,
         }
     }
 
     fn start(&mut self, now: Instant) {
         match Process::start(&self.manifest) {
             Ok(process) => {
-                log::info!("service {}: process {} started", self.manifest.offer.name, process.id());
+                log::info!("service {}: process {} started", self.manifest.offer.name, process.tree.id());
                 self.process = Some(process);
                 self.phase = Phase::Serving;
                 self.open = 2;
@@ -277,11 +258,9 @@ impl Supervisor {
                 (self.answers, self.rest_by, self.remark) = (AnswerParser::default(), None, None);
                 (self.unreadable, self.fail_at) = (Vec::new(), None);
                 // A program that was down is checked immediately.
-                self.health_at = if self.is_up() { now + self.interval } else { now };
+                self.health_at = if self.is_up() { now + self.manifest.interval } else { now };
             }
-            Err(error) => {
-                self.pause(explain_start_error(&self.manifest.program(), &error), Duration::ZERO, true);
-            }
+            Err(error) => self.pause(explain_start_error(&self.manifest.program(), &error), Duration::ZERO, true),
         }
     }
 
@@ -301,12 +280,13 @@ impl Supervisor {
     }
 
     fn set_up(&mut self, is_up: bool) {
-        if self.is_up.swap(is_up, Ordering::SeqCst) != is_up {
-            (self.changed)();
+        if self.is_up.swap(is_up, Ordering::SeqCst) != is_up
+            && let Some(shelf) = self.shelf.upgrade()
+        {
+            shelf.tell();
         }
         if !is_up {
-            let failure = self.down();
-            self.refuse_waiting(&failure);
+            self.refuse_waiting(&self.down());
         }
     }
 
@@ -352,7 +332,7 @@ impl Supervisor {
         if self.change.is_some() || self.end_by.is_some() {
             return;
         }
-        if self.is_checked() && now >= self.health_at && self.flights.len() < self.manifest.concurrency {
+        if self.is_checked() && now >= self.health_at {
             self.check_health(now);
         }
         while self.is_up() && self.flights.len() < self.manifest.concurrency {
@@ -370,7 +350,7 @@ impl Supervisor {
     /// Time limit for a health check.
     fn patience(&self) -> Duration {
         let is_starting = self.process.as_ref().is_some_and(|process| !process.has_answered);
-        if is_starting { STARTING } else { self.interval.min(HEALTH) }
+        if is_starting { STARTING } else { self.manifest.interval.min(HEALTH) }
     }
 
     fn check_health(&mut self, now: Instant) {
@@ -405,8 +385,9 @@ impl Supervisor {
     /// Ends the process tree: TERM immediately, KILL soon.
     fn end_process(&mut self, reason: String, next: Next, now: Instant) {
         if let (Phase::Serving, Some(process)) = (&self.phase, &self.process) {
-            process.signal(Stop::Gracefully);
-            self.phase = Phase::Ending { reason, next, ask_at: None, kill_at: Some(now + STOP_GRACE) };
+            process.tree.signal(Stop::Gracefully);
+            self.ending = Some((reason, next));
+            self.phase = Phase::Ending { ask_at: None, kill_at: now + STOP_GRACE };
         }
     }
 
@@ -416,28 +397,24 @@ impl Supervisor {
         process.close_input();
         let kill_at = self.end_by.map_or(now + KILL_AFTER, |by| by.clamp(now, now + KILL_AFTER));
         let ask_at = (now + ASK_AFTER).min(now + (kill_at - now) / 2);
-        let reason = "the program was stopped".to_owned();
-        self.phase = Phase::Ending { reason, next: Next::AtOnce, ask_at: Some(ask_at), kill_at: Some(kill_at) };
+        self.ending = Some(("the program was stopped".to_owned(), Next::AtOnce));
+        self.phase = Phase::Ending { ask_at: Some(ask_at), kill_at };
     }
 
     fn obey(&mut self, command: Command) {
         let now = Instant::now();
         match command {
-            Command::Request(running) if !self.is_up() => {
-                let failure = self.down();
-                self.runs.finish(running.run.run, failure.into());
-            }
+            Command::Request(running) if !self.is_up() => self.runs.finish(running.run.run, self.down().into()),
             Command::Request(running) => self.waiting.push_back(running),
             Command::Stop(run) => self.stop(run, now),
             Command::Change(manifest) => self.change = Some(*manifest),
             Command::Retire => self.retires = true,
             Command::End(by) => {
                 self.end_by = Some(by);
-                let stops = Failure::broken("this node stops");
-                self.refuse_waiting(&stops);
+                self.refuse_waiting(&Failure::broken("this node stops"));
                 match &mut self.phase {
                     Phase::Serving => self.end_gracefully(now),
-                    Phase::Ending { kill_at: Some(kill_at), .. } => *kill_at = by.min(*kill_at),
+                    Phase::Ending { kill_at, .. } => *kill_at = by.min(*kill_at),
                     _ => {}
                 }
             }
@@ -449,7 +426,7 @@ impl Supervisor {
         if let Some(at) = self.waiting.iter().position(|running| running.run.run == run)
             && let Some(running) = self.waiting.remove(at)
         {
-            return self.runs.finish(run, running.stopped(running.why().unwrap_or(Why::Stopped)));
+            return self.runs.finish(run, running.stopped(running.why().unwrap_or(Why::Stopped)).into());
         }
         let is_meant = |flight: &&mut Flight| flight.running.as_ref().is_some_and(|running| running.run.run == run);
         let Some(flight) = self.flights.values_mut().find(is_meant) else { return };
@@ -460,14 +437,14 @@ impl Supervisor {
             // Do not disturb the other requests. The program can take another one after the answer, or after the time
             // limit.
             flight.running = None;
-            return self.runs.finish(run, running.stopped(why));
+            return self.runs.finish(run, running.stopped(why).into());
         }
         let reason = match why {
             Why::TimedOut => "another request had no result in time",
             Why::Stopped => "its request was stopped",
         };
         self.end_process(format!("the program was ended: {reason}"), self.next_start(), now);
-        if let (Phase::Ending { kill_at: Some(at), .. }, Some(force)) = (&mut self.phase, running.kill_at()) {
+        if let (Phase::Ending { kill_at: at, .. }, Some(force)) = (&mut self.phase, running.kill_at()) {
             *at = force.min(*at);
         }
     }
@@ -487,24 +464,16 @@ impl Supervisor {
                     self.is_mute_since = Some(Instant::now());
                 }
             }
-            Note::Ended => {
-                // Kill the remaining processes, which also closes the outputs.
-                if let Some(process) = &self.process {
-                    process.signal(Stop::Kill);
-                }
-                self.last_words(Instant::now());
-            }
+            Note::Ended => self.kill(),
         }
     }
 
-    /// Reads the remaining output after the process tree was killed.
-    fn last_words(&mut self, now: Instant) {
-        let ending = match mem::replace(&mut self.phase, Phase::Serving) {
-            Phase::Serving => None,
-            Phase::Ending { reason, next, .. } => Some((reason, next)),
-            Phase::Over { ending, .. } => ending,
-        };
-        self.phase = Phase::Over { until: now + LAST_WORDS, ending };
+    /// Kills the remaining processes, which also closes the outputs. What they have printed is still read.
+    fn kill(&mut self) {
+        if let Some(process) = &self.process {
+            process.tree.signal(Stop::Kill);
+        }
+        self.phase = Phase::Over { until: Instant::now() + LAST_WORDS };
     }
 
     /// Processes a line from standard output: an answer, a part of one, or other output.
@@ -526,7 +495,7 @@ impl Supervisor {
 
     fn take(&mut self, said: Parsed) {
         match said {
-            Parsed::Answer(answer) => self.take_answer(answer),
+            Parsed::Answer(id, outcome) => self.take_answer(id, outcome),
             Parsed::Unreadable { id, detail, text } => {
                 self.show(Stream::Out, &text);
                 self.take_unreadable(id, detail);
@@ -538,7 +507,7 @@ impl Supervisor {
         }
     }
 
-    fn take_answer(&mut self, Answer { id, result }: Answer) {
+    fn take_answer(&mut self, id: u64, outcome: Outcome) {
         let Some(flight) = self.flights.remove(&id) else {
             let detail = format!("unexpected answer to request {id}");
             self.chatter.note(&self.manifest.offer.name, &detail);
@@ -548,13 +517,7 @@ impl Supervisor {
             process.has_answered = true;
         }
         self.remark = None;
-        self.conclude(
-            flight,
-            match result {
-                Ok(result) => Outcome::Ok(result),
-                Err(fault) => Outcome::Failed { detail: fault.detail, result: fault.result, retry: fault.retry },
-            },
-        );
+        self.conclude(flight, outcome);
         // Drop earlier invalid answers, unless they name a different request: they were meant for this one.
         self.unreadable.retain(|(other, _)| other.is_some_and(|other| other != id));
     }
@@ -598,7 +561,7 @@ impl Supervisor {
     fn conclude(&mut self, flight: Flight, outcome: Outcome) {
         if flight.is_health {
             let now = Instant::now();
-            self.health_at = now + self.interval;
+            self.health_at = now + self.manifest.interval;
             match outcome {
                 Outcome::Ok(_) => self.set_up(true),
                 Outcome::Failed { detail, .. } => self.fall_ill(format!("its health check failed: {detail}"), now),
@@ -627,7 +590,7 @@ impl Supervisor {
     fn show(&mut self, stream: Stream, line: &str) {
         let mut flights = self.flights.values().filter_map(|flight| flight.running.as_ref());
         if let (Some(running), None) = (flights.next(), flights.next()) {
-            running.print(stream, &format!("{line}\n"));
+            running.write(stream, format!("{line}\n").as_bytes());
         }
         self.chatter.note(&self.manifest.offer.name, &format!("{}: {}", stream.as_str(), head(line, 1000)));
     }
@@ -638,31 +601,22 @@ impl Supervisor {
         let Some(process) = self.process.take() else { return };
         let lived = now.saturating_duration_since(process.started);
         let status = process.end();
-        let phase = mem::replace(&mut self.phase, Phase::Serving);
-        let (reason, next) = match phase {
-            Phase::Over { ending: Some((reason, next)), .. } => (reason, next),
-            _ => match cause(&self.manifest.program()) {
-                Some(cause) => (format!("{status}: {cause}"), Next::AfterPause),
-                None => (status, Next::AfterPause),
-            },
-        };
-        for flight in mem::take(&mut self.flights).into_values() {
-            if let Some(running) = flight.running {
-                let mut outcome = running.judged(Failure::broken(reason.clone()).into());
-                if let (Outcome::Failed { detail, .. }, Some(remark)) = (&mut outcome, &self.remark)
-                    && running.why() == Some(Why::TimedOut)
-                {
-                    *detail += &format!("; its last line of output was not an answer: {remark}");
-                }
-                self.runs.finish(running.run.run, outcome);
+        let (reason, next) = self.ending.take().unwrap_or_else(|| match cause(&self.manifest.program()) {
+            Some(cause) => (format!("{status}: {cause}"), Next::AfterPause),
+            None => (status, Next::AfterPause),
+        });
+        for running in mem::take(&mut self.flights).into_values().filter_map(|flight| flight.running) {
+            let mut outcome = running.judged(Failure::broken(reason.clone()).into());
+            if let (Outcome::Failed { detail, .. }, Some(remark)) = (&mut outcome, &self.remark)
+                && running.why() == Some(Why::TimedOut)
+            {
+                *detail += &format!("; its last line of output was not an answer: {remark}");
             }
+            self.runs.finish(running.run.run, outcome);
         }
         match next {
             Next::AtOnce => self.start_at = now,
-            Next::AfterPause => {
-                let was_down = !self.is_up();
-                self.pause(reason, lived, was_down);
-            }
+            Next::AfterPause => self.pause(reason, lived, !self.is_up()),
         }
     }
 }
