@@ -36,7 +36,7 @@ use crate::core::LogLevel;
 use crate::core::loans::longest_stay;
 use crate::core::machine::Machine;
 use crate::time::{Seconds, Time};
-use crate::wire::{Address, Body, Epoch, EventKind, LoanId, MoveKind, NativeMove, ServerId, Terms, WorkerMove};
+use crate::wire::{Address, Epoch, LoanId, MoveKind, NativeMove, ServerId, Terms, WorkerMove};
 
 /// How long a worker may finish its jobs after its lease has ended, so that jobs that are almost done are not repeated.
 const GRACE: Duration = Duration::from_secs(10);
@@ -121,13 +121,6 @@ impl Assignment {
         }
     }
 
-    /// What the worker registers with at `address` before it asks for work: its home and its owner. `None`: it need not
-    /// register.
-    pub(super) fn registration_at(&self, address: &Address) -> Option<(Option<Address>, Option<String>)> {
-        self.loan.as_ref().filter(|loan| loan.at == *address && loan.registers)?;
-        Some((self.home.clone(), self.owner_said_at(address)))
-    }
-
     pub(super) fn has_registered(&mut self) {
         if let Some(loan) = &mut self.loan {
             loan.registers = false;
@@ -189,7 +182,7 @@ impl Worker {
     /// Explains where the worker is: its state, master, owner, loan and remaining lease.
     pub(in crate::core) fn why(&self, now: Time) -> String {
         let Standing { phase, master, running, reason } = self.state();
-        let mut why = format!("{phase}: {reason}");
+        let mut why = format!("{}: {reason}", phase.as_str());
         if let Some(master) = &master {
             why.push_str(&format!("; its master is {master}, for which it runs {running}"));
         }
@@ -216,10 +209,7 @@ impl Worker {
 
     /// Where the worker belongs and works, for tests of the rules of loans.
     pub(in crate::core) fn assignment_view(&self) -> AssignmentView {
-        let tie = match &self.place {
-            Place::Tied(tie) => Some(tie),
-            _ => None,
-        };
+        let tie = self.tied();
         AssignmentView {
             epoch: self.assignment.epoch,
             owner: self.assignment.owner.clone(),
@@ -260,9 +250,7 @@ impl Worker {
             // A master that hosts an orphan knows no more about its owner than the worker does.
             return;
         }
-        if is_home || adopted || self.assignment.owner.is_none() {
-            self.assignment.epoch = Some(terms.epoch);
-        }
+        self.assignment.epoch = Some(terms.epoch);
         if itself {
             // The owner has given a newer epoch since its order to leave, so that order is cancelled.
             if is_home && terms.epoch > seen && self.assignment.moving.take().is_some() {
@@ -305,8 +293,7 @@ impl Worker {
             let is_home = self.assignment.home.as_ref().is_none_or(|home| *home == here);
             return self.moved_by_stranger(&here, is_home, order, now);
         };
-        let master = if let Some(Owner::Native(master)) = &self.owner { Some(master) } else { None };
-        let is_home = self.assignment.is_home(&here, master);
+        let is_home = self.assignment.is_home(&here, self.native_owner());
         let seen = self.assignment.epoch.unwrap_or_default();
         let until = native.grace.map_or(Time::FAR, |grace| now + grace);
         if native.epoch < seen {
@@ -333,9 +320,7 @@ impl Worker {
         self.assignment.owner = Some(native.owner.clone());
         let stays = match order.kind {
             MoveKind::Return => order.target.as_ref().is_none_or(|target| *target == here),
-            MoveKind::Redirect => {
-                matches!(&self.owner, Some(Owner::Native(id)) if order.target_id.as_ref() == Some(id))
-            }
+            MoveKind::Redirect => self.native_owner().is_some_and(|id| order.target_id.as_ref() == Some(id)),
         };
         if stays {
             // The worker is already there. Either only its owner has changed, or it was about to leave and now stays.
@@ -402,7 +387,7 @@ impl Worker {
     pub(in crate::core) fn called(&mut self, order: WorkerMove, now: Time) -> bool {
         let Place::Tied(tie) = &self.place else { return false };
         // Native masters give their orders on the session link, with an epoch.
-        if order.native.is_some() || !tie.joined || matches!(self.owner, Some(Owner::Native(_))) {
+        if order.native.is_some() || !tie.joined || self.native_owner().is_some() {
             return false;
         }
         self.moved(order, now);
@@ -450,7 +435,7 @@ impl Worker {
         let rest = if running > 0 { format!(", once its running jobs ({running}) are done") } else { String::new() };
         self.out.log(LogLevel::Info, format!("goes to {target}{rest}: {why}"));
         let text = format!("it goes to {target}{rest}: {why}");
-        self.explain(text.clone());
+        self.reason = text.clone();
         self.out.decision(&self.me, text);
         self.assignment.moving = Some(Moving { target, loan, until });
         if !self.jobs.is_idle() {
@@ -495,15 +480,7 @@ impl Worker {
     fn go(&mut self, now: Time) {
         let Some(Moving { target, loan, .. }) = self.assignment.moving.take() else { return };
         self.assignment.loan = loan;
-        if let Place::Tied(tie) = std::mem::replace(&mut self.place, Place::Nowhere { due: now }) {
-            if tie.joined
-                && let super::phases::Line::Up { link, stage: super::session::Stage::Native { .. }, .. } = &tie.line
-            {
-                self.send(*link, Body::Leave { server_id: self.me.clone() });
-            }
-            self.untie(*tie, EventKind::WorkerLeft, format!("goes to {target}"));
-        }
-        self.stop_all();
+        self.say_goodbye(Place::Nowhere { due: now }, format!("goes to {target}"));
         self.choose(target, None, now);
     }
 

@@ -8,9 +8,9 @@
 //!                       └────────────────────────────┴────────────────────────────┘
 //! ```
 //!
-//! A stopped run is remembered until the executor reports its end, which is then ignored.
+//! A stopped run is forgotten at once. Run ids are never reused, so its end is ignored when the executor reports it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::unread::Unread;
@@ -40,16 +40,9 @@ const TASK_TIMEOUT: Duration = Duration::from_secs(600);
 /// worker back and sends them again, they are not repeated. This is as many as one worker can hold.
 const MAX_RETIRED: usize = 1024;
 
-/// An attempt that the worker holds.
+/// An attempt or a task that the worker holds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Held {
-    Running(RunId),
-    /// It has ended, but the result is not acknowledged.
-    Done(Box<WorkerStatus>),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Task {
     Running(RunId),
     /// It has ended, but the result is not reported or not acknowledged.
     Done(Box<WorkerStatus>),
@@ -89,16 +82,14 @@ struct Call {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Jobs {
     me: ServerId,
-    slots: u32,
+    pub(super) slots: u32,
     held: BTreeMap<Attempt, Held>,
     /// The running attempts by run.
     runs: BTreeMap<RunId, Attempt>,
     calls: BTreeMap<RunId, Call>,
-    task: Option<Task>,
+    task: Option<Held>,
     /// Output of held attempts that nobody has received yet.
     pub(super) unread: Unread,
-    /// Stopped runs whose end was not reported yet.
-    stopped: BTreeSet<RunId>,
     /// Attempts that were given up when another master took the worker, oldest first.
     retired: VecDeque<Attempt>,
     /// The size of `held` in an ALIVE, in bytes.
@@ -116,7 +107,6 @@ impl Jobs {
             calls: BTreeMap::new(),
             task: None,
             unread: Unread::default(),
-            stopped: BTreeSet::new(),
             retired: VecDeque::new(),
             listed: 0,
             next_run: 0,
@@ -125,72 +115,52 @@ impl Jobs {
 
     /// Takes an order that came on `link`. `closed`: why the worker takes no new jobs, if so.
     pub(super) fn take(&mut self, order: JobOrder, link: LinkId, closed: Option<&str>) -> Taken {
-        if order.call {
-            return self.take_call(order, link, closed);
-        }
-        match self.held.get(&order.attempt) {
+        let JobOrder { attempt, call, service, method, params, timeout, output, .. } = order;
+        match self.held.get(&attempt).filter(|_| !call) {
             Some(Held::Running(_)) => return Taken::Known,
             Some(Held::Done(status)) => return Taken::Say(status.clone()),
+            None if call && self.call_of(&attempt, link).is_some() => return Taken::Known,
             None => {}
         }
-        if self.retired.contains(&order.attempt) {
-            let why = "this attempt was given up when another master took the worker".to_owned();
-            return Taken::Say(Box::new(self.refusal(order.attempt, why)));
-        }
-        let bytes = order.attempt.job_id.as_str().len() + LISTED;
-        let full = if self.runs.len() >= self.slots as usize {
+        let bytes = attempt.job_id.as_str().len() + LISTED;
+        let refusal = if !call && self.retired.contains(&attempt) {
+            Some("this attempt was given up when another master took the worker".to_owned())
+        } else if let Some(why) = closed {
+            Some(why.to_owned())
+        } else if call {
+            (self.calls.len() >= MAX_CALLS).then(|| format!("{MAX_CALLS} calls run here already"))
+        } else if self.runs.len() >= self.slots as usize {
             Some(format!("all {} slots are busy", self.slots))
-        } else if self.listed + bytes > MAX_JOBS_BYTES {
-            Some(format!(
-                "{} results are not acknowledged; expected ACK of some first",
-                self.held.len() - self.runs.len()
-            ))
         } else {
-            None
+            let (is_full, done) = (self.listed + bytes > MAX_JOBS_BYTES, self.held.len() - self.runs.len());
+            is_full.then(|| format!("{done} results are not acknowledged; expected ACK of some first"))
         };
-        if let Some(why) = closed.map(str::to_owned).or(full) {
-            return Taken::Say(Box::new(self.refusal(order.attempt, why)));
+        if let Some(why) = refusal {
+            return Taken::Say(self.refusal(Some(attempt), &why));
         }
         let run = self.new_run();
-        self.listed += bytes;
-        self.held.insert(order.attempt.clone(), Held::Running(run));
-        self.runs.insert(run, order.attempt.clone());
-        Taken::Start(Box::new(Run {
-            run,
-            service: order.service,
-            method: order.method,
-            params: order.params,
-            timeout: order.timeout,
-            attempt: Some(order.attempt),
-            output: order.output,
-        }))
+        let attempt = if call {
+            self.calls.insert(run, Call { link, attempt: Some(attempt) });
+            None
+        } else {
+            self.listed += bytes;
+            self.held.insert(attempt.clone(), Held::Running(run));
+            self.runs.insert(run, attempt.clone());
+            Some(attempt)
+        };
+        Taken::Start(Box::new(Run { run, service, method, params, timeout, attempt, output }))
     }
 
-    fn take_call(&mut self, order: JobOrder, link: LinkId, closed: Option<&str>) -> Taken {
-        if self.calls.values().any(|call| call.link == link && call.attempt.as_ref() == Some(&order.attempt)) {
-            return Taken::Known;
-        }
-        let full = (self.calls.len() >= MAX_CALLS).then(|| format!("{MAX_CALLS} calls run here already"));
-        if let Some(why) = closed.map(str::to_owned).or(full) {
-            return Taken::Say(Box::new(self.refusal(order.attempt, why)));
-        }
-        let run = self.new_run();
-        self.calls.insert(run, Call { link, attempt: Some(order.attempt) });
-        Taken::Start(Box::new(Run {
-            run,
-            service: order.service,
-            method: order.method,
-            params: order.params,
-            timeout: order.timeout,
-            attempt: None,
-            output: order.output,
-        }))
+    /// The run of a call that came on this link.
+    fn call_of(&self, attempt: &Attempt, link: LinkId) -> Option<RunId> {
+        let call = self.calls.iter().find(|(_, call)| call.link == link && call.attempt.as_ref() == Some(attempt));
+        call.map(|(run, _)| *run)
     }
 
     /// Takes the task of a foreign master, which is a run of the service `query`. It replaces any earlier task.
     pub(super) fn take_task(&mut self, user: &Json) -> Run {
         let run = self.new_run();
-        self.task = Some(Task::Running(run));
+        self.task = Some(Held::Running(run));
         query(run, user)
     }
 
@@ -207,9 +177,6 @@ impl Jobs {
 
     /// Handles the end of a run.
     pub(super) fn finished(&mut self, run: RunId, outcome: Outcome) -> Ended {
-        if self.stopped.remove(&run) {
-            return Ended::Nothing;
-        }
         if let Some(attempt) = self.runs.remove(&run) {
             let status = Box::new(self.status(Some(attempt.clone()), outcome));
             self.held.insert(attempt, Held::Done(status.clone()));
@@ -218,8 +185,8 @@ impl Jobs {
         if let Some(Call { link, attempt }) = self.calls.remove(&run) {
             return Ended::Call(link, Box::new(self.status(attempt, outcome)));
         }
-        if self.task == Some(Task::Running(run)) {
-            self.task = Some(Task::Done(Box::new(self.status(None, outcome))));
+        if self.task == Some(Held::Running(run)) {
+            self.task = Some(Held::Done(Box::new(self.status(None, outcome))));
             return Ended::Task;
         }
         Ended::Nothing
@@ -250,22 +217,16 @@ impl Jobs {
     /// Forgets a call of this link, or else an attempt. Returns the run to stop, if it is running.
     #[must_use]
     pub(super) fn stop(&mut self, attempt: &Attempt, link: LinkId) -> Option<RunId> {
-        let call = self.calls.iter().find(|(_, call)| call.link == link && call.attempt.as_ref() == Some(attempt));
-        if let Some(run) = call.map(|(run, _)| *run) {
-            self.calls.remove(&run);
-            self.stopped.insert(run);
-            return Some(run);
-        }
-        self.drop_attempt(attempt)
+        let Some(run) = self.call_of(attempt, link) else { return self.drop_attempt(attempt) };
+        self.calls.remove(&run);
+        Some(run)
     }
 
     /// Forgets an attempt. Returns the run to stop, if it is running.
     #[must_use]
     pub(super) fn drop_attempt(&mut self, attempt: &Attempt) -> Option<RunId> {
-        let held = self.forget(attempt)?;
-        let Held::Running(run) = held else { return None };
+        let Held::Running(run) = self.forget(attempt)? else { return None };
         self.runs.remove(&run);
-        self.stopped.insert(run);
         Some(run)
     }
 
@@ -276,8 +237,7 @@ impl Jobs {
         let mut runs: Vec<RunId> = attempts.iter().filter_map(|attempt| self.drop_attempt(attempt)).collect();
         self.retired.extend(attempts);
         self.retired.drain(..self.retired.len().saturating_sub(MAX_RETIRED));
-        if let Some(Task::Running(run)) = self.task.take() {
-            self.stopped.insert(run);
+        if let Some(Held::Running(run)) = self.task.take() {
             runs.push(run);
         }
         runs
@@ -287,10 +247,7 @@ impl Jobs {
     #[must_use]
     pub(super) fn link_gone(&mut self, link: LinkId) -> Vec<RunId> {
         let runs: Vec<RunId> = self.calls.iter().filter(|(_, call)| call.link == link).map(|(run, _)| *run).collect();
-        for run in &runs {
-            self.calls.remove(run);
-            self.stopped.insert(*run);
-        }
+        self.calls.retain(|_, call| call.link != link);
         runs
     }
 
@@ -305,26 +262,25 @@ impl Jobs {
         self.held.values().filter_map(done).collect()
     }
 
-    pub(super) fn task(&self) -> Option<&Task> {
+    pub(super) fn task(&self) -> Option<&Held> {
         self.task.as_ref()
     }
 
     /// Forgets the foreign master's task if it has ended.
     pub(super) fn task_reported(&mut self) {
-        if let Some(Task::Done(_)) = self.task {
+        if let Some(Held::Done(_)) = self.task {
             self.task = None;
         }
     }
 
-    /// The status of a task that is given up unfinished.
-    pub(super) fn task_given_up(&self, why: &str) -> WorkerStatus {
-        let outcome = Outcome::Failed { detail: why.to_owned(), result: None, retry: true };
-        self.status(None, outcome)
+    /// The status of work that is refused or given up, and may be tried again. A task has no `attempt`.
+    pub(super) fn refusal(&self, attempt: Option<Attempt>, why: &str) -> Box<WorkerStatus> {
+        Box::new(self.status(attempt, Outcome::Failed { detail: why.to_owned(), result: None, retry: true }))
     }
 
     /// How many attempts, calls and tasks are running.
     pub(super) fn running(&self) -> usize {
-        self.runs.len() + self.calls.len() + usize::from(matches!(self.task, Some(Task::Running(_))))
+        self.runs.len() + self.calls.len() + usize::from(matches!(self.task, Some(Held::Running(_))))
     }
 
     /// Whether nothing is running and every result is acknowledged.
@@ -345,10 +301,9 @@ impl Jobs {
         for (run, attempt) in &self.runs {
             assert_eq!(self.held.get(attempt), Some(&Held::Running(*run)));
         }
-        let task = if let Some(Task::Running(run)) = &self.task { Some(run) } else { None };
-        let live = self.runs.keys().chain(self.calls.keys()).chain(task);
-        assert!(live.clone().all(|run| run.0 < self.next_run * 2 && run.0 % 2 == 0), "runs of a worker are even");
-        assert!(live.clone().all(|run| !self.stopped.contains(run)), "a stopped run is still expected");
+        let task = if let Some(Held::Running(run)) = &self.task { Some(run) } else { None };
+        let mut live = self.runs.keys().chain(self.calls.keys()).chain(task);
+        assert!(live.all(|run| run.0 < self.next_run * 2 && run.0 % 2 == 0), "runs of a worker are even");
         let listed: usize = self.held.keys().map(|attempt| attempt.job_id.as_str().len() + LISTED).sum();
         assert_eq!(listed, self.listed);
         assert!(self.unread.attempts().all(|attempt| self.held.contains_key(attempt)));
@@ -368,11 +323,6 @@ impl Jobs {
         let run = RunId(self.next_run * 2);
         self.next_run += 1;
         run
-    }
-
-    fn refusal(&self, attempt: Attempt, detail: String) -> WorkerStatus {
-        let worker = Some(self.me.clone());
-        WorkerStatus { worker, attempt: Some(attempt), ok: false, result: None, detail: Some(detail), retry: true }
     }
 
     /// The status for an outcome. A result that is too long becomes a failure without a retry, because a retry would

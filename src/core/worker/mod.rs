@@ -16,8 +16,6 @@
 //! stopped when another master takes the worker, because a worker never works for two masters. The node sends the
 //! heartbeats: the worker names the master to watch by [`Notice::Watch`], and the node reports how it does.
 
-use std::fmt;
-
 use super::{LinkId, Run};
 use crate::wire::Address;
 
@@ -96,11 +94,5 @@ impl Phase {
             Phase::Draining => "draining",
             Phase::Gone => "gone",
         }
-    }
-}
-
-impl fmt::Display for Phase {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }

@@ -214,7 +214,7 @@ impl World {
         let worker = &mut self.worker;
         worker.rng = Rng::new(0);
         worker.next_link = 0;
-        worker.explain(String::new());
+        worker.reason = String::new();
         if let Source::List(Masters { rounds, .. }) = &mut worker.source {
             *rounds = 0;
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::assignment::Assignment;
 use super::discovery::{Discovery, Step};
-use super::jobs::{Ended, Jobs, Task};
+use super::jobs::{Ended, Held, Jobs};
 use super::masters::{Masters, Next, ROUND_FIRST, backoff};
 use super::session::Stage;
 use super::{Effect, Notice, Phase, Standing};
@@ -135,7 +135,6 @@ pub(super) enum Line {
 pub(in crate::core) struct Worker {
     pub(super) me: ServerId,
     pub(super) name: String,
-    pub(super) slots: u32,
     grace: Duration,
     pub(super) interval: Duration,
     timeout: Duration,
@@ -152,7 +151,7 @@ pub(in crate::core) struct Worker {
     pub(super) listens: Option<Address>,
     /// The worker drains, until this time at most.
     pub(super) draining: Option<Time>,
-    reason: String,
+    pub(super) reason: String,
     pub(super) rng: Rng,
     pub(super) next_link: u64,
     pub(super) out: Outbox<Notice>,
@@ -178,7 +177,6 @@ impl Worker {
             jobs: Jobs::new(server_id.clone(), config.slots),
             me: server_id,
             name,
-            slots: config.slots,
             grace: config.grace,
             interval,
             timeout,
@@ -224,10 +222,7 @@ impl Worker {
 
     /// The chosen master, and the session link to it if one is open.
     pub(in crate::core) fn master(&self) -> Option<(&Address, Option<LinkId>)> {
-        match &self.place {
-            Place::Tied(tie) => Some((&tie.address, tie.link())),
-            _ => None,
-        }
+        self.tied().map(|tie| (&tie.address, tie.link()))
     }
 
     /// A session link is open.
@@ -257,13 +252,12 @@ impl Worker {
 
     /// A session link is closed.
     pub(in crate::core) fn closed(&mut self, link: LinkId, reason: &str, now: Time) {
-        let steady = |since: Time| now.since(since) >= STEADY;
         let Some(tie) = self.tie_of(link) else { return };
         let line = std::mem::replace(&mut tie.line, Line::Down { due: Time::FAR });
         // Pushed tasks count as lost with their link: the master gives them to another worker.
         tie.pushed.clear();
         if let Line::Up { since, stage, .. } = line {
-            if steady(since) {
+            if now.since(since) >= STEADY {
                 tie.drops = 0;
             }
             let (joined, spare) = (tie.joined, std::mem::take(&mut tie.spare));
@@ -286,10 +280,7 @@ impl Worker {
 
     /// Whether this is the session link, open or not yet.
     pub(in crate::core) fn is_session(&self, link: LinkId) -> bool {
-        match &self.place {
-            Place::Tied(tie) => tie.link() == Some(link),
-            _ => false,
-        }
+        self.tied().and_then(Tie::link) == Some(link)
     }
 
     /// Handles a datagram. Only answers to a running discovery matter.
@@ -351,7 +342,7 @@ impl Worker {
 
     /// The master at this address has not answered heartbeats for the timeout.
     pub(in crate::core) fn master_timeout(&mut self, address: &Address, now: Time) {
-        let native = matches!(self.owner, Some(Owner::Native(_)));
+        let native = self.native_owner().is_some();
         if let Some(tie) = self.tie().filter(|tie| tie.address == *address && tie.watched) {
             // Foreign masters may not answer heartbeats on the port for workers, so silence alone means nothing.
             if native || tie.beats.is_some() {
@@ -389,30 +380,30 @@ impl Worker {
 
     /// The worker's state, for display.
     pub(in crate::core) fn state(&self) -> Standing {
-        let (phase, master) = match &self.place {
-            Place::Gone => (Phase::Gone, None),
-            Place::Seeking => (Phase::Discovering, None),
-            Place::Nowhere { .. } => (Phase::Pausing, None),
-            Place::Tied(tie) => {
-                let up = matches!(tie.line, Line::Up { .. });
-                let phase = match (tie.joined, up || tie.away.is_none()) {
-                    (true, true) => Phase::Serving,
-                    (true, false) => Phase::Away,
-                    (false, _) => Phase::Connecting,
-                };
-                (phase, Some(tie.address.clone()))
-            }
+        let phase = match &self.place {
+            Place::Gone => Phase::Gone,
+            _ if self.draining.is_some() => Phase::Draining,
+            Place::Seeking => Phase::Discovering,
+            Place::Nowhere { .. } => Phase::Pausing,
+            Place::Tied(tie) if !tie.joined => Phase::Connecting,
+            Place::Tied(tie) if matches!(tie.line, Line::Up { .. }) || tie.away.is_none() => Phase::Serving,
+            Place::Tied(_) => Phase::Away,
         };
-        let draining = self.draining.is_some() && phase != Phase::Gone;
-        let phase = if draining { Phase::Draining } else { phase };
+        let master = self.tied().map(|tie| tie.address.clone());
         Standing { phase, master, running: self.jobs.running(), reason: self.reason.clone() }
     }
 
+    /// The id of the owner, if it is native.
+    pub(super) fn native_owner(&self) -> Option<&ServerId> {
+        if let Some(Owner::Native(id)) = &self.owner { Some(id) } else { None }
+    }
+
+    pub(super) fn tied(&self) -> Option<&Tie> {
+        if let Place::Tied(tie) = &self.place { Some(tie) } else { None }
+    }
+
     pub(super) fn tie(&mut self) -> Option<&mut Tie> {
-        match &mut self.place {
-            Place::Tied(tie) => Some(tie),
-            _ => None,
-        }
+        if let Place::Tied(tie) = &mut self.place { Some(tie) } else { None }
     }
 
     fn tie_of(&mut self, link: LinkId) -> Option<&mut Tie> {
@@ -432,7 +423,7 @@ impl Worker {
     /// How long a master may be silent before the worker tries another. A worker that holds jobs waits at least as long
     /// as its master lets it resume them. Otherwise the jobs would be stopped here and run again there.
     fn stays(&self) -> Duration {
-        let holds = self.jobs.holds_attempts() && matches!(self.owner, Some(Owner::Native(_)));
+        let holds = self.jobs.holds_attempts() && self.native_owner().is_some();
         if holds { lost_after(self.timeout.max(self.patience)) } else { self.timeout }
     }
 
@@ -562,7 +553,6 @@ impl Worker {
         }
         let waited = Seconds(now.since(tie.said.take().unwrap_or(now)));
         tie.unanswered = tie.unanswered.saturating_add(1);
-        tie.line = Line::Down { due: Time::FAR };
         let first = tie.away.is_none();
         self.hang_up_calls(link);
         self.out.push(Effect::Close { link });
@@ -596,7 +586,7 @@ impl Worker {
     }
 
     /// Releases a master: closes its link, stops its calls, and ends the heartbeats.
-    pub(super) fn untie(&mut self, tie: Tie, kind: EventKind, detail: String) {
+    fn untie(&mut self, tie: Tie, kind: EventKind, detail: String) {
         if let Some(link) = tie.link() {
             self.hang_up_calls(link);
             self.out.push(Effect::Close { link });
@@ -605,7 +595,7 @@ impl Worker {
             self.out.notice(Notice::Unwatch(tie.address.clone()));
         }
         if tie.joined {
-            let server_id = if let Some(Owner::Native(id)) = &self.owner { Some(id.clone()) } else { None };
+            let server_id = self.native_owner().cloned();
             self.out.push(Effect::Event { kind, server_id, address: Some(tie.address), detail });
         }
     }
@@ -619,23 +609,24 @@ impl Worker {
 
     /// Ends the draining: stops what still runs, and says goodbye.
     fn leave(&mut self, why: &str) {
-        let place = std::mem::replace(&mut self.place, Place::Gone);
-        let tie = if let Place::Tied(tie) = place { Some(*tie) } else { None };
-        if let Some(Line::Up { link, stage, .. }) = tie.as_ref().map(|tie| tie.line.clone()) {
-            if matches!(stage, Stage::Native { .. }) {
-                self.send(link, Body::Leave { server_id: self.me.clone() });
-            } else if matches!((&stage, self.jobs.task()), (Stage::Working, Some(Task::Running(_)))) {
-                let status = self.jobs.task_given_up("the worker stops");
-                self.send(link, Body::WorkerStatus(Box::new(status)));
-            }
+        if let (Some((link, Stage::Working)), Some(Held::Running(_))) = (self.session(), self.jobs.task()) {
+            self.send(link, Body::WorkerStatus(self.jobs.refusal(None, "the worker stops")));
         }
-        if let Some(tie) = tie {
-            self.untie(tie, EventKind::WorkerLeft, "this worker stops".to_owned());
-        }
-        self.stop_all();
+        self.say_goodbye(Place::Gone, "this worker stops".to_owned());
         self.out.log(LogLevel::Info, format!("drained: {why}"));
         self.reason = format!("it has drained: {why}");
         self.out.notice(Notice::Drained);
+    }
+
+    /// Leaves the chosen master for `next`, and stops what still runs. A native master is told.
+    pub(super) fn say_goodbye(&mut self, next: Place, detail: String) {
+        if let Some(link) = self.native_link() {
+            self.send(link, Body::Leave { server_id: self.me.clone() });
+        }
+        if let Place::Tied(tie) = std::mem::replace(&mut self.place, next) {
+            self.untie(*tie, EventKind::WorkerLeft, detail);
+        }
+        self.stop_all();
     }
 
     /// Stops and forgets everything that the owner gave.
@@ -650,10 +641,6 @@ impl Worker {
             self.out.notice(Notice::TaskReported(link));
         }
         self.out.send(link, Message::plain(body));
-    }
-
-    pub(super) fn explain(&mut self, reason: String) {
-        self.reason = reason;
     }
 }
 
@@ -735,7 +722,7 @@ impl Machine for Worker {
     fn check_invariants(&self) {
         self.jobs.check_invariants();
         if self.jobs.holds_attempts() {
-            assert!(matches!(self.owner, Some(Owner::Native(_))), "only native masters give attempts");
+            assert!(self.native_owner().is_some(), "only native masters give attempts");
             assert!(self.jobs.task().is_none(), "never the work of two masters");
         }
         if self.jobs.task().is_some() {

@@ -19,7 +19,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::jobs::{Taken, Task};
+use super::jobs::{Held, Taken};
 use super::phases::{Line, Owner, Place, Source, Worker};
 use super::{Effect, Notice};
 use crate::core::machine::Machine;
@@ -56,7 +56,7 @@ const MAX_SERVICES_BYTES: usize = 16 * 1024;
 const FIRST_SERVICES_BYTES: usize = 520;
 
 /// What a session waits for.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Stage {
     /// Nothing was sent yet. This state never lasts.
     Fresh,
@@ -113,7 +113,7 @@ impl Worker {
     /// Handles a message. Returns false, without any change, if the message is not for a session or did not come on the
     /// session link.
     pub(in crate::core) fn message(&mut self, link: LinkId, id: Option<RequestId>, body: Body, now: Time) -> bool {
-        if !self.is_up(link) {
+        if self.session().is_none_or(|(session, _)| session != link) {
             return false;
         }
         let native = self.native_link().is_some();
@@ -172,7 +172,7 @@ impl Worker {
             }
             Body::ElectionAccepted { master } => {
                 self.heard(now);
-                if let Some(Stage::Electing { .. }) = self.stage() {
+                if let Some((_, Stage::Electing { .. })) = self.session() {
                     let text = format!("{} accepted its election", quote(&master, MAX_NAME_BYTES));
                     self.out.log(LogLevel::Info, text);
                     self.begin_cycle(link, now);
@@ -209,8 +209,8 @@ impl Worker {
             return;
         }
         match self.jobs.task() {
-            Some(Task::Done(_)) if here => self.report(link, now),
-            Some(Task::Running(_)) if here => self.turn(Stage::Working),
+            Some(Held::Done(_)) if here => self.report(link, now),
+            Some(Held::Running(_)) if here => self.turn(Stage::Working),
             _ if ask_task => self.request(link, true, now),
             _ => self.say_alive(link, now),
         }
@@ -224,19 +224,14 @@ impl Worker {
             Some(Owner::Native(_)) if joined => Some(MAX_SERVICES_BYTES),
             _ => Some(FIRST_SERVICES_BYTES),
         };
-        let alive = self.alive(room);
-        let told = if let Body::WorkerAlive(alive) = &alive {
-            alive.native.as_ref().map(|one| one.services.len())
-        } else {
-            None
-        };
-        let all = self.services.len();
+        let services = room.map(|room| fitting(&self.services, room));
+        let abridged = services.as_ref().is_some_and(|told| told.len() < self.services.len());
         if let Some(tie) = self.tie() {
-            tie.abridged = told.is_some_and(|told| told < all);
+            tie.abridged = abridged;
             // Answers to an ALIVE on another link will not come any more.
             tie.said = None;
         }
-        self.send_alive(link, alive, now);
+        self.send_alive(link, services, now);
         let wait = if self.is_native_owner() { self.answer_due() } else { ANSWER };
         self.turn(Stage::Asked { until: now + wait });
     }
@@ -245,7 +240,10 @@ impl Worker {
     /// Returns false if the worker need not register, or has done so.
     fn register(&mut self, link: LinkId, now: Time) -> bool {
         let Place::Tied(tie) = &self.place else { return false };
-        let Some((home, owner)) = self.assignment.registration_at(&tie.address) else { return false };
+        if !self.assignment.loan.as_ref().is_some_and(|loan| loan.at == tie.address && loan.registers) {
+            return false;
+        }
+        let (home, owner) = (self.assignment.home.clone(), self.assignment.owner_said_at(&tie.address));
         let (worker, listens) = (self.me.clone(), self.listens.clone());
         // All kinds of masters are understood, but one that is asked for an ACK answers sooner.
         let wants_ack = owner.is_some() || listens.is_some();
@@ -280,7 +278,7 @@ impl Worker {
 
     /// Sends the STATUS of the task that is done.
     fn report(&mut self, link: LinkId, now: Time) {
-        let Some(Task::Done(status)) = self.jobs.task() else { return };
+        let Some(Held::Done(status)) = self.jobs.task() else { return };
         let status = status.clone();
         self.send(link, Body::WorkerStatus(status));
         let more = self.tie().is_some_and(|tie| !tie.pushed.is_empty());
@@ -290,13 +288,12 @@ impl Worker {
     /// Sends ALIVE to a native master, with the held attempts and the services.
     pub(super) fn refresh(&mut self, now: Time) {
         let Some(link) = self.native_link() else { return };
-        let alive = self.alive(Some(MAX_SERVICES_BYTES));
         if let Some(tie) = self.tie() {
             tie.abridged = false;
         }
-        self.send_alive(link, alive, now);
-        let late = match self.stage() {
-            Some(Stage::Native { asked: Some(late), .. }) => *late,
+        self.send_alive(link, Some(fitting(&self.services, MAX_SERVICES_BYTES)), now);
+        let late = match self.session() {
+            Some((_, Stage::Native { asked: Some(late), .. })) => late,
             _ => now + self.answer_due(),
         };
         self.turn(Stage::Native { refresh: self.next_refresh(now), asked: Some(late) });
@@ -307,37 +304,31 @@ impl Worker {
         now + refresh_within(self.patience, self.assignment.rest_of_lease(now))
     }
 
-    /// An ALIVE to a native master has an `ID`, so that its answer need not wait for results that are still being
-    /// recorded.
-    fn send_alive(&mut self, link: LinkId, body: Body, now: Time) {
+    /// Sends ALIVE. Without `services`, it has none of the fields for native masters.
+    fn send_alive(&mut self, link: LinkId, services: Option<Vec<ServiceOffer>>, now: Time) {
+        // With an `ID`, the answer of a native master need not wait for results that are still being recorded.
         let id = if self.is_native_owner() { RequestId::new("alive") } else { None };
         if let Some(tie) = self.tie() {
             tie.said.get_or_insert(now);
         }
-        self.out.send(link, Message { id, body });
+        let here = self.tied().map(|tie| &tie.address);
+        let native = services.map(|services| NativeWorker {
+            name: self.name.clone(),
+            slots: if self.takes_nothing() { 0 } else { self.jobs.slots },
+            services,
+            jobs: self.jobs.attempts(),
+            epoch: self.assignment.epoch,
+            loan_id: here.and_then(|here| self.assignment.loan_at(here)),
+        });
+        let owner = here.and_then(|here| self.assignment.owner_said_at(here));
+        let listens = self.listens.clone().filter(|_| self.native_owner().is_none()).map(Into::into);
+        let alive = WorkerAlive { worker: self.me.clone(), owner, listens, native: native.map(Box::new) };
+        self.out.send(link, Message { id, body: Body::WorkerAlive(Box::new(alive)) });
     }
 
     /// How long the native owner has to answer.
     fn answer_due(&mut self) -> Duration {
         self.tie().map_or(ANSWER, |tie| tie.patience())
-    }
-
-    /// Builds an ALIVE. `room`: the bytes for services. `None`: without the fields for native masters.
-    fn alive(&self, room: Option<usize>) -> Body {
-        let here = if let Place::Tied(tie) = &self.place { Some(&tie.address) } else { None };
-        let native = room.map(|room| {
-            Box::new(NativeWorker {
-                name: self.name.clone(),
-                slots: if self.takes_nothing() { 0 } else { self.slots },
-                services: fitting(&self.services, room),
-                jobs: self.jobs.attempts(),
-                epoch: self.assignment.epoch,
-                loan_id: here.and_then(|here| self.assignment.loan_at(here)),
-            })
-        });
-        let owner = here.and_then(|here| self.assignment.owner_said_at(here));
-        let listens = self.listens.clone().filter(|_| !matches!(self.owner, Some(Owner::Native(_)))).map(Into::into);
-        Body::WorkerAlive(Box::new(WorkerAlive { worker: self.me.clone(), owner, listens, native }))
     }
 
     /// Does what is due for the session.
@@ -394,7 +385,7 @@ impl Worker {
             | Stage::Native { .. }
             | Stage::Listening { .. } => {
                 self.redial_later(now, now);
-                self.explain(format!("the link to its master dropped: {reason}"));
+                self.reason = format!("the link to its master dropped: {reason}");
             }
         }
     }
@@ -418,8 +409,7 @@ impl Worker {
         let said = self.tie().and_then(|tie| tie.said).unwrap_or(now);
         self.assignment.has_registered();
         // A borrower's failover list does not say where to go when the owner is gone.
-        let lent =
-            self.tie().map(|tie| tie.address.clone()).is_some_and(|address| self.assignment.is_lent_to(&address));
+        let lent = self.tied().is_some_and(|tie| self.assignment.is_lent_to(&tie.address));
         let failover = Some(&welcome.failover[..]).filter(|_| !lent);
         self.join(Owner::Native(welcome.server_id.clone()), Some(&name), failover);
         let was_to_go = self.assignment.moving.is_some();
@@ -434,9 +424,9 @@ impl Worker {
             }
         }
         let next = self.next_refresh(now);
-        let refresh = match self.stage() {
+        let refresh = match self.session() {
             // The lease may be shorter than when ALIVE was last sent.
-            Some(Stage::Native { refresh, .. }) => next.min(*refresh),
+            Some((_, Stage::Native { refresh, .. })) => next.min(refresh),
             _ => next,
         };
         self.turn(Stage::Native { refresh, asked: None });
@@ -478,34 +468,26 @@ impl Worker {
 
     /// Handles a message from a foreign master.
     fn foreign(&mut self, link: LinkId, said: Said, now: Time) {
-        let Some((_, stage)) = self.session() else { return };
-        if let Stage::Native { .. } = stage {
-            if let Said::Query(_) | Said::NoTask = said {
-                self.out.log(LogLevel::Debug, "QUERY or NO_TASK from a native master is ignored".to_owned());
+        let Some((_, mut stage)) = self.session() else { return };
+        match (stage, &said) {
+            (Stage::Native { .. }, Said::Query(_) | Said::NoTask) => {
+                return self.out.log(LogLevel::Debug, "QUERY or NO_TASK from a native master is ignored".to_owned());
             }
-            return;
-        }
-        let stage = match (stage, &said) {
+            (Stage::Native { .. }, _) => return,
             (Stage::Registering { .. }, Said::Ack | Said::Refused) => return self.registered(link, now),
             // A master that pushes keeps its connection, and will answer the registration soon.
             (Stage::Registering { .. }, Said::KeepAlive) => return,
             // Treat it like an answer to ALIVE.
             (Stage::Registering { until }, Said::Query(_) | Said::NoTask) => {
                 self.assignment.has_registered();
-                let asked = Stage::Asked { until };
-                self.turn(asked.clone());
-                asked
+                stage = Stage::Asked { until };
+                self.turn(stage);
             }
-            (stage, _) => stage,
-        };
-        if let Stage::Electing { .. } = stage {
-            match said {
-                Said::Query(_) => {}
-                // This does not answer the election.
-                Said::KeepAlive => return,
-                // Any other message counts as the answer to the election.
-                Said::NoTask | Said::Ack | Said::Refused => return self.begin_cycle(link, now),
-            }
+            // This does not answer the election.
+            (Stage::Electing { .. }, Said::KeepAlive) => return,
+            // Any other message but a task counts as the answer to the election.
+            (Stage::Electing { .. }, Said::NoTask | Said::Ack | Said::Refused) => return self.begin_cycle(link, now),
+            _ => {}
         }
         self.join_foreign();
         // Many masters close each link after one answer. Those links do not count as dropped.
@@ -516,16 +498,12 @@ impl Worker {
             (_, Said::Query(_)) if self.takes_nothing() => {
                 self.out.log(LogLevel::Info, "QUERY is ignored: this worker is draining or about to leave".to_owned());
             }
-            (_, Said::Query(user)) if matches!(self.jobs.task(), Some(Task::Running(_))) => {
+            (_, Said::Query(user)) if matches!(self.jobs.task(), Some(Held::Running(_))) => {
                 self.put_behind(user);
                 self.turn(Stage::Working);
             }
-            (Stage::Reported { .. }, Said::Query(user)) => {
-                self.put_behind(user);
-                self.reported();
-            }
             (_, Said::Query(user)) => {
-                if let Some(Task::Done(_)) = self.jobs.task() {
+                if matches!(self.jobs.task(), Some(Held::Done(_))) && !matches!(stage, Stage::Reported { .. }) {
                     return self.report(link, now);
                 }
                 self.put_behind(user);
@@ -555,7 +533,7 @@ impl Worker {
                 if joined && error.retry {
                     self.out.push(Effect::Close { link });
                     self.redial_later(now, now);
-                    self.explain(format!("its master answered ALIVE with {code}: {detail}"));
+                    self.reason = format!("its master answered ALIVE with {code}: {detail}");
                 } else {
                     self.give_up(&format!("answered ALIVE with {code}: {detail}"), now);
                 }
@@ -597,16 +575,9 @@ impl Worker {
         match (self.reported(), rests) {
             (true, _) => {}
             (false, true) => self.rest(now),
-            (false, false) => self.ask_again(link, now),
-        }
-    }
-
-    /// Sends the next ALIVE at once after a task. A worker that drains or is about to leave does not ask for more.
-    fn ask_again(&mut self, link: LinkId, now: Time) {
-        if self.takes_nothing() {
-            self.turn(Stage::Listening { until: Time::FAR });
-        } else {
-            self.say_alive(link, now);
+            // A worker that drains or is about to leave does not ask for more.
+            (false, false) if self.takes_nothing() => self.turn(Stage::Listening { until: Time::FAR }),
+            (false, false) => self.say_alive(link, now),
         }
     }
 
@@ -620,7 +591,7 @@ impl Worker {
     /// something recently.
     fn may_only_push(&mut self, now: Time) -> Option<Time> {
         let single = matches!(&self.source, Source::List(masters) if masters.is_single());
-        let (foreign, native) = (self.is_foreign_owner(), matches!(self.owner, Some(Owner::Native(_))));
+        let (foreign, native) = (self.is_foreign_owner(), self.native_owner().is_some());
         let tie = self.tie()?;
         let here = tie.joined && foreign;
         if tie.beats == Some(true) && (here || (single && !native)) {
@@ -632,19 +603,14 @@ impl Worker {
     /// Takes a task that a foreign master at `address` gives after its answer to a heartbeat, on that link. The STATUS
     /// is sent there. Returns false if the task is not taken and no STATUS will follow.
     pub(in crate::core) fn task_after_heartbeat(&mut self, link: LinkId, address: &Address, user: &Json) -> bool {
-        let known =
-            self.tie().is_some_and(|tie| tie.address == *address) && !matches!(self.owner, Some(Owner::Native(_)));
-        if !known {
+        if self.tied().is_none_or(|tie| tie.address != *address) || self.native_owner().is_some() {
             return false;
         }
         let run = if self.takes_nothing() { None } else { self.jobs.take_task_on(link, user) };
         match run {
             Some(run) => self.out.notice(Notice::Start(Box::new(run))),
             // The master may give the task to another worker.
-            None => {
-                let status = self.jobs.task_given_up("the worker takes no jobs now");
-                self.send(link, Body::WorkerStatus(Box::new(status)));
-            }
+            None => self.send(link, Body::WorkerStatus(self.jobs.refusal(None, "the worker takes no jobs now"))),
         }
         true
     }
@@ -686,7 +652,7 @@ impl Worker {
             };
             let name = name.map(|name| format!("{name}, ")).unwrap_or_default();
             let detail = format!("works for {name}a {form} master at {address}");
-            self.explain(format!("it {detail}"));
+            self.reason = format!("it {detail}");
             self.out.push(Effect::Event { kind: EventKind::WorkerJoined, server_id, address: Some(address), detail });
         }
     }
@@ -707,37 +673,12 @@ impl Worker {
 
     /// The session link, if the master on it is native.
     pub(super) fn native_link(&self) -> Option<LinkId> {
-        match &self.place {
-            Place::Tied(tie) => match tie.line {
-                Line::Up { link, stage: Stage::Native { .. }, .. } => Some(link),
-                _ => None,
-            },
-            _ => None,
-        }
+        if let (link, Stage::Native { .. }) = self.session()? { Some(link) } else { None }
     }
 
-    fn is_up(&self, link: LinkId) -> bool {
-        matches!(&self.place, Place::Tied(tie) if matches!(tie.line, Line::Up { link: one, .. } if one == link))
-    }
-
-    fn session(&self) -> Option<(LinkId, Stage)> {
-        match &self.place {
-            Place::Tied(tie) => match &tie.line {
-                Line::Up { link, stage, .. } => Some((*link, stage.clone())),
-                _ => None,
-            },
-            _ => None,
-        }
-    }
-
-    fn stage(&self) -> Option<&Stage> {
-        match &self.place {
-            Place::Tied(tie) => match &tie.line {
-                Line::Up { stage, .. } => Some(stage),
-                _ => None,
-            },
-            _ => None,
-        }
+    /// The session link and its stage, if it is open.
+    pub(super) fn session(&self) -> Option<(LinkId, Stage)> {
+        if let Line::Up { link, stage, .. } = self.tied()?.line { Some((link, stage)) } else { None }
     }
 
     fn turn(&mut self, next: Stage) {
