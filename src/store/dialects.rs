@@ -54,10 +54,7 @@ pub(super) fn snapshot(memory: &DialectMemory) -> Snapshot {
 
 /// Stores a snapshot.
 pub(super) fn write(dir: &Path, dialects: &Snapshot) -> io::Result<()> {
-    let content = DialectsFile { format: FORMAT, dialects: dialects.clone() };
-    let mut text = serde_json::to_vec(&content).map_err(io::Error::other)?;
-    text.push(b'\n');
-    disk::replace(dir, DIALECTS, &text)
+    disk::replace_json(dir, DIALECTS, &DialectsFile { format: FORMAT, dialects: dialects.clone() })
 }
 
 fn parse(text: &[u8]) -> Result<DialectMemory, String> {

@@ -9,7 +9,7 @@ use std::path::Path;
 ///
 /// After an error the old file is unchanged. A temporary file may remain; the next call overwrites it. Only one
 /// caller at a time may replace a given name; the lock on the directory ensures that.
-pub(super) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = dir.join(format!(".{name}.tmp"));
     let mut file = File::create(&temporary)?;
     file.write_all(bytes)?;
@@ -17,6 +17,19 @@ pub(super) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     drop(file);
     fs::rename(&temporary, dir.join(name))?;
     sync_dir(dir)
+}
+
+/// Like [`replace`], with one line of JSON.
+pub(super) fn replace_json(dir: &Path, name: &str, content: &impl serde::Serialize) -> io::Result<()> {
+    replace(dir, name, (serde_json::to_string(content)? + "\n").as_bytes())
+}
+
+/// The result of an operation on a file; `None` if the file does not exist.
+pub(super) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 /// Makes renames in `dir` durable.

@@ -1,7 +1,6 @@
 //! The permanent id of a node: `identity.json`, written once.
 
 use std::fs;
-use std::io;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -32,21 +31,15 @@ impl StateDir {
     /// in every peer's registry.
     pub fn identity(&self) -> Result<Option<ServerId>, StateError> {
         let file = self.path().join(IDENTITY);
-        let text = match fs::read(&file) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(io_error("read", &file)(error)),
-        };
+        let Some(text) = disk::if_found(fs::read(&file)).map_err(io_error("read", &file))? else { return Ok(None) };
         parse(&text).map(Some).map_err(|what| StateError::Damaged { file, what })
     }
 
     /// Creates a new id, a UUID v4, and stores it durably.
     pub fn create_identity(&self) -> Result<ServerId, StateError> {
-        let server_id = new_server_id();
+        let server_id = StateDir::ephemeral_identity();
         let content = IdentityFile { format: FORMAT, server_id: server_id.as_str().to_owned() };
-        let mut text = serde_json::to_vec(&content).expect("a number and a string are always JSON");
-        text.push(b'\n');
-        disk::replace(self.path(), IDENTITY, &text).map_err(io_error("write", &self.path().join(IDENTITY)))?;
+        disk::replace_json(self.path(), IDENTITY, &content).map_err(io_error("write", &self.path().join(IDENTITY)))?;
         Ok(server_id)
     }
 
@@ -54,31 +47,17 @@ impl StateDir {
     pub fn discard(&self) -> Result<(), StateError> {
         // Remove the logs before the id: a node with a new id refuses logs of the old one.
         for log in [group::GROUP, jobs::JOBS].map(|name| self.path().join(name)) {
-            match fs::remove_dir_all(&log) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error("remove", &log)(error)),
-                _ => {}
-            }
+            disk::if_found(fs::remove_dir_all(&log)).map_err(io_error("remove", &log))?;
         }
-        for name in FILES {
-            let file = self.path().join(name);
-            match fs::remove_file(&file) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error("remove", &file)(error)),
-                _ => {}
-            }
+        for file in FILES.map(|name| self.path().join(name)) {
+            disk::if_found(fs::remove_file(&file)).map_err(io_error("remove", &file))?;
         }
         disk::sync_dir(self.path()).map_err(io_error("sync", self.path()))
     }
-}
 
-/// A new id that is not stored.
-pub(super) fn new_server_id() -> ServerId {
-    ServerId::new(Uuid::new_v4().to_string()).expect("a uuid is 36 printable characters")
-}
-
-impl StateDir {
     /// A new id for a node that stores nothing (`--ephemeral`).
     pub fn ephemeral_identity() -> ServerId {
-        new_server_id()
+        ServerId::new(Uuid::new_v4().to_string()).expect("a uuid is 36 printable characters")
     }
 }
 

@@ -10,6 +10,7 @@
 //! change with each container and each DHCP lease. They are part of the name because release 0.1 looks only for the
 //! full name.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -77,13 +78,8 @@ fn found(base: &Path, fits: impl Fn(&str) -> bool) -> Vec<PathBuf> {
         .filter(|path| holds_state(path))
         .collect();
     paths.sort();
-    let mut seen = Vec::new();
-    paths.retain(|path| {
-        let real = path.canonicalize().unwrap_or_else(|_| path.clone());
-        let is_new = !seen.contains(&real);
-        seen.push(real);
-        is_new
-    });
+    let mut seen = BTreeSet::new();
+    paths.retain(|path| seen.insert(path.canonicalize().unwrap_or_else(|_| path.clone())));
     paths
 }
 

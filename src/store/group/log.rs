@@ -149,10 +149,4 @@ impl<D: Disk> Log<D> {
         self.pending.clear();
         Ok(())
     }
-
-    /// The group with all writes taken so far.
-    #[cfg(test)]
-    pub(super) fn state(&self) -> &StoredGroup {
-        &self.state
-    }
 }

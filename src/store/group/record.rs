@@ -144,10 +144,7 @@ pub(super) fn read(text: &str) -> Result<Line, String> {
                 Line::Write(GroupWrite::Belong { state_id, membership })
             }
             "VOTE" => {
-                let vote = match object.value("VOTED_FOR") {
-                    None => None,
-                    Some(_) => Some(RaftId(object.number("VOTED_FOR")?)),
-                };
+                let vote = object.value("VOTED_FOR").map(|_| object.number("VOTED_FOR").map(RaftId)).transpose()?;
                 Line::Write(GroupWrite::Vote { term: object.number("TERM")?, vote, commit: object.number("COMMIT")? })
             }
             "SNAPSHOT" => {

@@ -2,7 +2,6 @@
 //! repeat.
 
 use std::fs;
-use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -25,11 +24,7 @@ struct BootFile {
 /// How often the master was started before; `None` if no start was counted here.
 pub(super) fn read(dir: &Path) -> Result<Option<u32>, StateError> {
     let file = dir.join(BOOT);
-    let text = match fs::read(&file) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(io_error("read", &file)(error)),
-    };
+    let Some(text) = disk::if_found(fs::read(&file)).map_err(io_error("read", &file))? else { return Ok(None) };
     let what = match serde_json::from_slice::<BootFile>(&text) {
         Ok(content) if content.format == FORMAT && content.boot > 0 => return Ok(Some(content.boot)),
         Ok(content) if content.format == FORMAT => "boot is 0; expected 1 or more".to_owned(),
@@ -41,9 +36,7 @@ pub(super) fn read(dir: &Path) -> Result<Option<u32>, StateError> {
 
 /// Stores the count durably.
 pub(super) fn write(dir: &Path, boot: u32) -> Result<(), StateError> {
-    let mut text = serde_json::to_vec(&BootFile { format: FORMAT, boot }).expect("two numbers are always JSON");
-    text.push(b'\n');
-    disk::replace(dir, BOOT, &text).map_err(io_error("write", &dir.join(BOOT)))
+    disk::replace_json(dir, BOOT, &BootFile { format: FORMAT, boot }).map_err(io_error("write", &dir.join(BOOT)))
 }
 
 #[cfg(test)]

@@ -125,10 +125,7 @@ impl Disk for FileDisk {
     fn create(&mut self, segment: u32) -> io::Result<()> {
         let path = self.path(segment);
         self.open = None;
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        disk::if_found(fs::remove_file(&path))?;
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true);
         // Only the owner may read the file: jobs may contain secrets.

@@ -123,7 +123,7 @@ fn run(log: &mut Log<SimDisk>, script: &[Vec<GroupWrite>], outcome: &mut Outcome
             state.apply(write.clone()).unwrap();
         }
         outcome.0.push(state);
-        assert_eq!(log.state(), outcome.last());
+        assert_eq!(&log.state, outcome.last());
         if log.store().is_ok() {
             outcome.0.drain(..outcome.0.len() - 1);
             let _: Result<(), DiskError> = log.compact();
