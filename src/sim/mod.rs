@@ -42,7 +42,6 @@ mod planted;
 mod registry;
 mod world;
 
-use std::fmt;
 use std::ops::AddAssign;
 use std::time::{Duration, Instant};
 
@@ -147,7 +146,8 @@ pub struct Report {
 }
 
 /// A violated invariant. The seed reproduces it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{} world, seed {seed}, step {step}, at {at_us} us: {what}; {}", kind.as_str(), replay(*kind, *seed))]
 pub struct Failure {
     /// The kind of the world.
     pub kind: Kind,
@@ -160,16 +160,6 @@ pub struct Failure {
     /// The violated invariant, with details.
     pub what: String,
 }
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Failure { kind, seed, step, at_us, what } = self;
-        let (name, replay) = (kind.as_str(), replay(*kind, *seed));
-        write!(f, "{name} world, seed {seed}, step {step}, at {at_us} us: {what}; {replay}")
-    }
-}
-
-impl std::error::Error for Failure {}
 
 /// Prints the seed if a run panics. Nodes of debug builds panic when an internal check fails.
 struct Seed(Kind, u64);
