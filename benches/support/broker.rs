@@ -55,7 +55,7 @@ pub(crate) fn of(name: &str, crew: Crew) -> Box<dyn Broker> {
         "nats" => Box::new(Nats { crew, pongs: 0 }),
         "gearmand" => Box::new(Gearman { crew, asleep: 0 }),
         "beanstalkd" => Box::new(Beanstalk { crew, ready: 0 }),
-        _ => Box::new(Node { crew, count: 0, welcomed: 0 }),
+        _ => Box::new(Node { crew, count: Vec::new(), welcomed: 0 }),
     }
 }
 
@@ -73,7 +73,8 @@ pub(crate) fn knock(name: &str, address: SocketAddr) -> Result<Vec<u8>, Failure>
 /// The node: SUBMIT with WAIT_MS.
 struct Node {
     crew: Crew,
-    count: u64,
+    /// The digits of the last request id.
+    count: Vec<u8>,
     /// Workers that the master has welcomed.
     welcomed: usize,
 }
@@ -104,9 +105,16 @@ impl Broker for Node {
 
     fn submit(&mut self, out: &mut Out) {
         let out = &mut out[CLIENT];
-        self.count += 1;
+        // Counted as text: formatting a number would be work that the client of no other broker does.
+        match self.count.iter().rposition(|digit| *digit != b'9') {
+            Some(at) => {
+                self.count[at] += 1;
+                self.count[at + 1..].fill(b'0');
+            }
+            None => self.count = format!("1{}", "0".repeat(self.count.len())).into_bytes(),
+        }
         out.extend_from_slice(b"{\"TASK\":\"SUBMIT\",\"ID\":\"");
-        out.extend_from_slice(self.count.to_string().as_bytes());
+        out.extend_from_slice(&self.count);
         out.extend_from_slice(b"\",\"SERVICE\":\"bench\",\"WAIT_MS\":60000,\"PARAMS\":\"");
         out.extend_from_slice(&BYTES);
         out.extend_from_slice(b"\"}\n");
