@@ -147,7 +147,7 @@ codec! {
         read(parts, key) {
             parts.text(key, "OUT or IN", |text| ["IN", "OUT"].iter().position(|word| *word == text).map(|at| at == 1))
         }
-        write(out, key, object) { object.word(key, if *out { "OUT" } else { "IN" }) }
+        write(out, key, object) { object.text(key, if *out { "OUT" } else { "IN" }) }
     }
 }
 
@@ -343,6 +343,7 @@ impl<const MOST: usize> Codec<Option<Json>> for Opaque<MOST> {
         }
     }
 
+    #[inline(always)]
     fn write<'o>(value: &Option<Json>, key: &str, object: Object<'o>) -> Object<'o> {
         match value {
             Some(value) => object.json(key, value),
@@ -369,13 +370,13 @@ codec! {
     /// `SERVICE` of a job or call.
     Service for ServiceName {
         read(parts, _) { service_and_method(parts).map(|(service, _)| service) }
-        write(name, key, object) { object.word(key, name.as_str()) }
+        write(name, key, object) { object.text(key, name.as_str()) }
     }
 
     /// `METHOD` of a job or call. Default `run`.
     Method for ServiceName {
         read(parts, _) { service_and_method(parts).map(|(_, method)| method) }
-        write(name, key, object) { object.word(key, name.as_str()) }
+        write(name, key, object) { object.text(key, name.as_str()) }
     }
 
     /// `LIST` of a request about the queue. Left out if false. A filter implies it.

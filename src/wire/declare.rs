@@ -218,7 +218,7 @@ macro_rules! declare {
                 }
 
                 fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
-                    self.write_fields(object.word($by, self.word()))
+                    self.write_fields(object.text($by, self.word()))
                 }
             }
         };
@@ -248,7 +248,7 @@ macro_rules! headed {
 
             fn write<'o>(&self, object: $crate::wire::encode::Object<'o>) -> $crate::wire::encode::Object<'o> {
                 use $crate::wire::declare::{Choice, Codec};
-                let object = object.word(<$type as Choice>::BY, self.$choice.word());
+                let object = object.text(<$type as Choice>::BY, self.$choice.word());
                 self.$choice.write_fields(<$codec as Codec<_>>::write(&self.$head, $key, object))
             }
         }
@@ -397,6 +397,7 @@ impl<T: Value + Default + PartialEq> Codec<T> for Sparse {
         Ok(maybe(parts, key)?.unwrap_or_default())
     }
 
+    #[inline]
     fn write<'o>(value: &T, key: &str, object: Object<'o>) -> Object<'o> {
         if *value == T::default() { object } else { put(value, key, object) }
     }

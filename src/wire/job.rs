@@ -11,7 +11,9 @@ use super::declare::{
     Codec, Declared, Flat, More, OrDefault, Page, Plain, Sentence, Sparse, Value, declare, maybe, words,
 };
 use super::encode::Object;
+use super::message::small;
 use super::parts::{Fault, Parts};
+use super::scan::all_bytes;
 use super::{
     Address, Attempt, DEFAULT_PRIORITY, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_ID_BYTES, MAX_PRIORITY, MAX_WAIT, ServerId,
     ServiceName,
@@ -26,15 +28,15 @@ pub struct JobId(SmolStr);
 impl JobId {
     /// Makes an id. `None` if `text` is empty, longer than 128 bytes, or has anything but printable ASCII characters
     /// without blanks.
+    #[inline]
     pub fn new(text: impl AsRef<str>) -> Option<JobId> {
         let text = text.as_ref();
-        let fits = !text.is_empty()
-            && text.len() <= MAX_ID_BYTES
-            && text.bytes().fold(true, |fits, byte| fits & byte.is_ascii_graphic());
-        fits.then(|| JobId(text.into()))
+        let fits = !text.is_empty() && text.len() <= MAX_ID_BYTES && all_bytes(text, |byte| byte.is_ascii_graphic());
+        fits.then(|| JobId(small(text)))
     }
 
     /// The whole id.
+    #[inline]
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -48,6 +48,8 @@ impl Message {
 
 /// The content of a [`Message`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+// With a tag of one byte, messages are moved in pieces at odd addresses, and each move stalls on the one before it.
+#[repr(u64)]
 pub enum Body {
     /// `HEARTBEAT`: are you alive? The receiver answers [`Body::HeartbeatAnswer`].
     Heartbeat(Heartbeat),
@@ -403,15 +405,23 @@ pub struct RequestId(SmolStr);
 
 impl RequestId {
     /// Makes a request id. `None` if `text` is longer than 128 bytes.
+    #[inline]
     pub fn new(text: impl AsRef<str>) -> Option<RequestId> {
         let text = text.as_ref();
-        (text.len() <= MAX_ID_BYTES).then(|| RequestId(text.into()))
+        (text.len() <= MAX_ID_BYTES).then(|| RequestId(small(text)))
     }
 
     /// The text of the id.
+    #[inline]
     pub fn as_str(&self) -> &str {
         &self.0
     }
+}
+
+/// Like [`SmolStr::new`], which cannot be inlined and so copies a short text twice.
+#[inline(always)]
+pub(super) fn small(text: &str) -> SmolStr {
+    if text.len() <= SmolStr::INLINE_CAP { SmolStr::new_inline(text) } else { SmolStr::new(text) }
 }
 
 /// The id of a server. Native nodes have a uuid. Others may have any name of 1 to 128 bytes without control characters

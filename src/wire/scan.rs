@@ -19,22 +19,26 @@ pub(super) fn object(text: &str) -> Option<Vec<Part<'_>>> {
     (scan.at == text.len()).then_some(parts)
 }
 
-/// Whether a text needs no escapes in a JSON string.
-pub(super) fn is_plain(text: &str) -> bool {
-    let bytes = text.as_bytes();
-    // Only the presence of a special byte matters, not its position. So the last chunk may overlap with the one before.
-    if let (Some(first), Some(last)) = (bytes.first_chunk(), bytes.last_chunk()) {
-        let are_plain = |chunk: &[u8; 16]| chunk.iter().fold(true, |plain, byte| plain & !is_special(*byte));
-        return are_plain(first) && are_plain(last) && bytes[16..].as_chunks().0.iter().all(are_plain);
+/// Whether all bytes pass a test. Most texts are ids and names, for which this needs no loop.
+#[inline(always)]
+pub(super) fn all_bytes(text: &str, test: impl Fn(u8) -> bool) -> bool {
+    match text.len() {
+        4..8 => both_ends::<4>(text.as_bytes(), test),
+        8..16 => both_ends::<8>(text.as_bytes(), test),
+        16..32 => both_ends::<16>(text.as_bytes(), test),
+        _ => text.bytes().all(test),
     }
-    if let (Some(first), Some(last)) = (bytes.first_chunk(), bytes.last_chunk()) {
-        return marks(u64::from_le_bytes(*first)) | marks(u64::from_le_bytes(*last)) == 0;
+}
+
+/// Whether there are at least `N` bytes, and the first and the last `N` pass a test. The compiler tests them all at once.
+#[inline(always)]
+pub(super) fn both_ends<const N: usize>(bytes: &[u8], test: impl Fn(u8) -> bool) -> bool {
+    let (Some(first), Some(last)) = (bytes.first_chunk::<N>(), bytes.last_chunk::<N>()) else { return false };
+    let mut all = true;
+    for (first, last) in first.iter().zip(last) {
+        all &= test(*first) & test(*last);
     }
-    if let (Some(first), Some(last)) = (bytes.first_chunk(), bytes.last_chunk()) {
-        let [first, last] = [first, last].map(|half| u64::from(u32::from_le_bytes(*half)));
-        return marks(first | last << 32) == 0;
-    }
-    !bytes.iter().any(|byte| is_special(*byte))
+    all
 }
 
 /// Length in bytes of the JSON value at the start of a text. `None` if there is none, or if only the parser can decide.
@@ -45,41 +49,49 @@ pub(super) fn value_length(text: &str) -> Option<usize> {
 }
 
 /// The number of bytes before the first quote, backslash or control character, or before the end.
+#[inline]
 pub(super) fn plain_bytes(bytes: &[u8]) -> usize {
-    let mut rest = bytes;
-    let mut eights = 0;
-    while let Some((chunk, next)) = rest.split_first_chunk() {
-        let length = special(u64::from_le_bytes(*chunk));
-        if length < 8 {
-            return bytes.len() - rest.len() + length as usize;
-        }
+    let Some(head) = bytes.first_chunk() else { return bytes.iter().take_while(|byte| !is_special(**byte)).count() };
+    first_special(head).unwrap_or_else(|| many_plain_bytes(bytes))
+}
+
+/// Like [`plain_bytes`], if the first 16 bytes are plain. Whether a chunk has a special byte is found faster than where.
+#[inline(never)]
+fn many_plain_bytes(bytes: &[u8]) -> usize {
+    let mut rest = &bytes[16..];
+    while let Some((chunk, next)) = rest.split_first_chunk::<16>()
+        && both_ends::<16>(chunk, |byte| !is_special(byte))
+    {
         rest = next;
-        eights += 1;
-        // Long texts are checked 16 bytes at a time, which takes half as long. That does not give the position of a
-        // special byte, so the loop over 8 bytes then looks for it.
-        while eights == 2
-            && let Some((chunk, next)) = rest.split_first_chunk::<16>()
-            && chunk.iter().fold(true, |plain, byte| plain & !is_special(*byte))
-        {
-            rest = next;
+    }
+    // At the end of the text, the last chunk overlaps with plain bytes.
+    let at = bytes.len() - rest.len().max(16);
+    at + bytes[at..].first_chunk().and_then(first_special).unwrap_or(16)
+}
+
+/// The position of the first quote, backslash or control character: [`is_special`] for eight bytes at once, twice.
+#[inline(always)]
+fn first_special(bytes: &[u8; 16]) -> Option<usize> {
+    const ONES: u64 = u64::MAX / 255;
+    for (nth, half) in bytes.as_chunks().0.iter().enumerate() {
+        let half = u64::from_le_bytes(*half);
+        // Sets the high bit of each byte below `limit`. The subtraction borrows from the following bytes, so only the
+        // first mark is certain.
+        let below = |flip: u8, limit: u64| (half ^ (ONES * u64::from(flip))).wrapping_sub(ONES * limit);
+        let marks = (below(2, 0x21) | below(b'\\', 1)) & !half & (ONES << 7);
+        if marks != 0 {
+            return Some(8 * nth + marks.trailing_zeros() as usize / 8);
         }
     }
-    if rest.is_empty() {
-        return bytes.len();
-    }
-    // Checks the last eight bytes of the whole text, if there are that many. Those before `rest` are known to have no
-    // special byte.
-    if let Some(chunk) = bytes.last_chunk() {
-        return bytes.len() - 8 + special(u64::from_le_bytes(*chunk)) as usize;
-    }
-    bytes.len() - rest.len() + rest.iter().position(|byte| is_special(*byte)).unwrap_or(rest.len())
+    None
 }
 
 /// Whether a byte ends a JSON string or must be escaped in one.
 // Uses `|` without short-circuiting, so that the compiler can check many bytes at once.
 #[inline(always)]
-fn is_special(byte: u8) -> bool {
-    (byte < b' ') | (byte == b'"') | (byte == b'\\')
+pub(super) fn is_special(byte: u8) -> bool {
+    // Flipping this bit exchanges the quote with the blank, which follows the control characters. That saves a comparison.
+    (byte ^ 2 <= b' ') | (byte == b'\\')
 }
 
 struct Scan<'a> {
@@ -255,25 +267,6 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// How many of eight bytes come before the first quote, backslash or control character. The lowest byte is the first.
-#[inline]
-fn special(bytes: u64) -> u32 {
-    marks(bytes).trailing_zeros() / 8
-}
-
-/// Sets the high bit of the first quote, backslash or control character. The result is 0 if there is none. Bits above
-/// the first one may be wrong.
-#[inline(always)]
-fn marks(bytes: u64) -> u64 {
-    const ONES: u64 = u64::MAX / 255;
-    const HIGH: u64 = ONES << 7;
-    // Sets the high bit of each byte below `limit`, which is at most 128. The subtraction borrows from the following
-    // bytes, so only the first marked byte is certain.
-    let below = |bytes: u64, limit: u64| bytes.wrapping_sub(ONES * limit) & !bytes;
-    let is = |byte: u8| below(bytes ^ (ONES * u64::from(byte)), 1);
-    (is(b'"') | is(b'\\') | below(bytes, 0x20)) & HIGH
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -340,18 +333,19 @@ mod tests {
     }
 
     #[test]
-    fn the_first_special_byte_of_eight_is_found_wherever_it_is() {
+    fn the_first_special_byte_of_sixteen_is_found_wherever_it_is() {
         for byte in 0..=255_u8 {
             let ends = byte < b' ' || byte == b'"' || byte == b'\\';
-            for at in 0..8 {
+            assert_eq!(is_special(byte), ends);
+            for at in 0..16 {
                 for (before, after) in
                     [(b' ', b' '), (0xff, 0x00), (b'#', b'"'), (0x80, 0x1f), (b'[', b'\\'), (b'!', b'!')]
                 {
-                    let mut bytes = [after; 8];
+                    let mut bytes = [after; 16];
                     bytes[..at].fill(before);
                     bytes[at] = byte;
                     let found = bytes.iter().position(|byte| *byte < b' ' || *byte == b'"' || *byte == b'\\');
-                    assert_eq!(special(u64::from_le_bytes(bytes)) as usize, found.unwrap_or(8), "{bytes:?}");
+                    assert_eq!(plain_bytes(&bytes), found.unwrap_or(16), "{bytes:?}");
                     assert!(!ends || found == Some(at));
                 }
             }
@@ -360,6 +354,7 @@ mod tests {
 
     #[test]
     fn the_first_special_byte_of_any_text_is_found_wherever_it_is() {
+        let is_plain = |text: &str| all_bytes(text, |byte| !is_special(byte));
         for length in 0..100 {
             let plain = vec![b'x'; length];
             assert_eq!(plain_bytes(&plain), length);

@@ -6,6 +6,8 @@ use smol_str::SmolStr;
 
 use super::codecs::{Ignored, Method, Offers, Opaque, OrElse, Passed, Service, UpTo, ms};
 use super::declare::{declare, words};
+use super::message::small;
+use super::scan::all_bytes;
 use super::{DEFAULT_CALL, Json, MAX_CALL, MAX_NAME_BYTES, ServerId};
 
 /// The name of a service or of a method: 1 to 64 ASCII letters, digits, `_` and `-`.
@@ -14,20 +16,22 @@ pub struct ServiceName(SmolStr);
 
 impl ServiceName {
     /// Makes a name. `None` if `text` is not a valid one.
+    #[inline]
     pub fn new(text: impl AsRef<str>) -> Option<ServiceName> {
         let text = text.as_ref();
         let fits = !text.is_empty()
             && text.len() <= MAX_NAME_BYTES
-            && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-');
-        fits.then(|| ServiceName(text.into()))
+            && all_bytes(text, |byte| byte.is_ascii_alphanumeric() | (byte == b'_') | (byte == b'-'));
+        fits.then(|| ServiceName(small(text)))
     }
 
     /// `run`, the default method.
     pub fn run() -> ServiceName {
-        ServiceName(SmolStr::new_static("run"))
+        ServiceName(const { SmolStr::new_inline("run") })
     }
 
     /// The whole name.
+    #[inline]
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -23,7 +23,7 @@ codec! {
             let words = ["VOTE", "PRE_VOTE"];
             parts.text(key, "VOTE or PRE_VOTE", |text| words.iter().position(|word| *word == text).map(|at| at == 1))
         }
-        write(pre, key, object) { object.word(key, if *pre { "PRE_VOTE" } else { "VOTE" }) }
+        write(pre, key, object) { object.text(key, if *pre { "PRE_VOTE" } else { "VOTE" }) }
     }
 }
 
@@ -40,7 +40,7 @@ impl Value for (Member, Votes) {
     }
 
     fn write_json(&self, out: &mut Vec<u8>) {
-        self.0.write(Object::begin(out)).word("VOTES", self.1.as_str()).close();
+        self.0.write(Object::begin(out)).text("VOTES", self.1.as_str()).close();
     }
 }
 

@@ -188,7 +188,7 @@ fn answer(message: &Message, known: Known, out: &mut Vec<u8>) -> Option<LoanForm
             let mark = if form == LoanForm::UpperEnvelope { "REQUEST_ID" } else { "request_id" };
             let lower = known.cycle == Some(Form::Lower);
             let line = Object::begin(out);
-            let line = if lower { line.word("status", "ack") } else { line.word("STATUS", "ACK") };
+            let line = if lower { line.text("status", "ack") } else { line.text("STATUS", "ACK") };
             let worker = ack.worker.as_ref().map(|id| id.as_str());
             let line = line.maybe(if lower { "worker_uuid" } else { "WORKER_UUID" }, worker);
             line.text(mark, id.as_str()).end();

@@ -6,8 +6,8 @@ use super::object::Object;
 
 /// Appends the result of an attempt or of a query.
 pub(super) fn worker_status(status: &WorkerStatus, id: Option<&RequestId>, out: &mut Vec<u8>) {
-    let line = Object::begin(out).word("STATUS", if status.ok { "OK" } else { "NOK" });
-    let line = line.word("TASK", if status.attempt.is_some() { "JOB" } else { "QUERY" });
+    let line = Object::begin(out).text("STATUS", if status.ok { "OK" } else { "NOK" });
+    let line = line.text("TASK", if status.attempt.is_some() { "JOB" } else { "QUERY" });
     let mut line = line.id(id).worker_uuid(status.worker.as_ref());
     if let Some(attempt) = &status.attempt {
         line = line.all(attempt);

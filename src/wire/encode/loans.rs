@@ -45,7 +45,7 @@ pub(super) fn encode(body: &Body, id: Option<&RequestId>, out: &mut Vec<u8>) {
 
 /// Begins an envelope.
 fn envelope<'o>(kind: &str, id: Option<&RequestId>, out: &'o mut Vec<u8>) -> Object<'o> {
-    Object::begin(out).word("type", kind).maybe("request_id", id.map(RequestId::as_str))
+    Object::begin(out).text("type", kind).maybe("request_id", id.map(RequestId::as_str))
 }
 
 /// `request_help`.
@@ -184,9 +184,9 @@ pub(in crate::wire) fn older_answer(answer: &LoanAnswer, id: Option<&RequestId>,
     match answer {
         LoanAnswer::Accepted { workers, .. } => {
             let workers = workers.iter().map(|offered| &offered.worker);
-            line.word("RESPONSE", "AVAILABLE").id(id).workers_uuid(workers).end();
+            line.text("RESPONSE", "AVAILABLE").id(id).workers_uuid(workers).end();
         }
-        LoanAnswer::Rejected { .. } => line.word("RESPONSE", "UNAVAILABLE").id(id).end(),
+        LoanAnswer::Rejected { .. } => line.text("RESPONSE", "UNAVAILABLE").id(id).end(),
     }
 }
 
@@ -194,7 +194,7 @@ pub(in crate::wire) fn older_answer(answer: &LoanAnswer, id: Option<&RequestId>,
 pub(in crate::wire) fn draft_answer(answer: &LoanAnswer, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let (LoanAnswer::Accepted { master, .. } | LoanAnswer::Rejected { master, .. }) = answer;
     let accepted = matches!(answer, LoanAnswer::Accepted { .. });
-    let line = request("WORKER_RESPONSE", id, out).word("STATUS", if accepted { "ACK" } else { "NACK" });
+    let line = request("WORKER_RESPONSE", id, out).text("STATUS", if accepted { "ACK" } else { "NACK" });
     let line = line.maybe("MASTER_UUID", master.as_ref().map(ServerId::as_str));
     match answer {
         LoanAnswer::Accepted { workers, .. } => {
@@ -237,14 +237,14 @@ pub(in crate::wire) fn draft_move(order: &WorkerMove, id: Option<&RequestId>, ou
 /// `COMMAND_RELEASE` of 2025/2.
 pub(in crate::wire) fn older_release(release: &Release, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let line = Object::begin(out).maybe("SERVER_UUID", release.master.as_ref().map(ServerId::as_str));
-    line.word("TASK", "COMMAND_RELEASE").id(id).workers_uuid(&release.workers).end();
+    line.text("TASK", "COMMAND_RELEASE").id(id).workers_uuid(&release.workers).end();
 }
 
 /// `RELEASE_ACK` or `RELEASE_COMPLETED` of 2025/2.
 pub(in crate::wire) fn older_release_answer(answer: &ReleaseAnswer, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let line = Object::begin(out).maybe("SERVER_UUID", answer.master.as_ref().map(ServerId::as_str));
     let word = if answer.completed { "RELEASE_COMPLETED" } else { "RELEASE_ACK" };
-    line.word("RESPONSE", word).id(id).workers_uuid(&answer.workers).end();
+    line.text("RESPONSE", word).id(id).workers_uuid(&answer.workers).end();
 }
 
 impl<'o> Object<'o> {

@@ -41,9 +41,12 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
 
         Body::Usage(task) => request(task.as_str(), id, out).end(),
         Body::UsageAnswer(task) => response(task.as_str(), "OK", id, out).usage(*task).end(),
-        Body::JobAnswer(answer) => put_answer(answer.task.as_str(), answer, id, out),
-        Body::JobOutput(output) => request("RESULT", id, out).word("EVENT", "OUTPUT").all(output).end(),
-        Body::OutputTaken(taken) => request("RESULT", id, out).word("EVENT", "TAKEN").all(taken).end(),
+        Body::JobAnswer(answer) => {
+            let line = Object::begin(out).text("TASK", answer.task.as_str());
+            line.constant("RESPONSE", "OK").id(id).all(&**answer).end();
+        }
+        Body::JobOutput(output) => request("RESULT", id, out).text("EVENT", "OUTPUT").all(output).end(),
+        Body::OutputTaken(taken) => request("RESULT", id, out).text("EVENT", "TAKEN").all(taken).end(),
         Body::Redirect(redirect) => response(&redirect.task, "REDIRECT", id, out).all(redirect).end(),
 
         Body::WorkerAlive(alive) => line("WORKER", "ALIVE", id, out).worker_alive(alive).end(),
@@ -51,7 +54,7 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
         Body::TaskRequest { worker } => request("REQUEST", id, out).worker_uuid(worker.as_ref()).end(),
         Body::Query { user } => request("QUERY", id, out).json("USER", user).end(),
         Body::NoTask => request("NO_TASK", id, out).end(),
-        Body::Job(order) => put_request("JOB", &**order, id, out),
+        Body::Job(order) => Object::begin(out).constant("TASK", "JOB").id(id).all(&**order).end(),
         Body::JobStop(stop) => put_request("STOP", stop, id, out),
         Body::WorkerStatus(status) => farm::worker_status(status, id, out),
         Body::StatusAck(ack) => farm::ack(ack, id, out),
@@ -102,10 +105,10 @@ pub(super) fn request<'o>(task: &str, id: Option<&RequestId>, out: &'o mut Vec<u
 
 /// Begins an answer.
 pub(super) fn response<'o>(task: &str, response: &str, id: Option<&RequestId>, out: &'o mut Vec<u8>) -> Object<'o> {
-    Object::begin(out).text("TASK", task).word("RESPONSE", response).id(id)
+    Object::begin(out).text("TASK", task).text("RESPONSE", response).id(id)
 }
 
 /// Begins a line with `key` and `word`.
 fn line<'o>(key: &str, word: &str, id: Option<&RequestId>, out: &'o mut Vec<u8>) -> Object<'o> {
-    Object::begin(out).word(key, word).id(id)
+    Object::begin(out).text(key, word).id(id)
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::wire::declare::Declared;
-use crate::wire::scan::is_plain;
+use crate::wire::scan::{both_ends, is_special, plain_bytes};
 use crate::wire::{Address, Json, MAX_LINE_BYTES, Permille, RequestId};
 
 /// A JSON object that is being written. Its keys are constants of this program and need no escapes.
@@ -53,36 +53,17 @@ impl<'o> Object<'o> {
 
     /// A string.
     #[inline(always)]
-    pub(crate) fn text(self, key: &str, text: &str) -> Object<'o> {
-        if is_plain(text) { self.plain(key, text) } else { self.escaped(key, text) }
-    }
-
-    /// A string that is known to need no escapes.
-    #[inline(always)]
-    pub(in crate::wire) fn word(self, key: &str, word: &str) -> Object<'o> {
-        debug_assert!(is_plain(word), "{word:?}");
-        self.plain(key, word)
+    pub(crate) fn text(mut self, key: &str, text: &str) -> Object<'o> {
+        self.key(key);
+        push_text(self.out, text);
+        self
     }
 
     /// A string that is constant in the code and needs no escapes. It is written together with its key.
     #[inline(always)]
     pub(in crate::wire) fn constant(self, key: &str, word: &str) -> Object<'o> {
-        debug_assert!(is_plain(word), "{word:?}");
+        debug_assert!(!word.bytes().any(is_special), "{word:?}");
         push_joined(self.out, [",\"", key, "\":\"", word, "\""]);
-        self
-    }
-
-    #[inline(always)]
-    fn plain(self, key: &str, text: &str) -> Object<'o> {
-        push_joined(self.out, [",\"", key, "\":\""]);
-        push_plain(self.out, text);
-        self
-    }
-
-    #[cold]
-    fn escaped(mut self, key: &str, text: &str) -> Object<'o> {
-        self.key(key);
-        push_text(self.out, text);
         self
     }
 
@@ -278,32 +259,39 @@ fn fitting(text: &str, room: usize) -> &str {
     text
 }
 
-/// Writes a string in quotes. Nearly all strings have nothing to escape, and are copied.
+/// Writes a string in quotes.
 pub(in crate::wire) fn push_text(out: &mut Vec<u8>, text: &str) {
-    if !is_plain(text) {
-        serde_json::to_writer(out, text).expect("writing a string into memory cannot fail");
-        return;
+    match text.len() {
+        ..4 => push_short::<2>(out, text),
+        4..8 => push_short::<4>(out, text),
+        8..16 => push_short::<8>(out, text),
+        16..32 => push_short::<16>(out, text),
+        _ => push_short::<32>(out, text),
     }
-    out.push(b'"');
-    push_plain(out, text);
 }
 
-/// Writes a text that needs no escapes, and the quote after it.
-fn push_plain(out: &mut Vec<u8>, text: &str) {
-    let bytes = text.as_bytes();
-    let end = out.len() + bytes.len();
-    // Most texts are short IDs and names. For these, it is faster to write a few bytes too many and remove them than to call a copy function.
-    if let (4..=7, Some(first), Some(last)) = (bytes.len(), bytes.first_chunk(), bytes.last_chunk()) {
-        let [first, last] = [first, last].map(|half| u64::from(u32::from_le_bytes(*half)));
-        out.extend_from_slice(&(first | last << (8 * (bytes.len() - 4))).to_le_bytes());
-        out.truncate(end);
-    } else if let (8..=16, Some(first), Some(last)) = (bytes.len(), bytes.first_chunk(), bytes.last_chunk()) {
-        let [first, last] = [first, last].map(|half| u128::from(u64::from_le_bytes(*half)));
-        out.extend_from_slice(&(first | last << (8 * (bytes.len() - 8))).to_le_bytes());
-        out.truncate(end);
-    } else {
-        out.extend_from_slice(bytes);
+/// Most texts are ids and names. One of `N` to `2 * N` bytes is checked and copied as two halves that overlap, which
+/// needs no loop and no call.
+#[inline(never)]
+fn push_short<const N: usize>(out: &mut Vec<u8>, text: &str) {
+    let (bytes, start, length) = (text.as_bytes(), out.len(), text.len());
+    if length > 2 * N || out.capacity() - start < 2 * N + 2 || !both_ends::<N>(bytes, |byte| !is_special(byte)) {
+        return push_any(out, text);
     }
+    out.extend((0..2 * N + 2).map(|_| b'"'));
+    let room = &mut out[start + 1..];
+    room[..N].copy_from_slice(&bytes[..N]);
+    room[length - N..length].copy_from_slice(&bytes[length - N..]);
+    out.truncate(start + length + 2);
+}
+
+#[inline(never)]
+fn push_any(out: &mut Vec<u8>, text: &str) {
+    if plain_bytes(text.as_bytes()) < text.len() {
+        return serde_json::to_writer(out, text).expect("writing a string into memory cannot fail");
+    }
+    out.push(b'"');
+    out.extend_from_slice(text.as_bytes());
     out.push(b'"');
 }
 
@@ -331,19 +319,22 @@ pub(in crate::wire) fn push_number(out: &mut Vec<u8>, number: u64) {
     }
 }
 
-fn push_digits(out: &mut Vec<u8>, mut number: u64) {
-    // The largest `u64` has 20 digits.
-    let mut digits = [0; 20];
-    let mut first = digits.len();
-    loop {
-        first -= 1;
-        digits[first] = b'0' + (number % 10) as u8;
-        number /= 10;
-        if number == 0 {
-            break;
-        }
+fn push_digits(out: &mut Vec<u8>, number: u64) {
+    const EIGHT_DIGITS: u64 = 100_000_000;
+    let (high, low) = (number / EIGHT_DIGITS, number % EIGHT_DIGITS);
+    if high > 0 {
+        push_number(out, high);
     }
-    out.extend_from_slice(&digits[first..]);
+    // Splits the number into two fours, four pairs and eight digits, side by side in one word. The products divide all
+    // parts at once by 100 and by 10.
+    let fours = (low / 10_000) | ((low % 10_000) << 32);
+    let hundreds = ((fours * 10_486) >> 20) & 0x7f_0000_007f;
+    let pairs = hundreds | ((fours - 100 * hundreds) << 16);
+    let tens = ((pairs * 103) >> 10) & 0xf_000f_000f_000f;
+    let digits = tens | ((pairs - 10 * tens) << 8);
+    let zeros = if high > 0 { 0 } else { (digits | 1 << 56).trailing_zeros() as usize / 8 };
+    out.extend_from_slice(&((digits | u64::from_le_bytes([b'0'; 8])) >> (8 * zeros)).to_le_bytes());
+    out.truncate(out.len() - zeros);
 }
 
 #[cfg(test)]
@@ -353,6 +344,8 @@ mod tests {
     fn line(write: impl for<'o> FnOnce(Object<'o>) -> Object<'o>) -> String {
         // Write after another line, as in the output of a connection.
         let mut out = b"before\n".to_vec();
+        // With room to spare, or else short texts would not take their own way.
+        out.reserve(100);
         write(Object::begin(&mut out)).end();
         let line = String::from_utf8(out).unwrap();
         line.strip_prefix("before\n").unwrap().to_owned()
@@ -364,7 +357,7 @@ mod tests {
             let plain: String = ('0'..='9').cycle().take(length).collect();
             let json = |text: &str| serde_json::to_string(text).unwrap();
             assert_eq!(line(|o| o.text("KEY", &plain)), format!("{{\"KEY\":{}}}\n", json(&plain)));
-            assert_eq!(line(|o| o.word("A", &plain).word("B", "x")), format!("{{\"A\":\"{plain}\",\"B\":\"x\"}}\n"));
+            assert_eq!(line(|o| o.text("A", &plain).text("B", "x")), format!("{{\"A\":\"{plain}\",\"B\":\"x\"}}\n"));
             assert_eq!(line(|o| o.constant("A", &plain)), format!("{{\"A\":\"{plain}\"}}\n"));
             for special in ["\"", "\\", "\n", "\u{1f}", "é", "\u{7f}"] {
                 for at in 0..=length {
@@ -392,6 +385,7 @@ mod tests {
     fn numbers_and_durations_are_whole() {
         let mut numbers = vec![0, u64::MAX];
         numbers.extend((0..20).flat_map(|power| [10_u64.pow(power) - 1, 10_u64.pow(power), 10_u64.pow(power) + 1]));
+        numbers.extend((0..10_000).flat_map(|four| [four, four * 10_001]));
         for number in numbers {
             assert_eq!(line(|o| o.number("A", number)), format!("{{\"A\":{number}}}\n"));
             assert_eq!(line(|o| o.millis("A", Duration::from_millis(number))), format!("{{\"A\":{number}}}\n"));

@@ -34,11 +34,11 @@ pub fn encode_report(report: &Report, out: &mut Vec<u8>) {
     Object::begin(out)
         .text("server_uuid", master.server_id.as_str())
         .cut_text("hostname", &machine.hostname, NAME_BYTES)
-        .word("role", "master")
-        .word("task", "performance_report")
-        .word("timestamp", &Iso8601(*taken).to_string())
-        .word("message_id", &message_id.to_string())
-        .word("payload_version", "sprint4-monitor")
+        .text("role", "master")
+        .text("task", "performance_report")
+        .text("timestamp", &Iso8601(*taken).to_string())
+        .text("message_id", &message_id.to_string())
+        .text("payload_version", "sprint4-monitor")
         .object("performance", performance)
         .end();
 }
@@ -71,7 +71,7 @@ fn system(it: Object<'_>, machine: &MachineReport, usage: Permille) {
 fn workers(it: Object<'_>, workers: &WorkersReport) {
     let count = |out| workers.away_from_home.iter().filter(|one| one.out == out).count() as u64;
     let one = |one: &BorrowedWorker, out: &mut Vec<u8>| {
-        let it = Object::begin(out).word("direction", if one.out { "out" } else { "in" });
+        let it = Object::begin(out).text("direction", if one.out { "out" } else { "in" });
         it.cut_text("peer_uuid", &one.peer, NAME_BYTES).close();
     };
     it.number("total_registered", workers.registered)
@@ -108,10 +108,10 @@ fn thresholds(it: Object<'_>, thresholds: &ThresholdsReport) {
 
 fn neighbour(it: Object<'_>, neighbour: &NeighbourReport, report: &Report) {
     let it = it.cut_text("server_uuid", &neighbour.server, NAME_BYTES);
-    let it = it.word("status", if neighbour.available { "available" } else { "unavailable" });
+    let it = it.text("status", if neighbour.available { "available" } else { "unavailable" });
     let heard = neighbour.silent.map(|silent| Iso8601(report.taken.saturating_sub(silent)).to_string());
     match heard {
-        Some(heard) => it.word("last_heartbeat", &heard),
+        Some(heard) => it.text("last_heartbeat", &heard),
         None => it.json("last_heartbeat", &Json::null()),
     }
     .close();
