@@ -23,6 +23,7 @@ impl Reactor {
 
     /// Like `tell`, for an input that others may follow in this turn. Call [`Reactor::settle_node`] after the last
     /// one.
+    #[inline(always)]
     pub(super) fn tell_one_of_many(&mut self, input: Input) {
         self.tell_heartbeats();
         #[cfg(test)]
@@ -42,6 +43,7 @@ impl Reactor {
 
     /// Passes the number of answered plain heartbeats to the node. This happens before every other input, so that
     /// each view of the node includes them, without any cost per heartbeat.
+    #[inline]
     pub(super) fn tell_heartbeats(&mut self) {
         let count = std::mem::take(&mut self.heartbeats);
         if count > 0 {

@@ -6,7 +6,7 @@
 use std::io::{ErrorKind, Read};
 
 use crate::core::Input;
-use crate::wire::{Body, CloseReason, Decoded};
+use crate::wire::{Body, CloseReason, Decoded, Message};
 
 use super::connection::Phase;
 use super::limits::{ANSWERS_PER_TURN, BATCH, HIGH_WATER, LINGER_BYTES, PIECE, READS_PER_TURN};
@@ -120,15 +120,32 @@ impl Reactor {
         while !input.is_empty() {
             let length = piece(input);
             let mut rest = &input[..length];
+            // The rest of the piece as text, once a job has come. More are likely to follow, and checking the encoding
+            // of all at once is cheaper.
+            let mut jobs = None;
             loop {
                 let Some(connection) = self.connections.get(slot) else { return };
                 if connection.phase != Phase::Open {
                     return;
                 }
-                let out = connection.out.buffer(&mut self.pool);
-                match connection.session.poll(&self.prepared, &mut rest, self.now, out) {
-                    None => break,
-                    Some(decoded) => self.decoded(slot, decoded),
+                if let Some(text) = &mut jobs
+                    && let Some(message) = connection.session.poll_job(text)
+                {
+                    rest = text.as_bytes();
+                    self.received(slot, message);
+                } else {
+                    let out = connection.out.buffer(&mut self.pool);
+                    let Some(decoded) = connection.session.poll(&self.prepared, &mut rest, self.now, out) else {
+                        break;
+                    };
+                    jobs = match (jobs, &decoded) {
+                        (Some(text), _) => text.get(text.len() - rest.len()..),
+                        (None, Decoded::Message(Message { body: Body::Submit(_) | Body::WorkerStatus(_), .. })) => {
+                            str::from_utf8(rest).ok()
+                        }
+                        _ => None,
+                    };
+                    self.decoded(slot, decoded);
                 }
                 if !rest.is_empty() && self.must_wait(slot, spent) {
                     return self.hold(slot, &input[length - rest.len()..]);
@@ -154,14 +171,16 @@ impl Reactor {
 
     /// Whether the rest of a connection's input must wait: because too many of its requests are unanswered, too much
     /// output is pending, or it has used up its share of the turn. Each of these also makes reading resume later.
+    #[inline]
     fn must_wait(&mut self, slot: usize, spent: &mut usize) -> bool {
         let Some(connection) = self.connections.get(slot) else { return true };
-        if connection.session.is_full() {
-            return true;
-        }
-        if connection.out.pending() <= HIGH_WATER {
-            return false;
-        }
+        connection.session.is_full()
+            || (connection.out.pending() > HIGH_WATER && self.must_wait_for_output(slot, spent))
+    }
+
+    #[cold]
+    fn must_wait_for_output(&mut self, slot: usize, spent: &mut usize) -> bool {
+        let Some(connection) = self.connections.get(slot) else { return true };
         match connection.out.flush(&mut connection.stream, &mut self.pool) {
             Err(error) => {
                 self.close(slot, &error.to_string());
@@ -193,7 +212,6 @@ impl Reactor {
                     return;
                 }
                 let Some(connection) = self.connections.get(slot) else { return };
-                let link = connection.link;
                 if let Body::WorkerWelcome(welcome) = &mut message.body
                     && welcome.open.is_none()
                     && !self.node.config().commands_for_anybody
@@ -204,14 +222,7 @@ impl Reactor {
                     let near = master.filter(|master| master.ip().to_canonical().is_loopback());
                     welcome.open = near.and_then(|master| open_ports::is_open(master.port()));
                 }
-                // Heartbeats that came before the message on the same connection count first.
-                self.heartbeats += connection.session.take_heartbeats();
-                self.messages_read += 1;
-                let input = match connection.session.take_turn(&message) {
-                    Some(turn) => Input::Request { link, turn, message },
-                    None => Input::Message { link, message },
-                };
-                self.tell_one_of_many(input);
+                self.received(slot, message);
             }
             Decoded::Refused(_) => debug_assert!(false, "the session writes refusals"),
             Decoded::Stray { line, wrong } => {
@@ -229,6 +240,21 @@ impl Reactor {
             }
             Decoded::Close(reason) => self.hang_up(slot, explain(reason)),
         }
+    }
+
+    /// Passes on a message of a connection that the core knows.
+    #[inline(always)]
+    fn received(&mut self, slot: usize, message: Message) {
+        let Some(connection) = self.connections.get(slot) else { return };
+        let link = connection.link;
+        // Heartbeats that came before the message on the same connection count first.
+        self.heartbeats += connection.session.take_heartbeats();
+        self.messages_read += 1;
+        let input = match connection.session.take_turn(&message) {
+            Some(turn) => Input::Request { link, turn, message },
+            None => Input::Message { link, message },
+        };
+        self.tell_one_of_many(input);
     }
 
     /// Handles the end of input. Requests received before that are still answered.

@@ -29,6 +29,11 @@ impl Json {
         Json(text)
     }
 
+    /// Like [`Json::trusted`], for text that is known to have no line breaks.
+    pub(super) fn on_one_line(text: &str) -> Json {
+        Json(text.into())
+    }
+
     /// Like [`Json::trusted`], but removes blanks between tokens.
     pub(crate) fn compact(text: &str) -> Json {
         let (mut in_string, mut is_escaped) = (false, false);

@@ -82,6 +82,12 @@ impl Session {
         self.decode(out, |edge, out| edge.poll(prepared, input, now, out))
     }
 
+    /// A shortcut for [`Session::poll`], for the usual lines about jobs. `None` takes nothing from `input`.
+    #[inline(always)]
+    pub(crate) fn poll_job(&self, input: &mut &str) -> Option<Message> {
+        self.edge.poll_job(input)
+    }
+
     /// Like [`Edge::expire`].
     pub fn expire(&mut self, prepared: &Prepared, now: Time, out: &mut Vec<u8>) -> Option<Decoded> {
         self.decode(out, |edge, out| edge.expire(prepared, now, out))
@@ -99,6 +105,7 @@ impl Session {
 
     /// Notes that the core gets this message, and returns the turn of its answer. `None` on a connection that this node
     /// opened, where no order is kept. Every turn must be given back with [`Session::answer`].
+    #[inline]
     pub fn take_turn(&mut self, message: &Message) -> Option<Turn> {
         if self.edge.is_outbound() {
             return None;
@@ -113,17 +120,22 @@ impl Session {
     }
 
     /// Gives back a turn: with the answer, or with `None` if there is none. Appends to `out` what can be written now.
+    #[inline]
     pub fn answer(&mut self, turn: Turn, message: Option<&Message>, out: &mut Vec<u8>) {
         debug_assert!(self.waiting > 0, "{turn:?} was given back twice");
         self.waiting = self.waiting.saturating_sub(1);
-        if turn == Turn::ANY || turn.number() == self.over + 1 {
-            message.into_iter().for_each(|message| self.edge.render(message, out));
-            self.pass(turn, out);
-        } else {
-            // Written in the form that the other side speaks now, which is that of the request.
-            let mut bytes = Vec::new();
-            message.into_iter().for_each(|message| self.edge.render(message, &mut bytes));
-            self.keep(turn.number(), &bytes);
+        match message {
+            Some(message) if turn != Turn::ANY && turn.number() != self.over + 1 => {
+                // Written in the form that the other side speaks now, which is that of the request.
+                let mut bytes = Vec::new();
+                self.edge.render(message, &mut bytes);
+                self.keep(turn.number(), &bytes);
+            }
+            Some(message) => {
+                self.edge.render(message, out);
+                self.pass(turn, out);
+            }
+            None => self.postpone(turn, out),
         }
         self.note_full();
     }
@@ -209,12 +221,15 @@ impl Session {
     }
 
     /// Ends the current turn, and writes the answers that waited for this.
+    #[inline]
     fn pass(&mut self, turn: Turn, out: &mut Vec<u8>) {
         if turn == Turn::ANY {
             return;
         }
         self.over += 1;
-        while let Some(bytes) = self.early.remove(&(self.over + 1)) {
+        while !self.early.is_empty()
+            && let Some(bytes) = self.early.remove(&(self.over + 1))
+        {
             self.over += 1;
             self.early_bytes -= bytes.len();
             out.extend_from_slice(&bytes);

@@ -117,6 +117,29 @@ fn printed(seq: u64) -> Body {
 }
 
 #[test]
+fn jobs_among_other_lines_reach_the_core_once_and_in_order() {
+    let mut bench = Bench::new(|_| {});
+    let (mut stream, ..) = bench.client();
+    bench.heard();
+    let mut bytes = Vec::new();
+    for nth in 0..300 {
+        write!(bytes, r#"{{"TASK":"SUBMIT","ID":"é{nth}","SERVICE":"a"}}"#).unwrap();
+        let ends = [&b"\n"[..], b"\n", b"\r\n", b"", b"\n\n", b"\n{\"TASK\":\"LOAD\"}\n", b"\nx\n"];
+        bytes.extend_from_slice(if nth == 150 { b"\n\"\xff\"\n" } else { ends[nth % ends.len()] });
+    }
+    stream.write_all(&bytes).unwrap();
+    let mut ids = Vec::new();
+    bench.until("all jobs have come", |bench| {
+        ids.extend(bench.heard().into_iter().filter_map(|input| match input {
+            Input::Request { message, .. } => Some(message.id?.as_str().to_owned()),
+            _ => None,
+        }));
+        ids.len() >= 300
+    });
+    assert_eq!(ids, (0..300).map(|nth| format!("é{nth}")).collect::<Vec<_>>());
+}
+
+#[test]
 fn acknowledgements_go_with_the_next_order_and_wait_for_it_for_a_moment_only() {
     let mut bench = Bench::new(|_| {});
     let (stream, link, slot) = bench.client();

@@ -1,7 +1,7 @@
 //! A fast reader for the two lines that a busy master receives most: SUBMIT, and the STATUS of an attempt.
 //!
 //! It accepts only the fields that native nodes write there, in any order and none twice. Strings must have no escapes, and whole
-//! numbers no signs. At most one blank may follow a comma or a colon.
+//! numbers no signs. There are no blanks between fields.
 //!
 //! It leaves every other line to the general reader, above all invalid ones. So only one reader decides what is invalid, and words the errors.
 //!
@@ -9,139 +9,128 @@
 
 use std::time::Duration;
 
+use memchr::memchr2;
+
+use crate::wire::codecs::ms;
 use crate::wire::scan::{plain_bytes, value_length};
 use crate::wire::{
-    Attempt, Body, DEFAULT_PRIORITY, JobId, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, MAX_WAIT,
-    Message, RequestId, ServerId, ServiceName, Submit, Watch, WorkerStatus,
+    Attempt, Body, DEFAULT_PRIORITY, JobId, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_ID_BYTES, MAX_JSON_BYTES, MAX_PRIORITY,
+    MAX_WAIT, Message, RequestId, ServerId, ServiceName, Submit, Watch, WorkerStatus,
 };
 
-use super::Shape;
-
-/// Reads a SUBMIT or the STATUS of an attempt. `None` leaves the line to the general reader.
+/// Takes a SUBMIT or the STATUS of an attempt from the front of `text`, and `end`, which must follow it. `None` takes
+/// nothing, and leaves the line to the general reader.
 ///
-/// `worker` is the worker that last reported on this link.
-pub(super) fn read(line: &str, worker: Option<&ServerId>) -> Option<(Message, Shape)> {
-    if let Some(rest) = line.strip_prefix("{\"TASK\":\"SUBMIT\",") {
-        return submit(Rest(rest)).map(|message| (message, Shape::Plain));
-    }
-    let (rest, ok) = match line.strip_prefix("{\"STATUS\":\"OK\",\"TASK\":\"JOB\",") {
-        Some(rest) => (rest, true),
-        None => (line.strip_prefix("{\"STATUS\":\"NOK\",\"TASK\":\"JOB\",")?, false),
+/// `worker` is the worker that last reported on this link. The STATUS of any other is not read here.
+#[inline(always)]
+pub(in crate::wire) fn read(text: &mut &str, end: &str, worker: Option<&ServerId>) -> Option<Message> {
+    let mut line = Rest(text);
+    let (id, body, mut rest) = if line.take("{\"TASK\":\"SUBMIT\"") {
+        submit(line).map(|(id, submit, rest)| (id, Body::Submit(submit), rest))?
+    } else {
+        status(line, worker?).map(|(id, status, rest)| (id, Body::WorkerStatus(status), rest))?
     };
-    status(Rest(rest), ok, worker).map(|message| (message, Shape::Native))
+    *text = rest.take(end).then_some(rest.0)?;
+    Some(Message { id: id.and_then(RequestId::new), body })
 }
 
-/// Reads the rest of a line into one variable for each key. Leaves the function with `None` if another key comes, or one
-/// for the second time, or if a value is invalid.
+/// The `ID` of an object, its content, and what follows it. These are cheaper to move than a message.
+type Found<'a, T> = Option<(Option<&'a str>, Box<T>, Rest<'a>)>;
+
+/// Reads the rest of an object into one variable for each key. Leaves the function with `None` if another key comes, or one
+/// for the second time, or if a value is invalid. Keys in the order given here are read in one round.
 macro_rules! fields {
     ($line:ident: $($key:literal => $name:ident = $value:expr;)+) => {
         $( let mut $name = None; )+
         loop {
-            $( if $line.key(concat!("\"", $key, "\":")) {
-                once(&mut $name, $value)?;
-            } else )+ {
-                return None;
-            }
-            if $line.is_over()? {
-                break;
-            }
+            let before = $line.0.len();
+            $( if $line.take(concat!(",\"", $key, "\":")) {
+                $name.is_none().then_some(())?;
+                $name = Some($value?);
+                if $line.take("}") {
+                    break;
+                }
+            } )+
+            ($line.0.len() < before).then_some(())?;
         }
     };
 }
 
-fn submit(mut line: Rest<'_>) -> Option<Message> {
+fn submit(mut line: Rest<'_>) -> Found<'_, Submit> {
     fields! { line:
-        "ID" => id = RequestId::new(line.text()?);
-        "SERVICE" => service = ServiceName::new(line.text()?);
-        "METHOD" => method = ServiceName::new(line.text()?);
-        "PARAMS" => params = Some(line.json()?);
-        "WAIT_MS" => wait = line.millis(Duration::ZERO, MAX_WAIT);
-        "PRIORITY" => priority = u8::try_from(line.number()?).ok().filter(|priority| *priority <= MAX_PRIORITY);
-        "KEY" => dedup = ServerId::new(line.text()?).map(|key| key.as_str().to_owned());
-        "TIMEOUT_MS" => timeout = line.millis(Duration::from_millis(1), MAX_WAIT);
-        "ATTEMPTS" => attempts = u32::try_from(line.number()?).ok().filter(|most| (1..=MAX_ATTEMPTS).contains(most));
-        "DELAY_MS" => delay = line.millis(Duration::ZERO, MAX_DELAY);
+        "ID" => id = line.text().filter(|id| id.len() <= MAX_ID_BYTES);
+        "SERVICE" => service = line.text();
+        "METHOD" => method = line.text();
+        "PARAMS" => params = line.json();
+        "PRIORITY" => priority = line.number(0, MAX_PRIORITY.into());
+        "DELAY_MS" => delay = line.number(0, ms(MAX_DELAY));
+        "TIMEOUT_MS" => timeout = line.number(1, ms(MAX_WAIT));
+        "ATTEMPTS" => attempts = line.number(1, MAX_ATTEMPTS.into());
+        "KEY" => key = line.text().filter(|key| ServerId::new(*key).is_some());
+        "WAIT_MS" => wait = line.number(0, ms(MAX_WAIT));
         "OUTPUT" => output = line.flag();
         "FOLLOW" => follow = line.flag();
-        "HOPS" => hops = u32::try_from(line.number()?).ok();
+        "HOPS" => hops = line.number(0, u32::MAX.into());
     }
     let submit = Submit {
-        service: service?,
-        method: method.unwrap_or_else(ServiceName::run),
-        params: params.map_or_else(Json::null, Json::trusted),
+        service: ServiceName::new(service?)?,
+        method: match method {
+            None | Some("run") => ServiceName::run(),
+            Some(method) => ServiceName::new(method)?,
+        },
+        params: Json::on_one_line(params.unwrap_or("null")),
         priority: priority.unwrap_or(DEFAULT_PRIORITY),
-        delay: delay.unwrap_or_default(),
-        timeout,
+        delay: delay.map_or(Duration::ZERO, Duration::from_millis),
+        timeout: timeout.map(Duration::from_millis),
         attempts,
-        key: dedup,
-        wait,
+        key: key.map(str::to_owned),
+        wait: wait.map(Duration::from_millis),
         output: Watch::of(output.unwrap_or_default(), false),
         follow: follow.unwrap_or_default(),
         hops: hops.unwrap_or_default(),
         ignored: None,
     };
-    Some(Message { id, body: Body::Submit(Box::new(submit)) })
+    Some((id, Box::new(submit), line))
 }
 
-fn status(mut line: Rest<'_>, ok: bool, before: Option<&ServerId>) -> Option<Message> {
+fn status<'a>(mut line: Rest<'a>, known: &ServerId) -> Found<'a, WorkerStatus> {
+    let ok = line.take("{\"STATUS\":\"OK\",\"TASK\":\"JOB\"");
+    (ok || line.take("{\"STATUS\":\"NOK\",\"TASK\":\"JOB\"")).then_some(())?;
     fields! { line:
-        "WORKER_UUID" => worker = Some(line.text()?);
-        "JOB_ID" => job_id = JobId::new(line.text()?);
-        "ATTEMPT" => attempt = u32::try_from(line.number()?).ok();
-        "RESULT" => result = Some(line.json()?);
-        "ID" => id = RequestId::new(line.text()?);
+        "ID" => id = line.text().filter(|id| id.len() <= MAX_ID_BYTES);
+        "WORKER_UUID" => worker = (line.text()? == known.as_str()).then_some(known);
+        "JOB_ID" => job_id = line.text();
+        "ATTEMPT" => attempt = line.number(0, u32::MAX.into());
         "RETRY" => retry = line.flag();
-        "DETAIL" => detail = Some(line.text()?);
+        "RESULT" => result = line.json();
+        "DETAIL" => detail = line.text();
     }
-    let attempt = Attempt { job_id: job_id?, attempt: attempt? };
-    let worker = match (worker?, before) {
-        (worker, Some(before)) if worker == before.as_str() => before.clone(),
-        (worker, _) => ServerId::new(worker)?,
-    };
     let status = WorkerStatus {
-        worker: Some(worker),
+        attempt: Some(Attempt { attempt: attempt?, job_id: JobId::new(job_id?)? }),
+        worker: Some(worker?.clone()),
         ok,
-        result: result.map(Json::trusted),
+        result: result.map(Json::on_one_line),
         detail: detail.map(str::to_owned),
         retry: retry.unwrap_or(true),
-        attempt: Some(attempt),
     };
-    Some(Message { id, body: Body::WorkerStatus(Box::new(status)) })
+    Some((id, Box::new(status), line))
 }
 
-/// Stores the value of a field. `None` if the field has come before, or if its value is invalid.
-#[inline]
-fn once<T>(field: &mut Option<T>, value: Option<T>) -> Option<()> {
-    if field.is_some() {
-        return None;
-    }
-    *field = Some(value?);
-    Some(())
-}
-
-/// The part of a line that is not read yet.
+/// The text that is not read yet.
 struct Rest<'a>(&'a str);
 
+// All of this is inlined, so that the position stays in registers and words are compared as constants.
 impl<'a> Rest<'a> {
-    /// Takes `key`, with its quotes and its colon, if it comes next.
+    /// Takes `word` if it comes next.
     #[inline(always)]
-    fn key(&mut self, key: &str) -> bool {
-        let Some(rest) = self.0.strip_prefix(key) else { return false };
-        self.0 = rest.strip_prefix(' ').unwrap_or(rest);
+    fn take(&mut self, word: &str) -> bool {
+        let Some(rest) = self.0.strip_prefix(word) else { return false };
+        self.0 = rest;
         true
     }
 
-    /// Takes what follows a value. `true` at the end of the line, `false` before another key, `None` for anything else.
-    #[inline]
-    fn is_over(&mut self) -> Option<bool> {
-        if let Some(rest) = self.0.strip_prefix(',') {
-            self.0 = rest.strip_prefix(' ').unwrap_or(rest);
-            return Some(false);
-        }
-        (self.0 == "}").then_some(true)
-    }
-
     /// Takes a string without escapes.
+    #[inline(always)]
     fn text(&mut self) -> Option<&'a str> {
         let rest = self.0.strip_prefix('"')?;
         let (text, rest) = rest.split_at_checked(plain_bytes(rest.as_bytes()))?;
@@ -149,51 +138,39 @@ impl<'a> Rest<'a> {
         Some(text)
     }
 
-    /// Takes any value of at most [`MAX_JSON_BYTES`], as written.
+    /// Takes any value of at most [`MAX_JSON_BYTES`] without line breaks, as written.
+    #[inline(always)]
     fn json(&mut self) -> Option<&'a str> {
         let before = self.0;
         let length = match self.text() {
             Some(text) => text.len() + 2,
-            None => value_length(before)?,
+            None => value_length(before).filter(|end| memchr2(b'\n', b'\r', &before.as_bytes()[..*end]).is_none())?,
         };
         let (value, rest) = before.split_at_checked(length)?;
         self.0 = rest;
         (value.len() <= MAX_JSON_BYTES).then_some(value)
     }
 
-    /// Takes a whole number of at most 18 digits.
-    fn number(&mut self) -> Option<u64> {
-        const MOST: usize = 18;
+    /// Takes a whole number from `least` to `most`, which must be far below the largest `u64`.
+    #[inline(always)]
+    fn number<T: TryFrom<u64>>(&mut self, least: u64, most: u64) -> Option<T> {
         let (mut number, mut count) = (0, 0);
         while let Some(digit @ b'0'..=b'9') = self.0.as_bytes().get(count) {
             number = 10 * number + u64::from(digit - b'0');
             count += 1;
-            if count > MOST {
-                return None;
-            }
+            (number <= most).then_some(())?;
         }
-        if count == 0 || (count > 1 && self.0.starts_with('0')) {
+        if count == 0 || number < least || (count > 1 && self.0.starts_with('0')) {
             return None;
         }
         self.0 = self.0.get(count..)?;
-        Some(number)
-    }
-
-    /// Takes a whole number of milliseconds from `least` to `most`.
-    fn millis(&mut self, least: Duration, most: Duration) -> Option<Duration> {
-        let time = Duration::from_millis(self.number()?);
-        (least..=most).contains(&time).then_some(time)
+        number.try_into().ok()
     }
 
     /// Takes `true` or `false`.
+    #[inline(always)]
     fn flag(&mut self) -> Option<bool> {
-        for (word, flag) in [("true", true), ("false", false)] {
-            if let Some(rest) = self.0.strip_prefix(word) {
-                self.0 = rest;
-                return Some(flag);
-            }
-        }
-        None
+        if self.take("true") { Some(true) } else { self.take("false").then_some(false) }
     }
 }
 
@@ -201,7 +178,7 @@ impl<'a> Rest<'a> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::read_generally;
+    use super::super::{read_from, read_generally};
     use super::*;
     use crate::wire::encode;
 
@@ -209,13 +186,13 @@ mod tests {
     fn agrees(line: &[u8]) -> Result<bool, String> {
         let Ok(line) = str::from_utf8(line) else { return Ok(false) };
         for worker in [None, ServerId::new("w"), ServerId::new("another")] {
-            let Some(found) = read(line, worker.as_ref()) else { return Ok(false) };
+            let found = read_from(line.as_bytes(), worker.as_ref());
             let general = read_generally(line, worker.as_ref());
-            if general.as_ref() != Ok(&found) {
+            if general != found {
                 return Err(format!("{line:?}: {found:?}, and the general reader {general:?}"));
             }
         }
-        Ok(true)
+        Ok(read(&mut format!("{line}\n").as_str(), "\n", ServerId::new("w").as_ref()).is_some())
     }
 
     #[test]
@@ -224,7 +201,7 @@ mod tests {
             r#"{"TASK":"SUBMIT","ID":"7","SERVICE":"bench","WAIT_MS":60000,"PARAMS":"0123456789abcdef"}"#,
             r#"{"TASK":"SUBMIT","SERVICE":"a"}"#,
             r#"{"TASK":"SUBMIT","SERVICE":"a","METHOD":"b","PARAMS":{"n":[1,-2.5e+3,{"a\"b":"\u00e9\\"}, true ,null]},"KEY":"é"}"#,
-            r#"{"TASK":"SUBMIT","SERVICE": "a", "PARAMS": "\n", "OUTPUT": true}"#,
+            r#"{"TASK":"SUBMIT","SERVICE":"a","PARAMS":"\n","OUTPUT":true}"#,
             r#"{"STATUS":"OK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"3fa9c1d2-7-42","ATTEMPT":1,"RESULT":"x"}"#,
             r#"{"STATUS":"NOK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"3fa9c1d2-7-42","ATTEMPT":0,"RETRY":false,"DETAIL":"é"}"#,
         ] {
@@ -268,7 +245,7 @@ mod tests {
             encode(&message, &mut line);
             let line = line.trim_ascii_end();
             assert_eq!(agrees(line), Ok(true), "{}", String::from_utf8_lossy(line));
-            assert_eq!(read(str::from_utf8(line).unwrap(), None).unwrap().0, message);
+            assert_eq!(read_from(line, ServerId::new("w").as_ref()).unwrap().0, message);
         }
     }
 
@@ -307,7 +284,7 @@ mod tests {
     #[test]
     fn every_beginning_and_every_one_byte_change_is_read_as_the_general_reader_reads_it() {
         for line in [
-            r#"{"TASK":"SUBMIT","ID":"7","SERVICE":"a", "PARAMS":[1,"\u12aF"],"KEY":"é","WAIT_MS":10,"OUTPUT":true}"#,
+            r#"{"TASK":"SUBMIT","ID":"7","SERVICE":"a","PARAMS":[1,"\u12aF"],"KEY":"é","WAIT_MS":10,"OUTPUT":true}"#,
             r#"{"STATUS":"OK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"1-2","ATTEMPT":10,"RESULT":"\\","RETRY":false}"#,
         ] {
             let line = line.as_bytes();
@@ -333,7 +310,7 @@ mod tests {
         let numbers = some("0|1|4|9|10|100|101|01|-1|1.0|1e3|86400000|86400001|2592000000|4294967295|4294967296");
         let others = some(r#"true|false|null|[]|{"a":[1, {}]}|[1|"x|tru"#);
         let values = prop_oneof![4 => texts, 3 => numbers, 2 => others];
-        let blanks = || proptest::sample::select(vec!["", "", "", " ", "  "]);
+        let blanks = || proptest::sample::select(vec!["", "", "", "", " "]);
         (blanks(), keys, blanks(), values).prop_map(|(one, key, two, value)| format!("{one}\"{key}\":{two}{value}"))
     }
 

@@ -13,7 +13,7 @@
 mod cycle;
 mod envelope;
 mod ignored;
-mod jobs;
+pub(super) mod jobs;
 mod loose;
 mod older;
 mod request;
@@ -86,8 +86,10 @@ pub(super) fn read_from(line: &[u8], worker: Option<&ServerId>) -> Result<(Messa
         let cause = mistake::json_mistake(line).map(|cause| format!(": {cause}")).unwrap_or_default();
         refuse("", None, ErrorCode::BadJson, format!("the line is not UTF-8 at byte {}{cause}", error.valid_up_to()))
     })?;
-    match jobs::read(text, worker) {
-        Some(found) => Ok(found),
+    let mut rest = text;
+    match jobs::read(&mut rest, "", worker).filter(|_| rest.is_empty()) {
+        Some(message @ Message { body: Body::Submit(_), .. }) => Ok((message, Shape::Plain)),
+        Some(message) => Ok((message, Shape::Native)),
         None => read_generally(text, worker),
     }
 }

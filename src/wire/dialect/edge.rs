@@ -1,7 +1,7 @@
 //! The state machine of one link.
 
 use crate::time::Time;
-use crate::wire::decode::{Shape, Undecoded, read_from, refusal, why_ignored, wrong_answer};
+use crate::wire::decode::{Shape, Undecoded, jobs, read_from, refusal, why_ignored, wrong_answer};
 use crate::wire::encode::encode;
 use crate::wire::line::{Framed, Lines, is_blank};
 use crate::wire::{
@@ -151,6 +151,17 @@ impl Edge {
         }
     }
 
+    /// A shortcut for [`Edge::poll`]: takes a whole line about a job from the front of `input`, if it changes nothing here.
+    /// The line is passed over once, without a search for its end. `None` takes nothing.
+    #[inline(always)]
+    pub(in crate::wire) fn poll_job(&self, input: &mut &str) -> Option<Message> {
+        let is_calm = self.phase == Phase::Lines && self.lines.is_idle() && self.held.is_none();
+        if !is_calm || self.is_outbound() || input.len() > MAX_LINE_BYTES {
+            return None;
+        }
+        jobs::read(input, "\n", self.worker.as_deref().filter(|_| self.form == Some(Form::Native)))
+    }
+
     /// Returns what the caller gets now. A registration is held back until the next message or its deadline.
     #[inline]
     fn hand_on(&mut self, decoded: Option<Decoded>, now: Time) -> Option<Decoded> {
@@ -214,10 +225,18 @@ impl Edge {
     }
 
     /// Appends `message` as a line, in the form that the other side spoke last. Appends nothing once the edge has asked to close.
+    #[inline]
     pub fn render(&mut self, message: &Message, out: &mut Vec<u8>) {
-        if self.phase == Phase::Closed {
-            return;
+        match &message.body {
+            _ if self.phase == Phase::Closed => {}
+            // The lines of a job have only one form.
+            Body::Job(_) | Body::JobAnswer(_) => encode(message, out),
+            Body::StatusAck(ack) if ack.attempt.is_some() && self.form == Some(Form::Native) => encode(message, out),
+            _ => self.render_in_form(message, out),
         }
+    }
+
+    fn render_in_form(&mut self, message: &Message, out: &mut Vec<u8>) {
         match &message.body {
             Body::Heartbeat(heartbeat) => self.render_heartbeat(heartbeat, message.id.as_ref(), out),
             Body::HeartbeatAnswer(answer) => self.render_alive(answer, message, out),

@@ -617,3 +617,65 @@ proptest! {
         prop_assert_eq!(whole.edge.spoken(), cut.edge.spoken());
     }
 }
+
+const SUBMIT: &str = "{\"TASK\":\"SUBMIT\",\"ID\":\"é\",\"SERVICE\":\"a\",\"PARAMS\":[1, 2]}\n";
+const STATUS: &str =
+    "{\"STATUS\":\"OK\",\"TASK\":\"JOB\",\"WORKER_UUID\":\"w\",\"JOB_ID\":\"j\",\"ATTEMPT\":1,\"RESULT\":{ }}\n";
+
+/// Links on which a native worker has reported, in each state that may follow.
+fn links_of_workers() -> impl Iterator<Item = Link> {
+    let others = [
+        "",
+        "{\"a\":",
+        "{\"WORKER\":\"ALIVE\",\"WORKER_UUID\":\"w\"}\n",
+        "{\"worker\":\"alive\",\"worker_uuid\":\"w\"}\n",
+        "{\"type\":\"register_temporary_worker\",\"request_id\":\"r\",\"payload\":{\"worker_id\":\"w\",\"original_master_address\":\"a:1\"}}\n",
+    ];
+    others.into_iter().flat_map(|other| {
+        [Link::inbound(), Link::new(Edge::outbound(None))].map(|mut link| {
+            link.feed(STATUS).feed(other);
+            link
+        })
+    })
+}
+
+#[test]
+fn the_shortcut_reads_jobs_as_polling_does() {
+    assert!(links_of_workers().any(|link| link.edge.held.is_some()));
+    for line in [SUBMIT, STATUS] {
+        assert!(Link::inbound().feed(STATUS).edge.poll_job(&mut &*line).is_some());
+        for (at, _) in line.char_indices() {
+            for added in ["", "\n", "\r", " ", "}", "x"] {
+                let text = format!("{}{added}{}{line}", &line[..at], &line[at..]);
+                for Link { mut edge, mut out, .. } in links_of_workers() {
+                    let (mut rest, mut bytes) = (text.as_str(), text.as_bytes());
+                    if let Some(message) = edge.poll_job(&mut rest) {
+                        let before = (edge.form, edge.worker.clone(), out.len());
+                        let polled = edge.poll(&Prepared::new(&me()), &mut bytes, Time::ZERO, &mut out);
+                        assert_eq!(polled, Some(Decoded::Message(message)), "{text}");
+                        assert_eq!((edge.form, edge.worker, out.len()), before, "{text}");
+                    }
+                    assert_eq!(rest.as_bytes(), bytes, "{text}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn the_shortcut_writes_jobs_in_the_form_of_the_link() {
+    for line in [
+        r#"{"TASK":"JOB","JOB_ID":"j","ATTEMPT":1,"SERVICE":"a","TIMEOUT_MS":9}"#,
+        r#"{"TASK":"SUBMIT","RESPONSE":"OK","ID":"7","JOB_ID":"j","STATUS":"OK"}"#,
+        r#"{"STATUS":"ACK","ID":"7","WORKER_UUID":"w","JOB_ID":"j","ATTEMPT":1}"#,
+        r#"{"STATUS":"ACK","ID":"7","WORKER_UUID":"w"}"#,
+    ] {
+        let message = crate::wire::decode(line.as_bytes()).unwrap();
+        for Link { mut edge, .. } in links_of_workers() {
+            let (mut short, mut long) = (Vec::new(), Vec::new());
+            edge.render(&message, &mut short);
+            edge.render_in_form(&message, &mut long);
+            assert_eq!(short, long, "{line}");
+        }
+    }
+}
