@@ -125,69 +125,18 @@ pub(crate) trait Conversation {
     fn is_reused(&self) -> bool;
 }
 
-/// A conversation over a connection of its own.
-pub(crate) struct Node {
-    client: Connection,
-    patience: Duration,
-}
-
-impl Node {
-    /// Creates a conversation that waits `patience` for a connection, and again for each answer. It does not connect
-    /// yet. It tells the user on standard error what it waits for.
-    pub(crate) fn new(address: Address, patience: Duration) -> Node {
-        Node { client: Connection::telling(address, patience), patience }
-    }
-
-    /// Like `new`, but writes nothing to standard error.
-    pub(crate) fn quiet(address: Address, patience: Duration) -> Node {
-        Node { client: Connection::new(address, patience), patience }
-    }
-
-    /// Sends a line once, whatever it says. An error answer becomes an error.
-    pub(crate) fn ask_line(&mut self, line: &str) -> Result<Reply, AskError> {
-        // On a new connection, no earlier answer can be taken for this one.
-        self.client.hang_up();
-        self.client.send(line)?;
-        let reply = self.receive(Some(Instant::now() + self.patience))?;
-        accept(self.client.address(), reply)
-    }
-}
-
-impl Conversation for Node {
+impl Conversation for Connection {
     fn address(&self) -> &Address {
-        self.client.address()
+        Connection::address(self)
     }
 
     fn send(&mut self, message: &Message) -> Result<(), AskError> {
-        let line = line(message)?;
-        self.client.send_bytes(&line).map_err(|error| {
-            self.client.hang_up();
-            error.into()
-        })
+        Ok(self.send_bytes(&line(message)?)?)
     }
 
     fn receive(&mut self, deadline: Option<Instant>) -> Result<Reply, AskError> {
-        // Answers that may take long, such as the end of a job, have a later deadline.
-        let heard = match deadline {
-            Some(deadline) if deadline <= Instant::now() + self.patience => self.client.next_answer(deadline),
-            deadline => self.client.next_line(deadline),
-        };
-        let line = match heard {
-            Ok(Some(line)) => line,
-            Ok(None) => {
-                self.client.hang_up();
-                return Err(ConnectionError::Closed(self.client.address().clone()).into());
-            }
-            Err(error) => {
-                // Otherwise a late answer could be taken for the answer to the next line.
-                self.client.hang_up();
-                return Err(error.into());
-            }
-        };
-        match wire::decode(line.as_bytes()) {
-            Ok(message) => Ok(Reply { line, message }),
-            Err(_) => Err(AskError::Unexpected(self.client.address().clone(), excerpt(&line))),
-        }
+        let line = self.answer(deadline)?;
+        decode(self.address(), line)
     }
 
     fn patience(&self) -> Duration {
@@ -195,8 +144,14 @@ impl Conversation for Node {
     }
 
     fn is_reused(&self) -> bool {
-        self.client.has_answered()
+        self.has_answered()
     }
+}
+
+/// Decodes a line from the node at `address`.
+pub(crate) fn decode(address: &Address, line: String) -> Result<Reply, AskError> {
+    let message = wire::decode(line.as_bytes()).map_err(|_| unexpected(address, &line))?;
+    Ok(Reply { line, message })
 }
 
 /// Encodes a message as a line.
@@ -260,12 +215,13 @@ pub(crate) fn accept(address: &Address, reply: Reply) -> Result<Reply, AskError>
     }
 }
 
-/// The error for a reply that does not belong to the request.
-pub(crate) fn unexpected(address: &Address, reply: &Reply) -> AskError {
-    AskError::Unexpected(address.clone(), excerpt(&reply.line))
+/// The error for a line that does not belong to the request.
+pub(crate) fn unexpected(address: &Address, line: &str) -> AskError {
+    AskError::Unexpected(address.clone(), excerpt(line))
 }
 
-fn excerpt(line: &str) -> String {
+/// The start of an answer, for an error message.
+pub(crate) fn excerpt(line: &str) -> String {
     printable(&line.chars().take(EXCERPT).collect::<String>())
 }
 
@@ -288,15 +244,13 @@ pub(crate) fn follow(
             None => &mut *first,
         };
         let reply = match ask(talk, hops) {
-            Err(error) if error.is_unreachable() => match sender.take() {
-                Some(back) => {
-                    log::debug!("{error}; asking {back} again without redirects");
-                    hops = MAX_HOPS;
-                    other = Some(open(&back));
-                    continue;
-                }
-                None => return Err(error),
-            },
+            Err(error) if error.is_unreachable() => {
+                let Some(back) = sender.take() else { return Err(error) };
+                log::debug!("{error}; asking {back} again without redirects");
+                hops = MAX_HOPS;
+                other = Some(open(&back));
+                continue;
+            }
             outcome => outcome?,
         };
         let Body::Redirect(redirect) = &reply.message.body else { return Ok((other, reply)) };

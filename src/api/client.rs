@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::ask::{self, AskError as Error, Conversation, Node, Reply, ask, follow, unexpected};
+use super::ask::{self, AskError as Error, Conversation, Reply, ask, follow};
+use super::connection::Connection;
 use super::event_stream::{EventStream, StreamEvent};
 use super::lock::Lock;
+use super::question::each_page_of_jobs;
 use super::waiting::{Waiting, pass};
 use crate::wire::{
-    Address, Body, Call, DEFAULT_CALL, Event, JobId, JobOutput, JobRef, JobStatus, JobView, JobsQuery, Json,
-    ResultQuery, ServiceName, Submit, Watch,
+    Address, Body, Call, CallAnswer, DEFAULT_CALL, Event, JobAnswer, JobId, JobOutput, JobRef, JobStatus, JobView,
+    JobsQuery, Json, ServiceName, Submit, Watch,
 };
 
 /// Time limit for a connection, and for each answer that is due at once.
@@ -65,7 +67,7 @@ impl Submit {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Client {
-    node: Node,
+    node: Connection,
     timeout: Duration,
 }
 
@@ -73,12 +75,12 @@ impl Client {
     /// A client of the node at `host:port`, such as `127.0.0.1:9101`. It does not connect yet.
     pub fn new(address: impl Display) -> Result<Client, Error> {
         let address = address.to_string().parse()?;
-        Ok(Client { node: Node::quiet(address, PATIENCE), timeout: DEFAULT_CALL })
+        Ok(Client { node: Connection::new(address, PATIENCE), timeout: DEFAULT_CALL })
     }
 
     /// How long to wait for a connection, and for each answer that is due at once. Default 10 s.
     pub fn patience(self, patience: Duration) -> Client {
-        Client { node: Node::quiet(self.node.address().clone(), patience), ..self }
+        Client { node: Connection::new(self.node.address().clone(), patience), ..self }
     }
 
     /// Time limit of a [`Client::call`]. Default 30 s, at most 1 h.
@@ -123,20 +125,12 @@ impl Client {
 
     /// The jobs that the master knows, in the order in which it accepted them. The query selects a status or a service.
     pub fn jobs(&mut self, query: JobsQuery) -> Result<Vec<JobView>, Error> {
-        let mut jobs: Vec<JobView> = Vec::new();
-        let mut after = query.after.clone();
-        loop {
-            let page = JobsQuery { list: true, after: after.clone(), ..query.clone() };
-            let reply = ask(&mut self.node, Body::Jobs(Box::new(page)), Duration::ZERO)?;
-            let Body::JobsAnswer(answer) = reply.message.body else { return Err(self.unexpected(&reply)) };
-            jobs.extend(answer.jobs.into_iter().flatten());
-            let last = jobs.last().map(|job| job.job_id.clone());
-            // Without progress this would loop forever.
-            if !answer.more || last == after {
-                return Ok(jobs);
-            }
-            after = last;
-        }
+        let mut jobs = Vec::new();
+        each_page_of_jobs::<Error>(&mut self.node, query, |_, _, page| {
+            jobs.extend(page.jobs.into_iter().flatten());
+            Ok(())
+        })?;
+        Ok(jobs)
     }
 
     /// Calls `SERVICE.METHOD` directly, without a job: nothing is stored, and nothing is repeated. The node passes the call
@@ -145,14 +139,12 @@ impl Client {
         let (Target { service, method }, timeout) = (target.parse()?, self.timeout);
         let call = Call { service, method, params: Json::of(&params), timeout, hops: 0, ignored: None };
         let patience = self.node.patience();
-        let mut open = |address: &Address| Box::new(Node::quiet(address.clone(), patience)) as Box<dyn Conversation>;
+        let mut open =
+            |address: &Address| Box::new(Connection::new(address.clone(), patience)) as Box<dyn Conversation>;
         let (_, reply) = follow(&mut self.node, &mut open, &mut |node, hops| {
             ask(node, Body::Call(Box::new(Call { hops, ..call.clone() })), timeout)
         })?;
-        match &reply.message.body {
-            Body::CallAnswer(answer) => Ok(answer.result.value()),
-            _ => Err(self.unexpected(&reply)),
-        }
+        reply.read(self.node.address()).map(|(_, CallAnswer { result, .. })| result.value())
     }
 
     /// What happens at the node from now on.
@@ -181,7 +173,10 @@ impl Client {
 
     /// Sends any other line of the protocol, such as `{"TASK": "LOAD"}`, once, and returns the answer.
     pub fn ask(&mut self, request: &Value) -> Result<Value, Error> {
-        let reply = self.node.ask_line(&request.to_string())?;
+        // On a new connection, the line is not repeated, and no earlier answer can be taken for this one.
+        self.node.hang_up();
+        let line = self.node.ask(&request.to_string())?;
+        let reply = ask::accept(self.node.address(), ask::decode(self.node.address(), line)?)?;
         Ok(Json::new(reply.line.as_str()).unwrap_or_else(Json::null).value())
     }
 
@@ -194,16 +189,12 @@ impl Client {
     ) -> Result<JobView, Error> {
         let tell = |text: &str| log::info!("{text}");
         let mut waiting = Waiting { until, output, print, told: None, pause: &mut pass, tell };
-        let query = ResultQuery { job: JobRef::Id(job.clone()), wait: Some(waiting.wait()), output };
-        let reply = waiting.run(&mut self.node, Body::Result(Box::new(query)))?;
+        let reply = waiting.run(&mut self.node, waiting.query(JobRef::Id(job.clone())))?;
         self.job(reply)
     }
 
     fn job(&self, reply: Reply) -> Result<JobView, Error> {
-        match reply.message.body {
-            Body::JobAnswer(answer) => Ok(answer.job),
-            _ => Err(self.unexpected(&reply)),
-        }
+        reply.read(self.node.address()).map(|(_, JobAnswer { job, .. })| job)
     }
 
     /// The result of a job that has ended.
@@ -213,10 +204,6 @@ impl Client {
             None if job.status == JobStatus::Ok => Ok(Value::Null),
             _ => Err(Error::Job(Box::new(job))),
         }
-    }
-
-    fn unexpected(&self, reply: &Reply) -> Error {
-        unexpected(self.node.address(), reply)
     }
 }
 

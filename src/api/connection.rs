@@ -38,13 +38,13 @@ pub enum ConnectionError {
     #[error("nobody listens at {0}")]
     NobodyListens(Address),
     /// No connection within the time limit.
-    #[error("no connection to {0} within {text}", text = seconds(*.1))]
+    #[error("no connection to {0} within {seconds} s", seconds = .1.as_secs_f64())]
     NoConnection(Address, Duration),
     /// Another connection error, such as an unreachable host.
     #[error("cannot connect to {0}: {1}")]
     Connect(Address, io::Error),
     /// Connected, but no answer within the time limit.
-    #[error("no answer from {0} within {text}", text = seconds(*.1))]
+    #[error("no answer from {0} within {seconds} s", seconds = .1.as_secs_f64())]
     NoAnswer(Address, Duration),
     /// The peer closed the connection without an answer.
     #[error("the peer at {0} closed the connection without an answer")]
@@ -68,24 +68,15 @@ impl ConnectionError {
 
     /// Whether no connection was made, so that nothing was sent.
     pub(crate) fn is_unreachable(&self) -> bool {
-        matches!(
-            self,
-            ConnectionError::UnknownHost(..)
-                | ConnectionError::NobodyListens(_)
-                | ConnectionError::NoConnection(..)
-                | ConnectionError::Connect(..)
-        )
+        matches!(self, Self::UnknownHost(..) | Self::NobodyListens(_) | Self::NoConnection(..) | Self::Connect(..))
     }
-}
-
-fn seconds(duration: Duration) -> String {
-    format!("{} s", duration.as_secs_f64())
 }
 
 /// A connection to one peer. It is opened again when the peer has closed it.
 pub(crate) struct Connection {
     address: Address,
-    wait: Duration,
+    /// Time limit for a connection, and again for each answer.
+    pub(crate) patience: Duration,
     abrupt: bool,
     /// Whether to tell a user at a terminal what it waits for.
     tells: bool,
@@ -104,8 +95,7 @@ struct Link {
 impl Connection {
     /// A connection that waits at most `wait` for a connection, and again for each answer. It does not connect yet.
     pub(crate) fn new(address: Address, wait: Duration) -> Connection {
-        // The operating system rejects a timeout of zero.
-        Connection { address, wait: wait.max(Duration::from_millis(1)), abrupt: false, tells: false, link: None }
+        Connection { address, patience: wait, abrupt: false, tells: false, link: None }
     }
 
     /// Like `new`, but connections end with a TCP reset, even if this process is killed. The node then withdraws the
@@ -119,9 +109,9 @@ impl Connection {
         Connection { tells: true, ..Connection::new(address, wait) }
     }
 
-    /// Changes the time limit for connections and answers.
-    pub(crate) fn set_wait(&mut self, wait: Duration) {
-        self.wait = wait.max(Duration::from_millis(1));
+    /// The patience as a timeout for the operating system, which rejects zero.
+    fn wait(&self) -> Duration {
+        self.patience.max(Duration::from_millis(1))
     }
 
     /// Sends `line` (without newline) and reads one answer line.
@@ -130,27 +120,28 @@ impl Connection {
     /// the line is sent once more on a new connection. The peer may therefore get a line twice, so use this only for
     /// queries.
     pub(crate) fn ask(&mut self, line: &str) -> Result<String, ConnectionError> {
-        let reused = self.link.as_ref().is_some_and(|link| link.answers > 0);
+        let reused = self.has_answered();
         match self.ask_once(line) {
-            Err(ConnectionError::Closed(_) | ConnectionError::Broken(..)) if reused => self.ask_once(line),
+            Err(error) if reused && error.is_lost() => self.ask_once(line),
             outcome => outcome,
         }
     }
 
     fn ask_once(&mut self, line: &str) -> Result<String, ConnectionError> {
-        let outcome = self.send(line).and_then(|()| self.next_answer(Instant::now() + self.wait));
-        match outcome {
-            Ok(Some(answer)) => Ok(answer),
-            Ok(None) => {
-                self.link = None;
-                Err(ConnectionError::Closed(self.address.clone()))
-            }
-            Err(error) => {
-                // Otherwise a late answer could be taken for the answer to the next line.
-                self.link = None;
-                Err(error)
-            }
-        }
+        self.send_bytes(format!("{line}\n").as_bytes())?;
+        self.answer(Some(Instant::now() + self.wait()))
+    }
+
+    /// Reads the next line, which must come. Without a deadline it waits indefinitely. A failure closes the connection,
+    /// so that a late answer cannot be taken for the answer to the next line.
+    pub(crate) fn answer(&mut self, deadline: Option<Instant>) -> Result<String, ConnectionError> {
+        // Answers that may take long, such as the end of a job, have a later deadline.
+        let heard = match deadline {
+            Some(deadline) if deadline <= Instant::now() + self.patience => self.next_answer(deadline),
+            deadline => self.next_line(deadline),
+        };
+        let line = heard.and_then(|line| line.ok_or_else(|| ConnectionError::Closed(self.address.clone())));
+        line.inspect_err(|_| self.hang_up())
     }
 
     /// Address of the peer.
@@ -168,21 +159,12 @@ impl Connection {
         self.link = None;
     }
 
-    /// Sends `line` and does not wait for the answer.
-    pub(crate) fn send(&mut self, line: &str) -> Result<(), ConnectionError> {
-        let mut bytes = Vec::with_capacity(line.len() + 1);
-        bytes.extend_from_slice(line.as_bytes());
-        bytes.push(b'\n');
-        self.send_bytes(&bytes)
-    }
-
-    /// Sends complete lines, each with its newline, and connects first if necessary.
+    /// Sends complete lines, each with its newline, and connects first if necessary. A failure closes the connection.
     pub(crate) fn send_bytes(&mut self, bytes: &[u8]) -> Result<(), ConnectionError> {
-        let wait = self.wait;
-        let address = self.address.clone();
+        let (address, wait) = (self.address.clone(), self.wait());
         let link = self.link()?;
         let written = link.stream.set_write_timeout(Some(wait)).and_then(|()| link.stream.write_all(bytes));
-        written.map_err(|error| match error.kind() {
+        written.inspect_err(|_| self.hang_up()).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => ConnectionError::NoAnswer(address, wait),
             io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => ConnectionError::Closed(address),
             _ => ConnectionError::Broken(address, error),
@@ -190,26 +172,21 @@ impl Connection {
     }
 
     /// Reads the next line when an answer is due at once. If it is late, the user is told.
-    pub(crate) fn next_answer(&mut self, deadline: Instant) -> Result<Option<String>, ConnectionError> {
+    fn next_answer(&mut self, deadline: Instant) -> Result<Option<String>, ConnectionError> {
         let soon = Instant::now() + TOLD_AFTER;
         if self.tells && soon < deadline {
             match self.next_line(Some(soon)) {
                 Err(ConnectionError::NoAnswer(..)) => {}
                 outcome => return outcome,
             }
-            let left =
-                seconds(Duration::from_secs(deadline.saturating_duration_since(soon).as_secs_f64().round() as u64));
-            eprintln!(
-                "waiting: {} accepted the connection but has not answered yet; giving up in {left}",
-                self.address
-            );
+            tell_waiting(&self.address, "accepted the connection but has not answered", deadline - soon);
         }
         self.next_line(Some(deadline))
     }
 
     /// Reads the next line; `None` if the peer has closed the connection. Without a deadline it waits indefinitely.
     pub(crate) fn next_line(&mut self, deadline: Option<Instant>) -> Result<Option<String>, ConnectionError> {
-        let (address, wait) = (self.address.clone(), self.wait);
+        let (address, wait) = (self.address.clone(), self.wait());
         let Some(link) = &mut self.link else { return Ok(None) };
         let mut searched = 0;
         loop {
@@ -236,16 +213,12 @@ impl Connection {
             let pause =
                 if begun { Some(left.map_or(SILENCE_ENDS_ANSWER, |left| left.min(SILENCE_ENDS_ANSWER))) } else { left };
             match link.read(pause) {
-                Ok(0) if begun => {
-                    let line = link.take_line(searched);
-                    return text(line, &address).map(Some);
-                }
+                Ok(0) if begun => return text(link.take_line(searched), &address).map(Some),
                 Ok(0) => return Ok(None),
                 Ok(_) => {}
                 Err(error) if is_timeout(&error) => {
                     if serde_json::from_slice::<IgnoredAny>(&link.buffer[link.start..]).is_ok() {
-                        let line = link.take_line(searched);
-                        return text(line, &address).map(Some);
+                        return text(link.take_line(searched), &address).map(Some);
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -261,13 +234,10 @@ impl Connection {
     }
 
     fn link(&mut self) -> Result<&mut Link, ConnectionError> {
-        if self.link.as_ref().is_some_and(Link::is_closed) {
-            self.link = None;
-        }
-        let link = match self.link.take() {
+        let link = match self.link.take().filter(|link| !link.is_closed()) {
             Some(link) => link,
             None => {
-                let stream = connect(&self.address, self.wait, self.tells)?;
+                let stream = connect(&self.address, self.wait(), self.tells)?;
                 if self.abrupt {
                     // If this fails, the node only notices the closed connection later.
                     let _: io::Result<()> = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
@@ -313,6 +283,10 @@ impl Link {
     }
 }
 
+fn tell_waiting(address: &Address, what: &str, left: Duration) {
+    eprintln!("waiting: {address} {what} yet; giving up in {} s", left.as_secs_f64().round() as u64);
+}
+
 fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
@@ -333,8 +307,7 @@ fn connect(address: &Address, wait: Duration, tells: bool) -> Result<TcpStream, 
         let mut connected = TcpStream::connect_timeout(&socket, if tells { left.min(TOLD_AFTER) } else { left });
         let left = deadline.saturating_duration_since(Instant::now());
         if tells && !left.is_zero() && connected.as_ref().is_err_and(is_timeout) {
-            let text = seconds(Duration::from_secs(left.as_secs_f64().round() as u64));
-            eprintln!("waiting: {address} has not accepted the connection yet; giving up in {text}");
+            tell_waiting(address, "has not accepted the connection", left);
             connected = TcpStream::connect_timeout(&socket, left);
         }
         match connected {

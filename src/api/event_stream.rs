@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::ask::{AskError, line};
 use super::connection::{Connection, ConnectionError};
+use super::waiting::pass;
 use crate::wire::{self, Address, Body, Event, Message};
 
 /// Pause before reconnecting. It is short because events during an outage are lost.
@@ -45,11 +46,10 @@ impl EventStream {
     pub(crate) fn next(&mut self, within: Duration) -> StreamEvent {
         let deadline = Instant::now() + within;
         if !self.stands {
+            pass(self.again.min(deadline).saturating_duration_since(Instant::now()));
             if self.again > deadline {
-                pause_until(deadline);
                 return StreamEvent::Nothing;
             }
-            pause_until(self.again);
             return match self.begin() {
                 Ok(()) => {
                     (self.stands, self.told) = (true, false);
@@ -73,9 +73,7 @@ impl EventStream {
     fn begin(&mut self) -> Result<(), AskError> {
         self.client.send_bytes(&line(&Message::plain(Body::Events))?)?;
         let address = self.client.address().clone();
-        let Some(answer) = self.client.next_line(Some(Instant::now() + PATIENCE))? else {
-            return Err(ConnectionError::Closed(address).into());
-        };
+        let answer = self.client.answer(Some(Instant::now() + PATIENCE))?;
         match wire::decode(answer.as_bytes()).map(|message| message.body) {
             Ok(Body::EventsAnswer { .. }) => Ok(()),
             Ok(Body::Error(error)) => Err(AskError::Refused(address, *error)),
@@ -88,13 +86,6 @@ impl EventStream {
         self.stands = false;
         self.again = Instant::now() + PAUSE;
         if std::mem::replace(&mut self.told, true) { StreamEvent::Nothing } else { StreamEvent::Lost(error) }
-    }
-}
-
-fn pause_until(time: Instant) {
-    let left = time.saturating_duration_since(Instant::now());
-    if !left.is_zero() {
-        super::waiting::pass(left);
     }
 }
 

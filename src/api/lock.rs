@@ -8,8 +8,9 @@ use std::time::Duration;
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use uuid::Uuid;
 
-use super::ask::{AskError, Conversation, Node, ask, unexpected};
-use super::connection::ConnectionError;
+use super::ask::AskError;
+use super::connection::{Connection, ConnectionError};
+use super::question::question;
 use crate::net;
 use crate::wire::{Address, Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest};
 
@@ -46,7 +47,7 @@ impl Lock {
     pub(super) fn acquire(address: &Address, name: &str, wait: Duration) -> Result<Option<Lock>, AskError> {
         let holder = format!("{}-{}", std::process::id(), Uuid::new_v4().simple());
         let until = Arc::new(AtomicU64::new(0));
-        let node = Node::quiet(address.clone(), PATIENCE);
+        let node = Connection::new(address.clone(), PATIENCE);
         let mut tenure = Tenure { node, name: name.to_owned(), holder, fence: 0, until: Arc::clone(&until) };
         let acquire = LeaseAction::Acquire { holder: tenure.holder.clone(), ttl: DEFAULT_LEASE_TTL, wait };
         match tenure.ask(acquire, wait) {
@@ -85,7 +86,7 @@ impl Drop for Lock {
 
 /// What the thread of a lock knows.
 struct Tenure {
-    node: Node,
+    node: Connection,
     name: String,
     holder: String,
     fence: u64,
@@ -96,11 +97,7 @@ struct Tenure {
 impl Tenure {
     fn ask(&mut self, action: LeaseAction, more: Duration) -> Result<Lease, AskError> {
         let request = LeaseRequest { name: self.name.clone(), action };
-        let reply = ask(&mut self.node, Body::Lease(Box::new(request)), more)?;
-        match reply.message.body {
-            Body::LeaseAnswer(lease) => Ok(*lease),
-            _ => Err(unexpected(self.node.address(), &reply)),
-        }
+        question(&mut self.node, Body::Lease(Box::new(request)), more).map(|(_, lease)| lease)
     }
 
     /// Renews the lease, which then lasts a whole TTL from the moment of the request.

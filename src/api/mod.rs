@@ -5,6 +5,7 @@
 //!   setup          all settings of a node; opens its state and its stores
 //!   client         Client: jobs, calls, events
 //!   lock           a lease as a lock
+//!   question       requests with one kind of answer, and lists in pages
 //!   ask            typed requests, errors, redirects;  waiting: for the end of a job;  event_stream: reconnects
 //!   connection     lines over TCP
 //! ```
@@ -15,6 +16,7 @@ pub(crate) mod connection;
 pub(crate) mod event_stream;
 mod lock;
 mod node;
+pub(crate) mod question;
 pub(crate) mod setup;
 pub(crate) mod waiting;
 

@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use super::ask::{AskError, Conversation, Reply, accept, ask, may_repeat, unexpected};
+use super::question::Answer;
 use crate::text::printable;
 use crate::wire::{
     Body, ErrorCode, JobAnswer, JobId, JobOutput, JobRef, JobStatus, JobTask, JobView, MAX_WAIT, Message, RequestId,
@@ -34,12 +35,13 @@ pub(crate) fn pass(time: Duration) {
 /// Asks the master whether no worker can run an accepted job, and returns a sentence about it. `None` if a worker can,
 /// or if the master does not answer.
 pub(crate) fn nobody_offers(talk: &mut dyn Conversation, job: &JobId) -> Option<String> {
-    let query = ResultQuery { job: JobRef::Id(job.clone()), wait: None, output: Watch::No };
-    let reply = ask(talk, Body::Result(Box::new(query)), Duration::ZERO).ok()?;
-    match &reply.message.body {
-        Body::JobAnswer(answer) => no_worker_note(&answer.job),
-        _ => None,
-    }
+    let reply = ask(talk, status_query(JobRef::Id(job.clone()), None), Duration::ZERO).ok()?;
+    no_worker_note(&JobAnswer::of(reply.message.body)?.job)
+}
+
+/// A query for the state of a job, without its output. The node may delay the answer by `wait` until the job ends.
+pub(crate) fn status_query(job: JobRef, wait: Option<Duration>) -> Body {
+    Body::Result(Box::new(ResultQuery { job, wait, output: Watch::No }))
 }
 
 fn no_worker_note(job: &JobView) -> Option<String> {
@@ -117,7 +119,7 @@ impl Waiting<'_> {
             if answer.job.status.is_ended() || self.is_over() {
                 return Ok(reply);
             }
-            question = self.result(answer);
+            question = self.query(JobRef::Id(answer.job.job_id.clone()));
             if began.elapsed() >= PAUSES.0 {
                 pause = PAUSES.0;
             } else {
@@ -129,8 +131,7 @@ impl Waiting<'_> {
     }
 
     /// The next query for a job.
-    fn result(&self, answer: &JobAnswer) -> Body {
-        let job = JobRef::Id(answer.job.job_id.clone());
+    pub(crate) fn query(&self, job: JobRef) -> Body {
         Body::Result(Box::new(ResultQuery { job, wait: Some(self.wait()), output: self.output }))
     }
 
@@ -146,14 +147,13 @@ impl Waiting<'_> {
     /// Sends one query, passes on the output that arrives, and returns the answer.
     fn ask(&mut self, talk: &mut dyn Conversation, question: &Body) -> Result<Reply, AskError> {
         talk.send(&Message::plain(question.clone()))?;
-        let key = match question {
+        let beside = match question {
             Body::Submit(submit) if self.told.is_some() => submit.key.clone(),
             _ => None,
         };
         // The SUBMIT is answered when the job ends. This query is answered as soon as the job is accepted.
-        let beside = key.map(|key| ResultQuery { job: JobRef::Key(key), wait: None, output: Watch::No });
-        if let Some(query) = &beside {
-            talk.send(&Message::plain(Body::Result(Box::new(query.clone()))))?;
+        if let Some(key) = &beside {
+            talk.send(&Message::plain(status_query(JobRef::Key(key.clone()), None)))?;
         }
         let (wait, job) = match question {
             Body::Submit(submit) => (submit.wait, submit.key.clone().map(JobRef::Key)),
@@ -161,8 +161,7 @@ impl Waiting<'_> {
             _ => (None, None),
         };
         if let Some(job) = job.filter(|_| wait.is_some_and(|wait| wait > TOLD_AFTER)) {
-            let query = ResultQuery { job, wait: Some(TOLD_AFTER), output: Watch::No };
-            talk.send(&Message { id: RequestId::new(REASON), body: Body::Result(Box::new(query)) })?;
+            talk.send(&Message { id: RequestId::new(REASON), body: status_query(job, Some(TOLD_AFTER)) })?;
         }
         let deadline = Instant::now() + wait.unwrap_or_default() + talk.patience();
         let mut told_reason = false;
@@ -192,7 +191,7 @@ impl Waiting<'_> {
                 // The answer to the SUBMIT reports the same error.
                 Body::Error(error) if beside.is_some() && error.task == JobTask::Result.as_str() => {}
                 Body::JobAnswer(_) | Body::Redirect(_) | Body::Error(_) => return accept(talk.address(), reply),
-                _ => return Err(unexpected(talk.address(), &reply)),
+                _ => return Err(unexpected(talk.address(), &reply.line)),
             }
         }
     }
@@ -202,7 +201,7 @@ impl Waiting<'_> {
 mod tests {
     use super::super::ask::tests::{Act, Script, job, submit};
     use super::*;
-    use crate::wire::{ErrorAnswer, Stream};
+    use crate::wire::{ErrorAnswer, Stream, Submit};
 
     fn answer(status: JobStatus) -> Act {
         Act::Say(Body::JobAnswer(Box::new(JobAnswer { task: JobTask::Submit, duplicate: false, job: job(status) })))
@@ -237,8 +236,6 @@ mod tests {
         });
         (outcome, out, pauses)
     }
-
-    use crate::wire::Submit;
 
     #[test]
     fn what_is_printed_passes_through_until_the_job_has_ended() {

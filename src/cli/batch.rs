@@ -5,7 +5,6 @@ use std::fmt;
 use std::fs;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
-use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,7 +12,7 @@ use crossbeam_channel::{Receiver, unbounded};
 use indicatif::style::TemplateError;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 
-use super::ask::{Node, ask};
+use super::ask::ask;
 use super::batch_file::{self, Place};
 use super::batch_record::Record;
 use super::batch_results::{Awaited, ResultsError, Tally, results, row};
@@ -25,11 +24,11 @@ use super::pipeline::Pipeline;
 use super::pretty::printable;
 use super::submit::SubmitArgs;
 use super::table::age_text;
-use super::waiting::nobody_offers;
+use super::waiting::{nobody_offers, status_query};
 use super::work::WaitLimit;
 use crate::store::default_base;
 use crate::text::to_utf8;
-use crate::wire::{Body, ErrorCode, JobId, JobRef, ResultQuery, Watch};
+use crate::wire::{ErrorCode, JobId, JobRef};
 
 /// Maximum number of invalid or refused lines that are listed.
 const NAMED: usize = 20;
@@ -46,16 +45,8 @@ const REST_AND_WAIT: &str = "run the same command within 20 h to send only the o
 /// Time between two progress messages if there is no terminal for a progress bar.
 const TOLD_EVERY: Duration = Duration::from_secs(10);
 
-/// Submits the jobs of a file.
-pub(super) fn run(args: &SubmitArgs, file: &Path) -> ExitCode {
-    ExitCode::from(submit(args, file).unwrap_or_else(|error| {
-        eprintln!("error: {error}");
-        exit::FAILURE
-    }))
-}
-
 /// Submits the jobs of a file and returns the exit code, or an error sentence.
-fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, String> {
+pub(super) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, String> {
     let mut bytes = Vec::new();
     let read = match file.as_os_str() == "-" {
         true => io::stdin().lock().read_to_end(&mut bytes).map(|_| bytes),
@@ -136,7 +127,7 @@ fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, String> {
             for (job, id) in accepted {
                 await_job(jobs.place(*job), id);
                 if jobs.first_of(*job).is_some()
-                    && let Some(note) = nobody_offers(&mut Node::new(args.to.to.clone(), args.to.patience.0), id)
+                    && let Some(note) = nobody_offers(&mut args.to.open(), id)
                 {
                     bar.suspend(|| eprintln!("line {}: {note}", jobs.place(*job)));
                 }
@@ -167,9 +158,8 @@ fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, String> {
         if args.json || results.is_some() { writeln!(io::stderr(), "{sum}") } else { writeln!(io::stdout(), "{sum}") };
     let progress = progress(done);
     if let Err(error) = outcome {
-        let error = error.to_string();
         let rest = if progress.accepted > 0 { format!("\nerror: {}", progress.unfinished()) } else { String::new() };
-        return Err(error + &rest);
+        return Err(format!("{error}{rest}"));
     }
     let (code, ended) = results.map_or((exit::OK, true), told);
     if done.gave_up {
@@ -236,9 +226,7 @@ fn record(args: &SubmitArgs, text: &[u8]) -> Record {
     };
     let begun = if args.again { record.begin_anew() } else { Ok(()) };
     if let Some(last) = record.last.take() {
-        let query = ResultQuery { job: JobRef::Id(last), wait: None, output: Watch::No };
-        let mut node = Node::new(args.to.to.clone(), args.to.patience.0);
-        let found = ask(&mut node, Body::Result(Box::new(query)), Duration::ZERO);
+        let found = ask(&mut args.to.open(), status_query(JobRef::Id(last), None), Duration::ZERO);
         if found.is_err_and(|error| error.is_code(&ErrorCode::NotFound)) {
             // Keep the keys of that run, so that a job that the master still knows is not submitted twice.
             record.accepted.clear();

@@ -108,28 +108,24 @@ pub(super) fn read(
     let mut reader = Reader { text, at: 0, line: 1, last: Place { line: 0, nth: 0 } };
     while let Some(next) = reader.next() {
         for (place, entries) in next {
-            let submit = entries.and_then(|entries| job(entries, defaults));
-            let encoded = submit.and_then(|mut submit| {
+            let added = entries.and_then(|entries| {
+                let mut submit = job(entries, defaults)?;
                 let id = place.to_string();
                 if let Some(key) = &submit.key {
                     jobs.keys.insert(place, key.clone());
                 }
                 if is_done(&id) {
-                    return Ok(None);
+                    return Ok(());
                 }
                 // The key makes it safe to send a job again after a lost connection or an interrupted run.
                 submit.key.get_or_insert_with(|| format!("{run}-{id}"));
                 if jobs.services.insert(submit.service.clone()) {
                     jobs.firsts.insert(jobs.len(), submit.service.clone());
                 }
-                let id = RequestId::new(id);
-                line(&Message { id, body: Body::Submit(Box::new(submit)) }).map(Some).map_err(|error| error.to_string())
+                let message = Message { id: RequestId::new(id), body: Body::Submit(Box::new(submit)) };
+                line(&message).map(|line| jobs.push(place, &line)).map_err(|error| error.to_string())
             });
-            match encoded {
-                Ok(Some(line)) => jobs.push(place, &line),
-                Ok(None) => {}
-                Err(what) => bad.push((place.line, what)),
-            }
+            bad.extend(added.err().map(|what| (place.line, what)));
         }
     }
     (jobs, bad)
@@ -164,7 +160,7 @@ impl Reader<'_> {
         }
         let text = match str::from_utf8(&rest[..end]) {
             Ok(text) => text.trim_end(),
-            Err(error) => return Some(self.skip(end, not_utf8(error))),
+            Err(error) => return Some(self.skip(end, self.line, not_utf8(error))),
         };
         let error = match serde_json::from_str(text) {
             Ok(entries) => return Some(self.take(end, entries)),
@@ -172,7 +168,7 @@ impl Reader<'_> {
         };
         if rest[0] != b'{' {
             let expected = "expected an object such as {\"SERVICE\":\"sleep\",\"PARAMS\":{\"ms\":5}} for each job";
-            return Some(self.skip(end, format!("`{}` is not a JSON object; {expected}", quote(text, 40))));
+            return Some(self.skip(end, self.line, format!("`{}` is not a JSON object; {expected}", quote(text, 40))));
         }
         let mut values = serde_json::Deserializer::from_slice(rest).into_iter::<Entries>();
         match values.next() {
@@ -189,11 +185,10 @@ impl Reader<'_> {
                 while is_continued(&rest[length..]) {
                     length += 1 + memchr(b'\n', &rest[length + 1..]).unwrap_or(rest.len() - length - 1);
                 }
-                self.advance(length);
                 let text = format!("not JSON: {what} at column {column}, in the object that begins on line {begin}");
-                Some(vec![(Place { line, nth: 1 }, Err(text))])
+                Some(self.skip(length, line, text))
             }
-            _ => Some(self.skip(end, json_fault(text, &error))),
+            _ => Some(self.skip(end, self.line, json_fault(text, &error))),
         }
     }
 
@@ -221,8 +216,7 @@ impl Reader<'_> {
                 let end = memchr(b'\n', &rest[good..]).map_or(rest.len(), |end| good + end);
                 let fault = str::from_utf8(&rest[start..end]).map_or_else(not_utf8, |_| String::new());
                 let line = self.line + memchr_iter(b'\n', &rest[..good]).count();
-                self.advance(rest.len());
-                vec![(Place { line, nth: 1 }, Err(fault))]
+                self.skip(rest.len(), line, fault)
             }
             fault => {
                 let begin = self.line;
@@ -230,9 +224,7 @@ impl Reader<'_> {
                 let line = begin + error.as_ref().map_or(1, serde_json::Error::line).max(1) - 1;
                 let what = error.map(|error| error.to_string()).unwrap_or_default();
                 let what = what.split(" at line ").next().unwrap_or_default();
-                self.advance(rest.len());
-                let text = format!("not JSON: {what}, in the array that begins on line {begin}");
-                vec![(Place { line, nth: 1 }, Err(text))]
+                self.skip(rest.len(), line, format!("not JSON: {what}, in the array that begins on line {begin}"))
             }
         }
     }
@@ -244,11 +236,10 @@ impl Reader<'_> {
         vec![(place, Ok(entries))]
     }
 
-    /// Skips the rest of a line and reports an error.
-    fn skip(&mut self, length: usize, fault: String) -> Next {
-        let place = Place { line: self.line, nth: 1 };
+    /// Skips `length` bytes and reports an error on `line`.
+    fn skip(&mut self, length: usize, line: usize, fault: String) -> Next {
         self.advance(length);
-        vec![(place, Err(fault))]
+        vec![(Place { line, nth: 1 }, Err(fault))]
     }
 
     /// Position of the next object.

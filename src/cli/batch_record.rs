@@ -93,12 +93,11 @@ impl Record {
             }
             file.set_len(whole as u64)?;
             file.seek(io::SeekFrom::End(0))?;
-        } else {
-            file.set_len(0)?;
-            file.rewind()?;
-            writeln!(file, "{}", record.run)?;
         }
         record.file = Some((path, BufWriter::new(file)));
+        if whole == 0 {
+            record.begin_anew()?;
+        }
         Ok(record)
     }
 

@@ -12,8 +12,8 @@ use super::ask::{AskError, line, refusal};
 use super::batch_file::Place;
 use super::exchange::Exchange;
 use super::pipeline::Fate;
-use super::waiting::pass;
-use crate::wire::{Body, ErrorCode, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId, ResultQuery, Watch};
+use super::waiting::{pass, status_query};
+use crate::wire::{Body, ErrorCode, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
 
 /// How long a node may be unreachable.
 const AWAY: Duration = Duration::from_secs(60);
@@ -76,8 +76,8 @@ pub(super) fn results(
             let left = until.map_or(MAX_WAIT, |until| until.saturating_duration_since(Instant::now()));
             // Nodes count whole milliseconds. An answer just before the time is over would be too early.
             let wait = Some((left + Duration::from_millis(1)).min(MAX_WAIT));
-            let query = ResultQuery { job: JobRef::Id(asked[job].job_id.clone()), wait, output: Watch::No };
-            line(&Message { id: RequestId::new(job.to_string()), body: Body::Result(Box::new(query)) })
+            let body = status_query(JobRef::Id(asked[job].job_id.clone()), wait);
+            line(&Message { id: RequestId::new(job.to_string()), body })
         };
         let answers = exchange.turn(&request, &|id| id.as_str().parse().ok().filter(|job| *job < asked.len()))?;
         let is_over = until.is_some_and(|until| until <= Instant::now());

@@ -1,12 +1,12 @@
 //! `node call`: calls a service and prints the result; without a service, lists the available ones.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 
-use super::ask::{AskError, Conversation, Node, Reply, ask, follow, unexpected};
+use super::ask::{AskError, Conversation, Reply, ask, follow, unexpected};
 use super::command_output::{self, CommandOutput, Form};
+use super::connection::Connection;
 use super::exit;
 use super::table::{self, Columns};
 use super::values::Span;
@@ -57,8 +57,9 @@ get all output:
   node submit --wait shell.run -- COMMAND";
 
 /// Calls and prints the result, or lists the available services.
-pub(super) fn run(args: &CallArgs) -> ExitCode {
-    let mut open = |address: &Address| Box::new(Node::new(address.clone(), args.patience.0)) as Box<dyn Conversation>;
+pub(super) fn run(args: &CallArgs) -> u8 {
+    let mut open =
+        |address: &Address| Box::new(Connection::telling(address.clone(), args.patience.0)) as Box<dyn Conversation>;
     let form = Form::here(args.json);
     conclude(call(args, &mut open), form).print()
 }
@@ -67,23 +68,15 @@ fn call(
     args: &CallArgs,
     open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
 ) -> Result<(Box<dyn Conversation>, Reply), AskError> {
-    let Some(target) = &args.target else {
-        let mut talk = open(&args.to);
-        let reply = ask(talk.as_mut(), Body::Calls, Duration::ZERO)?;
-        return Ok((talk, reply));
+    let mut talk = open(&args.to);
+    let Some(Target { service, method }) = args.target.clone() else {
+        return ask(talk.as_mut(), Body::Calls, Duration::ZERO).map(|reply| (talk, reply));
     };
     let timeout = args.timeout.map_or(DEFAULT_CALL, |span| span.0);
-    let mut talk = open(&args.to);
+    let params = args.params.clone().unwrap_or_else(Json::null);
+    let call = Call { service, method, params, timeout, hops: 0, ignored: None };
     let answered = follow(talk.as_mut(), open, &mut |talk, hops| {
-        let call = Call {
-            service: target.service.clone(),
-            method: target.method.clone(),
-            params: args.params.clone().unwrap_or_else(Json::null),
-            timeout,
-            hops,
-            ignored: None,
-        };
-        ask(talk, Body::Call(Box::new(call)), timeout)
+        ask(talk, Body::Call(Box::new(Call { hops, ..call.clone() })), timeout)
     });
     answered.map(|(other, reply)| (other.unwrap_or(talk), reply))
 }
@@ -100,7 +93,7 @@ fn conclude(outcome: Result<(Box<dyn Conversation>, Reply), AskError>, form: For
         }
         Body::CallsAnswer { .. } if form.json => CommandOutput::line(form.value(&reply.line), exit::OK),
         Body::CallsAnswer { instances, .. } => CommandOutput::line(offers(instances, form), exit::OK),
-        _ => CommandOutput::error(unexpected(talk.address(), &reply)),
+        _ => CommandOutput::error(unexpected(talk.address(), &reply.line)),
     }
 }
 

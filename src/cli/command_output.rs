@@ -1,7 +1,6 @@
 //! Output and exit code of a command: results go to standard output, errors to standard error.
 
 use std::io::{self, IsTerminal, Write};
-use std::process::ExitCode;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -10,7 +9,7 @@ use super::ask::{AskError, job_line};
 use super::exit;
 use super::pretty::{pretty, printable};
 use super::question::Told;
-use super::table::{Room, listing_room};
+use super::table::{Room, terminal_size};
 use crate::wire::{JobAnswer, JobStatus, Json};
 
 /// How results are printed.
@@ -32,9 +31,9 @@ impl Form {
         Form { json, terminal, colour }
     }
 
-    /// Room for a table of any length.
+    /// Room for a table of any length: as wide as the terminal, unlimited in a pipe.
     pub(super) fn room(self) -> Room {
-        listing_room(self.terminal, self.colour)
+        Room { width: if self.terminal { terminal_size().0 } else { u16::MAX }, height: u16::MAX, colour: self.colour }
     }
 
     /// Formats a JSON text.
@@ -93,18 +92,30 @@ impl CommandOutput {
     }
 
     /// Prints the output. A closed pipe is not an error.
-    pub(super) fn print(self) -> ExitCode {
+    pub(super) fn print(self) -> u8 {
         let [out, err] = self.bytes;
         // If standard error cannot be written, the exit code still reports the failure.
         let _: io::Result<()> = io::stderr().write_all(&[&err, self.err.as_bytes()].concat());
-        match io::stdout().write_all(&[&out, self.out.as_bytes()].concat()).and_then(|()| io::stdout().flush()) {
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-                eprintln!("error: standard output: {error}");
-                ExitCode::from(exit::FAILURE)
-            }
-            _ => ExitCode::from(self.code),
-        }
+        print(&[&out, self.out.as_bytes()].concat(), self.code)
     }
+}
+
+/// Writes to standard output, and returns `code` unless that fails.
+pub(super) fn print(bytes: &[u8], code: u8) -> u8 {
+    io::stdout()
+        .write_all(bytes)
+        .and_then(|()| io::stdout().flush())
+        .map_or_else(|error| unwritten(&error, code), |()| code)
+}
+
+/// Reports that standard output cannot be written. A closed pipe, as with `| head`, is not an error and leaves `code`.
+pub(super) fn unwritten(error: &io::Error, code: u8) -> u8 {
+    if error.kind() == io::ErrorKind::BrokenPipe {
+        return code;
+    }
+    // If standard error cannot be written either, the exit code still reports the failure.
+    let _: io::Result<()> = writeln!(io::stderr(), "error: standard output: {error}");
+    exit::FAILURE
 }
 
 impl From<String> for CommandOutput {

@@ -214,7 +214,7 @@ fn start_log(level: LogLevel, feed: Feed) {
     let _: Result<(), log::SetLoggerError> = env_logger::Builder::new()
         .filter_level(libraries)
         .filter_module(env!("CARGO_PKG_NAME"), filter)
-        .target(env_logger::Target::Pipe(Box::new(LogPipe(feed))))
+        .target(env_logger::Target::Pipe(Box::new(feed)))
         .write_style(env_logger::WriteStyle::Never)
         .format(|line, record| {
             let time = Iso8601(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
@@ -226,12 +226,10 @@ fn start_log(level: LogLevel, feed: Feed) {
         .try_init();
 }
 
-/// Target of the logger. Each write is a complete record.
-struct LogPipe(Feed);
-
-impl Write for LogPipe {
+/// The target of the logger. Each write is a complete record.
+impl Write for Feed {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.offer(Item::Log(bytes.to_vec()));
+        self.offer(Item::Log(bytes.to_vec()));
         Ok(bytes.len())
     }
 

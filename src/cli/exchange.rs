@@ -4,13 +4,12 @@
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use super::ask::{AskError, refusal};
+use super::ask::{AskError, decode, refusal};
 use super::batch_file::Jobs;
 use super::connection::{Connection, ConnectionError};
 use super::pipeline::{Fate, Pipeline, WINDOW};
-use super::pretty::printable;
 use super::waiting::pass;
-use crate::wire::{self, Address, Body, ErrorCode, JobId, RequestId};
+use crate::wire::{Address, Body, ErrorCode, JobId, RequestId};
 
 /// How long to wait for answers that may take hours, before looking for other work.
 const LOOK: Duration = Duration::from_millis(50);
@@ -106,9 +105,7 @@ impl Exchange {
                 // A closed pipe is not an error; the jobs are still submitted.
                 let _: io::Result<()> = writeln!(io::stdout(), "{line}");
             }
-            let excerpt = || printable(&line.chars().take(200).collect::<String>());
-            let message =
-                wire::decode(line.as_bytes()).map_err(|_| AskError::Unexpected(self.address().clone(), excerpt()))?;
+            let message = decode(self.address(), line)?.message;
             match (message.id.as_ref().and_then(find), message.body) {
                 (Some(job), body) => answers.push((job, body)),
                 // This error is about the connection: the node has no room for it, or is stopping.
@@ -178,7 +175,7 @@ mod tests {
     use super::super::command_output::tests::job as view;
     use super::super::connection::tests::peer;
     use super::*;
-    use crate::wire::{ErrorAnswer, JobAnswer, JobStatus, JobTask, Message};
+    use crate::wire::{self, ErrorAnswer, JobAnswer, JobStatus, JobTask, Message};
     use std::collections::BTreeSet;
     use std::io::BufRead;
     use std::net::{Ipv4Addr, TcpListener};

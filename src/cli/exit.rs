@@ -31,3 +31,9 @@ pub const TABLE: [(u8, &str); 8] = [
     (UNFINISHED, "the job has not ended yet; it continues"),
     (INTERRUPTED, "stopped at once by Ctrl-C (a node: by the second one)"),
 ];
+
+/// Prints an error on standard error, and returns `code`.
+pub(super) fn error(code: u8, error: impl std::fmt::Display) -> u8 {
+    eprintln!("error: {error}");
+    code
+}

@@ -1,25 +1,16 @@
-//! `node help`, the texts that surround the options in `-h`, `--help` and the man page, and the two names of the
-//! program.
+//! `node help`, `completions` and `man`, which are generated from the parser's definitions; the texts that surround the
+//! options in `-h`, `--help` and the man page; and the two names of the program.
 
 use std::env;
 use std::ffi::OsString;
-use std::io::{self, Write};
 use std::path::Path;
-use std::process::ExitCode;
 
-use clap::{Args, Command, ValueEnum};
+use clap::{Args, Command, Subcommand, ValueEnum};
+use clap_complete::Shell;
 
+use super::command_output::print;
 use super::exit;
 use super::options::RunArgs;
-
-/// Options of `node help`.
-#[derive(Args, Debug)]
-#[command(after_long_help = EXAMPLES)]
-pub(super) struct HelpArgs {
-    /// A command such as submit, or `options` for the options of a master [default: an overview]
-    #[arg(value_name = "COMMAND")]
-    topic: Vec<String>,
-}
 
 const EXAMPLES: &str = "\
 Examples:
@@ -28,18 +19,62 @@ Examples:
   node help lease ls
   node help options";
 
+/// The commands that describe the program.
+#[derive(Debug, Subcommand)]
+pub(super) enum HelpCommand {
+    /// Show help for a command, or the options of a master
+    #[command(after_long_help = EXAMPLES)]
+    Help {
+        /// A command such as submit, or `options` for the options of a master [default: an overview]
+        #[arg(value_name = "COMMAND")]
+        topic: Vec<String>,
+    },
+    /// Print shell completions
+    Completions {
+        /// The shell
+        shell: Shell,
+
+        /// Program name to use [default: the name that was typed]
+        #[arg(long = "as", value_name = "NAME")]
+        name: Option<ProgramName>,
+    },
+    /// Print the man page
+    Man {
+        /// Subcommand to describe [default: the program itself]
+        subcommand: Option<String>,
+
+        /// Program name to use [default: the name that was typed]
+        #[arg(long = "as", value_name = "NAME")]
+        name: Option<ProgramName>,
+    },
+}
+
+/// Prints the description for the program name `called`, or for the one that `--as` names.
+pub(super) fn run(command: HelpCommand, called: ProgramName) -> u8 {
+    match command {
+        HelpCommand::Help { topic } => help(&topic, called),
+        HelpCommand::Completions { shell, name } => {
+            let (name, mut script) = (name.unwrap_or(called), Vec::new());
+            clap_complete::generate(shell, &mut super::command(name), name.as_str(), &mut script);
+            print(&script, exit::OK)
+        }
+        HelpCommand::Man { subcommand, name } => page(subcommand.as_deref(), super::command(name.unwrap_or(called)))
+            .map_or_else(|unknown| exit::error(exit::USAGE, unknown), |page| print(&page, exit::OK)),
+    }
+}
+
 /// Prints the `--help` of a command, the options of a master, or the overview.
-pub(super) fn run(args: &HelpArgs, called: ProgramName) -> ExitCode {
-    let topic: Vec<&str> = args.topic.iter().map(String::as_str).collect();
+fn help(topic: &[String], called: ProgramName) -> u8 {
+    let topic: Vec<&str> = topic.iter().map(String::as_str).collect();
     if topic == ["options"] {
         let printed = options(called).print_help();
-        return ExitCode::from(if printed.is_ok() { exit::OK } else { exit::FAILURE });
+        return if printed.is_ok() { exit::OK } else { exit::FAILURE };
     }
     let help = if topic.is_empty() { "-h" } else { "--help" };
     let line = [&[called.as_str()], &topic[..], &[help]].concat();
     // The parser reports a request for help as an error that holds the text.
     super::parse(called, line.into_iter().map(OsString::from))
-        .map_or_else(|error| super::print_parser_message(&error), |_| ExitCode::from(exit::USAGE))
+        .map_or_else(|error| super::print_parser_message(&error), |_| exit::USAGE)
 }
 
 /// Only the options of a master, without the commands.
@@ -214,15 +249,24 @@ pub(super) fn under(name: ProgramName, examples: &str) -> String {
     examples.replace("  node ", &format!("  {} ", name.as_str()))
 }
 
-/// Writes generated text to standard output. A closed pipe is not an error.
-pub(super) fn print(text: &[u8]) -> ExitCode {
-    match io::stdout().write_all(text).and_then(|()| io::stdout().flush()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            eprintln!("error: standard output: {error}");
-            ExitCode::from(exit::FAILURE)
+/// The man page, in roff: `node man | man -l -`.
+fn page(subcommand: Option<&str>, mut command: Command) -> Result<Vec<u8>, String> {
+    command.build();
+    let command = match subcommand {
+        None => command,
+        Some(wanted) => {
+            let known: Vec<&str> = command.get_subcommands().map(Command::get_name).collect();
+            // `build` has set the displayed name to `node-send`, as git does.
+            command
+                .find_subcommand(wanted)
+                .cloned()
+                .ok_or_else(|| format!("no subcommand `{wanted}`; expected one of {}", known.join(", ")))?
         }
-        _ => ExitCode::from(exit::OK),
-    }
+    };
+    let mut page = Vec::new();
+    // Writing to a vector cannot fail.
+    clap_mangen::Man::new(command).render(&mut page).map_err(|error| error.to_string())?;
+    Ok(page)
 }
 
 #[cfg(test)]
@@ -266,5 +310,27 @@ mod tests {
         for (code, meaning) in exit::TABLE {
             assert!(text.contains(&format!("{code:>3}  {meaning}")), "{code}");
         }
+    }
+
+    fn text(subcommand: Option<&str>, name: ProgramName) -> String {
+        String::from_utf8(page(subcommand, super::super::command(name)).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn both_names_have_a_page_that_tells_options_examples_and_exit_codes() {
+        for name in [ProgramName::Node, ProgramName::Mutirao] {
+            let page = text(None, name);
+            assert!(page.contains(&format!(".TH {} 1", name.as_str())), "{page}");
+            for part in ["NODE_PORT", "cpu\\-threshold", "Exit codes"] {
+                assert!(page.contains(part), "{part}: {page}");
+            }
+        }
+    }
+
+    #[test]
+    fn subcommands_have_pages_and_unknown_ones_are_named() {
+        assert!(text(Some("send"), ProgramName::Mutirao).contains("mutirao\\-send"));
+        let error = page(Some("fly"), super::super::command(ProgramName::Node)).unwrap_err();
+        assert!(error.contains("`fly`") && error.contains("status"), "{error}");
     }
 }

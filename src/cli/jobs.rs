@@ -1,7 +1,6 @@
 //! `node jobs`: shows the number of jobs by status, or lists the jobs.
 
 use std::io::{self, Write};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
@@ -11,7 +10,7 @@ use super::command_output::{CommandOutput, Form};
 use super::exit;
 use super::node_args::NodeArgs;
 use super::pretty::{one_line, printable};
-use super::question::{self, question};
+use super::question::{each_page_of_jobs, question};
 use super::table::{age_text, bytes_text, fit};
 use super::work::parse_service;
 use crate::wire::{Body, JobCounts, JobStatus, JobView, JobsAnswer, JobsQuery, ServiceName};
@@ -45,11 +44,11 @@ fn parse_status(text: &str) -> Result<JobStatus, String> {
 }
 
 /// Requests the queue and prints it.
-pub(super) fn run(args: &JobsArgs) -> ExitCode {
+pub(super) fn run(args: &JobsArgs) -> u8 {
     let mut out = io::stdout().lock();
     match show(args, &mut args.node.to().open(), Form::here(args.json), &mut out) {
-        Ok(()) => ExitCode::from(exit::OK),
-        Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(exit::OK),
+        Ok(()) => exit::OK,
+        Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,
         Err(failure) => CommandOutput::error(failure).print(),
     }
 }
@@ -71,7 +70,7 @@ fn show(args: &JobsArgs, talk: &mut dyn Conversation, form: Form, out: &mut dyn 
     let width = form.room().width;
     let query = JobsQuery { list, status: args.status, service: args.service.clone(), after: None };
     let mut titled = false;
-    each_page(talk, query, |_, line, answer| {
+    each_page_of_jobs(talk, query, |_, line, answer| {
         if args.json {
             return Ok(writeln!(out, "{}", form.value(&line))?);
         }
@@ -86,16 +85,6 @@ fn show(args: &JobsArgs, talk: &mut dyn Conversation, form: Form, out: &mut dyn 
     })
 }
 
-/// Requests all pages of a listing.
-pub(super) fn each_page<E: From<AskError>>(
-    talk: &mut dyn Conversation,
-    query: JobsQuery,
-    take: impl FnMut(&mut dyn Conversation, String, JobsAnswer) -> Result<(), E>,
-) -> Result<(), E> {
-    let page = |after| Body::Jobs(Box::new(JobsQuery { list: true, after, ..query.clone() }));
-    question::each_page(talk, Duration::ZERO, page, take)
-}
-
 /// Formats the number of jobs by status.
 fn summary(answer: &JobsAnswer) -> String {
     let JobCounts { delayed, queued, running, ok, nok, cancelled, buried } = answer.counts;
@@ -103,19 +92,14 @@ fn summary(answer: &JobsAnswer) -> String {
     let oldest = answer.oldest.map(|age| format!("   oldest {}", age_text(age))).unwrap_or_default();
     let mut lines: Vec<String> = Vec::new();
     for status in JobStatus::ALL {
-        let count = match status {
-            JobStatus::Delayed => delayed,
-            JobStatus::Queued => queued,
-            JobStatus::Running => running,
-            JobStatus::Ok => ok,
-            JobStatus::Nok => nok,
-            JobStatus::Cancelled => cancelled,
-            JobStatus::Buried => buried,
-        };
-        let note = match status {
-            JobStatus::Queued => oldest.as_str(),
-            JobStatus::Buried if count > 0 => "   node kick --all queues them again",
-            _ => "",
+        let (count, note) = match status {
+            JobStatus::Delayed => (delayed, ""),
+            JobStatus::Queued => (queued, oldest.as_str()),
+            JobStatus::Running => (running, ""),
+            JobStatus::Ok => (ok, ""),
+            JobStatus::Nok => (nok, ""),
+            JobStatus::Cancelled => (cancelled, ""),
+            JobStatus::Buried => (buried, if buried > 0 { "   node kick --all queues them again" } else { "" }),
         };
         lines.push(format!("{:<9} {count:>10}{note}", status.as_str()));
     }
@@ -150,12 +134,8 @@ fn cells(job: &JobView) -> [String; 7] {
 }
 
 fn row(cells: &[String; 7]) -> String {
-    let mut line = String::new();
-    for (cell, width) in cells.iter().zip(WIDTHS) {
-        line += &format!("{cell:<width$}  ");
-    }
-    line += &cells[6];
-    one_line(line.trim_end())
+    let padded: String = cells.iter().zip(WIDTHS).map(|(cell, width)| format!("{cell:<width$}  ")).collect();
+    one_line((padded + &cells[6]).trim_end())
 }
 
 #[cfg(test)]

@@ -1,24 +1,18 @@
 //! `node lease`: shows the named leases of a group, and repairs a timetable.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
 use super::ask::{AskError, Conversation};
 use super::command_output::{CommandOutput, Form};
-use super::exit;
-use super::node_args::NodeArgs;
+use super::node_args::{NodeArgs, ToArgs};
 use super::pretty::printable;
-use super::question::{Told, all_pages, question};
+use super::question::{AGREEMENT, Told, all_pages, question};
 use super::table::{self, Columns};
 use super::values::Span;
 use super::view::unix_now;
-use super::work::ToArgs;
 use crate::wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest, LeasesAnswer};
-
-/// Time for a confirmation by the majority, in addition to `--patience`.
-const AGREEMENT: Duration = Duration::from_secs(10);
 
 /// `node lease`.
 #[derive(Args, Debug)]
@@ -41,52 +35,39 @@ described in docs/protocol/agreement.md.";
 #[derive(Debug, Subcommand)]
 enum Action {
     /// List the leases with their holders, and the last tick of each timetable
-    Ls(LsArgs),
+    Ls {
+        /// Read this node's own copy, which may be out of date, instead of asking the majority
+        #[arg(long)]
+        local: bool,
+
+        #[command(flatten)]
+        node: NodeArgs,
+
+        /// Print the node's answers unchanged
+        #[arg(long)]
+        json: bool,
+    },
     /// Resume a timetable after a clock that was ahead has claimed a run in the future
-    Reset(ResetArgs),
-}
+    Reset {
+        /// Name of the lease, as given to `elect`
+        name: String,
 
-/// Options of `node lease ls`.
-#[derive(Args, Debug)]
-struct LsArgs {
-    /// Read this node's own copy, which may be out of date, instead of asking the majority
-    #[arg(long)]
-    local: bool,
-
-    #[command(flatten)]
-    node: NodeArgs,
-
-    /// Print the node's answers unchanged
-    #[arg(long)]
-    json: bool,
-}
-
-/// Options of `node lease reset`.
-#[derive(Args, Debug)]
-struct ResetArgs {
-    /// Name of the lease, as given to `elect`
-    name: String,
-
-    #[command(flatten)]
-    to: ToArgs,
+        #[command(flatten)]
+        to: ToArgs,
+    },
 }
 
 /// Does what is asked for.
-pub(super) fn run(args: &LeaseArgs) -> ExitCode {
+pub(super) fn run(args: &LeaseArgs) -> u8 {
     match &args.action {
-        Action::Ls(args) => list(args),
-        Action::Reset(ResetArgs { name, to }) => match reset(&mut to.open(), name, unix_now() as u64) {
-            Ok(done) => CommandOutput::line(done, exit::OK),
-            Err(error) => CommandOutput::error(error),
+        Action::Ls { local, node, json } => {
+            let form = Form::here(*json);
+            CommandOutput::answer(leases(&mut node.to().open(), *local), form, |leases| listing(&leases, form)).print()
         }
-        .print(),
+        Action::Reset { name, to } => reset(&mut to.open(), name, unix_now() as u64)
+            .map_or_else(CommandOutput::error, CommandOutput::from)
+            .print(),
     }
-}
-
-fn list(args: &LsArgs) -> ExitCode {
-    let form = Form::here(args.json);
-    let leases = leases(&mut args.node.to().open(), args.local);
-    CommandOutput::answer(leases, form, |leases| listing(&leases, form)).print()
 }
 
 /// Why a timetable was not reset.

@@ -2,17 +2,18 @@
 //! and workers.
 
 use std::io::{self, Write};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use comfy_table::Color;
 
-use super::ask::{AskError, Conversation, Node, Reply, ask, unexpected};
-use super::command_output::{CommandOutput, Form};
+use super::ask::{AskError, Conversation};
+use super::command_output::{CommandOutput, Form, unwritten};
+use super::connection::Connection;
 use super::event_stream::{EventStream, StreamEvent};
 use super::exit;
-use super::pretty::printable;
+use super::pretty::one_line;
+use super::question::{Told, question};
 use super::table::{self, Columns, age_text};
 use super::values::Span;
 use super::view::{event_text, json, unix_now};
@@ -68,43 +69,27 @@ struct Counts {
 }
 
 /// Requests the loans and prints them.
-pub(super) fn run(args: &LoansArgs) -> ExitCode {
-    let mut node = Node::new(args.address.clone(), args.patience.0);
+pub(super) fn run(args: &LoansArgs) -> u8 {
+    let mut node = Connection::telling(args.address.clone(), args.patience.0);
     if args.follow {
         let mut following = EventStream::new(args.address.clone());
-        let mut out = io::stdout().lock();
-        return match follow(args.output, &mut following, &mut node, &mut out) {
-            error if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(exit::OK),
-            error => CommandOutput::error(format!("standard output: {error}")).print(),
-        };
+        return unwritten(&follow(args.output, &mut following, &mut node, &mut io::stdout().lock()), exit::OK);
     }
     let form = Form::here(args.output == Shape::Json);
-    match pages(&mut node) {
-        Ok((replies, _)) if form.json => {
-            let lines: Vec<String> = replies.iter().map(|reply| form.value(&reply.line)).collect();
-            CommandOutput::line(lines.join("\n"), exit::OK)
-        }
-        Ok((_, answer)) => CommandOutput::line(listing(&answer, form), exit::OK),
-        Err(error) => CommandOutput::error(error),
-    }
-    .print()
+    CommandOutput::answer(pages(&mut node), form, |answer| listing(&answer, form)).print()
 }
 
 /// Requests all pages. Returns all loans, with the counts of the last page.
-pub(super) fn pages(talk: &mut dyn Conversation) -> Result<(Vec<Reply>, LoansAnswer), AskError> {
+pub(super) fn pages(talk: &mut dyn Conversation) -> Result<Told<LoansAnswer>, AskError> {
     let mut replies = Vec::new();
     let mut loans: Vec<LoanView> = Vec::new();
     loop {
         let after: Option<LoanId> = loans.last().map(|last| last.loan_id.clone());
-        let reply = ask(talk, Body::Loans { after: after.clone() }, Duration::ZERO)?;
-        let Body::LoansAnswer(page) = &reply.message.body else {
-            return Err(unexpected(talk.address(), &reply));
-        };
-        let mut answer = (**page).clone();
+        let (line, mut answer) = question::<LoansAnswer>(talk, Body::Loans { after: after.clone() }, Duration::ZERO)?;
         loans.append(&mut answer.loans);
         // Without progress this would loop forever.
         let more = answer.more && loans.last().map(|last| &last.loan_id) > after.as_ref();
-        replies.push(reply);
+        replies.extend(line);
         if !more {
             return Ok((replies, LoansAnswer { loans, more: false, ..answer }));
         }
@@ -129,15 +114,14 @@ fn colour(status: &str) -> Color {
 /// The counts, why the master does or does not ask for workers, and the loans.
 fn listing(answer: &LoansAnswer, form: Form) -> String {
     let LoansAnswer { local, lent, borrowed, asks, .. } = answer;
-    let mut lines = vec![format!("local {local}, lent {lent}, borrowed {borrowed}"), clean(asks)];
+    let mut lines = vec![format!("local {local}, lent {lent}, borrowed {borrowed}"), one_line(asks)];
     if answer.loans.is_empty() {
         lines.push("no loans yet: a master asks its neighbours when more jobs wait than its --capacity".to_owned());
         return lines.join("\n");
     }
     lines.push(String::new());
     let rows: Vec<[String; 10]> = answer.loans.iter().map(row).collect();
-    let cells: Vec<&[String]> = rows.iter().map(|row| row.as_slice()).collect();
-    lines.extend(table::grid(&LOANS, &cells, table::listing_room(form.terminal, form.colour)));
+    lines.extend(table::grid(&LOANS, &rows, form.room()));
     lines.join("\n")
 }
 
@@ -161,15 +145,10 @@ fn row(loan: &LoanView) -> [String; 10] {
         if loan.out { String::new() } else { loan.done.to_string() },
         loan.reason.clone(),
     ]
-    .map(|cell| clean(&cell))
-}
-
-fn clean(text: &str) -> String {
-    printable(text).replace('\n', " ")
 }
 
 /// Prints events until standard output is closed.
-fn follow(shape: Shape, following: &mut EventStream, node: &mut Node, out: &mut dyn Write) -> io::Error {
+fn follow(shape: Shape, following: &mut EventStream, node: &mut Connection, out: &mut dyn Write) -> io::Error {
     let address = node.address().clone();
     loop {
         let line = match (following.next(Duration::from_secs(1)), shape) {
@@ -182,7 +161,7 @@ fn follow(shape: Shape, following: &mut EventStream, node: &mut Node, out: &mut 
                 continue;
             }
             (StreamEvent::Lost(error), Shape::Json) => {
-                eprintln!("{}; tries again", clean(&error.to_string()));
+                eprintln!("{}; tries again", one_line(&error.to_string()));
                 continue;
             }
             (StreamEvent::Begun, Shape::Text) => match counts(node) {
@@ -190,7 +169,7 @@ fn follow(shape: Shape, following: &mut EventStream, node: &mut Node, out: &mut 
                 None => format!("{} following {address}", clock()),
             },
             (StreamEvent::Lost(error), Shape::Text) => {
-                format!("{} {}; tries again", clock(), clean(&error.to_string()))
+                format!("{} {}; tries again", clock(), one_line(&error.to_string()))
             }
         };
         if let Err(error) = writeln!(out, "{line}").and_then(|()| out.flush()) {
@@ -201,11 +180,9 @@ fn follow(shape: Shape, following: &mut EventStream, node: &mut Node, out: &mut 
 
 /// Requests the current counts.
 fn counts(talk: &mut dyn Conversation) -> Option<Counts> {
-    let reply = ask(talk, Body::Loans { after: None }, Duration::ZERO).ok()?;
-    match &reply.message.body {
-        Body::LoansAnswer(now) => Some(Counts { local: now.local, lent: now.lent, borrowed: now.borrowed }),
-        _ => None,
-    }
+    let (_, LoansAnswer { local, lent, borrowed, .. }) =
+        question(talk, Body::Loans { after: None }, Duration::ZERO).ok()?;
+    Some(Counts { local, lent, borrowed })
 }
 
 impl Counts {
@@ -247,9 +224,9 @@ fn told(event: &Event, counts: Option<Counts>, shape: Shape) -> String {
             borrowed: counts.map(|now| now.borrowed),
         });
     }
-    let Some(now) = counts else { return format!("{} {}", clock(), clean(&event_text(event))) };
+    let Some(now) = counts else { return format!("{} {}", clock(), one_line(&event_text(event))) };
     let event = Event { detail: without_counts(&event.detail).to_owned(), ..event.clone() };
-    format!("{} {}  [{}]", clock(), clean(&event_text(&event)), now.text())
+    format!("{} {}  [{}]", clock(), one_line(&event_text(&event)), now.text())
 }
 
 /// Removes the counts that a node adds to the text of a loan event, because they are already out of date.

@@ -1,24 +1,19 @@
 //! `node members`, `leave`, `remove`, `lead`, `join` and `recover`: show and change the members and the leader of a
 //! group.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use comfy_table::Color;
 
 use super::ask::{AskError, Conversation};
 use super::command_output::{CommandOutput, Form};
 use super::exit;
-use super::node_args::NodeArgs;
+use super::node_args::{NodeArgs, RequestArgs};
 use super::pretty::{one_line, printable};
 use super::question::{Told, question};
 use super::table::{self, Columns, name_and_id};
-use super::work::ToArgs;
 use crate::wire::{Address, Body, ElectAnswer, GroupId, Member, MembersAction, MembersDone, ServerId, Status};
-
-/// Time for a change of the group in addition to `--patience`: an election, and a majority with slow disks.
-const AGREEMENT: Duration = Duration::from_secs(10);
 
 /// Options of `node members` and `node leave`.
 #[derive(Args, Debug)]
@@ -32,68 +27,77 @@ pub(super) struct NodeGroupArgs {
 }
 
 impl NodeGroupArgs {
-    fn group(&self) -> GroupArgs {
-        GroupArgs { to: self.node.to(), json: self.json }
+    fn request(&self) -> RequestArgs {
+        RequestArgs { to: self.node.to(), json: self.json }
     }
 }
 
-/// Options of the other commands in this module.
-#[derive(Args, Debug)]
-pub(super) struct GroupArgs {
-    #[command(flatten)]
-    to: ToArgs,
+/// The commands about the members of a group.
+#[derive(Debug, Subcommand)]
+pub(super) enum GroupCommand {
+    /// Show the leader and the members of a master's group
+    Members(NodeGroupArgs),
+    /// Make a master leave its group
+    Leave(NodeGroupArgs),
+    /// Remove a master from its group
+    Remove {
+        /// Id or name of the member to remove
+        #[arg(value_name = "MEMBER", value_parser = parse_member)]
+        member: ServerId,
 
-    /// Print the node's answer unchanged
-    #[arg(long)]
-    json: bool,
+        /// Remove the member even if it is ALIVE
+        #[arg(long)]
+        force: bool,
+
+        #[command(flatten)]
+        request: RequestArgs,
+    },
+    /// Transfer the leadership to another member
+    Lead {
+        /// Id or name of the new leader
+        #[arg(value_name = "MEMBER", value_parser = parse_member)]
+        member: ServerId,
+
+        #[command(flatten)]
+        request: RequestArgs,
+    },
+    /// Make a master leave its group and join another one
+    Join {
+        /// Address of any member of the group to join
+        #[arg(value_name = "HOST:PORT")]
+        target: Address,
+
+        #[command(flatten)]
+        request: RequestArgs,
+    },
+    /// Continue with one survivor after the majority of a group is lost for good; the last resort
+    Recover {
+        /// Id of the old group, which `node recover` prints without this option
+        #[arg(long, value_name = "GROUP_ID", value_parser = parse_group_id)]
+        confirm: Option<GroupId>,
+
+        #[command(flatten)]
+        args: NodeGroupArgs,
+    },
 }
 
-/// Options of `node remove`.
-#[derive(Args, Debug)]
-pub(super) struct RemoveArgs {
-    /// Id or name of the member to remove
-    #[arg(value_name = "MEMBER", value_parser = parse_member)]
-    member: ServerId,
-
-    /// Remove the member even if it is ALIVE
-    #[arg(long)]
-    force: bool,
-
-    #[command(flatten)]
-    group: GroupArgs,
-}
-
-/// Options of `node lead`.
-#[derive(Args, Debug)]
-pub(super) struct LeadArgs {
-    /// Id or name of the new leader
-    #[arg(value_name = "MEMBER", value_parser = parse_member)]
-    member: ServerId,
-
-    #[command(flatten)]
-    group: GroupArgs,
-}
-
-/// Options of `node join`.
-#[derive(Args, Debug)]
-pub(super) struct JoinArgs {
-    /// Address of any member of the group to join
-    #[arg(value_name = "HOST:PORT")]
-    target: Address,
-
-    #[command(flatten)]
-    group: GroupArgs,
-}
-
-/// Options of `node recover`.
-#[derive(Args, Debug)]
-pub(super) struct RecoverArgs {
-    /// Id of the old group, which `node recover` prints without this option
-    #[arg(long, value_name = "GROUP_ID", value_parser = parse_group_id)]
-    confirm: Option<GroupId>,
-
-    #[command(flatten)]
-    group: NodeGroupArgs,
+/// Shows or changes the group. Without `--confirm`, `node recover` only explains the consequences.
+pub(super) fn run(command: GroupCommand) -> u8 {
+    let (request, action) = match command {
+        GroupCommand::Members(args) => return members(&args),
+        GroupCommand::Leave(args) => (args.request(), MembersAction::Leave),
+        GroupCommand::Remove { member, force, request } => {
+            (request, MembersAction::Remove { server_id: member, force })
+        }
+        GroupCommand::Lead { member, request } => (request, MembersAction::Lead { server_id: member }),
+        GroupCommand::Join { target, request } => (request, MembersAction::Join { target }),
+        GroupCommand::Recover { confirm: Some(confirm), args } => (args.request(), MembersAction::Recover { confirm }),
+        GroupCommand::Recover { confirm: None, args } => {
+            let (to, form) = (args.node.to(), Form::here(false));
+            return CommandOutput::answer(elect(&mut to.open()), form, |answer| warning(&answer, &to.to)).print();
+        }
+    };
+    request.ask_group(Body::Members(Box::new(action)), |done: MembersDone| one_line(&done.detail))
 }
 
 fn parse_member(text: &str) -> Result<ServerId, &'static str> {
@@ -105,7 +109,7 @@ fn parse_group_id(text: &str) -> Result<GroupId, &'static str> {
 }
 
 /// Shows the leader and the members of the group.
-pub(super) fn members(args: &NodeGroupArgs) -> ExitCode {
+fn members(args: &NodeGroupArgs) -> u8 {
     let form = Form::here(args.json);
     CommandOutput::answer(elect(&mut args.node.to().open()), form, |answer| {
         let code = if answer.quorum { exit::OK } else { exit::FAILURE };
@@ -114,44 +118,9 @@ pub(super) fn members(args: &NodeGroupArgs) -> ExitCode {
     .print()
 }
 
-/// Makes a node leave its group.
-pub(super) fn leave(args: &NodeGroupArgs) -> ExitCode {
-    change(&args.group(), MembersAction::Leave)
-}
-
-/// Removes a member.
-pub(super) fn remove(args: &RemoveArgs) -> ExitCode {
-    change(&args.group, MembersAction::Remove { server_id: args.member.clone(), force: args.force })
-}
-
-/// Transfers the leadership.
-pub(super) fn lead(args: &LeadArgs) -> ExitCode {
-    change(&args.group, MembersAction::Lead { server_id: args.member.clone() })
-}
-
-/// Makes a node leave its group and join another.
-pub(super) fn join(args: &JoinArgs) -> ExitCode {
-    change(&args.group, MembersAction::Join { target: args.target.clone() })
-}
-
-/// Founds a new group from one survivor. Without `--confirm` it only explains the consequences.
-pub(super) fn recover(args: &RecoverArgs) -> ExitCode {
-    let group = args.group.group();
-    if let Some(confirm) = &args.confirm {
-        return change(&group, MembersAction::Recover { confirm: confirm.clone() });
-    }
-    let form = Form::here(false);
-    CommandOutput::answer(elect(&mut group.to.open()), form, |answer| warning(&answer, &group.to.to)).print()
-}
-
 /// Asks a node about its group.
 pub(super) fn elect(talk: &mut dyn Conversation) -> Result<Told<ElectAnswer>, AskError> {
     question(talk, Body::ElectQuestion, Duration::ZERO)
-}
-
-fn change(args: &GroupArgs, action: MembersAction) -> ExitCode {
-    let outcome = question(&mut args.to.open(), Body::Members(Box::new(action)), AGREEMENT);
-    CommandOutput::answer(outcome, Form::here(args.json), |done: MembersDone| one_line(&done.detail)).print()
 }
 
 /// Explains the consequences of a recovery and how to confirm it.
@@ -197,18 +166,11 @@ fn colour(status: &str) -> Color {
 /// One sentence about the leader of the group.
 pub(super) fn who_leads(answer: &ElectAnswer) -> String {
     let name = one_line(&answer.group);
-    match (&answer.group_id, &answer.leader) {
-        (None, _) => format!("no group `{name}` yet"),
-        (Some(id), Some(leader)) => {
-            format!(
-                "group `{name}` {}: {} leads at term {}, {} spare",
-                id.short(),
-                one_line(&leader.name),
-                answer.term,
-                answer.spare
-            )
-        }
-        (Some(id), None) => format!("group `{name}` {}: nobody leads at term {}", id.short(), answer.term),
+    let Some(id) = &answer.group_id else { return format!("no group `{name}` yet") };
+    let (id, term, spare) = (id.short(), answer.term, answer.spare);
+    match &answer.leader {
+        Some(leader) => format!("group `{name}` {id}: {} leads at term {term}, {spare} spare", one_line(&leader.name)),
+        None => format!("group `{name}` {id}: nobody leads at term {term}"),
     }
 }
 

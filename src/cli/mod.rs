@@ -2,7 +2,7 @@
 //!
 //! The table lists the main module of each command, and the modules that it uses. A command that asks a node also uses
 //! `node_args` and `work` for its arguments, `question` to ask, and `command_output` and `table` to print the answer. `ask`,
-//! `connection`, `event_stream` and `waiting` are those of `api`.
+//! `connection`, `event_stream`, `question` and `waiting` are those of `api`.
 //!
 //! ```text
 //!   node                     run           options, config_file, option_source, values;  console, screen, view
@@ -10,10 +10,9 @@
 //!   node submit              submit        waiting, job_output
 //!   node submit --file       batch         batch_file, batch_record, batch_results, batch_watch, exchange, pipeline
 //!   node result              result        waiting, job_output
-//!   node cancel, bury        cancel
-//!   node kick                kick          cancel, jobs
+//!   node cancel, bury, kick  change
 //!   node jobs, workers       jobs, workers
-//!   node why                 why           lookup
+//!   node why                 why
 //!   node loans               loans         event_stream
 //!   node call, lease         call, lease
 //!   node members, leave,     members
@@ -24,8 +23,8 @@
 //!   node status              status        connection, members
 //!   node cluster, demo       cluster       loans, workers, jobs, exchange
 //!   node simulate            simulate      values
-//!   node help                help          examples
-//!   node completions, man    completions, man
+//!   node help,               help          examples
+//!     completions, man
 //! ```
 
 mod batch;
@@ -34,12 +33,11 @@ mod batch_record;
 mod batch_results;
 mod batch_watch;
 mod call;
-mod cancel;
+mod change;
 mod cluster;
 mod command_output;
 #[cfg(test)]
 mod commands_page;
-mod completions;
 mod config_file;
 mod console;
 mod elect;
@@ -50,12 +48,9 @@ mod help;
 mod interrupts;
 mod job_output;
 mod jobs;
-mod kick;
 pub mod launcher;
 mod lease;
 mod loans;
-mod lookup;
-mod man;
 mod members;
 mod node_args;
 mod option_source;
@@ -63,7 +58,6 @@ mod options;
 mod path;
 mod pipeline;
 mod pretty;
-mod question;
 mod repeats;
 mod result;
 mod run;
@@ -89,7 +83,7 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::api::{ask, connection, event_stream, waiting};
+use crate::api::{ask, connection, event_stream, question, waiting};
 use help::ProgramName;
 
 /// A node that monitors its peers, and tools to query nodes.
@@ -111,12 +105,8 @@ enum Command {
     Submit(submit::SubmitArgs),
     /// Show the status or result of a job
     Result(result::ResultArgs),
-    /// Cancel a job
-    Cancel(cancel::ChangeArgs),
-    /// Put a waiting job aside until it is kicked
-    Bury(cancel::ChangeArgs),
-    /// Queue buried jobs again
-    Kick(kick::KickArgs),
+    #[command(flatten)]
+    Change(change::ChangeCommand),
     /// Show the queue of a master
     Jobs(jobs::JobsArgs),
     /// Show the workers of a master
@@ -127,22 +117,10 @@ enum Command {
     Loans(loans::LoansArgs),
     /// Call a service and print its result, or list the available services
     Call(call::CallArgs),
-    /// Show the leader and the members of a master's group
-    Members(members::NodeGroupArgs),
-    /// Make a master leave its group
-    Leave(members::NodeGroupArgs),
-    /// Remove a master from its group
-    Remove(members::RemoveArgs),
-    /// Transfer the leadership to another member
-    Lead(members::LeadArgs),
-    /// Make a master leave its group and join another one
-    Join(members::JoinArgs),
-    /// Continue with one survivor after the majority of a group is lost for good; the last resort
-    Recover(members::RecoverArgs),
-    /// Change a setting for all masters of the group
-    Set(settings::SetArgs),
-    /// Show the settings that all masters of the group share
-    Get(settings::GetArgs),
+    #[command(flatten)]
+    Group(members::GroupCommand),
+    #[command(flatten)]
+    Settings(settings::SettingsCommand),
     /// Run a command on one machine of a cluster at a time
     Elect(elect::ElectArgs),
     /// Show the named leases, or reset a timetable
@@ -157,16 +135,16 @@ enum Command {
     Cluster(cluster::ClusterArgs),
     /// Simulate clusters with faults and check their invariants
     Simulate(simulate::SimulateArgs),
-    /// Show help for a command, or the options of a master
-    Help(help::HelpArgs),
-    /// Print shell completions
-    Completions(completions::CompletionsArgs),
-    /// Print the man page
-    Man(man::ManArgs),
+    #[command(flatten)]
+    Describe(help::HelpCommand),
 }
 
 /// Parses the command line, runs the command, and returns the exit code.
 pub fn main() -> ExitCode {
+    ExitCode::from(run_command())
+}
+
+fn run_command() -> u8 {
     #[cfg(unix)]
     if let Some(code) = elect::inner(env::args_os()) {
         return code;
@@ -190,22 +168,14 @@ pub fn main() -> ExitCode {
         Some(Command::Worker(args)) => worker::run(*args),
         Some(Command::Submit(args)) => submit::run(&args),
         Some(Command::Result(args)) => result::run(&args),
-        Some(Command::Cancel(args)) => cancel::cancel(&args),
-        Some(Command::Bury(args)) => cancel::bury(&args),
-        Some(Command::Kick(args)) => kick::run(&args),
+        Some(Command::Change(command)) => change::run(command),
         Some(Command::Jobs(args)) => jobs::run(&args),
         Some(Command::Workers(args)) => workers::run(&args),
         Some(Command::Why(args)) => why::run(&args),
         Some(Command::Loans(args)) => loans::run(&args),
         Some(Command::Call(args)) => call::run(&args),
-        Some(Command::Members(args)) => members::members(&args),
-        Some(Command::Leave(args)) => members::leave(&args),
-        Some(Command::Remove(args)) => members::remove(&args),
-        Some(Command::Lead(args)) => members::lead(&args),
-        Some(Command::Join(args)) => members::join(&args),
-        Some(Command::Recover(args)) => members::recover(&args),
-        Some(Command::Set(args)) => settings::set(&args),
-        Some(Command::Get(args)) => settings::get(&args),
+        Some(Command::Group(command)) => members::run(command),
+        Some(Command::Settings(command)) => settings::run(command),
         Some(Command::Elect(args)) => elect::run(&args),
         Some(Command::Lease(args)) => lease::run(&args),
         Some(Command::Send(args)) => send::run(&args),
@@ -213,18 +183,16 @@ pub fn main() -> ExitCode {
         Some(Command::Demo) => cluster::demo(),
         Some(Command::Cluster(args)) => cluster::run(&args),
         Some(Command::Simulate(args)) => simulate::run(&args),
-        Some(Command::Help(args)) => help::run(&args, called),
-        Some(Command::Completions(args)) => completions::run(&args, command, called),
-        Some(Command::Man(args)) => man::run(&args, command, called),
+        Some(Command::Describe(command)) => help::run(command, called),
     }
 }
 
 /// Prints help, the version or a usage error from the parser.
-fn print_parser_message(error: &clap::Error) -> ExitCode {
+fn print_parser_message(error: &clap::Error) -> u8 {
     // If printing fails, the exit code still reports the result.
     let _: std::io::Result<()> = error.print();
     let failed = !matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
-    ExitCode::from(if failed { exit::USAGE } else { exit::OK })
+    if failed { exit::USAGE } else { exit::OK }
 }
 
 /// Definitions of the command line for one of the program names.

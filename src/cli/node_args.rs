@@ -7,14 +7,54 @@ use std::ffi::OsString;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command};
 
-use super::work::ToArgs;
-use crate::wire::Address;
+use super::command_output::{CommandOutput, Form};
+use super::connection::Connection;
+use super::question::{AGREEMENT, Answer, question};
+use super::values::Span;
+use crate::wire::{Address, Body};
 
 /// The commands whose first argument is the address.
 const ADDRESS_FIRST: [&str; 4] = ["call", "loans", "send", "status"];
 
 /// Node to ask if none is given.
 const DEFAULT_NODE: &str = "127.0.0.1:9101";
+
+/// The node that a command asks.
+#[derive(Args, Clone, Debug)]
+pub(super) struct ToArgs {
+    /// The master to ask
+    #[arg(long, env = "NODE_TO", value_name = "HOST:PORT", default_value = DEFAULT_NODE)]
+    pub(super) to: Address,
+
+    /// How long to wait for a connection, and for each answer that is due at once
+    #[arg(long, value_name = "SECONDS", default_value = "10")]
+    pub(super) patience: Span,
+}
+
+impl ToArgs {
+    /// A conversation with the node. It does not connect yet.
+    pub(super) fn open(&self) -> Connection {
+        Connection::telling(self.to.clone(), self.patience.0)
+    }
+}
+
+/// The node that gets a single request, and the form of its answer.
+#[derive(Args, Debug)]
+pub(super) struct RequestArgs {
+    #[command(flatten)]
+    pub(super) to: ToArgs,
+
+    /// Print the node's answer unchanged
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+impl RequestArgs {
+    /// Sends a request that the group may have to agree on, and prints the answer. Returns the exit code.
+    pub(super) fn ask_group<T: Answer>(&self, body: Body, text: impl FnOnce(T) -> String) -> u8 {
+        CommandOutput::answer(question(&mut self.to.open(), body, AGREEMENT), Form::here(self.json), text).print()
+    }
+}
 
 /// Selects the node for a command that has no other arguments.
 #[derive(Args, Clone, Debug)]

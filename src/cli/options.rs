@@ -1,7 +1,6 @@
 //! Options of a node: sources, defaults and consistency checks.
 
-use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -301,14 +300,9 @@ impl RunArgs {
 }
 
 /// Why the options cannot be used: names the option and what was expected.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub(super) struct OptionError(pub(super) String);
-
-impl fmt::Display for OptionError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 /// All options of a node, with defaults filled in and checked against each other.
 pub(super) struct Options {
@@ -329,30 +323,27 @@ pub(super) struct Options {
 impl Options {
     /// Fills in the defaults of a master, or of this worker, and checks all options, each alone and in combination.
     pub(super) fn resolve(args: RunArgs, worker: Option<WorkerConfig>) -> Result<Options, OptionError> {
-        let bind = SocketAddr::new(
-            args.host.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |host| host.0),
-            args.port.unwrap_or(9101),
-        );
-        let open = !bind.ip().to_canonical().is_loopback();
+        let default = Config::default();
+        let host = args.host.map_or(default.bind.ip(), |host| host.0);
+        let bind = SocketAddr::new(host, args.port.unwrap_or(default.bind.port()));
+        let open = !host.to_canonical().is_loopback();
         check(!open || args.insecure == Some(true), || {
             format!(
-                "--host {}: other machines can reach this address, and the node does not authenticate clients; add \
-                 --insecure if you trust everybody on this network, or use 127.0.0.1",
-                bind.ip()
+                "--host {host}: other machines can reach this address, and the node does not authenticate clients; add \
+                 --insecure if you trust everybody on this network, or use 127.0.0.1"
             )
         })?;
 
         let allow_exec = args.allow_exec == Some(true);
         check(!(open && allow_exec), || {
             format!(
-                "--allow-exec with --insecure on --host {}: anybody who reaches this address could run any command as \
-                 this user, because the node does not authenticate clients; remove one of them, or use 127.0.0.1",
-                bind.ip()
+                "--allow-exec with --insecure on --host {host}: anybody who reaches this address could run any command as \
+                 this user, because the node does not authenticate clients; remove one of them, or use 127.0.0.1"
             )
         })?;
 
-        let interval = args.interval.map_or(Duration::from_secs(2), |span| span.0);
-        let timeout = args.timeout.map_or(Duration::from_secs(6), |span| span.0);
+        let interval = args.interval.map_or(default.interval, |span| span.0);
+        let timeout = args.timeout.map_or(default.timeout, |span| span.0);
         let range = INTERVAL.0..=INTERVAL.1;
         check(range.contains(&interval), || format!("--interval {}: expected 10 ms to 1 h", Span(interval)))?;
         check(timeout <= MAX_TIMEOUT, || format!("--timeout {}: expected at most 24 h", Span(timeout)))?;

@@ -35,7 +35,7 @@ pub(super) enum Fate {
 }
 
 /// State of all jobs of a file. Each is identified by its index.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct Pipeline {
     total: usize,
     /// First job that was never sent.
@@ -66,22 +66,7 @@ pub(super) struct Pipeline {
 impl Pipeline {
     /// Creates a pipeline of `total` unsent jobs.
     pub(super) fn new(total: usize) -> Pipeline {
-        Pipeline {
-            total,
-            next: 0,
-            again: BTreeSet::new(),
-            in_flight: BTreeSet::new(),
-            unsure: BTreeSet::new(),
-            window: WINDOW,
-            small_window: SMALL_WINDOW,
-            paused: false,
-            pause: PAUSES.0,
-            last_trouble: String::new(),
-            gave_up: false,
-            accepted: 0,
-            known: 0,
-            refused: Vec::new(),
-        }
+        Pipeline { total, window: WINDOW, small_window: SMALL_WINDOW, pause: PAUSES.0, ..Pipeline::default() }
     }
 
     /// Begins with few jobs at a time, so that a busy node answers soon.
@@ -110,16 +95,10 @@ impl Pipeline {
             return Vec::new();
         }
         let room = self.window.saturating_sub(self.in_flight.len());
-        let mut taken = Vec::with_capacity(room.min(self.total - self.next + self.again.len()));
-        while taken.len() < room
-            && let Some(job) = self.again.pop_first()
-        {
-            taken.push(job);
-        }
-        while taken.len() < room && self.next < self.total {
-            taken.push(self.next);
-            self.next += 1;
-        }
+        let mut taken: Vec<usize> = std::iter::from_fn(|| self.again.pop_first()).take(room).collect();
+        let end = self.total.min(self.next + room - taken.len());
+        taken.extend(self.next..end);
+        self.next = end;
         self.in_flight.extend(&taken);
         taken
     }
@@ -182,9 +161,8 @@ impl Pipeline {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
+    use proptest::prelude::*;
 
     #[test]
     fn at_most_a_window_is_in_flight_and_it_is_filled_up() {

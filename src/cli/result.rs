@@ -1,16 +1,16 @@
 //! `node result`: shows the status or result of a job.
 
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use super::ask::{AskError, Conversation, Node, Reply, ask, unexpected};
+use super::ask::{AskError, Conversation, Reply, ask};
 use super::command_output::{self, CommandOutput, Form};
 use super::job_output::OutputWriter;
-use super::waiting::{Waiting, pass};
-use super::work::{JobArgs, ToArgs, WaitLimit, is_shell};
-use crate::wire::{Body, JobOutput, JobRef, ResultQuery, Watch};
+use super::node_args::ToArgs;
+use super::waiting::{Waiting, pass, status_query};
+use super::work::{JobArgs, WaitLimit, is_shell};
+use crate::wire::{JobAnswer, JobOutput, Watch};
 
 /// Options of `node result`.
 #[derive(Args, Debug)]
@@ -36,11 +36,9 @@ pub(super) struct ResultArgs {
 }
 
 /// Prints the result of the job, or its status.
-pub(super) fn run(args: &ResultArgs) -> ExitCode {
-    let mut node = Node::new(args.to.to.clone(), args.to.patience.0);
+pub(super) fn run(args: &ResultArgs) -> u8 {
     let mut printed = OutputWriter::from_now_on();
-    let mut print = |output: &JobOutput| printed.write(output);
-    let outcome = ask_for(args, &mut node, &mut print, &mut pass);
+    let outcome = ask_for(args, &mut args.to.open(), &mut |output| printed.write(output), &mut pass);
     let faults = printed.faults(outcome.as_ref().ok());
     conclude(args, outcome, printed.any()).with_faults(faults).print()
 }
@@ -51,30 +49,22 @@ fn ask_for(
     print: &mut dyn FnMut(&JobOutput),
     pause: &mut dyn FnMut(Duration),
 ) -> Result<Reply, AskError> {
-    let job: JobRef = args.job.job().expect("the parser asks for one");
-    let Some(wait) = args.wait else {
-        return ask(talk, Body::Result(Box::new(ResultQuery { job, wait: None, output: Watch::No })), Duration::ZERO);
-    };
+    let job = args.job.job();
+    let Some(wait) = args.wait else { return ask(talk, status_query(job, None), Duration::ZERO) };
     let until = wait.0.map(|wait| Instant::now() + wait);
     let output = if args.output { Watch::Bytes } else { Watch::No };
     let mut waiting = Waiting { until, output, print, told: None, pause, tell: |text| eprintln!("{text}") };
-    let wait = Some(waiting.wait());
-    waiting.run(talk, Body::Result(Box::new(ResultQuery { job, wait, output })))
+    waiting.run(talk, waiting.query(job))
 }
 
 fn conclude(args: &ResultArgs, outcome: Result<Reply, AskError>, streamed: bool) -> CommandOutput {
-    let reply = match outcome {
-        Ok(reply) => reply,
+    let (line, answer) = match outcome.and_then(|reply| reply.read::<JobAnswer>(&args.to.to)) {
+        Ok(read) => read,
         Err(error) => return CommandOutput::error(error),
     };
-    let Body::JobAnswer(answer) = &reply.message.body else {
-        return CommandOutput::error(unexpected(&args.to.to, &reply));
-    };
-    let shell = match (&answer.job.service, &answer.job.method) {
-        (Some(service), Some(method)) => is_shell(service, method),
-        _ => false,
-    };
-    command_output::job(answer, &reply.line, Form::here(args.json), shell, streamed)
+    let target = answer.job.service.as_ref().zip(answer.job.method.as_ref());
+    let shell = target.is_some_and(|(service, method)| is_shell(service, method));
+    command_output::job(&answer, &line, Form::here(args.json), shell, streamed)
 }
 
 #[cfg(test)]
@@ -83,7 +73,9 @@ mod tests {
     use super::super::command_output::tests::job;
     use super::super::exit;
     use super::*;
-    use crate::wire::{ErrorAnswer, ErrorCode, JobAnswer, JobStatus, JobTask, JobView, Json, ServiceName};
+    use crate::wire::{
+        Body, ErrorAnswer, ErrorCode, JobAnswer, JobRef, JobStatus, JobTask, JobView, Json, ServiceName,
+    };
     use clap::Parser;
 
     #[derive(Parser, Debug)]

@@ -4,15 +4,12 @@
 //! there, and the announcement comes when the node has its id.
 
 use std::fs;
-use std::path::Path;
-use std::process::ExitCode;
+use std::path::PathBuf;
 
-use super::config_file;
 use super::console::Console;
-use super::exit;
 use super::option_source::with_places;
 use super::options::{OptionError, Options, RunArgs};
-use super::state;
+use super::{config_file, exit, state};
 use crate::api::setup::listen;
 use crate::api::{Setup, StartError};
 use crate::net::{self, Listener, RunError, Settings, Stop, Tls, TlsError};
@@ -49,20 +46,16 @@ impl Failure {
 }
 
 /// Runs a node until it is told to stop.
-pub(super) fn run(args: RunArgs) -> ExitCode {
-    let config = args.config.clone();
-    end(options(args).and_then(run_node), config.as_deref())
+pub(super) fn run(args: RunArgs) -> u8 {
+    run_with(args.config.clone(), options(args))
 }
 
-/// Reports how a node ended, by exit code and error text. `config`: the configuration file, for errors about options.
-pub(super) fn end(outcome: Result<Stop, Failure>, config: Option<&Path>) -> ExitCode {
-    match outcome {
-        Ok(Stop::Graceful) => ExitCode::from(exit::OK),
-        Ok(Stop::Forced) => ExitCode::from(exit::INTERRUPTED),
-        Err(failure) => {
-            eprintln!("error: {}", with_places(&failure.to_string(), config));
-            ExitCode::from(failure.exit_code())
-        }
+/// Runs a node and reports how it ended. `config`: the configuration file, for errors about options.
+pub(super) fn run_with(config: Option<PathBuf>, options: Result<Options, Failure>) -> u8 {
+    match options.and_then(run_node) {
+        Ok(Stop::Graceful) => exit::OK,
+        Ok(Stop::Forced) => exit::INTERRUPTED,
+        Err(failure) => exit::error(failure.exit_code(), with_places(&failure.to_string(), config.as_deref())),
     }
 }
 
@@ -73,7 +66,7 @@ fn options(args: RunArgs) -> Result<Options, Failure> {
 }
 
 /// Runs a master or a worker, depending on the options.
-pub(super) fn run_node(mut options: Options) -> Result<Stop, Failure> {
+fn run_node(mut options: Options) -> Result<Stop, Failure> {
     let tls = trust(&options)?;
     check_services(&options.setup)?;
     let listener = listen(options.setup.config.bind)?;

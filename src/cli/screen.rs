@@ -79,7 +79,7 @@ impl<O: Write, E: Write> Screen<O, E> {
     /// Shows one item.
     pub(super) fn show(&mut self, item: Item) {
         match item {
-            Item::Out(line) => self.above(|screen| screen.write_out(line.as_bytes()), true),
+            Item::Out(line) => self.above(|screen| put(&mut screen.out, line.as_bytes())),
             Item::Log(line) => {
                 let now = Instant::now();
                 self.log_left_out(now);
@@ -93,11 +93,11 @@ impl<O: Write, E: Write> Screen<O, E> {
             }
             Item::Registry(view) => match self.form {
                 Form::None => {}
-                Form::Text => self.write_out(format!("{}\n", view::text_line(&view)).as_bytes()),
-                Form::Json => self.write_out(format!("{}\n", view::json_line(&view)).as_bytes()),
+                Form::Text => put(&mut self.out, format!("{}\n", view::text_line(&view)).as_bytes()),
+                Form::Json => put(&mut self.out, format!("{}\n", view::json_line(&view)).as_bytes()),
                 Form::Table { live: false, .. } => {
                     let lines = table::live(&view, &self.address, Room { height: u16::MAX, ..(self.room)() });
-                    self.write_out(format!("{}\n\n", lines.join("\n")).as_bytes());
+                    put(&mut self.out, format!("{}\n\n", lines.join("\n")).as_bytes());
                 }
                 Form::Table { live: true, .. } => {
                     self.latest = Some(*view);
@@ -114,9 +114,9 @@ impl<O: Write, E: Write> Screen<O, E> {
     fn log(&mut self, line: &[u8]) {
         if let Form::Table { shared: true, .. } = self.form {
             let short = without_origin(line);
-            self.above(|screen| screen.write_err(short.as_deref().map_or(line, str::as_bytes)), true);
+            self.above(|screen| put(&mut screen.err, short.as_deref().map_or(line, str::as_bytes)));
         } else {
-            self.write_err(line);
+            put(&mut self.err, line);
         }
     }
 
@@ -140,21 +140,14 @@ impl<O: Write, E: Write> Screen<O, E> {
     }
 
     /// Writes at the position of the table and redraws the table below.
-    fn above(&mut self, write: impl FnOnce(&mut Self), cuts_the_table: bool) {
-        let drawn = self.drawn > 0 && cuts_the_table;
-        if drawn {
-            self.erase();
+    fn above(&mut self, write: impl FnOnce(&mut Self)) {
+        let up = std::mem::take(&mut self.drawn);
+        if up == 0 {
+            return write(self);
         }
+        put(&mut self.out, format!("\x1b[{up}A\r\x1b[J").as_bytes());
         write(self);
-        if drawn {
-            self.redraw();
-        }
-    }
-
-    fn erase(&mut self) {
-        let up = self.drawn;
-        self.drawn = 0;
-        self.write_out(format!("\x1b[{up}A\r\x1b[J").as_bytes());
+        self.redraw();
     }
 
     fn redraw(&mut self) {
@@ -165,24 +158,13 @@ impl<O: Write, E: Write> Screen<O, E> {
         let up = if self.drawn > 0 { format!("\x1b[{}A\r", self.drawn) } else { String::new() };
         self.drawn = lines.len();
         let text = format!("{up}\x1b[?7l\x1b[J{}\n\x1b[?7h", lines.join("\n"));
-        self.write_out(text.as_bytes());
+        put(&mut self.out, text.as_bytes());
     }
+}
 
-    fn write_out(&mut self, bytes: &[u8]) {
-        if let Some(out) = &mut self.out
-            && out.write_all(bytes).and_then(|()| out.flush()).is_err()
-        {
-            self.out = None;
-        }
-    }
-
-    fn write_err(&mut self, bytes: &[u8]) {
-        if let Some(err) = &mut self.err
-            && err.write_all(bytes).and_then(|()| err.flush()).is_err()
-        {
-            self.err = None;
-        }
-    }
+/// Writes to a stream, and gives it up if that fails.
+fn put(stream: &mut Option<impl Write>, bytes: &[u8]) {
+    stream.take_if(|stream| stream.write_all(bytes).and_then(|()| stream.flush()).is_err());
 }
 
 /// Shortens a log line for a terminal: `23:55:09 WARN text` instead of

@@ -1,12 +1,11 @@
 //! `node send`: sends lines to a node and prints the answers.
 
 use std::io::{self, BufRead, Write};
-use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::Value;
 
-use super::command_output::Form;
+use super::command_output::{Form, unwritten};
 use super::connection::{Connection, ConnectionError};
 use super::exit;
 use super::pretty::{pretty, printable};
@@ -58,7 +57,7 @@ impl Style {
 }
 
 /// Sends the lines and prints the answers. Fails if an answer is an error or missing.
-pub(super) fn run(args: &SendArgs) -> ExitCode {
+pub(super) fn run(args: &SendArgs) -> u8 {
     let Form { terminal, colour, .. } = Form::here(false);
     let style = Style { pretty: args.pretty || (terminal && !args.raw), terminal, colour };
     let mut out = io::stdout().lock();
@@ -69,14 +68,11 @@ pub(super) fn run(args: &SendArgs) -> ExitCode {
         session.lines(args.lines.iter().map(|line| Ok(line.clone())), args.follow)
     };
     match outcome {
-        Ok(true) => ExitCode::from(exit::OK),
-        Ok(false) => ExitCode::from(exit::FAILURE),
-        // A closed pipe, as with `| head`, is not an error.
-        Err(SendError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(exit::OK),
-        Err(error) => {
-            eprintln!("error: {error}");
-            ExitCode::from(if matches!(error, SendError::NotJson(..)) { exit::USAGE } else { exit::FAILURE })
-        }
+        Ok(true) => exit::OK,
+        Ok(false) => exit::FAILURE,
+        Err(SendError::Output(error)) => unwritten(&error, exit::OK),
+        Err(error @ SendError::NotJson(..)) => exit::error(exit::USAGE, error),
+        Err(error) => exit::error(exit::FAILURE, error),
     }
 }
 

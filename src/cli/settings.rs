@@ -1,75 +1,55 @@
 //! `node set` and `node get`: settings that all masters of a group share.
 
-use std::process::ExitCode;
-use std::time::Duration;
+use clap::Subcommand;
 
-use clap::Args;
-
-use super::ask::{Conversation, Node, ask, unexpected};
-use super::command_output::{CommandOutput, Form};
-use super::exit;
+use super::node_args::RequestArgs;
 use super::pretty::printable;
-use super::work::ToArgs;
 use crate::wire::{Body, Json, Setting, SettingName, SettingsAnswer, SettingsQuery};
 
-/// Time that the group may take to agree, in addition to `--patience`.
-const AGREEMENT: Duration = Duration::from_secs(10);
+/// The commands about shared settings.
+#[derive(Debug, Subcommand)]
+pub(super) enum SettingsCommand {
+    /// Change a setting for all masters of the group
+    Set {
+        /// Name of the setting; `node get` lists them
+        #[arg(value_name = "NAME")]
+        name: String,
 
-/// Options of `node set`.
-#[derive(Args, Debug)]
-pub(super) struct SetArgs {
-    /// Name of the setting; `node get` lists them
-    #[arg(value_name = "NAME")]
-    name: String,
+        /// New value for all masters of the group, with its unit: 1.5s, 500ms, 70%, 200. A time without a unit is in
+        /// milliseconds. `default` returns to each master's own option
+        #[arg(value_name = "VALUE", allow_negative_numbers = true)]
+        value: String,
 
-    /// New value for all masters of the group, with its unit: 1.5s, 500ms, 70%, 200. A time without a unit is in
-    /// milliseconds. `default` returns to each master's own option
-    #[arg(value_name = "VALUE", allow_negative_numbers = true)]
-    value: String,
+        #[command(flatten)]
+        request: RequestArgs,
+    },
+    /// Show the settings that all masters of the group share
+    Get {
+        /// Name of one setting [default: all]
+        #[arg(value_name = "NAME")]
+        name: Option<String>,
 
-    #[command(flatten)]
-    to: ToArgs,
+        /// Read this node's own copy, which may be out of date, instead of asking the majority
+        #[arg(long)]
+        local: bool,
 
-    /// Print the node's answer unchanged
-    #[arg(long)]
-    json: bool,
+        #[command(flatten)]
+        request: RequestArgs,
+    },
 }
 
-/// Options of `node get`.
-#[derive(Args, Debug)]
-pub(super) struct GetArgs {
-    /// Name of one setting [default: all]
-    #[arg(value_name = "NAME")]
-    name: Option<String>,
-
-    /// Read this node's own copy, which may be out of date, instead of asking the majority
-    #[arg(long)]
-    local: bool,
-
-    #[command(flatten)]
-    to: ToArgs,
-
-    /// Print the node's answer unchanged
-    #[arg(long)]
-    json: bool,
-}
-
-/// Changes a setting for the whole group.
-pub(super) fn set(args: &SetArgs) -> ExitCode {
-    if let Some(hint) = hint(&args.name, &args.value) {
-        eprintln!("{hint}");
-    }
-    let value = value(&args.name, &args.value);
-    let query = SettingsQuery { name: Some(args.name.clone()), value: Some(value), local: false };
-    let mut node = Node::new(args.to.to.clone(), args.to.patience.0);
-    run(&mut node, query, Form::here(args.json)).print()
-}
-
-/// Shows the shared settings.
-pub(super) fn get(args: &GetArgs) -> ExitCode {
-    let query = SettingsQuery { name: args.name.clone(), value: None, local: args.local };
-    let mut node = Node::new(args.to.to.clone(), args.to.patience.0);
-    run(&mut node, query, Form::here(args.json)).print()
+/// Changes a setting for the whole group, or shows the shared settings.
+pub(super) fn run(command: SettingsCommand) -> u8 {
+    let (request, query) = match command {
+        SettingsCommand::Set { name, value: text, request } => {
+            if let Some(hint) = hint(&name, &text) {
+                eprintln!("{hint}");
+            }
+            (request, SettingsQuery { value: Some(value(&name, &text)), name: Some(name), local: false })
+        }
+        SettingsCommand::Get { name, local, request } => (request, SettingsQuery { name, value: None, local }),
+    };
+    request.ask_group(Body::Settings(Box::new(query)), |answer| listing(&answer))
 }
 
 /// Converts a typed value: a number with its unit, JSON, or else a string. The unit is removed because older nodes do
@@ -87,18 +67,6 @@ fn hint(name: &str, text: &str) -> Option<String> {
     SettingName::parse(name).filter(|name| name.unit() == "ms")?;
     let ms: u64 = text.parse().ok().filter(|ms| *ms > 0)?;
     Some(format!("note: {ms} without a unit is {ms} ms; for {ms} seconds: set {name} {ms}s"))
-}
-
-fn run(talk: &mut dyn Conversation, query: SettingsQuery, form: Form) -> CommandOutput {
-    let reply = match ask(talk, Body::Settings(Box::new(query)), AGREEMENT) {
-        Ok(reply) => reply,
-        Err(error) => return CommandOutput::error(error),
-    };
-    match &reply.message.body {
-        Body::SettingsAnswer(_) if form.json => CommandOutput::line(form.value(&reply.line), exit::OK),
-        Body::SettingsAnswer(answer) => CommandOutput::line(listing(answer), exit::OK),
-        _ => CommandOutput::error(unexpected(talk.address(), &reply)),
-    }
 }
 
 fn listing(answer: &SettingsAnswer) -> String {

@@ -1,7 +1,6 @@
 //! `node simulate`: simulates many clusters and farms with faults, each from its own seed.
 
 use std::io::Write as _;
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -56,7 +55,7 @@ pub(super) struct SimulateArgs {
 
 /// Runs the simulations and prints statistics. Stops at the first violated invariant and prints the seed that
 /// reproduces it.
-pub(super) fn run(args: &SimulateArgs) -> ExitCode {
+pub(super) fn run(args: &SimulateArgs) -> u8 {
     let begun = Instant::now();
     if args.log {
         // This only fails if the crate is used as a library and a logger is already installed.
@@ -84,10 +83,7 @@ pub(super) fn run(args: &SimulateArgs) -> ExitCode {
         }
         let part = match sim::run_many(kinds, next, PROGRESS_EVERY.min(end - next), rest) {
             Ok(part) => part,
-            Err(failure) => {
-                eprintln!("error: invariant violated: {failure}");
-                return ExitCode::from(exit::FAILURE);
-            }
+            Err(failure) => return exit::error(exit::FAILURE, format!("invariant violated: {failure}")),
         };
         // A seed that the time limit interrupted counts as run, because part of its simulations ran.
         next += part.runs.div_ceil(kinds.len() as u64);
@@ -125,5 +121,5 @@ pub(super) fn run(args: &SimulateArgs) -> ExitCode {
         next.saturating_sub(1),
         begun.elapsed().as_secs_f64()
     );
-    ExitCode::from(exit::OK)
+    exit::OK
 }

@@ -1,19 +1,19 @@
 //! `node status`: shows one node and its registry.
 
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::ask::{AskError, Node};
+use super::ask::{AskError, excerpt};
 use super::command_output::{CommandOutput, Form};
 use super::connection::{Connection, ConnectionError};
 use super::members;
 use super::pretty::printable;
 use super::question::{Told, each_page, question};
-use super::table::{self, PeerRow, Room, age_text};
+use super::table::{self, PeerRow, Room, age_text, rtt_text};
 use super::values::Span;
+use super::view::millis;
 use crate::wire::{
     self, Address, Body, ElectAnswer, GroupRole, HelloAnswer, LoadAnswer, LoadReport, Message, NodeEntry, NodesAnswer,
     NodesQuery, Permille, Status,
@@ -42,7 +42,7 @@ pub(super) struct StatusArgs {
 }
 
 /// Queries the node and prints the report. Fails if the node does not answer.
-pub(super) fn run(args: &StatusArgs) -> ExitCode {
+pub(super) fn run(args: &StatusArgs) -> u8 {
     let form = Form::here(args.json);
     match Report::ask(&args.address, args.wait.0) {
         Ok(report) if args.json => CommandOutput::from(form.value(&report.json().to_string())),
@@ -91,7 +91,11 @@ impl Report {
                 if let Ok(Message { body: Body::HelloAnswer(hello), .. }) = wire::decode(answer.as_bytes()) {
                     // The next connection must not wait for the end of this one.
                     drop(client);
-                    return Report::native(&mut Node::new(address.clone(), wait), (vec![answer], *hello), rtt);
+                    return Report::native(
+                        &mut Connection::telling(address.clone(), wait),
+                        (vec![answer], *hello),
+                        rtt,
+                    );
                 }
             }
             // Many programs ignore unknown tasks or close the connection.
@@ -99,11 +103,11 @@ impl Report {
             Err(error) => return Err(error.into()),
         }
         // Reuse an open connection, since some programs serve only one at a time.
-        client.set_wait(wait);
+        client.patience = wait;
         Report::foreign(address, client)
     }
 
-    fn native(node: &mut Node, hello: Told<HelloAnswer>, rtt: Duration) -> Result<Report, StatusError> {
+    fn native(node: &mut Connection, hello: Told<HelloAnswer>, rtt: Duration) -> Result<Report, StatusError> {
         let load = question(node, Body::Load, Duration::ZERO)?;
         // Workers and very old nodes refuse this request.
         let group = members::elect(node).ok();
@@ -133,7 +137,6 @@ impl Report {
     }
 
     fn json(&self) -> Value {
-        let millis = |rtt: &Duration| crate::time::micros(*rtt) as f64 / 1000.0;
         let value = |line: &String| serde_json::from_str::<Value>(line).unwrap_or(Value::Null);
         match self {
             Report::Native { hello, load, group, nodes, rtt } => {
@@ -141,10 +144,10 @@ impl Report {
                 let group = group.as_ref().and_then(|(lines, _)| lines.first().map(value));
                 let entries = |line| value(line)["NODES"].as_array().cloned().unwrap_or_default();
                 let nodes: Vec<Value> = nodes.0.iter().flat_map(entries).collect();
-                json!({"native": true, "hello": hello, "load": load, "group": group, "nodes": nodes, "rtt_ms": millis(rtt)})
+                json!({"native": true, "hello": hello, "load": load, "group": group, "nodes": nodes, "rtt_ms": millis(*rtt)})
             }
             Report::Foreign { heartbeat, rtt } => {
-                json!({"native": false, "heartbeat": heartbeat, "rtt_ms": millis(rtt)})
+                json!({"native": false, "heartbeat": heartbeat, "rtt_ms": millis(*rtt)})
             }
         }
     }
@@ -264,15 +267,6 @@ fn group_text(group: &ElectAnswer) -> String {
         text += &format!("; {reason}");
     }
     text
-}
-
-fn rtt_text(rtt: Duration) -> String {
-    table::millis_text(crate::time::micros(rtt) as f64 / 1000.0)
-}
-
-/// The start of an answer, for an error message.
-fn excerpt(answer: &str) -> String {
-    printable(&answer.chars().take(200).collect::<String>())
 }
 
 #[cfg(test)]

@@ -1,24 +1,24 @@
 //! `node submit`: submits one job, or a file of jobs.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use uuid::Uuid;
 
-use super::ask::{self, AskError, Conversation, Node, Reply, follow, unexpected};
-use super::batch;
+use super::ask::{self, AskError, Conversation, Reply, follow};
 use super::command_output::{self, CommandOutput, Form};
-use super::exit;
+use super::connection::Connection;
 use super::job_output::OutputWriter;
+use super::node_args::ToArgs;
 use super::option_source::{time_after_wait, typed};
 use super::values::Span;
 use super::waiting::{Waiting, nobody_offers, pass};
-use super::work::{Target, ToArgs, WaitLimit, command_params, parse_json, parse_key};
+use super::work::{Target, WaitLimit, command_params, parse_json, parse_key};
+use super::{batch, exit};
 use crate::wire::{
-    Address, Body, DEFAULT_PRIORITY, JobId, JobOutput, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_PRIORITY, MAX_WAIT, Submit,
-    Watch,
+    Address, Body, DEFAULT_PRIORITY, JobAnswer, JobId, JobOutput, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_PRIORITY,
+    MAX_WAIT, Submit, Watch,
 };
 
 /// Options of `node submit`.
@@ -118,16 +118,13 @@ it is read too slowly, the command pauses, for at most 5 minutes. If output is
 missing, standard error says so and the exit code is not 0.";
 
 /// Submits the job and prints its status or result.
-pub(super) fn run(args: &SubmitArgs) -> ExitCode {
+pub(super) fn run(args: &SubmitArgs) -> u8 {
     if let Some(file) = &args.file {
-        return batch::run(args, file);
+        return batch::submit(args, file).unwrap_or_else(|error| exit::error(exit::FAILURE, error));
     }
     let submit = match args.submit() {
         Ok(submit) => submit,
-        Err(what) => {
-            eprintln!("error: {what}");
-            return ExitCode::from(exit::USAGE);
-        }
+        Err(what) => return exit::error(exit::USAGE, what),
     };
     if let (Some(time), Some(params)) = (time_after_wait(&typed()), &args.params)
         && params.as_str() == time
@@ -135,13 +132,13 @@ pub(super) fn run(args: &SubmitArgs) -> ExitCode {
         eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one: --wait={time}");
     }
     let patience = args.to.patience.0;
-    let mut open = |address: &Address| Box::new(Node::new(address.clone(), patience)) as Box<dyn Conversation>;
+    let mut open =
+        |address: &Address| Box::new(Connection::telling(address.clone(), patience)) as Box<dyn Conversation>;
     let mut printed = OutputWriter::default();
     let mut print = |output: &JobOutput| printed.write(output);
     // Standard output is reserved for the result.
     let mut told = |id: &JobId| eprintln!("job {id}");
-    let ears = Observer { print: &mut print, told: Some(&mut told) };
-    let outcome = send(args, &submit, &mut open, ears, &mut pass).map(|(mut talk, reply)| {
+    let outcome = send(args, &submit, &mut open, &mut print, Some(&mut told), &mut pass).map(|(mut talk, reply)| {
         // With `--wait`, this is reported while waiting.
         if args.wait.is_none()
             && let Body::JobAnswer(answer) = &reply.message.body
@@ -168,8 +165,6 @@ impl SubmitArgs {
             }
         };
         Ok(Submit {
-            service: target.service.clone(),
-            method: target.method.clone(),
             params,
             // The key makes it safe to submit the job again after a lost connection.
             key: Some(self.key.clone().unwrap_or_else(new_key)),
@@ -199,20 +194,14 @@ pub(super) fn new_key() -> String {
     Uuid::new_v4().to_string()
 }
 
-/// Receives what arrives before the job has ended.
-struct Observer<'a> {
-    /// Receives the output of the job.
-    print: &'a mut dyn FnMut(&JobOutput),
-    /// Receives the id of the accepted job.
-    told: Option<&'a mut dyn FnMut(&JobId)>,
-}
-
-/// Submits the job, follows redirects, and waits for the end if requested.
+/// Submits the job, follows redirects, and waits for the end if requested. While it waits, `told` gets the id of the
+/// accepted job and `print` its output.
 fn send(
     args: &SubmitArgs,
     submit: &Submit,
     open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
-    mut ears: Observer<'_>,
+    print: &mut dyn FnMut(&JobOutput),
+    mut told: Option<&mut dyn FnMut(&JobId)>,
     pause: &mut dyn FnMut(Duration),
 ) -> Result<(Box<dyn Conversation>, Reply), AskError> {
     let until = args.wait.map(|wait| wait.0.map(|wait| Instant::now() + wait));
@@ -221,8 +210,8 @@ fn send(
             return ask::submit(talk, &Submit { hops, ..submit.clone() }, pause);
         };
         let output = if args.is_shell() { Watch::Bytes } else { Watch::No };
-        let told = ears.told.as_mut().map(|told| &mut **told as &mut dyn FnMut(&JobId));
-        let mut waiting = Waiting { until, output, print: ears.print, told, pause, tell: |text| eprintln!("{text}") };
+        let told = told.as_mut().map(|told| &mut **told as &mut dyn FnMut(&JobId));
+        let mut waiting = Waiting { until, output, print, told, pause, tell: |text| eprintln!("{text}") };
         let wait = Some(waiting.wait());
         waiting.run(talk, Body::Submit(Box::new(Submit { hops, wait, output, ..submit.clone() })))
     };
@@ -232,18 +221,15 @@ fn send(
 
 fn conclude(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: bool) -> CommandOutput {
     let form = Form::here(args.json);
-    let reply = match outcome {
-        Ok(reply) => reply,
+    let (line, answer) = match outcome.and_then(|reply| reply.read::<JobAnswer>(&args.to.to)) {
+        Ok(read) => read,
         Err(error) => return CommandOutput::error(error),
     };
-    let Body::JobAnswer(answer) = &reply.message.body else {
-        return CommandOutput::error(unexpected(&args.to.to, &reply));
-    };
     if args.wait.is_some() {
-        return command_output::job(answer, &reply.line, form, args.is_shell(), streamed);
+        return command_output::job(&answer, &line, form, args.is_shell(), streamed);
     }
     // Without `--wait`, acceptance is success.
-    let text = if args.json { form.value(&reply.line) } else { command_output::status_line(answer) };
+    let text = if args.json { form.value(&line) } else { command_output::status_line(&answer) };
     CommandOutput::line(text, exit::OK)
 }
 
@@ -281,10 +267,7 @@ mod tests {
         let script = Script::new("127.0.0.1:9101", acts);
         let submit = args.submit().unwrap();
         let mut open = |address: &Address| Box::new(script.at(address)) as Box<dyn Conversation>;
-        let outcome = {
-            let ears = Observer { print: &mut |_| {}, told: None };
-            send(&args, &submit, &mut open, ears, &mut |_| {}).map(|(_, reply)| reply)
-        };
+        let outcome = send(&args, &submit, &mut open, &mut |_| {}, None, &mut |_| {}).map(|(_, reply)| reply);
         let sent = script.told().into_iter().filter_map(|body| match body {
             Body::Submit(submit) => Some(*submit),
             _ => None,

@@ -6,11 +6,12 @@ use std::time::Duration;
 use comfy_table::{Cell, CellAlignment, Color, ContentArrangement, Row, Table, presets};
 
 use super::pretty::one_line;
-use super::view::View;
+use super::view::{View, millis};
 use super::workers;
 use crate::core::GroupStanding;
-pub(super) use crate::text::age_text;
 use crate::wire::{GroupRole, NodeEntry, Permille, Status};
+
+pub(super) use crate::text::age_text;
 
 /// Available space and whether to use colours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +77,7 @@ pub(super) fn peer_row(entry: &NodeEntry, since: Duration) -> PeerRow {
         entry.role.map(|role| role_text(role.as_str(), entry.leads)).unwrap_or_default(),
         entry.status.as_str().to_owned(),
         entry.last_seen.map(|age| age_text(age + since)).unwrap_or_default(),
-        entry.rtt.map(|rtt| millis_text(crate::time::micros(rtt) as f64 / 1000.0)).unwrap_or_default(),
+        entry.rtt.map(rtt_text).unwrap_or_default(),
         load.map(|load| format!("{:.1} %", load.cpu.get() as f64 / 10.0)).unwrap_or_default(),
         load.map(|load| load.pending.to_string()).unwrap_or_default(),
         entry.score.map(|score| format!("{:.1}", score.0 as f64 / 1000.0)).unwrap_or_default(),
@@ -110,13 +111,9 @@ pub(super) fn bytes_text(bytes: u64) -> String {
     if unit == "B" { format!("{bytes} B") } else { format!("{amount:.1} {unit}") }
 }
 
-/// Room for a listing of any length: as wide as the terminal, unlimited in a pipe.
-pub(super) fn listing_room(terminal: bool, colour: bool) -> Room {
-    Room { width: if terminal { terminal_size().0 } else { u16::MAX }, height: u16::MAX, colour }
-}
-
 /// `0.42 ms`, `120 ms`.
-pub(super) fn millis_text(millis: f64) -> String {
+pub(super) fn rtt_text(rtt: Duration) -> String {
+    let millis = millis(rtt);
     if millis < 100.0 { format!("{millis:.2} ms") } else { format!("{millis:.0} ms") }
 }
 

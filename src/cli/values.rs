@@ -7,12 +7,11 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use serde::Deserialize;
+use serde::de::value::SeqAccessDeserializer;
 use serde::de::{self, Deserializer, Unexpected, Visitor};
 
+use crate::net::DISCOVERY_PORT;
 use crate::wire::{Address, Dialect, Durability, Host, MAX_NAME_BYTES, Permille, is_valid_name};
-
-/// Default UDP port of discovery, the same as in the classroom protocol.
-pub(super) const DISCOVERY_PORT: u16 = 5000;
 
 /// Longest duration that an option accepts. A longer one is probably a typing error.
 const MAX_SECONDS: f64 = 366.0 * 86_400.0;
@@ -77,21 +76,28 @@ impl FromStr for Percent {
 
     fn from_str(text: &str) -> Result<Percent, String> {
         let plain = text.strip_suffix('%').unwrap_or(text).trim_end();
-        plain.parse().map_err(|_| ()).and_then(Percent::from_number).map_err(|()| Percent::expected())
+        plain.parse().map_err(|_| Percent::EXPECTED.to_owned()).and_then(Percent::from_number)
     }
 }
 
 impl Percent {
-    fn from_number(percent: f64) -> Result<Percent, ()> {
+    const EXPECTED: &str = "expected a percentage from 0 to 100, such as 70 or 62.5%";
+
+    fn from_number(percent: f64) -> Result<Percent, String> {
         if !(0.0..=100.0).contains(&percent) {
-            return Err(());
+            return Err(Percent::EXPECTED.to_owned());
         }
         Ok(Percent(Permille::new((percent * 10.0).round() as u64)))
     }
+}
 
-    fn expected() -> String {
-        "expected a percentage from 0 to 100, such as 70 or 62.5%".to_owned()
+/// Parses an address that this node is to call.
+fn callable(text: &str) -> Result<Address, String> {
+    let address = text.parse::<Address>().map_err(|error| error.to_string())?;
+    if address.is_wildcard() {
+        return Err(format!("`{address}` is only for listening and cannot be called; expected the address of a host"));
     }
+    Ok(address)
 }
 
 /// A peer of `--peer`: `HOST:PORT`, optionally followed by `,dialect=NAME` and `,workers=PORT`.
@@ -110,13 +116,7 @@ impl FromStr for Peer {
 
     fn from_str(text: &str) -> Result<Peer, String> {
         let mut parts = text.split(',');
-        let address = parts.next().unwrap_or_default();
-        let address: Address = address.parse().map_err(|error| format!("{error}"))?;
-        if address.is_wildcard() {
-            return Err(format!(
-                "`{address}` is only for listening and cannot be called; expected the address of a host"
-            ));
-        }
+        let address = callable(parts.next().unwrap_or_default())?;
         let names = || Dialect::ALL.map(Dialect::as_str).join(", ");
         let mut peer = Peer { address, dialect: None, workers: None };
         for hint in parts {
@@ -232,12 +232,7 @@ impl FromStr for Supervisor {
                 ));
             }
         };
-        let address: Address = address.parse().map_err(|error| format!("{error}"))?;
-        if address.is_wildcard() {
-            return Err(format!(
-                "`{address}` is only for listening and cannot be called; expected the address of a host"
-            ));
-        }
+        let address = callable(address)?;
         let tls = said.unwrap_or(address.port == 443);
         Ok(Supervisor { address, tls })
     }
@@ -364,12 +359,8 @@ pub(super) fn peers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option
         fn visit_str<E: de::Error>(self, text: &str) -> Result<Vec<Peers>, E> {
             text.parse().map(|peers| vec![peers]).map_err(E::custom)
         }
-        fn visit_seq<A: de::SeqAccess<'de>>(self, mut list: A) -> Result<Vec<Peers>, A::Error> {
-            let mut all = Vec::new();
-            while let Some(peers) = list.next_element()? {
-                all.push(peers);
-            }
-            Ok(all)
+        fn visit_seq<A: de::SeqAccess<'de>>(self, list: A) -> Result<Vec<Peers>, A::Error> {
+            Vec::deserialize(SeqAccessDeserializer::new(list))
         }
     }
     deserializer.deserialize_any(Read).map(Some)
@@ -414,12 +405,7 @@ macro_rules! from_toml_value {
 }
 from_toml_value!(Span, "seconds, or a string such as \"500ms\"", Span::from_seconds, |_| None);
 from_toml_value!(Bytes, "bytes, or a string such as \"512M\"", Bytes::from_number, |_| None);
-from_toml_value!(
-    Percent,
-    "a percentage from 0 to 100",
-    |number| Percent::from_number(number).map_err(|()| Percent::expected()),
-    |_| None
-);
+from_toml_value!(Percent, "a percentage from 0 to 100", Percent::from_number, |_| None);
 from_toml_value!(
     Discovery,
     "a UDP port, true or false",

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde::ser::{Serialize, Serializer};
 
 use crate::core::{FarmView, GroupStanding, Identity};
 use crate::wire::{Event, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
@@ -65,7 +65,7 @@ fn round(seconds: f64) -> f64 {
 }
 
 /// Milliseconds with three decimals, as on the wire.
-fn millis(duration: Duration) -> f64 {
+pub(super) fn millis(duration: Duration) -> f64 {
     crate::time::micros(duration) as f64 / 1000.0
 }
 
@@ -104,11 +104,8 @@ struct Registry<'a>(&'a View);
 
 impl Serialize for Registry<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(self.0.nodes.len()))?;
-        for (entry, seen) in self.0.nodes.iter().zip(&self.0.seen) {
-            map.serialize_entry(&entry.key, &SeedEntry::of(entry, *seen))?;
-        }
-        map.end()
+        let entries = self.0.nodes.iter().zip(&self.0.seen);
+        serializer.collect_map(entries.map(|(entry, seen)| (&entry.key, SeedEntry::of(entry, *seen))))
     }
 }
 
@@ -129,14 +126,8 @@ struct JsonLoad {
 
 impl JsonLoad {
     fn of(load: &LoadReport) -> JsonLoad {
-        JsonLoad {
-            cpu: percent(load.cpu),
-            memory: percent(load.memory),
-            pending: load.pending,
-            running: load.running,
-            workers: load.workers,
-            saturated: load.saturated,
-        }
+        let LoadReport { cpu, memory, pending, running, workers, saturated } = *load;
+        JsonLoad { cpu: percent(cpu), memory: percent(memory), pending, running, workers, saturated }
     }
 }
 

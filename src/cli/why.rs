@@ -1,20 +1,21 @@
 //! `node why`: explains why a job waits, a worker is not lent, a peer is TIMEOUT or a loan is in its state; or lists
-//! the latest decisions.
+//! the latest decisions. Names and abbreviated ids are looked up in the lists of the node.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 
 use super::ask::{AskError, Conversation};
 use super::command_output::{CommandOutput, Form};
-use super::lookup::{self, Match};
+use super::node_args::ToArgs;
 use super::pretty::printable;
 use super::question::{all_pages, question};
-use super::work::{ToArgs, parse_key};
+use super::work::parse_key;
+use super::{lease, loans, members, workers};
 use crate::time::Seconds;
 use crate::wire::{
-    Body, Decision, ErrorAnswer, ErrorCode, JobId, JobRef, LoanId, MAX_ID_BYTES, ServerId, WhyAnswer, WhyQuery, quote,
+    Address, Body, Decision, ErrorAnswer, ErrorCode, JobId, JobRef, Lease, LoanId, LoanView, MAX_ID_BYTES, NodesAnswer,
+    NodesQuery, ServerId, WhyAnswer, WhyQuery, quote,
 };
 
 /// Longest text of a decision that is shown, in characters.
@@ -37,7 +38,7 @@ pub(super) struct WhyArgs {
 }
 
 /// Sends the query and prints the explanation.
-pub(super) fn run(args: &WhyArgs) -> ExitCode {
+pub(super) fn run(args: &WhyArgs) -> u8 {
     let mut node = args.to.open();
     let form = Form::here(args.json);
     let found = match &args.what {
@@ -61,44 +62,36 @@ pub(super) fn run(args: &WhyArgs) -> ExitCode {
 
 /// A node's explanation for one object.
 #[derive(Debug)]
-pub(super) struct Explanation {
+struct Explanation {
     /// Type of the object, as shown to people.
-    pub(super) kind: &'static str,
+    kind: &'static str,
     /// The unchanged answer line.
-    pub(super) line: String,
+    line: String,
     /// Why the object is in its state. `None` when the latest decisions were asked for.
-    pub(super) why: Option<String>,
+    why: Option<String>,
     /// The decisions about it.
-    pub(super) decisions: Vec<Decision>,
+    decisions: Vec<Decision>,
 }
 
 /// Tries each kind of object that `what` can name. Nodes know full ids and most names; abbreviations are looked up in
 /// the node's lists.
 fn about(talk: &mut dyn Conversation, what: &str) -> Result<Vec<Explanation>, AskError> {
-    let mut direct = Vec::new();
-    if let Some(job) = JobId::new(what) {
-        direct.push(Match { kind: "job", queries: vec![WhyQuery::Job(JobRef::Id(job))] });
-    }
-    if let Ok(key) = parse_key(what) {
-        direct.push(Match { kind: "job", queries: vec![WhyQuery::Job(JobRef::Key(key))] });
-    }
-    if let Some(worker) = ServerId::new(what) {
-        direct.push(Match { kind: "worker", queries: vec![WhyQuery::Worker(worker)] });
-    }
-    if (1..=MAX_ID_BYTES).contains(&what.len()) {
-        direct.push(Match { kind: "peer", queries: vec![WhyQuery::Peer(what.to_owned())] });
-    }
-    if let Some(loan) = LoanId::new(what) {
-        direct.push(Match { kind: "loan", queries: vec![WhyQuery::Loan(loan)] });
-    }
-    let mut found = each(talk, direct)?;
+    let direct = [
+        ("job", JobId::new(what).map(JobRef::Id).map(WhyQuery::Job)),
+        ("job", parse_key(what).ok().map(JobRef::Key).map(WhyQuery::Job)),
+        ("worker", ServerId::new(what).map(WhyQuery::Worker)),
+        ("peer", (1..=MAX_ID_BYTES).contains(&what.len()).then(|| WhyQuery::Peer(what.to_owned()))),
+        ("loan", LoanId::new(what).map(WhyQuery::Loan)),
+    ];
+    let direct = direct.into_iter().filter_map(|(kind, query)| Some(Match { kind, queries: vec![query?] }));
+    let mut found = each(talk, direct.collect())?;
     if found.is_empty() {
-        let listed = lookup::find(talk, what)?;
+        let listed = find(talk, what)?;
         found = each(talk, listed)?;
     }
-    found.extend(lookup::leases(talk, what)?);
+    found.extend(leases(talk, what)?);
     if found.is_empty() {
-        found.extend(lookup::group(talk, what)?);
+        found.extend(group(talk, what)?);
     }
     Ok(found)
 }
@@ -149,9 +142,119 @@ fn line(decision: &Decision, named: bool) -> String {
     format!("  {seq}, {} s ago: {about}{}", Seconds(*age), quote(text, LONGEST))
 }
 
+/// Fewest characters of an abbreviated id.
+const BEGINNING: usize = 4;
+
+/// An object that the word may refer to.
+#[derive(Debug, PartialEq, Eq)]
+struct Match {
+    /// Type of the object, as shown to people.
+    kind: &'static str,
+    /// Queries about the object. The first one that the node can answer is used.
+    queries: Vec<WhyQuery>,
+}
+
+/// Finds all workers, peers, members and loans that match the word. Lists that the node refuses are skipped.
+fn find(talk: &mut dyn Conversation, word: &str) -> Result<Vec<Match>, AskError> {
+    // Tables mark shortened cells with this character.
+    let word = word.trim_end_matches('…');
+    let mut found: Vec<Match> = Vec::new();
+    let mut add = |kind, queries: Vec<WhyQuery>| {
+        // An object may be in several lists.
+        if !found.iter().any(|known| known.queries.first() == queries.first()) {
+            found.push(Match { kind, queries });
+        }
+    };
+    for worker in known(workers::farm(talk))?.map(|(_, workers)| workers).unwrap_or_default() {
+        if is(word, worker.worker.as_str()) || word == worker.name {
+            add("worker", vec![WhyQuery::Worker(worker.worker)]);
+        }
+    }
+    for (id, queries) in known(nodes(talk))?.unwrap_or_default() {
+        if is(word, id.as_str()) {
+            add("peer", queries);
+        }
+    }
+    if let Some((_, group)) = known(members::elect(talk))? {
+        for member in group.voters.iter().chain(&group.learners) {
+            if is(word, member.server_id.as_str()) || word == member.name {
+                add("peer", peer(&member.server_id, &member.address));
+            }
+        }
+    }
+    for loan in known(loans::pages(talk))?.map(|(_, answer)| answer.loans).unwrap_or_default() {
+        let LoanView { loan_id, worker, peer, .. } = loan;
+        if is(word, loan_id.as_str()) {
+            add("loan", vec![WhyQuery::Loan(loan_id)]);
+        }
+        if is(word, worker.as_str()) {
+            add("worker", vec![WhyQuery::Worker(worker)]);
+        }
+        if is(word, &peer) {
+            add("peer", vec![WhyQuery::Peer(peer)]);
+        }
+    }
+    Ok(found)
+}
+
+/// Queries about a master. The node may know it only by its address.
+fn peer(id: &ServerId, address: &Address) -> Vec<WhyQuery> {
+    vec![WhyQuery::Peer(id.as_str().to_owned()), WhyQuery::Peer(address.to_string())]
+}
+
+/// This node and every peer in its registry, with the queries about each.
+fn nodes(talk: &mut dyn Conversation) -> Result<Vec<(ServerId, Vec<WhyQuery>)>, AskError> {
+    let page = |after| Body::Nodes(Box::new(NodesQuery { after, ..NodesQuery::default() }));
+    let (_, pages) = all_pages::<NodesAnswer>(talk, Duration::ZERO, page)?;
+    let own = pages.first().map(|page| page.server_id.clone());
+    let own = own.map(|own| (own.clone(), vec![WhyQuery::Peer(own.as_str().to_owned()), WhyQuery::Worker(own)]));
+    let nodes = pages.into_iter().flat_map(|page| page.nodes);
+    let with_id = nodes.filter_map(|node| Some((node.server_id?, node.address)));
+    Ok(own.into_iter().chain(with_id.map(|(id, address)| (id.clone(), peer(&id, &address)))).collect())
+}
+
+/// Leases with this name or holder, each with its state.
+fn leases(talk: &mut dyn Conversation, word: &str) -> Result<Vec<Explanation>, AskError> {
+    let Some((lines, leases)) = known(lease::leases(talk, true))? else { return Ok(Vec::new()) };
+    let line = lines.last().cloned().unwrap_or_default();
+    let named = leases.iter().filter(|lease| lease.name == word || lease.holder.as_deref() == Some(word));
+    let told = |Lease { name, holder, fence, .. }: &Lease| {
+        let why = match holder {
+            Some(holder) => format!("`{name}` is held by {holder}, fence {fence}"),
+            None => format!("`{name}` is free; its last fence was {fence}"),
+        };
+        Explanation { kind: "lease", line: line.clone(), why: Some(why), decisions: Vec::new() }
+    };
+    Ok(named.map(told).collect())
+}
+
+/// The group of a master, if the word is the name or id of the group.
+fn group(talk: &mut dyn Conversation, word: &str) -> Result<Option<Explanation>, AskError> {
+    let Some((lines, group)) = known(members::elect(talk))? else { return Ok(None) };
+    let named = word == group.group || group.group_id.as_ref().is_some_and(|id| is(word, id.as_str()));
+    let why = [Some(members::who_leads(&group)), group.reason].into_iter().flatten().collect::<Vec<_>>().join("; ");
+    Ok(named.then(|| Explanation { kind: "members", line: lines.concat(), why: Some(why), decisions: Vec::new() }))
+}
+
+/// Whether the word is an id or a long enough prefix of it.
+fn is(word: &str, id: &str) -> bool {
+    word == id || (word.len() >= BEGINNING && id.starts_with(word))
+}
+
+/// The answer of a node; `None` if the node refuses the request, as a worker does for loans.
+fn known<T>(outcome: Result<T, AskError>) -> Result<Option<T>, AskError> {
+    match outcome {
+        Ok(answer) => Ok(Some(answer)),
+        Err(AskError::Refused(..)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use super::super::ask::tests::{Act, Script};
     use super::*;
+    use crate::wire::{ErrorAnswer, ErrorCode, LeasesAnswer};
 
     #[test]
     fn a_decision_is_one_line_with_its_age() {
@@ -164,5 +267,42 @@ mod tests {
         assert!(!line(&decision, false).contains('\n'));
         assert!(line(&decision, false).starts_with("  7, 1.5 s ago: w-1: not lent:"));
         assert!(line(&decision, true).starts_with("  7, 1.5 s ago: not lent:"));
+    }
+
+    const ID: &str = "3fa9c1d2-0000-4000-8000-000000000000";
+
+    #[test]
+    fn the_beginning_of_an_id_is_enough_but_not_a_letter_of_it() {
+        assert!(is("3fa9c1d2", ID) && is("3fa9", ID) && is("w1", "w1"));
+        assert!(!is("3fa", ID) && !is("", ID) && !is("c1d2", ID) && !is("w", "w1"));
+    }
+
+    #[test]
+    fn a_node_that_has_no_workers_and_no_group_is_found_by_its_own_short_id() {
+        let refuse = || Act::Say(Body::Error(Box::new(ErrorAnswer::new("X", ErrorCode::NotAMaster, "no"))));
+        let server_id = ServerId::new(ID).unwrap();
+        let own = Act::Say(Body::NodesAnswer(Box::new(NodesAnswer { server_id, nodes: Vec::new(), more: false })));
+        let mut script = Script::new("a:1", [refuse(), own, refuse(), refuse()]);
+        let found = find(&mut script, "3fa9c1d2…").unwrap();
+        let queries = vec![WhyQuery::Peer(ID.to_owned()), WhyQuery::Worker(ServerId::new(ID).unwrap())];
+        assert_eq!(found, [Match { kind: "peer", queries }]);
+    }
+
+    #[test]
+    fn a_lease_is_found_by_its_name_and_its_holder() {
+        let lease = |name: &str, holder: Option<&str>| {
+            let (name, holder) = (name.to_owned(), holder.map(str::to_owned));
+            Lease { name, holder, fence: 7, ttl: Duration::from_secs(10), tick: 0 }
+        };
+        let told = |word| {
+            let leases = vec![lease("backup", Some("m1-1")), lease("web", None)];
+            let page = Body::LeasesAnswer(Box::new(LeasesAnswer { index: 9, local: true, leases, more: false }));
+            let found = super::leases(&mut Script::new("a:1", [Act::Say(page)]), word).unwrap();
+            found.into_iter().map(|told| told.why.unwrap()).collect::<Vec<_>>()
+        };
+        assert_eq!(told("backup"), ["`backup` is held by m1-1, fence 7"]);
+        assert_eq!(told("m1-1"), told("backup"));
+        assert_eq!(told("web"), ["`web` is free; its last fence was 7"]);
+        assert!(told("back").is_empty());
     }
 }

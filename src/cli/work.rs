@@ -1,37 +1,18 @@
-//! Arguments that describe work: SERVICE.METHOD, PARAMS, a command after `--`, and the node to send it to.
+//! Arguments that describe work: SERVICE.METHOD, PARAMS, a command after `--`, and the id or key of a job.
 
 use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
 
-use super::ask::Node;
 use super::values::Span;
-pub(super) use crate::api::Target;
 use crate::text::typographic_quote;
-use crate::wire::{Address, JobId, JobRef, Json, MAX_JSON_BYTES, ServiceName};
+use crate::wire::{JobId, JobRef, Json, MAX_JSON_BYTES, ServiceName};
+
+pub(super) use crate::api::Target;
 
 /// Longest excerpt on either side of a JSON error, in characters.
 const AROUND: usize = 30;
-
-/// The node that a command asks.
-#[derive(Args, Clone, Debug)]
-pub(super) struct ToArgs {
-    /// The master to ask
-    #[arg(long, env = "NODE_TO", value_name = "HOST:PORT", default_value = "127.0.0.1:9101")]
-    pub(super) to: Address,
-
-    /// How long to wait for a connection, and for each answer that is due at once
-    #[arg(long, value_name = "SECONDS", default_value = "10")]
-    pub(super) patience: Span,
-}
-
-impl ToArgs {
-    /// A conversation with the node. It does not connect yet.
-    pub(super) fn open(&self) -> Node {
-        Node::new(self.to.clone(), self.patience.0)
-    }
-}
 
 /// A job, by id or key.
 #[derive(Args, Clone, Debug)]
@@ -46,13 +27,9 @@ pub(super) struct JobArgs {
 }
 
 impl JobArgs {
-    /// The selected job; `None` if neither id nor key was given, which only `--all` allows.
-    pub(super) fn job(&self) -> Option<JobRef> {
-        match (&self.job_id, &self.key) {
-            (Some(id), _) => Some(JobRef::Id(id.clone())),
-            (None, Some(key)) => Some(JobRef::Key(key.clone())),
-            (None, None) => None,
-        }
+    /// The selected job.
+    pub(super) fn job(&self) -> JobRef {
+        self.job_id.clone().map(JobRef::Id).or(self.key.clone().map(JobRef::Key)).expect("the parser asks for one")
     }
 }
 

@@ -1,18 +1,17 @@
 //! `node worker`: runs a worker, which works for one master at a time.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::Args;
 use serde::Deserialize;
 
-use super::config_file;
 use super::options::{LogLevel, OptionError, Options, Output, RunArgs, check, complete, dialects, peers};
-use super::path;
 use super::run::{self, Failure};
-use super::values::{self, BindHost, DISCOVERY_PORT, Discovery, Label, Peers, Span};
+use super::values::{self, BindHost, Discovery, Label, Peers, Span};
+use super::{config_file, path};
 use crate::api::worker_defaults;
 use crate::core::WorkerConfig;
+use crate::net::DISCOVERY_PORT;
 
 /// Options of a worker from one source, like [`RunArgs`] for a master.
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
@@ -150,17 +149,11 @@ impl WorkerArgs {
             grace: self.grace.map_or(defaults.grace, |span| span.0),
         };
         worker.check().map_err(|error| OptionError(format!("--{error}")))?;
-        let discovery = match (worker.masters.is_empty(), self.discovery) {
-            (false, _) => None,
-            (true, None) => Some(DISCOVERY_PORT),
-            (true, Some(Discovery(port))) => {
-                check(port.is_some(), || {
-                    "--discovery=false without --master: the worker could not find a master; change one of them"
-                        .to_owned()
-                })?;
-                port
-            }
-        };
+        let searches = worker.masters.is_empty();
+        let discovery = self.discovery.map_or(Some(DISCOVERY_PORT), |discovery| discovery.0).filter(|_| searches);
+        check(!searches || discovery.is_some(), || {
+            "--discovery=false without --master: the worker could not find a master; change one of them".to_owned()
+        })?;
         let exec_from_anybody = self.allow_exec_from_anybody == Some(true);
         check(!exec_from_anybody || self.allow_exec == Some(true), || {
             "--allow-exec-from-anybody has no effect without --allow-exec; expected both".to_owned()
@@ -190,9 +183,8 @@ impl WorkerArgs {
 }
 
 /// Runs a worker until it is told to stop.
-pub(super) fn run(args: WorkerArgs) -> ExitCode {
-    let config = args.config.clone();
-    run::end(options(args).and_then(run::run_node), config.as_deref())
+pub(super) fn run(args: WorkerArgs) -> u8 {
+    run::run_with(args.config.clone(), options(args))
 }
 
 /// Merges the options of all sources.

@@ -1,6 +1,5 @@
 //! `node workers`: shows the workers of a master.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
@@ -26,7 +25,7 @@ pub(super) struct WorkersArgs {
 }
 
 /// Requests the workers and prints them.
-pub(super) fn run(args: &WorkersArgs) -> ExitCode {
+pub(super) fn run(args: &WorkersArgs) -> u8 {
     let form = Form::here(args.json);
     CommandOutput::answer(farm(&mut args.node.to().open()), form, |workers| listing(&workers, form)).print()
 }

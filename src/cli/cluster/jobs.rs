@@ -1,17 +1,13 @@
-//! Submits the jobs of a cluster on a separate thread, and counts the results.
+//! Submits the jobs of a cluster, and counts the results.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::thread;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::Sender;
-
-use super::runner::Note;
-use crate::cli::ask::{AskError, Node};
+use crate::cli::ask::AskError;
 use crate::cli::batch_file;
+use crate::cli::connection::Connection;
 use crate::cli::exchange::{self, Exchange};
-use crate::cli::jobs::each_page;
+use crate::cli::question::each_page_of_jobs;
 use crate::cli::submit::new_key;
 use crate::cli::waiting::pass;
 use crate::cli::work::Target;
@@ -26,28 +22,16 @@ const WRITTEN: Duration = Duration::from_secs(5);
 /// Time limit for reaching the master.
 const GIVE_UP: Duration = Duration::from_secs(30);
 
-/// Submits `count` jobs that sleep. Each has a key, so that none runs twice if it has to be sent again.
-pub(super) fn submit(address: Address, count: u32, job: Duration, tell: Sender<Note>) -> io::Result<()> {
-    thread::Builder::new().name("submit".to_owned()).spawn(move || {
-        let outcome = submit_all(&address, count, job);
-        // The receiver may be gone.
-        let _ = tell.send(Note::Submitted(outcome));
-    })?;
-    Ok(())
-}
-
-/// Returns the number of accepted jobs, or an error sentence.
-fn submit_all(address: &Address, count: u32, job: Duration) -> Result<u32, String> {
+/// Submits `count` jobs that sleep. Each has a key, so that none runs twice if it has to be sent again. Returns the
+/// number of accepted jobs, or an error sentence.
+pub(super) fn submit_all(address: &Address, count: u32, job: Duration) -> Result<u32, String> {
     let text = format!("{{\"SERVICE\":\"sleep\",\"PARAMS\":{{\"ms\":{}}}}}\n", job.as_millis()).repeat(count as usize);
     let plain = |target: &Target| Submit::new(target.service.clone(), target.method.clone(), Json::null());
     let (jobs, _) = batch_file::read(text.as_bytes(), &new_key(), &|_| false, &plain);
     let mut exchange = Exchange::new(jobs.len(), address, PATIENCE, false);
     exchange.jobs.begin_slowly();
     exchange::submit(&mut exchange, &jobs, GIVE_UP, |_, _| {}).map_err(|error| error.to_string())?;
-    match exchange.jobs.refused.first() {
-        Some((_, why)) => Err(why.clone()),
-        None => Ok(count),
-    }
+    exchange.jobs.refused.first().map_or(Ok(count), |(_, why)| Err(why.clone()))
 }
 
 /// Number of jobs of a master by outcome.
@@ -79,8 +63,8 @@ pub(super) fn settled_tally(address: &Address, ended: bool) -> Result<Tally, Ask
 /// Counts all listed jobs.
 fn tally(address: Address) -> Result<Tally, AskError> {
     let mut tally = Tally::default();
-    let mut node = Node::new(address, PATIENCE);
-    each_page::<AskError>(&mut node, JobsQuery::default(), |_, _, page| {
+    let mut node = Connection::telling(address, PATIENCE);
+    each_page_of_jobs::<AskError>(&mut node, JobsQuery::default(), |_, _, page| {
         for job in page.jobs.iter().flatten() {
             match job.status {
                 JobStatus::Ok => {

@@ -23,7 +23,6 @@ pub(super) mod tied;
 mod tour;
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
@@ -92,19 +91,15 @@ masters. The exit code is 0 if all jobs ended OK, otherwise 1. All nodes end
 with this command, even if it is killed.";
 
 /// Runs a cluster and prints what happens.
-pub(super) fn run(args: &ClusterArgs) -> ExitCode {
-    let plan = match Plan::new(args) {
-        Ok(plan) => plan,
-        Err(what) => {
-            eprintln!("error: {what}");
-            return ExitCode::from(exit::USAGE);
-        }
-    };
-    runner::run(plan, &mut printer::FullOutput::here())
+pub(super) fn run(args: &ClusterArgs) -> u8 {
+    match Plan::new(args) {
+        Ok(plan) => runner::run(plan, &mut printer::Printer::here()),
+        Err(what) => exit::error(exit::USAGE, what),
+    }
 }
 
 /// Runs the guided tour.
-pub(super) fn demo() -> ExitCode {
+pub(super) fn demo() -> u8 {
     runner::run(Plan::of_the_tour(), &mut tour::Tour::here())
 }
 

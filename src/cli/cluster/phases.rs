@@ -55,9 +55,7 @@ pub(super) struct PhaseTracker {
 impl PhaseTracker {
     /// Records the owner of a worker.
     pub(super) fn belongs(&mut self, worker: &str, home: NodeIndex) {
-        if !self.homes.contains_key(worker) {
-            self.homes.insert(worker.to_owned(), home);
-        }
+        self.homes.entry(worker.to_owned()).or_insert(home);
     }
 
     /// Whether a worker belongs to a different master. False for unknown workers.

@@ -166,11 +166,7 @@ impl Plan {
         }
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let seed = std::process::id().wrapping_mul(2_654_435_761).wrapping_add(since.subsec_nanos());
-        let count = u32::from(PORTS.end - PORTS.start);
-        let walk = (0..count).map(|step| {
-            let place = (u64::from(seed) + u64::from(step)) % u64::from(count);
-            PORTS.start + u16::try_from(place).expect("below the count of ports")
-        });
+        let walk = PORTS.cycle().skip(seed as usize % PORTS.len()).take(PORTS.len());
         // Keep all ports open until enough are found, so that no port is found twice.
         let held: Vec<TcpListener> =
             walk.filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()).take(self.masters).collect();

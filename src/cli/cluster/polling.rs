@@ -8,7 +8,8 @@ use crossbeam_channel::Sender;
 
 use super::plan::NodeIndex;
 use super::runner::Note;
-use crate::cli::ask::{AskError, Conversation, Node};
+use crate::cli::ask::{AskError, Conversation};
+use crate::cli::connection::Connection;
 use crate::cli::question::{Told, question};
 use crate::cli::waiting::pass;
 use crate::cli::{members, workers};
@@ -64,7 +65,7 @@ pub(super) struct MasterState {
 /// Sends the state of a master until the receiver is gone.
 pub(super) fn watch(who: NodeIndex, address: Address, tell: Sender<Note>) -> io::Result<()> {
     let poll = move || {
-        let mut node = Node::new(address, PATIENCE);
+        let mut node = Connection::telling(address, PATIENCE);
         while tell.send(Note::MasterState { who, look: look(&mut node).ok() }).is_ok() {
             pass(EVERY);
         }

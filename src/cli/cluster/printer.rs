@@ -43,6 +43,11 @@ impl Printer {
         }
     }
 
+    /// Prints a message of the cluster itself.
+    pub(super) fn of_cluster(&mut self, at: Duration, text: &str) -> io::Result<()> {
+        self.bold(&stamped(at, "----", text))
+    }
+
     /// Prints a bold line.
     pub(super) fn bold(&mut self, line: &str) -> io::Result<()> {
         if self.colour { self.line(&format!("{BOLD}{line}{PLAIN}")) } else { self.line(line) }
@@ -73,66 +78,48 @@ fn is_common(text: &str) -> bool {
     text.starts_with("JOB_ENDED") && text.contains(" is OK")
 }
 
-/// Output of `node cluster`.
-pub(super) struct FullOutput {
-    painter: Printer,
-}
-
-impl FullOutput {
-    /// Creates the output for standard output.
-    pub(super) fn here() -> FullOutput {
-        FullOutput { painter: Printer::here() }
-    }
-}
-
-impl Presenter for FullOutput {
+/// The output of `node cluster`.
+impl Presenter for Printer {
     fn show(&mut self, plan: &Plan, at: Duration, item: &Item) -> io::Result<()> {
-        let painter = &mut self.painter;
         match item {
             Item::Begins { dir } => {
                 for master in plan.masters() {
                     let workers: Vec<String> = plan.workers_of(master).map(|worker| plan.name(worker)).collect();
                     let (name, address) = (plan.name(master), plan.address(master));
-                    painter.bold(&stamped(
-                        at,
-                        "----",
-                        &format!("{name} at {address}, workers {}", workers.join(" ")),
-                    ))?;
+                    self.of_cluster(at, &format!("{name} at {address}, workers {}", workers.join(" ")))?;
                 }
-                painter.bold(&stamped(at, "----", &format!("state and logs in {}", dir.display())))
+                self.of_cluster(at, &format!("state and logs in {}", dir.display()))
             }
-            Item::Ready => {
-                painter.bold(&stamped(at, "----", "all masters see each other, and all workers have registered"))
-            }
+            Item::Ready => self.of_cluster(at, "all masters see each other, and all workers have registered"),
             Item::JobsCome => {
                 let (jobs, ms, capacity) = (plan.jobs, plan.job.as_millis(), plan.capacity);
                 let name = plan.name(NodeIndex(0));
                 let text =
                     format!("{name} gets {jobs} jobs of {ms} ms; it is saturated when more than {capacity} wait");
-                painter.bold(&stamped(at, "----", &text))
+                self.of_cluster(at, &text)
             }
             Item::Log { text, .. } if is_common(text) => Ok(()),
             Item::Log { who, level, text } => {
                 let loud =
                     if matches!(level.as_str(), "DEBUG" | "INFO" | "") { String::new() } else { format!("{level} ") };
-                painter.of_node(plan, at, *who, &format!("{loud}{text}"))
+                self.of_node(plan, at, *who, &format!("{loud}{text}"))
             }
             Item::Counts { who, counts } => {
-                painter.bold(&stamped(at, &format!("-- {}", plan.name(*who)), &counts_text(*counts)))
+                self.bold(&stamped(at, &format!("-- {}", plan.name(*who)), &counts_text(*counts)))
             }
             Item::Phase { phase, who, .. } => {
-                painter.bold(&stamped(at, "----", &format!("{}, seen at {}", phase.as_str(), plan.name(*who))))
+                self.of_cluster(at, &format!("{}, seen at {}", phase.as_str(), plan.name(*who)))
             }
             Item::Said(text) => {
                 for (nth, line) in text.lines().enumerate() {
                     let line = if nth == 0 { stamped(at, "----", line) } else { printable(line) };
-                    painter.bold(&line)?;
+                    self.bold(&line)?;
                 }
                 Ok(())
             }
             Item::Ends(summary) => {
-                painter.line("")?;
-                summary_lines(plan, summary).iter().try_for_each(|line| painter.line(line))
+                self.line("")?;
+                summary_lines(plan, summary).iter().try_for_each(|line| self.line(line))
             }
         }
     }
@@ -195,7 +182,7 @@ mod tests {
 
     fn shown(colour: bool, items: &[Item]) -> String {
         let paper = Paper::default();
-        let mut show = FullOutput { painter: Printer { out: Box::new(paper.clone()), colour } };
+        let mut show = Printer { out: Box::new(paper.clone()), colour };
         let plan = plan("");
         for item in items {
             show.show(&plan, Duration::from_millis(1234), item).unwrap();

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crossbeam_channel::{Receiver, Sender, select, unbounded};
@@ -120,21 +120,18 @@ enum Trouble {
 }
 
 /// Runs a cluster until its end. The exit code is 0 if everything succeeded.
-pub(super) fn run(mut plan: Plan, show: &mut dyn Presenter) -> ExitCode {
-    let failed = |what: &str| {
-        eprintln!("error: {what}");
-        ExitCode::from(exit::FAILURE)
-    };
+pub(super) fn run(mut plan: Plan, show: &mut dyn Presenter) -> u8 {
     // Stored jobs of an earlier cluster would be mixed with the new ones.
-    if let Some(dir) =
-        plan.keep_dir.as_deref().filter(|dir| fs::read_dir(dir).is_ok_and(|mut all| all.next().is_some()))
-    {
-        eprintln!("error: --keep-dir {}: the directory is not empty; expected a new or empty one", dir.display());
-        return ExitCode::from(exit::USAGE);
+    let is_used = |dir: &&Path| fs::read_dir(dir).is_ok_and(|mut all| all.next().is_some());
+    if let Some(dir) = plan.keep_dir.as_deref().filter(is_used).map(Path::display) {
+        return exit::error(
+            exit::USAGE,
+            format!("--keep-dir {dir}: the directory is not empty; expected a new or empty one"),
+        );
     }
     let signals = match interrupts(true) {
         Ok(signals) => signals,
-        Err(error) => return failed(&format!("cannot handle signals: {error}")),
+        Err(error) => return exit::error(exit::FAILURE, format!("cannot handle signals: {error}")),
     };
     for tries in 1.. {
         let outcome = plan.choose_ports().map_err(Trouble::Failed).and_then(|()| {
@@ -142,17 +139,14 @@ pub(super) fn run(mut plan: Plan, show: &mut dyn Presenter) -> ExitCode {
             Runner::new(&plan, dir.path.clone(), &mut *show).play(&signals)
         });
         return match outcome {
-            Ok(true) => ExitCode::from(exit::OK),
-            Ok(false) => ExitCode::from(exit::FAILURE),
+            Ok(true) => exit::OK,
+            Ok(false) => exit::FAILURE,
             Err(Trouble::PortTaken(_)) if plan.may_choose_again() && tries < TRIES => continue,
-            Err(Trouble::PortTaken(what)) => {
-                failed(&what);
-                ExitCode::from(exit::PORT_TAKEN)
-            }
-            Err(Trouble::Failed(what)) => failed(&what),
+            Err(Trouble::PortTaken(what)) => exit::error(exit::PORT_TAKEN, what),
+            Err(Trouble::Failed(what)) => exit::error(exit::FAILURE, what),
         };
     }
-    ExitCode::from(exit::FAILURE)
+    exit::FAILURE
 }
 
 /// Directory for the state and the logs. A temporary one is deleted on drop.
@@ -485,8 +479,11 @@ impl<'a> Runner<'a> {
         self.push(Item::JobsCome);
         self.came = Some((Instant::now(), clock()));
         let (address, tell) = (self.plan.address(NodeIndex(0)), self.tell.clone());
-        jobs::submit(address, self.plan.jobs, self.plan.job, tell)
-            .map_err(|error| Trouble::Failed(format!("cannot start a thread for the jobs: {error}")))
+        let Plan { jobs, job, .. } = *self.plan;
+        // The receiver may be gone.
+        let submit = move || drop(tell.send(Note::Submitted(jobs::submit_all(&address, jobs, job))));
+        let thread = thread::Builder::new().name("submit".to_owned()).spawn(submit);
+        thread.map(drop).map_err(|error| Trouble::Failed(format!("cannot start a thread for the jobs: {error}")))
     }
 
     fn kill_due_nodes(&mut self) {
@@ -549,10 +546,9 @@ impl<'a> Runner<'a> {
 
     fn summarise(&mut self) -> Summary {
         let accepted = self.accepted.unwrap_or_default();
-        let tally = match self.children.contains_key(&NodeIndex(0)) && self.came.is_some() {
-            true => jobs::settled_tally(&self.plan.address(NodeIndex(0)), self.all_ended.is_some()).ok(),
-            false => None,
-        };
+        let has_jobs = self.children.contains_key(&NodeIndex(0)) && self.came.is_some();
+        let master = has_jobs.then(|| self.plan.address(NodeIndex(0)));
+        let tally = master.and_then(|master| jobs::settled_tally(&master, self.all_ended.is_some()).ok());
         let (came, came_at) = self.came.unwrap_or_else(|| (Instant::now(), clock()));
         let by_others = tally.iter().flat_map(|tally| &tally.by);
         let by_others =
@@ -623,14 +619,11 @@ impl<'a> Runner<'a> {
     /// Prints items whose delay is over, or with `all`, all items.
     fn flush(&mut self, all: bool) {
         let now = clock();
-        while let Some((at, item)) = if all { self.merge.rest() } else { self.merge.due(now) } {
+        while let Some((at, mut item)) = if all { self.merge.rest() } else { self.merge.due(now) } {
             let at = Duration::from_millis(at.saturating_sub(self.began));
-            let item = match item {
-                Item::Log { who, level, text } => Item::Log { who, level, text: self.named(&text) },
-                Item::Phase { phase, who, text } => Item::Phase { phase, who, text: self.named(&text) },
-                Item::Said(text) => Item::Said(self.named(&text)),
-                item => item,
-            };
+            if let Item::Log { text, .. } | Item::Phase { text, .. } | Item::Said(text) = &mut item {
+                *text = self.named(text);
+            }
             if !self.closed && self.shows.show(self.plan, at, &item).is_err() {
                 self.closed = true;
             }

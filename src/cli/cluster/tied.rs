@@ -5,8 +5,7 @@
 //! that time.
 
 use std::ffi::OsString;
-use std::io::{self, Read};
-use std::process::ExitCode;
+use std::io;
 use std::thread;
 
 use crate::cli::exit;
@@ -16,7 +15,7 @@ pub(super) const WORD: &str = "__cluster-node";
 
 /// Removes the internal arguments of a cluster node and ties this process to its parent. Other command lines are
 /// returned unchanged. `Err` if the parent is already gone or the arguments are invalid.
-pub(in crate::cli) fn arguments(args: impl Iterator<Item = OsString>) -> Result<Vec<OsString>, ExitCode> {
+pub(in crate::cli) fn arguments(args: impl Iterator<Item = OsString>) -> Result<Vec<OsString>, u8> {
     let mut args: Vec<OsString> = args.collect();
     if args.get(1).is_none_or(|first| first != WORD) {
         return Ok(args);
@@ -24,27 +23,15 @@ pub(in crate::cli) fn arguments(args: impl Iterator<Item = OsString>) -> Result<
     let starter = args.get(2).and_then(|number| number.to_str()?.parse::<i32>().ok());
     args.drain(1..args.len().min(3));
     let Some(starter) = starter else {
-        eprintln!("error: this is an internal part of node cluster, not a command");
-        return Err(ExitCode::from(exit::USAGE));
+        return Err(exit::error(exit::USAGE, "this is an internal part of node cluster, not a command"));
     };
-    match tie(starter) {
-        true => Ok(args),
-        false => Err(ExitCode::from(exit::FAILURE)),
-    }
+    if tie(starter) { Ok(args) } else { Err(exit::FAILURE) }
 }
 
 fn tie(starter: i32) -> bool {
     let watch = || {
-        let mut input = io::stdin().lock();
-        let mut nothing = [0; 64];
-        loop {
-            match input.read(&mut nothing) {
-                Ok(0) => break,
-                Err(error) if error.kind() != io::ErrorKind::Interrupted => break,
-                // Ignore any input.
-                Ok(_) | Err(_) => {}
-            }
-        }
+        // Ignore any input, until the pipe closes or fails.
+        let _: io::Result<u64> = io::copy(&mut io::stdin().lock(), &mut io::sink());
         std::process::exit(i32::from(exit::FAILURE));
     };
     let watches = thread::Builder::new().name("starter".to_owned()).spawn(watch).is_ok();

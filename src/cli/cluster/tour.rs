@@ -1,13 +1,13 @@
 //! Output of `node demo`: a caption for each phase in plain words, followed by the log line that shows it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
 use super::phases::Phase;
 use super::plan::{NodeIndex, Plan};
 use super::polling::Counts;
-use super::printer::{Printer, counts_text, stamped, summary_lines};
+use super::printer::{Printer, counts_text};
 use super::runner::{Item, Presenter};
 use crate::cli::help::ProgramName;
 
@@ -41,13 +41,13 @@ impl Captions {
         at: Duration,
         who: NodeIndex,
         text: String,
-    ) -> VecDeque<(Phase, Duration, NodeIndex, String)> {
+    ) -> Vec<(Phase, Duration, NodeIndex, String)> {
         self.seen.entry(phase).or_insert((at, who, text));
-        let mut turn = VecDeque::new();
+        let mut turn = Vec::new();
         while let Some(phase) = Phase::ALL.get(self.next).copied()
             && let Some((at, who, text)) = self.seen.remove(&phase)
         {
-            turn.push_back((phase, at, who, text));
+            turn.push((phase, at, who, text));
             self.next += 1;
         }
         turn
@@ -135,12 +135,9 @@ impl Presenter for Tour {
             }
             Item::Log { level, who, text } if level == "ERROR" => painter.of_node(plan, at, *who, text),
             Item::Log { .. } => Ok(()),
-            Item::Said(text) => painter.bold(&stamped(at, "----", text)),
-            Item::Ends(summary) => {
-                painter.line("")?;
-                for line in summary_lines(plan, summary) {
-                    painter.line(&line)?;
-                }
+            Item::Said(text) => painter.of_cluster(at, text),
+            Item::Ends(_) => {
+                painter.show(plan, at, item)?;
                 let missing = self.captions.missing();
                 if !missing.is_empty() {
                     let names: Vec<&str> = missing.iter().map(|phase| phase.as_str()).collect();

@@ -4,7 +4,6 @@
 mod unix;
 
 use std::ffi::OsString;
-use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -137,14 +136,16 @@ fn parse_every(text: &str) -> Result<Span, String> {
 }
 
 /// Runs the command whenever this process holds the lease.
-pub(super) fn run(args: &ElectArgs) -> ExitCode {
+pub(super) fn run(args: &ElectArgs) -> u8 {
     #[cfg(unix)]
     {
         let grace = args.grace.map_or_else(|| unix::default_grace(args.ttl.0), |grace| grace.0);
         let longest = unix::longest_grace(args.ttl.0);
         if grace > longest {
-            eprintln!("error: --grace {}: expected at most a quarter of --ttl, {}", Span(grace), Span(longest));
-            return ExitCode::from(exit::USAGE);
+            return exit::error(
+                exit::USAGE,
+                format!("--grace {}: expected at most a quarter of --ttl, {}", Span(grace), Span(longest)),
+            );
         }
         unix::run(args, grace)
     }
@@ -154,6 +155,6 @@ pub(super) fn run(args: &ElectArgs) -> ExitCode {
             "error: node elect needs a Unix system, where it can signal a command and stop all its child processes; on this system, a \
              program can hold a lease itself: see LEASE in docs/protocol/agreement.md"
         );
-        ExitCode::from(exit::FAILURE)
+        exit::FAILURE
     }
 }

@@ -9,7 +9,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
-use std::process::{ExitCode, ExitStatus, Stdio};
+use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::thread;
@@ -47,25 +47,16 @@ enum Note {
 }
 
 /// Arguments: `GROUP COMMAND ARG..`. GROUP is the process group for the command, or `own`.
-pub(super) fn run(mut args: impl Iterator<Item = OsString>) -> ExitCode {
+pub(super) fn run(mut args: impl Iterator<Item = OsString>) -> u8 {
     let group = args.next().and_then(|group| group.into_string().ok());
-    let place = match group.as_deref() {
-        Some(OWN_GROUP) => Some(Placement { group: None, adopts: cfg!(target_os = "linux") }),
-        Some(group) => {
-            group.parse().ok().map(|group| Placement { group: Some(group), adopts: cfg!(target_os = "linux") })
-        }
-        None => None,
-    };
+    let group = group.and_then(|group| if group == OWN_GROUP { Some(None) } else { group.parse().ok().map(Some) });
+    let place = group.map(|group| Placement { group, adopts: cfg!(target_os = "linux") });
     let (Some(place), command @ [_, ..]) = (place, &args.collect::<Vec<_>>()[..]) else {
-        eprintln!("error: this is an internal part of node elect, not a command");
-        return ExitCode::from(exit::USAGE);
+        return exit::error(exit::USAGE, "this is an internal part of node elect, not a command");
     };
     match keep(place, command) {
-        Ok(()) => ExitCode::from(exit::OK),
-        Err(error) => {
-            eprintln!("error: guard: {error}");
-            ExitCode::from(exit::FAILURE)
-        }
+        Ok(()) => exit::OK,
+        Err(error) => exit::error(exit::FAILURE, format!("guard: {error}")),
     }
 }
 
@@ -228,8 +219,7 @@ fn receive(socket: &UnixStream) -> io::Result<OwnedFd> {
 
 /// Reads orders until `node elect` is gone.
 fn read_orders(socket: UnixStream, notes: &Sender<Note>) {
-    for line in BufReader::new(socket).lines() {
-        let Ok(line) = line else { break };
+    for line in BufReader::new(socket).lines().map_while(Result::ok) {
         match messages::parse(&line) {
             Some(order) if notes.send(Note::Event(Event::Order(order))).is_ok() => {}
             Some(_) => return,

@@ -16,13 +16,6 @@ use std::time::Duration;
 use crate::core::HeldLease;
 use crate::time::Time;
 
-/// The longest grace is this fraction of the TTL. TERM then comes after half of the TTL at the earliest, which leaves
-/// time for renewals.
-const LONGEST_GRACE: u32 = 4;
-
-/// The default grace is this fraction of the TTL.
-const DEFAULT_GRACE: u32 = 10;
-
 /// When a command is told to stop, and when it is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Limits {
@@ -44,14 +37,14 @@ impl Limits {
     }
 }
 
-/// Longest grace for a TTL.
+/// Longest grace for a TTL. TERM then comes after half of the TTL at the earliest, which leaves time for renewals.
 pub(in crate::cli::elect) fn longest_grace(ttl: Duration) -> Duration {
-    ttl / LONGEST_GRACE
+    ttl / 4
 }
 
 /// Default grace for a TTL.
 pub(in crate::cli::elect) fn default_grace(ttl: Duration) -> Duration {
-    ttl / DEFAULT_GRACE
+    ttl / 10
 }
 
 #[cfg(test)]

@@ -37,7 +37,6 @@ mod trampoline;
 
 use std::ffi::OsString;
 use std::fmt;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use super::{ElectArgs, Missed};
@@ -49,7 +48,7 @@ pub(in crate::cli) use trampoline::die_with;
 
 /// Runs the internal processes, guard and trampoline, if the arguments ask for one. They are not subcommands, so that
 /// help, completions and the man page do not list them.
-pub(in crate::cli) fn inner(mut args: impl Iterator<Item = OsString>) -> Option<ExitCode> {
+pub(in crate::cli) fn inner(mut args: impl Iterator<Item = OsString>) -> Option<u8> {
     match args.nth(1)?.to_str()? {
         guard_process::WORD => Some(guard_process::run(args)),
         trampoline::WORD => Some(trampoline::run(args)),

@@ -74,7 +74,7 @@ struct Pursuit {
 }
 
 /// All requests of a candidate.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Requests {
     told: Vec<Address>,
     learnt: Vec<Address>,
@@ -89,8 +89,7 @@ pub(super) struct Requests {
 impl Requests {
     /// Creates an empty set of requests. `told` contains at least one node.
     pub(super) fn new(told: Vec<Address>) -> Requests {
-        let (learnt, pursuits, under_way) = (Vec::new(), Vec::new(), BTreeMap::new());
-        Requests { told, learnt, current: 0, pursuits, under_way, next: 0, tenure: 0 }
+        Requests { told, ..Requests::default() }
     }
 
     /// Starts to pursue a goal and replaces a previous pursuit of it. If a node has not answered within `hedge`, the

@@ -1,11 +1,10 @@
 //! Executes the actions that a candidate requests. Each thread waits for one kind of event.
 
-use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, IoSlice, IsTerminal, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::process::{ExitCode, Stdio};
+use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -26,7 +25,7 @@ use crate::cli::ask::{line, refusal};
 use crate::cli::connection::Connection;
 use crate::cli::exit;
 use crate::cli::help::ProgramName;
-use crate::cli::pretty::printable;
+use crate::cli::pretty::one_line;
 use crate::net;
 use crate::service::tree::{Stop, Tree};
 use crate::wire::{self, Address, Body, Message};
@@ -38,11 +37,11 @@ const HOST_BYTES: usize = 64;
 const GUARD_PATIENCE: Duration = Duration::from_millis(100);
 
 /// Runs the command whenever the lease is held, until the command ends.
-pub(in crate::cli::elect) fn run(args: &ElectArgs, grace: Duration) -> ExitCode {
-    let Some(command) = args.command.first() else { return ExitCode::from(exit::USAGE) };
+pub(in crate::cli::elect) fn run(args: &ElectArgs, grace: Duration) -> u8 {
+    let Some(command) = args.command.first() else { return exit::USAGE };
     if let Err((code, why)) = program::check(command) {
         say(&why);
-        return ExitCode::from(code);
+        return code;
     }
     if let Some(word) = program::changes_user(&args.command) {
         say(&format!(
@@ -68,18 +67,17 @@ pub(in crate::cli::elect) fn run(args: &ElectArgs, grace: Duration) -> ExitCode 
         every: args.every.map(|every| (every.0.as_secs(), args.missed)),
     };
     match Runner::start(args, plan, nodes) {
-        Ok((runner, events)) => ExitCode::from(runner.run(&events)),
+        Ok((runner, events)) => runner.run(&events),
         Err(error) => {
             say(&format!("error: {error}"));
-            ExitCode::from(exit::FAILURE)
+            exit::FAILURE
         }
     }
 }
 
 fn say(text: &str) {
-    let text = printable(text).replace('\n', " ");
     // If standard error is closed, the command continues.
-    let _: io::Result<()> = writeln!(io::stderr(), "{} elect: {text}", ProgramName::called().as_str());
+    let _: io::Result<()> = writeln!(io::stderr(), "{} elect: {}", ProgramName::called().as_str(), one_line(text));
 }
 
 /// Unique name of this process as a holder.
@@ -101,11 +99,9 @@ struct Running {
     killed: bool,
 }
 
-struct Runner {
+struct Runner<'a> {
     candidate: Candidate,
-    name: String,
-    command: Vec<OsString>,
-    patience: Duration,
+    args: &'a ElectArgs,
     /// Process group that the command shares with this process if standard input is a terminal, so that the command can
     /// read from it and gets Ctrl-C.
     group: Option<i32>,
@@ -116,26 +112,17 @@ struct Runner {
     running: Option<Running>,
 }
 
-impl Runner {
-    fn start(args: &ElectArgs, plan: Plan, nodes: Vec<Address>) -> io::Result<(Runner, Receiver<Input>)> {
+impl<'a> Runner<'a> {
+    fn start(args: &'a ElectArgs, plan: Plan, nodes: Vec<Address>) -> io::Result<(Self, Receiver<Input>)> {
         let (events, told) = unbounded();
         // On other systems, only a process group identifies the process tree, so the command needs its own.
         let shares = cfg!(target_os = "linux") && io::stdin().is_terminal();
         watch_signals(events.clone(), shares)?;
         let rings = events.clone();
         let alarm = Alarm::new(move || drop(rings.send(Input::Wake)))?;
-        let runner = Runner {
-            name: plan.name.clone(),
-            candidate: Candidate::new(plan, nodes, now()),
-            command: args.command.clone(),
-            patience: args.patience.0,
-            group: shares.then(|| rustix::process::getpgrp().as_raw_nonzero().get()),
-            events,
-            alarm,
-            idle: Arc::default(),
-            running: None,
-        };
-        Ok((runner, told))
+        let candidate = Candidate::new(plan, nodes, now());
+        let group = shares.then(|| rustix::process::getpgrp().as_raw_nonzero().get());
+        Ok((Runner { candidate, args, group, events, alarm, idle: Arc::default(), running: None }, told))
     }
 
     /// Runs until the candidate exits. Returns the exit code.
@@ -175,9 +162,7 @@ impl Runner {
                     self.candidate.handle(Input::Ended { run, end: End::NotStarted(error.to_string()) }, now());
                 }
             }
-            Output::Extend(limits) => {
-                self.tell(Order::Good { term_at: limits.term_at, kill_at: limits.kill_at });
-            }
+            Output::Extend(limits) => self.tell(Order::Good { term_at: limits.term_at, kill_at: limits.kill_at }),
             Output::Pass(signal) => self.tell(Order::Pass(signal)),
             Output::Stop { kill_at } => self.tell(Order::Stop { kill_at }),
             Output::Kill => {
@@ -202,11 +187,12 @@ impl Runner {
     /// Sends a request on a new thread, over an open connection if there is one.
     fn ask(&mut self, question: Request) {
         let Request { ask, node, body, patience } = question;
-        let (connecting, events, idle) = (self.patience.min(patience), self.events.clone(), Arc::clone(&self.idle));
+        let (connecting, events, idle) =
+            (self.args.patience.0.min(patience), self.events.clone(), Arc::clone(&self.idle));
         let unused = || idle.lock().expect("no holder of this lock panics");
         let known = unused().iter().position(|client| *client.address() == node);
         let client = known.map(|known| unused().swap_remove(known));
-        let client = client.unwrap_or_else(|| Connection::abrupt(node, self.patience));
+        let client = client.unwrap_or_else(|| Connection::abrupt(node, self.args.patience.0));
         let work = move || {
             let (answer, client) = put(client, body, connecting, patience);
             let mut idle = idle.lock().expect("no holder of this lock panics");
@@ -226,12 +212,12 @@ impl Runner {
         socket.set_write_timeout(Some(GUARD_PATIENCE))?;
         let mut guard = program::myself()?;
         guard.arg(guard_process::WORD);
-        match self.group {
-            Some(group) => guard.arg(group.to_string()),
-            None => guard.arg(guard_process::OWN_GROUP),
-        };
-        guard.args(&self.command).stdin(Stdio::from(OwnedFd::from(theirs)));
-        guard.env("MUTIRAO_LEASE", &self.name).env("MUTIRAO_FENCE", fence.to_string()).env("MUTIRAO_HOLDER", holder);
+        guard.arg(self.group.map_or_else(|| guard_process::OWN_GROUP.to_owned(), |group| group.to_string()));
+        guard.args(&self.args.command).stdin(Stdio::from(OwnedFd::from(theirs)));
+        guard
+            .env("MUTIRAO_LEASE", &self.args.name.0)
+            .env("MUTIRAO_FENCE", fence.to_string())
+            .env("MUTIRAO_HOLDER", holder);
         match tick {
             Some(tick) => guard.env("MUTIRAO_TICK", tick.to_string()),
             None => guard.env_remove("MUTIRAO_TICK"),
@@ -257,16 +243,6 @@ impl Runner {
     }
 }
 
-/// Why a run has ended, according to the final report of its guard.
-fn end(report: Option<Report>) -> End {
-    match report {
-        Some(Report::Ended { stopped: true, .. }) => End::Stopped,
-        Some(Report::Ended { exit, .. }) => End::Itself(exit),
-        Some(Report::Failed(why)) => End::NotStarted(why),
-        Some(Report::Foreign(_)) | None => End::GuardLost,
-    }
-}
-
 /// Passes this process's standard input to the guard.
 fn send_input(socket: &UnixStream) -> io::Result<()> {
     let stdin = io::stdin();
@@ -283,14 +259,16 @@ fn send_input(socket: &UnixStream) -> io::Result<()> {
 /// Reads reports from the guard until the final one, or until it is gone without one.
 fn read_reports(run: u64, socket: UnixStream, events: &Sender<Input>) {
     let mut reports = BufReader::new(socket).lines().map_while(Result::ok).map(|line| messages::parse(&line));
-    let last = reports.find_map(|report| match report {
-        Some(Report::Foreign(who)) => {
-            let _ = events.send(Input::Foreign { run, who });
-            None
+    let end = loop {
+        match reports.next().flatten() {
+            Some(Report::Foreign(who)) => drop(events.send(Input::Foreign { run, who })),
+            Some(Report::Ended { stopped: true, .. }) => break End::Stopped,
+            Some(Report::Ended { exit, .. }) => break End::Itself(exit),
+            Some(Report::Failed(why)) => break End::NotStarted(why),
+            None => break End::GuardLost,
         }
-        last => Some(last),
-    });
-    let _ = events.send(Input::Ended { run, end: end(last.flatten()) });
+    };
+    let _ = events.send(Input::Ended { run, end });
 }
 
 /// Receives signals from now on. Signals that were ignored at the start stay ignored. `shares`: the command gets the signals
@@ -317,9 +295,9 @@ fn put(mut client: Connection, body: Body, connecting: Duration, patience: Durat
         Ok(line) => line,
         Err(error) => return (Answer::Nothing(error.to_string()), Some(client)),
     };
-    client.set_wait(connecting);
+    client.patience = connecting;
     let heard = client.send_bytes(&line).and_then(|()| {
-        client.set_wait(patience);
+        client.patience = patience;
         client.next_line(Some(deadline))
     });
     match heard {

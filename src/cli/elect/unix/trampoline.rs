@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
-use std::process::{Command, ExitCode};
+use std::process::Command;
 
 use super::program;
 use crate::cli::exit;
@@ -12,19 +12,18 @@ use crate::cli::help::ProgramName;
 pub(super) const WORD: &str = "__elect-exec";
 
 /// Arguments: `GUARD COMMAND ARG..`. GUARD is the process id of the guard.
-pub(super) fn run(mut args: impl Iterator<Item = OsString>) -> ExitCode {
+pub(super) fn run(mut args: impl Iterator<Item = OsString>) -> u8 {
     let guard = args.next().and_then(|guard| guard.into_string().ok()?.parse::<i32>().ok());
     let (Some(guard), Some(command)) = (guard, args.next()) else {
-        eprintln!("error: this is an internal part of node elect, not a command");
-        return ExitCode::from(exit::USAGE);
+        return exit::error(exit::USAGE, "this is an internal part of node elect, not a command");
     };
     if !die_with(guard) {
         // The guard is already gone.
-        return ExitCode::from(exit::FAILURE);
+        return exit::FAILURE;
     }
     let error = Command::new(&command).args(args).exec();
     eprintln!("{} elect: {}: {error}", ProgramName::called().as_str(), command.to_string_lossy());
-    ExitCode::from(program::code(&error))
+    program::code(&error)
 }
 
 /// Asks the system to kill this process when its parent dies, even after `exec`. Returns whether the parent is still

@@ -20,15 +20,14 @@ impl Candidate {
             Answer::Members(members) => self.asks.learn(members),
             // The list of members is requested again later.
             Answer::Nothing(_) | Answer::Refused(..) if ask.goal == Goal::Members => {}
-            Answer::Nothing(text) => {
+            Answer::Refused(code, text) if self.settled(&ask, &code, &text, now) => self.served(&ask.node, now),
+            Answer::Nothing(text) | Answer::Refused(_, text) => {
                 self.asks.trouble(&ask, now.at);
-                self.in_trouble(text);
+                if self.phase == Phase::Waiting {
+                    self.say_once(format!("{text}; still trying"));
+                }
+                self.trouble = Some(text);
             }
-            Answer::Refused(code, text) if !self.settled(&ask, &code, &text, now) => {
-                self.asks.trouble(&ask, now.at);
-                self.in_trouble(text);
-            }
-            Answer::Refused(..) => self.served(&ask.node, now),
             Answer::Lease(lease) => {
                 self.served(&ask.node, now);
                 self.granted(ask.goal, ask.sent, &lease, now);
@@ -45,13 +44,6 @@ impl Candidate {
             let question = self.asks.once(Goal::Members, Body::MembersQuestion, ANSWER, now.at);
             self.outputs.push_back(Output::Ask(question));
         }
-    }
-
-    fn in_trouble(&mut self, text: String) {
-        if self.phase == Phase::Waiting {
-            self.say_once(format!("{text}; still trying"));
-        }
-        self.trouble = Some(text);
     }
 
     /// Whether a refusal is a final answer. If not, another node may give a better one.

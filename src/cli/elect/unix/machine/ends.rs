@@ -1,25 +1,24 @@
 //! Handles the end of the lease, of the command, and of the process.
 
+use std::time::Duration;
+
 use super::{ANSWER, Candidate, ENDING, Phase, RELEASE};
 use crate::cli::elect::unix::limits::Limits;
 use crate::cli::elect::unix::requests::Goal;
 use crate::cli::elect::unix::{End, Exit, Moment, Output};
 use crate::cli::exit;
-use std::time::Duration;
 
 impl Candidate {
     /// Handles the loss of the lease. `at_once`: it may already belong to another holder.
     pub(super) fn lost(&mut self, why: &str, at_once: bool, now: Moment) {
         let Phase::Holding(held) = &self.phase else { return };
         let (fence, run, limits) = (held.fence, held.run, Limits::of(&held.lease, self.plan.grace));
-        let foreign = held.foreign.clone();
-        let name = &self.plan.name;
-        let text = match run {
-            Some(_) if foreign.is_some() => format!("lost `{name}` (fence {fence}): {why}; {}", runs_on(&foreign)),
-            Some(_) => format!("lost `{name}` (fence {fence}): {why}; stopping the command"),
-            None => format!("lost `{name}` (fence {fence}): {why}"),
+        let consequence = match (run, &held.foreign) {
+            (Some(_), Some(who)) => format!("; {}", runs_on(who)),
+            (Some(_), None) => "; stopping the command".to_owned(),
+            (None, _) => String::new(),
         };
-        self.say(text);
+        self.say(format!("lost `{}` (fence {fence}): {why}{consequence}", self.plan.name));
         let Some(run) = run else { return self.again(Some(fence), now) };
         let kill_at = if at_once { now.at } else { limits.kill_at };
         self.asks.next_tenure();
@@ -64,7 +63,7 @@ impl Candidate {
             }
             Phase::Stopping { run: stopping, backstop_at, .. } if *stopping == run => {
                 *backstop_at = None;
-                runs_on(&Some(who.to_owned()))
+                runs_on(who)
             }
             _ => return,
         };
@@ -104,13 +103,9 @@ impl Candidate {
                 self.end_if_asked(fence, now);
             }
             (End::Itself(how), None) => self.release(fence, how.code(), now),
-            (End::GuardLost, Some(_)) => {
+            (End::GuardLost, _) => {
                 self.say(format!("{what} was stopped because its guard process died"));
-                self.end_if_asked(fence, now);
-            }
-            (End::GuardLost, None) => {
-                self.say("the command was stopped because its guard process died".to_owned());
-                self.again(Some(fence), now);
+                if tick.is_some() { self.end_if_asked(fence, now) } else { self.again(Some(fence), now) }
             }
             (End::NotStarted(why), _) => {
                 self.say(format!("error: cannot start {what}: {why}"));
@@ -171,8 +166,7 @@ impl Candidate {
 }
 
 /// Message about a command that must stop but cannot be stopped.
-fn runs_on(foreign: &Option<String>) -> String {
-    let who = foreign.as_deref().unwrap_or("of the command");
+fn runs_on(who: &str) -> String {
     format!(
         "process {who} runs as another user and cannot be stopped, so it KEEPS RUNNING: another holder may start its command at the same time; \
          this process starts nothing until it has ended"

@@ -5,24 +5,21 @@ use std::time::Duration;
 
 use super::ask::{AskError, Conversation, Reply, ask, unexpected};
 use crate::wire::{
-    Body, CallAnswer, ElectAnswer, JobAnswer, JobId, JobsAnswer, Lease, LeasesAnswer, LoadAnswer, LoansAnswer,
-    MembersDone, Message, NodesAnswer, ServerId, WhyAnswer, WorkersAnswer,
+    Address, Body, CallAnswer, ElectAnswer, JobAnswer, JobId, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer,
+    LoansAnswer, MembersDone, NodesAnswer, ServerId, SettingsAnswer, WhyAnswer, WorkersAnswer,
 };
 
 /// A useful answer.
-pub(super) trait Answer: Sized {
-    /// Takes the answer out of a message. `Err` returns any other message.
-    fn of(body: Body) -> Result<Self, Body>;
+pub(crate) trait Answer: Sized {
+    /// Takes the answer out of a message. `None` for any other message.
+    fn of(body: Body) -> Option<Self>;
 }
 
 macro_rules! answers {
     ($($answer:ident: $body:ident),*) => {$(
         impl Answer for $answer {
-            fn of(body: Body) -> Result<$answer, Body> {
-                match body {
-                    Body::$body(answer) => Ok(*answer),
-                    other => Err(other),
-                }
+            fn of(body: Body) -> Option<$answer> {
+                if let Body::$body(answer) = body { Some(*answer) } else { None }
             }
         }
     )*};
@@ -30,11 +27,11 @@ macro_rules! answers {
 answers! {
     CallAnswer: CallAnswer, ElectAnswer: ElectAnswer, JobAnswer: JobAnswer, JobsAnswer: JobsAnswer, Lease: LeaseAnswer,
     LeasesAnswer: LeasesAnswer, LoadAnswer: LoadAnswer, LoansAnswer: LoansAnswer, MembersDone: MembersDone, NodesAnswer: NodesAnswer,
-    WhyAnswer: WhyAnswer, WorkersAnswer: WorkersAnswer
+    SettingsAnswer: SettingsAnswer, WhyAnswer: WhyAnswer, WorkersAnswer: WorkersAnswer
 }
 
 /// An answer that is one page of a list.
-pub(super) trait Page: Answer {
+pub(crate) trait Page: Answer {
     /// What the next page is asked for by.
     type Key: Clone + Ord;
     /// The last entry of this page, if there are further pages.
@@ -64,23 +61,30 @@ impl Page for JobsAnswer {
 }
 
 /// An answer after the line or lines as which it came.
-pub(super) type Told<T> = (Vec<String>, T);
+pub(crate) type Told<T> = (Vec<String>, T);
+
+/// Time that a group may take to agree, in addition to the patience: an election, and a majority with slow disks.
+pub(crate) const AGREEMENT: Duration = Duration::from_secs(10);
+
+impl Reply {
+    /// The line and the expected answer in it. `address` is the node to name if it is another message.
+    pub(crate) fn read<T: Answer>(self, address: &Address) -> Result<(String, T), AskError> {
+        let answer = T::of(self.message.body).ok_or_else(|| unexpected(address, &self.line))?;
+        Ok((self.line, answer))
+    }
+}
 
 /// Asks a question and waits `more` than the patience for the answer.
-pub(super) fn question<T: Answer>(
+pub(crate) fn question<T: Answer>(
     talk: &mut dyn Conversation,
     body: Body,
     more: Duration,
 ) -> Result<Told<T>, AskError> {
-    let Reply { line, message } = ask(talk, body, more)?;
-    match T::of(message.body) {
-        Ok(answer) => Ok((vec![line], answer)),
-        Err(other) => Err(unexpected(talk.address(), &Reply { line, message: Message::plain(other) })),
-    }
+    ask(talk, body, more)?.read(talk.address()).map(|(line, answer)| (vec![line], answer))
 }
 
 /// Asks for all pages of a list. `body` asks for the page after an entry, and `take` gets each page as it arrives.
-pub(super) fn each_page<T: Page, E: From<AskError>>(
+pub(crate) fn each_page<T: Page, E: From<AskError>>(
     talk: &mut dyn Conversation,
     more: Duration,
     body: impl Fn(Option<T::Key>) -> Body,
@@ -99,7 +103,7 @@ pub(super) fn each_page<T: Page, E: From<AskError>>(
 }
 
 /// Asks for all pages of a list and returns them together.
-pub(super) fn all_pages<T: Page>(
+pub(crate) fn all_pages<T: Page>(
     talk: &mut dyn Conversation,
     more: Duration,
     body: impl Fn(Option<T::Key>) -> Body,
@@ -111,4 +115,17 @@ pub(super) fn all_pages<T: Page>(
         Ok::<(), AskError>(())
     })?;
     Ok((lines, pages))
+}
+
+/// Requests all pages of a list of jobs, beginning behind `query.after`.
+pub(crate) fn each_page_of_jobs<E: From<AskError>>(
+    talk: &mut dyn Conversation,
+    query: JobsQuery,
+    take: impl FnMut(&mut dyn Conversation, String, JobsAnswer) -> Result<(), E>,
+) -> Result<(), E> {
+    let page = |after: Option<JobId>| {
+        let after = after.or_else(|| query.after.clone());
+        Body::Jobs(Box::new(JobsQuery { list: true, after, ..query.clone() }))
+    };
+    each_page(talk, Duration::ZERO, page, take)
 }
