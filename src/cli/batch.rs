@@ -1,14 +1,15 @@
 //! `node submit --file`: submits a file of jobs over one connection, with a progress bar and a summary. With `--wait`
-//! it also prints their results.
+//! it also prints their results. It reports why it waits, and how many jobs were accepted if it is interrupted.
 
 use std::fmt;
 use std::fs;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
+use std::process;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, unbounded};
+use crossbeam_channel::{Receiver, select, unbounded};
 use indicatif::style::TemplateError;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 
@@ -16,7 +17,6 @@ use super::ask::ask;
 use super::batch_file::{self, Place};
 use super::batch_record::Record;
 use super::batch_results::{Awaited, ResultsError, Tally, results, row};
-use super::batch_watch::{Progress, watch};
 use super::exchange::{self, Exchange};
 use super::exit;
 use super::interrupts::interrupts;
@@ -102,7 +102,7 @@ pub(super) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, String> {
         let interrupts = interrupts(false)?;
         let (news, heard) = unbounded();
         let start = progress(&exchange.jobs);
-        let watch = move || watch(start, &heard, &interrupts, bar, GIVE_UP);
+        let watch = move || watch(start, &heard, &interrupts, bar);
         thread::Builder::new().name("watch".to_owned()).spawn_scoped(scope, watch)?;
         let (accept, accepted) = unbounded();
         let wait_for = |wait| {
@@ -288,6 +288,94 @@ fn style() -> Result<ProgressStyle, TemplateError> {
     Ok(ProgressStyle::with_template("{bar:30} {human_pos}/{human_len}  {rate}  {eta} left")?.with_key("rate", rate))
 }
 
+/// Time without progress after which the reason is reported.
+const SILENT: Duration = Duration::from_secs(2);
+
+/// Time between repeated reports.
+const AGAIN: Duration = Duration::from_secs(15);
+
+/// How often to check the progress.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// Progress of the submission.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Progress {
+    /// Number of jobs in the file.
+    total: usize,
+    /// Number of accepted jobs, including those of an interrupted run.
+    accepted: usize,
+    /// Whether each job is accepted or refused.
+    done: bool,
+    /// Why the last job was not accepted, if the master gave a reason.
+    trouble: String,
+    /// How to submit the others after an interruption.
+    rest: &'static str,
+}
+
+impl Progress {
+    /// `412 of 1000 jobs were accepted; ...`.
+    fn unfinished(&self) -> String {
+        format!("{} of {} jobs were accepted; {}", self.accepted, self.total, self.rest)
+    }
+}
+
+/// Reports the progress until no more `news` can follow. On Ctrl-C and SIGTERM it reports the accepted jobs and ends the
+/// process.
+fn watch(progress: Progress, news: &Receiver<Progress>, interrupts: &Receiver<()>, bar: &ProgressBar) {
+    let mut waiting = Waiting { progress, since: Instant::now(), told: None };
+    loop {
+        select! {
+            recv(news) -> new => match new {
+                Ok(progress) => waiting.update(progress),
+                Err(_) => return,
+            },
+            recv(interrupts) -> _ => {
+                bar.finish_and_clear();
+                eprintln!("interrupted: {}", waiting.progress.unfinished());
+                process::exit(exit::INTERRUPTED.into());
+            }
+            default(LOOK) => {
+                if let Some(text) = waiting.report(Instant::now()) {
+                    bar.suspend(|| eprintln!("{text}"));
+                }
+            }
+        }
+    }
+}
+
+/// Decides when the reason for waiting is reported.
+struct Waiting {
+    progress: Progress,
+    /// When a job was last accepted, and when the reason was last reported.
+    since: Instant,
+    told: Option<Instant>,
+}
+
+impl Waiting {
+    fn update(&mut self, progress: Progress) {
+        if self.progress.accepted != progress.accepted {
+            (self.since, self.told) = (Instant::now(), None);
+        }
+        self.progress = progress;
+    }
+
+    /// A message about the reason for waiting, if one is due.
+    fn report(&mut self, now: Instant) -> Option<String> {
+        let quiet = now.saturating_duration_since(self.told.unwrap_or(self.since));
+        if self.progress.done || quiet < if self.told.is_some() { AGAIN } else { SILENT } {
+            return None;
+        }
+        self.told = Some(now);
+        let Progress { total, accepted, trouble, .. } = &self.progress;
+        let reason = if trouble.is_empty() { "the master has not answered yet" } else { trouble };
+        let left = GIVE_UP.saturating_sub(now.saturating_duration_since(self.since)).as_secs();
+        let reason = printable(reason);
+        Some(format!(
+            "waiting: {reason}. {accepted} of {total} jobs are accepted; giving up after {left} s without progress"
+        ))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::pipeline::Fate;
@@ -308,5 +396,21 @@ mod tests {
         jobs.settle(2, Fate::Accepted { known: true });
         let text = summary(&jobs, 0, 4, Duration::from_millis(500));
         assert_eq!(text, "2 accepted in 0.50 s (4/s), 1 refused, 1 were known by their keys, 4 invalid lines skipped");
+    }
+
+    #[test]
+    fn a_wait_is_told_with_its_reason_and_not_all_the_time() {
+        let start = Instant::now();
+        let trouble = "the queue holds 5 jobs".to_owned();
+        let progress = Progress { total: 9, accepted: 5, done: false, trouble, rest: "" };
+        let mut waiting = Waiting { progress, since: start, told: None };
+        assert_eq!(waiting.report(start + Duration::from_secs(1)), None);
+        let text = waiting.report(start + SILENT).unwrap();
+        assert!(text.contains("the queue holds 5 jobs. 5 of 9 jobs are accepted; giving up after 58 s"), "{text}");
+        assert_eq!(waiting.report(start + SILENT * 2), None);
+        waiting.progress.trouble.clear();
+        assert!(waiting.report(start + SILENT + AGAIN).unwrap().contains("has not answered"));
+        waiting.progress.done = true;
+        assert_eq!(waiting.report(start + SILENT + AGAIN * 2), None);
     }
 }

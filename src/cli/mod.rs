@@ -5,10 +5,10 @@
 //! `connection`, `event_stream`, `question` and `waiting` are those of `api`.
 //!
 //! ```text
-//!   node                     run           options, config_file, option_source, values;  console, screen, view
+//!   node                     run           options, option_source, values;  console, screen, view
 //!   node worker              worker        run
 //!   node submit              submit        waiting, job_output
-//!   node submit --file       batch         batch_file, batch_record, batch_results, batch_watch, exchange, pipeline
+//!   node submit --file       batch         batch_file, batch_record, batch_results, exchange, pipeline
 //!   node result              result        waiting, job_output
 //!   node cancel, bury, kick  change
 //!   node jobs, workers       jobs, workers
@@ -23,7 +23,7 @@
 //!   node status              status        connection, members
 //!   node cluster, demo       cluster       loans, workers, jobs, exchange
 //!   node simulate            simulate      values
-//!   node help,               help          examples
+//!   node help,               help
 //!     completions, man
 //! ```
 
@@ -31,17 +31,14 @@ mod batch;
 mod batch_file;
 mod batch_record;
 mod batch_results;
-mod batch_watch;
 mod call;
 mod change;
 mod cluster;
 mod command_output;
 #[cfg(test)]
 mod commands_page;
-mod config_file;
 mod console;
 mod elect;
-mod examples;
 mod exchange;
 pub mod exit;
 mod help;
@@ -65,7 +62,6 @@ mod screen;
 mod send;
 mod settings;
 mod simulate;
-mod state;
 mod status;
 mod submit;
 mod table;
@@ -150,7 +146,7 @@ fn run_command() -> u8 {
         return code;
     }
     let called = ProgramName::called();
-    let args = match cluster::tied::arguments(env::args_os()) {
+    let args = match cluster::child::arguments(env::args_os()) {
         Ok(args) => args,
         Err(code) => return code,
     };
@@ -212,7 +208,7 @@ fn with_examples(name: ProgramName, path: &str, command: &mut clap::Command) {
     for subcommand in command.get_subcommands_mut() {
         let path = format!("{path}{}", subcommand.get_name());
         let own = subcommand.get_after_long_help().map(ToString::to_string);
-        if let Some(examples) = own.or_else(|| examples::of(&path)) {
+        if let Some(examples) = own.or_else(|| help::examples(&path)) {
             *subcommand = subcommand.clone().after_long_help(help::under(name, &examples));
         }
         with_examples(name, &format!("{path} "), subcommand);

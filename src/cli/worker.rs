@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use clap::Args;
 use serde::Deserialize;
 
+use super::option_source::read_file;
 use super::options::{LogLevel, OptionError, Options, Output, RunArgs, check, complete, dialects, peers};
+use super::path;
 use super::run::{self, Failure};
 use super::values::{self, BindHost, Discovery, Label, Peers, Span};
-use super::{config_file, path};
 use crate::api::worker_defaults;
 use crate::core::WorkerConfig;
 use crate::net::DISCOVERY_PORT;
@@ -189,7 +190,7 @@ pub(super) fn run(args: WorkerArgs) -> u8 {
 
 /// Merges the options of all sources.
 fn options(args: WorkerArgs) -> Result<Options, Failure> {
-    let file = args.config.as_deref().map(config_file::read).transpose().map_err(Failure::Options)?;
+    let file = args.config.as_deref().map(read_file).transpose().map_err(Failure::Options)?;
     args.or(file.unwrap_or_default()).resolve().map_err(Failure::Options)
 }
 

@@ -1,7 +1,12 @@
-//! A node of the cluster: a process that ends with this one, and its log.
+//! A node of the cluster: a process and its log. It ends with the process that started it, even if that one is killed.
+//!
+//! Two mechanisms do this. Standard input is a pipe from the parent, and the node exits when the pipe closes. This
+//! works on all systems. On Linux, the system also kills the node when its parent dies, even if the node is stopped at
+//! that time.
 
 use std::collections::VecDeque;
 use std::env;
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -12,7 +17,7 @@ use crossbeam_channel::Sender;
 
 use super::plan::NodeIndex;
 use super::runner::Note;
-use super::tied;
+use crate::cli::exit;
 use crate::service::tree::{Stop, Tree};
 
 /// Number of log lines to show if the node dies unexpectedly.
@@ -37,7 +42,7 @@ impl Child {
     pub(super) fn start(who: NodeIndex, options: &[String], log: &Path, tell: Sender<Note>) -> io::Result<Child> {
         let mut file = File::create(log)?;
         let mut command = Command::new(program()?);
-        command.arg(tied::WORD).arg(std::process::id().to_string()).args(options);
+        command.arg(WORD).arg(std::process::id().to_string()).args(options);
         // Only the planned options must apply.
         for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("NODE_")) {
             command.env_remove(name);
@@ -102,5 +107,60 @@ pub(super) fn how(status: Option<ExitStatus>) -> String {
         Some(code) => format!("exit code {code}"),
         // On Unix, this names the signal.
         None => status.to_string(),
+    }
+}
+
+/// First argument of a node in a cluster. The process id of the parent and the normal arguments follow.
+const WORD: &str = "__cluster-node";
+
+/// Removes the internal arguments of a cluster node and ties this process to its parent. Other command lines are
+/// returned unchanged. `Err` if the parent is already gone or the arguments are invalid.
+pub(in crate::cli) fn arguments(args: impl Iterator<Item = OsString>) -> Result<Vec<OsString>, u8> {
+    let mut args: Vec<OsString> = args.collect();
+    if args.get(1).is_none_or(|first| first != WORD) {
+        return Ok(args);
+    }
+    let starter = args.get(2).and_then(|number| number.to_str()?.parse::<i32>().ok());
+    args.drain(1..args.len().min(3));
+    let Some(starter) = starter else {
+        return Err(exit::error(exit::USAGE, "this is an internal part of node cluster, not a command"));
+    };
+    if tie(starter) { Ok(args) } else { Err(exit::FAILURE) }
+}
+
+fn tie(starter: i32) -> bool {
+    let watch = || {
+        // Ignore any input, until the pipe closes or fails.
+        let _: io::Result<u64> = io::copy(&mut io::stdin().lock(), &mut io::sink());
+        std::process::exit(i32::from(exit::FAILURE));
+    };
+    let watches = thread::Builder::new().name("starter".to_owned()).spawn(watch).is_ok();
+    #[cfg(unix)]
+    return watches && crate::cli::elect::die_with(starter);
+    #[cfg(not(unix))]
+    return watches && starter != 0;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn arguments_of(words: &[&str]) -> Option<Vec<String>> {
+        let plain = |word: OsString| word.into_string().unwrap();
+        let args = arguments(words.iter().map(OsString::from));
+        args.ok().map(|args| args.into_iter().map(plain).collect())
+    }
+
+    #[test]
+    fn what_is_no_node_of_a_cluster_is_left_alone() {
+        for words in [&["node"][..], &["node", "worker", "--port", "1"], &["node", "x", WORD, "1"], &[]] {
+            assert_eq!(arguments_of(words).unwrap(), words);
+        }
+    }
+
+    #[test]
+    fn without_a_starter_nothing_is_run() {
+        assert_eq!(arguments_of(&["node", WORD]), None);
+        assert_eq!(arguments_of(&["node", WORD, "x", "worker"]), None);
     }
 }

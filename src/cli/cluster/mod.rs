@@ -8,10 +8,10 @@
 //!       │   phases    which phases of a loan were seen         merge     sorts log lines of all nodes by time
 //!       │   printer   output of `node cluster`                 tour      output of `node demo`
 //!       v
-//!   m1, m2, ..., w1, w2, ...     child: a process and its log;  tied: makes it end with its parent
+//!   m1, m2, ..., w1, w2, ...     child: a process that ends with its parent, and its log
 //! ```
 
-mod child;
+pub(super) mod child;
 mod jobs;
 mod merge;
 mod phases;
@@ -19,7 +19,6 @@ mod plan;
 mod polling;
 mod printer;
 mod runner;
-pub(super) mod tied;
 mod tour;
 
 use std::path::PathBuf;

@@ -20,9 +20,8 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg}
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 
 use super::alarm::Alarm;
-use super::guard::{Action, Event, Guard};
-use super::messages::{self, Order, Report};
-use super::{Exit, program, trampoline};
+use super::guard::{self, Action, Event, Guard, Order, Report};
+use super::{Exit, program};
 use crate::cli::exit;
 use crate::net;
 use crate::service::tree::{self, Placement, Stop, Tree};
@@ -140,7 +139,7 @@ impl GuardProcess {
             thread::Builder::new().name("children".to_owned()).spawn(reap)?;
         }
         let mut first = program::myself()?;
-        first.arg(trampoline::WORD).arg(std::process::id().to_string()).args(command);
+        first.arg(program::TRAMPOLINE).arg(std::process::id().to_string()).args(command);
         first.stdin(self.input.take().map_or_else(Stdio::null, Stdio::from));
         let tree = Tree::spawn_at(&mut first, self.place)?;
         let notes = self.notes.clone();
@@ -179,7 +178,7 @@ impl GuardProcess {
 
     fn report(&mut self, report: &Report) {
         // Errors are ignored, since `node elect` may be gone.
-        let _: io::Result<()> = self.socket.write_all(&messages::line(report));
+        let _: io::Result<()> = self.socket.write_all(&guard::line(report));
     }
 }
 
@@ -220,7 +219,7 @@ fn receive(socket: &UnixStream) -> io::Result<OwnedFd> {
 /// Reads orders until `node elect` is gone.
 fn read_orders(socket: UnixStream, notes: &Sender<Note>) {
     for line in BufReader::new(socket).lines().map_while(Result::ok) {
-        match messages::parse(&line) {
+        match guard::parse(&line) {
             Some(order) if notes.send(Note::Event(Event::Order(order))).is_ok() => {}
             Some(_) => return,
             // An unknown order does not extend the time of the command.

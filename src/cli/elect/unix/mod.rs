@@ -8,7 +8,7 @@
 //!       │ socket: new deadline, pass this signal, stop
 //!       v
 //!   guard ── stops the process tree in time if it gets no new deadline       guard      decides; guard_process executes
-//!       │                                                                     messages   between these two
+//!       │
 //!       v
 //!   command, started through `trampoline`, which makes it die with the guard
 //! ```
@@ -26,14 +26,12 @@ mod guard;
 mod guard_process;
 mod limits;
 mod machine;
-mod messages;
 mod program;
 mod requests;
 mod runner;
 #[cfg(test)]
 mod tests;
 mod timetable;
-mod trampoline;
 
 use std::ffi::OsString;
 use std::fmt;
@@ -43,15 +41,15 @@ use super::{ElectArgs, Missed};
 use crate::time::Time;
 use crate::wire::{Address, ErrorCode, Lease};
 pub(super) use limits::{default_grace, longest_grace};
+pub(in crate::cli) use program::die_with;
 pub(super) use runner::run;
-pub(in crate::cli) use trampoline::die_with;
 
 /// Runs the internal processes, guard and trampoline, if the arguments ask for one. They are not subcommands, so that
 /// help, completions and the man page do not list them.
 pub(in crate::cli) fn inner(mut args: impl Iterator<Item = OsString>) -> Option<u8> {
     match args.nth(1)?.to_str()? {
         guard_process::WORD => Some(guard_process::run(args)),
-        trampoline::WORD => Some(trampoline::run(args)),
+        program::TRAMPOLINE => Some(program::trampoline(args)),
         _ => None,
     }
 }

@@ -1,4 +1,4 @@
-//! Finds programs: this one, to start its internal processes, and the user's command, in the same way as a shell.
+//! Finds and starts programs: this one, for its internal processes, and the user's command, in the same way as a shell.
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -10,12 +10,14 @@ use std::process::Command;
 
 use rustix::fs::{Access, access};
 
+use crate::cli::exit;
+use crate::cli::help::ProgramName;
 use crate::service::start_error;
 
 /// Exit code of a shell for a missing command.
-pub(super) const NOT_FOUND: u8 = 127;
+const NOT_FOUND: u8 = 127;
 /// Exit code of a shell for a file that cannot be executed.
-pub(super) const NOT_EXECUTABLE: u8 = 126;
+const NOT_EXECUTABLE: u8 = 126;
 
 /// This program, even if its file has been replaced or deleted since it started.
 pub(super) fn myself() -> io::Result<Command> {
@@ -88,8 +90,38 @@ fn is_executable(path: &Path) -> bool {
 }
 
 /// Exit code of a shell for a program that could not be started.
-pub(super) fn code(error: &io::Error) -> u8 {
+fn code(error: &io::Error) -> u8 {
     if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE }
+}
+
+/// First argument that starts a trampoline.
+pub(super) const TRAMPOLINE: &str = "__elect-exec";
+
+/// Makes sure that this process dies with the guard, and then turns it into the command.
+///
+/// Arguments: `GUARD COMMAND ARG..`. GUARD is the process id of the guard.
+pub(super) fn trampoline(mut args: impl Iterator<Item = OsString>) -> u8 {
+    let guard = args.next().and_then(|guard| guard.into_string().ok()?.parse::<i32>().ok());
+    let (Some(guard), Some(command)) = (guard, args.next()) else {
+        return exit::error(exit::USAGE, "this is an internal part of node elect, not a command");
+    };
+    if !die_with(guard) {
+        // The guard is already gone.
+        return exit::FAILURE;
+    }
+    let error = Command::new(&command).args(args).exec();
+    eprintln!("{} elect: {}: {error}", ProgramName::called().as_str(), command.to_string_lossy());
+    code(&error)
+}
+
+/// Asks the system to kill this process when its parent dies, even after `exec`. Returns whether the parent is still
+/// alive. On systems without this feature, only `node elect` stops the command.
+pub(in crate::cli) fn die_with(guard: i32) -> bool {
+    #[cfg(any(target_os = "linux", target_os = "android", target_os = "freebsd"))]
+    if let Err(error) = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL)) {
+        log::debug!("cannot tie the command to its guard: {error}");
+    }
+    rustix::process::getppid().is_some_and(|parent| parent.as_raw_nonzero().get() == guard)
 }
 
 #[cfg(test)]

@@ -17,8 +17,8 @@ use signal_hook::iterator::exfiltrator::WithOrigin;
 use signal_hook::low_level::siginfo::Cause;
 
 use super::alarm::{Alarm, now};
+use super::guard::{self, Order, Report};
 use super::machine::Candidate;
-use super::messages::{self, Order, Report};
 use super::requests::Request;
 use super::{Answer, ElectArgs, End, Input, Output, Plan, guard_process, program};
 use crate::cli::ask::{line, refusal};
@@ -238,7 +238,7 @@ impl<'a> Runner<'a> {
         if let Some(running) = &mut self.running {
             // A guard that gets no orders stops the command by itself. If the guard is gone, the `guard` thread reports
             // it.
-            let _: io::Result<()> = running.socket.write_all(&messages::line(&order));
+            let _: io::Result<()> = running.socket.write_all(&guard::line(&order));
         }
     }
 }
@@ -258,7 +258,7 @@ fn send_input(socket: &UnixStream) -> io::Result<()> {
 
 /// Reads reports from the guard until the final one, or until it is gone without one.
 fn read_reports(run: u64, socket: UnixStream, events: &Sender<Input>) {
-    let mut reports = BufReader::new(socket).lines().map_while(Result::ok).map(|line| messages::parse(&line));
+    let mut reports = BufReader::new(socket).lines().map_while(Result::ok).map(|line| guard::parse(&line));
     let end = loop {
         match reports.next().flatten() {
             Some(Report::Foreign(who)) => drop(events.send(Input::Foreign { run, who })),
