@@ -44,7 +44,7 @@ pub(super) struct ActiveMember {
     /// Since when no leader is known.
     pub(super) leaderless: Option<Time>,
     /// Index of the membership change that must be applied before this leader starts the next one.
-    pub(super) pending: Option<u64>,
+    pub(super) change: Option<u64>,
     /// Another member has refused this one because the ledger records its removal.
     pub(super) refused: bool,
     /// Whether a majority was missing at the last check.
@@ -73,7 +73,7 @@ impl ActiveMember {
             runs: BTreeMap::new(),
             ahead: 0,
             leaderless: Some(now),
-            pending: None,
+            change: None,
             refused: false,
             was_without: false,
             doubts: now,

@@ -16,17 +16,17 @@ impl Group {
         for fate in self.requests.agreed(entry.index, entry.term) {
             match fate {
                 // Another leader's entry has this index, so the request was not executed. Try again.
-                Fate::Displaced(pending_request) => self.dispatch(pending_request, now),
-                Fate::Agreed(pending_request) => self.answer_done(pending_request, entry.index, applied, now),
+                Fate::Displaced(pending) => self.dispatch(pending, now),
+                Fate::Agreed(pending) => self.answer_done(pending, entry.index, applied, now),
             }
         }
     }
 
-    fn answer_done(&mut self, pending_request: PendingRequest, index: u64, applied: &Applied, now: Time) {
+    fn answer_done(&mut self, pending: PendingRequest, index: u64, applied: &Applied, now: Time) {
         if let Applied::Refused(refusal) = applied {
-            return self.refused_or_waits(pending_request, refusal, now);
+            return self.refused_or_waits(pending, refusal, now);
         }
-        let PendingRequest { reply, body, is_gone, by_member, .. } = pending_request;
+        let PendingRequest { reply, body, is_gone, by_member, .. } = pending;
         match (&body, applied) {
             (Body::Settings(query), _) => {
                 let setting =
@@ -51,8 +51,8 @@ impl Group {
             }
             (Body::LoanAction(action), _) => self.loan_done(reply, action, index),
             (Body::Members(action), Applied::Admitted(raft_id)) => {
-                if let (Some(active_member), MembersAction::Admit(admit)) = (&mut self.active_member, &**action) {
-                    active_member.versions.insert(*raft_id, admit.ledger);
+                if let (Some(active), MembersAction::Admit(admit)) = (&mut self.active, &**action) {
+                    active.versions.insert(*raft_id, admit.ledger);
                 }
                 if let Some(admission) = self.admission(*raft_id) {
                     self.answer(reply, Body::Admission(Box::new(admission)));
@@ -73,8 +73,8 @@ impl Group {
 
     /// What a new member needs to know.
     fn admission(&self, raft_id: RaftId) -> Option<Admission> {
-        let active_member = self.active_member.as_ref()?;
-        let (group_id, key) = (active_member.membership.group_id.clone(), active_member.membership.key.clone());
+        let active = self.active.as_ref()?;
+        let (group_id, key) = (active.membership.group_id.clone(), active.membership.key.clone());
         Some(Admission {
             group_id,
             raft_id,
@@ -84,26 +84,25 @@ impl Group {
     }
 
     /// Refuses a request now, unless it can wait for the lease.
-    pub(super) fn refused_or_waits(&mut self, pending_request: PendingRequest, refusal: &Refusal, now: Time) {
-        let waits = match (&pending_request.body, refusal) {
-            _ if pending_request.is_gone => false,
+    pub(super) fn refused_or_waits(&mut self, pending: PendingRequest, refusal: &Refusal, now: Time) {
+        let waits = match (&pending.body, refusal) {
+            _ if pending.is_gone => false,
             (Body::Lease(request), Refusal::Held(_)) => {
                 matches!(&request.action, LeaseAction::Acquire { wait, .. } if !wait.is_zero())
             }
             _ => false,
         };
-        let leads = self.active_member.as_ref().is_some_and(|active_member| active_member.leads());
+        let leads = self.active.as_ref().is_some_and(|active| active.leads());
         // Until now the deadline included time to find a leader. Remove that part.
-        let until = Time::from_micros(
-            pending_request.until.as_micros().saturating_sub(crate::time::micros(super::pending::PATIENCE)),
-        );
+        let until =
+            Time::from_micros(pending.until.as_micros().saturating_sub(crate::time::micros(super::pending::PATIENCE)));
         if waits && leads && until > now {
-            return self.requests.await_lease(PendingRequest { until, ..pending_request });
+            return self.requests.await_lease(PendingRequest { until, ..pending });
         }
-        self.refused(pending_request, refusal);
+        self.refused(pending, refusal);
     }
 
-    pub(super) fn refused(&mut self, pending_request: PendingRequest, refusal: &Refusal) {
+    pub(super) fn refused(&mut self, pending: PendingRequest, refusal: &Refusal) {
         let (code, detail) = match refusal {
             Refusal::Held(lease) => {
                 let lease = self.shown(lease.clone());
@@ -126,53 +125,51 @@ impl Group {
             Refusal::Full(why) => (ErrorCode::Busy, why.clone()),
             Refusal::Contradicts(why) => (ErrorCode::BadField, why.clone()),
         };
-        self.refuse(&pending_request, code, &detail);
+        self.refuse(&pending, code, &detail);
     }
 
     /// A majority has confirmed that this node led when the request came.
     pub(super) fn confirmed(&mut self, mark: u64, _index: u64, now: Time) {
-        let Some(pending_request) = self.requests.confirmed(mark) else { return };
-        match &pending_request.body {
+        let Some(pending) = self.requests.confirmed(mark) else { return };
+        match &pending.body {
             Body::Settings(query) if query.name.is_none() || query.value.is_none() => {
-                self.show_settings(&pending_request, false)
+                self.show_settings(&pending, false)
             }
             Body::LeaseQuestion { after, .. } => {
                 let after = after.clone();
-                self.show_leases(pending_request.reply, after.as_deref(), false);
+                self.show_leases(pending.reply, after.as_deref(), false);
             }
             Body::Lease(request) => match &request.action {
                 LeaseAction::Renew { holder, fence } => {
                     let (name, holder, fence) = (request.name.clone(), holder.clone(), *fence);
-                    self.renew(pending_request, &name, &holder, fence, now);
+                    self.renew(pending, &name, &holder, fence, now);
                 }
-                _ => self.lead(pending_request, true, now),
+                _ => self.lead(pending, true, now),
             },
             // Judge the request again, with the current ledger.
-            _ => self.lead(pending_request, true, now),
+            _ => self.lead(pending, true, now),
         }
     }
 
-    fn renew(&mut self, pending_request: PendingRequest, name: &str, holder: &str, fence: u64, now: Time) {
+    fn renew(&mut self, pending: PendingRequest, name: &str, holder: &str, fence: u64, now: Time) {
         let grant = self.grant(name, fence);
-        let Some(active_member) = &mut self.active_member else { return };
-        let lease = active_member.ledger.lease(name);
+        let Some(active) = &mut self.active else { return };
+        let lease = active.ledger.lease(name);
         let held = lease.clone().filter(|lease| lease.fence == grant && lease.holder.as_deref() == Some(holder));
         match held {
-            Some(lease) if active_member.clock.renewed(name, grant, now).is_ok() => {
-                self.answer_lease(pending_request.reply, lease)
-            }
-            _ => self.refused(pending_request, &Refusal::Over { lease }),
+            Some(lease) if active.clock.renewed(name, grant, now).is_ok() => self.answer_lease(pending.reply, lease),
+            _ => self.refused(pending, &Refusal::Over { lease }),
         }
     }
 
     /// Answers a request for another leader.
     pub(super) fn answer_transfer(&mut self, leader: Option<RaftId>) {
-        let Some((pending_request, wanted)) = self.requests.take_transfer() else { return };
+        let Some((pending, wanted)) = self.requests.take_transfer() else { return };
         let who = leader.map(|leader| self.called(leader)).unwrap_or_default();
         if leader == Some(wanted) {
-            return self.members_done(pending_request.reply, "LEAD", None, format!("{who} leads now"));
+            return self.members_done(pending.reply, "LEAD", None, format!("{who} leads now"));
         }
         let detail = format!("{who} leads now, not the requested member; ask again");
-        self.refuse(&pending_request, ErrorCode::Busy, &detail);
+        self.refuse(&pending, ErrorCode::Busy, &detail);
     }
 }

@@ -110,14 +110,14 @@ impl Group {
     /// The `AHEAD` for a lease that this leader grants now.
     pub(super) fn ahead(&mut self, now: Time) -> u64 {
         let unix = self.wall.unix(now).map_or(0, micros);
-        let Some(active_member) = &mut self.active_member else { return 0 };
-        let before = active_member.ahead.max(active_member.ledger.ahead());
-        if before == 0 && !active_member.all_read_ahead() {
+        let Some(active) = &mut self.active else { return 0 };
+        let before = active.ahead.max(active.ledger.ahead());
+        if before == 0 && !active.all_read_ahead() {
             return 0;
         }
         // Entries that are proposed but not applied yet do not have a larger one.
-        active_member.ahead = before.max(unix.saturating_sub(active_member.ledger.index()));
-        active_member.ahead
+        active.ahead = before.max(unix.saturating_sub(active.ledger.index()));
+        active.ahead
     }
 
     /// A lease as shown to clients: with their fencing number, and without a tick that a wrong clock has claimed, so
@@ -154,7 +154,7 @@ impl Group {
 
     /// Whether an operator can reset a tick. The error says why not.
     pub(super) fn goes_back(&self) -> Result<(), String> {
-        match self.active_member.as_ref().and_then(|active_member| active_member.older_member()) {
+        match self.active.as_ref().and_then(|active| active.older_member()) {
             None => Ok(()),
             Some(older) => Err(format!(
                 "{} runs version 0.1, which cannot reset a tick: update it first, or use another lease name",
@@ -165,7 +165,6 @@ impl Group {
 
     /// Whether a wrong clock has claimed this tick, and all members support claiming an earlier one after it.
     fn may_go_back(&self, claimed: u64) -> bool {
-        self.wall.is_behind(claimed)
-            && self.active_member.as_ref().is_some_and(|active_member| active_member.all_read_ahead())
+        self.wall.is_behind(claimed) && self.active.as_ref().is_some_and(|active| active.all_read_ahead())
     }
 }

@@ -30,9 +30,9 @@ impl Group {
 
     /// The member that has proved its identity on this link.
     pub(in crate::core) fn proved_on(&self, link: LinkId) -> Option<&ServerId> {
-        let active_member = self.active_member.as_ref()?;
-        let party = active_member.proofs.party(link)?;
-        active_member.ledger.member(party.raft_id).map(|member| &member.server_id)
+        let active = self.active.as_ref()?;
+        let party = active.proofs.party(link)?;
+        active.ledger.member(party.raft_id).map(|member| &member.server_id)
     }
 
     /// The address of a member.

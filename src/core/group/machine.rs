@@ -52,7 +52,7 @@ pub(in crate::core) struct Group {
     /// The node has left on request of the operator. It neither founds nor joins a group until it is told to join one
     /// or is restarted.
     pub(super) stays_out: bool,
-    pub(super) active_member: Option<Box<ActiveMember>>,
+    pub(super) active: Option<Box<ActiveMember>>,
     pub(super) requests: PendingRequests,
     pub(super) next_ticket: LogTicket,
     /// The link of the last request to join, and when to repeat it.
@@ -115,7 +115,7 @@ impl Group {
             given_up: None,
             leaving: false,
             stays_out: false,
-            active_member: None,
+            active: None,
             requests: PendingRequests::default(),
             next_ticket: LogTicket(1),
             asked: None,
@@ -154,7 +154,7 @@ impl Group {
             stored.snapshot.as_ref().map_or(0, |(head, _)| head.index),
         );
         self.out.log(LogLevel::Info, text);
-        self.active_member = Some(Box::new(ActiveMember::new(membership, engine, ledger, now)));
+        self.active = Some(Box::new(ActiveMember::new(membership, engine, ledger, now)));
         self.ledger_replaced();
         self.carry_out(now);
         Ok(())
@@ -162,7 +162,7 @@ impl Group {
 
     pub(super) fn ledger(&self) -> &Ledger {
         static NONE: std::sync::LazyLock<Ledger> = std::sync::LazyLock::new(Ledger::default);
-        self.active_member.as_ref().map_or(&*NONE, |active_member| &active_member.ledger)
+        self.active.as_ref().map_or(&*NONE, |active| &active.ledger)
     }
 
     /// Sets how long a member may be gone before it is removed.
@@ -190,8 +190,8 @@ impl Group {
         while self.writing.front().is_some_and(|(ticket, _)| *ticket <= through) {
             self.writing.pop_front();
         }
-        if let Some(active_member) = &mut self.active_member {
-            active_member.engine.written(through, now);
+        if let Some(active) = &mut self.active {
+            active.engine.written(through, now);
         }
         self.carry_out(now);
     }
@@ -219,11 +219,11 @@ impl Group {
         if let Some((_, since)) = self.writing.front().filter(|(_, since)| *since + SLOW <= now) {
             return Some(format!("the disk is slow: a write has been under way for {} s", Seconds(now.since(*since))));
         }
-        let active_member = self.active_member.as_ref().filter(|active_member| active_member.leads())?;
-        let last = active_member.engine.view().last;
-        let progress = active_member.engine.progress();
-        let behind = active_member.voters().into_iter().filter(|id| {
-            let heard = active_member.heard.get(id).is_some_and(|at| *at + SLOW > now);
+        let active = self.active.as_ref().filter(|active| active.leads())?;
+        let last = active.engine.view().last;
+        let progress = active.engine.progress();
+        let behind = active.voters().into_iter().filter(|id| {
+            let heard = active.heard.get(id).is_some_and(|at| *at + SLOW > now);
             heard && progress.iter().any(|member| member.id == *id && member.matched < last)
         });
         let behind: Vec<String> = behind.map(|id| self.called(id)).collect();
@@ -232,22 +232,22 @@ impl Group {
 
     /// Handles the end of a link.
     pub(in crate::core) fn closed(&mut self, link: LinkId, now: Time) {
-        if let Some(active_member) = &mut self.active_member {
-            let party = active_member.proofs.party(link).map(|party| party.raft_id);
-            active_member.proofs.closed(link);
+        if let Some(active) = &mut self.active {
+            let party = active.proofs.party(link).map(|party| party.raft_id);
+            active.proofs.closed(link);
             if let Some(raft_id) = party.filter(|_| link.is_outbound()) {
-                active_member.engine.unreachable(raft_id);
+                active.engine.unreachable(raft_id);
             }
         }
         if self.asked.is_some_and(|(asked, _)| asked == link) {
             self.asked = None;
         }
         let Closed { unanswered, abandoned } = self.requests.closed(link);
-        for pending_request in unanswered {
-            self.lost_leader(pending_request, now);
+        for pending in unanswered {
+            self.lost_leader(pending, now);
         }
-        for (over, id, pending_request) in abandoned {
-            self.abandon(over, id, pending_request);
+        for (over, id, pending) in abandoned {
+            self.abandon(over, id, pending);
         }
         self.look_soon(now);
         self.carry_out(now);
@@ -257,7 +257,7 @@ impl Group {
     pub(in crate::core) fn look(&mut self, view: View, address: Address, now: Time) {
         self.look_at = now + LOOK;
         (self.view, self.address) = (view, address);
-        match &self.active_member {
+        match &self.active {
             Some(_) => self.look_at_members(now),
             None => self.search(now),
         }
@@ -267,17 +267,13 @@ impl Group {
 
     /// Updates what heartbeats say about the group. Requests an immediate heartbeat if others wait for the change.
     fn say(&mut self) {
-        let now_said = match &self.active_member {
-            Some(active_member) => GroupPresence {
-                group_id: Some(active_member.membership.group_id.clone()),
-                term: active_member.standing.term,
-                leader: active_member
-                    .standing
-                    .leader
-                    .and_then(|id| active_member.ledger.member(id))
-                    .map(|it| it.server_id.clone()),
+        let now_said = match &self.active {
+            Some(active) => GroupPresence {
+                group_id: Some(active.membership.group_id.clone()),
+                term: active.standing.term,
+                leader: active.standing.leader.and_then(|id| active.ledger.member(id)).map(|it| it.server_id.clone()),
                 founder: None,
-                sees: active_member.ledger.members().count() as u64,
+                sees: active.ledger.members().count() as u64,
             },
             None => self.search.presence(&self.view, self.stays_out),
         };
@@ -306,41 +302,41 @@ impl Group {
         reply: Option<Reply>,
         now: Time,
     ) {
-        let Some(active_member) = &mut self.active_member else {
+        let Some(active) = &mut self.active else {
             if let Some(reply) = reply {
                 let error = ErrorAnswer::new("HELLO", ErrorCode::NoGroup, "this node has no group yet");
                 self.out.error(reply, error);
             }
             return;
         };
-        let me = Me { own: &active_member.membership, server_id: &self.own_id, run: &self.run };
+        let me = Me { own: &active.membership, server_id: &self.own_id, run: &self.run };
         let said = match proof {
             Proof::Challenge { raft_id, server_id, .. } => {
-                let refuses = if active_member.was_removed(*raft_id) {
+                let refuses = if active.was_removed(*raft_id) {
                     Some(Refuses::Gone)
                 } else {
-                    active_member.twins.is_doubled(server_id).then_some(Refuses::Twins)
+                    active.twins.is_doubled(server_id).then_some(Refuses::Twins)
                 };
-                active_member.proofs.challenged(link, proof, refuses, me, &mut self.entropy, now).map(Some)
+                active.proofs.challenged(link, proof, refuses, me, &mut self.entropy, now).map(Some)
             }
             // A removed member proves an old identity. It must not get a valid response.
             Proof::Counter { raft_id, group_id, .. }
-                if *group_id == me.own.group_id && active_member.was_removed(*raft_id) =>
+                if *group_id == me.own.group_id && active.was_removed(*raft_id) =>
             {
                 Err(Failed::Wrong)
             }
-            Proof::Counter { server_id, run, .. } => match active_member.proofs.countered(link, proof, me) {
+            Proof::Counter { server_id, run, .. } => match active.proofs.countered(link, proof, me) {
                 Ok(Countered::Member(response)) if *server_id == self.own_id => {
                     let is_copy = *run != self.run;
                     self.found_double(link, is_copy, now);
                     Ok(is_copy.then_some(response))
                 }
                 Ok(Countered::Member(response)) => {
-                    active_member.has_proved(link, now);
+                    active.has_proved(link, now);
                     Ok(Some(response))
                 }
                 Ok(Countered::Gone) => {
-                    active_member.refused = true;
+                    active.refused = true;
                     Ok(None)
                 }
                 Ok(Countered::Twins(response)) => {
@@ -350,11 +346,11 @@ impl Group {
                 }
                 Err(failed) => Err(failed),
             },
-            Proof::Response { proof } => match active_member.proofs.responded(link, proof, me) {
+            Proof::Response { proof } => match active.proofs.responded(link, proof, me) {
                 Ok(responded) => match self.has_proved(responded, now) {
                     true => {
-                        if let Some(active_member) = &mut self.active_member {
-                            active_member.has_proved(link, now);
+                        if let Some(active) = &mut self.active {
+                            active.has_proved(link, now);
                         }
                         Ok(Some(Proof::Proved))
                     }
@@ -391,32 +387,32 @@ impl Group {
     /// A member does not accept messages of this node on this link, because this node was removed or has a new member
     /// number. Starting the proof anew shows which.
     pub(in crate::core) fn unproved(&mut self, link: LinkId) {
-        if let Some(active_member) = &mut self.active_member {
-            active_member.proofs.closed(link);
+        if let Some(active) = &mut self.active {
+            active.proofs.closed(link);
         }
     }
 
     /// Handles a Raft message of a member. Returns `false` if the sender has not proved its identity on this link. The
     /// message is then ignored.
     pub(in crate::core) fn peer_message(&mut self, link: LinkId, peer_message: PeerMessage, now: Time) -> bool {
-        let Some(active_member) = &mut self.active_member else { return false };
+        let Some(active) = &mut self.active else { return false };
         let (from, group_id) = (peer_message.envelope().from, &peer_message.envelope().group_id);
-        let proved = active_member
+        let proved = active
             .proofs
             .party(link)
-            .is_some_and(|party| party.raft_id == from && !active_member.twins.is_doubled(&party.server_id));
-        if !proved || *group_id != active_member.membership.group_id || active_member.was_removed(from) {
+            .is_some_and(|party| party.raft_id == from && !active.twins.is_doubled(&party.server_id));
+        if !proved || *group_id != active.membership.group_id || active.was_removed(from) {
             return false;
         }
-        active_member.heard.insert(from, now);
-        if active_member.twin_until.is_some() {
+        active.heard.insert(from, now);
+        if active.twin_until.is_some() {
             // Two processes use this node's id, so this node takes no part in elections.
             return true;
         }
-        if active_member.would_lower_fences(&peer_message) {
+        if active.would_lower_fences(&peer_message) {
             return true;
         }
-        if let Err(refused) = active_member.engine.step(peer_message, now) {
+        if let Err(refused) = active.engine.step(peer_message, now) {
             self.out.log(LogLevel::Debug, format!("dropped a message of member {from}: {refused}"));
         }
         self.carry_out(now);
@@ -431,9 +427,7 @@ impl Group {
 
     /// Carries out all effects of the Raft engine.
     pub(super) fn carry_out(&mut self, now: Time) {
-        while let Some(effect) =
-            self.active_member.as_mut().and_then(|active_member| active_member.engine.poll_action())
-        {
+        while let Some(effect) = self.active.as_mut().and_then(|active| active.engine.poll_action()) {
             match effect {
                 election::Action::Send { to, peer_message } => self.post(to, peer_message),
                 election::Action::Write { ticket, write } => {
@@ -445,8 +439,8 @@ impl Group {
                 election::Action::Install { head, text } => self.install(&head, &text, now),
                 election::Action::Read { mark, index } => self.confirmed(mark, index, now),
                 election::Action::ReadLost { mark } => {
-                    if let Some(pending_request) = self.requests.confirmed(mark) {
-                        self.dispatch(pending_request, now);
+                    if let Some(pending) = self.requests.confirmed(mark) {
+                        self.dispatch(pending, now);
                     }
                 }
                 election::Action::Role(standing) => self.standing_changed(standing, now),
@@ -456,14 +450,12 @@ impl Group {
 
     /// Sends a Raft message: a request on the link that this node opened, an answer on the link of the request.
     fn post(&mut self, to: RaftId, peer_message: PeerMessage) {
-        let Some(active_member) = &mut self.active_member else { return };
+        let Some(active) = &mut self.active else { return };
         let is_answer = matches!(peer_message, PeerMessage::Vote(_) | PeerMessage::Answer(_));
-        let doubled =
-            active_member.ledger.member(to).is_some_and(|member| active_member.twins.is_doubled(&member.server_id));
-        let link =
-            active_member.proofs.link_to(to, !is_answer).filter(|_| !doubled && active_member.twin_until.is_none());
+        let doubled = active.ledger.member(to).is_some_and(|member| active.twins.is_doubled(&member.server_id));
+        let link = active.proofs.link_to(to, !is_answer).filter(|_| !doubled && active.twin_until.is_none());
         let Some(link) = link else {
-            return active_member.engine.unreachable(to);
+            return active.engine.unreachable(to);
         };
         let body = match peer_message {
             PeerMessage::Elect(elect) => Body::Elect(Box::new(elect)),
@@ -475,12 +467,12 @@ impl Group {
     }
 
     fn apply(&mut self, entry: &LedgerEntry, now: Time) {
-        let Some(active_member) = &mut self.active_member else { return };
-        let applied = active_member.ledger.apply(entry);
-        active_member.clock.applied(entry, &applied, now);
-        if active_member.ledger.index() >= active_member.engine.view().snapshot + self.snapshot_every {
-            let (index, text) = (active_member.ledger.index(), active_member.ledger.text());
-            active_member.engine.compact(index, text, now);
+        let Some(active) = &mut self.active else { return };
+        let applied = active.ledger.apply(entry);
+        active.clock.applied(entry, &applied, now);
+        if active.ledger.index() >= active.engine.view().snapshot + self.snapshot_every {
+            let (index, text) = (active.ledger.index(), active.ledger.text());
+            active.engine.compact(index, text, now);
         }
         if let LedgerItem::Command(command) = &entry.what
             && matches!(**command, Command::Lend(_) | Command::End { .. } | Command::Adopt { .. })
@@ -493,8 +485,8 @@ impl Group {
 
     /// Reacts to an applied entry, whoever requested it.
     fn entry_applied(&mut self, applied: &Applied, now: Time) {
-        let Some(active_member) = &mut self.active_member else { return };
-        let leads = active_member.leads();
+        let Some(active) = &mut self.active else { return };
+        let leads = active.leads();
         match applied {
             Applied::Freed { name, .. } if leads => {
                 self.requests.freed(name);
@@ -506,7 +498,7 @@ impl Group {
                 }
             }
             Applied::Admitted(raft_id) => {
-                let member = active_member.ledger.member(*raft_id);
+                let member = active.ledger.member(*raft_id);
                 let detail = member.map(|it| format!("member {raft_id} is `{}` at {}", it.name, it.address));
                 let server_id = member.map(|it| it.server_id.clone());
                 self.out.event(EventKind::MemberAdmitted, server_id, detail.unwrap_or_default());
@@ -527,10 +519,10 @@ impl Group {
     }
 
     fn install(&mut self, head: &SnapshotHead, text: &str, now: Time) {
-        let Some(active_member) = &mut self.active_member else { return };
+        let Some(active) = &mut self.active else { return };
         match Ledger::restored(text) {
             Ok(ledger) => {
-                active_member.ledger = ledger;
+                active.ledger = ledger;
                 self.ledger_replaced();
                 self.look_soon(now);
             }
@@ -558,29 +550,29 @@ impl Group {
 
     /// The role of this member, the term or the leader has changed.
     fn standing_changed(&mut self, standing: election::Standing, now: Time) {
-        let Some(active_member) = &mut self.active_member else { return };
-        let old = std::mem::replace(&mut active_member.standing, standing);
+        let Some(active) = &mut self.active else { return };
+        let old = std::mem::replace(&mut active.standing, standing);
         let led = old.role == GroupRole::Leader;
-        let leads = active_member.leads();
-        active_member.leaderless = match standing.leader {
+        let leads = active.leads();
+        active.leaderless = match standing.leader {
             Some(_) => None,
-            None => active_member.leaderless.or(Some(now)),
+            None => active.leaderless.or(Some(now)),
         };
         if leads && !led {
-            active_member.clock.lead(&active_member.ledger, now);
-            active_member.policy.begin();
-            active_member.pending = None;
+            active.clock.lead(&active.ledger, now);
+            active.policy.begin();
+            active.change = None;
         }
         if led && !leads {
-            active_member.clock.resign();
-            for pending_request in self.requests.take_lease_waiters() {
-                self.dispatch(pending_request, now);
+            active.clock.resign();
+            for pending in self.requests.take_lease_waiters() {
+                self.dispatch(pending, now);
             }
         }
         if standing.leader.is_some() && (old.leader != standing.leader || old.term != standing.term) {
             self.report_leader(standing);
-            for pending_request in self.requests.take_held() {
-                self.dispatch(pending_request, now);
+            for pending in self.requests.take_held() {
+                self.dispatch(pending, now);
             }
             self.answer_transfer(standing.leader);
             self.look_soon(now);
@@ -589,16 +581,16 @@ impl Group {
     }
 
     fn report_leader(&mut self, standing: election::Standing) {
-        let Some(active_member) = &self.active_member else { return };
+        let Some(active) = &self.active else { return };
         let Some(leader) = standing.leader else { return };
-        let (voters, members) = (active_member.voters().len(), active_member.ledger.members().count());
+        let (voters, members) = (active.voters().len(), active.ledger.members().count());
         let spare = voters.saturating_sub(1) / 2;
-        let who = match active_member.ledger.member(leader) {
-            _ if leader == active_member.membership.raft_id => "this node".to_owned(),
+        let who = match active.ledger.member(leader) {
+            _ if leader == active.membership.raft_id => "this node".to_owned(),
             Some(member) => format!("{} at {}", member.name, member.address),
             None => format!("member {leader}"),
         };
-        let server_id = active_member.ledger.member(leader).map(|member| member.server_id.clone());
+        let server_id = active.ledger.member(leader).map(|member| member.server_id.clone());
         let detail = match voters {
             // A new member knows its leader before it has the ledger.
             0 => format!("{who} leads at term {}; the ledger has not arrived yet", standing.term),
@@ -624,7 +616,7 @@ impl Group {
 
     /// Explains why there is no quorum: the missing voters, and what an operator can do.
     pub(super) fn no_quorum_text(&self, missing: &[RaftId]) -> String {
-        let voters = self.active_member.as_ref().map_or(0, |active_member| active_member.voters().len());
+        let voters = self.active.as_ref().map_or(0, |active| active.voters().len());
         let needed = voters / 2 + 1;
         let there = voters - missing.len().min(voters);
         let who: Vec<String> = missing.iter().map(|id| self.called(*id)).collect();
@@ -651,15 +643,15 @@ impl Machine for Group {
 
     fn deadline(&self) -> Option<Time> {
         // A repeated request to join is sent by the next look, so it needs no deadline here.
-        let active_member = self.active_member.as_ref();
-        let engine = active_member.and_then(|active_member| active_member.engine.deadline());
-        let clock = active_member.and_then(|active_member| active_member.clock.deadline());
+        let active = self.active.as_ref();
+        let engine = active.and_then(|active| active.engine.deadline());
+        let clock = active.and_then(|active| active.clock.deadline());
         [Some(self.look_at), engine, clock, self.requests.deadline()].into_iter().flatten().min()
     }
 
     fn tick(&mut self, now: Time) {
-        if let Some(active_member) = &mut self.active_member {
-            active_member.engine.tick(now);
+        if let Some(active) = &mut self.active {
+            active.engine.tick(now);
         }
         self.expire_leases(now);
         self.answer_overdue(now);
@@ -667,19 +659,19 @@ impl Machine for Group {
     }
 
     fn excuse(&mut self, lost: Duration, _now: Time) {
-        if let Some(active_member) = &mut self.active_member {
-            active_member.engine.delayed(lost);
-            active_member.policy.excuse(lost);
-            active_member.clock.excuse(lost);
+        if let Some(active) = &mut self.active {
+            active.engine.delayed(lost);
+            active.policy.excuse(lost);
+            active.clock.excuse(lost);
         }
     }
 
     fn check_invariants(&self) {
-        let Some(active_member) = &self.active_member else { return };
-        active_member.proofs.check_invariants();
-        active_member.engine.check_invariants();
+        let Some(active) = &self.active else { return };
+        active.proofs.check_invariants();
+        active.engine.check_invariants();
         assert!(
-            active_member.standing.leader.is_some() != active_member.leaderless.is_some(),
+            active.standing.leader.is_some() != active.leaderless.is_some(),
             "either a leader is known, or the time since when none is"
         );
     }

@@ -82,8 +82,8 @@ impl Group {
         ledger.apply(&LedgerEntry { index: 1, term: 1, what });
         let membership = Membership { group_id: group_id.clone(), raft_id: RaftId(1), key: self.entropy.key() };
         self.begin(membership, &ledger, 1, now);
-        if let Some(active_member) = &mut self.active_member {
-            active_member.policy.founders = with.into_iter().collect();
+        if let Some(active) = &mut self.active {
+            active.policy.founders = with.into_iter().collect();
         }
         let detail = format!("this node has founded group {} `{}`", group_id.short(), self.group);
         self.out.event(EventKind::GroupJoined, None, detail);
@@ -110,7 +110,7 @@ impl Group {
     /// Handles the admission to a group.
     pub(in crate::core) fn admitted(&mut self, link: LinkId, id: Option<&RequestId>, admission: Admission, now: Time) {
         let expected = id.is_some_and(|id| id.as_str() == ADMIT_ID);
-        if self.active_member.is_some() || !expected || self.asked.is_none_or(|(asked, _)| asked != link) {
+        if self.active.is_some() || !expected || self.asked.is_none_or(|(asked, _)| asked != link) {
             return;
         }
         let Admission { group_id, raft_id, key, members } = admission;
@@ -130,7 +130,7 @@ impl Group {
     /// Handles the refusal of a request to join. The request is repeated later.
     pub(in crate::core) fn not_admitted(&mut self, id: Option<&RequestId>, error: &ErrorAnswer) -> bool {
         let ours = id.is_some_and(|id| id.as_str() == ADMIT_ID);
-        if ours && self.active_member.is_none() {
+        if ours && self.active.is_none() {
             self.waits_for = format!("the request to join was refused: {}", crate::wire::quote(&error.detail, 200));
         }
         ours
@@ -138,9 +138,9 @@ impl Group {
 
     /// Ends the membership. The node then searches for another group.
     pub(super) fn give_up(&mut self, why: &str, now: Time) {
-        let Some(active_member) = self.active_member.take() else { return };
+        let Some(active) = self.active.take() else { return };
         self.writing.clear();
-        let group_id = active_member.membership.group_id.clone();
+        let group_id = active.membership.group_id.clone();
         if std::mem::take(&mut self.leaving) {
             self.stays_out = true;
         }
@@ -155,8 +155,8 @@ impl Group {
         for name in SettingName::ALL {
             self.out.notice(Notice::Setting { name, value: None });
         }
-        for pending_request in self.requests.drain() {
-            self.refuse(&pending_request, ErrorCode::NoGroup, "this node has just left its group");
+        for pending in self.requests.drain() {
+            self.refuse(&pending, ErrorCode::NoGroup, "this node has just left its group");
         }
         self.out.event(
             EventKind::GroupLeft,
@@ -170,7 +170,7 @@ impl Group {
     /// Leaves the current group, and tries to join the group of the master at `target`.
     pub(super) fn join(&mut self, target: &Address, now: Time) {
         // The operator's latest command overrides an earlier one to leave that group.
-        self.given_up = self.active_member.as_ref().map(|active_member| active_member.membership.group_id.clone());
+        self.given_up = self.active.as_ref().map(|active| active.membership.group_id.clone());
         self.give_up("the operator has told this node to join another group", now);
         self.stays_out = false;
         self.watch(target.clone());
@@ -178,14 +178,14 @@ impl Group {
 
     /// Continues alone with the current ledger under a new group id. This is the last resort.
     pub(super) fn recover(&mut self, now: Time) -> Option<GroupId> {
-        let active_member = self.active_member.take()?;
+        let active = self.active.take()?;
         self.writing.clear();
         let group_id = GroupId::new(self.entropy.uuid())?;
-        let (mut ledger, term) = (active_member.ledger, active_member.standing.term + 1);
-        let command = Command::Recover { group_id: group_id.clone(), raft_id: active_member.membership.raft_id };
+        let (mut ledger, term) = (active.ledger, active.standing.term + 1);
+        let command = Command::Recover { group_id: group_id.clone(), raft_id: active.membership.raft_id };
         let what = LedgerItem::Command(Box::new(command));
         ledger.apply(&LedgerEntry { index: ledger.index() + 1, term, what });
-        let raft_id = active_member.membership.raft_id;
+        let raft_id = active.membership.raft_id;
         let membership = Membership { group_id: group_id.clone(), raft_id, key: self.entropy.key() };
         self.begin(membership, &ledger, term, now);
         self.out.event(

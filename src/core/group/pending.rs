@@ -57,7 +57,7 @@ pub(super) struct Closed {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Proposed {
     term: u64,
-    pending_request: PendingRequest,
+    pending: PendingRequest,
 }
 
 /// What became of a proposed entry.
@@ -114,9 +114,9 @@ impl PendingRequests {
     }
 
     /// Lets a request wait for a leader.
-    pub(super) fn hold(&mut self, pending_request: PendingRequest) {
-        self.expect(&pending_request);
-        self.held.push(pending_request);
+    pub(super) fn hold(&mut self, pending: PendingRequest) {
+        self.expect(&pending);
+        self.held.push(pending);
     }
 
     /// Takes the requests that wait for a leader.
@@ -125,10 +125,10 @@ impl PendingRequests {
     }
 
     /// Lets a request wait until the entry of this index and term is committed.
-    pub(super) fn propose(&mut self, index: u64, term: u64, pending_request: PendingRequest) {
-        self.expect(&pending_request);
+    pub(super) fn propose(&mut self, index: u64, term: u64, pending: PendingRequest) {
+        self.expect(&pending);
         self.proposals += 1;
-        self.proposed.entry(index).or_default().push(Proposed { term, pending_request });
+        self.proposed.entry(index).or_default().push(Proposed { term, pending });
     }
 
     /// The entry of this index and term was committed. Returns the requests that waited for this index.
@@ -139,20 +139,16 @@ impl PendingRequests {
         for proposed in self.proposed.remove(&index).unwrap_or_default() {
             self.proposals -= 1;
             let same = proposed.term == term;
-            fates.push(if same {
-                Fate::Agreed(proposed.pending_request)
-            } else {
-                Fate::Displaced(proposed.pending_request)
-            });
+            fates.push(if same { Fate::Agreed(proposed.pending) } else { Fate::Displaced(proposed.pending) });
         }
         fates
     }
 
     /// Lets a request wait for a confirmation. Returns the number of the confirmation.
-    pub(super) fn read(&mut self, pending_request: PendingRequest) -> u64 {
-        self.expect(&pending_request);
+    pub(super) fn read(&mut self, pending: PendingRequest) -> u64 {
+        self.expect(&pending);
         self.next += 1;
-        self.reads.insert(self.next, pending_request);
+        self.reads.insert(self.next, pending);
         self.next
     }
 
@@ -162,10 +158,10 @@ impl PendingRequests {
     }
 
     /// Lets a request wait for the leader's answer on this link. Returns the `ID` to forward it with.
-    pub(super) fn forward(&mut self, link: LinkId, pending_request: PendingRequest) -> Option<RequestId> {
-        self.expect(&pending_request);
+    pub(super) fn forward(&mut self, link: LinkId, pending: PendingRequest) -> Option<RequestId> {
+        self.expect(&pending);
         self.next += 1;
-        self.forwarded.insert(self.next, (link, pending_request));
+        self.forwarded.insert(self.next, (link, pending));
         RequestId::new(format!("{FORWARDED}{}", self.next))
     }
 
@@ -176,38 +172,30 @@ impl PendingRequests {
         if *asked != link {
             return None;
         }
-        self.forwarded.remove(&number).map(|(_, pending_request)| pending_request)
+        self.forwarded.remove(&number).map(|(_, pending)| pending)
     }
 
     /// Removes requests whose sender used this link, and returns those that were forwarded over it.
     pub(super) fn closed(&mut self, link: LinkId) -> Closed {
         let lost: Vec<u64> =
             (self.forwarded.iter()).filter(|(_, (over, _))| *over == link).map(|(nth, _)| *nth).collect();
-        let unanswered = lost
-            .iter()
-            .filter_map(|nth| self.forwarded.remove(nth))
-            .map(|(_, pending_request)| pending_request)
-            .collect();
-        let stays = |pending_request: &PendingRequest| pending_request.reply.link != link;
+        let unanswered = lost.iter().filter_map(|nth| self.forwarded.remove(nth)).map(|(_, pending)| pending).collect();
+        let stays = |pending: &PendingRequest| pending.reply.link != link;
         self.held.retain(stays);
         self.leases.retain(stays);
-        self.reads.retain(|_, pending_request| stays(pending_request));
-        let gone: Vec<u64> = (self.forwarded.iter())
-            .filter(|(_, (_, pending_request))| !stays(pending_request))
-            .map(|(nth, _)| *nth)
-            .collect();
+        self.reads.retain(|_, pending| stays(pending));
+        let gone: Vec<u64> =
+            (self.forwarded.iter()).filter(|(_, (_, pending))| !stays(pending)).map(|(nth, _)| *nth).collect();
         let gone = gone.into_iter().filter_map(|nth| Some((nth, self.forwarded.remove(&nth)?)));
-        let abandoned = gone.filter(|(_, (_, pending_request))| pending_request.acquires()).filter_map(
-            |(nth, (over, pending_request))| {
-                Some((over, RequestId::new(format!("{FORWARDED}{nth}"))?, pending_request))
-            },
-        );
+        let abandoned = gone
+            .filter(|(_, (_, pending))| pending.acquires())
+            .filter_map(|(nth, (over, pending))| Some((over, RequestId::new(format!("{FORWARDED}{nth}"))?, pending)));
         let abandoned = abandoned.collect();
         self.delayed.retain(stays);
-        for proposed in self.proposed.values_mut().flatten().filter(|proposed| !stays(&proposed.pending_request)) {
-            proposed.pending_request.is_gone = true;
+        for proposed in self.proposed.values_mut().flatten().filter(|proposed| !stays(&proposed.pending)) {
+            proposed.pending.is_gone = true;
         }
-        if self.transfer.as_ref().is_some_and(|(pending_request, _)| !stays(pending_request)) {
+        if self.transfer.as_ref().is_some_and(|(pending, _)| !stays(pending)) {
             self.transfer = None;
         }
         Closed { unanswered, abandoned }
@@ -216,20 +204,18 @@ impl PendingRequests {
     /// Cancels a lease request because a member says that its sender is gone. Returns the request if it still waited.
     /// If its entry is being committed, the lease will be given back.
     pub(super) fn cancel(&mut self, link: LinkId, id: &RequestId) -> Option<PendingRequest> {
-        let is_it = |pending_request: &PendingRequest| {
-            pending_request.reply.link == link
-                && pending_request.reply.id.as_ref() == Some(id)
-                && pending_request.acquires()
+        let is_it = |pending: &PendingRequest| {
+            pending.reply.link == link && pending.reply.id.as_ref() == Some(id) && pending.acquires()
         };
-        for proposed in self.proposed.values_mut().flatten().filter(|proposed| is_it(&proposed.pending_request)) {
-            proposed.pending_request.is_gone = true;
+        for proposed in self.proposed.values_mut().flatten().filter(|proposed| is_it(&proposed.pending)) {
+            proposed.pending.is_gone = true;
         }
         for waiting in [&mut self.leases, &mut self.held] {
             if let Some(position) = waiting.iter().position(is_it) {
                 return Some(waiting.remove(position));
             }
         }
-        let mark = self.reads.iter().find(|(_, pending_request)| is_it(pending_request)).map(|(mark, _)| *mark)?;
+        let mark = self.reads.iter().find(|(_, pending)| is_it(pending)).map(|(mark, _)| *mark)?;
         self.reads.remove(&mark)
     }
 
@@ -250,14 +236,14 @@ impl PendingRequests {
     }
 
     /// Lets a request wait for a lease.
-    pub(super) fn await_lease(&mut self, pending_request: PendingRequest) {
-        self.expect(&pending_request);
-        self.leases.push(pending_request);
+    pub(super) fn await_lease(&mut self, pending: PendingRequest) {
+        self.expect(&pending);
+        self.leases.push(pending);
     }
 
     /// Takes the request that has waited longest for this lease.
     pub(super) fn next_for_lease(&mut self, name: &str) -> Option<PendingRequest> {
-        let waits = |pending_request: &PendingRequest| matches!(&pending_request.body, Body::Lease(request) if request.name == name);
+        let waits = |pending: &PendingRequest| matches!(&pending.body, Body::Lease(request) if request.name == name);
         let position = self.leases.iter().position(waits)?;
         Some(self.leases.remove(position))
     }
@@ -270,17 +256,17 @@ impl PendingRequests {
 
     /// Delays a refusal. A client with a wrong clock would otherwise take the lease and claim the tick again in a fast
     /// loop.
-    pub(super) fn delay(&mut self, pending_request: PendingRequest, now: Time) {
-        let pending_request = PendingRequest { until: now + REFUSED_AFTER, ..pending_request };
-        self.expect(&pending_request);
-        self.delayed.push(pending_request);
+    pub(super) fn delay(&mut self, pending: PendingRequest, now: Time) {
+        let pending = PendingRequest { until: now + REFUSED_AFTER, ..pending };
+        self.expect(&pending);
+        self.delayed.push(pending);
     }
 
     /// Lets a request wait until this member leads. Only one transfer is possible at a time, so an earlier one is
     /// dispatched anew.
-    pub(super) fn hold_transfer(&mut self, pending_request: PendingRequest, to: RaftId) {
-        self.expect(&pending_request);
-        if let Some((before, _)) = self.transfer.replace((pending_request, to)) {
+    pub(super) fn hold_transfer(&mut self, pending: PendingRequest, to: RaftId) {
+        self.expect(&pending);
+        if let Some((before, _)) = self.transfer.replace((pending, to)) {
             self.held.push(before);
         }
     }
@@ -295,18 +281,17 @@ impl PendingRequests {
         self.earliest
     }
 
-    fn expect(&mut self, pending_request: &PendingRequest) {
-        self.earliest =
-            Some(self.earliest.map_or(pending_request.until, |earliest| earliest.min(pending_request.until)));
+    fn expect(&mut self, pending: &PendingRequest) {
+        self.earliest = Some(self.earliest.map_or(pending.until, |earliest| earliest.min(pending.until)));
     }
 
     /// The earliest deadline of all requests.
     fn first(&self) -> Option<Time> {
-        let proposed = self.proposed.values().flatten().map(|proposed| &proposed.pending_request);
-        let forwarded = self.forwarded.values().map(|(_, pending_request)| pending_request);
-        let transfer = self.transfer.iter().map(|(pending_request, _)| pending_request);
+        let proposed = self.proposed.values().flatten().map(|proposed| &proposed.pending);
+        let forwarded = self.forwarded.values().map(|(_, pending)| pending);
+        let transfer = self.transfer.iter().map(|(pending, _)| pending);
         let all = self.held.iter().chain(proposed).chain(self.reads.values()).chain(forwarded).chain(&self.leases);
-        all.chain(&self.delayed).chain(transfer).map(|pending_request| pending_request.until).min()
+        all.chain(&self.delayed).chain(transfer).map(|pending| pending.until).min()
     }
 
     /// Takes the requests whose deadline has passed, with what they waited for.
@@ -315,39 +300,24 @@ impl PendingRequests {
         if self.earliest.is_none_or(|earliest| earliest > now) {
             return over;
         }
-        let due = |pending_request: &PendingRequest| pending_request.until <= now;
-        over.extend(
-            self.held
-                .extract_if(.., |pending_request| due(pending_request))
-                .map(|pending_request| (pending_request, WaitingFor::Leader)),
-        );
-        over.extend(
-            self.leases
-                .extract_if(.., |pending_request| due(pending_request))
-                .map(|pending_request| (pending_request, WaitingFor::Lease)),
-        );
-        over.extend(
-            self.delayed
-                .extract_if(.., |pending_request| due(pending_request))
-                .map(|pending_request| (pending_request, WaitingFor::Tick)),
-        );
+        let due = |pending: &PendingRequest| pending.until <= now;
+        over.extend(self.held.extract_if(.., |pending| due(pending)).map(|pending| (pending, WaitingFor::Leader)));
+        over.extend(self.leases.extract_if(.., |pending| due(pending)).map(|pending| (pending, WaitingFor::Lease)));
+        over.extend(self.delayed.extract_if(.., |pending| due(pending)).map(|pending| (pending, WaitingFor::Tick)));
         for waiting in self.proposed.values_mut() {
             let before = waiting.len();
-            let late = waiting.extract_if(.., |proposed| due(&proposed.pending_request));
-            over.extend(late.map(|proposed| (proposed.pending_request, WaitingFor::Agreement)));
+            let late = waiting.extract_if(.., |proposed| due(&proposed.pending));
+            over.extend(late.map(|proposed| (proposed.pending, WaitingFor::Agreement)));
             self.proposals -= before - waiting.len();
         }
         self.proposed.retain(|_, waiting| !waiting.is_empty());
-        let reads: Vec<u64> =
-            self.reads.iter().filter(|(_, pending_request)| due(pending_request)).map(|(mark, _)| *mark).collect();
+        let reads: Vec<u64> = self.reads.iter().filter(|(_, pending)| due(pending)).map(|(mark, _)| *mark).collect();
         over.extend(reads.iter().filter_map(|mark| Some((self.reads.remove(mark)?, WaitingFor::Confirmation))));
-        let late: Vec<u64> = (self.forwarded.iter())
-            .filter(|(_, (_, pending_request))| due(pending_request))
-            .map(|(nth, _)| *nth)
-            .collect();
+        let late: Vec<u64> =
+            (self.forwarded.iter()).filter(|(_, (_, pending))| due(pending)).map(|(nth, _)| *nth).collect();
         over.extend(late.iter().filter_map(|nth| Some((self.forwarded.remove(nth)?.1, WaitingFor::Answer))));
-        if self.transfer.as_ref().is_some_and(|(pending_request, _)| due(pending_request)) {
-            over.extend(self.transfer.take().map(|(pending_request, _)| (pending_request, WaitingFor::Leader)));
+        if self.transfer.as_ref().is_some_and(|(pending, _)| due(pending)) {
+            over.extend(self.transfer.take().map(|(pending, _)| (pending, WaitingFor::Leader)));
         }
         self.earliest = self.first();
         over
@@ -357,9 +327,9 @@ impl PendingRequests {
     pub(super) fn drain(&mut self) -> Vec<PendingRequest> {
         let old = std::mem::take(self);
         self.next = old.next;
-        let proposed = old.proposed.into_values().flatten().map(|proposed| proposed.pending_request);
-        let forwarded = old.forwarded.into_values().map(|(_, pending_request)| pending_request);
-        let transfer = old.transfer.map(|(pending_request, _)| pending_request);
+        let proposed = old.proposed.into_values().flatten().map(|proposed| proposed.pending);
+        let forwarded = old.forwarded.into_values().map(|(_, pending)| pending);
+        let transfer = old.transfer.map(|(pending, _)| pending);
         let waiting = old.held.into_iter().chain(proposed).chain(old.reads.into_values()).chain(forwarded);
         waiting.chain(old.leases).chain(old.delayed).chain(transfer).collect()
     }

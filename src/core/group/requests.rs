@@ -24,8 +24,7 @@ impl Group {
         // Only forwarded requests have such an `ID`. A member's own requests, such as to join again, may be forwarded
         // like those of clients.
         let forwarded = reply.id.as_ref().is_some_and(is_forwarded);
-        let by_member = forwarded
-            && self.active_member.as_ref().is_some_and(|active_member| active_member.proofs.party(link).is_some());
+        let by_member = forwarded && self.active.as_ref().is_some_and(|active| active.proofs.party(link).is_some());
         if let Body::Lease(request) = &body
             && let LeaseAction::Cancel { .. } = request.action
         {
@@ -38,60 +37,58 @@ impl Group {
             },
             _ => Duration::ZERO,
         };
-        let pending_request =
+        let pending =
             PendingRequest { reply, body, until: now + PATIENCE + wait, by_member, may_be_done: false, is_gone: false };
-        if matches!(pending_request.body, Body::LoanAction(_)) && !by_member && link != LinkId::OWN {
+        if matches!(pending.body, Body::LoanAction(_)) && !by_member && link != LinkId::OWN {
             let detail =
                 "only members that have proved on this connection that they know the group key may request this";
-            return self.refuse(&pending_request, ErrorCode::NotAMember, detail);
+            return self.refuse(&pending, ErrorCode::NotAMember, detail);
         }
         if self.requests.len() >= MAX_WAITING {
             let detail = format!("{MAX_WAITING} requests wait for the group; try again later");
-            return self.refuse(&pending_request, ErrorCode::Busy, &detail);
+            return self.refuse(&pending, ErrorCode::Busy, &detail);
         }
-        self.dispatch(pending_request, now);
+        self.dispatch(pending, now);
         self.carry_out(now);
     }
 
     /// Executes a request, forwards it, lets it wait, or refuses it.
-    pub(super) fn dispatch(&mut self, pending_request: PendingRequest, now: Time) {
-        if pending_request.is_gone {
-            return self.refuse(&pending_request, ErrorCode::Held, "the client that asked for the lease is gone");
+    pub(super) fn dispatch(&mut self, pending: PendingRequest, now: Time) {
+        if pending.is_gone {
+            return self.refuse(&pending, ErrorCode::Held, "the client that asked for the lease is gone");
         }
-        match &pending_request.body {
+        match &pending.body {
             Body::Settings(query) if query.local && query.value.is_none() => {
-                return self.show_settings(&pending_request, true);
+                return self.show_settings(&pending, true);
             }
             Body::LeaseQuestion { local: true, after } => {
                 let after = after.clone();
-                return self.show_leases(pending_request.reply, after.as_deref(), true);
+                return self.show_leases(pending.reply, after.as_deref(), true);
             }
-            Body::Members(action) if is_here(action) => return self.do_here(pending_request, now),
+            Body::Members(action) if is_here(action) => return self.do_here(pending, now),
             _ => {}
         }
-        let Some(active_member) = &self.active_member else {
+        let Some(active) = &self.active else {
             let detail = format!("this node has no group yet: {}", self.waits_for);
-            return self.refuse(&pending_request, ErrorCode::NoGroup, &detail);
+            return self.refuse(&pending, ErrorCode::NoGroup, &detail);
         };
-        if active_member.twin_until.is_some() {
-            return self.refuse(&pending_request, ErrorCode::NoLeader, &self.twin_text());
+        if active.twin_until.is_some() {
+            return self.refuse(&pending, ErrorCode::NoLeader, &self.twin_text());
         }
         if let Some(missing) = self.missing(now) {
             let detail = self.no_quorum_text(&missing);
-            return self.refuse(&pending_request, ErrorCode::NoQuorum, &detail);
+            return self.refuse(&pending, ErrorCode::NoQuorum, &detail);
         }
-        if active_member.leads() {
-            return self.lead(pending_request, false, now);
+        if active.leads() {
+            return self.lead(pending, false, now);
         }
-        let link = active_member.standing.leader.and_then(|leader| active_member.proofs.link_to(leader, true));
+        let link = active.standing.leader.and_then(|leader| active.proofs.link_to(leader, true));
         match link {
-            _ if pending_request.by_member => {
-                self.refuse(&pending_request, ErrorCode::NoLeader, "this member does not lead")
-            }
-            None => self.requests.hold(pending_request),
+            _ if pending.by_member => self.refuse(&pending, ErrorCode::NoLeader, "this member does not lead"),
+            None => self.requests.hold(pending),
             Some(link) => {
-                let body = pending_request.body.clone();
-                let id = self.requests.forward(link, pending_request);
+                let body = pending.body.clone();
+                let id = self.requests.forward(link, pending);
                 let message = crate::wire::Message { id, body };
                 self.out.send(link, message);
             }
@@ -100,30 +97,26 @@ impl Group {
 
     /// Handles the leader's answer to a forwarded request.
     pub(in crate::core) fn answered(&mut self, link: LinkId, id: &RequestId, body: Body, now: Time) {
-        let Some(pending_request) = self.requests.answered(link, id) else { return };
+        let Some(pending) = self.requests.answered(link, id) else { return };
         match &body {
             // The node no longer leads and has done nothing, so ask the next leader.
-            Body::Error(error) if error.code == ErrorCode::NoLeader && now < pending_request.until => {
+            Body::Error(error) if error.code == ErrorCode::NoLeader && now < pending.until => {
                 // If the next leader is already known, no later event would resend the request.
-                let leader = self
-                    .active_member
-                    .as_ref()
-                    .and_then(|active_member| active_member.proofs.link_to(active_member.standing.leader?, true));
+                let leader =
+                    self.active.as_ref().and_then(|active| active.proofs.link_to(active.standing.leader?, true));
                 if leader.is_some_and(|leader| leader != link) {
-                    self.dispatch(pending_request, now);
+                    self.dispatch(pending, now);
                 } else {
-                    self.requests.hold(pending_request);
+                    self.requests.hold(pending);
                 }
             }
-            Body::Error(error) if pending_request.may_be_done => {
-                self.refuse(&pending_request, error.code.clone(), &error.detail)
-            }
+            Body::Error(error) if pending.may_be_done => self.refuse(&pending, error.code.clone(), &error.detail),
             Body::Error(error) => {
-                self.cancel_leave(&pending_request, &error.code);
-                let error = ErrorAnswer { task: pending_request.body.task().to_owned(), ..(**error).clone() };
-                self.answer(pending_request.reply, Body::Error(Box::new(error)));
+                self.cancel_leave(&pending, &error.code);
+                let error = ErrorAnswer { task: pending.body.task().to_owned(), ..(**error).clone() };
+                self.answer(pending.reply, Body::Error(Box::new(error)));
             }
-            _ => self.answer(pending_request.reply, body),
+            _ => self.answer(pending.reply, body),
         }
         self.retry_held(now);
         self.carry_out(now);
@@ -131,23 +124,23 @@ impl Group {
 
     /// Dispatches the requests that wait for a leader, if this node leads.
     fn retry_held(&mut self, now: Time) {
-        let Some(active_member) = &self.active_member else { return };
+        let Some(active) = &self.active else { return };
         // A node that has just said that it does not lead is not asked again until the leader changes.
-        if active_member.leads() {
-            for pending_request in self.requests.take_held() {
-                self.dispatch(pending_request, now);
+        if active.leads() {
+            for pending in self.requests.take_held() {
+                self.dispatch(pending, now);
             }
         }
     }
 
     /// The link to the leader is closed. Requests that can be repeated safely wait for the next leader.
-    pub(super) fn lost_leader(&mut self, pending_request: PendingRequest, now: Time) {
-        if may_be_repeated(&pending_request.body) && now < pending_request.until {
-            let may_be_done = pending_request.may_be_done || is_change(&pending_request.body);
-            return self.requests.hold(PendingRequest { may_be_done, ..pending_request });
+    pub(super) fn lost_leader(&mut self, pending: PendingRequest, now: Time) {
+        if may_be_repeated(&pending.body) && now < pending.until {
+            let may_be_done = pending.may_be_done || is_change(&pending.body);
+            return self.requests.hold(PendingRequest { may_be_done, ..pending });
         }
         let detail = "the leader is gone and may have executed the request; check before you repeat it";
-        self.refuse(&pending_request, ErrorCode::Lost, detail);
+        self.refuse(&pending, ErrorCode::Lost, detail);
     }
 
     /// Executes a request as leader. `confirmed` means that the ledger contains everything that was committed when the
@@ -155,18 +148,18 @@ impl Group {
     ///
     /// A refusal that depends on the ledger needs this. Otherwise another node may already lead, or earlier entries may not be
     /// applied yet, and a client that is told OVER would stop work that it may rightly do.
-    pub(super) fn lead(&mut self, pending_request: PendingRequest, confirmed: bool, now: Time) {
-        let Some(active_member) = &mut self.active_member else { return };
-        let command = match &pending_request.body {
+    pub(super) fn lead(&mut self, pending: PendingRequest, confirmed: bool, now: Time) {
+        let Some(active) = &mut self.active else { return };
+        let command = match &pending.body {
             Body::Settings(query) => match (&query.name, &query.value) {
                 (Some(name), Some(value)) => Command::Set { name: name.clone(), value: value.clone() },
-                _ => return self.read(pending_request, now),
+                _ => return self.read(pending, now),
             },
-            Body::LeaseQuestion { .. } => return self.read(pending_request, now),
+            Body::LeaseQuestion { .. } => return self.read(pending, now),
             Body::Lease(request) => {
                 // Fencing numbers depend on all committed entries.
-                if !confirmed && !active_member.engine.is_current() {
-                    return self.read(pending_request, now);
+                if !confirmed && !active.engine.is_current() {
+                    return self.read(pending, now);
                 }
                 let name = request.name.clone();
                 match &request.action {
@@ -174,16 +167,16 @@ impl Group {
                         let (holder, ttl) = (holder.clone(), *ttl);
                         Command::Acquire { name, holder, ttl, ahead: self.ahead(now) }
                     }
-                    LeaseAction::Renew { .. } | LeaseAction::Cancel { .. } => return self.read(pending_request, now),
+                    LeaseAction::Renew { .. } | LeaseAction::Cancel { .. } => return self.read(pending, now),
                     LeaseAction::Release { holder, fence } | LeaseAction::Tick { holder, fence, .. }
-                        if active_member.ledger.lease(&name).is_none_or(|it| it.holder.as_ref() != Some(holder)) =>
+                        if active.ledger.lease(&name).is_none_or(|it| it.holder.as_ref() != Some(holder)) =>
                     {
                         if !confirmed {
-                            return self.read(pending_request, now);
+                            return self.read(pending, now);
                         }
                         let detail =
                             format!("`{holder}` does not hold the lease `{name}`, and fence {fence} has expired");
-                        return self.refuse(&pending_request, ErrorCode::Over, &detail);
+                        return self.refuse(&pending, ErrorCode::Over, &detail);
                     }
                     LeaseAction::Release { fence, .. } => {
                         let fence = self.grant(&name, *fence);
@@ -192,10 +185,10 @@ impl Group {
                     LeaseAction::Tick { fence, tick, back, .. } => {
                         let (fence, tick) = (self.grant(&name, *fence), *tick);
                         match self.claim(&name, tick, now) {
-                            Claim::Ahead(_) => return self.requests.delay(pending_request, now),
+                            Claim::Ahead(_) => return self.requests.delay(pending, now),
                             Claim::Next if *back => match self.goes_back() {
                                 Ok(()) => Command::Tick { name, fence, tick, back: true },
-                                Err(detail) => return self.refuse(&pending_request, ErrorCode::WrongState, &detail),
+                                Err(detail) => return self.refuse(&pending, ErrorCode::WrongState, &detail),
                             },
                             Claim::Next => Command::Tick { name, fence, tick, back: false },
                             Claim::Back => Command::Tick { name, fence, tick, back: true },
@@ -206,7 +199,7 @@ impl Group {
             Body::Members(action) => match &**action {
                 MembersAction::Admit(admit) if admit.group != self.group => {
                     let detail = format!("GROUP is `{}`; this group is `{}`", admit.group, self.group);
-                    return self.refuse(&pending_request, ErrorCode::BadField, &detail);
+                    return self.refuse(&pending, ErrorCode::BadField, &detail);
                 }
                 MembersAction::Admit(admit) => Command::Admit(NewMember {
                     server_id: admit.server_id.clone(),
@@ -216,58 +209,54 @@ impl Group {
                 }),
                 MembersAction::Remove { server_id, force } => match self.removal(server_id, *force) {
                     Ok(command) => command,
-                    Err((code, detail)) => return self.refuse(&pending_request, code, &detail),
+                    Err((code, detail)) => return self.refuse(&pending, code, &detail),
                 },
                 MembersAction::Lead { server_id } => {
-                    return self.transfer(pending_request.clone(), &server_id.clone(), now);
+                    return self.transfer(pending.clone(), &server_id.clone(), now);
                 }
                 MembersAction::Leave | MembersAction::Join { .. } | MembersAction::Recover { .. } => return,
             },
             Body::LoanAction(action) => match self.loan_command(action) {
                 Ok(command) => command,
-                Err((code, detail)) => return self.refuse(&pending_request, code, &detail),
+                Err((code, detail)) => return self.refuse(&pending, code, &detail),
             },
             _ => return,
         };
         // Round the values now, because the ledger judges the command in this form.
         let command = command.rounded();
-        let Some(active_member) = &mut self.active_member else { return };
+        let Some(active) = &mut self.active else { return };
         // A request that may already be in the log must be judged by the log, in its order.
-        if !pending_request.may_be_done
-            && let Err(refusal) = active_member.ledger.check(&command)
+        if !pending.may_be_done
+            && let Err(refusal) = active.ledger.check(&command)
         {
-            return if confirmed {
-                self.refused_or_waits(pending_request, &refusal, now)
-            } else {
-                self.read(pending_request, now)
-            };
+            return if confirmed { self.refused_or_waits(pending, &refusal, now) } else { self.read(pending, now) };
         }
         let removes = matches!(command, Command::Remove { .. });
-        match active_member.engine.propose(command, now) {
+        match active.engine.propose(command, now) {
             Ok((index, term)) => {
                 if removes {
-                    active_member.pending = Some(index);
+                    active.change = Some(index);
                 }
-                self.requests.propose(index, term, pending_request);
+                self.requests.propose(index, term, pending);
             }
-            Err(Refused::NotLeader) => self.requests.hold(pending_request),
-            Err(Refused::NotNow(why)) => self.refuse(&pending_request, ErrorCode::Busy, why),
-            Err(Refused::Invalid(why)) => self.refuse(&pending_request, ErrorCode::BadField, &why),
+            Err(Refused::NotLeader) => self.requests.hold(pending),
+            Err(Refused::NotNow(why)) => self.refuse(&pending, ErrorCode::Busy, why),
+            Err(Refused::Invalid(why)) => self.refuse(&pending, ErrorCode::BadField, &why),
         }
     }
 
     /// Creates the command that removes a member, or the reason why it cannot be removed.
     fn removal(&self, server_id: &ServerId, force: bool) -> Result<Command, (ErrorCode, String)> {
-        let Some(active_member) = &self.active_member else {
+        let Some(active) = &self.active else {
             return Err((ErrorCode::NoGroup, "there is no group".to_owned()));
         };
         // A server that lost its state may have several member numbers for a while. Remove the silent one first.
-        let numbers: Vec<_> = active_member
+        let numbers: Vec<_> = active
             .ledger
             .members()
             .filter(|(_, it)| it.server_id == *server_id || it.name == server_id.as_str())
             .collect();
-        let alive = |id| active_member.status(id, &self.view, &self.own_id) == crate::wire::Status::Alive;
+        let alive = |id| active.status(id, &self.view, &self.own_id) == crate::wire::Status::Alive;
         let Some((raft_id, member)) = numbers.iter().find(|(id, _)| !alive(*id)).or(numbers.first()) else {
             return Err((
                 ErrorCode::NotFound,
@@ -278,18 +267,18 @@ impl Group {
             let detail = format!("member `{}` is ALIVE; it leaves by `node leave`, or with FORCE true", member.name);
             return Err((ErrorCode::WrongState, detail));
         }
-        if active_member.ledger.members().count() == 1 {
+        if active.ledger.members().count() == 1 {
             return Err((
                 ErrorCode::WrongState,
                 "the only member cannot be removed; --fresh discards its state".to_owned(),
             ));
         }
         // A change in progress may make this member the last voter.
-        if active_member.pending.is_some_and(|index| index > active_member.ledger.index()) {
+        if active.change.is_some_and(|index| index > active.ledger.index()) {
             return Err((ErrorCode::Busy, "another change of members is in progress; try again".to_owned()));
         }
-        let voters = active_member.voters();
-        let others = voters.iter().filter(|id| *id != raft_id && active_member.ledger.member(**id).is_some());
+        let voters = active.voters();
+        let others = voters.iter().filter(|id| *id != raft_id && active.ledger.member(**id).is_some());
         if voters.contains(raft_id) && others.count() == 0 {
             let detail = format!(
                 "`{}` is the only voter; another member gets a vote once it has caught up and was ALIVE for {} s",
@@ -302,71 +291,71 @@ impl Group {
     }
 
     /// Transfers the leadership. The answer is sent when the other member leads.
-    fn transfer(&mut self, pending_request: PendingRequest, server_id: &ServerId, now: Time) {
-        let Some(active_member) = &mut self.active_member else { return };
+    fn transfer(&mut self, pending: PendingRequest, server_id: &ServerId, now: Time) {
+        let Some(active) = &mut self.active else { return };
         let wanted =
-            active_member.ledger.members().find(|(_, it)| it.server_id == *server_id || it.name == server_id.as_str());
+            active.ledger.members().find(|(_, it)| it.server_id == *server_id || it.name == server_id.as_str());
         let Some((raft_id, name)) = wanted.map(|(raft_id, member)| (raft_id, member.name.clone())) else {
             let detail = format!("no member has the id or the name `{server_id}`; MEMBERS lists them");
-            return self.refuse(&pending_request, ErrorCode::NotFound, &detail);
+            return self.refuse(&pending, ErrorCode::NotFound, &detail);
         };
-        if raft_id == active_member.membership.raft_id {
-            return self.members_done(pending_request.reply, "LEAD", None, format!("`{name}` is already the leader"));
+        if raft_id == active.membership.raft_id {
+            return self.members_done(pending.reply, "LEAD", None, format!("`{name}` is already the leader"));
         }
-        if !active_member.voters().contains(&raft_id) {
+        if !active.voters().contains(&raft_id) {
             let detail = format!(
                 "`{name}` has no vote yet; it gets one when it has been ALIVE for three timeouts, or sooner in a group of three"
             );
-            return self.refuse(&pending_request, ErrorCode::WrongState, &detail);
+            return self.refuse(&pending, ErrorCode::WrongState, &detail);
         }
-        match active_member.engine.transfer(raft_id, now) {
-            Ok(()) => self.requests.hold_transfer(pending_request, raft_id),
-            Err(refused) => self.refuse(&pending_request, ErrorCode::Busy, &refused.to_string()),
+        match active.engine.transfer(raft_id, now) {
+            Ok(()) => self.requests.hold_transfer(pending, raft_id),
+            Err(refused) => self.refuse(&pending, ErrorCode::Busy, &refused.to_string()),
         }
     }
 
     /// Executes requests that this node handles itself, whoever leads.
-    fn do_here(&mut self, pending_request: PendingRequest, now: Time) {
-        let Body::Members(action) = &pending_request.body else { return };
+    fn do_here(&mut self, pending: PendingRequest, now: Time) {
+        let Body::Members(action) = &pending.body else { return };
         match &**action {
             MembersAction::Leave => {
-                let Some(active_member) = &self.active_member else {
+                let Some(active) = &self.active else {
                     let detail = format!("this node has no group to leave: {}", self.waits_for);
-                    return self.refuse(&pending_request, ErrorCode::NoGroup, &detail);
+                    return self.refuse(&pending, ErrorCode::NoGroup, &detail);
                 };
-                if active_member.ledger.members().count() <= 1 {
+                if active.ledger.members().count() <= 1 {
                     let detail = "this node is the only member; --fresh discards its state";
-                    return self.refuse(&pending_request, ErrorCode::WrongState, detail);
+                    return self.refuse(&pending, ErrorCode::WrongState, detail);
                 }
                 // Let the group remove this node first, so that nobody waits for it. The node leaves when it learns of
                 // the removal.
                 self.leaving = true;
                 let body = MembersAction::Remove { server_id: self.own_id.clone(), force: true };
-                self.dispatch(PendingRequest { body: Body::Members(Box::new(body)), ..pending_request }, now);
+                self.dispatch(PendingRequest { body: Body::Members(Box::new(body)), ..pending }, now);
             }
             MembersAction::Join { target } => {
                 let target = target.clone();
                 self.join(&target, now);
                 let detail = format!("this node has left its group and asks to join the one at {target}");
-                self.members_done(pending_request.reply, "JOIN", None, detail);
+                self.members_done(pending.reply, "JOIN", None, detail);
             }
             MembersAction::Recover { confirm } => {
-                let Some(active_member) = &self.active_member else {
-                    return self.refuse(&pending_request, ErrorCode::NoGroup, "this node has no group to recover");
+                let Some(active) = &self.active else {
+                    return self.refuse(&pending, ErrorCode::NoGroup, "this node has no group to recover");
                 };
-                if active_member.membership.group_id != *confirm {
+                if active.membership.group_id != *confirm {
                     let detail =
-                        format!("CONFIRM must be the GROUP_ID that is given up: {}", active_member.membership.group_id);
-                    return self.refuse(&pending_request, ErrorCode::BadField, &detail);
+                        format!("CONFIRM must be the GROUP_ID that is given up: {}", active.membership.group_id);
+                    return self.refuse(&pending, ErrorCode::BadField, &detail);
                 }
                 if self.missing(now).is_none() {
                     let detail = "a majority is reachable, or was a moment ago: there is nothing to recover";
-                    return self.refuse(&pending_request, ErrorCode::WrongState, detail);
+                    return self.refuse(&pending, ErrorCode::WrongState, detail);
                 }
                 let index = self.ledger().index();
                 if let Some(group_id) = self.recover(now) {
                     let detail = format!("this node continues alone as group {group_id} from index {index}");
-                    self.members_done(pending_request.reply, "RECOVER", Some(index), detail);
+                    self.members_done(pending.reply, "RECOVER", Some(index), detail);
                 }
             }
             _ => {}
@@ -374,35 +363,35 @@ impl Group {
     }
 
     /// Asks a majority to confirm that this node still leads. [`Group::confirmed`] continues.
-    fn read(&mut self, pending_request: PendingRequest, now: Time) {
-        let mark = self.requests.read(pending_request);
-        let Some(active_member) = &mut self.active_member else { return };
-        if let Err(refused) = active_member.engine.read(mark, now)
-            && let Some(pending_request) = self.requests.confirmed(mark)
+    fn read(&mut self, pending: PendingRequest, now: Time) {
+        let mark = self.requests.read(pending);
+        let Some(active) = &mut self.active else { return };
+        if let Err(refused) = active.engine.read(mark, now)
+            && let Some(pending) = self.requests.confirmed(mark)
         {
             match refused {
-                Refused::NotLeader => self.requests.hold(pending_request),
-                other => self.refuse(&pending_request, ErrorCode::Busy, &other.to_string()),
+                Refused::NotLeader => self.requests.hold(pending),
+                other => self.refuse(&pending, ErrorCode::Busy, &other.to_string()),
             }
         }
     }
 
     /// Ends leases that have expired.
     pub(super) fn expire_leases(&mut self, now: Time) {
-        let Some(active_member) = &mut self.active_member else { return };
-        for command in active_member.clock.due(now) {
+        let Some(active) = &mut self.active else { return };
+        for command in active.clock.due(now) {
             let Command::Expire { name, fence } = &command else { continue };
             let (name, fence) = (name.clone(), *fence);
-            if active_member.engine.propose(command, now).is_err() {
-                active_member.clock.unproposed(&name, fence, now);
+            if active.engine.propose(command, now).is_err() {
+                active.clock.unproposed(&name, fence, now);
             }
         }
     }
 
     /// Tells the leader that the sender of a forwarded lease request is gone. A leader of version 0.1 refuses that. The
     /// lease is then granted and expires.
-    pub(super) fn abandon(&mut self, over: LinkId, id: RequestId, pending_request: PendingRequest) {
-        let Body::Lease(request) = pending_request.body else { return };
+    pub(super) fn abandon(&mut self, over: LinkId, id: RequestId, pending: PendingRequest) {
+        let Body::Lease(request) = pending.body else { return };
         let LeaseAction::Acquire { holder, .. } = request.action else { return };
         let request = LeaseRequest { name: request.name, action: LeaseAction::Cancel { holder } };
         self.out.send(over, Message { id: Some(id), body: Body::Lease(Box::new(request)) });
@@ -411,8 +400,8 @@ impl Group {
     /// Cancels a lease request because a member says that its sender is gone.
     fn cancel(&mut self, reply: Reply, name: &str, now: Time) {
         if let Some(id) = &reply.id {
-            if let Some(pending_request) = self.requests.cancel(reply.link, id) {
-                self.refuse(&pending_request, ErrorCode::Held, "the client that asked for the lease is gone");
+            if let Some(pending) = self.requests.cancel(reply.link, id) {
+                self.refuse(&pending, ErrorCode::Held, "the client that asked for the lease is gone");
             } else if let Some(index) = self.requests.grant_of(name, reply.link, id) {
                 self.give_back(name, index, now);
             }
@@ -424,28 +413,24 @@ impl Group {
 
     /// Ends a grant that its holder has not heard of, unless the holder asks for the lease again before that.
     pub(super) fn give_back(&mut self, name: &str, index: u64, now: Time) {
-        if let Some(active_member) = &mut self.active_member {
-            active_member.clock.unheard(name, index, now);
+        if let Some(active) = &mut self.active {
+            active.clock.unheard(name, index, now);
         }
         self.expire_leases(now);
     }
 
     /// Dispatches the request that has waited longest for a free lease.
     pub(super) fn next_for_lease(&mut self, name: &str, now: Time) {
-        if let Some(pending_request) = self.requests.next_for_lease(name) {
-            self.dispatch(pending_request, now);
+        if let Some(pending) = self.requests.next_for_lease(name) {
+            self.dispatch(pending, now);
         }
     }
 
     /// Sends errors to requests whose deadline has passed.
     pub(super) fn answer_overdue(&mut self, now: Time) {
-        for (pending_request, wanted) in self.requests.overdue(now) {
+        for (pending, wanted) in self.requests.overdue(now) {
             let disk = self.disk_trouble(now).map(|trouble| format!("; {trouble}")).unwrap_or_default();
-            let silent = self
-                .active_member
-                .as_ref()
-                .map(|active_member| active_member.silent(PATIENCE, now))
-                .unwrap_or_default();
+            let silent = self.active.as_ref().map(|active| active.silent(PATIENCE, now)).unwrap_or_default();
             let silent: Vec<String> = silent.iter().map(|id| self.called(*id)).collect();
             let who = if silent.is_empty() { String::new() } else { format!("; silent: {}", silent.join(", ")) };
             let (code, detail) = match wanted {
@@ -464,7 +449,7 @@ impl Group {
                     "the leader did not answer in time; it may have executed the request".to_owned(),
                 ),
                 WaitingFor::Tick => {
-                    let claim = match &pending_request.body {
+                    let claim = match &pending.body {
                         Body::Lease(request) => match request.action {
                             LeaseAction::Tick { tick, .. } => self.claim(&request.name, tick, now),
                             _ => Claim::Next,
@@ -480,22 +465,20 @@ impl Group {
                     }
                 }
                 WaitingFor::Lease => {
-                    let Body::Lease(request) = &pending_request.body else { continue };
+                    let Body::Lease(request) = &pending.body else { continue };
                     let name = request.name.clone();
                     // A free lease stays in the ledger if it has a claimed tick.
                     match self.ledger().lease(&name).filter(|lease| lease.holder.is_some()) {
                         Some(lease) => {
                             let refusal = Refusal::Held(lease);
-                            self.refused(pending_request, &refusal);
+                            self.refused(pending, &refusal);
                         }
-                        None => {
-                            self.refuse(&pending_request, ErrorCode::Busy, "the lease has just become free; try again")
-                        }
+                        None => self.refuse(&pending, ErrorCode::Busy, "the lease has just become free; try again"),
                     }
                     continue;
                 }
             };
-            self.refuse(&pending_request, code, &detail);
+            self.refuse(&pending, code, &detail);
         }
     }
 
@@ -504,31 +487,31 @@ impl Group {
         self.answer(reply, Body::MembersDone(Box::new(done)));
     }
 
-    pub(super) fn refuse(&mut self, pending_request: &PendingRequest, code: ErrorCode, detail: &str) {
-        self.cancel_leave(pending_request, &code);
+    pub(super) fn refuse(&mut self, pending: &PendingRequest, code: ErrorCode, detail: &str) {
+        self.cancel_leave(pending, &code);
         let says_undone =
             matches!(code, ErrorCode::NoQuorum | ErrorCode::NoLeader | ErrorCode::NoGroup | ErrorCode::Busy);
-        let error = if pending_request.may_be_done && says_undone {
+        let error = if pending.may_be_done && says_undone {
             let detail = format!("the previous leader is gone and may have executed the request; now {detail}");
-            ErrorAnswer::new(pending_request.body.task(), ErrorCode::Lost, &detail)
+            ErrorAnswer::new(pending.body.task(), ErrorCode::Lost, &detail)
         } else {
-            ErrorAnswer::new(pending_request.body.task(), code, detail)
+            ErrorAnswer::new(pending.body.task(), code, detail)
         };
-        self.answer(pending_request.reply.clone(), Body::Error(Box::new(error)));
+        self.answer(pending.reply.clone(), Body::Error(Box::new(error)));
     }
 
     /// If a request to leave fails, a later removal for another reason must not count as leaving.
-    fn cancel_leave(&mut self, pending_request: &PendingRequest, code: &ErrorCode) {
-        let Body::Members(action) = &pending_request.body else { return };
+    fn cancel_leave(&mut self, pending: &PendingRequest, code: &ErrorCode) {
+        let Body::Members(action) = &pending.body else { return };
         let leaves = matches!(&**action, MembersAction::Remove { server_id, .. } if *server_id == self.own_id);
-        if leaves && !pending_request.may_be_done && !matches!(code, ErrorCode::TimedOut | ErrorCode::Lost) {
+        if leaves && !pending.may_be_done && !matches!(code, ErrorCode::TimedOut | ErrorCode::Lost) {
             self.leaving = false;
         }
     }
 
     /// The role of this member.
     pub(in crate::core) fn role(&self) -> GroupRole {
-        self.active_member.as_ref().map_or(GroupRole::None, |active_member| active_member.standing.role)
+        self.active.as_ref().map_or(GroupRole::None, |active| active.standing.role)
     }
 }
 

@@ -14,24 +14,21 @@ use crate::wire::{
 impl Group {
     /// The state of this member, for invariant checks. `None` without a group.
     pub(in crate::core) fn view_of_seat(&self) -> Option<GroupView> {
-        let active_member = self.active_member.as_ref()?;
+        let active = self.active.as_ref()?;
         Some(GroupView {
-            group_id: active_member.membership.group_id.clone(),
-            raft_id: active_member.membership.raft_id,
-            term: active_member.standing.term,
-            role: active_member.standing.role,
-            leader: active_member.standing.leader,
-            applied: active_member.ledger.index(),
-            voters: active_member.engine.view().members,
+            group_id: active.membership.group_id.clone(),
+            raft_id: active.membership.raft_id,
+            term: active.standing.term,
+            role: active.standing.role,
+            leader: active.standing.leader,
+            applied: active.ledger.index(),
+            voters: active.engine.view().members,
         })
     }
 
     /// The role of this node in its group.
     pub(in crate::core) fn standing(&self) -> GroupStanding {
-        GroupStanding {
-            role: self.role(),
-            term: self.active_member.as_ref().map_or(0, |active_member| active_member.standing.term),
-        }
+        GroupStanding { role: self.role(), term: self.active.as_ref().map_or(0, |active| active.standing.term) }
     }
 
     /// Takes snapshots more often, so that short simulations include them.
@@ -41,44 +38,43 @@ impl Group {
 
     /// The ledger as text. `None` without a group.
     pub(in crate::core) fn ledger_text(&self) -> Option<String> {
-        self.active_member.as_ref().map(|active_member| active_member.ledger.text())
+        self.active.as_ref().map(|active| active.ledger.text())
     }
 
     /// The members, ordered by number, each with whether it votes.
     pub(super) fn members(&self) -> Vec<(Member, bool)> {
-        let Some(active_member) = &self.active_member else { return Vec::new() };
-        let voters = active_member.voters();
+        let Some(active) = &self.active else { return Vec::new() };
+        let voters = active.voters();
         let shown = |(raft_id, member): (RaftId, &crate::wire::NewMember)| {
-            let status = active_member.status(raft_id, &self.view, &self.own_id);
+            let status = active.status(raft_id, &self.view, &self.own_id);
             let (server_id, name) = (member.server_id.clone(), member.name.clone());
             let member = Member { raft_id, server_id, name, address: member.address.clone(), status };
             (member, voters.contains(&raft_id))
         };
-        active_member.ledger.members().map(shown).collect()
+        active.ledger.members().map(shown).collect()
     }
 
     /// The answer to ELECT without fields.
     pub(in crate::core) fn elect_answer(&self, now: Time) -> ElectAnswer {
-        let active_member = self.active_member.as_ref();
+        let active = self.active.as_ref();
         let missing = self.missing(now);
         let (voters, learners): (Vec<_>, Vec<_>) = self.members().into_iter().partition(|(_, votes)| *votes);
         let unvote = |members: Vec<(Member, bool)>| members.into_iter().map(|(member, _)| member).collect::<Vec<_>>();
         let (voters, learners) = (unvote(voters), unvote(learners));
-        let leader = active_member.and_then(|active_member| active_member.standing.leader);
+        let leader = active.and_then(|active| active.standing.leader);
         // A joint configuration change needs a majority of both voter sets.
-        let sets = active_member.map(|active_member| active_member.engine.view().members).unwrap_or_default();
+        let sets = active.map(|active| active.engine.view().members).unwrap_or_default();
         let is_alive = |id: &&RaftId| {
             voters.iter().any(|member| member.raft_id == **id && member.status == crate::wire::Status::Alive)
         };
         let spare = |set: &Vec<RaftId>| set.iter().filter(is_alive).count().saturating_sub(set.len() / 2 + 1) as u64;
         let sets = [&sets.voters, &sets.voters_outgoing].into_iter().filter(|set| !set.is_empty());
         let spare = sets.map(spare).min().unwrap_or(0);
-        let quorum = active_member.is_some_and(|active_member| active_member.twin_until.is_none())
-            && missing.is_none()
-            && !voters.is_empty();
-        let reason = match (active_member, &missing) {
+        let quorum =
+            active.is_some_and(|active| active.twin_until.is_none()) && missing.is_none() && !voters.is_empty();
+        let reason = match (active, &missing) {
             (None, _) => Some(format!("no group yet: {}", self.waits_for)),
-            (Some(active_member), _) if active_member.twin_until.is_some() => Some(self.twin_text()),
+            (Some(active), _) if active.twin_until.is_some() => Some(self.twin_text()),
             (Some(_), Some(missing)) => Some(self.no_quorum_text(missing)),
             (Some(_), None) if leader.is_none() && voters.is_empty() => {
                 Some("waits for the leader to send the ledger".to_owned())
@@ -89,10 +85,10 @@ impl Group {
         ElectAnswer {
             server_id: self.own_id.clone(),
             group: self.group.clone(),
-            group_id: active_member.map(|active_member| active_member.membership.group_id.clone()),
-            raft_id: active_member.map(|active_member| active_member.membership.raft_id),
+            group_id: active.map(|active| active.membership.group_id.clone()),
+            raft_id: active.map(|active| active.membership.raft_id),
             state: self.role(),
-            term: active_member.map_or(0, |active_member| active_member.standing.term),
+            term: active.map_or(0, |active| active.standing.term),
             leader: leader.and_then(|leader| voters.iter().chain(&learners).find(|it| it.raft_id == leader)).cloned(),
             quorum,
             spare,
@@ -104,7 +100,7 @@ impl Group {
 
     /// The answer to AGREE without fields.
     pub(in crate::core) fn ledger_answer(&self) -> LedgerAnswer {
-        let Some(active_member) = &self.active_member else {
+        let Some(active) = &self.active else {
             let (server_id, entries) = (self.own_id.clone(), Vec::new());
             return LedgerAnswer {
                 server_id,
@@ -117,32 +113,32 @@ impl Group {
                 entries,
             };
         };
-        let log = active_member.engine.view();
+        let log = active.engine.view();
         let shown = |entry: crate::wire::LedgerEntry| {
-            let words = describe(&entry, &active_member.ledger);
+            let words = describe(&entry, &active.ledger);
             ShownEntry { index: entry.index, term: entry.term, words }
         };
         LedgerAnswer {
             server_id: self.own_id.clone(),
-            group_id: Some(active_member.membership.group_id.clone()),
-            term: active_member.standing.term,
+            group_id: Some(active.membership.group_id.clone()),
+            term: active.standing.term,
             applied: log.applied,
             committed: log.committed,
             last: log.last,
             snapshot: log.snapshot,
-            entries: active_member.engine.entries_tail(ENTRIES_SHOWN).into_iter().map(shown).collect(),
+            entries: active.engine.entries_tail(ENTRIES_SHOWN).into_iter().map(shown).collect(),
         }
     }
 
     /// The answer to MEMBERS without fields. `None` without a group.
     pub(in crate::core) fn members_answer(&self) -> Option<MembersAnswer> {
-        let active_member = self.active_member.as_ref()?;
+        let active = self.active.as_ref()?;
         let word = |votes: bool| if votes { Votes::Voter } else { Votes::Learner };
         Some(MembersAnswer {
             server_id: self.own_id.clone(),
             group: self.group.clone(),
-            group_id: active_member.membership.group_id.clone(),
-            index: active_member.ledger.index(),
+            group_id: active.membership.group_id.clone(),
+            index: active.ledger.index(),
             members: self.members().into_iter().map(|(member, votes)| (member, word(votes))).collect(),
             more: false,
         })
@@ -154,21 +150,21 @@ impl Group {
         ErrorAnswer::new("MEMBERS", ErrorCode::NoGroup, detail)
     }
 
-    pub(super) fn show_settings(&mut self, pending_request: &PendingRequest, local: bool) {
-        let Body::Settings(query) = &pending_request.body else { return };
+    pub(super) fn show_settings(&mut self, pending: &PendingRequest, local: bool) {
+        let Body::Settings(query) = &pending.body else { return };
         let wanted = match query.name.as_deref().map(|name| (name, SettingName::parse(name))) {
             None => None,
             Some((_, Some(name))) => Some(name),
             Some((name, None)) => {
                 let detail = format!("there is no setting `{name}`; there are {}", SettingName::known());
-                return self.refuse(pending_request, ErrorCode::NotFound, &detail);
+                return self.refuse(pending, ErrorCode::NotFound, &detail);
             }
         };
         let ledger = self.ledger();
         let names = SettingName::ALL.into_iter().filter(|name| wanted.is_none_or(|wanted| wanted == *name));
         let settings = names.map(|name| ledger.setting(name)).collect();
         let answer = SettingsAnswer { index: ledger.index(), local, settings };
-        self.answer(pending_request.reply.clone(), Body::SettingsAnswer(Box::new(answer)));
+        self.answer(pending.reply.clone(), Body::SettingsAnswer(Box::new(answer)));
     }
 
     pub(super) fn show_leases(&mut self, reply: Reply, after: Option<&str>, local: bool) {

@@ -465,9 +465,9 @@ fn people_have_a_tick_of_the_next_hour_forgotten_unless_a_member_cannot_read_tha
     };
     assert_eq!(refused(&mut group, false).0, ErrorCode::Claimed);
     let versions = |group: &mut Group, version| {
-        let active_member = group.active_member.as_mut().expect("a member");
-        let (raft_id, _) = active_member.ledger.members().find(|(_, it)| it.name == "old").expect("it was admitted");
-        active_member.versions.insert(raft_id, version);
+        let active = group.active.as_mut().expect("a member");
+        let (raft_id, _) = active.ledger.members().find(|(_, it)| it.name == "old").expect("it was admitted");
+        active.versions.insert(raft_id, version);
     };
     versions(&mut group, 1);
     let (code, detail) = refused(&mut group, true);

@@ -106,7 +106,7 @@ impl Group {
     /// A node has proved its identity on an accepted link. Returns whether it is accepted as a member.
     pub(super) fn has_proved(&mut self, responded: Responded, now: Time) -> bool {
         let timeout = self.timeout;
-        let Some(active_member) = &mut self.active_member else { return false };
+        let Some(active) = &mut self.active else { return false };
         let Responded { party, drawn, refused } = responded;
         if party.server_id == self.own_id {
             // A process with this node's own id has answered a fresh challenge, so both are alive.
@@ -115,8 +115,8 @@ impl Group {
             }
             return false;
         }
-        if active_member.twins.proved(&party.server_id, &party.run, drawn, now, timeout) {
-            let name = active_member.ledger.member(party.raft_id).map_or(party.server_id.tag(), |member| &member.name);
+        if active.twins.proved(&party.server_id, &party.run, drawn, now, timeout) {
+            let name = active.ledger.member(party.raft_id).map_or(party.server_id.tag(), |member| &member.name);
             let detail = format!(
                 "the id of {name} is at two addresses at once; neither has a vote here until one of them was silent for {} s; was a data \
                  directory copied?",
@@ -125,15 +125,15 @@ impl Group {
             self.out.log(LogLevel::Warn, detail.clone());
             self.out.event(EventKind::Twins, Some(party.server_id.clone()), detail);
         }
-        let Some(active_member) = &mut self.active_member else { return false };
+        let Some(active) = &mut self.active else { return false };
         // Links of an ended process are dead. A twin will connect again and prove that it is alive.
-        let others = active_member.proofs.of_other_runs(&party);
-        let believed = !refused && !active_member.twins.is_doubled(&party.server_id);
+        let others = active.proofs.of_other_runs(&party);
+        let believed = !refused && !active.twins.is_doubled(&party.server_id);
         if believed {
-            active_member.heard.insert(party.raft_id, now);
+            active.heard.insert(party.raft_id, now);
         }
         for link in others {
-            active_member.proofs.closed(link);
+            active.proofs.closed(link);
             self.out.push(Effect::Close { link });
         }
         believed
@@ -149,13 +149,13 @@ impl Group {
 
     /// Challenges nodes that answer with this node's own id again, because a proof shows only a moment.
     fn ask_doubles(&mut self, now: Time) {
-        let Some(active_member) = &mut self.active_member else { return };
-        let me = Me { own: &active_member.membership, server_id: &self.own_id, run: &self.run };
+        let Some(active) = &mut self.active else { return };
+        let me = Me { own: &active.membership, server_id: &self.own_id, run: &self.run };
         for link in &self.view.doubles {
-            if active_member.proofs.party(*link).is_some() {
-                active_member.proofs.closed(*link);
+            if active.proofs.party(*link).is_some() {
+                active.proofs.closed(*link);
             }
-            if let Some(proof) = active_member.proofs.challenge(*link, me, &mut self.entropy, now) {
+            if let Some(proof) = active.proofs.challenge(*link, me, &mut self.entropy, now) {
                 let message = Message { id: RequestId::new("proof"), body: Body::Proof(Box::new(proof)) };
                 self.out.send(*link, message);
             }
@@ -165,8 +165,8 @@ impl Group {
     /// Records that two processes use this node's id, as a member or the copy itself has said.
     pub(super) fn twin_detected(&mut self, by: ServerId, now: Time) {
         let until = now + self.timeout;
-        let Some(active_member) = &mut self.active_member else { return };
-        if active_member.twin_until.replace(until).is_none() {
+        let Some(active) = &mut self.active else { return };
+        if active.twin_until.replace(until).is_none() {
             let detail = format!("{}, says {}", self.twin_text(), by.tag());
             self.out.log(LogLevel::Warn, detail.clone());
             self.out.event(EventKind::Twins, Some(self.own_id.clone()), detail);
@@ -186,10 +186,10 @@ impl Group {
     pub(super) fn look_at_twins(&mut self, now: Time) {
         self.ask_doubles(now);
         let timeout = self.timeout;
-        let Some(active_member) = &mut self.active_member else { return };
-        let over = active_member.twins.over(now, timeout);
-        if active_member.twin_until.is_some_and(|until| until <= now) {
-            active_member.twin_until = None;
+        let Some(active) = &mut self.active else { return };
+        let over = active.twins.over(now, timeout);
+        if active.twin_until.is_some_and(|until| until <= now) {
+            active.twin_until = None;
             self.out.log(LogLevel::Info, "the id of this node is at one address only again: it votes again".to_owned());
         }
         for id in over {

@@ -22,44 +22,42 @@ const MAY_GO: Duration = Duration::from_millis(500);
 impl Group {
     pub(super) fn look_at_members(&mut self, now: Time) {
         self.check_other_groups(now);
-        let Some(active_member) = &mut self.active_member else { return };
+        let Some(active) = &mut self.active else { return };
         // Call members that the registry does not call yet, and stop calling removed ones.
-        let missing: Vec<Address> = (active_member.ledger.members())
+        let missing: Vec<Address> = (active.ledger.members())
             .filter(|(_, member)| member.server_id != self.own_id && self.view.master(&member.server_id).is_none())
             .map(|(_, member)| member.address.clone())
             .collect();
-        let addresses: BTreeSet<&Address> = active_member.ledger.members().map(|(_, member)| &member.address).collect();
+        let addresses: BTreeSet<&Address> = active.ledger.members().map(|(_, member)| &member.address).collect();
         // A removed member that still votes must stay reachable.
-        let waits = active_member.voters().iter().any(|id| active_member.ledger.member(*id).is_none());
-        let stale: Vec<Address> = if active_member.ledger.index() == 0 || waits {
+        let waits = active.voters().iter().any(|id| active.ledger.member(*id).is_none());
+        let stale: Vec<Address> = if active.ledger.index() == 0 || waits {
             Vec::new()
         } else {
             self.watched.iter().filter(|address| !addresses.contains(address)).cloned().collect()
         };
         // A removed learner gets no messages, and sends none that others could refuse. It must ask for its state.
-        let heard = active_member.heard.values().copied().max();
-        let is_out =
-            active_member.ledger.index() > 0 && active_member.ledger.member(active_member.membership.raft_id).is_none();
+        let heard = active.heard.values().copied().max();
+        let is_out = active.ledger.index() > 0 && active.ledger.member(active.membership.raft_id).is_none();
         let silent = heard.is_none_or(|at| at + DOUBT <= now);
-        if !active_member.leads() && active_member.doubts <= now && (is_out || silent) {
-            active_member.doubts = now + if is_out { MAY_GO } else { DOUBT };
-            active_member.proofs.doubt();
+        if !active.leads() && active.doubts <= now && (is_out || silent) {
+            active.doubts = now + if is_out { MAY_GO } else { DOUBT };
+            active.proofs.doubt();
         }
         // Ask all masters of the same group to prove their membership.
         for sight in &self.view.masters {
-            let ours = sight.presence.group_id.as_ref() == Some(&active_member.membership.group_id);
-            let Some(link) =
-                sight.link.filter(|_| ours || active_member.ledger.member_by_server(&sight.server_id).is_some())
+            let ours = sight.presence.group_id.as_ref() == Some(&active.membership.group_id);
+            let Some(link) = sight.link.filter(|_| ours || active.ledger.member_by_server(&sight.server_id).is_some())
             else {
                 continue;
             };
             // A removed member that has joined again under a new number must prove its identity anew on the same link.
-            if active_member.proofs.party(link).is_some_and(|party| active_member.was_removed(party.raft_id)) {
-                active_member.proofs.closed(link);
+            if active.proofs.party(link).is_some_and(|party| active.was_removed(party.raft_id)) {
+                active.proofs.closed(link);
             }
-            let proof = active_member.proofs.challenge(
+            let proof = active.proofs.challenge(
                 link,
-                Me { own: &active_member.membership, server_id: &self.own_id, run: &self.run },
+                Me { own: &active.membership, server_id: &self.own_id, run: &self.run },
                 &mut self.entropy,
                 now,
             );
@@ -84,8 +82,8 @@ impl Group {
     /// Handles another group of the same name. A group without other members and without content joins it. Otherwise
     /// the conflict is reported once.
     fn check_other_groups(&mut self, now: Time) {
-        let Some(active_member) = &mut self.active_member else { return };
-        let own = &active_member.membership.group_id;
+        let Some(active) = &mut self.active else { return };
+        let own = &active.membership.group_id;
         let other = self.view.masters.iter().find(|sight| {
             let id = sight.presence.group_id.as_ref();
             sight.alive && sight.group == self.group && id.is_some_and(|id| id != own) && id != self.given_up.as_ref()
@@ -94,11 +92,11 @@ impl Group {
             return;
         };
         let yields = sight.presence.sees > 1 || other < *own;
-        if active_member.is_bare() && yields {
+        if active.is_bare() && yields {
             let why = format!("its group had no other member, and {} is in group {}", sight.name, other.short());
             return self.give_up(&why, now);
         }
-        if active_member.strangers.insert(other.clone()) && !(active_member.is_bare() && sight.presence.sees <= 1) {
+        if active.strangers.insert(other.clone()) && !(active.is_bare() && sight.presence.sees <= 1) {
             let detail = format!(
                 "{} at {} is in another group `{}`: {}, this one is {}; they stay separate until an operator runs `node join`",
                 sight.name,
@@ -116,14 +114,14 @@ impl Group {
     /// Reports when the majority is lost, and when it is back.
     fn report_quorum(&mut self, now: Time) {
         let missing = self.missing(now);
-        let Some(active_member) = &mut self.active_member else { return };
-        let was = std::mem::replace(&mut active_member.was_without, missing.is_some());
+        let Some(active) = &mut self.active else { return };
+        let was = std::mem::replace(&mut active.was_without, missing.is_some());
         match missing {
             Some(missing) if !was => {
                 let text = self.no_quorum_text(&missing);
                 self.out.event(EventKind::QuorumLost, None, text);
-                for pending_request in self.requests.take_held() {
-                    self.dispatch(pending_request, now);
+                for pending in self.requests.take_held() {
+                    self.dispatch(pending, now);
                 }
             }
             None if was => self.out.event(EventKind::QuorumBack, None, "a majority is available again".to_owned()),
@@ -135,24 +133,21 @@ impl Group {
     pub(super) fn missing(&self, now: Time) -> Option<Vec<RaftId>> {
         // With a working majority, an election ends within two election timeouts.
         let patience = (self.settings.election * 4).max(Duration::from_millis(500));
-        self.active_member.as_ref()?.missing(patience, now)
+        self.active.as_ref()?.missing(patience, now)
     }
 
     /// If this node leads, takes the next step towards the right set of voters.
     fn update_voters(&mut self, now: Time) {
         let (timeout, forget) = (self.timeout, self.forget);
-        let Some(active_member) = &mut self.active_member else { return };
-        let known = active_member.known(&self.view);
-        active_member.policy.look(&known, now);
-        let (sets, own) = (active_member.engine.view().members, active_member.membership.raft_id);
+        let Some(active) = &mut self.active else { return };
+        let known = active.known(&self.view);
+        active.policy.look(&known, now);
+        let (sets, own) = (active.engine.view().members, active.membership.raft_id);
         let joint = !sets.voters_outgoing.is_empty();
-        if !active_member.leads()
-            || joint
-            || active_member.pending.is_some_and(|index| index > active_member.ledger.index())
-        {
+        if !active.leads() || joint || active.change.is_some_and(|index| index > active.ledger.index()) {
             return;
         }
-        active_member.pending = None;
+        active.change = None;
         let moved = || {
             let place = |raft_id, member: &NewMember| {
                 let (name, address) = if raft_id == own {
@@ -164,27 +159,27 @@ impl Group {
                 let same = member.name == name && member.address == address;
                 (!same && !address.is_wildcard()).then_some(Command::Move { raft_id, name, address })
             };
-            active_member.ledger.members().find_map(|(raft_id, member)| place(raft_id, member))
+            active.ledger.members().find_map(|(raft_id, member)| place(raft_id, member))
         };
         let prove = self.settings.heartbeat * 10;
         let patience = Patience { prove, promote: timeout * 3, forget };
-        let step = active_member
+        let step = active
             .policy
             .step(&known, &sets, own, patience, now)
-            .or_else(|| settle(&active_member.ledger, &sets))
+            .or_else(|| settle(&active.ledger, &sets))
             .or_else(|| moved().map(Step::Propose));
         let taken = match step {
             None => return,
-            Some(Step::Change(change)) => active_member.engine.change(change, now),
-            Some(Step::Propose(command)) => active_member.engine.propose(command, now),
+            Some(Step::Change(change)) => active.engine.change(change, now),
+            Some(Step::Propose(command)) => active.engine.propose(command, now),
             Some(Step::HandOver(heir)) => {
                 // This fails only if a transfer is already in progress.
-                let _ = active_member.engine.transfer(heir, now);
+                let _ = active.engine.transfer(heir, now);
                 return;
             }
         };
         match taken {
-            Ok((index, _)) => active_member.pending = Some(index),
+            Ok((index, _)) => active.change = Some(index),
             Err(Refused::NotLeader | Refused::NotNow(_)) => {}
             Err(Refused::Invalid(why)) => {
                 self.out.log(LogLevel::Warn, format!("a change of voters was rejected: {why}"))
@@ -196,10 +191,10 @@ impl Group {
     /// another member shows that. Until then it votes, because members that do not know of the change yet may need its
     /// vote.
     fn leave_if_removed(&mut self, now: Time) {
-        let Some(active_member) = &self.active_member else { return };
-        if active_member.was_removed(active_member.membership.raft_id) {
+        let Some(active) = &self.active else { return };
+        if active.was_removed(active.membership.raft_id) {
             self.give_up("the group has removed this node", now);
-        } else if active_member.refused {
+        } else if active.refused {
             self.give_up("members say that the group has removed this node", now);
         }
     }
