@@ -64,10 +64,10 @@ impl LeaseClock {
     pub(crate) fn lead(&mut self, ledger: &Ledger, now: Time) {
         self.resign();
         self.leads = true;
-        for held in ledger.held() {
+        for (name, held) in ledger.leases.held() {
             let ends = now + held.ttl;
             let term = Term { fence: held.fence, heard: held.heard, ttl: held.ttl, ends, is_over: false };
-            self.put(held.name.to_owned(), term);
+            self.put(name.clone(), term);
         }
     }
 
@@ -151,8 +151,7 @@ impl LeaseClock {
     /// This process did not run for `lost` and could not receive renewals. All leases that have not expired are
     /// extended by that time, which is always safe on the granting side.
     pub(crate) fn excuse(&mut self, lost: Duration) {
-        let late: Vec<(Time, String)> = std::mem::take(&mut self.ends).into_iter().collect();
-        for (ends, name) in late {
+        for (ends, name) in std::mem::take(&mut self.ends) {
             self.ends_at(&name, ends + lost);
         }
     }

@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::Refusal;
+use super::{Refusal, check_name, contradicts};
 use crate::wire::{JsonReader, LEASE_TTL, Lease, MAX_LEASES, MAX_QUOTE, Object, ServerId, is_valid_name, quote};
 
 /// All leases, by name.
@@ -26,28 +26,19 @@ pub(super) struct Leases(BTreeMap<String, State>);
 
 /// One lease.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct State {
+pub(super) struct State {
     /// `None` if it is free.
     holder: Option<String>,
     /// Index of the last grant.
-    fence: u64,
+    pub(super) fence: u64,
     /// Difference between `fence` and the fencing number of clients.
     ahead: u64,
     /// Index of the last entry that changed the holder or the TTL.
-    heard: u64,
+    pub(super) heard: u64,
     /// The longest TTL that the current holder was promised.
-    ttl: Duration,
+    pub(super) ttl: Duration,
     /// The last claimed tick, under any grant; 0 if none.
     tick: u64,
-}
-
-/// A held lease, for the leader's clock.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Holding<'l> {
-    pub(super) name: &'l str,
-    pub(super) fence: u64,
-    pub(super) heard: u64,
-    pub(super) ttl: Duration,
 }
 
 impl State {
@@ -71,18 +62,13 @@ impl Leases {
     }
 
     /// The held leases, by name.
-    pub(super) fn held(&self) -> impl Iterator<Item = Holding<'_>> {
-        self.0.iter().filter(|(_, state)| state.holder.is_some()).map(|(name, state)| Holding {
-            name,
-            fence: state.fence,
-            heard: state.heard,
-            ttl: state.ttl,
-        })
+    pub(super) fn held(&self) -> impl Iterator<Item = (&String, &State)> {
+        self.0.iter().filter(|(_, state)| state.holder.is_some())
     }
 
     /// Whether this holder may have this lease now.
     pub(super) fn check_acquire(&self, name: &str, holder: &str, ttl: Duration) -> Result<(), Refusal> {
-        check_name(name)?;
+        check_name("NAME", name)?;
         // Holder names have the same limits as ids.
         if ServerId::new(holder).is_none() {
             return Err(contradicts("`HOLDER`: expected 1 to 128 bytes without control characters"));
@@ -241,15 +227,4 @@ impl Leases {
         }
         Ok(())
     }
-}
-
-fn check_name(name: &str) -> Result<(), Refusal> {
-    if is_valid_name(name) {
-        return Ok(());
-    }
-    Err(contradicts("`NAME`: expected 1 to 64 bytes without control characters"))
-}
-
-fn contradicts(sentence: impl Into<String>) -> Refusal {
-    Refusal::Contradicts(sentence.into())
 }

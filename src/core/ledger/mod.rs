@@ -1,8 +1,8 @@
 //! The ledger: everything that a group has agreed on. Its state depends only on the applied entries.
 //!
 //! ```text
-//!   Effect::Apply ──> Ledger::apply ──> Applied (the result, for the requester)
-//!   Effect::Install ─> Ledger::restored
+//!   Action::Apply ──> Ledger::apply ──> Applied (the result, for the requester)
+//!   Action::Install ─> Ledger::restored
 //!   Ledger::text ──> GroupWrite::Snapshot
 //! ```
 //!
@@ -20,13 +20,11 @@ mod text;
 mod workers;
 
 pub(crate) use clock::LeaseClock;
-#[cfg(test)]
-pub(crate) use clock::NotRenewed;
 pub(crate) use describe::describe;
 pub use holder::HeldLease;
 pub(crate) use state::Ledger;
 
-use crate::wire::{Adoption, Lease, RaftId};
+use crate::wire::{Adoption, Lease, RaftId, is_valid_name};
 
 /// The result of an applied entry, the same on every member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -41,20 +39,12 @@ pub(crate) enum Applied {
     Settled,
     /// The holder has got the lease, or keeps it.
     Granted(Lease),
-    /// The lease is free now. The next waiting request may try again.
-    Freed {
-        /// The name of the lease.
-        name: String,
-        /// The grant that ended.
-        fence: u64,
-    },
+    /// The grant `fence` has ended, so the lease is free. The next waiting request may try again.
+    Freed { name: String, fence: u64 },
     /// These workers have new owners.
     Adopted(Vec<Adoption>),
     /// A setting has changed and applies to every master from now on.
-    Changed {
-        /// The name of the setting.
-        name: String,
-    },
+    Changed { name: String },
     /// Nothing was changed, for this reason.
     Refused(Refusal),
 }
@@ -78,4 +68,15 @@ pub(crate) enum Refusal {
     Full(String),
     /// The command contradicts the ledger. The text is one sentence.
     Contradicts(String),
+}
+
+fn contradicts(sentence: impl Into<String>) -> Refusal {
+    Refusal::Contradicts(sentence.into())
+}
+
+fn check_name(field: &str, name: &str) -> Result<(), Refusal> {
+    if is_valid_name(name) {
+        return Ok(());
+    }
+    Err(contradicts(format!("`{field}`: expected 1 to 64 bytes without control characters")))
 }

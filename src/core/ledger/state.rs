@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::leases::{Holding, Leases};
+use super::leases::Leases;
 use super::workers::WorkerRecords;
-use super::{Applied, Refusal};
+use super::{Applied, Refusal, check_name, contradicts};
 use crate::wire::{
     Adoption, Command, GroupId, Lease, LedgerEntry, LedgerItem, LentWorker, MAX_ADOPTED, MAX_MEMBERS, MAX_QUOTE,
     NewMember, RaftId, ServerId, Setting, SettingName, is_valid_name, quote,
@@ -56,12 +56,6 @@ impl Ledger {
     /// The id of the group, once it is founded.
     pub(crate) fn group_id(&self) -> Option<&GroupId> {
         self.group.as_ref().map(|(id, _)| id)
-    }
-
-    /// The name of the group. Empty before it is founded.
-    #[cfg(test)]
-    pub(crate) fn group_name(&self) -> &str {
-        self.group.as_ref().map_or("", |(_, name)| name)
     }
 
     /// The members, ordered by number. The Raft engine knows which of them vote.
@@ -141,17 +135,12 @@ impl Ledger {
 
     /// The latest adoption of a worker. `None` if it still belongs to its first owner.
     pub(crate) fn adoption(&self, worker: &ServerId) -> Option<&Adoption> {
-        self.workers.adoption(worker)
+        self.workers.adopted.get(worker)
     }
 
     /// The open loans, by id.
     pub(crate) fn loans(&self) -> impl Iterator<Item = &LentWorker> {
-        self.workers.loans()
-    }
-
-    /// The held leases, for the clock of the leader.
-    pub(super) fn held(&self) -> impl Iterator<Item = Holding<'_>> {
-        self.leases.held()
+        self.workers.loans.values()
     }
 
     /// Applies the next entry. Its index must be larger than all before.
@@ -175,10 +164,8 @@ impl Ledger {
             return Err(contradicts("the group is not founded yet"));
         }
         match command {
+            Command::Found { .. } if self.group.is_some() => Err(contradicts("the group already exists")),
             Command::Found { group, member, .. } => {
-                if self.group.is_some() {
-                    return Err(contradicts("the group already exists"));
-                }
                 check_name("GROUP", group)?;
                 check_name("NAME", &member.name)
             }
@@ -187,11 +174,8 @@ impl Ledger {
                 self.check_member(*raft_id)?;
                 check_name("NAME", name)
             }
-            Command::Remove { raft_id, .. } => {
-                if self.members.len() == 1 && self.members.contains_key(raft_id) {
-                    return Err(contradicts(format!("member {raft_id} is the last member of the group")));
-                }
-                Ok(())
+            Command::Remove { raft_id, .. } if self.members.len() == 1 && self.members.contains_key(raft_id) => {
+                Err(contradicts(format!("member {raft_id} is the last member of the group")))
             }
             Command::Settle { raft_ids } => match raft_ids.iter().find(|id| self.members.contains_key(id)) {
                 Some(id) => Err(contradicts(format!("member {id} is not removed"))),
@@ -204,7 +188,7 @@ impl Ledger {
             Command::Tick { name, fence, tick, back } => self.leases.check_tick(name, *fence, *tick, *back),
             Command::Adopt { workers } => self.check_adopt(workers),
             Command::Lend(loan) => self.workers.check_lend(loan, |id| self.has(id)),
-            Command::End { .. } => Ok(()),
+            Command::Remove { .. } | Command::End { .. } => Ok(()),
             Command::Recover { group_id, raft_id } => {
                 self.check_member(*raft_id)?;
                 if self.group_id() == Some(group_id) {
@@ -350,7 +334,7 @@ impl Ledger {
     /// Removes the loans of former members. From now on only the owner itself decides when they end.
     fn drop_loans(&mut self) {
         let members: BTreeSet<&ServerId> = self.members.values().map(|member| &member.server_id).collect();
-        self.workers.drop_loans_of_others(|id| members.contains(id));
+        self.workers.loans.retain(|_, loan| members.contains(&loan.owner));
     }
 
     fn admit(&mut self, member: &NewMember) -> RaftId {
@@ -411,15 +395,4 @@ impl Ledger {
         self.workers.check_invariants()?;
         self.leases.check_invariants(self.index, self.ahead)
     }
-}
-
-fn contradicts(sentence: impl Into<String>) -> Refusal {
-    Refusal::Contradicts(sentence.into())
-}
-
-fn check_name(field: &str, name: &str) -> Result<(), Refusal> {
-    if is_valid_name(name) {
-        return Ok(());
-    }
-    Err(contradicts(format!("`{field}`: expected 1 to 64 bytes without control characters")))
 }

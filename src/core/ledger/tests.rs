@@ -100,7 +100,7 @@ fn drawn(draw: &Draw, ledger: &Ledger, index: u64) -> LedgerEntry {
     let lease = ledger.lease(&name);
     let back = u64::from(is_stale);
     let fence = lease.as_ref().map_or(index, |lease| lease.fence) - back;
-    let heard = ledger.held().find(|held| held.name == name).map_or(fence, |held| held.heard - back);
+    let heard = ledger.leases.held().find(|(held, _)| **held == name).map_or(fence, |(_, held)| held.heard - back);
     let tick = lease.map_or(0, |lease| lease.tick) + 1 - back;
     let raft_id = RaftId(which + 1);
     let command = match kind {
@@ -217,7 +217,7 @@ proptest! {
             prop_assert_eq!(log.ledger.check_invariants(), Ok(()));
             seen.look(&entry, &applied, &before);
             let by_answers: Vec<(&String, u64)> = seen.held.iter().map(|(name, (_, fence))| (name, *fence)).collect();
-            let by_ledger: Vec<(String, u64)> = log.ledger.held().map(|held| (held.name.to_owned(), held.fence)).collect();
+            let by_ledger: Vec<(String, u64)> = log.ledger.leases.held().map(|(name, held)| (name.clone(), held.fence)).collect();
             prop_assert!(by_answers.iter().map(|(name, fence)| ((*name).clone(), *fence)).eq(by_ledger));
             let sentence = describe(&entry, &log.ledger);
             prop_assert!(!sentence.is_empty() && !sentence.contains('\n'));
@@ -261,7 +261,10 @@ fn a_group_is_founded_once_and_first() {
     let found = |group| Command::Found { group_id: id(group), group: "default".into(), member: member(1, 1) };
     assert_eq!(log.put(found(1)), Applied::Admitted(RaftId(1)));
     assert!(matches!(log.put(found(2)), Applied::Refused(Refusal::Contradicts(_))));
-    assert_eq!((log.ledger.group_id(), log.ledger.group_name(), log.ledger.index()), (Some(&id(1)), "default", 3));
+    assert_eq!(
+        (log.ledger.group_id(), log.ledger.group.as_ref().unwrap().1.as_str(), log.ledger.index()),
+        (Some(&id(1)), "default", 3)
+    );
 }
 
 #[test]

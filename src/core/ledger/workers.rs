@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::Refusal;
+use super::{Refusal, contradicts};
 use crate::wire::{
     Adoption, Json, JsonReader, LentWorker, LoanId, MAX_ADOPTED_WORKERS, MAX_LOANS, MAX_QUOTE, Object, ServerId, quote,
 };
@@ -18,24 +18,14 @@ const MAX_ENDED: usize = 1024;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct WorkerRecords {
     /// The latest adoption of each worker.
-    adopted: BTreeMap<ServerId, Adoption>,
+    pub(super) adopted: BTreeMap<ServerId, Adoption>,
     /// The open loans.
-    loans: BTreeMap<LoanId, LentWorker>,
+    pub(super) loans: BTreeMap<LoanId, LentWorker>,
     /// The loans that ended last, oldest first. If the record of a start comes after that of the end, it is ignored.
     ended: VecDeque<LoanId>,
 }
 
 impl WorkerRecords {
-    /// The latest adoption of a worker.
-    pub(super) fn adoption(&self, worker: &ServerId) -> Option<&Adoption> {
-        self.adopted.get(worker)
-    }
-
-    /// The open loans, by id.
-    pub(super) fn loans(&self) -> impl Iterator<Item = &LentWorker> {
-        self.loans.values()
-    }
-
     /// Whether this adoption is possible. `is_member` tells whether a master belongs to the group.
     pub(super) fn check_adopt(&self, new: &Adoption, is_member: impl Fn(&ServerId) -> bool) -> Result<(), Refusal> {
         let worker = quote(new.worker.as_str(), MAX_QUOTE);
@@ -124,11 +114,6 @@ impl WorkerRecords {
         }
     }
 
-    /// Removes the loans of masters that no longer belong to the group.
-    pub(super) fn drop_loans_of_others(&mut self, is_member: impl Fn(&ServerId) -> bool) {
-        self.loans.retain(|_, loan| is_member(&loan.owner));
-    }
-
     /// Writes all lists.
     pub(super) fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
         let object = object.each("ADOPTED", self.adopted.values(), |adoption, out| {
@@ -193,8 +178,4 @@ impl WorkerRecords {
         }
         Ok(())
     }
-}
-
-fn contradicts(sentence: impl Into<String>) -> Refusal {
-    Refusal::Contradicts(sentence.into())
 }

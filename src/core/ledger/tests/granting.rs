@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Log, id, member};
-use crate::core::ledger::{Applied, HeldLease, LeaseClock, Ledger, NotRenewed};
+use crate::core::ledger::clock::NotRenewed;
+use crate::core::ledger::{Applied, HeldLease, LeaseClock, Ledger};
 use crate::core::rng::Rng;
 use crate::time::Time;
 use crate::wire::{Command, LedgerEntry, LedgerItem};
@@ -335,7 +336,7 @@ impl World {
 
     fn commit(&mut self, proposer: usize, mut command: Command, asker: Option<(usize, Time)>) {
         if let (Fault::ExpiresUnheard, Command::Expire { fence, .. }) = (self.fault, &mut command) {
-            *fence = self.truth.ledger.held().map(|held| held.heard).last().unwrap_or(*fence);
+            *fence = self.truth.ledger.leases.held().map(|(_, held)| held.heard).last().unwrap_or(*fence);
         }
         let entry = self.truth.entry(command);
         if let Some((holder, sent)) = asker {
