@@ -219,10 +219,7 @@ pub(super) fn message_of(peer_message: &PeerMessage) -> Option<Message> {
             kind: ElectKind::Vote { pre, last_log_index, last_log_term, commit_index, commit_term, transfer },
             ..
         }) => {
-            message.set_msg_type(match pre {
-                true => MessageType::MsgRequestPreVote,
-                false => MessageType::MsgRequestVote,
-            });
+            message.set_msg_type(if *pre { MessageType::MsgRequestPreVote } else { MessageType::MsgRequestVote });
             (message.index, message.log_term) = (*last_log_index, *last_log_term);
             (message.commit, message.commit_term) = (*commit_index, *commit_term);
             if *transfer {
@@ -230,9 +227,10 @@ pub(super) fn message_of(peer_message: &PeerMessage) -> Option<Message> {
             }
         }
         PeerMessage::Vote(vote) => {
-            message.set_msg_type(match vote.pre {
-                true => MessageType::MsgRequestPreVoteResponse,
-                false => MessageType::MsgRequestVoteResponse,
+            message.set_msg_type(if vote.pre {
+                MessageType::MsgRequestPreVoteResponse
+            } else {
+                MessageType::MsgRequestVoteResponse
             });
             message.reject = !vote.granted;
             (message.commit, message.commit_term) = (vote.commit_index, vote.commit_term);

@@ -16,12 +16,12 @@ use crate::wire::{
 };
 
 use super::check::{Validator, Verdict, invalid_sets, validate_change};
-use super::chunks::{Progress, Receiving, Sending};
 use super::clock::{Clock, ELECTION_TICKS, MAX_ELECTION_TICKS};
 use super::convert::{conf_change_of, head_of, made_by_the_crate, message_of, peer_message_of, sets_of, weight_of};
 use super::log::Log;
 use super::outbox::Outbox;
 use super::reads::Reads;
+use super::snapshots::{Progress, Receiving, Sending};
 use super::{Action, LogTicket, Pace, PeerMessage, Refused, Standing};
 
 /// The most bytes of entries in one APPEND, unless a single entry is longer.
@@ -68,7 +68,7 @@ pub(crate) struct Engine {
     /// The content of entries that were passed to the crate and are not in the log yet, by index and term.
     pub(super) stash: BTreeMap<(u64, u64), LedgerItem>,
     /// The text of the snapshot that is being passed to the crate.
-    pub(super) stashed_text: Option<(SnapshotHead, String)>,
+    pub(super) stashed_text: Option<String>,
     /// The hard state (term, vote, commit index) of the last write.
     pub(super) hard: (u64, u64, u64),
     /// The last write that changed the term or the vote.
@@ -97,11 +97,10 @@ pub(crate) struct Engine {
 
 impl fmt::Debug for Engine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (standing, view) = (self.standing, self.view());
         f.debug_struct("Engine")
             .field("me", &self.me)
-            .field("standing", &standing)
-            .field("view", &view)
+            .field("standing", &self.standing)
+            .field("view", &self.view())
             .finish_non_exhaustive()
     }
 }
@@ -126,7 +125,8 @@ impl Engine {
         if me.0 == 0 {
             return Err("the stored raft id is 0; expected 1 or more".to_owned());
         }
-        let (log, hard, applied) = load(stored)?;
+        let log = load(stored)?;
+        let (hard, applied) = (log.start.clone(), log.head.index);
         let config = raft::Config {
             id: me.0,
             election_tick: ELECTION_TICKS as usize,
@@ -144,8 +144,9 @@ impl Engine {
             max_uncommitted_size: MAX_UNCOMMITTED,
             ..raft::Config::default()
         };
-        let members = log.snapshot_parts().0.members.clone();
-        let lone = members.voters == [me] && members.voters_outgoing.is_empty();
+        let members = log.head.members.clone();
+        let is_alone = |sets: &VoterSets| sets.voters == [me] && sets.voters_outgoing.is_empty();
+        let was_alone = is_alone(&members);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, log, &logger).map_err(|error| error.to_string())?;
         let before = LogTicket(first_ticket.0.saturating_sub(1));
@@ -184,9 +185,7 @@ impl Engine {
         };
         engine.draw(false);
         engine.settle();
-        let alone =
-            engine.members.back().is_some_and(|(_, sets)| sets.voters == [me] && sets.voters_outgoing.is_empty());
-        if lone && alone {
+        if was_alone && is_alone(engine.members_now()) {
             // The only voter need not wait for an election timeout.
             let _ = engine.raw.campaign();
             engine.draw(false);
@@ -283,9 +282,7 @@ impl Engine {
                     self.go_on_sending(envelope.from, progress);
                 }
             }
-            peer_message => {
-                self.take_peer_message(peer_message)?;
-            }
+            peer_message => self.take_peer_message(peer_message)?,
         }
         self.settle();
         Ok(())
@@ -322,7 +319,7 @@ impl Engine {
     pub(crate) fn change(&mut self, change: VoterChange, now: Time) -> Result<(u64, u64), Refused> {
         self.observe(now);
         self.must_lead()?;
-        validate_change(&change, &self.members_now(), self.me)?;
+        validate_change(&change, self.members_now(), self.me)?;
         if self.raw.raft.has_pending_conf() || !self.raw.raft.apply_to_current_term() {
             return Err(Refused::NotNow("another change of voters may be in progress"));
         }
@@ -381,7 +378,7 @@ impl Engine {
     pub(crate) fn compact(&mut self, index: u64, text: String, now: Time) {
         self.observe(now);
         let log = self.raw.store();
-        if index <= log.snapshot_parts().0.index || index > self.applied {
+        if index <= log.head.index || index > self.applied {
             return;
         }
         let Some(term) = log.term_at(index) else { return };
@@ -428,10 +425,7 @@ impl Engine {
     }
 
     fn must_lead(&self) -> Result<(), Refused> {
-        match self.raw.raft.state {
-            StateRole::Leader => Ok(()),
-            _ => Err(Refused::NotLeader),
-        }
+        if self.raw.raft.state == StateRole::Leader { Ok(()) } else { Err(Refused::NotLeader) }
     }
 
     /// Whether the whole log is durable.
@@ -443,18 +437,11 @@ impl Engine {
         self.heard.get(&id).is_some_and(|at| self.now.since(*at) <= self.pace.election * 2)
     }
 
-    pub(super) fn members_now(&self) -> VoterSets {
-        self.members.back().map(|(_, sets)| sets.clone()).unwrap_or_default()
+    pub(super) fn members_now(&self) -> &VoterSets {
+        &self.members.back().expect("the newest voter sets are never dropped").1
     }
 
     fn validator(&self) -> Validator<'_> {
-        static NOBODY: VoterSets = VoterSets {
-            voters: Vec::new(),
-            learners: Vec::new(),
-            voters_outgoing: Vec::new(),
-            learners_next: Vec::new(),
-            auto_leave: false,
-        };
         Validator {
             me: self.me,
             group_id: &self.group_id,
@@ -464,7 +451,7 @@ impl Engine {
             log: self.raw.store(),
             persisted: self.persisted(),
             asked: self.asked,
-            members: self.members.back().map_or(&NOBODY, |(_, sets)| sets),
+            members: self.members_now(),
         }
     }
 
@@ -513,7 +500,7 @@ impl Engine {
             self.clock.restart(self.now);
         }
         self.draw(false);
-        if acknowledged && self.sendings.get(&from).is_some_and(|sending| sending.index() <= index) {
+        if acknowledged && self.sendings.get(&from).is_some_and(|sending| sending.head.index <= index) {
             self.go_on_sending(from, Progress::Done);
         }
         self.take_ready_all();
@@ -563,23 +550,20 @@ impl Engine {
 
     /// Processes everything that the crate has ready, and reports changes of the role.
     pub(super) fn settle(&mut self) {
-        loop {
+        self.take_ready_all();
+        while self.raw.raft.state == StateRole::Leader
+            && self.raw.raft.commit_to_current_term()
+            && let Some(context) = self.reads.begin()
+        {
+            self.raw.read_index(context.into_bytes());
             self.take_ready_all();
-            if self.raw.raft.state == StateRole::Leader
-                && self.raw.raft.commit_to_current_term()
-                && let Some(context) = self.reads.begin()
-            {
-                self.raw.read_index(context.into_bytes());
-                continue;
-            }
-            break;
         }
         let raft = &self.raw.raft;
         let leads = (raft.state == StateRole::Leader).then_some(raft.term);
         if leads != self.leads {
             // Reads and snapshot transfers of an earlier leadership are void.
             self.effects.extend(self.reads.lose().into_iter().map(|mark| Action::ReadLost { mark }));
-            self.sendings.retain(|_, _| false);
+            self.sendings.clear();
             self.heard.clear();
             self.leads = leads;
         }
@@ -589,9 +573,7 @@ impl Engine {
             let ready = self.reads.ready(self.applied);
             self.effects.extend(ready.into_iter().map(|(mark, index)| Action::Read { mark, index }));
         }
-        if self.receiving.as_ref().is_some_and(|receiving| !receiving.is_of(self.raw.raft.term)) {
-            self.receiving = None;
-        }
+        self.receiving.take_if(|receiving| receiving.term != self.raw.raft.term);
         let standing = self.current_standing();
         if standing != self.standing {
             self.standing = standing;
@@ -691,7 +673,7 @@ impl Engine {
     }
 
     fn install(&mut self, head: SnapshotHead) {
-        let (_, text) = self.stashed_text.take().expect("the crate installs only snapshots that it was given");
+        let text = self.stashed_text.take().expect("the crate installs only snapshots that it was given");
         self.raw.mut_store().install(head.clone(), &text);
         self.members = VecDeque::from([(head.index, head.members.clone())]);
         self.applied = head.index;
@@ -758,7 +740,7 @@ impl Engine {
                     self.effects.push_back(Action::Send { to, peer_message });
                 }
                 Outgoing::Snapshot(to) if self.raw.raft.state == StateRole::Leader => {
-                    let (head, text) = self.raw.store().snapshot_parts();
+                    let Log { head, text, .. } = self.raw.store();
                     let again = self.pace.heartbeat * 4;
                     self.sendings.insert(to, Sending::new(head.clone(), text.clone(), again, self.now));
                     self.go_on_sending(to, Progress::Send);
@@ -769,8 +751,8 @@ impl Engine {
     }
 }
 
-/// Returns the log, the hard state and the applied index from the stored state.
-fn load(stored: &StoredGroup) -> Result<(Log, HardState, u64), String> {
+/// Checks the stored state, and returns it as a log.
+fn load(stored: &StoredGroup) -> Result<Log, String> {
     let nothing = || (SnapshotHead { index: 0, term: 0, members: VoterSets::default() }, String::new());
     let (head, text) = stored.snapshot.clone().unwrap_or_else(nothing);
     if head.index > 0
@@ -793,6 +775,5 @@ fn load(stored: &StoredGroup) -> Result<(Log, HardState, u64), String> {
     let vote = if term == stored.term { stored.vote.map_or(0, |id| id.0) } else { 0 };
     let commit = stored.commit.clamp(head.index, before.0);
     let hard = HardState { term, vote, commit, ..HardState::default() };
-    let applied = head.index;
-    Ok((Log::new(head, &text, stored.entries.clone(), hard.clone()), hard, applied))
+    Ok(Log::new(head, &text, stored.entries.clone(), hard))
 }

@@ -2,8 +2,6 @@
 
 use raft::StateRole;
 
-#[cfg(test)]
-use super::LogTicket;
 use super::convert::sets_of;
 use super::engine::Engine;
 use super::{LogView, MemberProgress, Standing};
@@ -22,8 +20,8 @@ impl Engine {
             applied: self.applied,
             committed: self.raw.raft.raft_log.committed,
             last: log.last(),
-            snapshot: log.snapshot_parts().0.index,
-            members: self.members_now(),
+            snapshot: log.head.index,
+            members: self.members_now().clone(),
         }
     }
 
@@ -54,21 +52,10 @@ impl Engine {
             return Vec::new();
         }
         let others = self.raw.raft.prs().iter().filter(|(id, _)| **id != self.me.0);
-        let mut members: Vec<MemberProgress> = others
-            .map(|(id, progress)| MemberProgress {
-                id: RaftId(*id),
-                matched: progress.matched,
-                heard: self.is_heard(RaftId(*id)),
-            })
-            .collect();
+        let member = |id, matched| MemberProgress { id, matched, heard: self.is_heard(id) };
+        let mut members: Vec<_> = others.map(|(id, progress)| member(RaftId(*id), progress.matched)).collect();
         members.sort_by_key(|member| member.id);
         members
-    }
-
-    #[cfg(test)]
-    /// The first ticket for the next engine of this node.
-    pub(crate) fn next_ticket(&self) -> LogTicket {
-        LogTicket(self.last_ticket.0 + 1)
     }
 
     /// Panics if the state contradicts itself.
@@ -85,7 +72,7 @@ impl Engine {
         assert!(self.waiting.iter().is_sorted_by_key(|waiting| waiting.ticket));
         assert!(self.waiting.iter().all(|it| self.written < it.ticket && it.ticket <= self.last_ticket));
         assert!(self.members.iter().is_sorted_by_key(|(since, _)| *since));
-        assert_eq!(self.members_now(), sets_of(&raft.prs().conf().to_conf_state()));
+        assert_eq!(*self.members_now(), sets_of(&raft.prs().conf().to_conf_state()));
         let leads = raft.state == StateRole::Leader;
         assert!(
             !leads || raft.prs().iter().all(|(_, progress)| progress.matched <= log.last()),

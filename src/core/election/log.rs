@@ -22,10 +22,10 @@ pub(super) struct Log {
     base: (u64, u64),
     entries: VecDeque<LedgerEntry>,
     /// The snapshot, at `base` or later. Index 0 if there is none.
-    head: SnapshotHead,
-    text: Arc<str>,
+    pub(super) head: SnapshotHead,
+    pub(super) text: Arc<str>,
     /// The hard state that the crate gets when it starts.
-    start: HardState,
+    pub(super) start: HardState,
 }
 
 impl Log {
@@ -42,11 +42,6 @@ impl Log {
     /// Term of the last entry.
     pub(super) fn last_term(&self) -> u64 {
         self.entries.back().map_or(self.base.1, |entry| entry.term)
-    }
-
-    /// The snapshot: its description and the ledger text.
-    pub(super) fn snapshot_parts(&self) -> (&SnapshotHead, &Arc<str>) {
-        (&self.head, &self.text)
     }
 
     /// The term at an index. `None` if it is not in memory.

@@ -16,7 +16,6 @@
 //! leaves the group.
 
 mod check;
-mod chunks;
 mod clock;
 mod convert;
 mod engine;
@@ -101,40 +100,17 @@ pub struct LogTicket(pub u64);
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Action {
     /// Send this to a member. It may get lost; the engine repeats what matters.
-    Send {
-        /// The receiver.
-        to: RaftId,
-        /// The message.
-        peer_message: PeerMessage,
-    },
+    Send { to: RaftId, peer_message: PeerMessage },
     /// Make it durable, in the order of the tickets, then call [`Engine::written`].
-    Write {
-        /// The number of the write.
-        ticket: LogTicket,
-        /// The content.
-        write: GroupWrite,
-    },
+    Write { ticket: LogTicket, write: GroupWrite },
     /// This entry is committed: apply it to the ledger. Each index comes once, in ascending order.
     Apply(LedgerEntry),
     /// A leader has sent a snapshot. It replaces the whole ledger.
-    Install {
-        /// The index and the voters of the snapshot.
-        head: SnapshotHead,
-        /// The ledger as text.
-        text: String,
-    },
+    Install { head: SnapshotHead, text: String },
     /// The answer to [`Engine::read`]: this member still leads, and the ledger is applied at least up to `index`.
-    Read {
-        /// The mark given to [`Engine::read`].
-        mark: u64,
-        /// The index that is applied.
-        index: u64,
-    },
+    Read { mark: u64, index: u64 },
     /// This read will not be answered, because this member has lost the leadership.
-    ReadLost {
-        /// The mark given to [`Engine::read`].
-        mark: u64,
-    },
+    ReadLost { mark: u64 },
     /// The role, the term or the leader has changed.
     Role(Standing),
 }
@@ -142,16 +118,14 @@ pub(crate) enum Action {
 /// The role of a member, with the term and its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Standing {
-    /// Its role.
     pub(crate) role: GroupRole,
-    /// The term.
     pub(crate) term: u64,
     /// The leader of the term, if known.
     pub(crate) leader: Option<RaftId>,
 }
 
 /// The state of the log.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct LogView {
     /// Index of the last entry handed out by [`Action::Apply`] or [`Action::Install`].
     pub(crate) applied: u64,
@@ -168,7 +142,6 @@ pub(crate) struct LogView {
 /// The progress of another member, as known to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct MemberProgress {
-    /// The member.
     pub(crate) id: RaftId,
     /// The last index that the member has stored durably. It has caught up if this is close to [`LogView::last`].
     pub(crate) matched: u64,

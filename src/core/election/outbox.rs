@@ -4,42 +4,37 @@
 //! This only looks like a slower network, which Raft tolerates. Messages to one member keep their order.
 
 use super::PeerMessage;
-use crate::wire::{Agree, AgreeKind, LedgerEntry, RaftId};
+use crate::wire::{Agree, AgreeKind, RaftId};
 
 /// See the documentation of the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Outbox {
-    peer_messages: Vec<(RaftId, PeerMessage)>,
-    /// The estimated size of the entries in each message.
-    bytes: Vec<u64>,
+    /// Each with its receiver and the estimated size of its entries.
+    messages: Vec<(RaftId, PeerMessage, u64)>,
 }
 
 impl Outbox {
     pub(super) fn is_empty(&self) -> bool {
-        self.peer_messages.is_empty()
+        self.messages.is_empty()
     }
 
     /// Adds a message. If its entries directly follow those of the last message to the same member, they are merged, up
     /// to `most` bytes.
-    pub(super) fn put(&mut self, to: RaftId, peer_message: PeerMessage, most: u64) {
-        let bytes = bytes_of(&peer_message);
-        let last = self.peer_messages.iter_mut().zip(&mut self.bytes).rev().find(|((other, _), _)| *other == to);
-        if let Some(((_, before), so_far)) = last
+    pub(super) fn put(&mut self, to: RaftId, mut message: PeerMessage, most: u64) {
+        let bytes = bytes_of(&message);
+        if let Some((_, before, so_far)) = self.messages.iter_mut().rfind(|(other, ..)| *other == to)
             && *so_far + bytes <= most
-            && follows(before, &peer_message)
+            && merge(before, &mut message)
         {
             *so_far += bytes;
-            join(before, peer_message);
-            return;
+        } else {
+            self.messages.push((to, message, bytes));
         }
-        self.peer_messages.push((to, peer_message));
-        self.bytes.push(bytes);
     }
 
     /// Takes all messages, in order.
     pub(super) fn take(&mut self) -> impl Iterator<Item = (RaftId, PeerMessage)> {
-        self.bytes.clear();
-        std::mem::take(&mut self.peer_messages).into_iter()
+        self.messages.drain(..).map(|(to, message, _)| (to, message))
     }
 }
 
@@ -52,31 +47,29 @@ fn bytes_of(peer_message: &PeerMessage) -> u64 {
     }
 }
 
-/// Whether the entries of `next` directly follow those of `peer_message`, from the same leader in the same term.
-fn follows(peer_message: &PeerMessage, next: &PeerMessage) -> bool {
-    let (PeerMessage::Agree(peer_message), PeerMessage::Agree(next)) = (peer_message, next) else { return false };
-    let AgreeKind::Append { prev_log_index, prev_log_term, entries, .. } = &peer_message.kind else { return false };
-    let AgreeKind::Append { prev_log_index: index, prev_log_term: term, .. } = &next.kind else { return false };
-    let end =
-        entries.last().map_or((*prev_log_index, *prev_log_term), |LedgerEntry { index, term, .. }| (*index, *term));
-    peer_message.envelope == next.envelope && end == (*index, *term)
-}
-
-/// Merges the entries of `next` into `peer_message`.
-fn join(peer_message: &mut PeerMessage, next: PeerMessage) {
-    if let PeerMessage::Agree(Agree { kind: AgreeKind::Append { entries, leader_commit, .. }, .. }) = peer_message
-        && let PeerMessage::Agree(Agree { kind: AgreeKind::Append { entries: more, leader_commit: newer, .. }, .. }) =
-            next
-    {
-        entries.extend(more);
-        *leader_commit = newer.max(*leader_commit);
+/// Moves the entries of `next` into `message` if they directly follow its own, from the same leader in the same term.
+fn merge(message: &mut PeerMessage, next: &mut PeerMessage) -> bool {
+    let (PeerMessage::Agree(Agree { envelope, kind }), PeerMessage::Agree(next)) = (message, next) else {
+        return false;
+    };
+    let AgreeKind::Append { prev_log_index, prev_log_term, entries, leader_commit } = kind else { return false };
+    let end = entries.last().map_or((*prev_log_index, *prev_log_term), |last| (last.index, last.term));
+    let AgreeKind::Append { prev_log_index, prev_log_term, entries: more, leader_commit: newer } = &mut next.kind
+    else {
+        return false;
+    };
+    let follows = *envelope == next.envelope && end == (*prev_log_index, *prev_log_term);
+    if follows {
+        entries.append(more);
+        *leader_commit = (*newer).max(*leader_commit);
     }
+    follows
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{Command, Envelope, GroupId, Json, LedgerItem};
+    use crate::wire::{Command, Envelope, GroupId, Json, LedgerEntry, LedgerItem};
 
     fn append(to: u64, term: u64, (index, prev_term): (u64, u64), count: u64, commit: u64) -> PeerMessage {
         let group_id = GroupId::new("00000000-0000").unwrap();

@@ -38,20 +38,14 @@ impl Reads {
 
     /// Takes the reads that can be answered, with their index.
     pub(super) fn ready(&mut self, applied: u64) -> Vec<(u64, u64)> {
-        let mut ready = Vec::new();
-        while self.proved.front().is_some_and(|(index, _)| *index <= applied) {
-            let Some((index, marks)) = self.proved.pop_front() else { break };
-            ready.extend(marks.into_iter().map(|mark| (mark, index)));
-        }
-        ready
+        let count = self.proved.iter().take_while(|(index, _)| *index <= applied).count();
+        self.proved.drain(..count).flat_map(|(index, marks)| marks.into_iter().map(move |mark| (mark, index))).collect()
     }
 
     /// Takes all reads after the loss of the leadership, in the order in which they came.
     pub(super) fn lose(&mut self) -> Vec<u64> {
-        let mut lost: Vec<u64> = self.proved.drain(..).flat_map(|(_, marks)| marks).collect();
-        lost.append(&mut self.asked);
-        lost.append(&mut self.waiting);
-        lost
+        let proved = self.proved.drain(..).flat_map(|(_, marks)| marks);
+        proved.chain(self.asked.drain(..)).chain(self.waiting.drain(..)).collect()
     }
 
     pub(super) fn is_empty(&self) -> bool {

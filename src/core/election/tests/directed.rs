@@ -465,7 +465,7 @@ fn a_lone_voter_reads_at_once_and_needs_nobody() {
     assert_eq!(bench.members[&1].reads.len(), 2);
     bench.run(2000);
     assert_eq!(bench.engine(1).deadline(), None, "a single founder needs no ticks");
-    assert!(bench.engine(1).next_ticket() > LogTicket(1));
+    assert!(bench.engine(1).last_ticket >= LogTicket(1));
 }
 
 #[test]
