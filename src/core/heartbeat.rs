@@ -180,9 +180,7 @@ impl Heartbeat {
     /// Records an answer. Returns the time since the request. `None` if nothing was asked or `echo` belongs to another
     /// request; such an answer is ignored.
     pub(super) fn answered(&mut self, echo: Option<&str>, now: Time) -> Option<Duration> {
-        let Channel::Open { link, asked: Some(asked), .. } = self.channel else {
-            return None;
-        };
+        let Channel::Open { link, asked: Some(asked), .. } = self.channel else { return None };
         if echo.is_some_and(|echo| echo != self.sequence.to_string()) {
             return None;
         }
@@ -221,9 +219,7 @@ impl Heartbeat {
 
     /// The pending request was answered by an error. This counts as a failure. The caller must close the returned link.
     pub(super) fn rejected(&mut self, now: Time, rng: &mut Rng) -> Option<LinkId> {
-        let Channel::Open { link, asked: Some(_), .. } = self.channel else {
-            return None;
-        };
+        let Channel::Open { link, asked: Some(_), .. } = self.channel else { return None };
         self.back_off(now, rng);
         Some(link)
     }
@@ -244,14 +240,8 @@ impl Heartbeat {
 
     /// Drops the connection and calls again at once. The caller must close the returned link.
     pub(super) fn redial(&mut self, now: Time) -> Option<LinkId> {
-        match self.channel {
-            // An attempt in progress is as good as a new one.
-            Channel::Idle { .. } | Channel::Dialling { .. } => None,
-            Channel::Open { link, .. } => {
-                self.channel = Channel::Idle { due: now };
-                Some(link)
-            }
-        }
+        // An attempt in progress is as good as a new one.
+        self.open_link().and_then(|_| self.rest(now))
     }
 
     /// Drops the connection and calls again at `due`. The caller must close the returned link.

@@ -75,9 +75,7 @@ impl Peer {
             Some(old) => (old.saturating_mul(RTT_WEIGHT - 1).saturating_add(sample)) / RTT_WEIGHT,
         });
         (self.seen, self.silent, self.trouble, self.mute) = (Some(now), now, None, false);
-        let back = self.status != Status::Alive;
-        self.status = Status::Alive;
-        back
+        std::mem::replace(&mut self.status, Status::Alive) != Status::Alive
     }
 
     /// Whether it has not identified itself as a native node.
@@ -107,6 +105,11 @@ impl Peer {
     pub(super) fn forget_due(&self, forget: Duration) -> Time {
         let may = self.learnt != Learnt::Configured && self.status != Status::Alive;
         if may { self.gone + forget } else { Time::FAR }
+    }
+
+    /// When the registry must check it next.
+    pub(super) fn due(&self, timeout: Duration, forget: Duration) -> Time {
+        self.timeout_due(timeout).min(self.forget_due(forget)).min(self.beat.deadline())
     }
 
     /// Its key in the registry: its id, or its address if the id is unknown.

@@ -47,6 +47,12 @@ pub(super) enum Notice {
     Changed { kind: EventKind, server_id: Option<ServerId>, address: Address, detail: String },
 }
 
+impl Notice {
+    fn changed(peer: &Peer, kind: EventKind, detail: String) -> Notice {
+        Notice::Changed { kind, server_id: peer.server_id.clone(), address: peer.address.clone(), detail }
+    }
+}
+
 /// An ALIVE native master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Neighbour<'a> {
@@ -116,16 +122,15 @@ impl Registry {
             peer.lost(Status::Timeout, now);
             peer.beat.ask_again(now);
             let detail = format!("no answer for {} s", Seconds(now.since(peer.silent)));
-            let (server_id, address) = (peer.server_id.clone(), peer.address.clone());
             // An answer on the old connection would come too late, and a new connection may work.
             let stale = peer.beat.redial(now);
-            self.out.notice(Notice::Changed { kind: EventKind::PeerTimeout, server_id, address, detail });
+            self.out.notice(Notice::changed(peer, EventKind::PeerTimeout, detail));
             self.hang_up(stale);
         }
         let Some(peer) = self.peers.get_mut(&key) else { return };
         if peer.forget_due(forget) <= now {
-            let detail = format!("gone for {} s", Seconds(forget));
-            return self.remove(key, EventKind::PeerForgotten, detail);
+            self.out.notice(Notice::changed(peer, EventKind::PeerForgotten, format!("gone for {} s", Seconds(forget))));
+            return self.drop_row(key);
         }
         for _ in 0..STEPS {
             let Some(peer) = self.peers.get_mut(&key) else { return };
@@ -256,12 +261,10 @@ impl Registry {
         let Some(peer) = self.peers.get_mut(&key) else { return };
         let known = named.or_else(|| peer.server_id.take()).or_else(|| ServerId::new(peer.address.to_string()));
         let Some(server_id) = known else { return };
-        (peer.is_self, peer.server_id) = (false, Some(server_id.clone()));
-        let address = peer.address.clone();
+        (peer.is_self, peer.server_id) = (false, Some(server_id));
         if peer.answered(rtt, now) {
             let detail = "answered the heartbeat, but not with ALIVE".to_owned();
-            let server_id = Some(server_id);
-            self.out.notice(Notice::Changed { kind: EventKind::PeerAlive, server_id, address, detail });
+            self.out.notice(Notice::changed(peer, EventKind::PeerAlive, detail));
         }
         self.rearm(key);
     }
@@ -305,14 +308,11 @@ impl Registry {
         }
         let back = peer.answered(rtt, now);
         if let Some(old) = replaced {
-            let detail = format!("was {old}");
-            let (server_id, address) = (Some(server_id.clone()), address.clone());
-            self.out.notice(Notice::Changed { kind: EventKind::PeerReplaced, server_id, address, detail });
+            self.out.notice(Notice::changed(peer, EventKind::PeerReplaced, format!("was {old}")));
         }
         if back {
             let detail = format!("answered in {}.{:03} ms", micros(rtt) / 1000, micros(rtt) % 1000);
-            let server_id = Some(server_id.clone());
-            self.out.notice(Notice::Changed { kind: EventKind::PeerAlive, server_id, address, detail });
+            self.out.notice(Notice::changed(peer, EventKind::PeerAlive, detail));
         }
         self.rearm(key);
         self.merge(key, &server_id);
@@ -364,26 +364,14 @@ impl Registry {
 
     /// The native node with this id has said goodbye.
     pub(super) fn left(&mut self, server_id: &ServerId, now: Time) {
-        let keys: Vec<Key> = self
-            .peers
-            .iter()
-            .filter(|(_, peer)| peer.server_id.as_ref() == Some(server_id))
-            .map(|(key, _)| *key)
-            .collect();
-        for key in keys {
-            let interval = self.interval;
-            let Some(peer) = self.peers.get_mut(&key) else { continue };
-            if peer.status == Status::Left {
-                continue;
-            }
+        let is_it = |peer: &Peer| peer.server_id.as_ref() == Some(server_id) && peer.status != Status::Left;
+        while let Some((&key, peer)) = self.peers.iter_mut().find(|(_, peer)| is_it(peer)) {
             peer.lost(Status::Left, now);
             peer.trouble = None;
             // A configured peer may be restarted at any time, so keep calling it. A discovered one will call by itself.
-            let due = if peer.learnt == Learnt::Configured { now + interval } else { Time::FAR };
+            let due = if peer.learnt == Learnt::Configured { now + self.interval } else { Time::FAR };
             let stale = peer.beat.rest(due);
-            let (server_id, address) = (peer.server_id.clone(), peer.address.clone());
-            let detail = "said goodbye".to_owned();
-            self.out.notice(Notice::Changed { kind: EventKind::PeerLeft, server_id, address, detail });
+            self.out.notice(Notice::changed(peer, EventKind::PeerLeft, "said goodbye".to_owned()));
             self.hang_up(stale);
             self.rearm(key);
         }
@@ -406,18 +394,12 @@ impl Registry {
 
     /// Keeps calling this address like a configured peer. A worker watches its master in this way.
     pub(super) fn watch(&mut self, address: &Address, now: Time) {
-        match self.find(|peer| peer.address == *address) {
-            Some(key) => {
-                if let Some(peer) = self.peers.get_mut(&key) {
-                    peer.learnt = Learnt::Configured;
-                    peer.beat.nudge(now);
-                }
-                self.rearm(key);
-            }
-            None => {
-                self.insert(address.clone(), Learnt::Configured, now);
-            }
-        }
+        let known = self.find(|peer| peer.address == *address);
+        let key = known.unwrap_or_else(|| self.insert(address.clone(), Learnt::Configured, now));
+        self.on_row(key, |peer, _| {
+            peer.learnt = Learnt::Configured;
+            peer.beat.nudge(now);
+        });
         self.tick(now);
     }
 
@@ -430,20 +412,14 @@ impl Registry {
 
     /// Native masters that are ALIVE and have an open link, best score first.
     pub(super) fn masters(&self) -> Vec<Neighbour<'_>> {
-        let neighbour = |peer: &'_ Peer| {
+        let found = self.peers.values().filter_map(|peer| {
             let presence = peer.presence.as_deref()?;
             let fits = peer.status == Status::Alive && !peer.is_self && presence.role == Role::Master;
             let link = peer.beat.open_link().filter(|_| fits)?;
             let score = Score::of(presence.load.cpu, Duration::from_micros(peer.rtt_us?));
-            Some((score, link))
-        };
-        let mut found: Vec<Neighbour<'_>> = (self.peers.values())
-            .filter_map(|peer| {
-                let (score, link) = neighbour(peer)?;
-                let presence = peer.presence.as_deref()?;
-                Some(Neighbour { link, score, address: &peer.address, presence })
-            })
-            .collect();
+            Some(Neighbour { link, score, address: &peer.address, presence })
+        });
+        let mut found: Vec<Neighbour<'_>> = found.collect();
         found.sort_by_key(|neighbour| (neighbour.score, neighbour.link));
         found.dedup_by(|one, other| one.presence.server_id == other.presence.server_id);
         found
@@ -468,20 +444,17 @@ impl Registry {
                 load: (presence.load.pending, presence.load.workers),
             };
             // If several rows have the same id, prefer one that is ALIVE and has a link.
-            match masters.get(server_id) {
-                Some(known) if (known.alive, known.link.is_some()) >= (sight.alive, sight.link.is_some()) => {}
-                _ => {
-                    masters.insert(server_id, sight);
-                }
+            let rank = |sight: &Sight| (sight.alive, sight.link.is_some());
+            if masters.get(server_id).is_none_or(|known| rank(known) < rank(&sight)) {
+                masters.insert(server_id, sight);
             }
         }
-        let configured = || self.peers.values().filter(|peer| peer.learnt == Learnt::Configured && !peer.is_self);
+        let configured = self.peers.values().filter(|peer| peer.learnt == Learnt::Configured && !peer.is_self);
         let doubles = self.peers.values().filter(|peer| peer.is_self);
         View {
             masters: masters.into_values().collect(),
             doubles: doubles.filter_map(|peer| peer.beat.open_link()).collect(),
-            unanswered: configured().filter(|peer| peer.seen.is_none()).count(),
-            configured: configured().count(),
+            unanswered: configured.filter(|peer| peer.seen.is_none()).count(),
             own_load: (0, 0),
         }
     }
@@ -535,16 +508,12 @@ impl Registry {
                 saturated: presence.is_some_and(|presence| presence.load.saturated),
                 score: Score::of(cpu, rtt).0,
                 member: presence.is_some_and(|presence| presence.group_presence.group_id.is_some()),
-                services: presence
-                    .map(|presence| presence.services.iter().map(|offer| offer.name.clone()).collect())
-                    .unwrap_or_default(),
+                services: presence.iter().flat_map(|it| &it.services).map(|offer| offer.name.clone()).collect(),
                 asks_back: false,
             };
-            match found.get(server_id) {
-                Some(known) if (known.alive, known.link.is_some()) >= (neighbour.alive, neighbour.link.is_some()) => {}
-                _ => {
-                    found.insert(server_id, neighbour);
-                }
+            let rank = |neighbour: &loans::Neighbour| (neighbour.alive, neighbour.link.is_some());
+            if found.get(server_id).is_none_or(|known| rank(known) < rank(&neighbour)) {
+                found.insert(server_id, neighbour);
             }
         }
         found.into_values().collect()
@@ -554,10 +523,7 @@ impl Registry {
     pub(super) fn hurry(&mut self, now: Time) {
         let keys: Vec<Key> = self.by_link.values().copied().collect();
         for key in keys {
-            if let Some(peer) = self.peers.get_mut(&key) {
-                peer.beat.hurry(now);
-            }
-            self.rearm(key);
+            self.on_row(key, |peer, _| peer.beat.hurry(now));
         }
         self.tick(now);
     }
@@ -584,16 +550,11 @@ impl Registry {
             return self.out.log(LogLevel::Debug, text);
         }
         let detail = format!("{} called from {called}", presence.name);
-        self.out.notice(Notice::Changed {
-            kind: EventKind::PeerLearnt,
-            server_id: Some(presence.server_id.clone()),
-            address: called.clone(),
-            detail,
-        });
         let key = self.insert(called, Learnt::Heartbeat, now);
         if let Some(peer) = self.peers.get_mut(&key) {
             peer.server_id = Some(presence.server_id.clone());
             peer.presence = Some(Box::new(presence.clone()));
+            self.out.notice(Notice::changed(peer, EventKind::PeerLearnt, detail));
         }
         self.tick(now);
     }
@@ -614,7 +575,6 @@ impl Registry {
         self.next_key += 1;
         let beat = Heartbeat::new(self.interval, self.timeout, now);
         self.peers.insert(key, Peer::new(address, learnt, beat, now));
-        self.agenda.insert((Time::FAR, key));
         self.rearm(key);
         key
     }
@@ -638,14 +598,6 @@ impl Registry {
         }
     }
 
-    fn remove(&mut self, key: Key, kind: EventKind, detail: String) {
-        if let Some(peer) = self.peers.get(&key) {
-            let (server_id, address) = (peer.server_id.clone(), peer.address.clone());
-            self.out.notice(Notice::Changed { kind, server_id, address, detail });
-        }
-        self.drop_row(key);
-    }
-
     fn drop_row(&mut self, key: Key) {
         if let Some(mut peer) = self.peers.remove(&key) {
             self.agenda.remove(&(peer.armed, key));
@@ -662,27 +614,25 @@ impl Registry {
     }
 
     fn on_link<T>(&mut self, link: LinkId, act: impl FnOnce(&mut Peer, &mut Rng) -> T) -> Option<T> {
-        let key = *self.by_link.get(&link)?;
-        let done = self.peers.get_mut(&key).map(|peer| act(peer, &mut self.rng));
-        self.rearm(key);
-        done
+        self.on_row(*self.by_link.get(&link)?, act)
+    }
+
+    /// Changes a row, and moves it to its new place on the agenda.
+    fn on_row<T>(&mut self, key: Key, act: impl FnOnce(&mut Peer, &mut Rng) -> T) -> Option<T> {
+        let peer = self.peers.get_mut(&key)?;
+        let done = act(peer, &mut self.rng);
+        self.agenda.remove(&(peer.armed, key));
+        peer.armed = peer.due(self.timeout, self.forget);
+        self.agenda.insert((peer.armed, key));
+        Some(done)
     }
 
     fn find(&self, wanted: impl Fn(&Peer) -> bool) -> Option<Key> {
         self.peers.iter().find(|(_, peer)| wanted(peer)).map(|(key, _)| *key)
     }
 
-    fn due(&self, peer: &Peer) -> Time {
-        peer.timeout_due(self.timeout).min(peer.forget_due(self.forget)).min(peer.beat.deadline())
-    }
-
     fn rearm(&mut self, key: Key) {
-        let Some(due) = self.peers.get(&key).map(|peer| self.due(peer)) else { return };
-        if let Some(peer) = self.peers.get_mut(&key) {
-            self.agenda.remove(&(peer.armed, key));
-            peer.armed = due;
-            self.agenda.insert((due, key));
-        }
+        self.on_row(key, |_, _| ());
     }
 }
 
@@ -726,11 +676,10 @@ impl Machine for Registry {
     fn excuse(&mut self, lost: Duration, now: Time) {
         let keys: Vec<Key> = self.peers.keys().copied().collect();
         for key in keys {
-            if let Some(peer) = self.peers.get_mut(&key) {
+            self.on_row(key, |peer, _| {
                 peer.silent = (peer.silent + lost).min(now);
                 peer.beat.excuse(lost);
-            }
-            self.rearm(key);
+            });
         }
     }
 
@@ -739,7 +688,7 @@ impl Machine for Registry {
         let mut links = 0;
         for (key, peer) in &self.peers {
             assert!(self.agenda.contains(&(peer.armed, *key)), "{key:?} is on the agenda at its time");
-            assert_eq!(peer.armed, self.due(peer), "{key:?} is armed for what is due");
+            assert_eq!(peer.armed, peer.due(self.timeout, self.forget), "{key:?} is armed for what is due");
             assert!(peer.seen.is_none_or(|seen| seen <= peer.silent), "silence begins with the last answer or later");
             assert!((peer.status == Status::Unknown) <= peer.seen.is_none(), "UNKNOWN has never answered");
             assert!((peer.status == Status::Alive) <= peer.server_id.is_some(), "ALIVE has an id");

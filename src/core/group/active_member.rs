@@ -11,7 +11,7 @@ use crate::core::election::{Engine, Standing};
 use crate::core::ledger::{LeaseClock, Ledger};
 use crate::core::{LinkId, Membership};
 use crate::time::Time;
-use crate::wire::{GroupRole, RaftId, ServerId, Status, VoterSets};
+use crate::wire::{GroupRole, NewMember, RaftId, ServerId, Status, VoterSets};
 
 /// A snapshot is taken after this many entries. A restart replays about as many.
 pub(super) const SNAPSHOT_EVERY: u64 = 4096;
@@ -57,17 +57,16 @@ pub(super) struct ActiveMember {
 
 impl ActiveMember {
     pub(super) fn new(membership: Membership, engine: Engine, ledger: Ledger, now: Time) -> ActiveMember {
-        let standing = engine.standing();
         ActiveMember {
+            standing: engine.standing(),
             membership,
             engine,
             ledger,
             clock: LeaseClock::default(),
             policy: Policy::default(),
-            proofs: Proofs::new(),
+            proofs: Proofs::default(),
             twins: Twins::default(),
             twin_until: None,
-            standing,
             heard: BTreeMap::new(),
             versions: BTreeMap::new(),
             runs: BTreeMap::new(),
@@ -99,6 +98,16 @@ impl ActiveMember {
 
     pub(super) fn leads(&self) -> bool {
         self.standing.role == GroupRole::Leader
+    }
+
+    /// The link on which requests are forwarded.
+    pub(super) fn leader_link(&self) -> Option<LinkId> {
+        self.proofs.link_to(self.standing.leader?, true)
+    }
+
+    /// The members that have this as their id or their name.
+    pub(super) fn named(&self, id: &ServerId) -> impl Iterator<Item = (RaftId, &NewMember)> {
+        self.ledger.members().filter(move |(_, member)| member.server_id == *id || member.name == id.as_str())
     }
 
     /// The current voters, ascending. During a joint configuration change, both the old and the new ones.
@@ -134,12 +143,11 @@ impl ActiveMember {
     /// The members, in the form that the leader's policy needs.
     pub(super) fn known(&self, view: &View) -> Vec<Known> {
         let (progress, log, own) = (self.engine.progress(), self.engine.view(), self.membership.raft_id);
-        let member = |(raft_id, member): (RaftId, &crate::wire::NewMember)| {
+        let member = |(raft_id, member): (RaftId, &NewMember)| {
             let is_own = raft_id == own;
             let linked = self.proofs.link_to(raft_id, true).is_some();
             let progress = progress.iter().find(|progress| progress.id == raft_id);
-            let alive = view.master(&member.server_id).is_some_and(|sight| sight.alive)
-                && !self.twins.is_doubled(&member.server_id);
+            let alive = view.is_alive(&member.server_id) && !self.twins.is_doubled(&member.server_id);
             Known {
                 raft_id,
                 server_id: member.server_id.clone(),

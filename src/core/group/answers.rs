@@ -1,8 +1,9 @@
 //! Answers to requests after their entry was committed, confirmed or refused.
 
+use std::time::Duration;
+
 use super::machine::Group;
-use super::pending::{Fate, PendingRequest};
-use super::requests::free;
+use super::pending::{Fate, PATIENCE, PendingRequest};
 use crate::core::ledger::{Applied, Refusal};
 use crate::core::links::Reply;
 use crate::time::Time;
@@ -45,18 +46,14 @@ impl Group {
                     self.give_back(&lease.name, index, now);
                 }
             }
-            (Body::Lease(request), _) => {
-                let lease = self.ledger().lease(&request.name).unwrap_or_else(|| free(&request.name));
-                self.answer_lease(reply, lease);
-            }
+            (Body::Lease(request), _) => self.answer_current_lease(reply, &request.name),
             (Body::LoanAction(action), _) => self.loan_done(reply, action, index),
             (Body::Members(action), Applied::Admitted(raft_id)) => {
-                if let (Some(active), MembersAction::Admit(admit)) = (&mut self.active, &**action) {
-                    active.versions.insert(*raft_id, admit.ledger);
-                }
-                if let Some(admission) = self.admission(*raft_id) {
-                    self.answer(reply, Body::Admission(Box::new(admission)));
-                }
+                let (Some(active), MembersAction::Admit(admit)) = (&mut self.active, &**action) else { return };
+                active.versions.insert(*raft_id, admit.ledger);
+                let (group_id, key) = (active.membership.group_id.clone(), active.membership.key.clone());
+                let members = self.members().into_iter().map(|(member, _)| member).collect();
+                self.answer(reply, Body::Admission(Box::new(Admission { group_id, raft_id: *raft_id, key, members })));
             }
             (Body::Members(action), _) => {
                 let word = if matches!(**action, MembersAction::Remove { .. }) { "REMOVE" } else { "MEMBERS" };
@@ -71,39 +68,28 @@ impl Group {
         self.answer(reply, Body::LeaseAnswer(Box::new(lease)));
     }
 
-    /// What a new member needs to know.
-    fn admission(&self, raft_id: RaftId) -> Option<Admission> {
-        let active = self.active.as_ref()?;
-        let (group_id, key) = (active.membership.group_id.clone(), active.membership.key.clone());
-        Some(Admission {
-            group_id,
-            raft_id,
-            key,
-            members: self.members().into_iter().map(|(member, _)| member).collect(),
-        })
+    /// Answers with a lease as it is now. One that the ledger lacks is free and has no claimed tick.
+    pub(super) fn answer_current_lease(&mut self, reply: Reply, name: &str) {
+        let free = || Lease { name: name.to_owned(), holder: None, fence: 0, ttl: Duration::ZERO, tick: 0 };
+        self.answer_lease(reply, self.ledger().lease(name).unwrap_or_else(free));
     }
 
     /// Refuses a request now, unless it can wait for the lease.
     pub(super) fn refused_or_waits(&mut self, pending: PendingRequest, refusal: &Refusal, now: Time) {
-        let waits = match (&pending.body, refusal) {
-            _ if pending.is_gone => false,
-            (Body::Lease(request), Refusal::Held(_)) => {
-                matches!(&request.action, LeaseAction::Acquire { wait, .. } if !wait.is_zero())
-            }
-            _ => false,
-        };
+        let may_wait = matches!(pending.lease(), Some((_, LeaseAction::Acquire { wait, .. })) if !wait.is_zero());
+        let waits = may_wait && !pending.is_gone && matches!(refusal, Refusal::Held(_));
         let leads = self.active.as_ref().is_some_and(|active| active.leads());
         // Until now the deadline included time to find a leader. Remove that part.
-        let until =
-            Time::from_micros(pending.until.as_micros().saturating_sub(crate::time::micros(super::pending::PATIENCE)));
+        let until = pending.until - PATIENCE;
         if waits && leads && until > now {
             return self.requests.await_lease(PendingRequest { until, ..pending });
         }
-        self.refused(pending, refusal);
+        let (code, detail) = self.explain(refusal);
+        self.refuse(&pending, code, &detail);
     }
 
-    pub(super) fn refused(&mut self, pending: PendingRequest, refusal: &Refusal) {
-        let (code, detail) = match refusal {
+    pub(super) fn explain(&self, refusal: &Refusal) -> (ErrorCode, String) {
+        match refusal {
             Refusal::Held(lease) => {
                 let lease = self.shown(lease.clone());
                 let holder = lease.holder.as_deref().unwrap_or("nobody");
@@ -124,26 +110,22 @@ impl Group {
             Refusal::Claimed { tick } => (ErrorCode::Claimed, format!("tick {tick} was claimed before")),
             Refusal::Full(why) => (ErrorCode::Busy, why.clone()),
             Refusal::Contradicts(why) => (ErrorCode::BadField, why.clone()),
-        };
-        self.refuse(&pending, code, &detail);
+        }
     }
 
     /// A majority has confirmed that this node led when the request came.
-    pub(super) fn confirmed(&mut self, mark: u64, _index: u64, now: Time) {
+    pub(super) fn confirmed(&mut self, mark: u64, now: Time) {
         let Some(pending) = self.requests.confirmed(mark) else { return };
         match &pending.body {
             Body::Settings(query) if query.name.is_none() || query.value.is_none() => {
                 self.show_settings(&pending, false)
             }
-            Body::LeaseQuestion { after, .. } => {
-                let after = after.clone();
-                self.show_leases(pending.reply, after.as_deref(), false);
-            }
+            Body::LeaseQuestion { after, .. } => self.show_leases(pending.reply, after.as_deref(), false),
             Body::Lease(request) => match &request.action {
-                LeaseAction::Renew { holder, fence } => {
-                    let (name, holder, fence) = (request.name.clone(), holder.clone(), *fence);
-                    self.renew(pending, &name, &holder, fence, now);
-                }
+                LeaseAction::Renew { holder, fence } => match self.renew(&request.name, holder, *fence, now) {
+                    Ok(lease) => self.answer_lease(pending.reply, lease),
+                    Err(refusal) => self.refused_or_waits(pending, &refusal, now),
+                },
                 _ => self.lead(pending, true, now),
             },
             // Judge the request again, with the current ledger.
@@ -151,14 +133,12 @@ impl Group {
         }
     }
 
-    fn renew(&mut self, pending: PendingRequest, name: &str, holder: &str, fence: u64, now: Time) {
-        let grant = self.grant(name, fence);
-        let Some(active) = &mut self.active else { return };
-        let lease = active.ledger.lease(name);
-        let held = lease.clone().filter(|lease| lease.fence == grant && lease.holder.as_deref() == Some(holder));
-        match held {
-            Some(lease) if active.clock.renewed(name, grant, now).is_ok() => self.answer_lease(pending.reply, lease),
-            _ => self.refused(pending, &Refusal::Over { lease }),
+    fn renew(&mut self, name: &str, holder: &str, fence: u64, now: Time) -> Result<Lease, Refusal> {
+        let (grant, lease) = (self.grant(name, fence), self.ledger().lease(name));
+        let mut renewed = || self.active.as_mut().is_some_and(|active| active.clock.renewed(name, grant, now).is_ok());
+        match lease {
+            Some(lease) if lease.fence == grant && lease.holder.as_deref() == Some(holder) && renewed() => Ok(lease),
+            lease => Err(Refusal::Over { lease }),
         }
     }
 

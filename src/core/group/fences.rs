@@ -70,12 +70,7 @@ pub(super) enum Claim {
 }
 
 impl ActiveMember {
-    /// Whether every known member supports `AHEAD` and `BACK`. A member that was never heard of does not count.
-    fn all_read_ahead(&self) -> bool {
-        self.older_member().is_none()
-    }
-
-    /// A member that does not support them.
+    /// A member that does not support `AHEAD` and `BACK`. One that was never heard of does not count.
     fn older_member(&self) -> Option<RaftId> {
         let own = self.membership.raft_id;
         self.ledger.members().map(|(raft_id, _)| raft_id).find(|id| *id != own && !self.reads_ahead(*id))
@@ -112,7 +107,7 @@ impl Group {
         let unix = self.wall.unix(now).map_or(0, micros);
         let Some(active) = &mut self.active else { return 0 };
         let before = active.ahead.max(active.ledger.ahead());
-        if before == 0 && !active.all_read_ahead() {
+        if before == 0 && active.older_member().is_some() {
             return 0;
         }
         // Entries that are proposed but not applied yet do not have a larger one.
@@ -143,7 +138,7 @@ impl Group {
             return Claim::Ahead(format!(
                 "TICK {tick} is {hours} hours ahead of the clock of `{}`, which leads and shows {}; nothing was claimed: set the clock that is \
                  wrong",
-                self.name,
+                self.own.name,
                 unix.as_secs()
             ));
         }
@@ -165,6 +160,6 @@ impl Group {
 
     /// Whether a wrong clock has claimed this tick, and all members support claiming an earlier one after it.
     fn may_go_back(&self, claimed: u64) -> bool {
-        self.wall.is_behind(claimed) && self.active.as_ref().is_some_and(|active| active.all_read_ahead())
+        self.wall.is_behind(claimed) && self.active.as_ref().is_some_and(|active| active.older_member().is_none())
     }
 }

@@ -15,15 +15,12 @@ use crate::wire::{Address, GroupId, GroupPresence, ServerId};
 /// A master, as seen by this node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Sight {
-    /// Its id.
     pub(crate) server_id: ServerId,
-    /// Its name.
     pub(crate) name: String,
     /// The address at which this node calls it.
     pub(crate) address: Address,
     /// The open link that this node dialled, if any.
     pub(crate) link: Option<LinkId>,
-    /// Whether it is ALIVE.
     pub(crate) alive: bool,
     /// The name of its group.
     pub(crate) group: String,
@@ -42,8 +39,6 @@ pub(crate) struct View {
     pub(crate) doubles: Vec<LinkId>,
     /// Configured peers that have not answered yet. They may be masters.
     pub(crate) unanswered: usize,
-    /// Configured peers without this node itself.
-    pub(crate) configured: usize,
     /// Waiting jobs and workers of this node.
     pub(crate) own_load: (u64, u64),
 }
@@ -66,13 +61,9 @@ pub(super) enum Verdict {
     /// Wait, for this reason.
     Wait(String),
     /// Found a group. These masters have agreed, and become voters as soon as they have joined.
-    Found {
-        /// Their ids.
-        with: Vec<ServerId>,
-    },
+    Found { with: Vec<ServerId> },
     /// Ask to join a group.
     Join {
-        /// The group.
         group_id: GroupId,
         /// The link for the request, to the leader if possible.
         link: LinkId,
@@ -231,7 +222,7 @@ mod tests {
 
     #[test]
     fn peers_that_do_not_answer_are_waited_for_and_not_for_ever() {
-        let view = View { unanswered: 1, configured: 1, ..View::default() };
+        let view = View { unanswered: 1, ..View::default() };
         assert!(matches!(search(1, None).verdict(&view, None, Time::ZERO), Verdict::Wait(_)));
         assert!(matches!(search(1, None).verdict(&view, None, Time::ZERO + TIMEOUT), Verdict::Found { .. }));
     }
@@ -239,43 +230,27 @@ mod tests {
     #[test]
     fn the_smallest_founds_once_all_that_it_sees_let_it() {
         let later = Time::ZERO + TIMEOUT;
-        let reluctant = View {
-            masters: vec![sight(2, lets(1, 2)), sight(3, lets(2, 2))],
-            unanswered: 0,
-            configured: 2,
-            ..View::default()
-        };
+        let reluctant =
+            View { masters: vec![sight(2, lets(1, 2)), sight(3, lets(2, 2))], unanswered: 0, ..View::default() };
         assert!(matches!(search(1, None).verdict(&reluctant, None, later), Verdict::Wait(_)));
-        let willing = View {
-            masters: vec![sight(2, lets(1, 3)), sight(3, lets(1, 3))],
-            unanswered: 0,
-            configured: 2,
-            ..View::default()
-        };
+        let willing =
+            View { masters: vec![sight(2, lets(1, 3)), sight(3, lets(1, 3))], unanswered: 0, ..View::default() };
         assert_eq!(search(1, None).verdict(&willing, None, Time::ZERO), Verdict::Found { with: vec![id(2), id(3)] });
         // A master with a larger id never founds a group while it sees a smaller one, however long it waits.
-        let small = View { masters: vec![sight(1, lets(2, 2))], unanswered: 0, configured: 1, ..View::default() };
+        let small = View { masters: vec![sight(1, lets(2, 2))], unanswered: 0, ..View::default() };
         assert!(matches!(search(2, None).verdict(&small, None, later), Verdict::Wait(_)));
     }
 
     #[test]
     fn with_expect_it_waits_for_as_many_that_see_as_many() {
         let later = Time::ZERO + TIMEOUT * 100;
-        let two = View { masters: vec![sight(2, lets(1, 2))], unanswered: 0, configured: 1, ..View::default() };
+        let two = View { masters: vec![sight(2, lets(1, 2))], unanswered: 0, ..View::default() };
         assert!(matches!(search(1, Some(3)).verdict(&two, None, later), Verdict::Wait(why) if why.contains("sees 2")));
-        let blind = View {
-            masters: vec![sight(2, lets(1, 2)), sight(3, lets(1, 3))],
-            unanswered: 0,
-            configured: 2,
-            ..View::default()
-        };
+        let blind =
+            View { masters: vec![sight(2, lets(1, 2)), sight(3, lets(1, 3))], unanswered: 0, ..View::default() };
         assert!(matches!(search(1, Some(3)).verdict(&blind, None, later), Verdict::Wait(_)));
-        let three = View {
-            masters: vec![sight(2, lets(1, 3)), sight(3, lets(1, 3))],
-            unanswered: 1,
-            configured: 3,
-            ..View::default()
-        };
+        let three =
+            View { masters: vec![sight(2, lets(1, 3)), sight(3, lets(1, 3))], unanswered: 1, ..View::default() };
         assert!(matches!(search(1, Some(3)).verdict(&three, None, Time::ZERO), Verdict::Found { .. }));
     }
 
@@ -284,7 +259,7 @@ mod tests {
         let group = "00000000-aaaa";
         let masters =
             vec![sight(1, of_group(group, Some(2))), sight(2, of_group(group, Some(2))), sight(3, lets(1, 1))];
-        let view = View { masters, unanswered: 5, configured: 8, ..View::default() };
+        let view = View { masters, unanswered: 5, ..View::default() };
         let Verdict::Join { group_id, link, others } = search(4, None).verdict(&view, None, Time::ZERO) else {
             panic!()
         };
@@ -301,7 +276,7 @@ mod tests {
             sight(2, of_group("00000000-bbbb", None)),
             sight(3, of_group("00000000-bbbb", None)),
         ];
-        let view = View { masters, unanswered: 0, configured: 3, ..View::default() };
+        let view = View { masters, unanswered: 0, ..View::default() };
         let Verdict::Join { group_id, others, .. } = search(4, None).verdict(&view, None, Time::ZERO) else { panic!() };
         assert_eq!(group_id.as_str(), "00000000-bbbb");
         assert_eq!(others, vec![GroupId::new("00000000-aaaa").unwrap()]);
@@ -311,7 +286,7 @@ mod tests {
     fn masters_of_another_group_name_are_nobody() {
         let mut other = sight(1, of_group("00000000-aaaa", None));
         other.group = "lab".to_owned();
-        let view = View { masters: vec![other], unanswered: 0, configured: 1, ..View::default() };
+        let view = View { masters: vec![other], unanswered: 0, ..View::default() };
         assert_eq!(search(2, None).verdict(&view, None, Time::ZERO), Verdict::Found { with: vec![] });
     }
 
@@ -331,7 +306,7 @@ mod tests {
                 }
                 for nth in [looker, other] {
                     let masters = (0..3).filter_map(|peer| Some(sight(peer, seen[nth][peer].clone()?))).collect();
-                    let view = View { masters, unanswered: 0, configured: 2, ..View::default() };
+                    let view = View { masters, unanswered: 0, ..View::default() };
                     if said[nth].group_id.is_none() {
                         let verdict = searches[nth].verdict(&view, None, Time::ZERO + TIMEOUT);
                         said[nth] = searches[nth].presence(&view, false);

@@ -63,13 +63,13 @@ impl Group {
                 Ok(Command::End { loan_id: loan_id.clone(), reason: reason.clone() })
             }
             LoanAction::Adopt { master, workers } => {
-                let gone = |owner: &ServerId| *owner != self.own_id && !self.view.is_alive(owner);
+                let gone = |owner: &ServerId| *owner != self.own.server_id && !self.view.is_alive(owner);
                 let workers: Vec<&Orphan> = workers.iter().filter(|orphan| gone(&orphan.owner)).collect();
                 if workers.is_empty() {
                     let detail = "WORKERS: the leader sees their owners ALIVE, so they are not orphans";
                     return Err((ErrorCode::WrongState, detail.to_owned()));
                 }
-                Ok(Command::Adopt { workers: spread(&workers, master, self.ledger(), &self.view, &self.own_id) })
+                Ok(Command::Adopt { workers: spread(&workers, master, self.ledger(), &self.view, &self.own.server_id) })
             }
             LoanAction::Renew { .. } | LoanAction::Recall { .. } => {
                 Err((ErrorCode::BadField, "ACTION: expected RECORD or ADOPT in a request to the group".to_owned()))
@@ -109,22 +109,15 @@ fn spread(orphans: &[&Orphan], host: &ServerId, ledger: &Ledger, view: &View, ow
     let mut adoptions = Vec::new();
     for orphan in orphans {
         // Among equals, the smallest id wins.
-        let mut best: Option<usize> = None;
-        for (nth, (pending, workers, id)) in masters.iter().enumerate() {
-            let more = |(other_pending, other_workers): (u64, u64)| {
-                (u128::from(*pending) + 1) * (u128::from(other_workers) + 1)
-                    > (u128::from(other_pending) + 1) * (u128::from(*workers) + 1)
-            };
-            if **id != orphan.owner && best.is_none_or(|best| more((masters[best].0, masters[best].1))) {
-                best = Some(nth);
-            }
-        }
-        let Some(best) = best else { continue };
-        masters[best].1 += 1;
+        let candidates = masters.iter_mut().filter(|(.., id)| **id != orphan.owner);
+        let product = |pending: u64, workers: u64| (u128::from(pending) + 1) * (u128::from(workers) + 1);
+        let best = candidates.reduce(|best, it| if product(it.0, best.1) > product(best.0, it.1) { it } else { best });
+        let Some((_, workers, owner)) = best else { continue };
+        *workers += 1;
         adoptions.push(Adoption {
             worker: orphan.worker.clone(),
             from: orphan.owner.clone(),
-            owner: masters[best].2.clone(),
+            owner: (*owner).clone(),
             generation: ledger.adoption(&orphan.worker).map_or(0, |it| it.generation) + 1,
         });
     }

@@ -34,10 +34,7 @@ pub(in crate::core) struct Group {
     pub(super) settings: AgreementConfig,
     pub(super) timeout: Duration,
     pub(super) forget: Duration,
-    pub(super) own_id: ServerId,
-    pub(super) name: String,
-    pub(super) address: Address,
-    pub(super) group: String,
+    pub(super) own: LocalNode,
     pub(super) state_id: GroupId,
     pub(super) entropy: Entropy,
     /// A random id of this process. It tells this process from others that use the same server id.
@@ -68,7 +65,7 @@ pub(in crate::core) struct Group {
     pub(super) watched: BTreeSet<Address>,
     pub(super) wall: WallClock,
     /// A snapshot is taken after this many entries.
-    pub(super) snapshot_every: u64,
+    pub(in crate::core) snapshot_every: u64,
     pub(super) out: Outbox<Notice>,
 }
 
@@ -90,22 +87,17 @@ impl Group {
         own: LocalNode,
         (timeout, forget): (Duration, Duration),
         stored: StoredGroup,
-        entropy: Entropy,
+        mut entropy: Entropy,
         seed: u64,
         now: Time,
     ) -> Result<Group, String> {
-        let LocalNode { server_id, name, address, group } = own;
-        let mut entropy = entropy;
         let run = entropy.challenge();
-        let search = Search::new(server_id.clone(), group.clone(), settings.expect, timeout, now);
+        let search = Search::new(own.server_id.clone(), own.group.clone(), settings.expect, timeout, now);
         let mut new = Group {
             settings,
             timeout,
             forget,
-            own_id: server_id,
-            name,
-            address,
-            group,
+            own,
             state_id: stored.state_id.clone(),
             entropy,
             run,
@@ -147,11 +139,11 @@ impl Group {
         let text = format!(
             "group {}: `{}`, member {} at term {}; {} entries after the snapshot at index {}",
             membership.group_id.short(),
-            self.group,
+            self.own.group,
             membership.raft_id,
             stored.term,
             stored.entries.len(),
-            stored.snapshot.as_ref().map_or(0, |(head, _)| head.index),
+            stored.snapshot_index(),
         );
         self.out.log(LogLevel::Info, text);
         self.active = Some(Box::new(ActiveMember::new(membership, engine, ledger, now)));
@@ -239,9 +231,7 @@ impl Group {
                 active.engine.unreachable(raft_id);
             }
         }
-        if self.asked.is_some_and(|(asked, _)| asked == link) {
-            self.asked = None;
-        }
+        self.asked.take_if(|(asked, _)| *asked == link);
         let Closed { unanswered, abandoned } = self.requests.closed(link);
         for pending in unanswered {
             self.lost_leader(pending, now);
@@ -256,7 +246,7 @@ impl Group {
     /// Checks the peers: searches for a group, or if there is one, proves its membership and manages the voters.
     pub(in crate::core) fn look(&mut self, view: View, address: Address, now: Time) {
         self.look_at = now + LOOK;
-        (self.view, self.address) = (view, address);
+        (self.view, self.own.address) = (view, address);
         match &self.active {
             Some(_) => self.look_at_members(now),
             None => self.search(now),
@@ -271,7 +261,7 @@ impl Group {
             Some(active) => GroupPresence {
                 group_id: Some(active.membership.group_id.clone()),
                 term: active.standing.term,
-                leader: active.standing.leader.and_then(|id| active.ledger.member(id)).map(|it| it.server_id.clone()),
+                leader: active.standing.leader.and_then(|id| Some(active.ledger.member(id)?.server_id.clone())),
                 founder: None,
                 sees: active.ledger.members().count() as u64,
             },
@@ -288,7 +278,7 @@ impl Group {
 
     /// Asks the node to keep calling a member.
     pub(super) fn watch(&mut self, address: Address) {
-        if !address.is_wildcard() && address != self.address && self.watched.insert(address.clone()) {
+        if !address.is_wildcard() && address != self.own.address && self.watched.insert(address.clone()) {
             self.out.notice(Notice::Watch(address));
         }
     }
@@ -302,21 +292,32 @@ impl Group {
         reply: Option<Reply>,
         now: Time,
     ) {
-        let Some(active) = &mut self.active else {
-            if let Some(reply) = reply {
-                let error = ErrorAnswer::new("HELLO", ErrorCode::NoGroup, "this node has no group yet");
-                self.out.error(reply, error);
-            }
-            return;
-        };
-        let me = Me { own: &active.membership, server_id: &self.own_id, run: &self.run };
-        let said = match proof {
-            Proof::Challenge { raft_id, server_id, .. } => {
-                let refuses = if active.was_removed(*raft_id) {
-                    Some(Refuses::Gone)
-                } else {
-                    active.twins.is_doubled(server_id).then_some(Refuses::Twins)
+        match (self.next_proof(link, proof, now), reply) {
+            (Ok(Some(said)), Some(reply)) => self.out.answer(reply, Body::Proof(Box::new(said))),
+            (Ok(Some(said)), None) => self.out.send(link, Message { id, body: Body::Proof(Box::new(said)) }),
+            (Err(failed), Some(reply)) => {
+                let (code, detail) = match failed {
+                    Failed::NoGroup => (ErrorCode::NoGroup, "this node has no group yet"),
+                    Failed::OtherGroup(_) => (ErrorCode::NotAMember, "this node is in another group"),
+                    Failed::Wrong => (ErrorCode::NotAMember, "the proof does not fit the key of this group"),
+                    Failed::Twins => (ErrorCode::NotAMember, "the id of this node is at two addresses at once"),
+                    Failed::Busy => (ErrorCode::Busy, "too many nodes are being authenticated at the moment"),
                 };
+                self.out.error(reply, ErrorAnswer::new("HELLO", code, detail));
+            }
+            (Ok(None), _) | (Err(_), None) => {}
+        }
+        self.carry_out(now);
+    }
+
+    /// Checks one message of a proof, and returns the next one if the other end needs it.
+    fn next_proof(&mut self, link: LinkId, proof: &Proof, now: Time) -> Result<Option<Proof>, Failed> {
+        let active = self.active.as_mut().ok_or(Failed::NoGroup)?;
+        let me = Me { own: &active.membership, server_id: &self.own.server_id, run: &self.run };
+        match proof {
+            Proof::Challenge { raft_id, server_id, .. } => {
+                let gone = active.was_removed(*raft_id).then_some(Refuses::Gone);
+                let refuses = gone.or(active.twins.is_doubled(server_id).then_some(Refuses::Twins));
                 active.proofs.challenged(link, proof, refuses, me, &mut self.entropy, now).map(Some)
             }
             // A removed member proves an old identity. It must not get a valid response.
@@ -325,63 +326,31 @@ impl Group {
             {
                 Err(Failed::Wrong)
             }
-            Proof::Counter { server_id, run, .. } => match active.proofs.countered(link, proof, me) {
-                Ok(Countered::Member(response)) if *server_id == self.own_id => {
-                    let is_copy = *run != self.run;
-                    self.found_double(link, is_copy, now);
-                    Ok(is_copy.then_some(response))
-                }
-                Ok(Countered::Member(response)) => {
+            Proof::Counter { server_id, run, .. } => match active.proofs.countered(link, proof, me)? {
+                Countered::Member(response) if *server_id != self.own.server_id => {
                     active.has_proved(link, now);
                     Ok(Some(response))
                 }
-                Ok(Countered::Gone) => {
+                Countered::Member(_) if *run == self.run => {
+                    self.out.notice(Notice::Itself(link));
+                    Ok(None)
+                }
+                // The other end is a copy of this node, or knows of one.
+                Countered::Member(response) | Countered::Twins(response) => {
+                    self.twin_detected(server_id, now);
+                    Ok(Some(response))
+                }
+                Countered::Gone => {
                     active.refused = true;
                     Ok(None)
                 }
-                Ok(Countered::Twins(response)) => {
-                    let by = server_id.clone();
-                    self.twin_detected(by, now);
-                    Ok(Some(response))
-                }
-                Err(failed) => Err(failed),
             },
-            Proof::Response { proof } => match active.proofs.responded(link, proof, me) {
-                Ok(responded) => match self.has_proved(responded, now) {
-                    true => {
-                        if let Some(active) = &mut self.active {
-                            active.has_proved(link, now);
-                        }
-                        Ok(Some(Proof::Proved))
-                    }
-                    false => Err(Failed::Twins),
-                },
-                Err(failed) => Err(failed),
-            },
+            Proof::Response { proof } => {
+                let responded = active.proofs.responded(link, proof, me)?;
+                if self.has_proved(link, responded, now) { Ok(Some(Proof::Proved)) } else { Err(Failed::Twins) }
+            }
             Proof::Proved => Ok(None),
-        };
-        match (said, reply) {
-            (Ok(Some(said)), Some(reply)) => {
-                self.out.answer(reply, Body::Proof(Box::new(said)));
-            }
-            (Ok(Some(said)), None) => {
-                let message = Message { id, body: Body::Proof(Box::new(said)) };
-                self.out.send(link, message);
-            }
-            (Err(failed), Some(reply)) => {
-                let detail = match failed {
-                    Failed::OtherGroup(_) => "this node is in another group".to_owned(),
-                    Failed::Wrong => "the proof does not fit the key of this group".to_owned(),
-                    Failed::Twins => "the id of this node is at two addresses at once".to_owned(),
-                    Failed::Busy => "too many nodes are being authenticated at the moment".to_owned(),
-                };
-                let code = if failed == Failed::Busy { ErrorCode::Busy } else { ErrorCode::NotAMember };
-                let error = ErrorAnswer::new("HELLO", code, detail);
-                self.out.error(reply, error);
-            }
-            (Ok(None), _) | (Err(_), None) => {}
         }
-        self.carry_out(now);
     }
 
     /// A member does not accept messages of this node on this link, because this node was removed or has a new member
@@ -405,11 +374,8 @@ impl Group {
             return false;
         }
         active.heard.insert(from, now);
-        if active.twin_until.is_some() {
-            // Two processes use this node's id, so this node takes no part in elections.
-            return true;
-        }
-        if active.would_lower_fences(&peer_message) {
+        // While two processes use this node's id, it takes no part in elections.
+        if active.twin_until.is_some() || active.would_lower_fences(&peer_message) {
             return true;
         }
         if let Err(refused) = active.engine.step(peer_message, now) {
@@ -437,7 +403,7 @@ impl Group {
                 }
                 election::Action::Apply(entry) => self.apply(&entry, now),
                 election::Action::Install { head, text } => self.install(&head, &text, now),
-                election::Action::Read { mark, index } => self.confirmed(mark, index, now),
+                election::Action::Read { mark, .. } => self.confirmed(mark, now),
                 election::Action::ReadLost { mark } => {
                     if let Some(pending) = self.requests.confirmed(mark) {
                         self.dispatch(pending, now);
@@ -486,11 +452,12 @@ impl Group {
     /// Reacts to an applied entry, whoever requested it.
     fn entry_applied(&mut self, applied: &Applied, now: Time) {
         let Some(active) = &mut self.active else { return };
-        let leads = active.leads();
         match applied {
-            Applied::Freed { name, .. } if leads => {
+            Applied::Freed { name, .. } if active.leads() => {
                 self.requests.freed(name);
-                self.next_for_lease(name, now);
+                if let Some(pending) = self.requests.next_for_lease(name) {
+                    self.dispatch(pending, now);
+                }
             }
             Applied::Changed { name } => {
                 if let Some(name) = SettingName::parse(name) {
@@ -510,10 +477,7 @@ impl Group {
                 self.out.event(EventKind::MemberRemoved, None, format!("member {} is removed", gone.join(", ")));
                 self.look_soon(now);
             }
-            Applied::Adopted(adopted) => {
-                let adopted = adopted.clone();
-                self.out.notice(Notice::Adopted(adopted));
-            }
+            Applied::Adopted(adopted) => self.out.notice(Notice::Adopted(adopted.clone())),
             Applied::Granted(_) | Applied::Freed { .. } | Applied::Done | Applied::Refused(_) => {}
         }
     }
@@ -554,10 +518,7 @@ impl Group {
         let old = std::mem::replace(&mut active.standing, standing);
         let led = old.role == GroupRole::Leader;
         let leads = active.leads();
-        active.leaderless = match standing.leader {
-            Some(_) => None,
-            None => active.leaderless.or(Some(now)),
-        };
+        active.leaderless = standing.leader.is_none().then(|| active.leaderless.unwrap_or(now));
         if leads && !led {
             active.clock.lead(&active.ledger, now);
             active.policy.begin();
@@ -571,9 +532,7 @@ impl Group {
         }
         if standing.leader.is_some() && (old.leader != standing.leader || old.term != standing.term) {
             self.report_leader(standing);
-            for pending in self.requests.take_held() {
-                self.dispatch(pending, now);
-            }
+            self.dispatch_held(now);
             self.answer_transfer(standing.leader);
             self.look_soon(now);
         }
@@ -585,11 +544,7 @@ impl Group {
         let Some(leader) = standing.leader else { return };
         let (voters, members) = (active.voters().len(), active.ledger.members().count());
         let spare = voters.saturating_sub(1) / 2;
-        let who = match active.ledger.member(leader) {
-            _ if leader == active.membership.raft_id => "this node".to_owned(),
-            Some(member) => format!("{} at {}", member.name, member.address),
-            None => format!("member {leader}"),
-        };
+        let who = if leader == active.membership.raft_id { "this node".to_owned() } else { self.called(leader) };
         let server_id = active.ledger.member(leader).map(|member| member.server_id.clone());
         let detail = match voters {
             // A new member knows its leader before it has the ledger.
@@ -621,7 +576,7 @@ impl Group {
         let there = voters - missing.len().min(voters);
         let who: Vec<String> = missing.iter().map(|id| self.called(*id)).collect();
         let two = if voters == 2 { "; two cannot decide alone: either may be the one that is cut off" } else { "" };
-        let here = if self.address.is_wildcard() { String::new() } else { format!(" --to {}", self.address) };
+        let here = if self.own.address.is_wildcard() { String::new() } else { format!(" --to {}", self.own.address) };
         format!(
             "{} of {voters} voters are missing ({}), and {needed} are needed: {} more{two}. Start them again, and the group goes \
              on. If they never come back: `node recover{here}` lets this node go on without them, with its settings, leases and \
@@ -630,11 +585,6 @@ impl Group {
             who.join(", "),
             needed.saturating_sub(there),
         )
-    }
-
-    /// The timeout for silent peers, for messages.
-    pub(super) fn timeout_text(&self) -> String {
-        format!("{} s", Seconds(self.timeout))
     }
 }
 

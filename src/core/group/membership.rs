@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Notice;
 use super::founding::{Search, Verdict};
-use super::machine::Group;
+use super::machine::{Group, LocalNode};
 use crate::core::ledger::Ledger;
 use crate::core::{GroupWrite, LinkId, LogLevel, Membership, StoredGroup, election};
 use crate::time::Time;
@@ -41,56 +41,40 @@ impl Group {
                     let text = format!(
                         "there are {} groups named `{}`; this node joins {}, the one with the most members",
                         others.len() + 1,
-                        self.group,
+                        self.own.group,
                         group_id.short()
                     );
                     self.out.log(LogLevel::Warn, text);
                 }
                 self.waits_for = format!("asks to join group {}", group_id.short());
                 self.asked = Some((link, now + ASK_AGAIN));
-                let admit = Admit {
-                    server_id: self.own_id.clone(),
-                    name: self.name.clone(),
-                    address: self.address.clone(),
-                    group: self.group.clone(),
-                    state_id: self.state_id.clone(),
-                    ledger: LEDGER_VERSION,
-                };
+                let LocalNode { server_id, name, address, group } = self.own.clone();
+                let state_id = self.state_id.clone();
+                let admit = Admit { server_id, name, address, group, state_id, ledger: LEDGER_VERSION };
                 let body = Body::Members(Box::new(MembersAction::Admit(Box::new(admit))));
-                let message = Message { id: RequestId::new(ADMIT_ID), body };
-                self.out.send(link, message);
+                self.out.send(link, Message { id: RequestId::new(ADMIT_ID), body });
             }
-        }
-    }
-
-    fn new_member(&self) -> NewMember {
-        NewMember {
-            server_id: self.own_id.clone(),
-            state_id: self.state_id.clone(),
-            name: self.name.clone(),
-            address: self.address.clone(),
         }
     }
 
     /// Founds a group with this node as its only voter.
     fn found(&mut self, with: Vec<ServerId>, now: Time) {
         let Some(group_id) = GroupId::new(self.entropy.uuid()) else { return };
-        let command =
-            Command::Found { group_id: group_id.clone(), group: self.group.clone(), member: self.new_member() };
-        let mut ledger = Ledger::default();
-        let what = LedgerItem::Command(Box::new(command));
-        ledger.apply(&LedgerEntry { index: 1, term: 1, what });
-        let membership = Membership { group_id: group_id.clone(), raft_id: RaftId(1), key: self.entropy.key() };
-        self.begin(membership, &ledger, 1, now);
+        let LocalNode { server_id, name, address, group } = self.own.clone();
+        let member = NewMember { server_id, state_id: self.state_id.clone(), name, address };
+        let command = Command::Found { group_id: group_id.clone(), group, member };
+        self.begin(&group_id, RaftId(1), Ledger::default(), command, 1, now);
         if let Some(active) = &mut self.active {
             active.policy.founders = with.into_iter().collect();
         }
-        let detail = format!("this node has founded group {} `{}`", group_id.short(), self.group);
+        let detail = format!("this node has founded group {} `{}`", group_id.short(), self.own.group);
         self.out.event(EventKind::GroupJoined, None, detail);
     }
 
-    /// Starts a group with this ledger and this node as its only voter.
-    fn begin(&mut self, membership: Membership, ledger: &Ledger, term: u64, now: Time) {
+    /// Starts a group with this node as its only voter. Its ledger is this one after `command`.
+    fn begin(&mut self, id: &GroupId, raft_id: RaftId, mut ledger: Ledger, command: Command, term: u64, now: Time) {
+        ledger.apply(&LedgerEntry { index: ledger.index() + 1, term, what: LedgerItem::Command(Box::new(command)) });
+        let membership = Membership { group_id: id.clone(), raft_id, key: self.entropy.key() };
         let at = (ledger.index(), term);
         let stored = election::founding(self.state_id.clone(), membership, at, ledger.text());
         // A single write, so that a crash cannot leave a member without voters or ledger.
@@ -122,7 +106,8 @@ impl Group {
         for member in members {
             self.watch(member.address);
         }
-        let detail = format!("group {} `{}` has admitted this node as member {raft_id}", group_id.short(), self.group);
+        let detail =
+            format!("group {} `{}` has admitted this node as member {raft_id}", group_id.short(), self.own.group);
         self.out.event(EventKind::GroupJoined, None, detail);
         self.carry_out(now);
     }
@@ -141,14 +126,13 @@ impl Group {
         let Some(active) = self.active.take() else { return };
         self.writing.clear();
         let group_id = active.membership.group_id.clone();
-        if std::mem::take(&mut self.leaving) {
-            self.stays_out = true;
-        }
+        self.stays_out |= std::mem::take(&mut self.leaving);
         if let Some(state_id) = GroupId::new(self.entropy.uuid()) {
             self.state_id = state_id;
         }
         self.write(GroupWrite::Belong { state_id: self.state_id.clone(), membership: None });
-        self.search = Search::new(self.own_id.clone(), self.group.clone(), self.settings.expect, self.timeout, now);
+        self.search =
+            Search::new(self.own.server_id.clone(), self.own.group.clone(), self.settings.expect, self.timeout, now);
         for address in std::mem::take(&mut self.watched) {
             self.out.notice(Notice::Unwatch(address));
         }
@@ -158,11 +142,8 @@ impl Group {
         for pending in self.requests.drain() {
             self.refuse(&pending, ErrorCode::NoGroup, "this node has just left its group");
         }
-        self.out.event(
-            EventKind::GroupLeft,
-            None,
-            format!("this node has left group {} `{}`: {why}", group_id.short(), self.group),
-        );
+        let detail = format!("this node has left group {} `{}`: {why}", group_id.short(), self.own.group);
+        self.out.event(EventKind::GroupLeft, None, detail);
         self.waits_for = why.to_owned();
         self.look_soon(now);
     }
@@ -181,18 +162,11 @@ impl Group {
         let active = self.active.take()?;
         self.writing.clear();
         let group_id = GroupId::new(self.entropy.uuid())?;
-        let (mut ledger, term) = (active.ledger, active.standing.term + 1);
-        let command = Command::Recover { group_id: group_id.clone(), raft_id: active.membership.raft_id };
-        let what = LedgerItem::Command(Box::new(command));
-        ledger.apply(&LedgerEntry { index: ledger.index() + 1, term, what });
         let raft_id = active.membership.raft_id;
-        let membership = Membership { group_id: group_id.clone(), raft_id, key: self.entropy.key() };
-        self.begin(membership, &ledger, term, now);
-        self.out.event(
-            EventKind::GroupJoined,
-            None,
-            format!("this node continues alone as group {}", group_id.short()),
-        );
+        let command = Command::Recover { group_id: group_id.clone(), raft_id };
+        self.begin(&group_id, raft_id, active.ledger, command, active.standing.term + 1, now);
+        let detail = format!("this node continues alone as group {}", group_id.short());
+        self.out.event(EventKind::GroupJoined, None, detail);
         Some(group_id)
     }
 }

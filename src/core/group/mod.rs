@@ -84,13 +84,10 @@ pub struct GroupStanding {
 /// The state of a member, for invariant checks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct GroupView {
-    /// The group.
     pub(crate) group_id: GroupId,
     /// The number of this member in the group.
     pub(crate) raft_id: RaftId,
-    /// Its term.
     pub(crate) term: u64,
-    /// What it is.
     pub(crate) role: GroupRole,
     /// The leader, as far as known.
     pub(crate) leader: Option<RaftId>,
@@ -119,11 +116,7 @@ pub(super) enum Notice {
     LoansChanged,
     /// These workers have new owners.
     Adopted(Vec<Adoption>),
-    /// Apply a setting of the group. `None`: the group has none any more.
-    Setting {
-        /// The name of the setting.
-        name: SettingName,
-        /// The value, in jobs, milliseconds or thousandths of a CPU.
-        value: Option<u64>,
-    },
+    /// Apply a setting of the group. `None`: the group has none any more. The value is in jobs, milliseconds or
+    /// thousandths of a CPU.
+    Setting { name: SettingName, value: Option<u64> },
 }

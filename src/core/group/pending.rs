@@ -1,6 +1,7 @@
 //! Requests to the group that cannot be answered at once. Each has a deadline for its answer.
 
 use std::collections::BTreeMap;
+use std::ops::{RangeBounds, RangeInclusive};
 use std::time::Duration;
 
 use crate::core::LinkId;
@@ -37,9 +38,14 @@ pub(super) struct PendingRequest {
 }
 
 impl PendingRequest {
-    /// Whether it asks for a lease.
+    /// The name of the lease and the action, if it is about one lease.
+    pub(super) fn lease(&self) -> Option<(&str, &LeaseAction)> {
+        let Body::Lease(request) = &self.body else { return None };
+        Some((&request.name, &request.action))
+    }
+
     fn acquires(&self) -> bool {
-        matches!(&self.body, Body::Lease(request) if matches!(request.action, LeaseAction::Acquire { .. }))
+        matches!(self.lease(), Some((_, LeaseAction::Acquire { .. })))
     }
 }
 
@@ -53,11 +59,30 @@ pub(super) struct Closed {
     pub(super) abandoned: Vec<(LinkId, RequestId, PendingRequest)>,
 }
 
-/// A request whose log entry was proposed here.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Proposed {
-    term: u64,
-    pending: PendingRequest,
+/// What a request waits for, and what is known about it if its deadline passes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum WaitingFor {
+    /// A leader. Nothing was done.
+    Leader,
+    /// A lease that another holder has.
+    Lease,
+    /// The refusal of a tick that is years ahead. Nothing was done.
+    Tick,
+    /// A majority to commit the entry. It may still be committed.
+    Agreement { index: u64, term: u64 },
+    /// A majority to confirm that this node leads. Nothing was done.
+    Confirmation,
+    /// The leader's answer on this link. The request may have been executed.
+    Answer(LinkId),
+    /// This member to become leader.
+    Transfer(RaftId),
+}
+
+/// The number orders the requests that wait for the same thing, oldest first.
+type Key = (WaitingFor, u64);
+
+fn keys(first: WaitingFor, last: WaitingFor) -> RangeInclusive<Key> {
+    (first, 0)..=(last, u64::MAX)
 }
 
 /// What became of a proposed entry.
@@ -77,26 +102,12 @@ pub(in crate::core) fn is_forwarded(id: &RequestId) -> bool {
 /// All pending requests, by what they wait for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct PendingRequests {
-    /// Wait for a leader.
-    held: Vec<PendingRequest>,
-    /// Wait for their log entry to be committed, by its index.
-    proposed: BTreeMap<u64, Vec<Proposed>>,
-    /// Wait for the confirmation that this node still leads, by number.
-    reads: BTreeMap<u64, PendingRequest>,
-    /// Were forwarded and wait for the leader's answer, by number.
-    forwarded: BTreeMap<u64, (LinkId, PendingRequest)>,
-    /// Wait for a lease to become free.
-    leases: Vec<PendingRequest>,
-    /// Wait for their refusal, because they claim ticks that are years ahead.
-    delayed: Vec<PendingRequest>,
+    waiting: BTreeMap<Key, PendingRequest>,
     /// The last granted request of each lease that a member forwarded. Its sender may disappear before it gets the
     /// answer.
     granted: BTreeMap<String, (LinkId, Option<RequestId>, u64)>,
-    /// Waits for this member to become leader.
-    transfer: Option<(PendingRequest, RaftId)>,
+    /// The last number of a confirmation or a forwarded request. Never reused, because answers may be late.
     next: u64,
-    /// The number of requests in `proposed`.
-    proposals: usize,
     /// No deadline is earlier than this. It is recomputed only when it has passed, because it is read at every input.
     earliest: Option<Time>,
 }
@@ -104,101 +115,111 @@ pub(super) struct PendingRequests {
 impl PendingRequests {
     /// The number of pending requests.
     pub(super) fn len(&self) -> usize {
-        self.held.len()
-            + self.proposals
-            + self.reads.len()
-            + self.forwarded.len()
-            + self.leases.len()
-            + self.delayed.len()
-            + usize::from(self.transfer.is_some())
+        self.waiting.len()
+    }
+
+    fn insert(&mut self, key: Key, pending: PendingRequest) {
+        self.earliest = Some(self.earliest.map_or(pending.until, |earliest| earliest.min(pending.until)));
+        self.waiting.insert(key, pending);
+    }
+
+    /// Lets a request wait behind the others that wait for the same thing.
+    fn push(&mut self, what: WaitingFor, pending: PendingRequest) {
+        let number = self.waiting.range(keys(what, what)).next_back().map_or(0, |((_, last), _)| last + 1);
+        self.insert((what, number), pending);
+    }
+
+    fn take_if(
+        &mut self,
+        range: impl RangeBounds<Key>,
+        wanted: impl Fn(WaitingFor, &PendingRequest) -> bool,
+    ) -> impl Iterator<Item = (Key, PendingRequest)> {
+        let found = self.waiting.range(range).filter(|((what, _), pending)| wanted(*what, pending));
+        let found: Vec<Key> = found.map(|(key, _)| *key).collect();
+        found.into_iter().filter_map(|key| self.waiting.remove_entry(&key))
+    }
+
+    fn take_all(&mut self, what: WaitingFor) -> Vec<PendingRequest> {
+        self.take_if(keys(what, what), |_, _| true).map(|(_, pending)| pending).collect()
+    }
+
+    fn take_first(&mut self, what: WaitingFor, wanted: impl Fn(&PendingRequest) -> bool) -> Option<PendingRequest> {
+        let (&key, _) = self.waiting.range(keys(what, what)).find(|(_, pending)| wanted(pending))?;
+        self.waiting.remove(&key)
+    }
+
+    /// A proposal cannot be withdrawn, so its request stays although the sender is gone.
+    fn mark_proposals(&mut self, is_gone: impl Fn(&PendingRequest) -> bool) {
+        for ((what, _), pending) in &mut self.waiting {
+            pending.is_gone |= matches!(what, WaitingFor::Agreement { .. }) && is_gone(pending);
+        }
     }
 
     /// Lets a request wait for a leader.
     pub(super) fn hold(&mut self, pending: PendingRequest) {
-        self.expect(&pending);
-        self.held.push(pending);
+        self.push(WaitingFor::Leader, pending);
     }
 
     /// Takes the requests that wait for a leader.
     pub(super) fn take_held(&mut self) -> Vec<PendingRequest> {
-        std::mem::take(&mut self.held)
+        self.take_all(WaitingFor::Leader)
     }
 
     /// Lets a request wait until the entry of this index and term is committed.
     pub(super) fn propose(&mut self, index: u64, term: u64, pending: PendingRequest) {
-        self.expect(&pending);
-        self.proposals += 1;
-        self.proposed.entry(index).or_default().push(Proposed { term, pending });
+        self.push(WaitingFor::Agreement { index, term }, pending);
     }
 
     /// The entry of this index and term was committed. Returns the requests that waited for this index.
     pub(super) fn agreed(&mut self, index: u64, term: u64) -> Vec<Fate> {
-        let mut fates = Vec::new();
         // If a snapshot skips an index, the requests that wait for it run into their deadline. They may have been
         // executed.
-        for proposed in self.proposed.remove(&index).unwrap_or_default() {
-            self.proposals -= 1;
-            let same = proposed.term == term;
-            fates.push(if same { Fate::Agreed(proposed.pending) } else { Fate::Displaced(proposed.pending) });
-        }
-        fates
+        let entry = |term| WaitingFor::Agreement { index, term };
+        self.take_if(keys(entry(0), entry(u64::MAX)), |_, _| true)
+            .map(
+                |((what, _), pending)| {
+                    if what == entry(term) { Fate::Agreed(pending) } else { Fate::Displaced(pending) }
+                },
+            )
+            .collect()
     }
 
     /// Lets a request wait for a confirmation. Returns the number of the confirmation.
     pub(super) fn read(&mut self, pending: PendingRequest) -> u64 {
-        self.expect(&pending);
         self.next += 1;
-        self.reads.insert(self.next, pending);
+        self.insert((WaitingFor::Confirmation, self.next), pending);
         self.next
     }
 
     /// Takes the request that waited for this confirmation.
     pub(super) fn confirmed(&mut self, mark: u64) -> Option<PendingRequest> {
-        self.reads.remove(&mark)
+        self.waiting.remove(&(WaitingFor::Confirmation, mark))
     }
 
     /// Lets a request wait for the leader's answer on this link. Returns the `ID` to forward it with.
     pub(super) fn forward(&mut self, link: LinkId, pending: PendingRequest) -> Option<RequestId> {
-        self.expect(&pending);
         self.next += 1;
-        self.forwarded.insert(self.next, (link, pending));
+        self.insert((WaitingFor::Answer(link), self.next), pending);
         RequestId::new(format!("{FORWARDED}{}", self.next))
     }
 
     /// Takes the request that the leader has answered on this link.
     pub(super) fn answered(&mut self, link: LinkId, id: &RequestId) -> Option<PendingRequest> {
         let number = id.as_str().strip_prefix(FORWARDED)?.parse().ok()?;
-        let (asked, _) = self.forwarded.get(&number)?;
-        if *asked != link {
-            return None;
-        }
-        self.forwarded.remove(&number).map(|(_, pending)| pending)
+        self.waiting.remove(&(WaitingFor::Answer(link), number))
     }
 
     /// Removes requests whose sender used this link, and returns those that were forwarded over it.
     pub(super) fn closed(&mut self, link: LinkId) -> Closed {
-        let lost: Vec<u64> =
-            (self.forwarded.iter()).filter(|(_, (over, _))| *over == link).map(|(nth, _)| *nth).collect();
-        let unanswered = lost.iter().filter_map(|nth| self.forwarded.remove(nth)).map(|(_, pending)| pending).collect();
-        let stays = |pending: &PendingRequest| pending.reply.link != link;
-        self.held.retain(stays);
-        self.leases.retain(stays);
-        self.reads.retain(|_, pending| stays(pending));
-        let gone: Vec<u64> =
-            (self.forwarded.iter()).filter(|(_, (_, pending))| !stays(pending)).map(|(nth, _)| *nth).collect();
-        let gone = gone.into_iter().filter_map(|nth| Some((nth, self.forwarded.remove(&nth)?)));
-        let abandoned = gone
-            .filter(|(_, (_, pending))| pending.acquires())
-            .filter_map(|(nth, (over, pending))| Some((over, RequestId::new(format!("{FORWARDED}{nth}"))?, pending)));
-        let abandoned = abandoned.collect();
-        self.delayed.retain(stays);
-        for proposed in self.proposed.values_mut().flatten().filter(|proposed| !stays(&proposed.pending)) {
-            proposed.pending.is_gone = true;
-        }
-        if self.transfer.as_ref().is_some_and(|(pending, _)| !stays(pending)) {
-            self.transfer = None;
-        }
-        Closed { unanswered, abandoned }
+        let unanswered = self.take_all(WaitingFor::Answer(link));
+        let is_gone = |pending: &PendingRequest| pending.reply.link == link;
+        self.mark_proposals(is_gone);
+        let gone = self.take_if(.., |what, pending| is_gone(pending) && !matches!(what, WaitingFor::Agreement { .. }));
+        let abandoned = gone.filter(|(_, pending)| pending.acquires()).filter_map(|((what, number), pending)| {
+            let WaitingFor::Answer(over) = what else { return None };
+            Some((over, RequestId::new(format!("{FORWARDED}{number}"))?, pending))
+        });
+        Closed { unanswered, abandoned: abandoned.collect() }
     }
 
     /// Cancels a lease request because a member says that its sender is gone. Returns the request if it still waited.
@@ -207,16 +228,9 @@ impl PendingRequests {
         let is_it = |pending: &PendingRequest| {
             pending.reply.link == link && pending.reply.id.as_ref() == Some(id) && pending.acquires()
         };
-        for proposed in self.proposed.values_mut().flatten().filter(|proposed| is_it(&proposed.pending)) {
-            proposed.pending.is_gone = true;
-        }
-        for waiting in [&mut self.leases, &mut self.held] {
-            if let Some(position) = waiting.iter().position(is_it) {
-                return Some(waiting.remove(position));
-            }
-        }
-        let mark = self.reads.iter().find(|(_, pending)| is_it(pending)).map(|(mark, _)| *mark)?;
-        self.reads.remove(&mark)
+        self.mark_proposals(is_it);
+        let not_proposed = [WaitingFor::Lease, WaitingFor::Leader, WaitingFor::Confirmation];
+        not_proposed.into_iter().find_map(|what| self.take_first(what, is_it))
     }
 
     /// Records the request and the entry of the last grant of a lease.
@@ -237,43 +251,41 @@ impl PendingRequests {
 
     /// Lets a request wait for a lease.
     pub(super) fn await_lease(&mut self, pending: PendingRequest) {
-        self.expect(&pending);
-        self.leases.push(pending);
+        self.push(WaitingFor::Lease, pending);
     }
 
     /// Takes the request that has waited longest for this lease.
     pub(super) fn next_for_lease(&mut self, name: &str) -> Option<PendingRequest> {
         let waits = |pending: &PendingRequest| matches!(&pending.body, Body::Lease(request) if request.name == name);
-        let position = self.leases.iter().position(waits)?;
-        Some(self.leases.remove(position))
+        self.take_first(WaitingFor::Lease, waits)
     }
 
     /// Takes all requests that wait for leases, because this node no longer leads.
     pub(super) fn take_lease_waiters(&mut self) -> Vec<PendingRequest> {
         self.granted.clear();
-        std::mem::take(&mut self.leases)
+        self.take_all(WaitingFor::Lease)
     }
 
     /// Delays a refusal. A client with a wrong clock would otherwise take the lease and claim the tick again in a fast
     /// loop.
     pub(super) fn delay(&mut self, pending: PendingRequest, now: Time) {
-        let pending = PendingRequest { until: now + REFUSED_AFTER, ..pending };
-        self.expect(&pending);
-        self.delayed.push(pending);
+        self.push(WaitingFor::Tick, PendingRequest { until: now + REFUSED_AFTER, ..pending });
     }
 
     /// Lets a request wait until this member leads. Only one transfer is possible at a time, so an earlier one is
     /// dispatched anew.
     pub(super) fn hold_transfer(&mut self, pending: PendingRequest, to: RaftId) {
-        self.expect(&pending);
-        if let Some((before, _)) = self.transfer.replace((pending, to)) {
-            self.held.push(before);
+        if let Some((before, _)) = self.take_transfer() {
+            self.hold(before);
         }
+        self.push(WaitingFor::Transfer(to), pending);
     }
 
     /// Takes the request that waits for a new leader.
     pub(super) fn take_transfer(&mut self) -> Option<(PendingRequest, RaftId)> {
-        self.transfer.take()
+        let (&key, _) = self.waiting.range((WaitingFor::Transfer(RaftId(0)), 0)..).next()?;
+        let WaitingFor::Transfer(to) = key.0 else { return None };
+        Some((self.waiting.remove(&key)?, to))
     }
 
     /// When [`PendingRequests::overdue`] is due, or earlier.
@@ -281,45 +293,14 @@ impl PendingRequests {
         self.earliest
     }
 
-    fn expect(&mut self, pending: &PendingRequest) {
-        self.earliest = Some(self.earliest.map_or(pending.until, |earliest| earliest.min(pending.until)));
-    }
-
-    /// The earliest deadline of all requests.
-    fn first(&self) -> Option<Time> {
-        let proposed = self.proposed.values().flatten().map(|proposed| &proposed.pending);
-        let forwarded = self.forwarded.values().map(|(_, pending)| pending);
-        let transfer = self.transfer.iter().map(|(pending, _)| pending);
-        let all = self.held.iter().chain(proposed).chain(self.reads.values()).chain(forwarded).chain(&self.leases);
-        all.chain(&self.delayed).chain(transfer).map(|pending| pending.until).min()
-    }
-
     /// Takes the requests whose deadline has passed, with what they waited for.
     pub(super) fn overdue(&mut self, now: Time) -> Vec<(PendingRequest, WaitingFor)> {
-        let mut over = Vec::new();
         if self.earliest.is_none_or(|earliest| earliest > now) {
-            return over;
+            return Vec::new();
         }
-        let due = |pending: &PendingRequest| pending.until <= now;
-        over.extend(self.held.extract_if(.., |pending| due(pending)).map(|pending| (pending, WaitingFor::Leader)));
-        over.extend(self.leases.extract_if(.., |pending| due(pending)).map(|pending| (pending, WaitingFor::Lease)));
-        over.extend(self.delayed.extract_if(.., |pending| due(pending)).map(|pending| (pending, WaitingFor::Tick)));
-        for waiting in self.proposed.values_mut() {
-            let before = waiting.len();
-            let late = waiting.extract_if(.., |proposed| due(&proposed.pending));
-            over.extend(late.map(|proposed| (proposed.pending, WaitingFor::Agreement)));
-            self.proposals -= before - waiting.len();
-        }
-        self.proposed.retain(|_, waiting| !waiting.is_empty());
-        let reads: Vec<u64> = self.reads.iter().filter(|(_, pending)| due(pending)).map(|(mark, _)| *mark).collect();
-        over.extend(reads.iter().filter_map(|mark| Some((self.reads.remove(mark)?, WaitingFor::Confirmation))));
-        let late: Vec<u64> =
-            (self.forwarded.iter()).filter(|(_, (_, pending))| due(pending)).map(|(nth, _)| *nth).collect();
-        over.extend(late.iter().filter_map(|nth| Some((self.forwarded.remove(nth)?.1, WaitingFor::Answer))));
-        if self.transfer.as_ref().is_some_and(|(pending, _)| due(pending)) {
-            over.extend(self.transfer.take().map(|(pending, _)| (pending, WaitingFor::Leader)));
-        }
-        self.earliest = self.first();
+        let over = self.take_if(.., |_, pending| pending.until <= now);
+        let over = over.map(|((what, _), pending)| (pending, what)).collect();
+        self.earliest = self.waiting.values().map(|pending| pending.until).min();
         over
     }
 
@@ -327,29 +308,8 @@ impl PendingRequests {
     pub(super) fn drain(&mut self) -> Vec<PendingRequest> {
         let old = std::mem::take(self);
         self.next = old.next;
-        let proposed = old.proposed.into_values().flatten().map(|proposed| proposed.pending);
-        let forwarded = old.forwarded.into_values().map(|(_, pending)| pending);
-        let transfer = old.transfer.map(|(pending, _)| pending);
-        let waiting = old.held.into_iter().chain(proposed).chain(old.reads.into_values()).chain(forwarded);
-        waiting.chain(old.leases).chain(old.delayed).chain(transfer).collect()
+        old.waiting.into_values().collect()
     }
-}
-
-/// What a request waited for when its deadline passed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WaitingFor {
-    /// A leader. Nothing was done.
-    Leader,
-    /// The leader's answer. The request may have been executed.
-    Answer,
-    /// A majority to commit the entry. It may still be committed.
-    Agreement,
-    /// A majority to confirm that this node leads. Nothing was done.
-    Confirmation,
-    /// A lease that another holder has.
-    Lease,
-    /// The refusal of a tick that is years ahead. Nothing was done.
-    Tick,
 }
 
 #[cfg(test)]
@@ -380,9 +340,9 @@ mod tests {
         assert_eq!(requests.len(), 5);
         let wanted = [
             WaitingFor::Leader,
-            WaitingFor::Agreement,
+            WaitingFor::Agreement { index: 7, term: 1 },
             WaitingFor::Confirmation,
-            WaitingFor::Answer,
+            WaitingFor::Answer(LinkId(1)),
             WaitingFor::Lease,
         ];
         for (nth, wanted) in wanted.into_iter().enumerate() {

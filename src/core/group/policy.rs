@@ -122,17 +122,11 @@ impl Policy {
         let Some(voter) = voter else {
             return Some(Step::Change(VoterChange { remove, ..VoterChange::default() }));
         };
-        let ready = |id: &&RaftId| {
-            known.get(id).is_some_and(|member| member.caught_up && member.reachable && self.is_heir(member, known))
-        };
+        let is_newest =
+            |member: &Known| !known.values().any(|it| it.raft_id > member.raft_id && same_place(it, member));
+        let ready = |id: &&RaftId| known.get(id).is_some_and(|it| it.caught_up && it.reachable && is_newest(it));
         let add_voters = sets.learners.iter().find(ready).into_iter().copied().collect();
         Some(Step::Change(VoterChange { add_voters, remove: vec![voter], ..VoterChange::default() }))
-    }
-
-    /// Whether a learner is the newest member of its server.
-    fn is_heir(&self, member: &Known, known: &BTreeMap<RaftId, &Known>) -> bool {
-        let newer = known.values().any(|other| other.raft_id > member.raft_id && same_place(other, member));
-        !newer
     }
 
     /// Removes a silent member if a newer one has the same server id or address. It has lost its state.

@@ -69,7 +69,7 @@ enum State {
 }
 
 /// The state of the proofs on all links.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Proofs {
     links: BTreeMap<LinkId, State>,
     accepted: usize,
@@ -78,6 +78,8 @@ pub(super) struct Proofs {
 /// Why a proof failed. The link stays open, but messages of the group on it are ignored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Failed {
+    /// This node has no group yet.
+    NoGroup,
     /// The other node names another group.
     OtherGroup(GroupId),
     /// The proof does not fit the key, or was not requested.
@@ -110,10 +112,6 @@ pub(super) struct Responded {
 }
 
 impl Proofs {
-    pub(super) fn new() -> Proofs {
-        Proofs { links: BTreeMap::new(), accepted: 0 }
-    }
-
     /// The challenge to send on a link that this node opened, if one is due.
     pub(super) fn challenge(&mut self, link: LinkId, me: Me<'_>, entropy: &mut Entropy, now: Time) -> Option<Proof> {
         match self.links.get(&link) {
@@ -220,16 +218,12 @@ impl Proofs {
         };
         let holds = claim.holds(&me.own.key, proof);
         let responded = Responded { party: party.clone(), drawn: *at, refused: refuses.is_some() };
-        if !holds || responded.refused {
+        if holds && !responded.refused {
+            self.links.insert(link, State::Proved(responded.party.clone()));
+        } else {
             self.closed(link);
         }
-        if !holds {
-            return Err(Failed::Wrong);
-        }
-        if !responded.refused {
-            self.links.insert(link, State::Proved(responded.party.clone()));
-        }
-        Ok(responded)
+        if holds { Ok(responded) } else { Err(Failed::Wrong) }
     }
 
     /// Accepted links that another process with the same id has proved. That process has ended, or it is a twin that
@@ -328,7 +322,7 @@ mod tests {
         let group_id = GroupId::new("00000000-aaaa").unwrap();
         let own = Membership { group_id, raft_id: RaftId(raft_id), key: key.to_owned() };
         let server_id = ServerId::new(format!("server-{raft_id}")).unwrap();
-        Side { own, server_id, proofs: Proofs::new(), entropy: Entropy::new([draw; 32]) }
+        Side { own, server_id, proofs: Proofs::default(), entropy: Entropy::new([draw; 32]) }
     }
 
     fn handshake(a: &mut Side, b: &mut Side) -> Result<(Proof, Proof, Proof), Failed> {

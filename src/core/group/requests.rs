@@ -3,8 +3,6 @@
 //! Any member accepts any request. The leader executes it. Other members forward it to the leader and pass the answer back.
 //! A forwarded request is not forwarded again: it is refused, and the first member asks the next leader.
 
-use std::time::Duration;
-
 use super::fences::Claim;
 use super::machine::Group;
 use super::pending::{MAX_WAITING, PATIENCE, PendingRequest, WaitingFor, is_forwarded};
@@ -14,7 +12,7 @@ use crate::core::ledger::Refusal;
 use crate::core::links::Reply;
 use crate::time::{Seconds, Time};
 use crate::wire::{
-    Body, Command, ErrorAnswer, ErrorCode, GroupRole, Lease, LeaseAction, LeaseRequest, MAX_LEASE_WAIT, MembersAction,
+    Body, Command, ErrorAnswer, ErrorCode, GroupRole, LeaseAction, LeaseRequest, MAX_LEASE_WAIT, MembersAction,
     MembersDone, Message, NewMember, RequestId, ServerId,
 };
 
@@ -25,20 +23,13 @@ impl Group {
         // like those of clients.
         let forwarded = reply.id.as_ref().is_some_and(is_forwarded);
         let by_member = forwarded && self.active.as_ref().is_some_and(|active| active.proofs.party(link).is_some());
-        if let Body::Lease(request) = &body
-            && let LeaseAction::Cancel { .. } = request.action
-        {
-            return self.cancel(reply, &request.name, now);
+        let until = now + PATIENCE;
+        let mut pending = PendingRequest { reply, body, until, by_member, may_be_done: false, is_gone: false };
+        match pending.lease() {
+            Some((name, LeaseAction::Cancel { .. })) => return self.cancel(pending.reply.clone(), name, now),
+            Some((_, LeaseAction::Acquire { wait, .. })) => pending.until = until + (*wait).min(MAX_LEASE_WAIT),
+            _ => {}
         }
-        let wait = match &body {
-            Body::Lease(request) => match &request.action {
-                LeaseAction::Acquire { wait, .. } => (*wait).min(MAX_LEASE_WAIT),
-                _ => Duration::ZERO,
-            },
-            _ => Duration::ZERO,
-        };
-        let pending =
-            PendingRequest { reply, body, until: now + PATIENCE + wait, by_member, may_be_done: false, is_gone: false };
         if matches!(pending.body, Body::LoanAction(_)) && !by_member && link != LinkId::OWN {
             let detail =
                 "only members that have proved on this connection that they know the group key may request this";
@@ -62,7 +53,6 @@ impl Group {
                 return self.show_settings(&pending, true);
             }
             Body::LeaseQuestion { local: true, after } => {
-                let after = after.clone();
                 return self.show_leases(pending.reply, after.as_deref(), true);
             }
             Body::Members(action) if is_here(action) => return self.do_here(pending, now),
@@ -82,15 +72,13 @@ impl Group {
         if active.leads() {
             return self.lead(pending, false, now);
         }
-        let link = active.standing.leader.and_then(|leader| active.proofs.link_to(leader, true));
-        match link {
+        match active.leader_link() {
             _ if pending.by_member => self.refuse(&pending, ErrorCode::NoLeader, "this member does not lead"),
             None => self.requests.hold(pending),
             Some(link) => {
                 let body = pending.body.clone();
                 let id = self.requests.forward(link, pending);
-                let message = crate::wire::Message { id, body };
-                self.out.send(link, message);
+                self.out.send(link, Message { id, body });
             }
         }
     }
@@ -102,8 +90,7 @@ impl Group {
             // The node no longer leads and has done nothing, so ask the next leader.
             Body::Error(error) if error.code == ErrorCode::NoLeader && now < pending.until => {
                 // If the next leader is already known, no later event would resend the request.
-                let leader =
-                    self.active.as_ref().and_then(|active| active.proofs.link_to(active.standing.leader?, true));
+                let leader = self.active.as_ref().and_then(|active| active.leader_link());
                 if leader.is_some_and(|leader| leader != link) {
                     self.dispatch(pending, now);
                 } else {
@@ -118,18 +105,17 @@ impl Group {
             }
             _ => self.answer(pending.reply, body),
         }
-        self.retry_held(now);
+        // A node that has just said that it does not lead is not asked again until the leader changes.
+        if self.role() == GroupRole::Leader {
+            self.dispatch_held(now);
+        }
         self.carry_out(now);
     }
 
-    /// Dispatches the requests that wait for a leader, if this node leads.
-    fn retry_held(&mut self, now: Time) {
-        let Some(active) = &self.active else { return };
-        // A node that has just said that it does not lead is not asked again until the leader changes.
-        if active.leads() {
-            for pending in self.requests.take_held() {
-                self.dispatch(pending, now);
-            }
+    /// Dispatches the requests that wait for a leader.
+    pub(super) fn dispatch_held(&mut self, now: Time) {
+        for pending in self.requests.take_held() {
+            self.dispatch(pending, now);
         }
     }
 
@@ -164,8 +150,7 @@ impl Group {
                 let name = request.name.clone();
                 match &request.action {
                     LeaseAction::Acquire { holder, ttl, .. } => {
-                        let (holder, ttl) = (holder.clone(), *ttl);
-                        Command::Acquire { name, holder, ttl, ahead: self.ahead(now) }
+                        Command::Acquire { name, holder: holder.clone(), ttl: *ttl, ahead: self.ahead(now) }
                     }
                     LeaseAction::Renew { .. } | LeaseAction::Cancel { .. } => return self.read(pending, now),
                     LeaseAction::Release { holder, fence } | LeaseAction::Tick { holder, fence, .. }
@@ -178,10 +163,7 @@ impl Group {
                             format!("`{holder}` does not hold the lease `{name}`, and fence {fence} has expired");
                         return self.refuse(&pending, ErrorCode::Over, &detail);
                     }
-                    LeaseAction::Release { fence, .. } => {
-                        let fence = self.grant(&name, *fence);
-                        Command::Release { name, fence }
-                    }
+                    LeaseAction::Release { fence, .. } => Command::Release { fence: self.grant(&name, *fence), name },
                     LeaseAction::Tick { fence, tick, back, .. } => {
                         let (fence, tick) = (self.grant(&name, *fence), *tick);
                         match self.claim(&name, tick, now) {
@@ -197,8 +179,8 @@ impl Group {
                 }
             }
             Body::Members(action) => match &**action {
-                MembersAction::Admit(admit) if admit.group != self.group => {
-                    let detail = format!("GROUP is `{}`; this group is `{}`", admit.group, self.group);
+                MembersAction::Admit(admit) if admit.group != self.own.group => {
+                    let detail = format!("GROUP is `{}`; this group is `{}`", admit.group, self.own.group);
                     return self.refuse(&pending, ErrorCode::BadField, &detail);
                 }
                 MembersAction::Admit(admit) => Command::Admit(NewMember {
@@ -211,9 +193,7 @@ impl Group {
                     Ok(command) => command,
                     Err((code, detail)) => return self.refuse(&pending, code, &detail),
                 },
-                MembersAction::Lead { server_id } => {
-                    return self.transfer(pending.clone(), &server_id.clone(), now);
-                }
+                MembersAction::Lead { server_id } => return self.transfer(pending.clone(), server_id, now),
                 MembersAction::Leave | MembersAction::Join { .. } | MembersAction::Recover { .. } => return,
             },
             Body::LoanAction(action) => match self.loan_command(action) {
@@ -251,27 +231,17 @@ impl Group {
             return Err((ErrorCode::NoGroup, "there is no group".to_owned()));
         };
         // A server that lost its state may have several member numbers for a while. Remove the silent one first.
-        let numbers: Vec<_> = active
-            .ledger
-            .members()
-            .filter(|(_, it)| it.server_id == *server_id || it.name == server_id.as_str())
-            .collect();
-        let alive = |id| active.status(id, &self.view, &self.own_id) == crate::wire::Status::Alive;
-        let Some((raft_id, member)) = numbers.iter().find(|(id, _)| !alive(*id)).or(numbers.first()) else {
-            return Err((
-                ErrorCode::NotFound,
-                format!("no member has the id or the name `{server_id}`; MEMBERS lists them"),
-            ));
-        };
+        let numbers: Vec<_> = active.named(server_id).collect();
+        let alive = |id| active.status(id, &self.view, &self.own.server_id) == crate::wire::Status::Alive;
+        let found = numbers.iter().find(|(id, _)| !alive(*id)).or(numbers.first());
+        let (raft_id, member) = found.ok_or_else(|| (ErrorCode::NotFound, no_such_member(server_id)))?;
         if alive(*raft_id) && !force {
             let detail = format!("member `{}` is ALIVE; it leaves by `node leave`, or with FORCE true", member.name);
             return Err((ErrorCode::WrongState, detail));
         }
         if active.ledger.members().count() == 1 {
-            return Err((
-                ErrorCode::WrongState,
-                "the only member cannot be removed; --fresh discards its state".to_owned(),
-            ));
+            let detail = "the only member cannot be removed; --fresh discards its state";
+            return Err((ErrorCode::WrongState, detail.to_owned()));
         }
         // A change in progress may make this member the last voter.
         if active.change.is_some_and(|index| index > active.ledger.index()) {
@@ -293,11 +263,8 @@ impl Group {
     /// Transfers the leadership. The answer is sent when the other member leads.
     fn transfer(&mut self, pending: PendingRequest, server_id: &ServerId, now: Time) {
         let Some(active) = &mut self.active else { return };
-        let wanted =
-            active.ledger.members().find(|(_, it)| it.server_id == *server_id || it.name == server_id.as_str());
-        let Some((raft_id, name)) = wanted.map(|(raft_id, member)| (raft_id, member.name.clone())) else {
-            let detail = format!("no member has the id or the name `{server_id}`; MEMBERS lists them");
-            return self.refuse(&pending, ErrorCode::NotFound, &detail);
+        let Some((raft_id, name)) = active.named(server_id).next().map(|(id, member)| (id, member.name.clone())) else {
+            return self.refuse(&pending, ErrorCode::NotFound, &no_such_member(server_id));
         };
         if raft_id == active.membership.raft_id {
             return self.members_done(pending.reply, "LEAD", None, format!("`{name}` is already the leader"));
@@ -330,12 +297,11 @@ impl Group {
                 // Let the group remove this node first, so that nobody waits for it. The node leaves when it learns of
                 // the removal.
                 self.leaving = true;
-                let body = MembersAction::Remove { server_id: self.own_id.clone(), force: true };
+                let body = MembersAction::Remove { server_id: self.own.server_id.clone(), force: true };
                 self.dispatch(PendingRequest { body: Body::Members(Box::new(body)), ..pending }, now);
             }
             MembersAction::Join { target } => {
-                let target = target.clone();
-                self.join(&target, now);
+                self.join(target, now);
                 let detail = format!("this node has left its group and asks to join the one at {target}");
                 self.members_done(pending.reply, "JOIN", None, detail);
             }
@@ -406,8 +372,7 @@ impl Group {
                 self.give_back(name, index, now);
             }
         }
-        let lease = self.ledger().lease(name).unwrap_or_else(|| free(name));
-        self.answer_lease(reply, lease);
+        self.answer_current_lease(reply, name);
         self.carry_out(now);
     }
 
@@ -419,13 +384,6 @@ impl Group {
         self.expire_leases(now);
     }
 
-    /// Dispatches the request that has waited longest for a free lease.
-    pub(super) fn next_for_lease(&mut self, name: &str, now: Time) {
-        if let Some(pending) = self.requests.next_for_lease(name) {
-            self.dispatch(pending, now);
-        }
-    }
-
     /// Sends errors to requests whose deadline has passed.
     pub(super) fn answer_overdue(&mut self, now: Time) {
         for (pending, wanted) in self.requests.overdue(now) {
@@ -434,26 +392,23 @@ impl Group {
             let silent: Vec<String> = silent.iter().map(|id| self.called(*id)).collect();
             let who = if silent.is_empty() { String::new() } else { format!("; silent: {}", silent.join(", ")) };
             let (code, detail) = match wanted {
-                WaitingFor::Leader => {
+                WaitingFor::Leader | WaitingFor::Transfer(_) => {
                     (ErrorCode::NoLeader, format!("no leader was elected in time, nothing was done{who}{disk}"))
                 }
                 WaitingFor::Confirmation => {
                     (ErrorCode::NoLeader, format!("no majority confirmed in time that this node leads{who}{disk}"))
                 }
-                WaitingFor::Agreement => {
+                WaitingFor::Agreement { .. } => {
                     let detail = format!("no majority agreed in time; the request may still take effect{who}{disk}");
                     (ErrorCode::TimedOut, detail)
                 }
-                WaitingFor::Answer => (
+                WaitingFor::Answer(_) => (
                     ErrorCode::TimedOut,
                     "the leader did not answer in time; it may have executed the request".to_owned(),
                 ),
                 WaitingFor::Tick => {
-                    let claim = match &pending.body {
-                        Body::Lease(request) => match request.action {
-                            LeaseAction::Tick { tick, .. } => self.claim(&request.name, tick, now),
-                            _ => Claim::Next,
-                        },
+                    let claim = match pending.lease() {
+                        Some((name, LeaseAction::Tick { tick, .. })) => self.claim(name, *tick, now),
                         _ => Claim::Next,
                     };
                     match claim {
@@ -465,17 +420,12 @@ impl Group {
                     }
                 }
                 WaitingFor::Lease => {
-                    let Body::Lease(request) = &pending.body else { continue };
-                    let name = request.name.clone();
+                    let Some((name, _)) = pending.lease() else { continue };
                     // A free lease stays in the ledger if it has a claimed tick.
-                    match self.ledger().lease(&name).filter(|lease| lease.holder.is_some()) {
-                        Some(lease) => {
-                            let refusal = Refusal::Held(lease);
-                            self.refused(pending, &refusal);
-                        }
-                        None => self.refuse(&pending, ErrorCode::Busy, "the lease has just become free; try again"),
+                    match self.ledger().lease(name).filter(|lease| lease.holder.is_some()) {
+                        Some(lease) => self.explain(&Refusal::Held(lease)),
+                        None => (ErrorCode::Busy, "the lease has just become free; try again".to_owned()),
                     }
-                    continue;
                 }
             };
             self.refuse(&pending, code, &detail);
@@ -503,7 +453,7 @@ impl Group {
     /// If a request to leave fails, a later removal for another reason must not count as leaving.
     fn cancel_leave(&mut self, pending: &PendingRequest, code: &ErrorCode) {
         let Body::Members(action) = &pending.body else { return };
-        let leaves = matches!(&**action, MembersAction::Remove { server_id, .. } if *server_id == self.own_id);
+        let leaves = matches!(&**action, MembersAction::Remove { server_id, .. } if *server_id == self.own.server_id);
         if leaves && !pending.may_be_done && !matches!(code, ErrorCode::TimedOut | ErrorCode::Lost) {
             self.leaving = false;
         }
@@ -515,9 +465,8 @@ impl Group {
     }
 }
 
-/// A free lease without a claimed tick.
-pub(super) fn free(name: &str) -> Lease {
-    Lease { name: name.to_owned(), holder: None, fence: 0, ttl: Duration::ZERO, tick: 0 }
+fn no_such_member(server_id: &ServerId) -> String {
+    format!("no member has the id or the name `{server_id}`; MEMBERS lists them")
 }
 
 /// Whether the asked node itself handles an action, whoever leads.

@@ -31,7 +31,7 @@ impl Entropy {
 
     /// A new key for a group: 64 hexadecimal digits.
     pub(crate) fn key(&mut self) -> String {
-        hex(&self.draw())
+        hex(self.draw().as_ref())
     }
 
     /// A new challenge: 32 hexadecimal digits.
@@ -42,16 +42,13 @@ impl Entropy {
     /// A new UUID, version 4.
     pub(crate) fn uuid(&mut self) -> String {
         let mut bytes = [0; 16];
-        bytes.copy_from_slice(&self.draw()[..16]);
+        bytes.copy_from_slice(&self.draw().as_ref()[..16]);
         uuid::Builder::from_random_bytes(bytes).into_uuid().to_string()
     }
 
-    fn draw(&mut self) -> [u8; 32] {
+    fn draw(&mut self) -> hmac::Tag {
         self.drawn += 1;
-        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.key), &self.drawn.to_be_bytes());
-        let mut bytes = [0; 32];
-        bytes.copy_from_slice(tag.as_ref());
-        bytes
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.key), &self.drawn.to_be_bytes())
     }
 }
 
@@ -62,10 +59,7 @@ pub(super) enum End {
     /// The end that opened the connection.
     Dialler,
     /// The end that accepted the connection. It may prove its identity and still refuse the other end.
-    Accepter {
-        /// The reason for a refusal.
-        refuses: Option<Refuses>,
-    },
+    Accepter { refuses: Option<Refuses> },
 }
 
 /// The content of a proof: that `end` knows the key, for this group, these two members and these challenges.

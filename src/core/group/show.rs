@@ -5,10 +5,10 @@ use super::pending::PendingRequest;
 use super::{GroupStanding, GroupView};
 use crate::core::ledger::describe;
 use crate::core::links::Reply;
-use crate::time::Time;
+use crate::time::{Seconds, Time};
 use crate::wire::{
-    Body, ENTRIES_SHOWN, ElectAnswer, ErrorAnswer, ErrorCode, LEASES_PAGE, Lease, LeasesAnswer, LedgerAnswer, Member,
-    MembersAnswer, RaftId, SettingName, SettingsAnswer, ShownEntry, Votes,
+    Body, ENTRIES_SHOWN, ElectAnswer, ErrorAnswer, ErrorCode, LEASES_PAGE, Lease, LeasesAnswer, LedgerAnswer,
+    LedgerEntry, Member, MembersAnswer, RaftId, SettingName, SettingsAnswer, ShownEntry, Status, Votes,
 };
 
 impl Group {
@@ -31,25 +31,20 @@ impl Group {
         GroupStanding { role: self.role(), term: self.active.as_ref().map_or(0, |active| active.standing.term) }
     }
 
-    /// Takes snapshots more often, so that short simulations include them.
-    pub(in crate::core) fn snapshot_every(&mut self, entries: u64) {
-        self.snapshot_every = entries.max(1);
-    }
-
     /// The ledger as text. `None` without a group.
     pub(in crate::core) fn ledger_text(&self) -> Option<String> {
         self.active.as_ref().map(|active| active.ledger.text())
     }
 
     /// The members, ordered by number, each with whether it votes.
-    pub(super) fn members(&self) -> Vec<(Member, bool)> {
+    pub(super) fn members(&self) -> Vec<(Member, Votes)> {
         let Some(active) = &self.active else { return Vec::new() };
         let voters = active.voters();
         let shown = |(raft_id, member): (RaftId, &crate::wire::NewMember)| {
-            let status = active.status(raft_id, &self.view, &self.own_id);
+            let status = active.status(raft_id, &self.view, &self.own.server_id);
             let (server_id, name) = (member.server_id.clone(), member.name.clone());
             let member = Member { raft_id, server_id, name, address: member.address.clone(), status };
-            (member, voters.contains(&raft_id))
+            (member, if voters.contains(&raft_id) { Votes::Voter } else { Votes::Learner })
         };
         active.ledger.members().map(shown).collect()
     }
@@ -58,15 +53,14 @@ impl Group {
     pub(in crate::core) fn elect_answer(&self, now: Time) -> ElectAnswer {
         let active = self.active.as_ref();
         let missing = self.missing(now);
-        let (voters, learners): (Vec<_>, Vec<_>) = self.members().into_iter().partition(|(_, votes)| *votes);
-        let unvote = |members: Vec<(Member, bool)>| members.into_iter().map(|(member, _)| member).collect::<Vec<_>>();
-        let (voters, learners) = (unvote(voters), unvote(learners));
+        let members = self.members();
+        let all = |wanted| members.iter().filter(|(_, votes)| *votes == wanted).map(|(it, _)| it.clone()).collect();
+        let (voters, learners): (Vec<Member>, Vec<Member>) = (all(Votes::Voter), all(Votes::Learner));
         let leader = active.and_then(|active| active.standing.leader);
         // A joint configuration change needs a majority of both voter sets.
         let sets = active.map(|active| active.engine.view().members).unwrap_or_default();
-        let is_alive = |id: &&RaftId| {
-            voters.iter().any(|member| member.raft_id == **id && member.status == crate::wire::Status::Alive)
-        };
+        let is_alive =
+            |id: &&RaftId| voters.iter().any(|member| member.raft_id == **id && member.status == Status::Alive);
         let spare = |set: &Vec<RaftId>| set.iter().filter(is_alive).count().saturating_sub(set.len() / 2 + 1) as u64;
         let sets = [&sets.voters, &sets.voters_outgoing].into_iter().filter(|set| !set.is_empty());
         let spare = sets.map(spare).min().unwrap_or(0);
@@ -83,8 +77,8 @@ impl Group {
             (Some(_), None) => None,
         };
         ElectAnswer {
-            server_id: self.own_id.clone(),
-            group: self.group.clone(),
+            server_id: self.own.server_id.clone(),
+            group: self.own.group.clone(),
             group_id: active.map(|active| active.membership.group_id.clone()),
             raft_id: active.map(|active| active.membership.raft_id),
             state: self.role(),
@@ -100,46 +94,31 @@ impl Group {
 
     /// The answer to AGREE without fields.
     pub(in crate::core) fn ledger_answer(&self) -> LedgerAnswer {
-        let Some(active) = &self.active else {
-            let (server_id, entries) = (self.own_id.clone(), Vec::new());
-            return LedgerAnswer {
-                server_id,
-                group_id: None,
-                term: 0,
-                applied: 0,
-                committed: 0,
-                last: 0,
-                snapshot: 0,
-                entries,
-            };
-        };
-        let log = active.engine.view();
-        let shown = |entry: crate::wire::LedgerEntry| {
-            let words = describe(&entry, &active.ledger);
-            ShownEntry { index: entry.index, term: entry.term, words }
-        };
+        let active = self.active.as_ref();
+        let log = active.map(|active| active.engine.view()).unwrap_or_default();
+        let shown =
+            |it: LedgerEntry| ShownEntry { index: it.index, term: it.term, words: describe(&it, self.ledger()) };
         LedgerAnswer {
-            server_id: self.own_id.clone(),
-            group_id: Some(active.membership.group_id.clone()),
-            term: active.standing.term,
+            server_id: self.own.server_id.clone(),
+            group_id: active.map(|active| active.membership.group_id.clone()),
+            term: self.standing().term,
             applied: log.applied,
             committed: log.committed,
             last: log.last,
             snapshot: log.snapshot,
-            entries: active.engine.entries_tail(ENTRIES_SHOWN).into_iter().map(shown).collect(),
+            entries: active.iter().flat_map(|active| active.engine.entries_tail(ENTRIES_SHOWN)).map(shown).collect(),
         }
     }
 
     /// The answer to MEMBERS without fields. `None` without a group.
     pub(in crate::core) fn members_answer(&self) -> Option<MembersAnswer> {
         let active = self.active.as_ref()?;
-        let word = |votes: bool| if votes { Votes::Voter } else { Votes::Learner };
         Some(MembersAnswer {
-            server_id: self.own_id.clone(),
-            group: self.group.clone(),
+            server_id: self.own.server_id.clone(),
+            group: self.own.group.clone(),
             group_id: active.membership.group_id.clone(),
             index: active.ledger.index(),
-            members: self.members().into_iter().map(|(member, votes)| (member, word(votes))).collect(),
+            members: self.members(),
             more: false,
         })
     }
@@ -184,7 +163,7 @@ impl Group {
         match (&answer.leader, &answer.reason) {
             (_, Some(reason)) => reason.clone(),
             (Some(leader), None) => format!("{} leads at term {}; {} spare", leader.name, answer.term, answer.spare),
-            (None, None) => format!("nobody leads; peers are waited for {}", self.timeout_text()),
+            (None, None) => format!("nobody leads; peers are waited for {} s", Seconds(self.timeout)),
         }
     }
 }

@@ -64,7 +64,7 @@ fn view(group_id: &str, sees: u64) -> View {
         presence,
         load: (0, 0),
     };
-    View { masters: vec![sight], unanswered: 0, configured: 1, ..View::default() }
+    View { masters: vec![sight], unanswered: 0, ..View::default() }
 }
 
 fn look(group: &mut Group, view: View, ms: u64) {

@@ -12,9 +12,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::Effect;
 use super::machine::Group;
 use super::proof::{Me, Responded};
-use super::{Effect, Notice};
 use crate::core::{LinkId, LogLevel};
 use crate::time::{Seconds, Time};
 use crate::wire::{Body, EventKind, Message, RequestId, ServerId};
@@ -88,8 +88,7 @@ impl Twins {
     pub(super) fn over(&mut self, now: Time, timeout: Duration) -> Vec<ServerId> {
         let mut over = Vec::new();
         for (id, known) in &mut self.ids {
-            if known.doubled.is_some_and(|until| until <= now) {
-                known.doubled = None;
+            if known.doubled.take_if(|until| *until <= now).is_some() {
                 known.runs.retain(|run| run.last + timeout > now);
                 // If both were silent or both are back, the next one counts as the first.
                 if known.runs.len() > 1 {
@@ -104,14 +103,14 @@ impl Twins {
 
 impl Group {
     /// A node has proved its identity on an accepted link. Returns whether it is accepted as a member.
-    pub(super) fn has_proved(&mut self, responded: Responded, now: Time) -> bool {
+    pub(super) fn has_proved(&mut self, link: LinkId, responded: Responded, now: Time) -> bool {
         let timeout = self.timeout;
         let Some(active) = &mut self.active else { return false };
         let Responded { party, drawn, refused } = responded;
-        if party.server_id == self.own_id {
+        if party.server_id == self.own.server_id {
             // A process with this node's own id has answered a fresh challenge, so both are alive.
             if party.run != self.run {
-                self.twin_detected(party.server_id, now);
+                self.twin_detected(&party.server_id, now);
             }
             return false;
         }
@@ -125,32 +124,23 @@ impl Group {
             self.out.log(LogLevel::Warn, detail.clone());
             self.out.event(EventKind::Twins, Some(party.server_id.clone()), detail);
         }
-        let Some(active) = &mut self.active else { return false };
         // Links of an ended process are dead. A twin will connect again and prove that it is alive.
-        let others = active.proofs.of_other_runs(&party);
-        let believed = !refused && !active.twins.is_doubled(&party.server_id);
-        if believed {
-            active.heard.insert(party.raft_id, now);
-        }
-        for link in others {
+        for link in active.proofs.of_other_runs(&party) {
             active.proofs.closed(link);
             self.out.push(Effect::Close { link });
         }
-        believed
-    }
-
-    /// The node that answers with this node's own id has proved to be a copy or this node itself.
-    pub(super) fn found_double(&mut self, link: LinkId, is_copy: bool, now: Time) {
-        match is_copy {
-            true => self.twin_detected(self.own_id.clone(), now),
-            false => self.out.notice(Notice::Itself(link)),
+        let believed = !refused && !active.twins.is_doubled(&party.server_id);
+        if believed {
+            active.heard.insert(party.raft_id, now);
+            active.has_proved(link, now);
         }
+        believed
     }
 
     /// Challenges nodes that answer with this node's own id again, because a proof shows only a moment.
     fn ask_doubles(&mut self, now: Time) {
         let Some(active) = &mut self.active else { return };
-        let me = Me { own: &active.membership, server_id: &self.own_id, run: &self.run };
+        let me = Me { own: &active.membership, server_id: &self.own.server_id, run: &self.run };
         for link in &self.view.doubles {
             if active.proofs.party(*link).is_some() {
                 active.proofs.closed(*link);
@@ -163,13 +153,13 @@ impl Group {
     }
 
     /// Records that two processes use this node's id, as a member or the copy itself has said.
-    pub(super) fn twin_detected(&mut self, by: ServerId, now: Time) {
+    pub(super) fn twin_detected(&mut self, by: &ServerId, now: Time) {
         let until = now + self.timeout;
         let Some(active) = &mut self.active else { return };
         if active.twin_until.replace(until).is_none() {
             let detail = format!("{}, says {}", self.twin_text(), by.tag());
             self.out.log(LogLevel::Warn, detail.clone());
-            self.out.event(EventKind::Twins, Some(self.own_id.clone()), detail);
+            self.out.event(EventKind::Twins, Some(self.own.server_id.clone()), detail);
         }
     }
 
@@ -185,14 +175,11 @@ impl Group {
     /// Ends the state of ids that have no twins any more.
     pub(super) fn look_at_twins(&mut self, now: Time) {
         self.ask_doubles(now);
-        let timeout = self.timeout;
         let Some(active) = &mut self.active else { return };
-        let over = active.twins.over(now, timeout);
-        if active.twin_until.is_some_and(|until| until <= now) {
-            active.twin_until = None;
+        if active.twin_until.take_if(|until| *until <= now).is_some() {
             self.out.log(LogLevel::Info, "the id of this node is at one address only again: it votes again".to_owned());
         }
-        for id in over {
+        for id in active.twins.over(now, self.timeout) {
             self.out.log(LogLevel::Info, format!("the id {} is at one address again", id.tag()));
         }
     }

@@ -25,17 +25,16 @@ impl Group {
         let Some(active) = &mut self.active else { return };
         // Call members that the registry does not call yet, and stop calling removed ones.
         let missing: Vec<Address> = (active.ledger.members())
-            .filter(|(_, member)| member.server_id != self.own_id && self.view.master(&member.server_id).is_none())
+            .filter(|(_, member)| {
+                member.server_id != self.own.server_id && self.view.master(&member.server_id).is_none()
+            })
             .map(|(_, member)| member.address.clone())
             .collect();
         let addresses: BTreeSet<&Address> = active.ledger.members().map(|(_, member)| &member.address).collect();
         // A removed member that still votes must stay reachable.
         let waits = active.voters().iter().any(|id| active.ledger.member(*id).is_none());
-        let stale: Vec<Address> = if active.ledger.index() == 0 || waits {
-            Vec::new()
-        } else {
-            self.watched.iter().filter(|address| !addresses.contains(address)).cloned().collect()
-        };
+        let is_stale = |address: &&Address| active.ledger.index() > 0 && !waits && !addresses.contains(address);
+        let stale: Vec<Address> = self.watched.iter().filter(is_stale).cloned().collect();
         // A removed learner gets no messages, and sends none that others could refuse. It must ask for its state.
         let heard = active.heard.values().copied().max();
         let is_out = active.ledger.index() > 0 && active.ledger.member(active.membership.raft_id).is_none();
@@ -55,13 +54,8 @@ impl Group {
             if active.proofs.party(link).is_some_and(|party| active.was_removed(party.raft_id)) {
                 active.proofs.closed(link);
             }
-            let proof = active.proofs.challenge(
-                link,
-                Me { own: &active.membership, server_id: &self.own_id, run: &self.run },
-                &mut self.entropy,
-                now,
-            );
-            if let Some(proof) = proof {
+            let me = Me { own: &active.membership, server_id: &self.own.server_id, run: &self.run };
+            if let Some(proof) = active.proofs.challenge(link, me, &mut self.entropy, now) {
                 let message = Message { id: RequestId::new("proof"), body: Body::Proof(Box::new(proof)) };
                 self.out.send(link, message);
             }
@@ -86,7 +80,10 @@ impl Group {
         let own = &active.membership.group_id;
         let other = self.view.masters.iter().find(|sight| {
             let id = sight.presence.group_id.as_ref();
-            sight.alive && sight.group == self.group && id.is_some_and(|id| id != own) && id != self.given_up.as_ref()
+            sight.alive
+                && sight.group == self.own.group
+                && id.is_some_and(|id| id != own)
+                && id != self.given_up.as_ref()
         });
         let Some((sight, other)) = other.and_then(|sight| Some((sight, sight.presence.group_id.clone()?))) else {
             return;
@@ -101,7 +98,7 @@ impl Group {
                 "{} at {} is in another group `{}`: {}, this one is {}; they stay separate until an operator runs `node join`",
                 sight.name,
                 sight.address,
-                self.group,
+                self.own.group,
                 other.short(),
                 own.short()
             );
@@ -120,9 +117,7 @@ impl Group {
             Some(missing) if !was => {
                 let text = self.no_quorum_text(&missing);
                 self.out.event(EventKind::QuorumLost, None, text);
-                for pending in self.requests.take_held() {
-                    self.dispatch(pending, now);
-                }
+                self.dispatch_held(now);
             }
             None if was => self.out.event(EventKind::QuorumBack, None, "a majority is available again".to_owned()),
             _ => {}
@@ -138,7 +133,6 @@ impl Group {
 
     /// If this node leads, takes the next step towards the right set of voters.
     fn update_voters(&mut self, now: Time) {
-        let (timeout, forget) = (self.timeout, self.forget);
         let Some(active) = &mut self.active else { return };
         let known = active.known(&self.view);
         active.policy.look(&known, now);
@@ -148,26 +142,22 @@ impl Group {
             return;
         }
         active.change = None;
-        let moved = || {
-            let place = |raft_id, member: &NewMember| {
-                let (name, address) = if raft_id == own {
-                    (self.name.clone(), self.address.clone())
-                } else {
-                    let sight = self.view.master(&member.server_id).filter(|sight| sight.alive)?;
-                    (sight.name.clone(), sight.address.clone())
-                };
-                let same = member.name == name && member.address == address;
-                (!same && !address.is_wildcard()).then_some(Command::Move { raft_id, name, address })
+        let moved = |(raft_id, member): (RaftId, &NewMember)| {
+            let (name, address) = if raft_id == own {
+                (self.own.name.clone(), self.own.address.clone())
+            } else {
+                let sight = self.view.master(&member.server_id).filter(|sight| sight.alive)?;
+                (sight.name.clone(), sight.address.clone())
             };
-            active.ledger.members().find_map(|(raft_id, member)| place(raft_id, member))
+            let same = member.name == name && member.address == address;
+            (!same && !address.is_wildcard()).then_some(Command::Move { raft_id, name, address })
         };
-        let prove = self.settings.heartbeat * 10;
-        let patience = Patience { prove, promote: timeout * 3, forget };
+        let patience = Patience { prove: self.settings.heartbeat * 10, promote: self.timeout * 3, forget: self.forget };
         let step = active
             .policy
             .step(&known, &sets, own, patience, now)
             .or_else(|| settle(&active.ledger, &sets))
-            .or_else(|| moved().map(Step::Propose));
+            .or_else(|| active.ledger.members().find_map(moved).map(Step::Propose));
         let taken = match step {
             None => return,
             Some(Step::Change(change)) => active.engine.change(change, now),

@@ -77,7 +77,7 @@ impl Node {
     /// Default 4096.
     pub(crate) fn snapshot_every(&mut self, entries: u64) {
         if let Some(group) = &mut self.group {
-            group.snapshot_every(entries);
+            group.snapshot_every = entries.max(1);
         }
     }
 
@@ -103,9 +103,7 @@ impl Node {
 
     /// Handles a message for the group.
     pub(super) fn group_says(&mut self, link: LinkId, id: Option<RequestId>, body: Body, now: Time) {
-        if self.group.is_none() || self.stopped {
-            return self.no_group(link, id, &body);
-        }
+        let Some(group) = self.group.as_mut().filter(|_| !self.stopped) else { return self.no_group(link, id, &body) };
         let peer_message = match body {
             Body::Elect(elect) => PeerMessage::Elect(*elect),
             Body::ElectVote(vote) => PeerMessage::Vote(*vote),
@@ -114,42 +112,28 @@ impl Node {
             Body::Proof(proof) => {
                 let asks = matches!(*proof, crate::wire::Proof::Challenge { .. } | crate::wire::Proof::Response { .. });
                 let reply = (asks && !link.is_outbound()).then(|| self.links.take(link, id.clone()));
-                if let Some(group) = &mut self.group {
-                    group.proof(link, id, &proof, reply, now);
-                }
-                return;
+                return group.proof(link, id, &proof, reply, now);
             }
-            other => return self.group_asked(link, id, other, now),
+            other => {
+                let answer = match other {
+                    Body::ElectQuestion => Body::ElectAnswer(Box::new(group.elect_answer(now))),
+                    Body::LedgerQuestion => Body::LedgerAnswer(Box::new(group.ledger_answer())),
+                    Body::MembersQuestion => match group.members_answer() {
+                        Some(answer) => Body::MembersAnswer(Box::new(answer)),
+                        None => Body::Error(Box::new(group.no_group())),
+                    },
+                    request => return group.asked(link, self.links.take(link, id), request, now),
+                };
+                return self.answer(link, id, answer);
+            }
         };
         let task = if matches!(peer_message, PeerMessage::Elect(_) | PeerMessage::Vote(_)) { "ELECT" } else { "AGREE" };
         let asks = matches!(peer_message, PeerMessage::Elect(_) | PeerMessage::Agree(_));
-        let read = self.group.as_mut().is_some_and(|group| group.peer_message(link, peer_message, now));
-        if !read && asks && !link.is_outbound() {
+        if !group.peer_message(link, peer_message, now) && asks && !link.is_outbound() {
             let detail = "only members that have proved on this connection that they know the group key may send this";
             let error = ErrorAnswer::new(task, ErrorCode::NotAMember, detail);
             self.answer(link, id, Body::Error(Box::new(error)));
         }
-    }
-
-    /// Handles questions and requests of clients and members.
-    fn group_asked(&mut self, link: LinkId, id: Option<RequestId>, body: Body, now: Time) {
-        let Some(group) = &mut self.group else { return };
-        let answer = match &body {
-            Body::ElectQuestion => Body::ElectAnswer(Box::new(group.elect_answer(now))),
-            Body::LedgerQuestion => Body::LedgerAnswer(Box::new(group.ledger_answer())),
-            Body::MembersQuestion => match group.members_answer() {
-                Some(answer) => Body::MembersAnswer(Box::new(answer)),
-                None => Body::Error(Box::new(group.no_group())),
-            },
-            _ => {
-                let reply = self.links.take(link, id);
-                if let Some(group) = &mut self.group {
-                    group.asked(link, reply, body, now);
-                }
-                return;
-            }
-        };
-        self.answer(link, id, answer);
     }
 
     /// Refuses a request for the group because this node is a worker, is stopping, or takes no part in agreement.
@@ -158,13 +142,9 @@ impl Node {
             return;
         }
         let task = body.task();
-        let error = if self.stopped {
-            Self::stopping(task)
-        } else if let Some(error) = self.not_a_master(task) {
-            error
-        } else {
-            ErrorAnswer::new(task, ErrorCode::NoGroup, "this node takes no part in agreement")
-        };
+        let error = if self.stopped { Some(Self::stopping(task)) } else { self.not_a_master(task) };
+        let error =
+            error.unwrap_or_else(|| ErrorAnswer::new(task, ErrorCode::NoGroup, "this node takes no part in agreement"));
         self.answer(link, id, Body::Error(Box::new(error)));
     }
 
