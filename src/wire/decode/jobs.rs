@@ -21,14 +21,14 @@ use crate::wire::{
 /// Takes a SUBMIT or the STATUS of an attempt from the front of `text`, and `end`, which must follow it. `None` takes
 /// nothing, and leaves the line to the general reader.
 ///
-/// `worker` is the worker that last reported on this link. The STATUS of any other is not read here.
+/// `worker` makes the id of the worker in a STATUS, or rejects it.
 #[inline(always)]
-pub(in crate::wire) fn read(text: &mut &str, end: &str, worker: Option<&ServerId>) -> Option<Message> {
+pub(in crate::wire) fn read(text: &mut &str, end: &str, worker: impl Fn(&str) -> Option<ServerId>) -> Option<Message> {
     let mut line = Rest(text);
     let (id, body, mut rest) = if line.take("{\"TASK\":\"SUBMIT\"") {
         submit(line).map(|(id, submit, rest)| (id, Body::Submit(submit), rest))?
     } else {
-        status(line, worker?).map(|(id, status, rest)| (id, Body::WorkerStatus(status), rest))?
+        status(line, worker).map(|(id, status, rest)| (id, Body::WorkerStatus(status), rest))?
     };
     *text = rest.take(end).then_some(rest.0)?;
     Some(Message { id: id.and_then(RequestId::new), body })
@@ -93,12 +93,12 @@ fn submit(mut line: Rest<'_>) -> Found<'_, Submit> {
     Some((id, Box::new(submit), line))
 }
 
-fn status<'a>(mut line: Rest<'a>, known: &ServerId) -> Found<'a, WorkerStatus> {
+fn status(mut line: Rest<'_>, id_of: impl Fn(&str) -> Option<ServerId>) -> Found<'_, WorkerStatus> {
     let ok = line.take("{\"STATUS\":\"OK\",\"TASK\":\"JOB\"");
     (ok || line.take("{\"STATUS\":\"NOK\",\"TASK\":\"JOB\"")).then_some(())?;
     fields! { line:
         "ID" => id = line.text().filter(|id| id.len() <= MAX_ID_BYTES);
-        "WORKER_UUID" => worker = (line.text()? == known.as_str()).then_some(known);
+        "WORKER_UUID" => worker = line.text();
         "JOB_ID" => job_id = line.text();
         "ATTEMPT" => attempt = line.number(0, u32::MAX.into());
         "RETRY" => retry = line.flag();
@@ -107,7 +107,7 @@ fn status<'a>(mut line: Rest<'a>, known: &ServerId) -> Found<'a, WorkerStatus> {
     }
     let status = WorkerStatus {
         attempt: Some(Attempt { attempt: attempt?, job_id: JobId::new(job_id?)? }),
-        worker: Some(worker?.clone()),
+        worker: Some(id_of(worker?)?),
         ok,
         result: result.map(Json::on_one_line),
         detail: detail.map(str::to_owned),
@@ -192,7 +192,7 @@ mod tests {
                 return Err(format!("{line:?}: {found:?}, and the general reader {general:?}"));
             }
         }
-        Ok(read(&mut format!("{line}\n").as_str(), "\n", ServerId::new("w").as_ref()).is_some())
+        Ok(read(&mut format!("{line}\n").as_str(), "\n", |id| ServerId::new(id)).is_some())
     }
 
     #[test]

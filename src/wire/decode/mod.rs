@@ -87,7 +87,8 @@ pub(super) fn read_from(line: &[u8], worker: Option<&ServerId>) -> Result<(Messa
         refuse("", None, ErrorCode::BadJson, format!("the line is not UTF-8 at byte {}{cause}", error.valid_up_to()))
     })?;
     let mut rest = text;
-    match jobs::read(&mut rest, "", worker).filter(|_| rest.is_empty()) {
+    let id_of = |id: &str| worker.filter(|known| known.as_str() == id).cloned().or_else(|| ServerId::new(id));
+    match jobs::read(&mut rest, "", id_of).filter(|_| rest.is_empty()) {
         Some(message @ Message { body: Body::Submit(_), .. }) => Ok((message, Shape::Plain)),
         Some(message) => Ok((message, Shape::Native)),
         None => read_generally(text, worker),

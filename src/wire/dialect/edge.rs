@@ -159,7 +159,8 @@ impl Edge {
         if !is_calm || self.is_outbound() || input.len() > MAX_LINE_BYTES {
             return None;
         }
-        jobs::read(input, "\n", self.worker.as_deref().filter(|_| self.form == Some(Form::Native)))
+        let known = self.worker.as_deref().filter(|_| self.form == Some(Form::Native));
+        jobs::read(input, "\n", |id| known.filter(|known| known.as_str() == id).cloned())
     }
 
     /// Returns what the caller gets now. A registration is held back until the next message or its deadline.
