@@ -223,11 +223,13 @@ impl Node {
         }
     }
 
+    #[inline]
     fn can_answer(&self, number: JobNumber, waiter: &Waiter) -> bool {
         // A change is reported only when it is durable. A mere query of a job waits only until the job is accepted.
         self.queue.settled_end(number).is_some_and(|ended| ended || matches!(waiter.until, Until::Settled(_)))
     }
 
+    #[inline]
     fn answer_waiter(&mut self, number: JobNumber, waiter: &Waiter, now: Time) {
         let answer = |job| Box::new(JobAnswer { task: waiter.task, duplicate: waiter.duplicate, job });
         let Some(mut answer) = self.queue.view(number, now, false).map(answer) else {

@@ -51,6 +51,7 @@ impl Node {
     }
 
     /// Sends a message that is not an answer.
+    #[inline]
     pub(super) fn send(&mut self, link: LinkId, message: Message) {
         self.outputs.push_back(Output::Send { link, message });
     }

@@ -13,6 +13,8 @@ pub(super) struct Ids {
     stem: Box<str>,
     /// The last id that was used, because most ids are soon used again.
     last: Option<(JobNumber, JobId)>,
+    /// The number and the id of the job that was started last.
+    started: (u64, String),
 }
 
 impl Ids {
@@ -20,7 +22,13 @@ impl Ids {
     pub(super) fn new(master: &ServerId, boot: u32) -> Ids {
         // Server names may contain blanks, but job ids may not.
         let prefix: String = master.short().chars().map(|c| if c.is_ascii_graphic() { c } else { '_' }).collect();
-        Ids { stem: format!("{prefix}-{boot}-").into(), prefix: prefix.into(), boot, last: None }
+        Ids {
+            stem: format!("{prefix}-{boot}-").into(),
+            prefix: prefix.into(),
+            boot,
+            last: None,
+            started: Default::default(),
+        }
     }
 
     pub(super) fn boot(&self) -> u32 {
@@ -42,6 +50,18 @@ impl Ids {
             JobId::new(format!("{}-{}-{}", self.prefix, number.boot(), number.count()))
         };
         id.expect("eight graphic characters and two numbers are an id")
+    }
+
+    /// The id of a job that starts. Jobs mostly start in order, and then only the last digit changes.
+    pub(super) fn starting(&mut self, number: JobNumber) -> JobId {
+        let follows = std::mem::replace(&mut self.started.0, number.0).checked_add(1) == Some(number.0);
+        match self.started.1.pop() {
+            Some(digit @ '0'..='8') if follows && number.count() > 0 => {
+                self.started.1.push(char::from(digit as u8 + 1))
+            }
+            _ => self.id(number).as_str().clone_into(&mut self.started.1),
+        }
+        JobId::new(&self.started.1).expect("another digit keeps an id valid")
     }
 
     /// The number of a job from its id. `None`: the id is not one of this master. The job need not exist any more.
@@ -111,6 +131,16 @@ mod tests {
                     prop_assert_eq!(ids.place(&wrong), None, "{:?}", wrong);
                 }
             }
+        }
+    }
+
+    #[test]
+    fn jobs_start_with_their_own_ids_in_any_order() {
+        let mut ids = Ids::new(&ServerId::new("m").unwrap(), 2);
+        let in_order = (1..120).map(|count| (2, count));
+        for (boot, count) in in_order.chain([(2, 5), (2, 5), (2, 7), (1, 8), (1, 9), (2, 10)]) {
+            let number = JobNumber::new(boot, count).unwrap();
+            assert_eq!(ids.starting(number).as_str(), format!("m-{boot}-{count}"));
         }
     }
 }

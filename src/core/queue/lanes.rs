@@ -60,6 +60,8 @@ pub(super) struct Lanes {
     /// The pairs that have a lane, by service and then by method.
     services: BTreeMap<ServiceName, BTreeMap<ServiceName, Pair>>,
     heads: RingMap<Urgency, Pair>,
+    /// The lane that was closed last. A queue that runs empty between two batches keeps its memory in this way.
+    spare: Option<Box<Lane>>,
     /// The number of lanes.
     count: usize,
     /// The number of waiting jobs.
@@ -67,7 +69,7 @@ pub(super) struct Lanes {
 }
 
 fn key(priority: usize, since: Moment) -> Moment {
-    since.before(STEP * priority as u32)
+    since.before(Duration::from_secs(STEP.as_secs() * priority as u64))
 }
 
 impl Lanes {
@@ -118,7 +120,7 @@ impl Lanes {
         if self.lanes.len() <= pair.index() {
             self.lanes.resize(pair.index() + 1, None);
         }
-        self.lanes[pair.index()] = Some(Box::new(Lane { open: 1, ..Lane::default() }));
+        self.lanes[pair.index()].insert(self.spare.take().unwrap_or_default()).open = 1;
         self.services.entry(service.clone()).or_default().insert(method.clone(), pair);
         self.count += 1;
     }
@@ -131,7 +133,7 @@ impl Lanes {
             return;
         }
         debug_assert!(lane.head.is_none(), "a waiting job is open");
-        self.lanes[pair.index()] = None;
+        self.spare = self.lanes[pair.index()].take();
         self.count -= 1;
         if let Some(methods) = self.services.get_mut(service) {
             methods.remove(method);
@@ -331,7 +333,7 @@ mod tests {
         lanes.remove(A, 0, at(0), JobNumber(1));
         assert_eq!(lanes.opened(), 1);
         close(&mut lanes, A);
-        assert_eq!(lanes, Lanes::default());
+        assert_eq!(Lanes { spare: None, ..lanes }, Lanes::default());
     }
 
     #[test]

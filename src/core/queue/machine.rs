@@ -192,6 +192,7 @@ impl Queue {
         Ok(Submitted::New(number))
     }
 
+    #[inline]
     fn check_room(&self, submit: &Submit) -> Result<(), ErrorAnswer> {
         let QueueConfig { max_jobs, max_bytes, .. } = self.config;
         let full = |detail: String| Err(refusal(JobTask::Submit, ErrorCode::QueueFull, detail));
@@ -334,7 +335,7 @@ impl Queue {
         })?;
         self.agenda.insert((due, number));
         self.holds.begins(now);
-        let job_id = self.id(number);
+        let job_id = self.ids.starting(number);
         let (service, method) = (self.names.service(pair).clone(), self.names.method(pair).clone());
         Some(JobOrder {
             attempt: Attempt { job_id, attempt },
@@ -366,6 +367,7 @@ impl Queue {
     }
 
     /// Handles the result of an attempt. The first result of any attempt wins, even if the attempt was given up before.
+    #[inline]
     pub(in crate::core) fn finish(
         &mut self,
         attempt: &Attempt,

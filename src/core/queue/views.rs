@@ -13,6 +13,7 @@ use crate::wire::{EventKind, JobCounts, JobId, JobStatus, MAX_QUOTE, ServiceName
 impl Queue {
     /// Whether a job has ended (OK, NOK, CANCELLED or BURIED) or is unknown. `None`: its state is not durable yet and
     /// must not be reported (see [`Queue::is_settled`]).
+    #[inline]
     pub(in crate::core) fn settled_end(&self, number: JobNumber) -> Option<bool> {
         let Some(job) = self.table.get(number) else { return Some(true) };
         job.is_settled().then(|| job.status().is_some_and(JobStatus::is_ended))
