@@ -9,7 +9,7 @@ use crate::core::LinkId;
 use crate::time::Time;
 use crate::wire::Session;
 
-use super::connection::{Connection, Outbound};
+use super::connection::Connection;
 
 /// Bits for the slot in the id of an accepted link. The other bits are a serial number. So ids never repeat, and the
 /// slot is found without a map.
@@ -34,24 +34,13 @@ impl Connections {
         Some(slot)
     }
 
-    /// Adds a connection that this node opened. `None` if no slot is free.
-    pub(super) fn opened(
-        &mut self,
-        stream: TcpStream,
-        link: LinkId,
-        session: Session,
-        outbound: Outbound,
-        now: Time,
-    ) -> Option<usize> {
-        let slot = self.vacant()?;
-        let mut connection = Connection::new(stream, link, session, now);
-        connection.outbound = Some(Box::new(outbound));
-        self.slots.insert(connection);
-        self.outbound.insert(link, slot);
-        Some(slot)
+    /// Adds a connection that this node opened, in the slot that [`Connections::vacant`] has named.
+    pub(super) fn opened(&mut self, connection: Connection) {
+        self.outbound.insert(connection.link, self.slots.insert(connection));
     }
 
-    fn vacant(&self) -> Option<usize> {
+    /// The slot that the next connection gets. `None` if no slot is free.
+    pub(super) fn vacant(&self) -> Option<usize> {
         Some(self.slots.vacant_key()).filter(|slot| *slot < 1 << SLOT_BITS)
     }
 

@@ -88,18 +88,9 @@ impl Dialer {
         context: &mut Context<'_>,
     ) -> Option<Dialled> {
         let deadline = context.now + within;
-        let mut dial = Dial {
-            link,
-            address,
-            within,
-            deadline,
-            armed: Time::FAR,
-            left: VecDeque::new(),
-            trying: None,
-            failure: None,
-        };
-        if let Some(socket) = dial.address.socket() {
-            dial.left.push_back(socket);
+        let left = address.socket().into_iter().collect();
+        let mut dial = Dial { link, address, within, deadline, armed: Time::FAR, left, trying: None, failure: None };
+        if !dial.left.is_empty() {
             let key = self.dials.insert(dial);
             return self.try_next(key, context);
         }
@@ -137,10 +128,7 @@ impl Dialer {
         for key in waiting {
             let dial = &mut self.dials[key];
             match found {
-                Ok(addresses) => {
-                    let port = dial.address.port;
-                    dial.left.extend(addresses.iter().map(|ip| SocketAddr::new(*ip, port)));
-                }
+                Ok(addresses) => dial.left.extend(addresses.iter().map(|ip| SocketAddr::new(*ip, dial.address.port))),
                 Err(reason) => dial.failure = Some(reason.clone()),
             }
             results.extend(self.try_next(key, context));

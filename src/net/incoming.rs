@@ -2,11 +2,9 @@
 
 use crate::core::Input;
 
-use super::dialer::Context;
 use super::limits::{HIGH_WATER, LOW_WATER, NOTES_PER_TURN};
 use super::mailbox::Note;
 use super::reactor::Reactor;
-use super::stores::{GroupNote, StoreNote};
 
 impl Reactor {
     /// Passes the waiting messages of the mailbox to the core, up to a limit.
@@ -21,32 +19,13 @@ impl Reactor {
         for _ in 0..NOTES_PER_TURN {
             let Some(note) = self.mailbox.take() else { break };
             match note {
-                Note::Finished(run, outcome) => {
-                    if let Some(input) = self.run_output.finished(run, outcome) {
+                Note::Input(input) => {
+                    if let Some(input) = self.run_output.admit(input) {
                         self.tell(input);
                     }
                 }
-                Note::Printed { run, stream, data, at } => {
-                    if let Some(input) = self.run_output.printed(run, stream, data, at) {
-                        self.tell(input);
-                    }
-                }
-                Note::Stored(StoreNote::Written { through }) => self.tell(Input::Written { through }),
-                Note::Stored(StoreNote::Failed { from, through, reason }) => {
-                    self.tell(Input::WriteFailed { from, through, reason });
-                }
-                Note::Group(GroupNote::Written { through }) => self.tell(Input::GroupWritten { through }),
-                Note::Group(GroupNote::Trouble { reason }) => self.tell(Input::GroupTrouble { reason: Some(reason) }),
-                Note::Group(GroupNote::Well) => self.tell(Input::GroupTrouble { reason: None }),
-                Note::Offers(offers) => self.tell(Input::Offers(offers)),
-                Note::Reported(outcome) => self.tell(Input::Reported(outcome)),
-                Note::Sample(sample) => self.tell(Input::LoadSample(sample)),
                 Note::Resolved { name, found } => {
-                    let mut context =
-                        Context { registry: self.poll.registry(), timers: &mut self.timers, now: self.now };
-                    for dialled in self.dialer.resolved(&name, &found, &mut context) {
-                        self.dialled(Some(dialled));
-                    }
+                    self.dial(|dialer, context| dialer.resolved(&name, &found, context));
                 }
             }
         }

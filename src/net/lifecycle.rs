@@ -1,18 +1,18 @@
 //! Opens, settles and closes connections.
 
-use std::io::Write;
+use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use mio::Interest;
 use mio::net::TcpStream;
 
-use crate::core::Input;
+use crate::core::{Input, LinkId};
 use crate::time::Time;
-use crate::wire::{Decoded, Session};
+use crate::wire::{Address, Session};
 
-use super::connection::{Outbound, Phase};
-use super::dialer::Dialled;
+use super::connection::{Connection, Outbound, Phase};
+use super::dialer::{Context, Dialer, Dialled};
 use super::limits::{ACCEPT_PAUSE, HOLD, LINGERING_REFUSALS, LOW_WATER, SETTLE_ROUNDS};
 use super::listener::Accepted;
 use super::reactor::Reactor;
@@ -60,36 +60,36 @@ impl Reactor {
         self.settle(slot);
     }
 
-    /// Handles the result of a connection attempt.
-    pub(super) fn dialled(&mut self, dialled: Option<Dialled>) {
-        let (link, address, stream) = match dialled {
-            None => return,
-            Some(Dialled::Refused { link, reason }) => return self.tell(Input::LinkRefused { link, reason }),
-            Some(Dialled::Connected { .. }) if self.is_flushing() => return,
-            Some(Dialled::Connected { link, address, stream }) => (link, address, stream),
-        };
-        let ends = stream.local_addr().and_then(|local| Ok((local, stream.peer_addr()?)));
-        let ends = ends.and_then(|ends| stream.set_nodelay(true).map(|()| ends));
-        let session = Session::opened(self.dialects.get(&address));
-        let outbound = Outbound { address, spoken: None, asked: false, heard: false };
-        let (local, remote) = match ends {
-            Ok(ends) => ends,
-            Err(error) => return self.tell(Input::LinkRefused { link, reason: error.to_string() }),
-        };
-        let Some(slot) = self.connections.opened(stream, link, session, outbound, self.now) else {
-            let reason = "this node has no room for another connection".to_owned();
-            return self.tell(Input::LinkRefused { link, reason });
-        };
-        let Some(connection) = self.connections.get(slot) else { return };
-        // Until now, events of this socket referred to the connection attempt.
-        if let Err(error) = self.poll.registry().reregister(connection.stream.socket(), tokens::connection(slot), BOTH)
-        {
-            self.connections.remove(slot);
-            return self.tell(Input::LinkRefused { link, reason: error.to_string() });
+    /// Lets the dialer take a step, and handles the connection attempts that end with it.
+    pub(super) fn dial<D: IntoIterator<Item = Dialled>>(&mut self, step: impl FnOnce(&mut Dialer, &mut Context) -> D) {
+        let mut context = Context { registry: self.poll.registry(), timers: &mut self.timers, now: self.now };
+        for dialled in step(&mut self.dialer, &mut context) {
+            match dialled {
+                Dialled::Refused { link, reason } => self.tell(Input::LinkRefused { link, reason }),
+                Dialled::Connected { .. } if self.is_flushing() => {}
+                Dialled::Connected { link, address, stream } => {
+                    if let Err(error) = self.connected(link, address, stream) {
+                        self.tell(Input::LinkRefused { link, reason: error.to_string() });
+                    }
+                }
+            }
         }
+    }
+
+    fn connected(&mut self, link: LinkId, address: Address, stream: TcpStream) -> io::Result<()> {
+        let opened = link_opened(link, &stream)?;
+        stream.set_nodelay(true)?;
+        let mut connection = Connection::new(stream, link, Session::opened(self.dialects.get(&address)), self.now);
+        connection.outbound = Some(Box::new(Outbound { address, spoken: None, asked: false, heard: false }));
         connection.in_core = true;
-        self.tell(Input::LinkOpened { link, local: canonical(local), remote: canonical(remote) });
+        let full = || io::Error::other("this node has no room for another connection");
+        let slot = self.connections.vacant().ok_or_else(full)?;
+        // Until now, events of this socket referred to the connection attempt.
+        self.poll.registry().reregister(connection.stream.socket(), tokens::connection(slot), BOTH)?;
+        self.connections.opened(connection);
+        self.tell(opened);
         self.settle(slot);
+        Ok(())
     }
 
     /// Announces an accepted connection to the core, just before its first message. Returns whether the core knows
@@ -99,13 +99,10 @@ impl Reactor {
         if connection.in_core || connection.phase != Phase::Open {
             return connection.in_core;
         }
-        let socket = connection.stream.socket();
-        let ends = socket.local_addr().and_then(|local| Ok((local, socket.peer_addr()?)));
-        match ends {
-            Ok((local, remote)) => {
+        match link_opened(connection.link, connection.stream.socket()) {
+            Ok(opened) => {
                 connection.in_core = true;
-                let link = connection.link;
-                self.tell(Input::LinkOpened { link, local: canonical(local), remote: canonical(remote) });
+                self.tell(opened);
                 self.connections.get(slot).is_some_and(|connection| connection.in_core)
             }
             Err(error) => {
@@ -247,11 +244,8 @@ impl Reactor {
     fn expire_edge(&mut self, slot: usize) {
         while let Some(connection) = self.connections.get(slot).filter(|connection| connection.phase == Phase::Open) {
             let out = connection.out.buffer(&mut self.pool);
-            let decoded: Option<Decoded> = connection.session.expire(&self.prepared, self.now, out);
-            match decoded {
-                Some(decoded) => self.decoded(slot, decoded),
-                None => break,
-            }
+            let Some(decoded) = connection.session.expire(&self.prepared, self.now, out) else { break };
+            self.decoded(slot, decoded);
         }
         self.collect_from_edge(slot);
     }
@@ -295,7 +289,8 @@ impl Reactor {
     }
 }
 
-/// Converts an IPv4-mapped IPv6 address to IPv4.
-fn canonical(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
+/// The input that announces a connection to the core. IPv4-mapped IPv6 addresses become IPv4.
+fn link_opened(link: LinkId, socket: &TcpStream) -> io::Result<Input> {
+    let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+    Ok(Input::LinkOpened { link, local: canonical(socket.local_addr()?), remote: canonical(socket.peer_addr()?) })
 }

@@ -106,8 +106,7 @@ impl Acceptor {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     // Log this only now, when all waiting connections are accepted, so that a shortage with short
                     // breaks is logged once.
-                    if self.starved {
-                        self.starved = false;
+                    if std::mem::take(&mut self.starved) {
                         log::info!(target: super::LOG, "accepting connections again");
                     }
                     return Accepted::Drained;

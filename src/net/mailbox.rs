@@ -17,17 +17,15 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mio::{Registry, Token, Waker};
 
-use crate::core::{LoadSample, Outcome, RunId};
-use crate::wire::{ServiceOffer, Stream};
+use crate::core::Input;
 
 use super::limits::NOTES;
-use super::stores::{GroupNote, StoreNote};
 
 /// A message to the event loop.
 #[derive(Debug)]
 pub(super) enum Note {
-    /// A measurement of the machine.
-    Sample(LoadSample),
+    /// An input for the core: a measurement, or news of a store, a run, the services or a report.
+    Input(Input),
     /// The result of a name look-up.
     Resolved {
         /// The requested name.
@@ -35,33 +33,11 @@ pub(super) enum Note {
         /// Its addresses, best first, or why there are none.
         found: Result<Vec<IpAddr>, String>,
     },
-    /// Job writes are durable or have failed.
-    Stored(StoreNote),
-    /// Group writes are durable, or the disk reports an error.
-    Group(GroupNote),
-    /// A run has ended. Sent once for each started run.
-    Finished(RunId, Outcome),
-    /// A run has printed something.
-    Printed {
-        /// The run.
-        run: RunId,
-        /// The output stream.
-        stream: Stream,
-        /// The printed bytes.
-        data: Vec<u8>,
-        /// The number of bytes printed before, if the run waits for a confirmation of them.
-        at: Option<u64>,
-    },
-    /// The services that this node can run have changed.
-    Offers(Vec<ServiceOffer>),
-    /// The result of sending a report to the supervisor.
-    Reported(Result<(), String>),
 }
 
 /// The receiving end, in the event loop.
 pub(super) struct Mailbox {
     notes: Receiver<Note>,
-    stops: Arc<AtomicU32>,
     /// The sending end, to be cloned for other threads.
     pub(super) post: Post,
 }
@@ -71,15 +47,11 @@ pub(super) struct Mailbox {
 pub(super) struct Post {
     notes: Sender<Note>,
     bell: Arc<Bell>,
-    stops: Arc<AtomicU32>,
 }
 
 /// Asks the event loop to stop: the first time gracefully, the second time at once.
 #[derive(Clone, Debug)]
-pub(super) struct Stopper {
-    bell: Arc<Bell>,
-    stops: Arc<AtomicU32>,
-}
+pub(super) struct Stopper(Arc<Bell>);
 
 /// Wakes the event loop.
 #[derive(Debug)]
@@ -87,17 +59,17 @@ struct Bell {
     waker: Waker,
     /// The loop will check the mailbox before it sleeps, because it is awake or was just woken.
     awake: AtomicBool,
+    /// Requests to stop that the loop has not taken yet.
+    stops: AtomicU32,
 }
 
 impl Mailbox {
     /// A mailbox that wakes the poll with an event of `token`.
     pub(super) fn new(registry: &Registry, token: Token) -> io::Result<Mailbox> {
         let waker = Waker::new(registry, token)?;
-        let bell = Arc::new(Bell { waker, awake: AtomicBool::new(false) });
+        let bell = Arc::new(Bell { waker, awake: AtomicBool::new(false), stops: AtomicU32::new(0) });
         let (sender, notes) = unbounded();
-        let stops = Arc::new(AtomicU32::new(0));
-        let post = Post { notes: sender, bell, stops: Arc::clone(&stops) };
-        Ok(Mailbox { notes, stops, post })
+        Ok(Mailbox { notes, post: Post { notes: sender, bell } })
     }
 
     /// The next message, if there is one.
@@ -107,19 +79,15 @@ impl Mailbox {
 
     /// How often the loop was asked to stop since the last call.
     pub(super) fn take_stops(&self) -> u32 {
-        if self.stops.load(Ordering::Acquire) == 0 { 0 } else { self.stops.swap(0, Ordering::AcqRel) }
-    }
-
-    /// Whether messages are waiting.
-    pub(super) fn has_notes(&self) -> bool {
-        !self.notes.is_empty()
+        let stops = &self.post.bell.stops;
+        if stops.load(Ordering::Acquire) == 0 { 0 } else { stops.swap(0, Ordering::AcqRel) }
     }
 
     /// Announces that the loop wants to sleep. `false`: it must not, because messages are waiting. `true`: the next
     /// message will wake it.
     pub(super) fn may_sleep(&self) -> bool {
         self.post.bell.awake.swap(false, Ordering::AcqRel);
-        if self.has_notes() {
+        if !self.notes.is_empty() {
             self.wakes_up();
             return false;
         }
@@ -133,10 +101,10 @@ impl Mailbox {
 }
 
 impl Post {
-    /// Sends a message that must not be lost.
+    /// Sends a message that must not be lost, and wakes the loop if it sleeps.
     pub(super) fn send(&self, note: Note) {
-        if self.notes.send(note).is_ok() {
-            self.bell.ring();
+        if self.notes.send(note).is_ok() && !self.bell.awake.swap(true, Ordering::AcqRel) {
+            self.bell.wake();
         }
     }
 
@@ -149,27 +117,20 @@ impl Post {
 
     /// A handle that can only ask the loop to stop.
     pub(super) fn stopper(&self) -> Stopper {
-        Stopper { bell: Arc::clone(&self.bell), stops: Arc::clone(&self.stops) }
+        Stopper(Arc::clone(&self.bell))
     }
 }
 
 impl Stopper {
     /// Asks the loop to stop. Does nothing if it has ended.
     pub(super) fn stop(&self) {
-        self.stops.fetch_add(1, Ordering::AcqRel);
+        self.0.stops.fetch_add(1, Ordering::AcqRel);
         // Wake the loop in any case: before it sleeps it checks messages, but not this counter.
-        self.bell.wake();
+        self.0.wake();
     }
 }
 
 impl Bell {
-    /// Wakes the loop if it sleeps.
-    fn ring(&self) {
-        if !self.awake.swap(true, Ordering::AcqRel) {
-            self.wake();
-        }
-    }
-
     fn wake(&self) {
         if let Err(error) = self.waker.wake() {
             log::warn!(target: super::LOG, "cannot wake the event loop: {error}");
@@ -184,6 +145,7 @@ mod tests {
     use mio::{Events, Poll};
 
     use super::*;
+    use crate::core::{LoadSample, Outcome, RunId};
     use crate::wire::{Json, Permille};
 
     const PATIENCE: Duration = Duration::from_secs(20);
@@ -210,10 +172,10 @@ mod tests {
         let (mut poll, mailbox) = mailbox();
         assert!(mailbox.may_sleep());
         let post = mailbox.post.clone();
-        let thread = std::thread::spawn(move || post.send(Note::Sample(sample(5))));
+        let thread = std::thread::spawn(move || post.send(Note::Input(Input::LoadSample(sample(5)))));
         assert_eq!(woken(&mut poll, PATIENCE), [Token(3)]);
         thread.join().unwrap();
-        assert!(matches!(mailbox.take(), Some(Note::Sample(got)) if got == sample(5)));
+        assert!(matches!(mailbox.take(), Some(Note::Input(Input::LoadSample(got))) if got == sample(5)));
         assert!(mailbox.take().is_none());
     }
 
@@ -221,12 +183,12 @@ mod tests {
     fn who_is_awake_is_not_woken_and_does_not_fall_asleep_over_notes() {
         let (mut poll, mailbox) = mailbox();
         mailbox.wakes_up();
-        mailbox.post.send(Note::Sample(sample(1)));
+        mailbox.post.send(Note::Input(Input::LoadSample(sample(1))));
         assert_eq!(woken(&mut poll, Duration::ZERO), []);
         assert!(!mailbox.may_sleep());
         assert!(mailbox.take().is_some() && mailbox.may_sleep());
         for _ in 0..3 {
-            mailbox.post.send(Note::Sample(sample(1)));
+            mailbox.post.send(Note::Input(Input::LoadSample(sample(1))));
         }
         assert_eq!(woken(&mut poll, PATIENCE), [Token(3)]);
     }
@@ -238,7 +200,9 @@ mod tests {
         let tellers: Vec<_> = (0..2)
             .map(|_| {
                 let post = mailbox.post.clone();
-                std::thread::spawn(move || (0..NOTES).for_each(|_| post.send(Note::Sample(sample(1)))))
+                std::thread::spawn(move || {
+                    (0..NOTES).for_each(|_| post.send(Note::Input(Input::LoadSample(sample(1)))))
+                })
             })
             .collect();
         let mut events = Events::with_capacity(4);
@@ -263,10 +227,10 @@ mod tests {
     fn many_notes_leave_samples_out_and_keep_what_must_not_be_lost() {
         let (_poll, mailbox) = mailbox();
         for _ in 0..NOTES + 10 {
-            mailbox.post.offer(Note::Sample(sample(1)));
+            mailbox.post.offer(Note::Input(Input::LoadSample(sample(1))));
         }
         for run in 0..1000 {
-            mailbox.post.send(Note::Finished(RunId(run), Outcome::Ok(Json::null())));
+            mailbox.post.send(Note::Input(Input::Finished { run: RunId(run), outcome: Outcome::Ok(Json::null()) }));
         }
         assert_eq!(std::iter::from_fn(|| mailbox.take()).count(), NOTES + 1000);
     }

@@ -13,7 +13,7 @@ use crate::wire::{Body, DialectMemory, ErrorAnswer, ErrorCode, Event, Message, P
 use super::busy_poll::BusyPoll;
 use super::clock::{Clock, wall_clock};
 use super::connections::Connections;
-use super::dialer::{Context, Dialer};
+use super::dialer::Dialer;
 use super::limits::{
     CATCH_UP_ROUNDS, CONNECTIONS, DESCRIPTORS_FOR_SERVICES, DESCRIPTORS_PER_RUN, EVENTS_PER_TURN, FIRST_REGISTRY,
     READ_BUFFER, RESERVED_DESCRIPTORS, SERVICES_DEADLINE, STOP_AFTER_GRACE, STOP_DEADLINE,
@@ -27,7 +27,7 @@ use super::sampler::Sampler;
 use super::services::Services;
 use super::spin_guard::SpinGuard;
 use super::stopping::Stopping;
-use super::stores::{GroupLog, Jobs};
+use super::stores::{Jobs, group_input, job_input};
 use super::supervisor::Reporter;
 use super::timers::{TimerOwner, Timers};
 use super::tokens::{self, Source};
@@ -98,7 +98,7 @@ pub(super) struct Reactor {
     pub(super) dialects: DialectMemory,
     writer: Option<crate::store::Writer>,
     pub(super) jobs: Option<Box<dyn Jobs>>,
-    pub(super) group: Option<Box<dyn GroupLog>>,
+    pub(super) group: Option<crate::store::group::GroupWriter>,
     /// Writes for the job store or the group store were queued in this turn.
     pub(super) pushed: bool,
     pub(super) services: Option<Box<dyn Services>>,
@@ -127,24 +127,7 @@ pub(super) struct Reactor {
 impl Reactor {
     /// Prepares a node. Its socket already listens, but nothing is answered before it runs.
     pub(super) fn new(listener: Listener, settings: Settings) -> Result<Reactor, RunError> {
-        let Settings {
-            mut config,
-            identity,
-            seed,
-            dialects,
-            writer,
-            boot,
-            stored,
-            jobs,
-            stored_group,
-            group,
-            agreement,
-            loans,
-            entropy,
-            services,
-            discovery,
-            supervisor,
-        } = settings;
+        let Settings { mut config, identity, seed, boot, jobs, group, services, discovery, supervisor, .. } = settings;
         config.bind = listener.local_addr();
         config.supervisor = supervisor.as_ref().map(|supervisor| supervisor.address.clone());
         let interval = config.interval;
@@ -162,12 +145,13 @@ impl Reactor {
         let mut clock = Clock::default();
         let now = clock.now();
         let prepared = Prepared::new(&identity.server_id);
-        let mut node = Node::restored(config, identity, boot, stored, seed, now)?;
-        if let Some(stored) = stored_group {
-            node.agree(agreement, stored, entropy, seed.rotate_left(32), now).map_err(RunError::Group)?;
+        let mut node = Node::restored(config, identity, boot, settings.stored, seed, now)?;
+        if let Some(stored) = settings.stored_group {
+            node.agree(settings.agreement, stored, settings.entropy, seed.rotate_left(32), now)
+                .map_err(RunError::Group)?;
             node.wall_clock(wall_clock(), now);
         }
-        if let Some(loans) = loans {
+        if let Some(loans) = settings.loans {
             node.lend(loans, boot, seed.rotate_left(16), now).map_err(RunError::Group)?;
         }
         let mut busy = Vec::new();
@@ -185,9 +169,12 @@ impl Reactor {
         let reporter = supervisor.map(|it| Reporter::start(it, mailbox.post.clone())).transpose()?;
         let acceptor = Acceptor::new(listener, poll.registry())?;
         let post = mailbox.post.clone();
-        let jobs = jobs.map(|jobs| jobs.start(Box::new(move |note| post.send(Note::Stored(note))))).transpose()?;
+        let jobs =
+            jobs.map(|jobs| jobs.start(Box::new(move |note| post.send(Note::Input(job_input(note)))))).transpose()?;
         let post = mailbox.post.clone();
-        let group = group.map(|group| group.start(Box::new(move |note| post.send(Note::Group(note))))).transpose()?;
+        let group = group
+            .map(|group| group.start(Box::new(move |note| post.send(Note::Input(group_input(note))))))
+            .transpose()?;
         let services = services.map(|services| services.start(Arc::new(mailbox.post.clone()))).transpose()?;
         let mut timers = Timers::default();
         let registry_at = now + interval.min(FIRST_REGISTRY);
@@ -226,8 +213,8 @@ impl Reactor {
             accept_more: false,
             accept_at: now,
             dialer,
-            dialects,
-            writer,
+            dialects: settings.dialects,
+            writer: settings.writer,
             jobs,
             group,
             pushed: false,
@@ -380,17 +367,10 @@ impl Reactor {
         if works {
             self.busy_poll.waited(self.now.since(begun));
         }
-        let mut count = 0;
         for event in &*events {
-            count += 1;
             match tokens::source(event.token()) {
                 Source::Connection(slot) => self.ready(slot, event, buffer),
-                Source::Dial(key) => {
-                    let mut context =
-                        Context { registry: self.poll.registry(), timers: &mut self.timers, now: self.now };
-                    let dialled = self.dialer.ready(key, &mut context);
-                    self.dialled(dialled);
-                }
+                Source::Dial(key) => self.dial(|dialer, context| dialer.ready(key, context)),
                 Source::Listener => self.accept_more = true,
                 Source::Alarm => self.alarm.rang(),
                 Source::Discovery => self.udp_more = true,
@@ -409,7 +389,7 @@ impl Reactor {
         if self.udp_more {
             self.receive_datagrams();
         }
-        Ok(count)
+        Ok(events.iter().count())
     }
 
     fn wait(&mut self, events: &mut Events, timeout: Option<Duration>) -> Result<(), RunError> {
@@ -460,12 +440,7 @@ impl Reactor {
         while let Some(who) = self.timers.expire(self.now) {
             match who {
                 TimerOwner::Connection(slot) => self.expired(slot as usize),
-                TimerOwner::Dial(key) => {
-                    let mut context =
-                        Context { registry: self.poll.registry(), timers: &mut self.timers, now: self.now };
-                    let dialled = self.dialer.expired(key as usize, &mut context);
-                    self.dialled(dialled);
-                }
+                TimerOwner::Dial(key) => self.dial(|dialer, context| dialer.expired(key as usize, context)),
                 TimerOwner::Acceptor => self.accept(),
                 TimerOwner::Registry => {
                     self.registry_due = true;
@@ -484,8 +459,7 @@ impl Reactor {
         for event in self.new_events.drain(..) {
             watcher.event(&event);
         }
-        if self.registry_due {
-            self.registry_due = false;
+        if std::mem::take(&mut self.registry_due) {
             self.tell_heartbeats();
             if let Some(farm) = self.node.farm_view(self.now) {
                 watcher.farm(farm);

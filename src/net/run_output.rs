@@ -7,8 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::core::{Input, Outcome, RunId};
-use crate::wire::Stream;
+use crate::core::{Input, RunId};
 
 use super::limits::PRINTED_PIECES;
 
@@ -33,24 +32,19 @@ impl RunOutput {
         !self.waiting.is_empty()
     }
 
-    /// Handles output of a run. Returns it if it may be passed on now, or else queues it.
-    pub(super) fn printed(&mut self, run: RunId, stream: Stream, data: Vec<u8>, at: Option<u64>) -> Option<Input> {
-        let input = Input::Printed { run, stream, data, at };
-        if self.room > 0 && self.waiting.is_empty() {
-            self.room -= 1;
-            return Some(input);
-        }
-        self.wait(run, input);
-        None
-    }
-
-    /// Handles the end of a run. Returns it if it may be passed on now, or else queues it.
-    pub(super) fn finished(&mut self, run: RunId, outcome: Outcome) -> Option<Input> {
-        let input = Input::Finished { run, outcome };
-        if !self.runs.contains_key(&run) {
-            return Some(input);
-        }
-        self.wait(run, input);
+    /// Returns an input if it may be passed on now, or else queues it.
+    pub(super) fn admit(&mut self, input: Input) -> Option<Input> {
+        let run = match input {
+            Input::Printed { .. } if self.room > 0 && self.waiting.is_empty() => {
+                self.room -= 1;
+                return Some(input);
+            }
+            Input::Printed { run, .. } => run,
+            Input::Finished { run, .. } if self.runs.contains_key(&run) => run,
+            _ => return Some(input),
+        };
+        *self.runs.entry(run).or_default() += 1;
+        self.waiting.push_back(input);
         None
     }
 
@@ -72,24 +66,20 @@ impl RunOutput {
         }
         self.waiting.pop_front()
     }
-
-    fn wait(&mut self, run: RunId, input: Input) {
-        *self.runs.entry(run).or_default() += 1;
-        self.waiting.push_back(input);
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::Json;
+    use crate::core::Outcome;
+    use crate::wire::{Json, Stream};
 
     fn print(output: &mut RunOutput, run: u64) -> bool {
-        output.printed(RunId(run), Stream::Out, Vec::new(), None).is_some()
+        output.admit(Input::Printed { run: RunId(run), stream: Stream::Out, data: Vec::new(), at: None }).is_some()
     }
 
     fn finish(output: &mut RunOutput, run: u64) -> bool {
-        output.finished(RunId(run), Outcome::Ok(Json::null())).is_some()
+        output.admit(Input::Finished { run: RunId(run), outcome: Outcome::Ok(Json::null()) }).is_some()
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::thread;
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use sysinfo::{CpuRefreshKind, MINIMUM_CPU_UPDATE_INTERVAL, MemoryRefreshKind, System};
 
-use crate::core::LoadSample;
+use crate::core::{Input, LoadSample};
 use crate::wire::Permille;
 
 use super::limits::SAMPLE_INTERVAL;
@@ -30,7 +30,7 @@ impl Sampler {
             let mut wait = MINIMUM_CPU_UPDATE_INTERVAL;
             while ended.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {
                 wait = SAMPLE_INTERVAL;
-                post.offer(Note::Sample(measure(&mut system)));
+                post.offer(Note::Input(Input::LoadSample(measure(&mut system))));
             }
         })?;
         Ok(Sampler { _alive: alive })
@@ -71,7 +71,7 @@ mod tests {
         let give_up = Instant::now() + Duration::from_secs(20);
         let sample = loop {
             poll.poll(&mut events, Some(Duration::from_millis(100))).unwrap();
-            if let Some(Note::Sample(sample)) = mailbox.take() {
+            if let Some(Note::Input(Input::LoadSample(sample))) = mailbox.take() {
                 break sample;
             }
             assert!(Instant::now() < give_up, "no sample came");

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::core::{Outcome, Run, RunId};
+use crate::core::{Input, Outcome, Run, RunId};
 use crate::service::{Executor, ExecutorConfig, Report};
 use crate::wire::{ServiceOffer, Stream};
 
@@ -35,15 +35,15 @@ pub trait Services: Send {
 /// Sends the executor's reports to the event loop.
 impl Report for Post {
     fn finished(&self, run: RunId, outcome: Outcome) {
-        self.send(Note::Finished(run, outcome));
+        self.send(Note::Input(Input::Finished { run, outcome }));
     }
 
     fn printed(&self, run: RunId, stream: Stream, data: Vec<u8>, at: Option<u64>) {
-        self.send(Note::Printed { run, stream, data, at });
+        self.send(Note::Input(Input::Printed { run, stream, data, at }));
     }
 
     fn offers(&self, offers: Vec<ServiceOffer>) {
-        self.send(Note::Offers(offers));
+        self.send(Note::Input(Input::Offers(offers)));
     }
 }
 

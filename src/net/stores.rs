@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::core::{GroupWrite, JobWrite, LogTicket, Ticket};
+use crate::core::{Input, JobWrite, Ticket};
 use crate::store::group::{GroupStore, GroupWriter};
 use crate::store::jobs::{JobStore, JobWriter};
 
@@ -56,29 +56,28 @@ pub trait GroupAtRest: Send {
     ///
     /// # Errors
     /// The operating system refuses to create a thread. The node does not start then.
-    fn start(self: Box<Self>, tell: TellGroup) -> io::Result<Box<dyn GroupLog>>;
-}
-
-/// A running group store. Dropping it writes what is queued, for a limited time.
-pub trait GroupLog: Send {
-    /// Queues a write. Never blocks. Tickets are ascending.
-    fn push(&mut self, ticket: LogTicket, write: GroupWrite);
-    /// Makes all queued writes durable, as one batch. Never blocks. Called at most once per turn of the event loop.
-    fn flush(&mut self);
+    fn start(self: Box<Self>, tell: TellGroup) -> io::Result<GroupWriter>;
 }
 
 impl GroupAtRest for GroupStore {
-    fn start(self: Box<Self>, tell: TellGroup) -> io::Result<Box<dyn GroupLog>> {
-        Ok(Box::new(GroupStore::start(*self, tell)?))
+    fn start(self: Box<Self>, tell: TellGroup) -> io::Result<GroupWriter> {
+        GroupStore::start(*self, tell)
     }
 }
 
-impl GroupLog for GroupWriter {
-    fn push(&mut self, ticket: LogTicket, write: GroupWrite) {
-        GroupWriter::push(self, ticket, write);
+/// What a note of the job store means for the core.
+pub(super) fn job_input(note: StoreNote) -> Input {
+    match note {
+        StoreNote::Written { through } => Input::Written { through },
+        StoreNote::Failed { from, through, reason } => Input::WriteFailed { from, through, reason },
     }
+}
 
-    fn flush(&mut self) {
-        GroupWriter::flush(self);
+/// What a note of the group store means for the core.
+pub(super) fn group_input(note: GroupNote) -> Input {
+    match note {
+        GroupNote::Written { through } => Input::GroupWritten { through },
+        GroupNote::Trouble { reason } => Input::GroupTrouble { reason: Some(reason) },
+        GroupNote::Well => Input::GroupTrouble { reason: None },
     }
 }

@@ -48,8 +48,7 @@ impl Timers {
 
     /// Removes and returns the earliest timer that is due.
     pub(super) fn expire(&mut self, now: Time) -> Option<TimerOwner> {
-        let (at, _) = self.armed.first()?;
-        if *at > now {
+        if self.next()? > now {
             return None;
         }
         self.armed.pop_first().map(|(_, who)| who)

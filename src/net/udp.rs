@@ -151,11 +151,7 @@ impl Udp {
         let mut buffer = [0; DATAGRAM_BYTES + 1];
         for _ in 0..DATAGRAMS_PER_TURN {
             match self.socket.recv_from(&mut buffer) {
-                Ok((count, from)) => {
-                    if let Some(datagram) = self.understand(&buffer[..count], from, now) {
-                        take.push((from, datagram));
-                    }
-                }
+                Ok((count, from)) => take.extend(self.understand(&buffer[..count], from, now).map(|it| (from, it))),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return false,
                 // Some systems report here that an earlier datagram found no receiver, or that one is too long.
                 Err(error) => log::debug!(target: super::LOG, "discovery: {error}"),

@@ -130,13 +130,7 @@ impl DeadlineStream {
             return;
         }
         self.until = self.until.min(Instant::now() + LINGER);
-        let (mut buffer, mut taken) = ([0; 4096], 0);
-        while taken < LINGER_BYTES as usize {
-            match self.read(&mut buffer) {
-                Ok(0) | Err(_) => return,
-                Ok(count) => taken += count,
-            }
-        }
+        let _ = io::copy(&mut self.take(u64::from(LINGER_BYTES)), &mut io::sink());
     }
 }
 

@@ -1,7 +1,7 @@
 //! Sends the reports of a master to its supervisor, on a separate thread, so that no request waits for them.
 //!
 //! ```text
-//!   loop ── offer ──> [newest report] ──> thread: measure the machine, look up, connect, send, close ──> Note::Reported
+//!   loop ── offer ──> [newest report] ──> thread: measure the machine, look up, connect, send, close ──> Input::Reported
 //! ```
 //!
 //! - `delivery`: sends one report, within five seconds.
@@ -15,13 +15,15 @@ mod tls;
 use std::io;
 use std::path::PathBuf;
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
+use crossbeam_channel::{Receiver, Sender, bounded};
 use uuid::Uuid;
 
+use crate::core::Input;
 use crate::wire::{Address, MasterReport, Report, encode_report};
 
+use super::clock::wall_clock;
 use super::mailbox::{Note, Post};
 use delivery::Courier;
 use machine::Machine;
@@ -46,8 +48,8 @@ pub(super) struct Reporter {
     stale: Receiver<Dated>,
 }
 
-/// A report, and the time of its figures.
-type Dated = (Box<MasterReport>, SystemTime);
+/// A report, and the time of its figures since 1970.
+type Dated = (Box<MasterReport>, Duration);
 
 impl Reporter {
     /// Starts the thread. It ends when this is dropped, after the report that it is sending.
@@ -60,7 +62,6 @@ impl Reporter {
             let mut courier = Courier::new(supervisor.address, supervisor.tls);
             let mut line = Vec::new();
             while let Ok((master, taken)) = inbox.recv() {
-                let taken = taken.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
                 let report = Report { master: *master, machine: machine.measure(), taken, message_id: Uuid::new_v4() };
                 line.clear();
                 encode_report(&report, &mut line);
@@ -70,7 +71,7 @@ impl Reporter {
                 } else {
                     log::debug!(target: super::LOG, "report {}: {} bytes handed over", report.message_id, line.len());
                 }
-                post.send(Note::Reported(outcome));
+                post.send(Note::Input(Input::Reported(outcome)));
             }
         })?;
         Ok(Reporter { outbox, stale })
@@ -78,17 +79,9 @@ impl Reporter {
 
     /// Queues a report. It replaces one that is still waiting.
     pub(super) fn offer(&self, report: Box<MasterReport>) {
-        let mut dated = (report, SystemTime::now());
-        // Only this function adds to the channel, so after removing one report there is room.
-        for _ in 0..2 {
-            match self.outbox.try_send(dated) {
-                Ok(()) | Err(TrySendError::Disconnected(_)) => return,
-                Err(TrySendError::Full(back)) => {
-                    dated = back;
-                    let _ = self.stale.try_recv();
-                }
-            }
-        }
+        // Only this function adds to the channel, so after removing the waiting report there is room.
+        let _ = self.stale.try_recv();
+        let _ = self.outbox.try_send((report, wall_clock()));
     }
 }
 
@@ -122,7 +115,7 @@ mod tests {
         let mut events = Events::with_capacity(1);
         let give_up = Instant::now() + PATIENCE;
         loop {
-            if let Some(Note::Reported(outcome)) = mailbox.take() {
+            if let Some(Note::Input(Input::Reported(outcome))) = mailbox.take() {
                 return outcome;
             }
             assert!(Instant::now() < give_up, "nothing is told of the report");
