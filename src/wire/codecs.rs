@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 
 use super::declare::{Codec, Declared, Name, Plain, Value, codec, maybe};
 use super::encode::{Object, push_text};
-use super::parts::{Fault, Figure, Parts};
+use super::parts::{Fault, Figure, Manner, Parts, epoch, string};
 use super::{
     Address, Attempt, Epoch, JobId, JobStatus, Json, LoanId, MAX_FAILOVER, MAX_JSON_BYTES, MAX_LEASE, MAX_LINE_BYTES,
     MAX_METHODS, MAX_QUOTE, MAX_SERVICES, MAX_SLOTS, MAX_TERM, MAX_WAIT, MAX_WORKERS_NEEDED, ServerId, ServiceName,
@@ -33,7 +33,7 @@ pub(super) const END_ROOM: usize = 8;
 codec! {
     /// `SERVICES`. Left out if there are none. Reading skips invalid items and those beyond [`MAX_SERVICES`].
     Offers for Vec<ServiceOffer> {
-        read(parts, key) { Ok(parts.value(key)?.map(offers).unwrap_or_default()) }
+        read(parts, key) { Ok(valid(parts.value(key)?, MAX_SERVICES, offer)) }
         write(offers, key, object) {
             if offers.is_empty() {
                 return object;
@@ -44,12 +44,13 @@ codec! {
     }
 }
 
-/// The services in a JSON list, whose items are names or objects.
-pub(super) fn offers(json: &str) -> Vec<ServiceOffer> {
-    let items: Vec<&RawValue> = serde_json::from_str(json).unwrap_or_default();
-    items.into_iter().filter_map(|item| offer(item.get())).take(MAX_SERVICES).collect()
+/// The valid items of a JSON list, at most `most`. Empty if the field is absent or no list.
+fn valid<T>(json: Option<&str>, most: usize, read: impl Fn(&str) -> Option<T>) -> Vec<T> {
+    let items: Vec<&RawValue> = json.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();
+    items.into_iter().filter_map(|item| read(item.get())).take(most).collect()
 }
 
+/// Reads a service, which is a name or an object.
 fn offer(json: &str) -> Option<ServiceOffer> {
     if let Some(name) = ServiceName::read_json(json) {
         return Some(ServiceOffer { name, methods: Vec::new(), idempotent: Vec::new() });
@@ -86,7 +87,11 @@ pub(super) struct Attempts<const EMPTY: bool = true>;
 
 impl<const EMPTY: bool> Codec<Vec<Attempt>> for Attempts<EMPTY> {
     fn read(parts: &Parts<'_>, key: &str) -> Result<Vec<Attempt>, Fault> {
-        Ok(parts.value(key)?.map(attempts).unwrap_or_default())
+        Ok(valid(parts.value(key)?, usize::MAX, |json| {
+            let text = string(json)?;
+            let (job_id, attempt) = text.rsplit_once('/')?;
+            Some(Attempt { job_id: JobId::new(job_id)?, attempt: attempt.parse().ok()? })
+        }))
     }
 
     fn write<'o>(attempts: &Vec<Attempt>, key: &str, object: Object<'o>) -> Object<'o> {
@@ -98,16 +103,6 @@ impl<const EMPTY: bool> Codec<Vec<Attempt>> for Attempts<EMPTY> {
         }
         object.list(key, MAX_LINE_BYTES - LISTS_END, attempts, write).0
     }
-}
-
-/// The attempts in a JSON list of `"<JOB_ID>/<ATTEMPT>"`.
-pub(super) fn attempts(json: &str) -> Vec<Attempt> {
-    let parse = |text: String| {
-        let (job_id, attempt) = text.rsplit_once('/')?;
-        Some(Attempt { job_id: JobId::new(job_id)?, attempt: attempt.parse().ok()? })
-    };
-    let items: Vec<&RawValue> = serde_json::from_str(json).unwrap_or_default();
-    items.into_iter().filter_map(|item| parse(String::read_json(item.get())?)).collect()
 }
 
 codec! {
@@ -134,11 +129,7 @@ codec! {
 
     /// A list of addresses. Reading skips invalid items and those beyond [`MAX_FAILOVER`].
     Failover for Vec<Address> {
-        read(parts, key) {
-            let items: Vec<&RawValue> =
-                parts.value(key)?.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();
-            Ok(items.into_iter().filter_map(|item| Address::read_json(item.get())).take(MAX_FAILOVER).collect())
-        }
+        read(parts, key) { Ok(valid(parts.value(key)?, MAX_FAILOVER, Address::read_json)) }
         write(addresses, key, object) { object.each(key, addresses, Address::write_json) }
     }
 
@@ -174,11 +165,6 @@ pub(super) const fn ms(limit: Duration) -> u64 {
 /// Longest lease of a loan, in milliseconds.
 pub(super) const LEASE_MS: u64 = ms(MAX_LEASE);
 
-#[inline(always)]
-fn put_figure<'o, T: Figure>(value: &T, key: &str, object: Object<'o>) -> Object<'o> {
-    object.number(key, value.number())
-}
-
 /// A whole number, or a duration in milliseconds, from `LEAST` to `MOST`.
 pub(super) struct Within<const LEAST: u64, const MOST: u64>;
 
@@ -188,7 +174,7 @@ impl<T: Figure, const LEAST: u64, const MOST: u64> Codec<T> for Within<LEAST, MO
     }
 
     fn write<'o>(value: &T, key: &str, object: Object<'o>) -> Object<'o> {
-        put_figure(value, key, object)
+        object.number(key, value.number())
     }
 }
 
@@ -199,7 +185,7 @@ impl<T: Figure, const LEAST: u64, const MOST: u64> Codec<Option<T>> for Within<L
 
     fn write<'o>(value: &Option<T>, key: &str, object: Object<'o>) -> Object<'o> {
         match value {
-            Some(value) => put_figure(value, key, object),
+            Some(value) => object.number(key, value.number()),
             None => object,
         }
     }
@@ -218,7 +204,7 @@ impl<T: Figure, const MOST: u64> Codec<T> for UpTo<MOST> {
 
     #[inline(always)]
     fn write<'o>(value: &T, key: &str, object: Object<'o>) -> Object<'o> {
-        if value.number() == 0 { object } else { put_figure(value, key, object) }
+        if value.number() == 0 { object } else { object.number(key, value.number()) }
     }
 }
 
@@ -232,7 +218,7 @@ impl<T: Figure, const LEAST: u64, const MOST: u64, const DEFAULT: u64> Codec<T> 
 
     #[inline(always)]
     fn write<'o>(value: &T, key: &str, object: Object<'o>) -> Object<'o> {
-        put_figure(value, key, object)
+        object.number(key, value.number())
     }
 }
 
@@ -246,14 +232,17 @@ impl<T: Figure> Codec<T> for Whole {
 
     #[inline(always)]
     fn write<'o>(value: &T, key: &str, object: Object<'o>) -> Object<'o> {
-        put_figure(value, key, object)
+        object.number(key, value.number())
     }
 }
 
 codec! {
     /// `EPOCH` of an order.
     Order for Epoch {
-        read(parts, key) { parts.maybe_epoch()?.ok_or_else(|| parts.missing(key, Epoch::FORM)) }
+        read(parts, key) {
+            let most = if parts.is_by(Manner::Stored) { u64::MAX } else { MAX_TERM };
+            parts.read_value(key, Epoch::FORM, |json| epoch(json, most))?.ok_or_else(|| parts.missing(key, Epoch::FORM))
+        }
         write(epoch, key, object) { Plain::write(epoch, key, object) }
     }
 }
@@ -295,29 +284,18 @@ impl Codec<Option<String>> for Id {
     }
 }
 
-/// Codecs for strings without any limits, whose errors say what the string is.
-macro_rules! any_text {
-    ($($(#[$doc:meta])* $name:ident = $form:literal;)+) => {$(
-        $(#[$doc])*
-        pub(super) struct $name;
-
-        impl Codec<Option<String>> for $name {
-            fn read(parts: &Parts<'_>, key: &str) -> Result<Option<String>, Fault> {
-                parts.maybe(key, $form, |text| Some(text.into_owned()))
-            }
-
-            fn write<'o>(text: &Option<String>, key: &str, object: Object<'o>) -> Object<'o> {
-                object.maybe(key, text.as_deref())
-            }
-        }
-    )+};
-}
-
-any_text! {
+codec! {
     /// `AFTER` in a request for a page of the registry.
-    AfterEntry = "a string, the `KEY` of an entry";
+    AfterEntry for Option<String> {
+        read(parts, key) { parts.maybe(key, "a string, the `KEY` of an entry", |text| Some(text.into_owned())) }
+        write(text, key, object) { object.maybe(key, text.as_deref()) }
+    }
+
     /// `AFTER` in a request for a page of the leases.
-    AfterLease = "a string, the `NAME` of a lease";
+    AfterLease for Option<String> {
+        read(parts, key) { parts.maybe(key, "a string, the `NAME` of a lease", |text| Some(text.into_owned())) }
+        write(text, key, object) { object.maybe(key, text.as_deref()) }
+    }
 }
 
 /// A JSON value that passes through, at most `MOST` bytes long.

@@ -1,6 +1,6 @@
 //! Events, which `EVENTS` reports.
 
-use super::declare::{OrDefault, declare};
+use super::declare::{OrDefault, declare, words};
 use super::{Address, ServerId};
 
 declare! {
@@ -32,22 +32,15 @@ enum Mark {
 /// Declares the kinds of events from their table. A row has a description, a word on the wire, and marks.
 macro_rules! kinds {
     ($( $(#[doc = $about:literal])+ $kind:ident = $word:literal $(is $($mark:ident),+)?; )+) => {
-        /// The kinds of events.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-        pub enum EventKind {$(
-            $(#[doc = $about])+
-            $kind,
-        )+}
+        words! {
+            /// The kinds of events.
+            #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+            pub enum EventKind of "the kind of an event" {
+                $( $(#[doc = $about])+ $kind = $word, )+
+            }
+        }
 
         impl EventKind {
-            /// Every kind, in the order of this enum.
-            pub const ALL: [EventKind; [$($word),+].len()] = [$(EventKind::$kind),+];
-
-            /// The word on the wire, such as `PEER_ALIVE`.
-            pub const fn as_str(self) -> &'static str {
-                match self { $(EventKind::$kind => $word),+ }
-            }
-
             /// What has happened, in a few sentences.
             pub const fn about(self) -> &'static str {
                 match self { $(EventKind::$kind => concat!($($about),+).trim_ascii_start()),+ }
@@ -145,11 +138,6 @@ kinds! {
 }
 
 impl EventKind {
-    /// The kind for a word on the wire.
-    pub fn parse(text: &str) -> Option<EventKind> {
-        EventKind::ALL.into_iter().find(|kind| kind.as_str() == text)
-    }
-
     /// Whether it is about loans, workers or saturation.
     pub(crate) fn is_about_farm(self) -> bool {
         self.marks().contains(&Mark::Farm)

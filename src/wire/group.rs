@@ -69,12 +69,6 @@ impl GroupId {
     }
 }
 
-impl fmt::Display for GroupId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
 declare! {
     /// What a native master says about its group in heartbeats and HELLO, besides `GROUP`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]

@@ -87,15 +87,10 @@ impl LedgerEntry {
     pub fn from_json(text: &str) -> Result<LedgerEntry, String> {
         let object = JsonReader::read(text)?;
         let (index, term) = (object.positive("INDEX")?, object.number("TERM")?);
-        let within = |key: &str, error: String| format!("`{key}`: {error}");
         let what = match (object.value("DO"), object.value("CHANGE")) {
             (None, None) => LedgerItem::Empty,
-            (Some(text), None) => {
-                LedgerItem::Command(Box::new(Command::from_json(text).map_err(|error| within("DO", error))?))
-            }
-            (None, Some(text)) => {
-                LedgerItem::Change(VoterChange::from_json(text).map_err(|error| within("CHANGE", error))?)
-            }
+            (Some(_), None) => LedgerItem::Command(Box::new(object.object("DO", Command::from_object)?)),
+            (None, Some(_)) => LedgerItem::Change(object.object("CHANGE", JsonReader::all)?),
             (Some(_), Some(_)) => return Err("`CHANGE`: expected none beside `DO`".to_owned()),
         };
         Ok(LedgerEntry { index, term, what })
@@ -129,7 +124,10 @@ impl Command {
 
     /// Reads a command from a JSON object with one key. The error names the field and what was expected.
     pub fn from_json(text: &str) -> Result<Command, String> {
-        let outer = JsonReader::read(text)?;
+        Command::from_object(&JsonReader::read(text)?)
+    }
+
+    fn from_object(outer: &JsonReader<'_>) -> Result<Command, String> {
         let mut keys = outer.keys();
         let (Some(word), None) = (keys.next(), keys.next()) else {
             return Err("expected an object with one key, the command".to_owned());

@@ -113,18 +113,7 @@ pub(super) trait Figure: Sized {
     fn number(&self) -> u64;
 }
 
-impl Figure for u64 {
-    fn of(number: u64) -> u64 {
-        number
-    }
-
-    #[inline(always)]
-    fn number(&self) -> u64 {
-        *self
-    }
-}
-
-macro_rules! small_figures {
+macro_rules! figures {
     ($($type:ty),+) => {$(
         impl Figure for $type {
             const MOST: u64 = <$type>::MAX as u64;
@@ -141,7 +130,7 @@ macro_rules! small_figures {
     )+};
 }
 
-small_figures!(u8, u32);
+figures!(u8, u32, u64);
 
 impl Figure for RaftId {
     fn of(number: u64) -> RaftId {
@@ -349,12 +338,6 @@ impl<'a> Parts<'a> {
     pub(super) fn number<T: Figure>(&self, key: &str, range: RangeInclusive<u64>) -> Result<T, Fault> {
         let missing = || self.missing(key, &numbers::<T>(&range));
         self.maybe_number(key, range.clone())?.ok_or_else(missing)
-    }
-
-    /// `EPOCH`, `[generation, counter]`. `None` if it is absent.
-    pub(super) fn maybe_epoch(&self) -> Result<Option<Epoch>, Fault> {
-        let most = if self.is_by(Manner::Stored) { u64::MAX } else { MAX_TERM };
-        self.read_value("EPOCH", EPOCH_FORM, |json| epoch(json, most))
     }
 
     /// `true` or `false`. False if it is absent.

@@ -4,8 +4,6 @@
 //! Only options that every node can change safely while it runs are settings. A value is a JSON number, or a word for
 //! `lend`. The ledger and the core use it as a whole number, which [`SettingName::read`] returns.
 
-use std::fmt;
-
 use super::Json;
 
 /// The words for `lend`. The number of a word is its index.
@@ -186,12 +184,6 @@ impl SettingName {
     /// All settings with their allowed values, for an error about an unknown name.
     pub fn known() -> String {
         SettingName::ALL.map(|name| format!("{name} ({})", name.expected())).join(", ")
-    }
-}
-
-impl fmt::Display for SettingName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::declare::{Value, codec};
 use super::encode::{push_decimal, push_number, push_text, push_thousandths};
-use super::parts::{self, Fault, string};
+use super::parts::{self, Fault, Figure, string};
 use super::{
-    Address, Epoch, EventKind, GroupId, JobId, Json, LoanId, MAX_ID_BYTES, MAX_NAME_BYTES, MAX_TERM, Permille, RaftId,
-    Role, Score, ServerId, ServiceName,
+    Address, Epoch, GroupId, JobId, Json, LoanId, MAX_ID_BYTES, MAX_NAME_BYTES, MAX_TERM, Permille, RaftId, Role,
+    Score, ServerId, ServiceName, SettingName,
 };
 
 const _: () = assert!(MAX_ID_BYTES == 128 && MAX_NAME_BYTES == 64, "the words of the error answers say so");
@@ -27,46 +27,79 @@ fn thousandths(figure: f64) -> Option<u64> {
     (figure >= 0.0).then(|| ((figure * 1000.0).round() as u64).min(MAX_THOUSANDTHS))
 }
 
-/// Implements [`Value`] for types that are strings on the wire.
-macro_rules! texts {
-    ($($type:ty, $form:expr, $parse:expr, $as_str:expr;)+) => {$(
+/// Implements [`Value`] for each type from its form, how it is read, and how it is written.
+macro_rules! values {
+    ($($type:ty: $form:expr, |$json:ident| $read:expr, |$value:ident, $out:ident| $write:expr;)+) => {$(
         impl Value for $type {
             const FORM: &'static str = $form;
 
-            fn read_json(json: &str) -> Option<$type> {
-                string(json).and_then($parse)
+            fn read_json($json: &str) -> Option<$type> {
+                $read
             }
 
             #[inline]
-            fn write_json(&self, out: &mut Vec<u8>) {
-                push_text(out, $as_str(self));
+            fn write_json(&self, $out: &mut Vec<u8>) {
+                let $value = self;
+                $write;
             }
         }
     )+};
+}
+
+/// Implements [`Value`] for types that are strings on the wire, and have a method `as_str`.
+macro_rules! texts {
+    ($($type:ty, $form:expr, $parse:expr;)+) => {
+        values! { $($type: $form, |json| string(json).and_then($parse), |text, out| push_text(out, text.as_str());)+ }
+    };
 }
 
 const SERVICE_FORM: &str =
     "the name of a service, 1 to 64 letters, digits, `_` and `-`, or of a service and its method, \"service.method\"";
 
 texts! {
-    String, "a string", |text| Some(text.into_owned()), String::as_str;
-    ServerId, "a string of 1 to 128 bytes without control characters", ServerId::new, ServerId::as_str;
-    GroupId, "the id of a group, 8 to 64 characters of 0-9, a-f and `-`", GroupId::new, GroupId::as_str;
-    JobId, "the id of a job, such as \"3fa9c1d2-7-42\"", JobId::new, JobId::as_str;
-    LoanId, "the id of a loan, 1 to 64 printable ASCII characters without blanks", LoanId::new, LoanId::as_str;
-    ServiceName, SERVICE_FORM, ServiceName::new, ServiceName::as_str;
+    String, "a string", |text| Some(text.into_owned());
+    ServerId, "a string of 1 to 128 bytes without control characters", ServerId::new;
+    GroupId, "the id of a group, 8 to 64 characters of 0-9, a-f and `-`", GroupId::new;
+    JobId, "the id of a job, such as \"3fa9c1d2-7-42\"", JobId::new;
+    LoanId, "the id of a loan, 1 to 64 printable ASCII characters without blanks", LoanId::new;
+    ServiceName, SERVICE_FORM, ServiceName::new;
+    Role, "master or worker", |text| Role::parse(&text);
 }
 
-/// Shows texts as they are.
+values! {
+    u64: u64::WHAT, |json| json.parse().ok(), |number, out| push_number(out, *number);
+    u32: u32::WHAT, |json| json.parse().ok(), |number, out| push_number(out, u64::from(*number));
+    bool: "true or false",
+        |json| json.parse().ok(),
+        |flag, out| out.extend_from_slice(if *flag { b"true" } else { b"false" });
+    Duration: Duration::WHAT,
+        |json| json.parse().ok().map(Duration::from_millis),
+        |duration, out| push_number(out, duration.number());
+    Address: "a string host:port, such as \"127.0.0.1:9102\" or \"[::1]:9102\"",
+        |json| string(json)?.parse().ok(),
+        |address, out| push_text(out, &address.to_string());
+    // With one decimal.
+    Permille: "a percentage",
+        |json| json.parse().ok().and_then(permille),
+        |share, out| push_decimal(out, share.get() / 10, share.get() % 10, 1);
+    Score: "a number",
+        |json| json.parse().ok().and_then(thousandths).map(Score),
+        |score, out| push_thousandths(out, score.0);
+    Json: "any JSON value",
+        |json| Some(Json::trusted(json)),
+        |json, out| out.extend_from_slice(json.as_str().as_bytes());
+    Epoch: parts::EPOCH_FORM,
+        |json| parts::epoch(json, MAX_TERM),
+        |epoch, out| out.extend_from_slice(format!("[{},{}]", epoch.generation, epoch.counter).as_bytes());
+    RaftId: "a whole number from 1 to 9007199254740991",
+        |json| json.parse().ok().filter(|number| (1..=MAX_TERM).contains(number)).map(RaftId),
+        |id, out| push_number(out, id.0);
+}
+
+/// Implements a formatting trait so that it shows texts as they are.
 macro_rules! shown {
-    ($($type:ty),+) => {$(
-        impl fmt::Debug for $type {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(self.as_str())
-            }
-        }
-
-        impl fmt::Display for $type {
+    ($format:ident for $($type:ty),+) => {$(
+        impl fmt::$format for $type {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str(self.as_str())
             }
@@ -74,159 +107,15 @@ macro_rules! shown {
     )+};
 }
 
-shown!(ServerId, JobId, LoanId, ServiceName, Json);
-
-/// Implements [`Value`] for enums that are one of a few words on the wire, and have functions of their own for these.
-macro_rules! parsed {
-    ($($type:ty, $form:literal;)+) => {$(
-        impl Value for $type {
-            const FORM: &'static str = $form;
-
-            fn read_json(json: &str) -> Option<$type> {
-                <$type>::parse(&string(json)?)
-            }
-
-            #[inline]
-            fn write_json(&self, out: &mut Vec<u8>) {
-                push_text(out, self.as_str());
-            }
-        }
-    )+};
-}
-
-parsed! {
-    Role, "master or worker";
-    EventKind, "the kind of an event";
-}
-
-impl Value for Address {
-    const FORM: &'static str = "a string host:port, such as \"127.0.0.1:9102\" or \"[::1]:9102\"";
-
-    fn read_json(json: &str) -> Option<Address> {
-        string(json)?.parse().ok()
-    }
-
-    fn write_json(&self, out: &mut Vec<u8>) {
-        push_text(out, &self.to_string());
-    }
-}
-
-macro_rules! numbers {
-    ($($type:ty),+) => {$(
-        impl Value for $type {
-            const FORM: &'static str = "a whole number";
-
-            fn read_json(json: &str) -> Option<$type> {
-                json.parse().ok()
-            }
-
-            #[inline]
-            fn write_json(&self, out: &mut Vec<u8>) {
-                push_number(out, u64::from(*self));
-            }
-        }
-    )+};
-}
-
-numbers!(u64, u32);
-
-impl Value for bool {
-    const FORM: &'static str = "true or false";
-
-    fn read_json(json: &str) -> Option<bool> {
-        json.parse().ok()
-    }
-
-    #[inline]
-    fn write_json(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(if *self { b"true" } else { b"false" });
-    }
-}
-
-/// A whole number of milliseconds.
-impl Value for Duration {
-    const FORM: &'static str = "a whole number of milliseconds";
-
-    fn read_json(json: &str) -> Option<Duration> {
-        json.parse().ok().map(Duration::from_millis)
-    }
-
-    #[inline]
-    fn write_json(&self, out: &mut Vec<u8>) {
-        push_number(out, u64::try_from(self.as_millis()).unwrap_or(u64::MAX));
-    }
-}
-
-/// A percentage with one decimal.
-impl Value for Permille {
-    const FORM: &'static str = "a percentage";
-
-    fn read_json(json: &str) -> Option<Permille> {
-        json.parse().ok().and_then(permille)
-    }
-
-    fn write_json(&self, out: &mut Vec<u8>) {
-        push_decimal(out, self.get() / 10, self.get() % 10, 1);
-    }
-}
-
-impl Value for Score {
-    const FORM: &'static str = "a number";
-
-    fn read_json(json: &str) -> Option<Score> {
-        json.parse().ok().and_then(thousandths).map(Score)
-    }
-
-    fn write_json(&self, out: &mut Vec<u8>) {
-        push_thousandths(out, self.0);
-    }
-}
-
-impl Value for Json {
-    const FORM: &'static str = "any JSON value";
-
-    fn read_json(json: &str) -> Option<Json> {
-        Some(Json::trusted(json))
-    }
-
-    #[inline]
-    fn write_json(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(self.as_str().as_bytes());
-    }
-}
-
-impl Value for Epoch {
-    const FORM: &'static str = parts::EPOCH_FORM;
-
-    fn read_json(json: &str) -> Option<Epoch> {
-        parts::epoch(json, MAX_TERM)
-    }
-
-    fn write_json(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(format!("[{},{}]", self.generation, self.counter).as_bytes());
-    }
-}
-
-impl Value for RaftId {
-    const FORM: &'static str = "a whole number from 1 to 9007199254740991";
-
-    fn read_json(json: &str) -> Option<RaftId> {
-        json.parse().ok().filter(|number| (1..=MAX_TERM).contains(number)).map(RaftId)
-    }
-
-    fn write_json(&self, out: &mut Vec<u8>) {
-        push_number(out, self.0);
-    }
-}
+shown!(Debug for ServerId, JobId, LoanId, ServiceName, Json);
+shown!(Display for ServerId, JobId, LoanId, ServiceName, Json, GroupId, SettingName);
 
 codec! {
     /// A duration in milliseconds with up to three decimals.
     Micros for Option<Duration> {
         read(parts, key) {
-            let Score(micros) = match parts.value(key)?.map(Score::read_json) {
-                None => return Ok(None),
-                Some(found) => found.ok_or_else(|| Fault::bad(key, "expected a number of milliseconds"))?,
-            };
+            let Some(json) = parts.value(key)? else { return Ok(None) };
+            let Score(micros) = Score::read_json(json).ok_or_else(|| Fault::bad(key, "expected a number of milliseconds"))?;
             Ok(Some(Duration::from_micros(micros)))
         }
         write(value, key, object) {

@@ -13,41 +13,25 @@ mod native;
 mod opening;
 mod seed;
 
+use super::declare::words;
 use super::{Message, ServerId};
 
 pub use edge::Edge;
 pub use memory::DialectMemory;
 
-/// A generation of the protocol, as far as its heartbeats and their answers differ from those of others.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Dialect {
-    /// `native`: the form of this project. `SERVER_ID` with `NAME`, `ADDRESS`, `ROLE`, `GROUP` and the load.
-    Native,
-    /// `seed`: a bare `{"TASK":"HEARTBEAT"}`, answered with `SERVER_ID`.
-    Seed,
-    /// `2025-2`: `SERVER_UUID` in the heartbeat and in its answer.
-    Gen2025_2,
-    /// `2026-1`: `SERVER_UUID` in the heartbeat and in its answer, and `type` envelopes for loans.
-    Gen2026_1,
-}
-
-impl Dialect {
-    /// Every dialect, in the order of this enum.
-    pub const ALL: [Dialect; 4] = [Dialect::Native, Dialect::Seed, Dialect::Gen2025_2, Dialect::Gen2026_1];
-
-    /// The name in `--peer host:port,dialect=NAME`, in `HELLO` and in the store: `native`, `seed`, `2025-2` or `2026-1`.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Dialect::Native => "native",
-            Dialect::Seed => "seed",
-            Dialect::Gen2025_2 => "2025-2",
-            Dialect::Gen2026_1 => "2026-1",
-        }
-    }
-
-    /// The dialect with this name.
-    pub fn parse(name: &str) -> Option<Dialect> {
-        Dialect::ALL.into_iter().find(|dialect| dialect.as_str() == name)
+words! {
+    /// A generation of the protocol, as far as its heartbeats and their answers differ from those of others.
+    /// Its word names it in `--peer host:port,dialect=NAME`, in `HELLO` and in the store.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+    pub enum Dialect of "the name of a dialect" {
+        /// `native`: the form of this project. `SERVER_ID` with `NAME`, `ADDRESS`, `ROLE`, `GROUP` and the load.
+        Native = "native",
+        /// `seed`: a bare `{"TASK":"HEARTBEAT"}`, answered with `SERVER_ID`.
+        Seed = "seed",
+        /// `2025-2`: `SERVER_UUID` in the heartbeat and in its answer.
+        Gen2025_2 = "2025-2",
+        /// `2026-1`: `SERVER_UUID` in the heartbeat and in its answer, and `type` envelopes for loans.
+        Gen2026_1 = "2026-1",
     }
 }
 
