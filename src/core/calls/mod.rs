@@ -130,16 +130,12 @@ impl Calls {
         missing: String,
         now: Time,
     ) {
-        let refused = if self.pending.len() >= MAX_CALLS {
+        if self.pending.len() >= MAX_CALLS {
             let detail = format!("{MAX_CALLS} calls are under way; try again later");
-            Some(ErrorAnswer::new("CALL", ErrorCode::Busy, detail))
-        } else if candidates.is_empty() {
-            Some(ErrorAnswer::new("CALL", ErrorCode::NoService, missing))
-        } else {
-            None
-        };
-        if let Some(error) = refused {
-            return self.out.error(reply, error);
+            return self.out.error(reply, ErrorAnswer::new("CALL", ErrorCode::Busy, detail));
+        }
+        if candidates.is_empty() {
+            return self.out.error(reply, ErrorAnswer::new("CALL", ErrorCode::NoService, missing));
         }
         // Instances that failed recently are tried last. If all did, they are still better than none.
         let (mut order, failing): (Vec<Candidate>, Vec<Candidate>) =
@@ -273,10 +269,7 @@ impl Machine for Calls {
     }
 
     fn tick(&mut self, now: Time) {
-        while let Some((due, call)) = self.agenda.first().copied() {
-            if due > now {
-                break;
-            }
+        while let Some(&(_, call)) = self.agenda.first().filter(|(due, _)| *due <= now) {
             let Some(pending) = self.pending.get(&call) else { break };
             self.breakers.failed(&pending.at.server_id, now);
             let waited = Seconds(now.since(pending.begun));

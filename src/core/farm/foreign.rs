@@ -15,8 +15,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::machine::{Ack, Ended, Farm, ending, outcome, stranger, told};
-use super::worker::{Stage, Worker};
+use super::machine::{Ack, Ended, Farm, ending, outcome, told};
+use super::worker::{Foreign, Kind, Stage, Worker};
 use super::{Effect, MAX_LISTENING, Notice, WorkerKey};
 use crate::core::links::Reply;
 use crate::core::{LinkId, LogLevel};
@@ -61,10 +61,10 @@ impl Farm {
         self.asks(key, reply, false);
     }
 
-    /// Handles a TASK REQUEST from a foreign worker.
-    pub(super) fn foreign_request(&mut self, reply: Reply, host: IpAddr, id: Option<ServerId>) {
-        let here = self.key_on(reply.link).and_then(|key| self.workers.get(&key)).map(|worker| worker.id.clone());
-        let here = here.or_else(|| self.pushed_away_on(reply.link).cloned());
+    /// Handles a TASK REQUEST from a foreign worker at `host`.
+    pub(in crate::core) fn request(&mut self, reply: Reply, host: IpAddr, id: Option<ServerId>, now: Time) {
+        self.advance(now);
+        let here = self.worker_on(reply.link).or_else(|| self.pushed_away_on(reply.link)).cloned();
         let Some(id) = id.or(here) else {
             let text = "TASK REQUEST of a worker without an id: NO_TASK";
             self.out.log_limited(LogLevel::Info, text, text.to_owned());
@@ -96,9 +96,9 @@ impl Farm {
                 return None;
             }
             None => {
-                let name = name_of(&id);
+                let (name, kind) = (name_of(&id), Kind::Foreign(Foreign::new(self.now)));
                 let borrowed = owner.as_ref().map_or(String::new(), |o| format!("; borrowed from {}", quote(o, 64)));
-                let Some(key) = self.join(id.clone(), name, owner, host, stranger(self.now)) else {
+                let Some(key) = self.join(id.clone(), name, owner, host, kind) else {
                     let text = format!("the farm is full: NO_TASK to {id} at {host}");
                     self.out.log_limited(LogLevel::Debug, "workers refused because the farm is full", text);
                     return None;
@@ -128,18 +128,12 @@ impl Farm {
         let Some(foreign) = worker.foreign_mut() else { return };
         match (&mut foreign.stage, user) {
             (Stage::Working { pushed }, Some(user)) if awaited => {
-                let answered = pushed.take() == Some(reply.link);
-                if let Some(running) =
-                    worker.running.iter_mut().next().map(|(_, running)| running).filter(|_| !answered)
-                {
-                    running.begun = now;
-                }
-                let effect = if answered {
-                    Effect::Unanswered { reply }
+                if pushed.take() == Some(reply.link) {
+                    self.out.push(Effect::Unanswered { reply });
                 } else {
-                    Effect::Answer { reply, body: Body::Query { user } }
-                };
-                self.out.push(effect);
+                    worker.running.iter_mut().for_each(|(_, running)| running.begun = now);
+                    self.out.answer(reply, Body::Query { user });
+                }
             }
             // Nobody waits for its last job any more, so it may get a new one.
             _ => {
@@ -209,23 +203,16 @@ impl Farm {
     pub(super) fn give_up_report(&mut self, key: WorkerKey) {
         let now = self.now;
         let Some(worker) = self.workers.get_mut(&key) else { return };
-        let Some(gone) = worker.foreign().filter(|it| it.reports_until().is_some_and(|until| until <= now)) else {
-            return;
-        };
-        let silent = Seconds(now.since(gone.gone.unwrap_or(now)));
+        let overdue = |foreign: &&mut Foreign| foreign.reports_until().is_some_and(|until| until <= now);
+        let Some(gone) = worker.foreign_mut().filter(overdue).and_then(|foreign| foreign.gone.take()) else { return };
+        let silent = Seconds(now.since(gone));
         let id = worker.id.clone();
         let reason = format!("worker {id} has closed its connection and has not reported for {silent} s");
-        let mut lost = Vec::new();
         for (attempt, running) in worker.running.iter_mut().filter(|(_, running)| !running.unwanted) {
             // If it reports after all, the first result counts.
             running.unwanted = true;
-            lost.push(attempt.clone());
-        }
-        worker.failed += lost.len() as u64;
-        if let Some(foreign) = worker.foreign_mut() {
-            foreign.gone = None;
-        }
-        for attempt in lost {
+            worker.failed += 1;
+            let attempt = attempt.clone();
             self.out.notice(Notice::Lost { attempt, worker: id.clone(), reason: reason.clone(), taken: false });
         }
     }
@@ -249,10 +236,8 @@ impl Farm {
         let (id, called) = (worker.id.clone(), worker.called());
         let (attempt, running) = worker.running.pop_first()?;
         let late = if running.unwanted { ", too late" } else { "" };
-        self.out.log(
-            LogLevel::Debug,
-            format!("worker {called} has finished {}{late}: {}", told(&attempt), ending(&outcome)),
-        );
+        let text = format!("worker {called} has finished {}{late}: {}", told(&attempt), ending(&outcome));
+        self.out.log(LogLevel::Debug, text);
         self.judge(key, &running, &outcome);
         self.settle(key);
         self.unless_repeated(Ended { attempt, outcome, ack: Ack { reply, worker: id, native: false } })

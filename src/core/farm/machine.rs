@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::index::Index;
 use super::quarantine::Successes;
-use super::worker::{Call, Foreign, Kind, Native, Running, Stage, Worker};
+use super::worker::{Foreign, Kind, Running, Stage, Worker};
 use super::{Census, Effect, FORGET_AFTER, MAX_CANDIDATES, Notice, WorkerKey};
 use crate::core::links::Reply;
 use crate::core::machine::{Machine, Outbox};
@@ -16,9 +16,9 @@ use crate::core::worker_timing::lost_after;
 use crate::core::{Config, Identity, LinkId, LogLevel, Outcome};
 use crate::time::{Seconds, Time};
 use crate::wire::{
-    Address, Attempt, Body, Epoch, EventKind, Host, INSTANCES_PAGE, Instance, JobId, JobOrder, JobOutput, Json,
-    Listens, MAX_QUOTE, Place, ServerId, ServiceName, ServiceOffer, StatusAck, Terms, WORKERS_PAGE, WorkerAlive,
-    WorkerStatus, WorkerView, quote,
+    Address, Attempt, Body, EventKind, Host, INSTANCES_PAGE, Instance, JobId, JobOrder, JobOutput, Json, Listens,
+    MAX_QUOTE, Place, ServerId, ServiceName, ServiceOffer, StatusAck, Terms, WORKERS_PAGE, WorkerAlive, WorkerStatus,
+    WorkerView, quote,
 };
 
 /// The workers of a master.
@@ -101,7 +101,6 @@ impl Farm {
             asking: BTreeSet::new(),
             calls: BTreeMap::new(),
             ended: BTreeMap::new(),
-
             ack_links: BTreeMap::new(),
             successes: Successes::default(),
             guests: BTreeSet::new(),
@@ -141,12 +140,6 @@ impl Farm {
                 self.foreign_alive(reply, host, worker, owner, listens.map(at));
             }
         }
-    }
-
-    /// Handles a TASK REQUEST from a worker at `host`.
-    pub(in crate::core) fn request(&mut self, reply: Reply, host: IpAddr, worker: Option<ServerId>, now: Time) {
-        self.advance(now);
-        self.foreign_request(reply, host, worker);
     }
 
     /// Handles the result of a worker. An attempt is returned once, even if several reports arrive before it is recorded.
@@ -206,7 +199,7 @@ impl Farm {
     /// Handles output that a native worker has passed on.
     pub(in crate::core) fn printed(&mut self, link: LinkId, output: JobOutput, now: Time) {
         self.advance(now);
-        let Some(key) = self.by_link.get(&link).copied() else { return };
+        let Some(key) = self.key_on(link) else { return };
         self.note_word(key);
         let attempt = Attempt { job_id: output.job_id.clone(), attempt: output.attempt };
         let its = self.workers.get(&key).is_some_and(|worker| {
@@ -221,9 +214,7 @@ impl Farm {
     /// Handles the answer to a KEEPALIVE.
     pub(in crate::core) fn pong(&mut self, link: LinkId, worker: Option<ServerId>, now: Time) {
         self.advance(now);
-        let here = self.by_link.get(&link);
-        let key = worker.as_ref().map_or(here, |id| self.by_id.get(id));
-        if let Some(key) = key.copied() {
+        if let Some(key) = worker.map_or(self.key_on(link), |id| self.key_of(&id)) {
             self.note_word(key);
         }
     }
@@ -231,7 +222,7 @@ impl Farm {
     /// Notes that a native worker is alive, on any link.
     pub(in crate::core) fn heard(&mut self, worker: &ServerId, now: Time) {
         self.advance(now);
-        if let Some(key) = self.by_id.get(worker).copied() {
+        if let Some(key) = self.key_of(worker) {
             self.note_word(key);
         }
     }
@@ -239,7 +230,7 @@ impl Farm {
     /// Handles the goodbye of a worker.
     pub(in crate::core) fn left(&mut self, worker: &ServerId, now: Time) {
         self.advance(now);
-        if let Some(key) = self.by_id.get(worker).copied() {
+        if let Some(key) = self.key_of(worker) {
             self.remove(key, Some(EventKind::WorkerLeft), "it left");
         }
     }
@@ -251,10 +242,7 @@ impl Farm {
         if let Some((worker, _)) = self.pushed.remove(&link) {
             self.out.notice(Notice::WentAway { worker });
         }
-        if let Some(key) = self.by_link.get(&link).copied() {
-            self.unlink(key, false);
-            self.settle(key);
-        }
+        self.vacate(link, false);
     }
 
     /// Ends an input: workers that asked for work and got none are told so.
@@ -330,15 +318,14 @@ impl Farm {
     /// Stops an attempt that nobody waits for any more: it was cancelled, is overdue, or another one finished first.
     pub(in crate::core) fn unwanted(&mut self, worker: &ServerId, attempt: &Attempt, reason: String, now: Time) {
         self.advance(now);
-        let Some(key) = self.by_id.get(worker).copied() else { return };
+        let Some(key) = self.key_of(worker) else { return };
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let Some(running) = worker.running.get_mut(attempt).filter(|running| !running.unwanted) else { return };
+        worker.failed += 1;
         if matches!(worker.kind, Kind::Foreign(_)) {
             running.unwanted = true;
-            worker.failed += 1;
         } else {
             worker.running.remove(attempt);
-            worker.failed += 1;
             self.native_stop(key, attempt.clone(), reason);
         }
         self.settle(key);
@@ -475,26 +462,6 @@ pub(super) fn ending(outcome: &Outcome) -> String {
         Outcome::Ok(_) => "OK".to_owned(),
         Outcome::Failed { detail, .. } => format!("NOK, {}", quote(detail, MAX_QUOTE)),
     }
-}
-
-/// A new foreign worker.
-pub(super) fn stranger(now: Time) -> Kind {
-    let stage = Stage::Quiet { since: now };
-    Kind::Foreign(Foreign {
-        stage,
-        requests: false,
-        waits: false,
-        listens: None,
-        call: Call::None,
-        objects: false,
-        gone: None,
-        slowest: Duration::ZERO,
-    })
-}
-
-/// A new native worker.
-pub(super) fn native(slots: u32) -> Kind {
-    Kind::Native(Native { slots, calls: BTreeSet::new(), called: 0, welcome: None, epoch: Epoch::default() })
 }
 
 impl Machine for Farm {

@@ -140,8 +140,6 @@ pub(super) enum Notice {
     /// The worker of a call is lost. The call may have been carried out.
     CallLost {
         call: JobId,
-        /// The lost worker.
-        worker: ServerId,
         /// One sentence.
         reason: String,
     },

@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::machine::{Ended, Farm, ending, native, told};
-use super::worker::{Running, Welcome};
+use super::machine::{Ended, Farm, ending, told};
+use super::worker::{Kind, Native, Running, Welcome};
 use super::{Effect, MAX_CALLS, MAX_WORKERS, Notice, WorkerKey};
 use crate::core::LogLevel;
 use crate::core::links::Reply;
@@ -48,15 +48,13 @@ impl Farm {
             self.out.push(Effect::Unanswered { reply });
             return self.close(link);
         }
-        let joined = known.is_none();
-        let Some(key) = known.or_else(|| self.join(id.clone(), name.clone(), owner.clone(), host, native(slots)))
-        else {
+        let (joined, kind) = (known.is_none(), Kind::Native(Native { slots, ..Native::default() }));
+        let Some(key) = known.or_else(|| self.join(id.clone(), name.clone(), owner.clone(), host, kind)) else {
             let detail = format!("this master has {MAX_WORKERS} workers, and takes no more");
             let error = ErrorAnswer::new("WORKER", ErrorCode::Busy, detail);
             return self.out.error(reply, error);
         };
-        let old = self.workers.get(&key).and_then(|worker| worker.link).filter(|link| *link != reply.link);
-        if let Some(old) = old {
+        if let Some(old) = current.filter(|link| *link != reply.link) {
             self.close(old);
         }
         let resumes = self.key_on(reply.link) != Some(key);
@@ -113,20 +111,16 @@ impl Farm {
         self.settle(key);
     }
 
-    /// Answers an [`Notice::Claim`]. `kept`: the worker may continue this attempt.
+    /// Answers a [`Notice::Claim`]. `kept`: the worker may continue this attempt.
     pub(in crate::core) fn claimed(&mut self, worker: WorkerKey, attempt: &Attempt, kept: bool) {
-        let now = self.now;
         let Some(claimant) = self.workers.get_mut(&worker) else { return };
         let Some(welcome) = claimant.native_mut().and_then(|native| native.welcome.as_mut()) else { return };
         if !welcome.claims.remove(attempt) {
             return;
         }
         if kept {
-            claimant.running.get_or_insert_with(attempt.clone(), || Running {
-                order: None,
-                begun: now,
-                unwanted: false,
-            });
+            let running = || Running { order: None, begun: self.now, unwanted: false };
+            claimant.running.get_or_insert_with(attempt.clone(), running);
         } else {
             welcome.drop.push(attempt.clone());
         }
@@ -222,14 +216,13 @@ impl Farm {
     /// Gives a call to a worker if it has room for one.
     pub(super) fn native_call(&mut self, key: WorkerKey, call: JobOrder) -> bool {
         self.given += 1;
-        let given = self.given;
         let Some(worker) = self.workers.get_mut(&key) else { return false };
         let Some(link) = worker.link else { return false };
         let Some(native) = worker.native_mut().filter(|native| native.calls.len() < MAX_CALLS) else { return false };
         if self.calls.contains_key(&call.attempt.job_id) {
             return false;
         }
-        native.called = given;
+        native.called = self.given;
         native.calls.insert(call.attempt.job_id.clone());
         self.calls.insert(call.attempt.job_id.clone(), key);
         self.out.send(link, Message::plain(Body::Job(Arc::new(call))));
@@ -248,7 +241,7 @@ impl Farm {
         for call in calls {
             self.calls.remove(&call);
             let reason = format!("the link to worker {id} is gone");
-            self.out.notice(Notice::CallLost { call, worker: id.clone(), reason });
+            self.out.notice(Notice::CallLost { call, reason });
         }
     }
 }

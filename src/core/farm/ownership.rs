@@ -68,7 +68,7 @@ impl Farm {
 
     fn ordered(&mut self, worker: &ServerId, ordered: Ordered, now: Time) -> bool {
         self.advance(now);
-        let Some(key) = self.by_id.get(worker).copied() else { return false };
+        let Some(key) = self.key_of(worker) else { return false };
         let Some(worker) = self.workers.get_mut(&key) else { return false };
         // A native worker gets the order after its welcome. A foreign worker gets it when it asks for work or waits to
         // be pushed.
@@ -82,10 +82,9 @@ impl Farm {
             foreign.call = Call::None;
         }
         // Nothing else is due for a worker that has waited long enough to be pushed, so tell it now.
-        if !self.call_to_go(key) && self.push_order(key) {
-            return true;
+        if self.call_to_go(key) || !self.push_order(key) {
+            self.settle(key);
         }
-        self.settle(key);
         true
     }
 
@@ -112,7 +111,7 @@ impl Farm {
     /// failure it gets the order when it asks for work.
     pub(in crate::core) fn called(&mut self, worker: &ServerId, answer: Result<(), &str>, now: Time) {
         self.advance(now);
-        let Some(key) = self.by_id.get(worker).copied() else { return };
+        let Some(key) = self.key_of(worker) else { return };
         let Some(foreign) = self.workers.get_mut(&key).and_then(Worker::foreign_mut) else { return };
         if !matches!(foreign.call, Call::UnderWay { .. }) {
             return;
@@ -154,7 +153,7 @@ impl Farm {
     /// Reserves a worker for another master, or ends the reservation. A reserved worker gets no new jobs.
     pub(in crate::core) fn reserve(&mut self, worker: &ServerId, reserved: bool, now: Time) {
         self.advance(now);
-        let Some(key) = self.by_id.get(worker).copied() else { return };
+        let Some(key) = self.key_of(worker) else { return };
         if let Some(worker) = self.workers.get_mut(&key) {
             worker.reserved = reserved;
             self.settle(key);
@@ -165,7 +164,7 @@ impl Farm {
     /// the farm again.
     pub(in crate::core) fn keep(&mut self, worker: &ServerId, now: Time) {
         self.advance(now);
-        let Some(key) = self.by_id.get(worker).copied() else { return self.stays_after_push(worker) };
+        let Some(key) = self.key_of(worker) else { return self.stays_after_push(worker) };
         if let Some(worker) = self.workers.get_mut(&key) {
             (worker.ordered, worker.reserved) = (None, false);
             let id = worker.id.clone();
@@ -190,8 +189,7 @@ impl Farm {
 
     /// A worker has ignored the pushed order, and still waits on the same link. Takes it into the farm again.
     fn stays_after_push(&mut self, worker: &ServerId) {
-        let link = self.pushed.iter().find(|(_, (pushed, _))| pushed == worker).map(|(link, _)| *link);
-        let Some((link, host)) = link.and_then(|link| Some((link, self.pushed.get(&link)?.1))) else { return };
+        let Some((&link, &(_, host))) = self.pushed.iter().find(|(_, (pushed, _))| pushed == worker) else { return };
         self.pushed.remove(&link);
         if !self.by_link.contains_key(&link)
             && let Some(key) = self.stranger(link, host, worker.clone(), None)
@@ -203,7 +201,7 @@ impl Farm {
     /// Stops using a guest: its jobs return to the queue, and it gets no new ones.
     pub(in crate::core) fn cut_off(&mut self, worker: &ServerId, reason: &str, now: Time) {
         self.advance(now);
-        let Some(key) = self.by_id.get(worker).copied() else { return };
+        let Some(key) = self.key_of(worker) else { return };
         let Some(worker) = self.workers.get_mut(&key) else { return };
         worker.reserved = true;
         let id = worker.id.clone();
@@ -261,7 +259,6 @@ impl Farm {
                 quarantined: worker.conduct.quarantine().is_some(),
                 draining: worker.is_draining(),
                 services: worker.services.iter().map(|offer| offer.name.clone()).collect(),
-                slots: worker.native().map_or(1, |native| native.slots),
                 // Some foreign programs read this address. Nothing depends on it. A worker that connects for each
                 // message has no port of its own.
                 address: Some(Address::of(remote.unwrap_or(SocketAddr::new(worker.host, 0)))),
@@ -291,9 +288,8 @@ impl Farm {
 
     /// The state of a worker here, and the reason for it. `None`: it is not here.
     pub(in crate::core) fn reason_of(&self, worker: &ServerId, now: Time) -> Option<String> {
-        let worker = self.get(worker)?;
-        let view = worker.view(self.timeout, now);
-        Some(format!("{}: {}", view.status.as_str(), view.reason))
+        let (state, reason) = self.get(worker)?.state(self.timeout, now);
+        Some(format!("{}: {reason}", state.as_str()))
     }
 
     /// How many workers here belong to this master, and how many to others.
@@ -304,8 +300,7 @@ impl Farm {
 
     /// Whether a worker here belongs to another master. `None`: it is not here.
     pub(in crate::core) fn is_borrowed(&self, worker: &ServerId) -> Option<bool> {
-        let worker = self.get(worker)?;
-        Some(worker.owner.is_some())
+        Some(self.get(worker)?.owner.is_some())
     }
 
     /// Whether a foreign worker has sent something on another link since then.

@@ -98,10 +98,7 @@ impl Farm {
         if self.by_link.get(&link) == Some(&key) {
             return;
         }
-        if let Some(before) = self.by_link.get(&link).copied() {
-            self.unlink(before, true);
-            self.settle(before);
-        }
+        self.vacate(link, true);
         self.unlink(key, true);
         if let Some(worker) = self.workers.get_mut(&key) {
             worker.link = Some(link);
@@ -112,8 +109,16 @@ impl Farm {
         }
     }
 
+    /// Takes this link from its worker, if it has one. `stands`: the link itself is still open.
+    pub(super) fn vacate(&mut self, link: LinkId, stands: bool) {
+        if let Some(key) = self.key_on(link) {
+            self.unlink(key, stands);
+            self.settle(key);
+        }
+    }
+
     /// Takes the link from this worker. `stands`: the link itself is still open.
-    pub(super) fn unlink(&mut self, key: WorkerKey, stands: bool) {
+    fn unlink(&mut self, key: WorkerKey, stands: bool) {
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let Some(link) = worker.link.take() else { return };
         self.by_link.remove(&link);
@@ -126,10 +131,7 @@ impl Farm {
     /// Closes a link that is not needed any more.
     pub(super) fn close(&mut self, link: LinkId) {
         self.give_back(link);
-        if let Some(key) = self.by_link.get(&link).copied() {
-            self.unlink(key, false);
-            self.settle(key);
-        }
+        self.vacate(link, false);
         self.out.push(Effect::Close { link });
     }
 

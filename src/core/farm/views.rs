@@ -24,7 +24,7 @@ impl Farm {
 
     /// A worker's name, and whether it is local or borrowed, for display. `None`: it is not known any more.
     pub(in crate::core) fn describe(&self, id: &ServerId) -> Option<String> {
-        let worker = self.workers.get(self.by_id.get(id)?)?;
+        let worker = self.get(id)?;
         Some(match &worker.owner {
             Some(owner) => format!("{}, borrowed from {}", worker.name, quote(owner, 64)),
             None => format!("{}, local", worker.name),

@@ -71,7 +71,7 @@ pub(super) enum Kind {
     Foreign(Foreign),
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Native {
     /// How many jobs it can run at a time. 0: it is draining.
     pub(super) slots: u32,
@@ -128,6 +128,19 @@ pub(super) enum Call {
 }
 
 impl Foreign {
+    pub(super) fn new(now: Time) -> Foreign {
+        Foreign {
+            stage: Stage::Quiet { since: now },
+            requests: false,
+            waits: false,
+            listens: None,
+            call: Call::None,
+            objects: false,
+            gone: None,
+            slowest: Duration::ZERO,
+        }
+    }
+
     /// From when on it may be pushed a job if it stays silent.
     pub(super) fn pushable(&self) -> Option<Time> {
         match self.stage {

@@ -49,14 +49,15 @@ impl Agenda {
     }
 }
 
+/// The keys of all entries that match, copied so that the table can be changed while they are visited.
+pub(super) fn keys_where<K: Clone, V>(table: &BTreeMap<K, V>, fits: impl Fn(&V) -> bool) -> Vec<K> {
+    table.iter().filter(|(_, value)| fits(value)).map(|(key, _)| key.clone()).collect()
+}
+
 /// Removes and returns all entries that match.
 // `BTreeMap::extract_if` does this, but the oldest supported compiler does not have it.
-pub(super) fn take_out<K: Ord + Clone, V>(
-    table: &mut BTreeMap<K, V>,
-    mut goes: impl FnMut(&K, &mut V) -> bool,
-) -> Vec<(K, V)> {
-    let keys: Vec<K> = table.iter_mut().filter_map(|(key, value)| goes(key, value).then(|| key.clone())).collect();
-    keys.into_iter().filter_map(|key| table.remove_entry(&key)).collect()
+pub(super) fn take_out<K: Ord + Clone, V>(table: &mut BTreeMap<K, V>, goes: impl Fn(&V) -> bool) -> Vec<(K, V)> {
+    keys_where(table, goes).into_iter().filter_map(|key| table.remove_entry(&key)).collect()
 }
 
 #[cfg(test)]

@@ -120,16 +120,6 @@ impl Context {
     pub(super) fn trace_received(&mut self, kind: &'static str, request_id: Option<&RequestId>, peer: &str) {
         self.out.notice(Notice::Trace { out: false, kind, request_id: request_id.cloned(), peer: peer.to_owned() });
     }
-
-    /// How much longer than the lease an owner waits for a worker that is lent now.
-    pub(super) fn margin(&self) -> Duration {
-        self.margin_of(self.config.lease)
-    }
-
-    /// The margin of an earlier lease: a twentieth, because clocks run at different speeds.
-    pub(super) fn margin_of(&self, lease: Duration) -> Duration {
-        lease / 20
-    }
 }
 
 /// Formats a duration: `3.2 s`.

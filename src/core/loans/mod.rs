@@ -14,7 +14,7 @@
 //! ```
 //!
 //! A master is both borrower and owner, so one state machine, [`Loans`], plays both roles. It knows nothing of links,
-//! the registry or the farm: the node passes in facts and carries out the returned [`Effect`]s in order.
+//! the registry or the farm: the node passes in facts and carries out the [`Effect`]s in order.
 //!
 //! A *native* master or worker runs this program and knows leases and epochs. A *stranger* is a master that runs
 //! another program and knows neither. A *foreign* worker runs another program, too.
@@ -58,15 +58,13 @@
 //!
 //! # Timing
 //!
-//! The node calls `tick` at `deadline` at the latest and [`Loans::wants_neighbours`] after each
-//! input. After a pause of the process it calls `excuse` first.
+//! The node calls [`Loans::wants_neighbours`] after each input.
 
 mod address;
 mod agenda;
 mod borrower;
 mod config;
 mod context;
-mod history;
 mod machine;
 #[cfg(test)]
 mod model;
@@ -254,8 +252,6 @@ pub(super) struct Candidate {
     pub(super) draining: bool,
     /// The services that it offers.
     pub(super) services: Vec<ServiceName>,
-    /// How many jobs it can run at a time.
-    pub(super) slots: u32,
     /// How often it was adopted, according to the ledger.
     pub(super) generation: u64,
     /// Where its connection comes from, for the details of an offer.
@@ -372,7 +368,7 @@ pub(super) enum Notice {
         /// One sentence.
         reason: String,
     },
-    /// This worker is home: put this epoch into its welcome. An [`Notice::Order`] may follow at once.
+    /// This worker is home: put this epoch into its welcome. A [`Notice::Order`] may follow at once.
     AtHome {
         worker: ServerId,
         /// Higher than all epochs before.

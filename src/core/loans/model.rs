@@ -377,7 +377,6 @@ impl World {
                     quarantined: false,
                     draining: false,
                     services: vec![ServiceName::new(RUNS).unwrap()],
-                    slots: 1,
                     generation: 0,
                     address: None,
                 };
@@ -498,15 +497,15 @@ impl World {
         let [a, b] = &mut self.masters;
         match due {
             Due::Deal => b.as_mut().is_some_and(|loans| loans.owner.force_deal(NOW)),
-            Due::Stage => b.as_mut().is_some_and(|loans| loans.owner.force_stage(&loans.ctx, &worker, NOW)),
-            Due::OwnersLease => b.as_mut().is_some_and(|loans| loans.owner.force_lease(&loans.ctx, &worker, NOW)),
+            Due::Stage => b.as_mut().is_some_and(|loans| loans.owner.force_stage(&worker, NOW)),
+            Due::OwnersLease => b.as_mut().is_some_and(|loans| loans.owner.force_lease(&worker, NOW)),
             Due::Proposals => b.as_mut().is_some_and(|loans| loans.owner.force_proposals(NOW)),
             Due::Ask => a.as_mut().is_some_and(|loans| loans.borrower.force_ask(NOW)),
             Due::Promise => a.as_mut().is_some_and(|loans| loans.borrower.force_promises(NOW)),
             Due::Renewal => a.as_mut().is_some_and(|loans| loans.borrower.force_renewal(&worker, NOW)),
             Due::GuestsLease => a.as_mut().is_some_and(|loans| loans.borrower.force_end(&worker, true, NOW)),
             Due::Grace => a.as_mut().is_some_and(|loans| loans.borrower.force_end(&worker, false, NOW)),
-            Due::Timeout => b.as_ref().is_some_and(|loans| loans.owner.has(&worker)),
+            Due::Timeout => b.as_ref().is_some_and(|loans| loans.has_lent(&worker)),
             Due::Spare => a.as_mut().is_some_and(|loans| loans.borrower.force_spare(&worker, NOW)),
         }
     }
@@ -572,7 +571,7 @@ impl World {
             actions.push(Action::Turn);
         }
         let of_b = self.masters[B].as_ref();
-        if of_b.is_some_and(|loans| loans.owner.is_saturated()) {
+        if of_b.is_some_and(|loans| loans.borrower.load.saturated) {
             actions.push(Action::Relax);
         } else if left.recalls > 0 && of_b.is_some() {
             actions.push(Action::Saturate);

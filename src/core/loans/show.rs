@@ -1,13 +1,44 @@
-//! What users see of loans: the list, and a one-sentence explanation of each state.
+//! What users see of loans: the list, the latest ended ones, and a one-sentence explanation of each state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::context::{span, workers};
 use super::owner::{obstacle, well};
-use super::{Candidate, Counts, Lend, Loans};
+use super::{Candidate, Counts, Lend, Loans, MAX_SHOWN_ENDED};
 use crate::time::Time;
 use crate::wire::{LOANS_PAGE, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
+
+/// The latest ended loans, oldest first, each with the time of its end.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct History(VecDeque<(LoanView, Time)>);
+
+impl History {
+    /// Adds an ended loan. `view`: its last state.
+    pub(super) fn add(&mut self, mut view: LoanView, reason: &str, now: Time) {
+        (view.status, view.lease) = (LoanState::Ended, None);
+        reason.clone_into(&mut view.reason);
+        self.0.push_back((view, now));
+        if self.0.len() > MAX_SHOWN_ENDED {
+            self.0.pop_front();
+        }
+    }
+
+    pub(super) fn views(&self) -> impl Iterator<Item = &LoanView> {
+        self.0.iter().map(|(view, _)| view)
+    }
+
+    /// The last ended loan that fits, and how long ago it ended.
+    pub(super) fn latest(&self, fits: impl Fn(&LoanView) -> bool, now: Time) -> Option<(LoanView, Duration)> {
+        let (view, since) = self.0.iter().rev().find(|(view, _)| fits(view))?;
+        Some((view.clone(), now.since(*since)))
+    }
+
+    pub(super) fn check_invariants(&self) {
+        assert!(self.0.len() <= MAX_SHOWN_ENDED);
+        assert!(self.0.iter().all(|(view, _)| view.status == LoanState::Ended));
+    }
+}
 
 impl Loans {
     /// The answer to `LOANS`. `counts` comes from the farm.
@@ -28,7 +59,7 @@ impl Loans {
             local,
             lent,
             borrowed,
-            asks: self.borrower.why_asks(now),
+            asks: self.why_asks(now),
             loans: listed.into_values().take(LOANS_PAGE).collect(),
             more,
         }
@@ -60,11 +91,6 @@ impl Loans {
     pub(super) fn ended(&self, fits: impl Fn(&LoanView) -> bool, now: Time) -> Option<(LoanView, Duration)> {
         self.owner.over.latest(&fits, now).or_else(|| self.borrower.over.latest(&fits, now))
     }
-
-    /// Why this master asks its neighbours for workers, or does not.
-    pub(in crate::core) fn why_asks(&self, now: Time) -> String {
-        self.borrower.why_asks(now)
-    }
 }
 
 /// Describes a loan: the other master, its age, its state and the reason.
@@ -87,13 +113,13 @@ fn not_lent(loans: &Loans, candidate: &Candidate, candidates: &[Candidate], now:
     if config.lend == Lend::Nobody {
         return "this master lends no workers (lend=nobody)".to_owned();
     }
-    if loans.owner.is_saturated() {
+    if loans.borrower.load.saturated {
         return "this master is saturated itself".to_owned();
     }
     if let Some(why) = loans.rests_on().sentence() {
         return why;
     }
-    let free: Vec<Candidate> = candidates.iter().filter(|one| !loans.owner.has(&one.worker)).cloned().collect();
+    let free: Vec<Candidate> = candidates.iter().filter(|one| !loans.has_lent(&one.worker)).cloned().collect();
     let well = well(&free);
     if well <= config.keep as usize {
         return format!("it is reserved for this master: keep={}, and {} here", config.keep, workers(well));

@@ -80,7 +80,6 @@ fn candidate(worker: &str) -> Candidate {
         quarantined: false,
         draining: false,
         services: vec![service("query"), service("sleep")],
-        slots: 2,
         generation: 0,
         address: Some(address("10.0.0.9:40000")),
     }

@@ -34,15 +34,16 @@ impl Node {
                 if self.is_impostor(host, &alive) {
                     return self.reply(&reply, Body::NoTask);
                 }
-                let terms = self.worker_says_alive(reply.link, &mut alive, now);
+                // Some programs name their own master as owner. These workers are not guests.
+                alive.owner.take_if(|owner| alive.native.is_none() && self.directory().is_own(owner, reply.link));
+                let terms = self.worker_seen(reply.link, &alive, None, now);
                 self.farm.alive_with(reply, host, *alive, terms, now);
             }
             Body::Register(registration) => self.registers(reply, host, *registration, now),
             Body::TaskRequest { worker } => self.worker_requests(reply, host, worker, now),
-
             Body::ElectionAck { worker, selected } => {
                 let text = format!("worker {worker} has elected `{selected}`, and asks this master");
-                self.log_limited(crate::core::LogLevel::Info, "ELECTION_ACK of workers", text, now);
+                self.log_limited(LogLevel::Info, "ELECTION_ACK of workers", text, now);
                 let master = self.identity.name.clone();
                 self.reply(&reply, Body::ElectionAccepted { master });
             }
@@ -50,23 +51,9 @@ impl Node {
         }
     }
 
-    /// Handles ALIVE of a worker. Returns the owner and epoch to tell a native worker.
-    pub(super) fn worker_says_alive(&mut self, link: LinkId, alive: &mut WorkerAlive, now: Time) -> Option<Terms> {
-        // Some programs name their own master as owner. These workers are not guests.
-        if alive.native.is_none() && alive.owner.as_deref().is_some_and(|owner| self.directory().is_own(owner, link)) {
-            alive.owner = None;
-        }
-        self.worker_seen(link, alive, None, now)
-    }
-
-    /// Like [`Node::worker_says_alive`], for workers that may include the address of their owner.
-    pub(super) fn worker_seen(
-        &mut self,
-        link: LinkId,
-        alive: &WorkerAlive,
-        home: Option<Address>,
-        now: Time,
-    ) -> Option<Terms> {
+    /// Tells the loans that a worker is here. `home`: the address of its owner, if it names one. Returns the owner and
+    /// epoch to tell a native worker.
+    fn worker_seen(&mut self, link: LinkId, alive: &WorkerAlive, home: Option<Address>, now: Time) -> Option<Terms> {
         let terms = self.roster().terms_for(alive);
         let own_id = self.identity.server_id.clone();
         let (worker, native) = (alive.worker.clone(), alive.native.as_deref());
@@ -92,7 +79,7 @@ impl Node {
         let older = lender.as_ref().filter(older).map(|lender| lender.peer.clone());
         let Some(loans) = &mut self.loans else { return terms };
         if let Some(owner) = owner {
-            older.into_iter().for_each(|lender| loans.speaks_older(&lender));
+            older.into_iter().for_each(|lender| loans.speaks_older(&lender, true));
             // A native worker that has an owner elsewhere but no loan is an orphan, or has not heard of its new owner
             // yet.
             let orphan = native.is_some_and(|native| native.loan_id.is_none());
@@ -160,7 +147,7 @@ impl Node {
     }
 
     /// Handles `register_temporary_worker` that no ALIVE follows.
-    pub(super) fn registers(&mut self, reply: Reply, host: IpAddr, registration: Registration, now: Time) {
+    fn registers(&mut self, reply: Reply, host: IpAddr, registration: Registration, now: Time) {
         let Registration { worker, home, owner, listens, wants_ack } = registration;
         // The worker has spoken on another link since it sent this, so nobody waits for the answer.
         if self.farm.spoke_elsewhere(&worker, reply.link, now - SINCE) {
@@ -196,7 +183,7 @@ impl Node {
 
     /// Whether a foreign program uses the id of a native worker. What it says must not change the state of the native
     /// worker.
-    pub(super) fn is_impostor(&mut self, host: IpAddr, alive: &WorkerAlive) -> bool {
+    fn is_impostor(&mut self, host: IpAddr, alive: &WorkerAlive) -> bool {
         let lent = self.loans.as_ref().is_some_and(|loans| loans.has_lent_native(&alive.worker));
         if alive.native.is_some() || !(lent || self.farm.is_native(&alive.worker)) {
             return false;
@@ -209,7 +196,7 @@ impl Node {
     }
 
     /// Handles TASK REQUEST. From a lent worker it shows that the worker has come back.
-    pub(super) fn worker_requests(&mut self, reply: Reply, host: IpAddr, worker: Option<ServerId>, now: Time) {
+    fn worker_requests(&mut self, reply: Reply, host: IpAddr, worker: Option<ServerId>, now: Time) {
         let who = worker.as_ref().or_else(|| self.farm.pushed_away_on(reply.link)).cloned();
         let lent = |worker: &ServerId| self.loans.as_ref().is_some_and(|loans| loans.has_lent(worker));
         if let Some(who) = who.filter(lent) {

@@ -177,11 +177,8 @@ impl Node {
                 let attempt = Attempt { job_id: call.job_id(), attempt: 1 };
                 let order = JobOrder { attempt, call: true, service, method, params, timeout, output: Watch::No };
                 if !self.farm.call(worker, order, now) {
-                    self.calls.refused(
-                        call,
-                        ErrorAnswer::new("CALL", ErrorCode::NoService, "that worker is gone"),
-                        now,
-                    );
+                    let error = ErrorAnswer::new("CALL", ErrorCode::NoService, "that worker is gone");
+                    self.calls.refused(call, error, now);
                 }
             }
             Place::Peer(link) => {

@@ -57,7 +57,7 @@ impl Node {
                     self.calls.ended(call, Some(worker), outcome, now);
                 }
             }
-            Notice::CallLost { call, reason, .. } => {
+            Notice::CallLost { call, reason } => {
                 if let Some(call) = CallKey::of_job(&call) {
                     self.calls.lost(call, &reason, now);
                 }

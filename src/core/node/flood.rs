@@ -104,8 +104,7 @@ impl Default for Floods {
 }
 
 impl Floods {
-    fn tells(&mut self, subject: Subject, level: LogLevel, now: Time) -> bool {
-        let mut subject = subject;
+    fn tells(&mut self, mut subject: Subject, level: LogLevel, now: Time) -> bool {
         if !self.of.contains_key(&subject) {
             self.of.retain(|_, count| !count.is_over(now));
             if self.of.len() >= MOST {

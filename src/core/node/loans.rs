@@ -2,7 +2,6 @@
 //! group what the loans need of them.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use super::Node;
@@ -12,8 +11,8 @@ use crate::core::loans::{Asked, Counts, LoanConfig, Loans, LocalMaster, Notice, 
 use crate::core::{LinkId, LogLevel};
 use crate::time::Time;
 use crate::wire::{
-    Body, ErrorAnswer, ErrorCode, EventKind, LoanAction, LoanAnswer, LoanRequest, LoanView, MAX_QUOTE, Message,
-    ReleaseAnswer, RequestId, Returned, ServerId, StatusAck, WorkerMove, quote,
+    Body, ErrorAnswer, ErrorCode, EventKind, LoanAction, LoanAnswer, LoanView, MAX_QUOTE, Message, ReleaseAnswer,
+    RequestId, ServerId, StatusAck, WorkerMove, quote,
 };
 
 /// Time from a change of the loans in the ledger until they are checked. Changes come in bursts, and the leader may
@@ -70,11 +69,8 @@ impl Node {
         // still on the way.
         let of_member: BTreeSet<&ServerId> =
             own.iter().filter(|loan| group.has_member(&loan.borrower)).map(|loan| &loan.worker).collect();
-        loans.in_ledger(
-            &own,
-            |worker| !of_member.contains(worker) || self.farm.is_borrowed(worker) == Some(false),
-            now,
-        );
+        let here = |worker: &ServerId| !of_member.contains(worker) || self.farm.is_borrowed(worker) == Some(false);
+        loans.in_ledger(&own, here, now);
     }
 
     /// Passes the known neighbours to the state machine if it wants to ask for workers.
@@ -104,17 +100,28 @@ impl Node {
             return self.no_loans(&reply, &body);
         }
         let speaker = self.directory().speaker(reply.link);
-        if matches!(body, Body::Loans { .. }) {
-            self.tell_loans_load_now(now);
-        }
         match body {
-            Body::LoanRequest(request) => self.asked_for_workers(reply, from, *request, speaker, now),
+            Body::LoanRequest(request) => {
+                let (known, trusted) = self.directory().borrower(&request, from, speaker);
+                let candidates = self.farm.own(&self.links).collect();
+                let Some(loans) = &mut self.loans else { return };
+                loans.asked(Asked { reply, from, request: *request, known, trusted, candidates }, now);
+            }
             Body::Release(release) => {
-                if let Some(loans) = &mut self.loans {
-                    loans.released(reply, speaker.as_ref(), from, *release, now);
+                let Some(loans) = &mut self.loans else { return };
+                loans.released(reply, speaker.as_ref(), from, *release, now);
+            }
+            Body::Returned(returned) => {
+                let worker = returned.loan_id.is_some().then(|| returned.worker.clone());
+                let Some(loans) = &mut self.loans else { return };
+                loans.returned(speaker.as_ref(), from, *returned, reply.id.as_ref(), now);
+                // Only native masters name the loan. For others the protocol defines no answer, but a sender that sets
+                // a request ID may wait for one.
+                match worker.is_some() || reply.id.is_some() {
+                    true => self.reply(&reply, Body::StatusAck(Box::new(StatusAck { worker, attempt: None }))),
+                    false => self.unanswered(&reply),
                 }
             }
-            Body::Returned(returned) => self.worker_returned(&reply, speaker, from, *returned, now),
             Body::LoanAction(action) => {
                 let Some(peer) = speaker else {
                     let detail = "only a native master that has identified itself on this connection may send this";
@@ -128,6 +135,7 @@ impl Node {
                 }
             }
             Body::Loans { after } => {
+                self.tell_loans_load_now(now);
                 let counts = self.roster().counts();
                 let Some(loans) = &self.loans else { return };
                 let mut answer = loans.answer(after.as_ref(), counts, now);
@@ -162,47 +170,6 @@ impl Node {
                 self.reply_error(reply, error);
             }
             _ => self.unanswered(reply),
-        }
-    }
-
-    fn asked_for_workers(
-        &mut self,
-        reply: Reply,
-        from: IpAddr,
-        request: LoanRequest,
-        speaker: Option<ServerId>,
-        now: Time,
-    ) {
-        let (known, trusted) = self.directory().borrower(&request, from, speaker);
-        let candidates = self.farm.own(&self.links).collect::<Vec<_>>();
-        let asked = Asked { reply, from, request, known, trusted, candidates };
-        if let Some(loans) = &mut self.loans {
-            loans.asked(asked, now);
-        }
-    }
-
-    fn worker_returned(
-        &mut self,
-        reply: &Reply,
-        speaker: Option<ServerId>,
-        from: IpAddr,
-        returned: Returned,
-        now: Time,
-    ) {
-        let worker = returned.worker.clone();
-        let native = returned.loan_id.is_some();
-        if let Some(loans) = &mut self.loans {
-            loans.returned(speaker.as_ref(), from, returned, reply.id.as_ref(), now);
-        }
-        if native {
-            let ack = StatusAck { worker: Some(worker), attempt: None };
-            self.reply(reply, Body::StatusAck(Box::new(ack)));
-        } else if reply.id.is_some() {
-            // The protocol defines no answer here, but a sender that sets a request ID may wait for one.
-            let ack = StatusAck { worker: None, attempt: None };
-            self.reply(reply, Body::StatusAck(Box::new(ack)));
-        } else {
-            self.unanswered(reply);
         }
     }
 
@@ -297,9 +264,7 @@ impl Node {
                     (kind, worker, peer) => self.event(kind, worker.or(peer), None, detail),
                 }
             }
-            Notice::Trace { out, kind, request_id, peer } => {
-                self.trace(out, kind, request_id.as_ref(), &peer, now);
-            }
+            Notice::Trace { out, kind, request_id, peer } => self.trace(out, kind, request_id.as_ref(), &peer, now),
             Notice::Propose { proposal, record } => match (&mut self.group, &mut self.loans) {
                 (Some(group), _) => group.ask(ADOPTION + proposal.0, LoanAction::Record(record), now),
                 (None, Some(loans)) => {
@@ -321,8 +286,8 @@ mod tests {
     use crate::core::machine::{Effect, Machine};
     use crate::core::{Config, Identity, Input, Output};
     use crate::wire::{
-        Epoch, GroupId, LentWorker, LoanId, LoanRecord, MoveKind, NativeWorker, OfferTerms, OfferedWorker, ServiceName,
-        ServiceOffer, WorkerAlive,
+        Epoch, GroupId, LentWorker, LoanId, LoanRecord, LoanRequest, MoveKind, NativeWorker, OfferTerms, OfferedWorker,
+        ServiceName, ServiceOffer, WorkerAlive,
     };
     use std::net::SocketAddr;
     use std::time::Duration;

@@ -295,7 +295,10 @@ impl Node {
                 }
             }
             Input::Reported(outcome) => self.reported(outcome),
-            Input::Command(Command::Stop) => self.stop(now),
+            Input::Command(Command::Stop) => match &mut self.worker {
+                Some(worker) => worker.drain(now),
+                None => self.stop_now(),
+            },
             Input::Tick => {
                 self.tick_machines(now);
                 // Delayed jobs may be ready.
@@ -344,14 +347,6 @@ impl Node {
         self.check_machines();
         assert!(self.events.streams().all(|link| self.links.get(link).is_some()), "event streams belong to open links");
         assert!(self.started <= self.now);
-    }
-
-    /// Handles the request of the operator, or a signal, to stop.
-    fn stop(&mut self, now: Time) {
-        match &mut self.worker {
-            Some(worker) => worker.drain(now),
-            None => self.stop_now(),
-        }
     }
 
     /// Says goodbye to the peers. Accepted jobs still become durable before the node ends.

@@ -100,12 +100,8 @@ impl OutgoingRequests {
     /// A native link was closed. Returns the requests that waited for answers on it.
     pub(super) fn lost(&mut self, link: LinkId) -> Vec<Token> {
         let first = RequestId::new("").expect("short");
-        let gone: Vec<(LinkId, RequestId)> = self
-            .shared
-            .range((link, first)..)
-            .take_while(|((on, _), _)| *on == link)
-            .map(|(key, _)| key.clone())
-            .collect();
+        let on_link = self.shared.range((link, first)..).take_while(|((on, _), _)| *on == link);
+        let gone: Vec<_> = on_link.map(|(key, _)| key.clone()).collect();
         gone.iter().filter_map(|key| self.shared.remove(key)).collect()
     }
 
@@ -127,9 +123,7 @@ impl OutgoingRequests {
 
     /// The receiver sent something that is not an answer. Returns the request if it was about a loan.
     pub(super) fn failed(&mut self, link: LinkId) -> Option<Token> {
-        let Some(AnswerTo::Loans(token)) = self.dialled.get(&link).map(|request| request.answer_to.clone()) else {
-            return None;
-        };
+        let AnswerTo::Loans(token) = self.dialled.get(&link)?.answer_to else { return None };
         self.dialled.remove(&link);
         Some(token)
     }
@@ -204,9 +198,7 @@ impl Node {
 
     /// The connection for a single request is open: sends the request.
     pub(super) fn outgoing_opened(&mut self, link: LinkId) {
-        let Some((message, waits)) = self.outgoing.opened(link) else {
-            return;
-        };
+        let Some((message, waits)) = self.outgoing.opened(link) else { return };
         self.trace_sent(link, &message);
         self.send(link, message);
         if !waits {
@@ -251,8 +243,7 @@ impl Node {
 
     /// Closes the connection on which a worker was called, because nobody waits for its answer any more.
     pub(super) fn hang_up_worker(&mut self, worker: ServerId) {
-        let link = self.outgoing.hang_up(&AnswerTo::Worker(worker));
-        if let Some(link) = link {
+        if let Some(link) = self.outgoing.hang_up(&AnswerTo::Worker(worker)) {
             self.hang_up(link);
         }
     }

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use super::Node;
 use crate::core::LogLevel;
-
 use crate::time::{Seconds, Time};
 use crate::wire::{Adoption, Body, Epoch, EventKind, LoanAction, MAX_ADOPTED, Orphan, Status};
 
@@ -39,13 +38,11 @@ impl Node {
             return;
         }
         orphans.truncate(MAX_ADOPTED);
-        let first = orphans[0].clone();
+        let (count, span) = (orphans.len(), Seconds(self.config.forget_owner));
+        let Orphan { worker, owner, .. } = &orphans[0];
         let text = format!(
-            "{} workers here have had no owner for {} s, the first is {} of {}: asking the group for new owners",
-            orphans.len(),
-            Seconds(self.config.forget_owner),
-            first.worker,
-            first.owner
+            "{count} workers here have had no owner for {span} s, the first is {worker} of {owner}: asking the group \
+             for new owners"
         );
         self.log(LogLevel::Info, text);
         let master = self.identity.server_id.clone();
@@ -70,8 +67,7 @@ impl Node {
     /// The ledger has recorded new owners for these workers.
     pub(super) fn adopted(&mut self, adoptions: Vec<Adoption>, now: Time) {
         let own_id = self.identity.server_id.clone();
-        for adoption in adoptions {
-            let Adoption { worker, from, owner, generation } = adoption;
+        for Adoption { worker, from, owner, generation } in adoptions {
             let here = self.farm.is_native(&worker);
             if owner != own_id && from != own_id && !here {
                 continue;

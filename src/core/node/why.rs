@@ -192,10 +192,8 @@ impl Node {
             return Ok(machine.why(now));
         }
         let here = self.farm.reason_of(worker, now);
-        let lent = self
-            .loans
-            .as_ref()
-            .and_then(|loans| loans.why(worker, &self.farm.own(&self.links).collect::<Vec<_>>(), now));
+        let own: Vec<_> = self.farm.own(&self.links).collect();
+        let lent = self.loans.as_ref().and_then(|loans| loans.why(worker, &own, now));
         match (here, lent) {
             (Some(here), Some(lent)) => Ok(format!("{here}; {lent}")),
             (Some(why), None) | (None, Some(why)) => Ok(why),

@@ -19,8 +19,8 @@ use super::need::Offers;
 use super::{Borrower, MAX_OLDER};
 use crate::core::LogLevel;
 use crate::core::loans::agenda::take_out;
-use crate::core::loans::context::{Context, span, workers};
-use crate::core::loans::{MAX_PROMISED, MAX_ROUND, Neighbour, Notice, Party, Token};
+use crate::core::loans::context::{span, workers};
+use crate::core::loans::{Loans, MAX_PROMISED, MAX_ROUND, Neighbour, Notice, Party, Token};
 use crate::time::Time;
 use crate::wire::{
     Epoch, EventKind, LoanAnswer, LoanForm, LoanId, LoanRequest, LoanState, LoanView, MAX_QUOTE, MAX_WORKERS_NEEDED,
@@ -72,7 +72,7 @@ pub(super) struct Round {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Ask {
+pub(super) struct Ask {
     token: Token,
     request_id: RequestId,
     whom: Neighbour,
@@ -171,42 +171,6 @@ impl Borrower {
         wanted.saturating_sub(coming).saturating_sub(self.recalled).min(self.lack())
     }
 
-    /// Whether a round may begin.
-    pub(in crate::core::loans) fn wants_neighbours(&self, now: Time) -> bool {
-        self.round.is_none() && self.awaits() == 0 && self.again <= now && self.lacks()
-    }
-
-    /// Begins a round with the neighbours that are worth asking.
-    pub(in crate::core::loans) fn neighbours(&mut self, ctx: &mut Context, known: Vec<Neighbour>, now: Time) {
-        if !self.wants_neighbours(now) {
-            return;
-        }
-        let itself = |one: &Neighbour| one.peer == ctx.own.server_id || one.address == ctx.own.address;
-        let mut queue: Vec<Neighbour> = known.into_iter().filter(|one| !itself(one)).collect();
-        let all = queue.len();
-        queue.retain(|one| one.alive && !one.saturated && self.lack_of(one.offers()) > 0);
-        if queue.is_empty() {
-            // Nobody is asked, so a longer pause would spare nobody.
-            self.outcome = self.nobody_of(all);
-            self.again = self.again.max(now + PAUSE);
-            return;
-        }
-        let of_many = queue.len() > MAX_ROUND;
-        let fresh = queue.iter().filter(|one| !self.passed.contains(&one.peer)).count();
-        if !of_many || fresh == 0 {
-            self.passed.clear();
-        } else {
-            let known: BTreeSet<&ServerId> = queue.iter().map(|one| &one.peer).collect();
-            self.passed.retain(|peer| known.contains(peer));
-        }
-        let more = of_many && (fresh == 0 || fresh > MAX_ROUND);
-        let rank = |one: &Neighbour| (self.passed.contains(&one.peer), one.score);
-        queue.sort_by(|a, b| rank(a).cmp(&rank(b)).then_with(|| a.peer.cmp(&b.peer)));
-        queue.truncate(MAX_ROUND);
-        self.round = Some(Round { queue: queue.into(), of_many, more, ask: None, got: 0 });
-        self.ask_next(ctx, now);
-    }
-
     /// Explains why none of the `all` known masters can be asked.
     fn nobody_of(&self, all: usize) -> String {
         if all == 0 {
@@ -232,124 +196,181 @@ impl Borrower {
         None
     }
 
-    /// Asks the next neighbour, or ends the round.
-    fn ask_next(&mut self, ctx: &mut Context, now: Time) {
-        if self.round.is_none() {
-            return;
-        }
-        let Some((whom, needed)) = self.next_of_round() else { return self.end_round(ctx, now) };
-        let (pending, capacity) = (self.load.pending, self.load.capacity);
-        let detail = format!(
-            "{} is asked for {}: {pending} jobs pending, capacity={capacity}",
-            whom.name,
-            workers(needed as usize)
-        );
-        ctx.record_decision(whom.peer.as_str(), detail.clone());
-        ctx.event(EventKind::LoanAsked, None, Some(&whom.peer), detail);
-        self.ask(ctx, whom, needed, now);
+    /// The form in which a stranger is asked. `None`: the neighbour is native, or the table is full.
+    fn form_of(&mut self, whom: &Neighbour) -> Option<&mut RequestForm> {
+        let room = self.request_forms.len() < MAX_OLDER || self.request_forms.contains_key(&whom.peer);
+        (room && !whom.native).then(|| self.request_forms.entry(whom.peer.clone()).or_default())
     }
 
-    fn ask(&mut self, ctx: &mut Context, whom: Neighbour, needed: u32, now: Time) {
-        let (token, request_id) = (ctx.token(), ctx.request_id());
-        let services = self.load.needs.iter().map(|need| need.service.clone()).collect();
-        let native = NativeLoanRequest { services, group: ctx.own.group.clone() };
+    /// Notes that a stranger did not answer this form of the request. Returns whether there is a form that was not
+    /// tried yet.
+    fn form_failed(&mut self, whom: &Neighbour) -> bool {
+        let Some(form) = self.form_of(whom) else { return false };
+        // A form that worked before gets a second chance.
+        if !std::mem::take(&mut form.answered) {
+            form.failed += 1;
+        }
+        form.failed < FORMS.len()
+    }
+
+    pub(super) fn take_ask(&mut self, token: Token) -> Option<Ask> {
+        self.round.as_mut()?.ask.take_if(|ask| ask.token == token)
+    }
+}
+
+impl Loans {
+    /// Whether the node should call [`Loans::neighbours`] now.
+    pub(in crate::core) fn wants_neighbours(&self, now: Time) -> bool {
+        self.borrower.round.is_none()
+            && self.borrower.awaits() == 0
+            && self.borrower.again <= now
+            && self.borrower.lacks()
+    }
+
+    /// Begins a round with those of all known masters that are worth asking. The node calls this when it is wanted,
+    /// right after [`Loans::load`].
+    pub(in crate::core) fn neighbours(&mut self, known: Vec<Neighbour>, now: Time) {
+        if !self.wants_neighbours(now) {
+            return;
+        }
+        let itself = |one: &Neighbour| one.peer == self.ctx.own.server_id || one.address == self.ctx.own.address;
+        let mut queue: Vec<Neighbour> = known.into_iter().filter(|one| !itself(one)).collect();
+        let all = queue.len();
+        queue.retain(|one| one.alive && !one.saturated && self.borrower.lack_of(one.offers()) > 0);
+        if queue.is_empty() {
+            // Nobody is asked, so a longer pause would spare nobody.
+            self.borrower.outcome = self.borrower.nobody_of(all);
+            self.borrower.again = self.borrower.again.max(now + PAUSE);
+            return;
+        }
+        let of_many = queue.len() > MAX_ROUND;
+        let fresh = queue.iter().filter(|one| !self.borrower.passed.contains(&one.peer)).count();
+        if !of_many || fresh == 0 {
+            self.borrower.passed.clear();
+        } else {
+            let known: BTreeSet<&ServerId> = queue.iter().map(|one| &one.peer).collect();
+            self.borrower.passed.retain(|peer| known.contains(peer));
+        }
+        let more = of_many && (fresh == 0 || fresh > MAX_ROUND);
+        let rank = |one: &Neighbour| (self.borrower.passed.contains(&one.peer), one.score);
+        queue.sort_by(|a, b| rank(a).cmp(&rank(b)).then_with(|| a.peer.cmp(&b.peer)));
+        queue.truncate(MAX_ROUND);
+        self.borrower.round = Some(Round { queue: queue.into(), of_many, more, ask: None, got: 0 });
+        self.ask_next(now);
+    }
+
+    /// Asks the next neighbour, or ends the round.
+    fn ask_next(&mut self, now: Time) {
+        let Some((whom, needed)) = self.borrower.next_of_round() else { return self.end_round(now) };
+        let (pending, capacity) = (self.borrower.load.pending, self.borrower.load.capacity);
+        let (name, count) = (&whom.name, workers(needed as usize));
+        let detail = format!("{name} is asked for {count}: {pending} jobs pending, capacity={capacity}");
+        self.ctx.record_decision(whom.peer.as_str(), detail.clone());
+        self.ctx.event(EventKind::LoanAsked, None, Some(&whom.peer), detail);
+        self.ask(whom, needed, now);
+    }
+
+    fn ask(&mut self, whom: Neighbour, needed: u32, now: Time) {
+        let (token, request_id) = (self.ctx.token(), self.ctx.request_id());
+        let services = self.borrower.load.needs.iter().map(|need| need.service.clone()).collect();
+        let native = NativeLoanRequest { services, group: self.ctx.own.group.clone() };
         let request = LoanRequest {
-            master: Some(ctx.own.server_id.clone()),
-            name: Some(ctx.own.name.clone()),
-            address: Some(ctx.own.address.clone()),
-            port: Some(ctx.own.address.port),
-            load: self.load.pending,
-            capacity: self.load.capacity,
+            master: Some(self.ctx.own.server_id.clone()),
+            name: Some(self.ctx.own.name.clone()),
+            address: Some(self.ctx.own.address.clone()),
+            port: Some(self.ctx.own.address.port),
+            load: self.borrower.load.pending,
+            capacity: self.borrower.load.capacity,
             needed,
             native: whom.native.then_some(native),
-            dialect: self.request_forms.get(&whom.peer).and_then(|form| form.form()),
+            dialect: self.borrower.request_forms.get(&whom.peer).and_then(|form| form.form()),
         };
-        ctx.trace_sent("request_help", Some(&request_id), whom.peer.as_str());
+        self.ctx.trace_sent("request_help", Some(&request_id), whom.peer.as_str());
         let to = whom.party();
-        ctx.out.notice(Notice::Ask { token, to, link: whom.link, request_id: request_id.clone(), request });
-        let ask = Ask { token, request_id, whom, needed, sent: now, until: now + ctx.config.answer };
-        if let Some(round) = &mut self.round {
+        self.ctx.out.notice(Notice::Ask { token, to, link: whom.link, request_id: request_id.clone(), request });
+        let ask = Ask { token, request_id, whom, needed, sent: now, until: now + self.ctx.config.answer };
+        if let Some(round) = &mut self.borrower.round {
             round.ask = Some(ask);
         }
     }
 
-    fn end_round(&mut self, ctx: &mut Context, now: Time) {
-        let Some(round) = self.round.take() else { return };
-        let pause = if round.got > 0 || !self.lacks() {
-            self.fruitless = 0;
+    fn end_round(&mut self, now: Time) {
+        let Some(round) = self.borrower.round.take() else { return };
+        let pause = if round.got > 0 || !self.borrower.lacks() {
+            self.borrower.fruitless = 0;
             PAUSE
         } else if round.more {
             // Some neighbours have not been asked yet, so do not lengthen the pause.
-            ctx.rng.shortened(PAUSE)
+            self.ctx.rng.shortened(PAUSE)
         } else {
-            let doubled = PAUSE.saturating_mul(1 << self.fruitless.min(8));
-            self.fruitless = self.fruitless.saturating_add(1);
-            ctx.rng.shortened(doubled.min(PAUSE_MOST))
+            let doubled = PAUSE.saturating_mul(1 << self.borrower.fruitless.min(8));
+            self.borrower.fruitless = self.borrower.fruitless.saturating_add(1);
+            self.ctx.rng.shortened(doubled.min(PAUSE_MOST))
         };
-        self.again = self.again.max(now + pause);
+        self.borrower.again = self.borrower.again.max(now + pause);
     }
 
     /// Handles a neighbour's answer.
-    pub(in crate::core::loans) fn answered(&mut self, ctx: &mut Context, token: Token, answer: LoanAnswer, now: Time) {
-        let Some(ask) = self.take_ask(token) else {
+    pub(in crate::core) fn answered(&mut self, token: Token, answer: LoanAnswer, now: Time) {
+        let Some(ask) = self.borrower.take_ask(token) else {
             let (LoanAnswer::Accepted { master, .. } | LoanAnswer::Rejected { master, .. }) = &answer;
             let who = master.as_ref().map_or("a master without an id", ServerId::as_str);
             let text = format!("a late answer from {who} to a request for workers is ignored");
-            return ctx.out.log(LogLevel::Info, text);
+            return self.ctx.out.log(LogLevel::Info, text);
         };
         let (name, peer) = (ask.whom.name.clone(), ask.whom.peer.clone());
-        if !ask.whom.native && (self.request_forms.len() < MAX_OLDER || self.request_forms.contains_key(&peer)) {
-            self.request_forms.entry(peer.clone()).or_default().answered = true;
+        if let Some(form) = self.borrower.form_of(&ask.whom) {
+            form.answered = true;
         }
         match answer {
             LoanAnswer::Rejected { reason, .. } => {
-                ctx.trace_received("response_rejected", Some(&ask.request_id), peer.as_str());
+                self.ctx.trace_received("response_rejected", Some(&ask.request_id), peer.as_str());
                 let reason = quote(&reason, MAX_QUOTE);
-                self.refused(ctx, &ask.whom, &format!("{name} refuses: {reason}"));
+                self.refused(&ask.whom, &format!("{name} refuses: {reason}"));
             }
             LoanAnswer::Accepted { offered, workers: named, dialect, .. } => {
-                ctx.trace_received("response_accepted", Some(&ask.request_id), peer.as_str());
+                self.ctx.trace_received("response_accepted", Some(&ask.request_id), peer.as_str());
                 // A neighbour that offers in the form of protocol 2025/2 expects `COMMAND_RELEASE` before its workers
                 // go home, and knows no other way.
                 let mut ask = ask;
                 let older = dialect == Some(LoanForm::Older);
                 ask.whom.asks_back |= older;
                 self.speaks_older(&peer, older);
-                let got = self.promised(ctx, &ask, offered, named, now);
+                let got = self.promised(&ask, offered, named, now);
                 if got == 0 {
-                    self.refused(ctx, &ask.whom, &format!("{name} agreed, but offered no workers"));
+                    self.refused(&ask.whom, &format!("{name} agreed, but offered no workers"));
                 } else {
-                    self.outcome = format!("{name} has promised {}", workers(got as usize));
-                    let detail = format!("{}, of {} asked for", self.outcome, ask.needed);
-                    ctx.record_decision(peer.as_str(), detail.clone());
-                    ctx.event(EventKind::LoanAccepted, None, Some(&peer), detail);
-                    if let Some(round) = &mut self.round {
+                    self.borrower.outcome = format!("{name} has promised {}", workers(got as usize));
+                    let detail = format!("{}, of {} asked for", self.borrower.outcome, ask.needed);
+                    self.ctx.record_decision(peer.as_str(), detail.clone());
+                    self.ctx.event(EventKind::LoanAccepted, None, Some(&peer), detail);
+                    if let Some(round) = &mut self.borrower.round {
                         round.got += got;
                     }
                 }
             }
         }
-        self.ask_next(ctx, now);
+        self.ask_next(now);
     }
 
-    /// Notes whether a neighbour speaks protocol 2025/2. Then its workers may come late, or under other names than it
-    /// promised.
-    pub(in crate::core::loans) fn speaks_older(&mut self, peer: &ServerId, older: bool) {
+    /// Notes whether a neighbour speaks protocol 2025/2. Then it wants a `COMMAND_RELEASE` before its workers go home,
+    /// and they may come late, or under other names than it promised.
+    pub(in crate::core) fn speaks_older(&mut self, peer: &ServerId, older: bool) {
         if !older {
-            self.older.remove(peer);
-        } else if self.older.len() < MAX_OLDER {
-            self.older.insert(peer.clone());
+            self.borrower.older.remove(peer);
+        } else if self.borrower.older.len() < MAX_OLDER {
+            self.borrower.older.insert(peer.clone());
         }
     }
 
     /// Records the promised workers. Returns how many of them count.
-    fn promised(&mut self, ctx: &Context, ask: &Ask, offered: u32, named: Vec<OfferedWorker>, now: Time) -> u32 {
-        let until = now + ctx.config.match_timeout;
+    fn promised(&mut self, ask: &Ask, offered: u32, named: Vec<OfferedWorker>, now: Time) -> u32 {
+        let until = now + self.ctx.config.match_timeout;
         let listed = named.len();
         let mut got = 0;
         for OfferedWorker { worker, terms, .. } in named {
-            let room = got < ask.needed && self.promises.len() + (self.unnamed.count() as usize) < MAX_PROMISED;
-            if !room || self.promises.contains_key(&worker) {
+            let room = got < ask.needed && self.borrower.awaits() < MAX_PROMISED;
+            if !room || self.borrower.promises.contains_key(&worker) {
                 continue;
             }
             // The worker may have arrived before this answer. Then it is a guest already.
@@ -366,112 +387,77 @@ impl Borrower {
             let loan_id = promise.loan_id();
             let fits = |visit: &Visit| visit.loan_id.as_ref() == loan_id || (!visit.native && visit.loan_id.is_none());
             let came = |visit: &Visit| visit.stage == Stage::Active && fits(visit);
-            if self.guests.get(&worker).is_some_and(came) {
+            if self.borrower.guests.get(&worker).is_some_and(came) {
                 self.invite(&worker, promise);
             } else {
-                self.promises.insert(worker, promise);
+                self.borrower.promises.insert(worker, promise);
             }
         }
         if listed == 0 && offered > 0 {
             got = offered.min(ask.needed);
-            let coming = self.awaits();
+            let coming = self.borrower.awaits();
             got = got.min(u32::try_from(MAX_PROMISED.saturating_sub(coming)).unwrap_or(0));
             if got > 0 {
-                self.unnamed.by.push((ask.whom.clone(), got));
-                self.unnamed.until = until;
+                self.borrower.unnamed.by.push((ask.whom.clone(), got));
+                self.borrower.unnamed.until = until;
             }
         }
         got
     }
 
-    fn refused(&mut self, ctx: &mut Context, whom: &Neighbour, why: &str) {
-        if self.round.as_ref().is_some_and(|round| round.of_many) {
-            self.passed.insert(whom.peer.clone());
+    fn refused(&mut self, whom: &Neighbour, why: &str) {
+        if self.borrower.round.as_ref().is_some_and(|round| round.of_many) {
+            self.borrower.passed.insert(whom.peer.clone());
         }
-        why.clone_into(&mut self.outcome);
-        ctx.record_decision(whom.peer.as_str(), why.to_owned());
-        ctx.event(EventKind::LoanRefused, None, Some(&whom.peer), why.to_owned());
+        why.clone_into(&mut self.borrower.outcome);
+        self.ctx.record_decision(whom.peer.as_str(), why.to_owned());
+        self.ctx.event(EventKind::LoanRefused, None, Some(&whom.peer), why.to_owned());
     }
 
-    /// Notes that a stranger did not answer this form of the request. Returns whether there is a form that was not
-    /// tried yet.
-    fn form_failed(&mut self, whom: &Neighbour) -> bool {
-        let room = self.request_forms.len() < MAX_OLDER || self.request_forms.contains_key(&whom.peer);
-        if whom.native || !room {
-            return false;
-        }
-        let form = self.request_forms.entry(whom.peer.clone()).or_default();
-        // A form that worked before gets a second chance.
-        if !std::mem::take(&mut form.answered) {
-            form.failed += 1;
-        }
-        form.failed < FORMS.len()
-    }
-
-    /// Handles a request that the neighbour answered with an error or by closing the connection. A stranger is then
-    /// asked in another form.
-    pub(in crate::core::loans) fn ask_not_understood(
-        &mut self,
-        ctx: &mut Context,
-        token: Token,
-        reason: &str,
-        now: Time,
-    ) -> bool {
-        let Some(ask) = self.take_ask(token) else { return false };
-        if self.form_failed(&ask.whom) {
+    /// Reports that a request was sent, but was answered by an error or by the end of the connection. Another program
+    /// may only understand another form of the request.
+    pub(in crate::core) fn not_understood(&mut self, token: Token, reason: &str, now: Time) {
+        let Some(ask) = self.borrower.take_ask(token) else { return self.failed(token, reason, now) };
+        if self.borrower.form_failed(&ask.whom) {
             let why =
                 format!("{} does not answer this form of request_help: {}", ask.whom.name, quote(reason, MAX_QUOTE));
-            ctx.out.log(LogLevel::Info, format!("{why}; trying another form"));
-            self.ask(ctx, ask.whom, ask.needed, now);
-            return true;
+            self.ctx.out.log(LogLevel::Info, format!("{why}; trying another form"));
+            return self.ask(ask.whom, ask.needed, now);
         }
-        let why = format!("{} could not be asked: {}", ask.whom.name, quote(reason, MAX_QUOTE));
-        self.refused(ctx, &ask.whom, &why);
-        self.ask_next(ctx, now);
-        true
+        self.ask_failed(&ask, reason, now);
     }
 
-    /// Handles a failed request. Returns false if the token does not belong to this request.
-    pub(super) fn ask_failed(&mut self, ctx: &mut Context, token: Token, reason: &str, now: Time) -> bool {
-        let Some(ask) = self.take_ask(token) else { return false };
+    /// Goes on with the next neighbour, because this request has failed.
+    pub(super) fn ask_failed(&mut self, ask: &Ask, reason: &str, now: Time) {
         let why = format!("{} could not be asked: {}", ask.whom.name, quote(reason, MAX_QUOTE));
-        self.refused(ctx, &ask.whom, &why);
-        self.ask_next(ctx, now);
-        true
+        self.refused(&ask.whom, &why);
+        self.ask_next(now);
     }
 
-    pub(super) fn tick_round(&mut self, ctx: &mut Context, now: Time) {
-        let late = self.round.as_ref().and_then(|round| round.ask.as_ref()).filter(|ask| ask.until <= now);
-        if let Some(token) = late.map(|ask| ask.token)
-            && let Some(ask) = self.take_ask(token)
-        {
-            ctx.out.notice(Notice::Drop { token });
+    pub(super) fn tick_round(&mut self, now: Time) {
+        if let Some(ask) = self.borrower.round.as_mut().and_then(|round| round.ask.take_if(|ask| ask.until <= now)) {
+            self.ctx.out.notice(Notice::Drop { token: ask.token });
             let why = format!("{} did not answer within {}", ask.whom.name, span(now.since(ask.sent)));
-            ctx.out.log(LogLevel::Warn, format!("request_help: {why}"));
-            self.form_failed(&ask.whom);
-            self.refused(ctx, &ask.whom, &why);
-            self.ask_next(ctx, now);
+            self.ctx.out.log(LogLevel::Warn, format!("request_help: {why}"));
+            self.borrower.form_failed(&ask.whom);
+            self.refused(&ask.whom, &why);
+            self.ask_next(now);
         }
-        let late = |promise: &Promise| promise.until <= now;
-        for (worker, promise) in take_out(&mut self.promises, |_, promise| late(promise)) {
-            let within = span(ctx.config.match_timeout);
+        for (worker, promise) in take_out(&mut self.borrower.promises, |promise| promise.until <= now) {
+            let within = span(self.ctx.config.match_timeout);
             let text = format!("{} promised this worker, but it did not arrive within {within}", promise.name);
-            ctx.record_decision(worker.as_str(), text.clone());
-            ctx.event(EventKind::LoanEnded, Some(&worker), Some(&promise.owner.peer), format!("{worker}: {text}"));
+            self.ctx.record_decision(worker.as_str(), text.clone());
+            self.ctx.event(EventKind::LoanEnded, Some(&worker), Some(&promise.owner.peer), format!("{worker}: {text}"));
         }
-        if self.unnamed.until <= now {
-            self.unnamed.by.clear();
+        if self.borrower.unnamed.until <= now {
+            self.borrower.unnamed.by.clear();
         }
-    }
-
-    fn take_ask(&mut self, token: Token) -> Option<Ask> {
-        self.round.as_mut()?.ask.take_if(|ask| ask.token == token)
     }
 
     /// Explains in one sentence whom this master asks for workers, or why it asks nobody.
-    pub(in crate::core::loans) fn why_asks(&self, now: Time) -> String {
-        let load = &self.load;
-        if let Some(ask) = self.round.as_ref().and_then(|round| round.ask.as_ref()) {
+    pub(in crate::core) fn why_asks(&self, now: Time) -> String {
+        let load = &self.borrower.load;
+        if let Some(ask) = self.borrower.round.as_ref().and_then(|round| round.ask.as_ref()) {
             let (name, needed) = (&ask.whom.name, workers(ask.needed as usize));
             return format!("waits for {name}, which was asked for {needed} {} ago", span(now.since(ask.sent)));
         }
@@ -484,27 +470,27 @@ impl Borrower {
                 false => format!("asks nobody: {pending} jobs pending, saturated above capacity={capacity}"),
             };
         }
-        if let Some(promise) = self.promises.values().next() {
-            let count = workers(self.awaits());
+        if let Some(promise) = self.borrower.promises.values().next() {
+            let count = workers(self.borrower.awaits());
             let since = span(now.since(promise.since));
             return format!("asks nobody: {count} on the way, promised {since} ago by {}", promise.name);
         }
-        if self.unnamed.count() > 0 {
-            return format!("asks nobody: {} on the way", workers(self.unnamed.count() as usize));
+        if self.borrower.unnamed.count() > 0 {
+            return format!("asks nobody: {} on the way", workers(self.borrower.unnamed.count() as usize));
         }
-        if !self.lacks() {
+        if !self.borrower.lacks() {
             let useful = |visit: &&Visit| visit.stage == Stage::Active && visit.is_useful();
-            let here = workers(self.guests.values().filter(useful).count());
-            let recalled = workers(self.recalled as usize);
+            let here = workers(self.borrower.guests.values().filter(useful).count());
+            let recalled = workers(self.borrower.recalled as usize);
             return format!(
                 "asks nobody: {here} borrowed and {recalled} called back from loans are enough for {} jobs, capacity={}",
                 load.pending, load.capacity
             );
         }
-        if self.again > now {
-            return format!("asks again in {}: {}", span(self.again.since(now)), self.outcome);
+        if self.borrower.again > now {
+            return format!("asks again in {}: {}", span(self.borrower.again.since(now)), self.borrower.outcome);
         }
-        format!("is about to ask: {}", self.outcome)
+        format!("is about to ask: {}", self.borrower.outcome)
     }
 }
 

@@ -3,7 +3,7 @@
 
 use super::Borrower;
 use super::guests::{Stage, Visit};
-use crate::core::loans::history::History;
+use crate::core::loans::show::History;
 use crate::time::Time;
 use crate::wire::ServerId;
 

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::Borrower;
 use super::ask::Promise;
-use crate::core::loans::context::{Context, named_by, span, workers};
-use crate::core::loans::{Guest, MAX_LOANS, Neighbour, Notice, Party, Token};
+use crate::core::loans::context::{named_by, span, workers};
+use crate::core::loans::{Guest, Loans, MAX_LOANS, Neighbour, Notice, Party, Token};
 use crate::time::Time;
 use crate::wire::{
     Address, Epoch, EventKind, LoanAction, LoanDone, LoanId, LoanState, LoanView, MAX_NAME_BYTES, MAX_WORKERS_NEEDED,
@@ -131,30 +130,29 @@ impl Visit {
     }
 }
 
-impl Borrower {
-    /// A worker of another master has registered.
-    pub(in crate::core::loans) fn came(&mut self, ctx: &mut Context, guest: Guest, now: Time) {
+impl Loans {
+    /// Reports that a worker of another master has registered, for the first time or again. The node calls this before
+    /// it welcomes the worker.
+    pub(in crate::core) fn came(&mut self, guest: Guest, now: Time) {
         let worker = guest.worker.clone();
         // A foreign worker does not know its loan, so any promise for this worker fits.
         let silent = !guest.native && guest.loan_id.is_none();
         let fits = |loan_id: Option<&LoanId>| silent || loan_id == guest.loan_id.as_ref();
-        let awaited = self.promises.get(&worker).is_some_and(|promise| fits(promise.loan_id()));
-        if let Some(visit) = self.guests.get_mut(&worker)
+        let awaited = self.borrower.promises.get(&worker).is_some_and(|promise| fits(promise.loan_id()));
+        if let Some(visit) = self.borrower.guests.get_mut(&worker)
             && fits(visit.loan_id.as_ref())
             && !awaited
         {
             // The guest is already known: its link was cut. Repeat what the cut may have lost.
             visit.epoch = visit.epoch.max(guest.epoch);
-            self.offers(ctx, &worker, guest.services.iter(), now);
-            return self.say_go(ctx, &worker, now);
+            self.offers(&worker, guest.services.iter(), now);
+            return self.say_go(&worker, now);
         }
-        if self.guests.contains_key(&worker) {
-            self.forget(ctx, &worker, EventKind::WorkerReturned, "it is here on another loan now", now);
-        }
-        if self.guests.len() >= MAX_LOANS {
+        self.forget(&worker, EventKind::WorkerReturned, "it is here on another loan now", now);
+        if self.borrower.guests.len() >= MAX_LOANS {
             return;
         }
-        let promise = if awaited { self.promises.remove(&worker) } else { None };
+        let promise = if awaited { self.borrower.promises.remove(&worker) } else { None };
         let of_promise = promise.as_ref().and_then(Promise::loan_id).filter(|_| silent).cloned();
         let loan_id = guest.loan_id.clone().or(of_promise);
         let promise = promise.or_else(|| self.unnamed_for(&guest, now));
@@ -166,15 +164,15 @@ impl Borrower {
         let said = guest.owner.clone().or_else(|| guest.home.as_ref().map(named_by));
         let stranger = || Party { peer: said.unwrap_or_else(|| worker.clone()), address: None };
         let owner = guest.lender.clone().unwrap_or_else(stranger);
-        let asks_back = self.older.contains(&owner.peer);
+        let asks_back = self.borrower.older.contains(&owner.peer);
         let name = quote(owner.peer.as_str(), MAX_NAME_BYTES);
         let shown = loan_id.clone().unwrap_or_else(|| {
-            self.next_guest += 1;
-            LoanId::new(format!("guest-{}", self.next_guest)).expect("short and without blanks")
+            self.borrower.next_guest += 1;
+            LoanId::new(format!("guest-{}", self.borrower.next_guest)).expect("short and without blanks")
         });
         // The owner has granted a lease, and the answer to the first renewal will tell how long. Until then the guest
         // may be used: its owner cannot lend it to another master before it is home.
-        let provisional = loan_id.as_ref().map(|_| now + ctx.config.answer);
+        let provisional = loan_id.as_ref().map(|_| now + self.ctx.config.answer);
         let visit = Visit {
             owner,
             name,
@@ -186,12 +184,12 @@ impl Borrower {
             asks_back,
             invited: false,
             since: now,
-            stays: Some(now + ctx.config.match_timeout),
+            stays: Some(now + self.ctx.config.match_timeout),
             services: guest.services,
             spare: None,
             lease: provisional,
             granted: false,
-            term: ctx.config.lease,
+            term: self.ctx.config.lease,
             renew: provisional.map(|_| now),
             renewing: None,
             agreed: false,
@@ -199,24 +197,24 @@ impl Borrower {
             done: 0,
             reason: WORKS_HERE.to_owned(),
         };
-        self.guests.insert(worker.clone(), visit);
-        self.weigh(ctx, &worker, now);
+        self.borrower.guests.insert(worker.clone(), visit);
+        self.weigh(&worker, now);
         if let Some(promise) = promise {
             self.invite(&worker, promise);
         }
-        let visit = &self.guests[&worker];
+        let visit = &self.borrower.guests[&worker];
         let rest = visit.lease.map(|lease| lease.since(now));
         let lease = rest.map_or("without a lease".to_owned(), |rest| format!("lease {}", span(rest)));
         let epoch = visit.epoch.map_or(String::new(), |epoch| format!(", epoch {epoch}"));
         let (name, id, peer) = (visit.name.clone(), visit.shown.clone(), visit.owner.peer.clone());
-        let here = workers(self.guests.len());
+        let here = workers(self.borrower.guests.len());
         let detail = format!("{worker} of {name} works here on loan {id}{epoch}, {lease}; {here} borrowed in total");
-        ctx.record_decision(worker.as_str(), detail.clone());
-        ctx.event(EventKind::WorkerBorrowed, Some(&worker), Some(&peer), detail);
-        self.settle(&worker);
+        self.ctx.record_decision(worker.as_str(), detail.clone());
+        self.ctx.event(EventKind::WorkerBorrowed, Some(&worker), Some(&peer), detail);
+        self.borrower.settle(&worker);
         // The first renewal tells the owner that its worker has arrived.
-        self.due(ctx, &worker, now);
-        self.let_go_surplus(ctx, now);
+        self.guest_due(&worker, now);
+        self.let_go_surplus(now);
     }
 
     /// Matches this guest with a promise that named no worker. The guest must name that master as its owner, or name no
@@ -226,15 +224,15 @@ impl Borrower {
             return None;
         }
         let is_its = |lender: &Neighbour| guest.lender.as_ref().is_none_or(|named| named.peer == lender.peer);
-        let until = self.unnamed.until;
-        let lender = self.unnamed.take(is_its)?;
+        let until = self.borrower.unnamed.until;
+        let lender = self.borrower.unnamed.take(is_its)?;
         let (owner, name, asks_back) = (lender.party(), lender.name, lender.asks_back);
         Some(Promise { owner, name, asks_back, terms: None, since: now, until })
     }
 
     /// Applies the terms of a promise to a guest that is here.
     pub(super) fn invite(&mut self, worker: &ServerId, promise: Promise) {
-        let Some(visit) = self.guests.get_mut(worker) else { return };
+        let Some(visit) = self.borrower.guests.get_mut(worker) else { return };
         visit.invited = true;
         visit.stays = None;
         (visit.owner, visit.name, visit.asks_back) = (promise.owner, promise.name, promise.asks_back);
@@ -253,12 +251,12 @@ impl Borrower {
             visit.epoch = visit.epoch.max(Some(terms.epoch));
             (visit.term, visit.agreed) = (terms.term, terms.agreed);
         }
-        self.settle(worker);
+        self.borrower.settle(worker);
     }
 
     /// Does what is due for this guest.
-    pub(super) fn due(&mut self, ctx: &mut Context, worker: &ServerId, now: Time) {
-        let Some(visit) = self.guests.get_mut(worker) else { return };
+    pub(super) fn guest_due(&mut self, worker: &ServerId, now: Time) {
+        let Some(visit) = self.borrower.guests.get_mut(worker) else { return };
         visit.stays = visit.stays.filter(|stays| *stays > now);
         let stop = match visit.stage {
             Stage::Leaving { stop, .. } => stop,
@@ -267,71 +265,65 @@ impl Borrower {
         let passed = |time: Option<Time>| time.is_some_and(|time| time <= now);
         if visit.stage != Stage::Over && (passed(visit.lease) || passed(stop)) {
             let why = if passed(visit.lease) { "its lease is over" } else { "its grace is over" };
-            self.stop(ctx, worker, why, now);
+            self.stop(worker, why, now);
         } else if visit.renews() && passed(visit.renew) {
             let owner = visit.owner.clone();
-            self.renew(ctx, &owner, now);
+            self.request_renewals(&owner, now);
         }
-        self.settle(worker);
+        self.borrower.settle(worker);
     }
 
     /// Asks an owner to renew the loans of all its guests here, in as many requests as needed. Loans whose renewal may
     /// still be answered are left out.
-    fn renew(&mut self, ctx: &mut Context, owner: &Party, now: Time) {
+    fn request_renewals(&mut self, owner: &Party, now: Time) {
         let of_owner = |visit: &Visit| visit.owner.peer == owner.peer && visit.renews();
         let due = |visit: &Visit| visit.renew.is_none_or(|renew| renew <= now);
         // Requests that were not answered in time are repeated.
+        let guests = self.borrower.guests.iter().filter(|(_, visit)| of_owner(visit));
         let late: BTreeSet<Token> =
-            self.guests.values().filter(|visit| of_owner(visit) && due(visit)).filter_map(|it| it.renewing).collect();
+            guests.clone().filter(|(_, it)| due(it)).filter_map(|(_, it)| it.renewing).collect();
         let asks = |visit: &Visit| visit.renewing.is_none_or(|token| late.contains(&token));
-        let mut all: Vec<(Option<Time>, ServerId)> = self
-            .guests
-            .iter()
-            .filter(|(_, visit)| of_owner(visit) && asks(visit))
-            .map(|(worker, visit)| (visit.renew, worker.clone()))
-            .collect();
+        let mut all: Vec<_> =
+            guests.filter(|(_, it)| asks(it)).map(|(worker, it)| (it.renew, worker.clone())).collect();
         all.sort();
         for token in late {
-            if self.renewing.remove(&token).is_some() {
-                ctx.out.notice(Notice::Drop { token });
+            if self.borrower.renewing.remove(&token).is_some() {
+                self.ctx.out.notice(Notice::Drop { token });
             }
         }
         for some in all.chunks(MAX_WORKERS_NEEDED as usize) {
-            self.say_renew(ctx, owner, some.iter().map(|(_, worker)| worker), now);
+            self.say_renew(owner, some.iter().map(|(_, worker)| worker), now);
         }
     }
 
     /// Sends one renewal request for these guests, at most [`MAX_WORKERS_NEEDED`].
-    fn say_renew<'a>(
-        &mut self,
-        ctx: &mut Context,
-        owner: &Party,
-        workers: impl Iterator<Item = &'a ServerId>,
-        now: Time,
-    ) {
-        let token = ctx.token();
+    fn say_renew<'a>(&mut self, owner: &Party, workers: impl Iterator<Item = &'a ServerId>, now: Time) {
+        let token = self.ctx.token();
         let mut loans = Vec::new();
         for worker in workers {
-            let visit = self.guests.get_mut(worker).expect("the entry still exists");
+            let visit = self.borrower.guests.get_mut(worker).expect("the entry still exists");
             visit.renewing = Some(token);
-            visit.renew = Some(now + ctx.config.answer.min(visit.term / 3));
+            visit.renew = Some(now + self.ctx.config.answer.min(visit.term / 3));
             loans.extend(visit.loan_id.clone().map(|id| (id, worker.clone())));
-            self.settle(worker);
+            self.borrower.settle(worker);
         }
-        let request_id = ctx.request_id();
+        let request_id = self.ctx.request_id();
         let action = LoanAction::Renew { loans: loans.iter().map(|(id, _)| id.clone()).collect() };
-        ctx.trace_sent("loans_renew", Some(&request_id), owner.peer.as_str());
-        ctx.out.notice(Notice::Act { token, to: owner.clone(), request_id: request_id.clone(), action });
-        self.renewing.insert(token, Renewing { owner: owner.peer.clone(), request_id, loans, sent: now });
+        self.ctx.trace_sent("loans_renew", Some(&request_id), owner.peer.as_str());
+        self.ctx.out.notice(Notice::Act { token, to: owner.clone(), request_id: request_id.clone(), action });
+        self.borrower.renewing.insert(token, Renewing { owner: owner.peer.clone(), request_id, loans, sent: now });
     }
 
-    /// Handles the answer to a renewal request.
-    pub(in crate::core::loans) fn renewed(&mut self, ctx: &mut Context, token: Token, done: LoanDone, now: Time) {
-        let Some(Renewing { owner, request_id, loans, sent }) = self.renewing.remove(&token) else { return };
-        ctx.trace_received("loans_renewed", Some(&request_id), owner.as_str());
-        self.peer_alive(ctx, &owner, now);
+    /// Reports the answer to a [`Notice::Act`], which was a RENEW or a RECALL.
+    pub(in crate::core) fn done_by(&mut self, token: Token, done: LoanDone, now: Time) {
+        let Some(Renewing { owner, request_id, loans, sent }) = self.borrower.renewing.remove(&token) else {
+            return self.recall_done(token);
+        };
+        self.ctx.trace_received("loans_renewed", Some(&request_id), owner.as_str());
+        self.owner_alive(&owner, now);
         for (id, worker) in loans {
-            let Some(visit) = self.guests.get_mut(&worker).filter(|visit| visit.loan_id.as_ref() == Some(&id)) else {
+            let Some(visit) = self.borrower.guests.get_mut(&worker).filter(|visit| visit.loan_id.as_ref() == Some(&id))
+            else {
                 continue;
             };
             if visit.renewing == Some(token) {
@@ -342,42 +334,45 @@ impl Borrower {
             }
             let Some((_, lease)) = done.renewed.iter().find(|(one, _)| *one == id) else {
                 let why = format!("{} does not renew its loan", visit.name);
-                let grace = ctx.config.grace;
-                self.send_home(ctx, &worker, false, Some(grace), &why, now);
+                let grace = self.ctx.config.grace;
+                self.send_home(&worker, false, Some(grace), &why, now);
                 continue;
             };
             visit.term = *lease;
             (visit.lease, visit.granted) = (Some(sent + *lease), true);
             (visit.invited, visit.stays) = (true, None);
             visit.renew = Some((sent + *lease / 3).max(now + *lease / 12));
-            self.settle(&worker);
+            self.borrower.settle(&worker);
         }
     }
 
-    /// Handles a failed request.
-    pub(in crate::core::loans) fn failed(&mut self, ctx: &mut Context, token: Token, reason: &str, now: Time) {
-        if self.ask_failed(ctx, token, reason, now) || self.give_failed(ctx, token, reason, now) {
+    /// Reports that a request failed: it could not be sent, was answered by an error, or its link is gone.
+    pub(in crate::core) fn failed(&mut self, token: Token, reason: &str, now: Time) {
+        if let Some(ask) = self.borrower.take_ask(token) {
+            return self.ask_failed(&ask, reason, now);
+        }
+        if self.recall_failed(token, reason) || self.give_failed(token, reason, now) {
             return;
         }
-        let Some(Renewing { loans, .. }) = self.renewing.remove(&token) else { return };
+        let Some(Renewing { loans, .. }) = self.borrower.renewing.remove(&token) else { return };
         for (_, worker) in loans {
-            if let Some(visit) = self.guests.get_mut(&worker).filter(|visit| visit.renewing == Some(token)) {
+            if let Some(visit) = self.borrower.guests.get_mut(&worker).filter(|visit| visit.renewing == Some(token)) {
                 visit.renewing = None;
                 visit.renew = Some(now + visit.term / 10);
-                self.settle(&worker);
+                self.borrower.settle(&worker);
             }
         }
     }
 
-    /// A guest is gone.
-    pub(in crate::core::loans) fn gone(&mut self, ctx: &mut Context, worker: &ServerId, now: Time) {
-        let Some(visit) = self.guests.get(worker) else { return };
+    /// Reports that a guest has left, or that the farm considers it lost.
+    pub(in crate::core) fn gone(&mut self, worker: &ServerId, now: Time) {
+        let Some(visit) = self.borrower.guests.get(worker) else { return };
         let (owner, loan_id, asked_back) = (visit.owner.clone(), visit.loan_id.clone(), visit.asks_back);
         let unasked = visit.stage == Stage::Active;
-        let unheard = self.silent.contains(&owner.peer);
+        let unheard = self.borrower.silent.contains(&owner.peer);
         match unasked {
-            true => self.forget(ctx, worker, EventKind::LoanEnded, "its link is gone", now),
-            false => self.forget(ctx, worker, EventKind::WorkerReturned, "it has gone home", now),
+            true => self.forget(worker, EventKind::LoanEnded, "its link is gone", now),
+            false => self.forget(worker, EventKind::WorkerReturned, "it has gone home", now),
         }
         // Tell native owners that the worker has left; its location is unknown. A stranger would take the message to
         // mean that it was sent home.
@@ -392,37 +387,36 @@ impl Borrower {
         // uuid as the request id; between native masters the id of the loan is enough.
         let request_id = match &loan_id {
             Some(loan_id) => RequestId::new(loan_id.as_str()),
-            None => Some(ctx.request_id()),
+            None => Some(self.ctx.request_id()),
         };
         let returned = Returned { worker: worker.clone(), loan_id };
-        ctx.out.notice(Notice::Notify { to: owner, request_id, returned });
+        self.ctx.out.notice(Notice::Notify { to: owner, request_id, returned });
     }
 
     /// Ends a stay.
-    fn forget(&mut self, ctx: &mut Context, worker: &ServerId, kind: EventKind, reason: &str, now: Time) {
-        let Some(visit) = self.guests.remove(worker) else { return };
-        self.agenda.set(worker, None);
+    fn forget(&mut self, worker: &ServerId, kind: EventKind, reason: &str, now: Time) {
+        let Some(visit) = self.borrower.guests.remove(worker) else { return };
+        self.borrower.agenda.set(worker, None);
         if let Some(token) = visit.renewing {
-            self.not_renewed(ctx, token);
+            self.not_renewed(token);
         }
-        if let Stage::Announced { token } = visit.stage {
-            self.not_given(ctx, token, worker);
-        }
+        self.not_given(visit.stage, worker);
         let stay = span(now.since(visit.since));
         let (name, id, done) = (&visit.name, &visit.shown, visit.done);
         let detail = format!("{worker} of {name}, loan {id}: {reason}, after {stay} and {done} jobs here");
-        ctx.record_decision(worker.as_str(), detail.clone());
-        ctx.event(kind, Some(worker), Some(&visit.owner.peer), detail);
-        self.over.add(visit.view(worker, now), reason, now);
+        self.ctx.record_decision(worker.as_str(), detail.clone());
+        self.ctx.event(kind, Some(worker), Some(&visit.owner.peer), detail);
+        self.borrower.over.add(visit.view(worker, now), reason, now);
     }
 
     /// A guest has left whose renewal was requested. Cancels the request if it concerns no other guest.
-    fn not_renewed(&mut self, ctx: &mut Context, token: Token) {
-        let Some(renewing) = self.renewing.get(&token) else { return };
-        let waits = |worker| self.guests.get(worker).is_some_and(|visit: &Visit| visit.renewing == Some(token));
+    fn not_renewed(&mut self, token: Token) {
+        let Some(renewing) = self.borrower.renewing.get(&token) else { return };
+        let waits =
+            |worker| self.borrower.guests.get(worker).is_some_and(|visit: &Visit| visit.renewing == Some(token));
         if !renewing.loans.iter().any(|(_, worker)| waits(worker)) {
-            self.renewing.remove(&token);
-            ctx.out.notice(Notice::Drop { token });
+            self.borrower.renewing.remove(&token);
+            self.ctx.out.notice(Notice::Drop { token });
         }
     }
 }

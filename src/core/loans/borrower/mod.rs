@@ -25,10 +25,9 @@ mod surplus;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::agenda::Agenda;
-use super::context::Context;
-use super::history::History;
-use super::{MAX_LOANS, MAX_NEEDS, MAX_PROMISED, Saturation, Token};
+use super::agenda::{Agenda, keys_where};
+use super::show::History;
+use super::{Loans, MAX_LOANS, MAX_NEEDS, MAX_PROMISED, Saturation, Token};
 use crate::time::Time;
 use crate::wire::{LoanId, LoanView, ServerId, Terms};
 
@@ -43,9 +42,10 @@ const MAX_SILENT: usize = 1024;
 const MAX_OLDER: usize = 1024;
 
 /// The borrower's side.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Borrower {
-    load: Saturation,
+    /// The load that was reported last.
+    pub(super) load: Saturation,
     /// Workers of this master that were recalled from loans and are not home yet.
     recalled: u32,
     round: Option<Round>,
@@ -78,26 +78,7 @@ pub(super) struct Borrower {
 
 impl Borrower {
     pub(super) fn new(now: Time) -> Borrower {
-        Borrower {
-            load: Saturation::default(),
-            recalled: 0,
-            round: None,
-            promises: BTreeMap::new(),
-            unnamed: Unnamed::default(),
-            again: now,
-            fruitless: 0,
-            passed: BTreeSet::new(),
-            outcome: "nobody has been asked yet".to_owned(),
-            guests: BTreeMap::new(),
-            agenda: Agenda::default(),
-            renewing: BTreeMap::new(),
-            releases: BTreeMap::new(),
-            next_guest: 0,
-            older: BTreeSet::new(),
-            request_forms: BTreeMap::new(),
-            silent: BTreeSet::new(),
-            over: History::default(),
-        }
+        Borrower { again: now, outcome: "nobody has been asked yet".to_owned(), ..Borrower::default() }
     }
 
     /// How many workers the queue still needs, beyond this master's own, useful guests and promised workers.
@@ -112,31 +93,7 @@ impl Borrower {
         u32::try_from(coming).unwrap_or(u32::MAX)
     }
 
-    /// Takes note of the queue's load. [`Borrower::comes_back`] must follow.
-    pub(super) fn load(&mut self, ctx: &Context, load: Saturation, now: Time) {
-        if self.load.saturated && !load.saturated {
-            self.fruitless = 0;
-            self.passed.clear();
-        }
-        let others = !self.load.needs.iter().map(|need| &need.service).eq(load.needs.iter().map(|need| &need.service));
-        self.load = load;
-        if others {
-            self.weigh_all(ctx, now);
-        }
-    }
-
-    /// The load that was reported last.
-    pub(super) fn queue(&self) -> &Saturation {
-        &self.load
-    }
-
-    /// Takes note of how many recalled workers of this master are on their way home.
-    pub(super) fn comes_back(&mut self, ctx: &mut Context, recalled: u32, now: Time) {
-        self.recalled = recalled;
-        self.let_go_surplus(ctx, now);
-    }
-
-    /// When [`Borrower::tick`] is due, or when [`Borrower::wants_neighbours`] may become true.
+    /// When [`Loans::tick_borrower`] is due, or when [`Loans::wants_neighbours`] may become true.
     pub(super) fn deadline(&self) -> Option<Time> {
         let ask = self.round.as_ref().and_then(Round::until);
         let promise = self.promises.values().map(|promise| promise.until).min();
@@ -145,46 +102,6 @@ impl Borrower {
         let waits = self.lacks() && self.round.is_none() && self.awaits() == 0;
         let round = waits.then_some(self.again);
         [ask, promise, unnamed, pending, round, self.agenda.first()].into_iter().flatten().min()
-    }
-
-    pub(super) fn tick(&mut self, ctx: &mut Context, now: Time) {
-        self.tick_round(ctx, now);
-        self.tick_releases(ctx, now);
-        let due = self.agenda.due(now);
-        for worker in &due {
-            self.due(ctx, worker, now);
-        }
-        self.let_go_spare(ctx, due, now);
-        self.let_go_surplus(ctx, now);
-    }
-
-    /// Moves the deadlines for answers from others after a pause of the process. Leases keep running.
-    pub(super) fn excuse(&mut self, ctx: &mut Context, lost: Duration, now: Time) {
-        if let Some(round) = &mut self.round {
-            round.excuse(lost);
-        }
-        self.promises.values_mut().for_each(|promise| promise.until = promise.until + lost);
-        self.releases.values_mut().for_each(|pending| pending.until = pending.until + lost);
-        self.unnamed.until = self.unnamed.until + lost;
-        self.excuse_spare(lost);
-        let lapsed = |visit: &Visit| visit.lease.is_some_and(|lease| lease <= now) && visit.stage != Stage::Over;
-        let all: Vec<ServerId> =
-            self.guests.iter().filter(|(_, visit)| lapsed(visit)).map(|(worker, _)| worker.clone()).collect();
-        for worker in all {
-            self.due(ctx, &worker, now);
-        }
-    }
-
-    /// What the farm tells a guest about its stay.
-    pub(super) fn terms(&self, worker: &ServerId, now: Time) -> Option<Terms> {
-        let visit = self.guests.get(worker)?;
-        Some(Terms {
-            owner: visit.owner.peer.clone(),
-            owner_address: visit.home.clone(),
-            epoch: visit.epoch.unwrap_or_default(),
-            loan_id: visit.loan_id.clone(),
-            lease: visit.lease.map(|lease| lease.since(now)),
-        })
     }
 
     /// Borrowed workers that this master uses or expects. It does not lend while there are any.
@@ -201,11 +118,6 @@ impl Borrower {
     /// The number of guests.
     pub(super) fn count(&self) -> usize {
         self.guests.len()
-    }
-
-    /// The guests, each with its owner.
-    pub(super) fn owners(&self) -> impl Iterator<Item = (&ServerId, &ServerId)> {
-        self.guests.iter().map(|(worker, visit)| (worker, &visit.owner.peer))
     }
 
     /// Updates the next deadline of a guest.
@@ -238,9 +150,7 @@ impl Borrower {
                 assert!(self.releases[&token].workers.contains(worker), "the guest would never leave");
             }
         }
-        for pending in self.releases.values() {
-            assert!(!pending.workers.is_empty());
-        }
+        assert!(self.releases.values().all(|pending| !pending.workers.is_empty()));
         assert!(self.silent.len() <= MAX_SILENT && self.older.len() <= MAX_OLDER);
         for (token, renewing) in &self.renewing {
             let waits = |(_, worker): &(LoanId, ServerId)| {
@@ -255,5 +165,73 @@ impl Borrower {
             self.guests.values().all(|visit| visit.is_useful() == is_for(visit)),
             "a guest's `spare` does not match the queue"
         );
+    }
+}
+
+impl Loans {
+    /// Reports the load of the queue. The node calls this when the queue becomes saturated or stops being so, and when
+    /// the pending jobs or this master's workers change. It must not call this for every single job, because it may
+    /// look at all loans.
+    pub(in crate::core) fn load(&mut self, load: Saturation, now: Time) {
+        if self.borrower.load.saturated && !load.saturated {
+            self.borrower.fruitless = 0;
+            self.borrower.passed.clear();
+        }
+        let others =
+            !self.borrower.load.needs.iter().map(|need| &need.service).eq(load.needs.iter().map(|need| &need.service));
+        self.borrower.load = load;
+        if others {
+            // The set of services with waiting jobs has changed.
+            for worker in keys_where(&self.borrower.guests, |_| true) {
+                self.weigh(&worker, now);
+            }
+        }
+        self.recall_for_load(now);
+        self.borrower.recalled = self.awaited();
+        self.let_go_surplus(now);
+    }
+
+    pub(super) fn tick_borrower(&mut self, now: Time) {
+        self.tick_round(now);
+        self.tick_releases(now);
+        let due = self.borrower.agenda.due(now);
+        for worker in &due {
+            self.guest_due(worker, now);
+        }
+        self.let_go_spare(due, now);
+        self.let_go_surplus(now);
+    }
+
+    /// Moves the deadlines for answers from others after a pause of the process. Leases keep running.
+    pub(super) fn excuse_borrower(&mut self, lost: Duration, now: Time) {
+        if let Some(round) = &mut self.borrower.round {
+            round.excuse(lost);
+        }
+        self.borrower.promises.values_mut().for_each(|promise| promise.until = promise.until + lost);
+        self.borrower.releases.values_mut().for_each(|pending| pending.until = pending.until + lost);
+        self.borrower.unnamed.until = self.borrower.unnamed.until + lost;
+        self.excuse_spare(lost);
+        let lapsed = |visit: &Visit| visit.lease.is_some_and(|lease| lease <= now) && visit.stage != Stage::Over;
+        for worker in keys_where(&self.borrower.guests, lapsed) {
+            self.guest_due(&worker, now);
+        }
+    }
+
+    /// What the farm tells a native guest that registers or refreshes: its owner, epoch, loan and remaining lease,
+    /// which is zero if the lease is over. `None`: the worker is not a guest.
+    pub(in crate::core) fn terms(&self, worker: &ServerId, now: Time) -> Option<Terms> {
+        let visit = self.borrower.guests.get(worker)?;
+        Some(Terms {
+            owner: visit.owner.peer.clone(),
+            owner_address: visit.home.clone(),
+            epoch: visit.epoch.unwrap_or_default(),
+            loan_id: visit.loan_id.clone(),
+            lease: visit.lease.map(|lease| lease.since(now)),
+        })
+    }
+
+    /// The guests, each with its owner.
+    pub(in crate::core) fn guests(&self) -> impl Iterator<Item = (&ServerId, &ServerId)> {
+        self.borrower.guests.iter().map(|(worker, visit)| (worker, &visit.owner.peer))
     }
 }

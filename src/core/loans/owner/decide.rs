@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::fairness::{Rival, hand};
 use crate::core::loans::context::{span, workers};
-use crate::core::loans::{Candidate, Lend, LoanConfig};
+use crate::core::loans::{Candidate, FOREIGN_SERVICE, Lend, LoanConfig};
 use crate::wire::{LoanRequest, MAX_WORKERS_NEEDED, ServiceName};
 
 /// What the decision depends on, besides the request and the workers.
@@ -89,11 +89,9 @@ pub(super) fn decide(facts: &Facts<'_>, request: &LoanRequest, candidates: Vec<C
     match config.lend {
         Lend::Nobody => return no("refused", true, "this master lends no workers (lend=nobody)".to_owned()),
         Lend::Group if !facts.member => {
-            return no(
-                "refused",
-                true,
-                format!("this master lends to members of its own group only, and {borrower} is not one (lend=group)"),
-            );
+            let why =
+                format!("this master lends to members of its own group only, and {borrower} is not one (lend=group)");
+            return no("refused", true, why);
         }
         _ => {}
     }
@@ -112,14 +110,11 @@ pub(super) fn decide(facts: &Facts<'_>, request: &LoanRequest, candidates: Vec<C
     let most = config.cap.map_or("none".to_owned(), |cap| cap.to_string());
     let cap = config.cap.map_or(usize::MAX, |cap| cap as usize).saturating_sub(facts.has);
     if cap == 0 {
-        return no(
-            "refused",
-            true,
-            format!("{borrower} already has {} from this master, cap={most}", workers(facts.has)),
-        );
+        let why = format!("{borrower} already has {} from this master, cap={most}", workers(facts.has));
+        return no("refused", true, why);
     }
     let here = candidates.len();
-    let well = candidates.iter().filter(|one| is_well(one)).count();
+    let well = well(&candidates);
     let services = needed_services(request);
     let idle = candidates.iter().filter(|one| is_well(one) && one.idle).count();
     let mut fit: Vec<Candidate> = candidates.into_iter().filter(|one| obstacle(one, &services).is_none()).collect();
@@ -161,7 +156,7 @@ pub(super) fn decide(facts: &Facts<'_>, request: &LoanRequest, candidates: Vec<C
 pub(super) fn needed_services(request: &LoanRequest) -> Vec<ServiceName> {
     match &request.native {
         Some(native) => native.services.clone(),
-        None => ServiceName::new("query").into_iter().collect(),
+        None => ServiceName::new(FOREIGN_SERVICE).into_iter().collect(),
     }
 }
 
@@ -232,7 +227,6 @@ mod tests {
             quarantined: false,
             draining: false,
             services: needed_services(&request()),
-            slots: 1,
             generation: 0,
             address: None,
         }

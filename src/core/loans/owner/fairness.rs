@@ -15,7 +15,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Owner, Renewal, Stage};
-use crate::core::loans::context::{Context, workers};
+use crate::core::loans::Loans;
+use crate::core::loans::context::workers;
 use crate::time::Time;
 use crate::wire::{MAX_WORKERS_NEEDED, ServerId, ServiceName};
 
@@ -93,56 +94,69 @@ impl Owner {
         self.by_borrower.get(peer).map_or(0, |workers| workers.len())
     }
 
+    /// The number of waiting borrowers.
+    pub(in crate::core::loans) fn waiting(&self, now: Time) -> usize {
+        self.waiting_borrowers.values().filter(|one| now.since(one.asked) < WAITS).count()
+    }
+
+    /// Moves the deadlines after a pause of the process.
+    pub(super) fn excuse_waiting(&mut self, lost: Duration) {
+        self.waiting_borrowers.values_mut().for_each(|one| one.asked = one.asked + lost);
+    }
+
+    /// Panics if the table contradicts itself.
+    pub(super) fn check_waiting(&self) {
+        assert!(self.waiting_borrowers.len() <= MAX_WAITING);
+        assert!(self.waiting_borrowers.values().all(|one| one.since <= one.asked && one.needed > 0));
+    }
+}
+
+impl Loans {
     /// A borrower got nothing for lack of a free worker. If there are other borrowers, it starts to wait, and those
     /// whose turn is over have to give workers back.
     pub(super) fn note_waiting(
         &mut self,
-        ctx: &mut Context,
-        (peer, name): (&ServerId, &str),
+        peer: &ServerId,
+        name: &str,
         needed: u32,
         services: Vec<ServiceName>,
         now: Time,
     ) {
         let other = |one: &ServerId| one != peer;
-        if !self.by_borrower.keys().any(other) && !self.waiting_borrowers.keys().any(other) {
-            self.waiting_borrowers.remove(peer);
+        if !self.owner.by_borrower.keys().any(other) && !self.owner.waiting_borrowers.keys().any(other) {
+            self.owner.waiting_borrowers.remove(peer);
             return;
         }
-        if self.waiting_borrowers.len() >= MAX_WAITING && !self.waiting_borrowers.contains_key(peer) {
-            let first = self.waiting_borrowers.iter().min_by_key(|(_, one)| one.asked).map(|(who, _)| who.clone());
-            first.and_then(|first| self.waiting_borrowers.remove(&first));
+        if self.owner.waiting_borrowers.len() >= MAX_WAITING && !self.owner.waiting_borrowers.contains_key(peer) {
+            let first =
+                self.owner.waiting_borrowers.iter().min_by_key(|(_, one)| one.asked).map(|(who, _)| who.clone());
+            first.and_then(|first| self.owner.waiting_borrowers.remove(&first));
         }
-        let since = self.waiting_borrowers.get(peer).map_or(now, |one| one.since);
+        let since = self.owner.waiting_borrowers.get(peer).map_or(now, |one| one.since);
         let needed = needed.clamp(1, MAX_WORKERS_NEEDED);
-        self.waiting_borrowers
+        self.owner
+            .waiting_borrowers
             .insert(peer.clone(), WaitingBorrower { since, asked: now, needed, services: services.clone() });
-        for worker in self.had_their_turn(ctx, peer, needed, &services, now) {
-            let Some(loan) = self.lent.get(&worker) else { continue };
-            let (theirs, mine) = (self.lent_to(&loan.borrower.peer), self.lent_to(peer));
+        for worker in self.had_their_turn(peer, needed, &services, now) {
+            let Some(loan) = self.owner.lent.get(&worker) else { continue };
+            let (theirs, mine) = (self.owner.lent_to(&loan.borrower.peer), self.owner.lent_to(peer));
             let why = format!(
                 "{name} waits for workers and has {mine} from this master, while {} has {}",
                 loan.name,
                 workers(theirs)
             );
-            self.want_back(ctx, &worker, &why, now);
+            self.want_back(&worker, &why, now);
         }
     }
 
     /// The workers to recall for a waiting borrower, those that have been away longest first.
-    fn had_their_turn(
-        &self,
-        ctx: &Context,
-        peer: &ServerId,
-        needed: u32,
-        services: &[ServiceName],
-        now: Time,
-    ) -> Vec<ServerId> {
+    fn had_their_turn(&self, peer: &ServerId, needed: u32, services: &[ServiceName], now: Time) -> Vec<ServerId> {
         let runs = |all: &[ServiceName]| services.is_empty() || services.iter().any(|name| all.contains(name));
-        let turn = turn(ctx.config.lease);
+        let turn = turn(self.ctx.config.lease);
         let mut due: Vec<(Time, &ServerId, &ServerId)> = Vec::new();
         // How many workers each borrower keeps, without those that are on their way home.
         let mut keeps: BTreeMap<&ServerId, usize> = BTreeMap::new();
-        for (worker, loan) in &self.lent {
+        for (worker, loan) in &self.owner.lent {
             if matches!(loan.stage, Stage::Recalled { .. } | Stage::Returning { .. }) {
                 continue;
             }
@@ -153,7 +167,7 @@ impl Owner {
             }
         }
         // Workers that come home anyway go to the waiting borrower, too.
-        let mut mine = self.lent_to(peer) + self.awaited() as usize;
+        let mut mine = self.owner.lent_to(peer) + self.awaited() as usize;
         let mut back = Vec::new();
         while back.len() < needed as usize {
             let more = |keeps: usize, mine: usize| keeps >= mine + 2 || (mine == 0 && keeps > 0);
@@ -170,22 +184,6 @@ impl Owner {
             back.push(worker.clone());
         }
         back
-    }
-
-    /// The number of waiting borrowers.
-    pub(in crate::core::loans) fn waiting(&self, now: Time) -> usize {
-        self.waiting_borrowers.values().filter(|one| now.since(one.asked) < WAITS).count()
-    }
-
-    /// Moves the deadlines after a pause of the process.
-    pub(super) fn excuse_waiting(&mut self, lost: Duration) {
-        self.waiting_borrowers.values_mut().for_each(|one| one.asked = one.asked + lost);
-    }
-
-    /// Panics if the table contradicts itself.
-    pub(super) fn check_waiting(&self) {
-        assert!(self.waiting_borrowers.len() <= MAX_WAITING);
-        assert!(self.waiting_borrowers.values().all(|one| one.since <= one.asked && one.needed > 0));
     }
 }
 

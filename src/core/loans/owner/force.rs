@@ -1,9 +1,8 @@
 //! Hooks for the model check, which may let any pending deadline pass at any moment. Most return false if there is no
 //! such deadline.
 
-use super::{Owner, Stage};
-use crate::core::loans::context::Context;
-use crate::core::loans::history::History;
+use super::{Owner, Stage, margin};
+use crate::core::loans::show::History;
 use crate::time::Time;
 use crate::wire::{ServerId, ServiceName};
 
@@ -21,7 +20,7 @@ impl Owner {
 
     /// The deadline of the loan's stage passes: the worker did not arrive, the recall must be repeated, or the worker
     /// did not return.
-    pub(in crate::core::loans) fn force_stage(&mut self, ctx: &Context, worker: &ServerId, now: Time) -> bool {
+    pub(in crate::core::loans) fn force_stage(&mut self, worker: &ServerId, now: Time) -> bool {
         let Some(loan) = self.lent.get_mut(worker) else { return false };
         match &mut loan.stage {
             Stage::Proposed { .. } | Stage::Active => return false,
@@ -29,27 +28,25 @@ impl Owner {
                 *due = now
             }
         }
-        self.settle(ctx, worker);
+        self.settle(worker);
         true
     }
 
     /// The lease ends, with its margin.
-    pub(in crate::core::loans) fn force_lease(&mut self, ctx: &Context, worker: &ServerId, now: Time) -> bool {
+    pub(in crate::core::loans) fn force_lease(&mut self, worker: &ServerId, now: Time) -> bool {
         let Some(loan) = self.lent.get_mut(worker) else { return false };
         if matches!(loan.stage, Stage::Proposed { .. }) {
             return false;
         }
-        loan.lease = now - ctx.margin_of(loan.term);
-        self.settle(ctx, worker);
+        loan.lease = now - margin(loan.term);
+        self.settle(worker);
         true
     }
 
     /// Failed proposals may be repeated.
     pub(in crate::core::loans) fn force_proposals(&mut self, now: Time) -> bool {
-        self.propose_at.as_mut().is_some_and(|due| {
-            *due = now;
-            true
-        })
+        self.propose_at = self.propose_at.map(|_| now);
+        self.propose_at.is_some()
     }
 
     /// Clears what no decision depends on, so that equal states compare as equal.

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{Lent, OrderForm, Owner, Renewal, Stage};
+use super::{Lent, OrderForm, Renewal, Stage, margin};
 use crate::core::links::Reply;
+use crate::core::loans::agenda::keys_where;
 use crate::core::loans::context::{Context, workers};
-use crate::core::loans::{Lend, MAX_LOANS, MAX_RELEASES, Notice, longest_stay};
+use crate::core::loans::{Lend, Loans, MAX_LOANS, MAX_RELEASES, Notice, longest_stay};
 use crate::time::Time;
 use crate::wire::{
     Body, Epoch, EventKind, Host, LoanDone, LoanForm, LoanId, MAX_WORKERS_NEEDED, Release, ReleaseAnswer, RequestId,
@@ -21,7 +22,7 @@ pub(super) struct PendingRelease {
     /// The workers that have not come home.
     pub(super) waits: BTreeSet<ServerId>,
     /// The borrower, as it names itself. If the link is gone, the report goes to it on another one.
-    to: Option<ServerId>,
+    pub(super) to: Option<ServerId>,
     /// The workers that have come home, and when to report them. Others that arrive until then are reported together
     /// with them.
     home: Option<(Time, Vec<ServerId>)>,
@@ -35,11 +36,6 @@ const MAX_TOLD: u32 = 3;
 const TOLD_TOGETHER: Duration = Duration::from_millis(250);
 
 impl PendingRelease {
-    /// Whether the report can still be delivered after the link is gone.
-    pub(super) fn outlives_its_link(&self) -> bool {
-        self.to.is_some()
-    }
-
     /// When to report the workers that have come home.
     pub(super) fn due(&self) -> Option<Time> {
         self.home.as_ref().map(|(due, _)| *due)
@@ -51,48 +47,47 @@ impl PendingRelease {
     }
 }
 
-impl Owner {
-    /// Handles `LOANS` `RENEW`: renews all of this borrower's loans that the current settings still allow. Loans that
-    /// the answer does not name are over, and the borrower sends their workers home.
-    pub(in crate::core::loans) fn renew(
+impl Loans {
+    /// Handles `LOANS` `RENEW` from the native master `from`: renews those of its loans that the settings still allow.
+    /// The others are over, and the borrower sends their workers home. `member`: it belongs to this master's group.
+    pub(in crate::core) fn renew(
         &mut self,
-        ctx: &mut Context,
         reply: Reply,
-        (from, member): (&ServerId, bool),
+        from: &ServerId,
+        member: bool,
         loans: Vec<LoanId>,
         now: Time,
     ) {
-        ctx.trace_received("loans_renew", reply.id.as_ref(), from.as_str());
-        let lease = ctx.config.lease;
+        self.ctx.trace_received("loans_renew", reply.id.as_ref(), from.as_str());
+        let lease = self.ctx.config.lease;
         let mut renewed = Vec::new();
         for id in loans.into_iter().take(MAX_WORKERS_NEEDED as usize) {
-            let Some(worker) = self.by_id.get(&id).cloned() else { continue };
-            let loan = self.lent.get(&worker).expect("each loan id belongs to a lent worker");
-            let lives = matches!(loan.stage, Stage::Moving { .. } | Stage::Active);
-            if !lives || loan.borrower.peer != *from || renewed.iter().any(|(one, _)| *one == id) {
+            let Some(worker) = self.owner.by_id.get(&id).cloned() else { continue };
+            let loan = self.owner.lent.get(&worker).expect("each loan id belongs to a lent worker");
+            if !loan.is_running() || loan.borrower.peer != *from || renewed.iter().any(|(one, _)| *one == id) {
                 continue;
             }
-            if let Some(why) = self.withheld(ctx, &worker, member) {
+            if let Some(why) = self.withheld(&worker, member) {
                 let text = format!("not renewed: {why}");
-                ctx.record_repeatable(worker.as_str(), format!("its loan {id} is {text}"));
-                self.lent.get_mut(&worker).expect("the entry still exists").reason = text;
+                self.ctx.record_repeatable(worker.as_str(), format!("its loan {id} is {text}"));
+                self.owner.lent.get_mut(&worker).expect("the entry still exists").reason = text;
                 continue;
             }
-            let loan = self.lent.get_mut(&worker).expect("the entry still exists");
-            (loan.lease, loan.term) = (now + loan.renewal.term(ctx), lease);
+            let loan = self.owner.lent.get_mut(&worker).expect("the entry still exists");
+            (loan.lease, loan.term) = (now + loan.renewal.term(&self.ctx), lease);
             renewed.push((id, lease));
-            self.arrived(ctx, &worker);
-            self.settle(ctx, &worker);
+            self.arrived(&worker);
+            self.owner.settle(&worker);
         }
-        ctx.trace_sent("loans_renewed", reply.id.as_ref(), from.as_str());
+        self.ctx.trace_sent("loans_renewed", reply.id.as_ref(), from.as_str());
         let done = LoanDone { action: "RENEW".to_owned(), index: None, renewed };
-        ctx.out.answer(reply, Body::LoanDone(Box::new(done)));
+        self.ctx.out.answer(reply, Body::LoanDone(Box::new(done)));
     }
 
     /// Why the current settings forbid to renew this worker's loan, as one clause. `None`: they allow it.
-    fn withheld(&self, ctx: &Context, worker: &ServerId, member: bool) -> Option<String> {
-        let loan = self.lent.get(worker)?;
-        match ctx.config.lend {
+    fn withheld(&self, worker: &ServerId, member: bool) -> Option<String> {
+        let loan = self.owner.lent.get(worker)?;
+        match self.ctx.config.lend {
             Lend::Nobody => return Some("this master lends no workers any more (lend=nobody)".to_owned()),
             Lend::Group if !member => {
                 return Some(format!(
@@ -103,84 +98,83 @@ impl Owner {
             Lend::Group | Lend::Everyone => {}
         }
         // If the borrower has too many workers, it keeps those that were lent first.
-        let cap = ctx.config.cap? as usize;
-        let all = self.by_borrower.get(&loan.borrower.peer).into_iter().flatten();
-        let goes_on = |loan: &Lent| matches!(loan.stage, Stage::Moving { .. } | Stage::Active);
+        let cap = self.ctx.config.cap? as usize;
+        let all = self.owner.by_borrower.get(&loan.borrower.peer).into_iter().flatten();
         let before = |other: &Lent| (other.since, &other.loan_id) < (loan.since, &loan.loan_id);
-        let first = all.filter_map(|worker| self.lent.get(worker)).filter(|other| goes_on(other) && before(other));
+        let first =
+            all.filter_map(|worker| self.owner.lent.get(worker)).filter(|other| other.is_running() && before(other));
         (first.count() >= cap)
             .then(|| format!("{} has more than {} from this master, cap={cap}", loan.name, workers(cap)))
     }
 
     /// A worker has arrived at its borrower.
-    pub(super) fn arrived(&mut self, ctx: &mut Context, worker: &ServerId) {
-        let Some(loan) = self.lent.get_mut(worker) else { return };
+    pub(super) fn arrived(&mut self, worker: &ServerId) {
+        let Some(loan) = self.owner.lent.get_mut(worker) else { return };
         if !matches!(loan.stage, Stage::Moving { .. }) {
             return;
         }
         (loan.stage, loan.here) = (Stage::Active, false);
         loan.reason = format!("it works for {}", loan.name);
         let text = format!("it is at {} on loan {}", loan.name, loan.loan_id);
-        ctx.record_decision(worker.as_str(), text);
-        self.settle(ctx, worker);
+        self.ctx.record_decision(worker.as_str(), text);
+        self.owner.settle(worker);
     }
 
-    /// One of this master's workers has left.
-    pub(in crate::core::loans) fn left(&mut self, ctx: &mut Context, worker: &ServerId, now: Time) {
-        let Some(loan) = self.lent.get_mut(worker) else { return };
+    /// Reports that one of this master's workers is gone: its link closed, it said goodbye, it follows an order, or the
+    /// farm has lost it.
+    pub(in crate::core) fn left(&mut self, worker: &ServerId, now: Time) {
+        let Some(loan) = self.owner.lent.get_mut(worker) else { return };
         match loan.stage {
-            Stage::Proposed { deal } => self.withdraw(ctx, deal, worker, now),
+            Stage::Proposed { deal } => self.withdraw(deal, worker, now),
             Stage::Moving { .. } => {
                 (loan.here, loan.went) = (false, Some(now));
                 loan.unread = loan.unread.map(|_| now);
                 // A stranger does not report the worker's arrival, so its departure has to be enough.
                 if loan.renewal != Renewal::Lease {
-                    self.arrived(ctx, worker);
+                    self.arrived(worker);
                 }
             }
             _ => {}
         }
     }
 
-    /// A foreign worker was sent its order, but nothing shows that it has read it.
-    pub(in crate::core::loans) fn may_not_have_read(&mut self, worker: &ServerId, now: Time) {
-        if let Some(loan) = self.lent.get_mut(worker) {
+    /// Reports that a foreign worker was sent its order to go and closed the connection without an answer. If it soon
+    /// asks for work here, it is ordered again.
+    pub(in crate::core) fn may_not_have_read(&mut self, worker: &ServerId, now: Time) {
+        if let Some(loan) = self.owner.lent.get_mut(worker) {
             loan.unread = Some(now);
         }
     }
 
-    /// A foreign worker was ordered to go and is still connected. When its link closes, it has gone.
-    pub(in crate::core::loans) fn told(&mut self, ctx: &Context, worker: &ServerId, now: Time) {
+    /// Reports that a foreign worker was ordered to go on a link on which it waits for jobs, and that the link is still
+    /// open. [`Loans::left`] follows when the link closes. If it stays open, the worker has ignored the order, and the
+    /// order is cancelled.
+    pub(in crate::core) fn told(&mut self, worker: &ServerId, now: Time) {
         self.may_not_have_read(worker, now);
-        let Some(loan) = self.lent.get_mut(worker) else { return };
-        let within = now + ctx.config.match_timeout;
+        let Some(loan) = self.owner.lent.get_mut(worker) else { return };
+        let within = now + self.ctx.config.match_timeout;
         match &mut loan.stage {
             // A native borrower reports the arrival, so the deadline stays as it was promised.
             Stage::Moving { until } if loan.renewal != Renewal::Lease => *until = (*until).max(within),
             _ => {}
         }
-        self.settle(ctx, worker);
+        self.owner.settle(worker);
     }
 
-    /// One of this master's workers has registered here.
-    pub(in crate::core::loans) fn home(
-        &mut self,
-        ctx: &mut Context,
-        worker: &ServerId,
-        seen: Option<Epoch>,
-        generation: u64,
-        now: Time,
-    ) {
-        if let Some(loan) = self.lent.get_mut(worker) {
+    /// Reports that one of this master's workers has registered here. A native worker does so on each new link and
+    /// tells the highest epoch that it has seen. A foreign worker does so when it says ALIVE after the farm has given
+    /// it its order. The node calls this before it welcomes the worker.
+    pub(in crate::core) fn home(&mut self, worker: &ServerId, seen: Option<Epoch>, generation: u64, now: Time) {
+        if let Some(loan) = self.owner.lent.get_mut(worker) {
             let unread = loan.native && seen.is_none_or(|seen| seen < loan.ordered);
-            let asks_again = loan.unread.is_some_and(|since| now.since(since) < ctx.config.match_timeout);
+            let asks_again = loan.unread.is_some_and(|since| now.since(since) < self.ctx.config.match_timeout);
             match loan.stage {
                 Stage::Proposed { .. } => {}
                 Stage::Moving { .. } | Stage::Active if asks_again && loan.told < MAX_TOLD => {
-                    return self.tell_again(ctx, worker, now);
+                    return self.tell_again(worker, now);
                 }
                 // The order was lost with its link, so repeat it.
-                Stage::Moving { .. } if unread && ctx.orders_left() > 1 => return self.order_again(ctx, worker, now),
+                Stage::Moving { .. } if unread && self.ctx.orders_left() > 1 => return self.order_again(worker, now),
                 // The borrower may have claimed that the worker arrived, but it never left.
                 _ if unread => {
                     loan.here = true;
@@ -188,7 +182,7 @@ impl Owner {
                         Some(_) => format!("it never went to {}", loan.name),
                         None => "it was restarted, and is home".to_owned(),
                     };
-                    self.take_back(ctx, worker, &reason, now);
+                    self.take_back(worker, &reason, now);
                 }
                 _ => {
                     let reason = match loan.stage {
@@ -196,23 +190,23 @@ impl Owner {
                         Stage::Recalled { .. } => "it was recalled, and is home".to_owned(),
                         _ => "it is home".to_owned(),
                     };
-                    self.end(ctx, worker, EventKind::WorkerReturned, &reason, now);
+                    self.end(worker, EventKind::WorkerReturned, &reason, now);
                 }
             }
         }
-        self.at_home(ctx, worker, seen, generation);
+        self.at_home(worker, seen, generation);
     }
 
     /// Learns from an ended loan which form of order a foreign worker understands. If the worker ignored the order and
     /// asked for work here again, its next loan uses another form. The first form that it obeys is kept.
-    pub(super) fn learn_form(&mut self, ctx: &Context, worker: &ServerId, now: Time) {
+    pub(super) fn learn_form(&mut self, worker: &ServerId, now: Time) {
         let told = |loan: &&Lent| !loan.native && !loan.remembered && !matches!(loan.stage, Stage::Proposed { .. });
-        let Some(loan) = self.lent.get(worker).filter(told) else { return };
-        if self.order_forms.get(worker).is_some_and(|order| order.known) {
+        let Some(loan) = self.owner.lent.get(worker).filter(told) else { return };
+        if self.owner.order_forms.get(worker).is_some_and(|order| order.known) {
             return;
         }
         let given_back = matches!(loan.stage, Stage::Returning { .. });
-        let known = given_back || loan.went.is_some_and(|went| now.since(went) >= ctx.config.match_timeout);
+        let known = given_back || loan.went.is_some_and(|went| now.since(went) >= self.ctx.config.match_timeout);
         let said = loan.dialect.unwrap_or(LoanForm::Envelope);
         let form = match said {
             _ if known => said,
@@ -220,40 +214,41 @@ impl Owner {
             LoanForm::Older | LoanForm::LowerOlder => LoanForm::Draft,
             LoanForm::Draft | LoanForm::LowerDraft => LoanForm::Envelope,
         };
-        if self.order_forms.len() >= MAX_LOANS && !self.order_forms.contains_key(worker) {
-            self.order_forms.pop_first();
+        if self.owner.order_forms.len() >= MAX_LOANS && !self.owner.order_forms.contains_key(worker) {
+            self.owner.order_forms.pop_first();
         }
-        self.order_forms.insert(worker.clone(), OrderForm { form, known });
+        self.owner.order_forms.insert(worker.clone(), OrderForm { form, known });
     }
 
     /// Repeats the order for a foreign worker that asks for work here so soon that it has probably not read it.
-    fn tell_again(&mut self, ctx: &mut Context, worker: &ServerId, now: Time) {
-        let Some(loan) = self.lent.get_mut(worker) else { return };
-        (loan.stage, loan.here) = (Stage::Moving { until: now + ctx.config.match_timeout }, true);
+    fn tell_again(&mut self, worker: &ServerId, now: Time) {
+        let Some(loan) = self.owner.lent.get_mut(worker) else { return };
+        (loan.stage, loan.here) = (Stage::Moving { until: now + self.ctx.config.match_timeout }, true);
         (loan.unread, loan.told) = (None, loan.told + 1);
         loan.reason = format!("it was ordered to go to {}", loan.name);
-        let order = loan.order(ctx, loan.lease.since(now));
-        ctx.record_decision(worker.as_str(), format!("it has not gone to {}, so the order is repeated", loan.name));
-        ctx.out.notice(Notice::Order { worker: worker.clone(), order });
-        self.settle(ctx, worker);
+        let order = loan.order(&self.ctx, loan.lease.since(now));
+        self.ctx
+            .record_decision(worker.as_str(), format!("it has not gone to {}, so the order is repeated", loan.name));
+        self.ctx.out.notice(Notice::Order { worker: worker.clone(), order });
+        self.owner.settle(worker);
     }
 
     /// Repeats the order for a worker that has not read it. The worker is first welcomed at home with a new epoch,
     /// which outranks every order that it may have obeyed before.
-    fn order_again(&mut self, ctx: &mut Context, worker: &ServerId, now: Time) {
-        let Some(generation) = self.lent.get(worker).map(|loan| loan.epoch.generation) else { return };
-        let (Some(home), Some(epoch)) = (ctx.epoch(generation), ctx.epoch(generation)) else { return };
-        let Some(loan) = self.lent.get_mut(worker) else { return };
+    fn order_again(&mut self, worker: &ServerId, now: Time) {
+        let Some(generation) = self.owner.lent.get(worker).map(|loan| loan.epoch.generation) else { return };
+        let (Some(home), Some(epoch)) = (self.ctx.epoch(generation), self.ctx.epoch(generation)) else { return };
+        let Some(loan) = self.owner.lent.get_mut(worker) else { return };
         (loan.here, loan.ordered, loan.epoch) = (true, epoch, epoch);
-        let order = loan.order(ctx, loan.lease.since(now));
-        self.note_order(worker, epoch, false);
-        ctx.out.notice(Notice::AtHome { worker: worker.clone(), epoch: home });
-        ctx.out.notice(Notice::Order { worker: worker.clone(), order });
+        let order = loan.order(&self.ctx, loan.lease.since(now));
+        self.owner.note_order(worker, epoch, false);
+        self.ctx.out.notice(Notice::AtHome { worker: worker.clone(), epoch: home });
+        self.ctx.out.notice(Notice::Order { worker: worker.clone(), order });
     }
 
     /// Sets the epoch of the worker's welcome. It must outrank every order that is still on its way.
-    fn at_home(&mut self, ctx: &mut Context, worker: &ServerId, seen: Option<Epoch>, generation: u64) {
-        let last = self.last_orders.get(worker);
+    fn at_home(&mut self, worker: &ServerId, seen: Option<Epoch>, generation: u64) {
+        let last = self.owner.last_orders.get(worker);
         if last.is_none() && seen.is_none() {
             return;
         }
@@ -261,25 +256,23 @@ impl Owner {
             let recent = seen.is_none_or(|seen| seen <= last.epoch);
             last.home && recent && last.epoch.generation >= generation
         });
-        let Some(epoch) = told.map(|last| last.epoch).or_else(|| ctx.epoch(generation)) else { return };
-        self.note_order(worker, epoch, true);
-        ctx.out.notice(Notice::AtHome { worker: worker.clone(), epoch });
+        let Some(epoch) = told.map(|last| last.epoch).or_else(|| self.ctx.epoch(generation)) else { return };
+        self.owner.note_order(worker, epoch, true);
+        self.ctx.out.notice(Notice::AtHome { worker: worker.clone(), epoch });
     }
 
-    /// This worker has a new owner.
-    pub(in crate::core::loans) fn disowned(&mut self, ctx: &mut Context, worker: &ServerId, now: Time) {
-        if let Some(Stage::Proposed { deal }) = self.lent.get(worker).map(|loan| &loan.stage) {
-            let deal = *deal;
-            self.withdraw(ctx, deal, worker, now);
+    /// Reports that, according to the ledger, this worker has another owner. Its loan, if any, ends here.
+    pub(in crate::core) fn disowned(&mut self, worker: &ServerId, now: Time) {
+        if let Some(&Stage::Proposed { deal }) = self.owner.lent.get(worker).map(|loan| &loan.stage) {
+            self.withdraw(deal, worker, now);
         }
-        self.end(ctx, worker, EventKind::LoanEnded, "it was adopted by another master", now);
-        self.last_orders.remove(worker);
+        self.end(worker, EventKind::LoanEnded, "it was adopted by another master", now);
+        self.owner.last_orders.remove(worker);
     }
 
-    /// Handles `COMMAND_RELEASE`: the borrower gives workers back.
-    pub(in crate::core::loans) fn released(
+    /// Handles `COMMAND_RELEASE`. `speaker`: the sender, if it is authenticated on the link. `from`: its address.
+    pub(in crate::core) fn released(
         &mut self,
-        ctx: &mut Context,
         reply: Reply,
         speaker: Option<&ServerId>,
         from: IpAddr,
@@ -288,134 +281,126 @@ impl Owner {
     ) {
         let from_whom =
             speaker.or(release.master.as_ref()).map_or_else(|| from.to_string(), |speaker| speaker.to_string());
-        ctx.trace_received("command_release", reply.id.as_ref(), &from_whom);
+        self.ctx.trace_received("command_release", reply.id.as_ref(), &from_whom);
         let (mut may_come, mut waits) = (Vec::new(), BTreeSet::new());
         for worker in release.workers {
-            match self.lent.get(&worker) {
+            match self.owner.lent.get(&worker) {
                 // As far as this master knows, the worker is not lent, so it may come home.
                 None => may_come.push(worker),
                 // The ledger does not hold the borrower's address, so the sender cannot be checked.
                 Some(loan) if loan.remembered => may_come.push(worker),
                 Some(loan) if loan.is_with(speaker, from) => {
                     let reason = format!("{} gives it back", loan.name);
-                    self.let_go(ctx, &worker, reason, now);
+                    self.expect_home(&worker, reason, now);
                     waits.insert(worker.clone());
                     may_come.push(worker);
                 }
                 Some(_) => {}
             }
         }
-        ctx.trace_sent("release_ack", reply.id.as_ref(), &from_whom);
+        self.ctx.trace_sent("release_ack", reply.id.as_ref(), &from_whom);
         let link = reply.link;
-        let master = Some(ctx.own.server_id.clone());
+        let master = Some(self.ctx.own.server_id.clone());
         let answer = ReleaseAnswer { master, workers: may_come, completed: false };
-        ctx.out.answer(reply, Body::ReleaseAnswer(Box::new(answer)));
-        if waits.is_empty() || (self.releases.len() >= MAX_RELEASES && !self.releases.contains_key(&link)) {
+        self.ctx.out.answer(reply, Body::ReleaseAnswer(Box::new(answer)));
+        if waits.is_empty() || (self.owner.releases.len() >= MAX_RELEASES && !self.owner.releases.contains_key(&link)) {
             return;
         }
-        let to = release.master;
-        let pending =
-            self.releases.entry(link).or_insert_with(|| PendingRelease { waits: BTreeSet::new(), to, home: None });
-        pending.waits.append(&mut waits);
+        let new = PendingRelease { waits: BTreeSet::new(), to: release.master, home: None };
+        self.owner.releases.entry(link).or_insert(new).waits.append(&mut waits);
     }
 
     /// A loan has ended. If its worker is home, schedules the report to the borrower that gave it back.
     pub(super) fn given_back(&mut self, worker: &ServerId, home: bool, now: Time) {
-        for pending in self.releases.values_mut() {
+        for pending in self.owner.releases.values_mut() {
             if pending.waits.remove(worker) && home {
                 pending.home.get_or_insert_with(|| (now + TOLD_TOGETHER, Vec::new())).1.push(worker.clone());
             }
         }
-        self.releases.retain(|_, pending| !pending.is_over());
+        self.owner.releases.retain(|_, pending| !pending.is_over());
     }
 
     /// Sends each `RELEASE_COMPLETED` that is due.
-    pub(super) fn tick_releases(&mut self, ctx: &mut Context, now: Time) {
-        for (link, pending) in &mut self.releases {
+    pub(super) fn report_releases(&mut self, now: Time) {
+        for (link, pending) in &mut self.owner.releases {
             let Some((_, workers)) = pending.home.take_if(|(due, _)| *due <= now) else { continue };
-            ctx.trace_sent("release_completed", None, pending.to.as_ref().map_or("the borrower", ServerId::as_str));
-            let answer = ReleaseAnswer { master: Some(ctx.own.server_id.clone()), workers, completed: true };
-            ctx.out.notice(Notice::Completed { link: *link, to: pending.to.clone(), answer });
+            let to = pending.to.as_ref().map_or("the borrower", ServerId::as_str);
+            self.ctx.trace_sent("release_completed", None, to);
+            let answer = ReleaseAnswer { master: Some(self.ctx.own.server_id.clone()), workers, completed: true };
+            self.ctx.out.notice(Notice::Completed { link: *link, to: pending.to.clone(), answer });
         }
-        self.releases.retain(|_, pending| !pending.is_over());
+        self.owner.releases.retain(|_, pending| !pending.is_over());
     }
 
-    /// Handles `notify_worker_returned`: the borrower has sent a worker home.
-    pub(in crate::core::loans) fn returned(
+    /// Handles `notify_worker_returned`. `speaker` and `from` are as in [`Loans::released`]. The node acknowledges the
+    /// message if the sender is native. Only the worker's arrival proves its return.
+    pub(in crate::core) fn returned(
         &mut self,
-        ctx: &mut Context,
         speaker: Option<&ServerId>,
         from: IpAddr,
-        (returned, request_id): (Returned, Option<&RequestId>),
+        returned: Returned,
+        request_id: Option<&RequestId>,
         now: Time,
     ) {
         let from_whom = speaker.map_or_else(|| from.to_string(), |speaker| speaker.to_string());
-        ctx.trace_received("notify_worker_returned", request_id, &from_whom);
-        let Some(loan) = self.lent.get(&returned.worker) else { return };
+        self.ctx.trace_received("notify_worker_returned", request_id, &from_whom);
+        let Some(loan) = self.owner.lent.get(&returned.worker) else { return };
         let same = returned.loan_id.is_none_or(|id| id == loan.loan_id);
         if same && loan.is_with(speaker, from) {
             let reason = format!("it has left {}", loan.name);
-            self.let_go(ctx, &returned.worker, reason, now);
+            self.expect_home(&returned.worker, reason, now);
         }
     }
 
     /// The borrower has sent a worker home. Its loan is not renewed any more, and the worker must arrive before the
     /// lease would have ended.
-    fn let_go(&mut self, ctx: &Context, worker: &ServerId, reason: String, now: Time) {
-        let Some(loan) = self.lent.get_mut(worker) else { return };
+    fn expect_home(&mut self, worker: &ServerId, reason: String, now: Time) {
+        let Some(loan) = self.owner.lent.get_mut(worker) else { return };
         if matches!(loan.stage, Stage::Moving { .. } | Stage::Active | Stage::Recalled { .. }) {
-            loan.stage = Stage::Returning { until: now + loan.term + ctx.margin_of(loan.term) };
+            loan.stage = Stage::Returning { until: now + loan.term + margin(loan.term) };
             loan.reason = reason;
-            self.settle(ctx, worker);
+            self.owner.settle(worker);
         }
     }
 
     /// This master sent a heartbeat. That renews its loans if it is a stranger.
-    pub(in crate::core::loans) fn peer_alive(&mut self, ctx: &Context, peer: &ServerId, now: Time) {
-        for worker in self.by_borrower.get(peer).cloned().unwrap_or_default() {
-            self.borrower_lives(ctx, &worker, now);
+    pub(in crate::core::loans) fn borrower_alive(&mut self, peer: &ServerId, now: Time) {
+        for worker in self.owner.by_borrower.get(peer).cloned().unwrap_or_default() {
+            self.borrower_lives(&worker, now);
         }
     }
 
     /// Handles a heartbeat from somebody who has the id and the host of a stranger with lent workers. Nobody here may
     /// be connected to that stranger, so this may be its only sign of life.
-    pub(in crate::core::loans) fn borrower_heard(
-        &mut self,
-        ctx: &Context,
-        speaker: &ServerId,
-        from: IpAddr,
-        now: Time,
-    ) {
+    pub(in crate::core) fn borrower_heard(&mut self, speaker: &ServerId, from: IpAddr, now: Time) {
         let its = |loan: &Lent| loan.said.as_ref() == Some(speaker) && loan.is_at(from);
-        let of_it = self.lent.iter().filter(|(_, loan)| loan.renewal != Renewal::Lease && its(loan));
-        let all: Vec<ServerId> = of_it.map(|(worker, _)| worker.clone()).collect();
-        for worker in all {
-            self.borrower_lives(ctx, &worker, now);
+        for worker in keys_where(&self.owner.lent, |loan| loan.renewal != Renewal::Lease && its(loan)) {
+            self.borrower_lives(&worker, now);
         }
     }
 
     /// Renews the loan of this worker, because its borrower, a stranger, is alive. From now on the loan ends if the
     /// heartbeats stop.
-    fn borrower_lives(&mut self, ctx: &Context, worker: &ServerId, now: Time) {
-        let Some(loan) = self.lent.get_mut(worker) else { return };
-        if loan.renewal == Renewal::Lease || !matches!(loan.stage, Stage::Moving { .. } | Stage::Active) {
+    fn borrower_lives(&mut self, worker: &ServerId, now: Time) {
+        let Some(loan) = self.owner.lent.get_mut(worker) else { return };
+        if loan.renewal == Renewal::Lease || !loan.is_running() {
             return;
         }
         loan.renewal = Renewal::Heartbeats;
-        loan.goes_on(ctx, now);
-        self.settle(ctx, worker);
+        loan.goes_on(&self.ctx, now);
+        self.owner.settle(worker);
     }
 
     /// This master's status has become TIMEOUT. Its guests go home by themselves, so all loans to it end.
-    pub(in crate::core::loans) fn peer_timeout(&mut self, ctx: &mut Context, peer: &ServerId, now: Time) {
-        self.waiting_borrowers.remove(peer);
-        for worker in self.by_borrower.get(peer).cloned().unwrap_or_default() {
-            let Some(loan) = self.lent.get(&worker) else { continue };
+    pub(in crate::core::loans) fn borrower_timeout(&mut self, peer: &ServerId, now: Time) {
+        self.owner.waiting_borrowers.remove(peer);
+        for worker in self.owner.by_borrower.get(peer).cloned().unwrap_or_default() {
+            let Some(loan) = self.owner.lent.get(&worker) else { continue };
             let reason = format!("{} does not answer any more", loan.name);
             match loan.stage {
-                Stage::Proposed { deal } => self.cancel(ctx, deal, None, &reason, now),
-                Stage::Moving { .. } => self.take_back(ctx, &worker, &reason, now),
-                _ => self.end(ctx, &worker, EventKind::LoanEnded, &reason, now),
+                Stage::Proposed { deal } => self.cancel(deal, None, &reason, now),
+                Stage::Moving { .. } => self.take_back(&worker, &reason, now),
+                _ => self.end(&worker, EventKind::LoanEnded, &reason, now),
             }
         }
     }

@@ -21,15 +21,13 @@ mod views;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::agenda::Agenda;
-use super::context::{Context, span};
-use super::history::History;
-use super::{MAX_COOLING, MAX_LOANS, MAX_UNRECORDED, Party, Proposal, Token, longest_stay};
+use super::agenda::{Agenda, keys_where};
+use super::context::span;
+use super::show::History;
+use super::{Loans, MAX_COOLING, MAX_LOANS, MAX_UNRECORDED, Notice, Party, Proposal, Token, longest_stay};
 use crate::core::LinkId;
-use crate::core::loans::Notice;
-use crate::core::loans::agenda::take_out;
 use crate::time::Time;
-use crate::wire::{Epoch, EventKind, LentWorker, LoanForm, LoanId, RequestId, ServerId, ServiceName};
+use crate::wire::{Epoch, EventKind, LoanForm, LoanId, RequestId, ServerId, ServiceName};
 
 use fairness::WaitingBorrower;
 use lifecycle::PendingRelease;
@@ -164,7 +162,6 @@ pub(super) struct Owner {
     /// When to repeat these proposals. `None`: there are none.
     propose_at: Option<Time>,
     pub(super) over: History,
-    saturated: bool,
     /// The result of the last request, and its time.
     last_asked: Option<(String, Time)>,
     /// The last refusal that was published, and its time.
@@ -178,21 +175,9 @@ impl Owner {
         [self.agenda.first(), deals, releases, self.propose_at].into_iter().flatten().min()
     }
 
-    pub(super) fn tick(&mut self, ctx: &mut Context, now: Time) {
-        let late: Vec<u64> = self.deals.iter().filter(|(_, deal)| deal.until <= now).map(|(deal, _)| *deal).collect();
-        for deal in late {
-            self.conclude(ctx, deal, now);
-        }
-        for worker in self.agenda.due(now) {
-            self.due(ctx, &worker, now);
-        }
-        self.tick_releases(ctx, now);
-        self.propose_due(ctx, now);
-    }
-
     /// Moves the deadlines after a pause of the process: messages that arrived meanwhile are still in a buffer and must
     /// be read first.
-    pub(super) fn excuse(&mut self, ctx: &Context, lost: Duration) {
+    pub(super) fn excuse(&mut self, lost: Duration) {
         let longer = |time: &mut Time| *time = *time + lost;
         self.deals.values_mut().for_each(|deal| longer(&mut deal.until));
         self.propose_at.as_mut().into_iter().for_each(longer);
@@ -205,7 +190,7 @@ impl Owner {
                     longer(due);
                 }
             }
-            self.agenda.set(worker, loan.due(ctx));
+            self.agenda.set(worker, loan.due());
         }
     }
 
@@ -215,113 +200,16 @@ impl Owner {
         (until > now).then(|| until.since(now))
     }
 
-    fn cool(&mut self, ctx: &Context, borrower: &ServerId, now: Time) {
-        if ctx.config.cooldown.is_zero() {
-            return;
-        }
-        if self.cooling.len() >= MAX_COOLING && !self.cooling.contains_key(borrower) {
-            self.cooling.retain(|_, until| *until > now);
-        }
-        if self.cooling.len() >= MAX_COOLING
-            && let Some(first) = self.cooling.iter().min_by_key(|(_, until)| **until).map(|(who, _)| who.clone())
-        {
-            self.cooling.remove(&first);
-        }
-        self.cooling.insert(borrower.clone(), now + ctx.config.cooldown);
-    }
-
     fn begin(&mut self, worker: &ServerId, loan: Lent) {
         self.by_id.insert(loan.loan_id.clone(), worker.clone());
         self.by_borrower.entry(loan.borrower.peer.clone()).or_default().insert(worker.clone());
         self.lent.insert(worker.clone(), loan);
     }
 
-    /// Ends a loan at once, whatever the other masters think of it. `kind`: the event that is published.
-    fn end(&mut self, ctx: &mut Context, worker: &ServerId, kind: EventKind, reason: &str, now: Time) {
-        self.learn_form(ctx, worker, now);
-        let Some(loan) = self.lent.remove(worker) else { return };
-        self.by_id.remove(&loan.loan_id);
-        let borrower = &loan.borrower.peer;
-        if let Some(workers) = self.by_borrower.get_mut(borrower) {
-            workers.remove(worker);
-            if workers.is_empty() {
-                self.by_borrower.remove(borrower);
-            }
-        }
-        self.agenda.set(worker, None);
-        self.lends_due.remove(worker);
-        for (token, _) in take_out(&mut self.recalls, |_, (of, _)| of == worker) {
-            ctx.out.notice(Notice::Drop { token });
-        }
-        // A borrower that was never offered the worker needs no cool-down.
-        if !matches!(loan.stage, Stage::Proposed { .. }) {
-            self.cool(ctx, borrower, now);
-        }
-        if loan.record == Record::Agreed || loan.unsure {
-            self.record_end(ctx, loan.loan_id.clone(), reason.to_owned());
-        }
-        let age = now.since(loan.since);
-        let detail = format!("{}: loan {} to {}: {reason}, after {}", worker, loan.loan_id, loan.name, span(age));
-        ctx.record_decision(worker.as_str(), format!("the loan {} to {} is over: {reason}", loan.loan_id, loan.name));
-        ctx.event(kind, Some(worker), Some(borrower), detail);
-        self.over.add(loan.view(worker, now), reason, now);
-        self.given_back(worker, kind == EventKind::WorkerReturned, now);
-    }
-
     /// Updates the next deadline of a loan.
-    fn settle(&mut self, ctx: &Context, worker: &ServerId) {
-        let due = self.lent.get(worker).and_then(|loan| loan.due(ctx));
+    fn settle(&mut self, worker: &ServerId) {
+        let due = self.lent.get(worker).and_then(|loan| loan.due());
         self.agenda.set(worker, due);
-    }
-
-    /// Does what is due for a loan.
-    fn due(&mut self, ctx: &mut Context, worker: &ServerId, now: Time) {
-        let Some(loan) = self.lent.get(worker) else { return };
-        let over = loan.lease + ctx.margin_of(loan.term) <= now;
-        match loan.stage {
-            Stage::Proposed { .. } => {}
-            Stage::Moving { until } if over || until <= now => {
-                let reason = match until <= now {
-                    true => format!("it did not arrive at {} within {}", loan.name, span(ctx.config.match_timeout)),
-                    false => format!("it did not arrive at {} before its lease ran out", loan.name),
-                };
-                self.take_back(ctx, worker, &reason, now);
-            }
-            Stage::Returning { until } if over || until <= now => {
-                let reason = match loan.remembered {
-                    true => "this master was restarted, and the worker has not come home in time".to_owned(),
-                    false => format!("{}, and it has not come home", loan.reason),
-                };
-                self.end(ctx, worker, EventKind::LoanEnded, &reason, now);
-            }
-            Stage::Active | Stage::Recalled { .. } if over => {
-                let reason = match loan.renewal {
-                    Renewal::Lease => format!("its lease ran out without a renewal by {}", loan.name),
-                    Renewal::Heartbeats if loan.native && loan.since + longest_stay(ctx.config.lease) <= now => {
-                        format!("it did not come back from {} after its longest stay", loan.name)
-                    }
-                    Renewal::Heartbeats => format!("{} sends no heartbeats any more", loan.name),
-                    Renewal::Unheard => format!("{} has never sent a heartbeat", loan.name),
-                };
-                self.end(ctx, worker, EventKind::LoanEnded, &reason, now);
-            }
-            Stage::Recalled { again } if again <= now => self.say_recall(ctx, worker, now),
-            _ => {}
-        }
-        self.settle(ctx, worker);
-    }
-
-    /// Cancels the order about a worker with a higher epoch. The worker stays, or is home when it returns.
-    fn take_back(&mut self, ctx: &mut Context, worker: &ServerId, reason: &str, now: Time) {
-        let Some(loan) = self.lent.get(worker) else { return };
-        let (generation, here) = (loan.epoch.generation, loan.here);
-        // If no higher epoch is left, the order stays valid, and only the worker's return ends it.
-        if let Some(epoch) = ctx.epoch(generation) {
-            self.note_order(worker, epoch, true);
-            ctx.out.notice(Notice::TakeBack { worker: worker.clone(), epoch, reason: reason.to_owned() });
-        }
-        let kind = if here { EventKind::WorkerReturned } else { EventKind::LoanEnded };
-        self.end(ctx, worker, kind, reason, now);
     }
 
     /// Remembers the last order about a worker.
@@ -347,7 +235,8 @@ impl Owner {
             assert!(self.by_borrower[&loan.borrower.peer].contains(worker));
             match loan.stage {
                 Stage::Proposed { deal } => {
-                    assert!(self.deals[&deal].workers.contains(worker), "the request would never be answered");
+                    let offered = self.deals[&deal].offers.iter().any(|offer| offer.worker == *worker);
+                    assert!(offered, "the request would never be answered");
                     assert_eq!(self.agenda.of(worker), None);
                 }
                 _ => {
@@ -360,7 +249,7 @@ impl Owner {
         }
         for (deal, entry) in &self.deals {
             let of_it = |worker| matches!(self.lent.get(worker), Some(Lent { stage: Stage::Proposed { deal: at }, .. }) if at == deal);
-            assert!(!entry.workers.is_empty() && entry.workers.iter().all(of_it));
+            assert!(!entry.offers.is_empty() && entry.offers.iter().map(|offer| &offer.worker).all(of_it));
         }
         assert!(self.recalls.values().all(|(worker, _)| self.lent.contains_key(worker)));
         assert!(self.releases.values().all(|pending| !pending.is_over()));
@@ -374,27 +263,136 @@ impl Owner {
     }
 }
 
+impl Loans {
+    pub(super) fn tick_owner(&mut self, now: Time) {
+        for deal in keys_where(&self.owner.deals, |deal| deal.until <= now) {
+            self.conclude(deal, now);
+        }
+        for worker in self.owner.agenda.due(now) {
+            self.loan_due(&worker, now);
+        }
+        self.report_releases(now);
+        self.propose_due(now);
+    }
+
+    fn cool(&mut self, borrower: &ServerId, now: Time) {
+        if self.ctx.config.cooldown.is_zero() {
+            return;
+        }
+        if self.owner.cooling.len() >= MAX_COOLING && !self.owner.cooling.contains_key(borrower) {
+            self.owner.cooling.retain(|_, until| *until > now);
+        }
+        if self.owner.cooling.len() >= MAX_COOLING
+            && let Some(first) = self.owner.cooling.iter().min_by_key(|(_, until)| **until).map(|(who, _)| who.clone())
+        {
+            self.owner.cooling.remove(&first);
+        }
+        self.owner.cooling.insert(borrower.clone(), now + self.ctx.config.cooldown);
+    }
+
+    /// Ends a loan at once, whatever the other masters think of it. `kind`: the event that is published.
+    fn end(&mut self, worker: &ServerId, kind: EventKind, reason: &str, now: Time) {
+        self.learn_form(worker, now);
+        let Some(loan) = self.owner.lent.remove(worker) else { return };
+        self.owner.by_id.remove(&loan.loan_id);
+        let borrower = &loan.borrower.peer;
+        if let Some(workers) = self.owner.by_borrower.get_mut(borrower) {
+            workers.remove(worker);
+            if workers.is_empty() {
+                self.owner.by_borrower.remove(borrower);
+            }
+        }
+        self.owner.agenda.set(worker, None);
+        self.owner.lends_due.remove(worker);
+        self.drop_recalls(worker);
+        // A borrower that was never offered the worker needs no cool-down.
+        if !matches!(loan.stage, Stage::Proposed { .. }) {
+            self.cool(borrower, now);
+        }
+        if loan.record == Record::Agreed || loan.unsure {
+            self.record_end(loan.loan_id.clone(), reason.to_owned());
+        }
+        let age = now.since(loan.since);
+        let detail = format!("{}: loan {} to {}: {reason}, after {}", worker, loan.loan_id, loan.name, span(age));
+        self.ctx
+            .record_decision(worker.as_str(), format!("the loan {} to {} is over: {reason}", loan.loan_id, loan.name));
+        self.ctx.event(kind, Some(worker), Some(borrower), detail);
+        self.owner.over.add(loan.view(worker, now), reason, now);
+        self.given_back(worker, kind == EventKind::WorkerReturned, now);
+    }
+
+    /// Does what is due for a loan.
+    fn loan_due(&mut self, worker: &ServerId, now: Time) {
+        let Some(loan) = self.owner.lent.get(worker) else { return };
+        let over = loan.lease + margin(loan.term) <= now;
+        match loan.stage {
+            Stage::Proposed { .. } => {}
+            Stage::Moving { until } if over || until <= now => {
+                let reason = match until <= now {
+                    true => {
+                        format!("it did not arrive at {} within {}", loan.name, span(self.ctx.config.match_timeout))
+                    }
+                    false => format!("it did not arrive at {} before its lease ran out", loan.name),
+                };
+                self.take_back(worker, &reason, now);
+            }
+            Stage::Returning { until } if over || until <= now => {
+                let reason = match loan.remembered {
+                    true => "this master was restarted, and the worker has not come home in time".to_owned(),
+                    false => format!("{}, and it has not come home", loan.reason),
+                };
+                self.end(worker, EventKind::LoanEnded, &reason, now);
+            }
+            Stage::Active | Stage::Recalled { .. } if over => {
+                let reason = match loan.renewal {
+                    Renewal::Lease => format!("its lease ran out without a renewal by {}", loan.name),
+                    Renewal::Heartbeats if loan.native && loan.since + longest_stay(self.ctx.config.lease) <= now => {
+                        format!("it did not come back from {} after its longest stay", loan.name)
+                    }
+                    Renewal::Heartbeats => format!("{} sends no heartbeats any more", loan.name),
+                    Renewal::Unheard => format!("{} has never sent a heartbeat", loan.name),
+                };
+                self.end(worker, EventKind::LoanEnded, &reason, now);
+            }
+            Stage::Recalled { again } if again <= now => self.say_recall(worker, now),
+            _ => {}
+        }
+        self.owner.settle(worker);
+    }
+
+    /// Cancels the order about a worker with a higher epoch. The worker stays, or is home when it returns.
+    fn take_back(&mut self, worker: &ServerId, reason: &str, now: Time) {
+        let Some(loan) = self.owner.lent.get(worker) else { return };
+        let (generation, here) = (loan.epoch.generation, loan.here);
+        // If no higher epoch is left, the order stays valid, and only the worker's return ends it.
+        if let Some(epoch) = self.ctx.epoch(generation) {
+            self.owner.note_order(worker, epoch, true);
+            self.ctx.out.notice(Notice::TakeBack { worker: worker.clone(), epoch, reason: reason.to_owned() });
+        }
+        let kind = if here { EventKind::WorkerReturned } else { EventKind::LoanEnded };
+        self.end(worker, kind, reason, now);
+    }
+}
+
+/// How much longer than a lease an owner waits for its worker: a twentieth, because clocks run at different speeds.
+fn margin(lease: Duration) -> Duration {
+    lease / 20
+}
+
 impl Lent {
+    /// Whether the worker was ordered to go, and is neither recalled nor given back.
+    fn is_running(&self) -> bool {
+        matches!(self.stage, Stage::Moving { .. } | Stage::Active)
+    }
+
     /// When the next action for this loan is due.
-    fn due(&self, ctx: &Context) -> Option<Time> {
-        let over = self.lease + ctx.margin_of(self.term);
+    fn due(&self) -> Option<Time> {
+        let over = self.lease + margin(self.term);
         match self.stage {
             Stage::Proposed { .. } => None,
             Stage::Active => Some(over),
             Stage::Moving { until } | Stage::Returning { until } => Some(until.min(over)),
             Stage::Recalled { again } => Some(again.min(over)),
-        }
-    }
-
-    /// The loan's entry in the ledger.
-    fn entry(&self, worker: &ServerId, owner: &ServerId, lease: Duration) -> LentWorker {
-        LentWorker {
-            loan_id: self.loan_id.clone(),
-            worker: worker.clone(),
-            owner: owner.clone(),
-            borrower: self.borrower.peer.clone(),
-            epoch: self.epoch,
-            lease,
         }
     }
 }

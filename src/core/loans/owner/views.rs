@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Lent, Owner, Record, Renewal, Stage};
 use crate::core::loans::context::Context;
-use crate::core::loans::{MAX_DEALS, MAX_LOANS};
+use crate::core::loans::{Loans, MAX_DEALS, MAX_LOANS};
 use crate::time::Time;
 use crate::wire::{LoanState, LoanView, ServerId};
 
@@ -20,21 +20,6 @@ impl Owner {
         live.chain(self.over.views().cloned()).collect()
     }
 
-    /// Whether this worker is lent: reserved, on its way, or at a borrower.
-    pub(in crate::core::loans) fn has(&self, worker: &ServerId) -> bool {
-        self.lent.contains_key(worker)
-    }
-
-    /// Whether this worker is lent and native. Then only messages of a native worker can come from it.
-    pub(in crate::core::loans) fn has_native(&self, worker: &ServerId) -> bool {
-        self.lent.get(worker).is_some_and(|loan| loan.native)
-    }
-
-    /// The lent workers, each with its borrower.
-    pub(in crate::core::loans) fn borrowers(&self) -> impl Iterator<Item = (&ServerId, &ServerId)> {
-        self.lent.iter().map(|(worker, loan)| (worker, &loan.borrower.peer))
-    }
-
     /// How many more loans can begin, and the reason if none can.
     pub(in crate::core::loans) fn room(&self, ctx: &Context) -> (usize, &'static str) {
         let orders = usize::try_from(ctx.orders_left() / 2).unwrap_or(usize::MAX);
@@ -47,10 +32,6 @@ impl Owner {
         }
     }
 
-    pub(in crate::core::loans) fn is_saturated(&self) -> bool {
-        self.saturated
-    }
-
     /// The result of the last request, and how long ago it was.
     pub(in crate::core::loans) fn last_asked(&self, now: Time) -> Option<(&str, Duration)> {
         self.last_asked.as_ref().map(|(text, at)| (text.as_str(), now.since(*at)))
@@ -60,6 +41,23 @@ impl Owner {
     pub(in crate::core::loans) fn all_cooling(&self, now: Time) -> impl Iterator<Item = (&ServerId, Duration)> {
         let waits = self.cooling.iter().filter(move |(_, until)| **until > now);
         waits.map(move |(who, until)| (who, until.since(now)))
+    }
+}
+
+impl Loans {
+    /// Whether this worker is lent: reserved, on its way or at a borrower.
+    pub(in crate::core) fn has_lent(&self, worker: &ServerId) -> bool {
+        self.owner.lent.contains_key(worker)
+    }
+
+    /// Whether this worker is lent and native. Then only messages of a native worker can come from it.
+    pub(in crate::core) fn has_lent_native(&self, worker: &ServerId) -> bool {
+        self.owner.lent.get(worker).is_some_and(|loan| loan.native)
+    }
+
+    /// The lent workers, each with its borrower.
+    pub(in crate::core) fn lent(&self) -> impl Iterator<Item = (&ServerId, &ServerId)> {
+        self.owner.lent.iter().map(|(worker, loan)| (worker, &loan.borrower.peer))
     }
 }
 
