@@ -14,7 +14,7 @@
 //!    that clients received before.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -124,9 +124,7 @@ impl Agreement {
         }
         seen.applied = view.applied;
         let Some(text) = node.ledger_text() else { return Ok(()) };
-        let mut hasher = DefaultHasher::default();
-        text.hash(&mut hasher);
-        let hash = hasher.finish();
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&text);
         if *known.ledgers.entry(view.applied).or_insert(hash) != hash {
             return Err(format!("master {host} has another ledger at index {} than others: {text}", view.applied));
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::sim::context::Check;
 use crate::sim::network::Host;
 use crate::time::Time;
 use crate::wire::Attempt;
@@ -34,12 +35,11 @@ pub(super) struct Attempts {
     entries: BTreeMap<Attempt, Entry>,
     /// Attempts that a restarted master reserves: for which worker, and until when.
     held: BTreeMap<Attempt, (Host, Time)>,
-    count: u64,
 }
 
 impl Attempts {
     /// Invariant: between two starts of a master, an attempt is sent to only one worker.
-    pub(super) fn ordered(&mut self, attempt: &Attempt, worker: Host, life: u64) -> Result<(), String> {
+    pub(super) fn ordered(&mut self, attempt: &Attempt, worker: Host, life: u64) -> Check {
         let entry = self.entries.entry(attempt.clone()).or_default();
         if let Some((before, other)) = entry.order
             && before == life
@@ -55,14 +55,7 @@ impl Attempts {
     /// Invariant: an attempt is started once. Exceptions: its master was restarted since it first sent the attempt
     /// and may have forgotten it, or the worker was restarted and has lost it. `most` is the highest allowed attempt
     /// number of this job.
-    pub(super) fn started(
-        &mut self,
-        attempt: &Attempt,
-        most: u64,
-        worker: Host,
-        life: u64,
-        master: u64,
-    ) -> Result<(), String> {
+    pub(super) fn started(&mut self, attempt: &Attempt, most: u64, worker: Host, life: u64, master: u64) -> Check {
         if u64::from(attempt.attempt) > most {
             return Err(format!("{attempt:?} is started, but only {most} attempts are allowed"));
         }
@@ -83,7 +76,6 @@ impl Attempts {
             }
         }
         entry.starts.push(Start { worker, life, master, dropped: false });
-        self.count += 1;
         Ok(())
     }
 
@@ -100,13 +92,7 @@ impl Attempts {
 
     /// Invariant: a reserved attempt is not started by another worker while its own worker still has it. `life`
     /// returns the start count of a worker.
-    pub(super) fn takes(
-        &self,
-        attempt: &Attempt,
-        by: Host,
-        now: Time,
-        life: impl Fn(Host) -> u64,
-    ) -> Result<(), String> {
+    pub(super) fn takes(&self, attempt: &Attempt, by: Host, now: Time, life: impl Fn(Host) -> u64) -> Check {
         let (Some((worker, until)), Some(entry)) = (self.held.get(attempt), self.entries.get(attempt)) else {
             return Ok(());
         };
@@ -122,7 +108,7 @@ impl Attempts {
 
     /// The number of started attempts.
     pub(super) fn count(&self) -> u64 {
-        self.count
+        self.entries.values().map(|entry| entry.starts.len() as u64).sum()
     }
 }
 

@@ -17,6 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(15);
 const MAX_KICKS: u32 = 2;
 
 /// A job of the client.
+#[derive(Default)]
 struct Job {
     key: String,
     submit: Value,
@@ -58,8 +59,7 @@ impl JobClient {
                 "KEY": &key, "ATTEMPTS": dice.between(1, 4), "PRIORITY": dice.between(0, 9), "DELAY_MS": delay,
                 "TIMEOUT_MS": plan.jobs.timeout.as_millis() as u64,
             });
-            let (status, reason) = (String::new(), String::new());
-            Job { key, submit, submitted: false, id: None, status, reason, kicks: 0, checked: false }
+            Job { key, submit, ..Job::default() }
         });
         JobClient { home, jobs: jobs.collect(), asked: 0, meddle: plan.jobs.meddle, calm: context.calm.is_some() }
     }

@@ -252,11 +252,7 @@ impl Record {
             ("BURIED", "CANCELLED") if self.cancels > 0 => true,
             ("NOK", "BURIED") if self.buries > 0 => true,
             ("NOK", "CANCELLED") if self.buries > 0 && self.cancels > 0 => true,
-            ("BURIED", _) if self.kicks > self.kicked => {
-                self.kicked += 1;
-                true
-            }
-            ("NOK", _) if self.buries > 0 && self.kicks > self.kicked => {
+            _ if self.may_go_on(was) && self.kicks > self.kicked => {
                 self.kicked += 1;
                 true
             }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::core::AssignmentView;
+use crate::sim::context::Check;
 use crate::sim::host::host_at;
 use crate::sim::machine::master_of;
 use crate::sim::network::Host;
@@ -29,7 +30,7 @@ pub(super) struct Disputes {
 
 impl Disputes {
     /// Invariant: no contradiction lasts longer than `most`.
-    pub(super) fn look(&mut self, now: Time, disputed: BTreeSet<String>, most: Duration) -> Result<(), String> {
+    pub(super) fn look(&mut self, now: Time, disputed: BTreeSet<String>, most: Duration) -> Check {
         self.since.retain(|what, _| disputed.contains(what));
         for what in disputed {
             let since = *self.since.entry(what.clone()).or_insert(now);

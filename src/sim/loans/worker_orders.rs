@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use crate::core::AssignmentView;
+use crate::sim::context::Check;
 use crate::sim::host::host_at;
 use crate::sim::network::Host;
 use crate::wire::{Epoch, LoanId};
@@ -23,7 +24,7 @@ pub(super) struct WorkerOrders {
 
 impl WorkerOrders {
     /// Checks a worker after a step.
-    pub(super) fn look(&mut self, worker: Host, life: u64, bond: &AssignmentView) -> Result<(), String> {
+    pub(super) fn look(&mut self, worker: Host, life: u64, bond: &AssignmentView) -> Check {
         let Some(epoch) = bond.epoch else { return Ok(()) };
         let before = self.seen.insert((worker, life), epoch).unwrap_or_default();
         if before > epoch {
@@ -33,13 +34,7 @@ impl WorkerOrders {
     }
 
     /// Checks a worker that starts a job of `master`.
-    pub(super) fn starts(
-        &mut self,
-        worker: Host,
-        life: u64,
-        master: Host,
-        bond: &AssignmentView,
-    ) -> Result<(), String> {
+    pub(super) fn starts(&mut self, worker: Host, life: u64, master: Host, bond: &AssignmentView) -> Check {
         let at = bond.at.as_ref().map(host_at);
         if at != Some(master) {
             return Err(format!("worker {worker} starts a job of master {master}, but is connected to {at:?}"));
