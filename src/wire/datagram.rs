@@ -23,28 +23,19 @@ pub enum Undecodable {
 
 /// Appends a datagram as JSON. `MASTER_IP` is the host of the offer's address.
 pub fn encode_datagram(datagram: &Datagram, out: &mut Vec<u8>) {
-    match datagram {
-        Datagram::Discovery { worker } => {
-            Object::begin(out).text("TYPE", "DISCOVERY").worker_uuid(Some(worker)).end();
-        }
-        Datagram::Reply(offer) => {
-            Object::begin(out).text("TYPE", "DISCOVERY_REPLY").offer(offer).text("STATUS", "AVAILABLE").end();
-        }
-        Datagram::Find { master } => {
-            let master = master.as_ref().map(ServerId::as_str);
-            Object::begin(out).text("TASK", "FIND_MASTER").maybe("SERVER_UUID", master).end();
-        }
-        Datagram::Found(offer) => {
-            Object::begin(out).text("TASK", "MASTER_FOUND").text("SERVER_UUID", &offer.name).offer(offer).end();
-        }
-    }
+    let line = Object::begin(out);
+    let line = match datagram {
+        Datagram::Discovery { worker } => line.text("TYPE", "DISCOVERY").worker_uuid(Some(worker)),
+        Datagram::Reply(offer) => line.text("TYPE", "DISCOVERY_REPLY").offer(offer).text("STATUS", "AVAILABLE"),
+        Datagram::Find { master } => line.text("TASK", "FIND_MASTER").server("SERVER_UUID", master.as_ref()),
+        Datagram::Found(offer) => line.text("TASK", "MASTER_FOUND").text("SERVER_UUID", &offer.name).offer(offer),
+    };
+    line.end();
 }
 
 impl<'o> Object<'o> {
     fn offer(self, offer: &MasterOffer) -> Object<'o> {
-        self.text("MASTER_NAME", &offer.name)
-            .text("MASTER_IP", &offer.address.host.to_string())
-            .number("MASTER_PORT", u64::from(offer.address.port))
+        self.text("MASTER_NAME", &offer.name).host_and_port("MASTER_IP", "MASTER_PORT", &offer.address)
     }
 }
 
@@ -104,44 +95,35 @@ fn no_json(line: &[u8], from: SocketAddr) -> Undecodable {
     let word = ["DISCOVERY_REPLY", "DISCOVERY", "FIND_MASTER", "MASTER_FOUND"]
         .into_iter()
         .find(|word| memchr::memmem::find(&text, word.as_bytes()).is_some());
-    match word {
-        Some(word) => {
-            let cause = mistake::json_mistake(line).unwrap_or("it is no JSON object");
-            Undecodable::Bad(format!("{word} from {from}: {cause}; the datagram is dropped"))
-        }
-        None => Undecodable::Noise,
-    }
+    let Some(word) = word else { return Undecodable::Noise };
+    let cause = mistake::json_mistake(line).unwrap_or("it is no JSON object");
+    Undecodable::Bad(format!("{word} from {from}: {cause}; the datagram is dropped"))
 }
 
 fn offer(read: &Read, from: SocketAddr, what: &str) -> Result<MasterOffer, Undecodable> {
     let bad = |why: &str| Undecodable::Bad(format!("{what} from {from}: {why}; the reply is dropped"));
     let shown = |value: &Value| quote(&value.to_string(), MAX_QUOTE);
-    let found = |value: &Option<Value>| value.as_ref().filter(|value| !value.is_null()).cloned();
 
-    let port = found(&read.master_port).ok_or_else(|| bad("`MASTER_PORT` is missing"))?;
-    let number = text(&port).and_then(|text| text.parse::<u16>().ok()).filter(|port| *port != 0);
+    let port = read.master_port.as_ref().ok_or_else(|| bad("`MASTER_PORT` is missing"))?;
+    let number = text(port).and_then(|text| text.parse::<u16>().ok()).filter(|port| *port != 0);
     let form = "expected a number from 1 to 65535";
-    let port = number.ok_or_else(|| bad(&format!("`MASTER_PORT` is {}; {form}", shown(&port))))?;
+    let port = number.ok_or_else(|| bad(&format!("`MASTER_PORT` is {}; {form}", shown(port))))?;
 
-    let ip = match found(&read.master_ip) {
-        None => None,
-        Some(ip) => {
-            let host = text(&ip).and_then(|text| text.parse::<Host>().ok());
-            Some(host.ok_or_else(|| bad(&format!("`MASTER_IP` is {}; expected an address", shown(&ip))))?)
+    let mut address = Address::of(SocketAddr::new(from.ip(), port));
+    if let Some(ip) = &read.master_ip {
+        match text(ip).and_then(|text| text.parse().ok()) {
+            None => return Err(bad(&format!("`MASTER_IP` is {}; expected an address", shown(ip)))),
+            Some(Host::Ip(ip)) if ip.is_unspecified() => {}
+            Some(host) => address.host = host,
         }
-    };
-    let address = match ip {
-        Some(host) => Address { host, port },
-        None => Address::of(SocketAddr::new(from.ip(), port)),
-    };
-    let address = if address.is_wildcard() { Address::of(SocketAddr::new(from.ip(), port)) } else { address };
+    }
 
-    let name = found(&read.master_name).as_ref().and_then(text).and_then(ServerId::new);
+    let name = read.master_name.as_ref().and_then(text).and_then(ServerId::new);
     let name = name.ok_or_else(|| bad("`MASTER_NAME` is missing or no name"))?;
-    if let Some(status) = found(&read.status)
-        && !text(&status).is_some_and(|status| status.eq_ignore_ascii_case("AVAILABLE"))
+    if let Some(status) = &read.status
+        && !text(status).is_some_and(|status| status.eq_ignore_ascii_case("AVAILABLE"))
     {
-        return Err(bad(&format!("`STATUS` is {}; expected \"AVAILABLE\"", shown(&status))));
+        return Err(bad(&format!("`STATUS` is {}; expected \"AVAILABLE\"", shown(status))));
     }
     Ok(MasterOffer { name: name.as_str().to_owned(), address })
 }

@@ -8,7 +8,7 @@ use crate::wire::declare::{Codec, Declared, Name, Plain, maybe};
 use crate::wire::fields::Fields;
 use crate::wire::parts::Parts;
 use crate::wire::{
-    Body, LoanAnswer, LoanId, LoanRequest, MAX_LINE_BYTES, MAX_SERVICES, MAX_WORKERS_NEEDED, Message, MoveKind,
+    Body, LoanAnswer, LoanRequest, MAX_LINE_BYTES, MAX_SERVICES, MAX_WORKERS_NEEDED, Message, MoveKind,
     NativeLoanRequest, NativeMove, OfferTerms, OfferedWorker, Registration, RequestId, Returned, ServerId, ServiceName,
     StatusAck, WorkerMove, is_valid_name,
 };
@@ -54,16 +54,13 @@ pub(super) fn read(kind: Kind, text: &str, fields: &Fields) -> Result<(Message, 
     if fields.duplicate().is_some() {
         return Err(loose::STANDS_TWICE);
     }
-    let line = Parts::read(text).map_err(|_| "it is no JSON object")?;
-    let around = Loose(vec![line]);
-    let payload = around.maybe(&["payload"], object, "an envelope whose `payload` is no object")?;
-    let id = mark(&around, fields)?;
-    let Loose(mut lines) = around;
+    let mut said = Loose::read(text).ok_or("it is no JSON object")?;
+    let payload = said.maybe(&["payload"], |raw| Parts::read(raw).ok(), "an envelope whose `payload` is no object")?;
+    let id = mark(&said, fields)?;
     // Look for each field in the payload first, then beside it.
     if let Some(payload) = payload {
-        lines.insert(0, payload);
+        said.0.insert(0, payload);
     }
-    let said = Loose(lines);
     let line = said.0.last().ok_or("it is no JSON object")?;
     let body = match kind {
         Kind::RequestHelp => Body::LoanRequest(Box::new(request_help(&said, line)?)),
@@ -73,28 +70,23 @@ pub(super) fn read(kind: Kind, text: &str, fields: &Fields) -> Result<(Message, 
         Kind::Release => Body::Move(Box::new(release(&said, line)?)),
         Kind::Register => Body::Register(Box::new(register(&said)?)),
         Kind::Returned => Body::Returned(Box::new(returned(&said, line)?)),
-        Kind::Ack => Body::StatusAck(Box::new(StatusAck { worker: worker(&said)?, attempt: None })),
+        Kind::Ack => Body::StatusAck(Box::new(StatusAck { worker: said.id(WORKER)?, attempt: None })),
     };
     Ok((Message { id, body }, shape(fields)))
 }
 
 /// The request ID and the shape of an envelope. Both can be read even if the rest is invalid.
 pub(super) fn outside(text: &str, fields: &Fields) -> (Option<RequestId>, Shape) {
-    let around = Parts::read(text).ok().map(|line| Loose(vec![line]));
-    (around.and_then(|around| mark(&around, fields).ok().flatten()), shape(fields))
+    (Loose::read(text).and_then(|around| mark(&around, fields).ok().flatten()), shape(fields))
 }
 
 fn mark(around: &Loose, fields: &Fields) -> Result<Option<RequestId>, Why> {
-    let id = around.value(&["request_id"])?.and_then(loose::mark);
+    let id = around.value(&["request_id"])?.and_then(loose::text).and_then(RequestId::new);
     Ok(id.or_else(|| RequestId::new(fields.text("ID")?)))
 }
 
 fn shape(fields: &Fields) -> Shape {
     if fields.is_absent("type") { Shape::UpperEnvelope } else { Shape::Envelope }
-}
-
-fn object(raw: &str) -> Option<Parts<'_>> {
-    Parts::read(raw).ok()
 }
 
 /// A name. An invalid one counts as absent.
@@ -103,14 +95,9 @@ fn name(said: &Loose, keys: &[&str]) -> Result<Option<String>, Why> {
     Ok(name.filter(|name| is_valid_name(name)).map(|name| name.into_owned()))
 }
 
-/// The ID of the master that speaks. An invalid one counts as absent.
-fn master(said: &Loose) -> Result<Option<ServerId>, Why> {
-    Ok(said.value(&["master_id", "master_uuid", "server_uuid"])?.and_then(loose::id))
-}
-
-fn worker(said: &Loose) -> Result<Option<ServerId>, Why> {
-    Ok(said.value(&["worker_id", "worker_uuid"])?.and_then(loose::id))
-}
+/// The keys for the ID of the master that speaks.
+const MASTER: &[&str] = &["master_id", "master_uuid", "server_uuid"];
+const WORKER: &[&str] = &["worker_id", "worker_uuid"];
 
 const REQUESTER: Why = "a request_help whose `master_id` is no string of 1 to 128 bytes without control characters";
 const LOAD: Why = "a request_help whose `current_load` is no whole number";
@@ -129,11 +116,11 @@ fn request_help(said: &Loose, line: &Parts) -> Result<LoanRequest, Why> {
         false => None,
     };
     let needed = number(&["workers_needed", "needed"], NEEDED)?.unwrap_or(1);
-    let mut master = said.need(&["master_id", "master_uuid", "server_uuid"], loose::id, REQUESTER)?;
+    let mut master = said.need(MASTER, loose::id, REQUESTER)?;
     let name = name(said, &["master_name"])?;
     // Some masters send their name as `master_id`, and their ID as `master_uuid`.
     if name.as_deref() == Some(master.as_str())
-        && let Some(id) = said.value(&["master_uuid"])?.and_then(loose::id)
+        && let Some(id) = said.id(&["master_uuid"])?
     {
         master = id;
     }
@@ -186,13 +173,12 @@ fn accepted(said: &Loose, line: &Parts) -> Result<LoanAnswer, Why> {
             Some(OfferedWorker { worker, address: worker_address(raw), terms })
         })
         .collect();
-    let offered = offered.map_or(workers.len() as u64, |offered| offered.min(u64::from(u32::MAX)));
-    let offered = u32::try_from(offered).unwrap_or(u32::MAX);
-    Ok(LoanAnswer::Accepted { master: master(said)?, offered, workers, dialect: None })
+    let offered = u32::try_from(offered.unwrap_or(workers.len() as u64)).unwrap_or(u32::MAX);
+    Ok(LoanAnswer::Accepted { master: said.id(MASTER)?, offered, workers, dialect: None })
 }
 
 fn worker_address(raw: &str) -> Option<crate::wire::Address> {
-    let detail = Loose(vec![object(raw).filter(|_| raw.starts_with('{'))?]);
+    let detail = Loose::read(raw)?;
     let halves = [("worker_host", "worker_port"), ("host", "port"), ("ip", "port"), ("address", "port")];
     detail.address(&["address", "worker_address"], &halves).ok()?
 }
@@ -213,7 +199,7 @@ fn terms(line: &Parts) -> Result<Vec<(ServerId, OfferTerms)>, Why> {
 fn rejected(said: &Loose) -> Result<LoanAnswer, Why> {
     let why = "a response_rejected without `reason`; expected a string";
     let reason = said.need(&["reason"], loose::text, why)?.into_owned();
-    Ok(LoanAnswer::Rejected { master: master(said)?, reason })
+    Ok(LoanAnswer::Rejected { master: said.id(MASTER)?, reason })
 }
 
 const TARGET: Why = "a command_redirect without `new_master_address`; expected a string host:port";
@@ -227,7 +213,7 @@ fn redirect(said: &Loose, line: &Parts) -> Result<WorkerMove, Why> {
     Ok(WorkerMove {
         kind: MoveKind::Redirect,
         target: Some(target.ok_or(TARGET)?),
-        target_id: target_id(said, &["new_master_id", "new_master_uuid"])?,
+        target_id: said.id(&["new_master_id", "new_master_uuid"])?,
         target_name: name(said, &["new_master_name"])?,
         dialect: None,
         registers,
@@ -254,16 +240,12 @@ fn release(said: &Loose, line: &Parts) -> Result<WorkerMove, Why> {
     Ok(WorkerMove {
         kind: MoveKind::Return,
         target,
-        target_id: target_id(said, &["original_master_id", "original_master_uuid", "return_to_master_uuid"])?,
+        target_id: said.id(&["original_master_id", "original_master_uuid", "return_to_master_uuid"])?,
         target_name: name(said, &["original_master_name", "return_to_master_name"])?,
         dialect: None,
         registers: false,
         native: native_move(line)?,
     })
-}
-
-fn target_id(said: &Loose, keys: &[&str]) -> Result<Option<ServerId>, Why> {
-    Ok(said.value(keys)?.and_then(loose::id))
 }
 
 /// The fields that a native master adds to an order. If some are missing or invalid, the whole order is rejected.
@@ -278,37 +260,29 @@ fn native_move(line: &Parts) -> Result<Option<NativeMove>, Why> {
     })
 }
 
-fn maybe_loan(line: &Parts, why: Why) -> Result<Option<LoanId>, Why> {
-    if line.has_any(&["LOAN_ID"]) { maybe(line, "LOAN_ID").map_err(|_| why) } else { Ok(None) }
-}
-
 const COMER: Why =
     "a register_temporary_worker whose `worker_id` is no string of 1 to 128 bytes without control characters";
 
 fn register(said: &Loose) -> Result<Registration, Why> {
     let home = [("original_master_host", "original_master_port"), ("original_master_ip", "original_master_port")];
-    let owner = |keys: &[&str]| -> Result<Option<String>, Why> {
-        Ok(said.value(keys)?.and_then(loose::id).map(|id| id.as_str().to_owned()))
-    };
-    let (told, whole) = (owner(&["original_master_id"])?, said.address(&["worker_address"], &[])?);
+    let (told, whole) = (said.id(&["original_master_id"])?, said.address(&["worker_address"], &[])?);
     let wants_ack = told.is_some() || whole.is_some();
-    let (told, whole) = match wants_ack {
-        // Some programs that use the official keys still split the worker's address in two.
-        true => (told, whole.or(said.address(&[], &[("worker_host", "worker_port")])?)),
-        false => (owner(&["original_master_uuid"])?, said.address(&[], &[("worker_host", "worker_port")])?),
-    };
+    let owner = if wants_ack { told } else { said.id(&["original_master_uuid"])? };
+    // Some programs that use the official keys still split the worker's address in two.
+    let listens = whole.or(said.address(&[], &[("worker_host", "worker_port")])?);
     Ok(Registration {
-        worker: said.need(&["worker_id", "worker_uuid"], loose::id, COMER)?,
+        worker: said.need(WORKER, loose::id, COMER)?,
         home: said.address(&["original_master_address"], &home)?,
-        owner: told,
-        listens: whole,
+        owner: owner.map(|id| id.as_str().to_owned()),
+        listens,
         wants_ack,
     })
 }
 
 fn returned(said: &Loose, line: &Parts) -> Result<Returned, Why> {
     let why = "a notify_worker_returned whose `worker_id` is no string of 1 to 128 bytes without control characters";
-    let worker = said.need(&["worker_id", "worker_uuid"], loose::id, why)?;
+    let worker = said.need(WORKER, loose::id, why)?;
     let why = "a notify_worker_returned whose `LOAN_ID` is no 1 to 64 printable characters without blanks";
-    Ok(Returned { worker, loan_id: maybe_loan(line, why)? })
+    let loan_id = if line.has_any(&["LOAN_ID"]) { maybe(line, "LOAN_ID").map_err(|_| why)? } else { None };
+    Ok(Returned { worker, loan_id })
 }

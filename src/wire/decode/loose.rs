@@ -6,11 +6,10 @@
 
 use std::borrow::Cow;
 
-use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::wire::parts::{Parts, Twice};
-use crate::wire::{Address, Host, RequestId, ServerId};
+use crate::wire::parts::{Parts, Twice, string};
+use crate::wire::{Address, Host, ServerId};
 
 /// What is wrong with a line, as a sentence for the log.
 pub(in crate::wire) type Why = &'static str;
@@ -18,13 +17,20 @@ pub(in crate::wire) type Why = &'static str;
 /// Said of a line in which a field stands twice.
 pub(super) const STANDS_TWICE: Why = "a field stands twice in it";
 
-#[derive(Deserialize)]
-struct Word<'a>(#[serde(borrow)] Cow<'a, str>);
-
 /// The objects that may have a field, in the order in which to look: a payload comes before the object around it.
 pub(super) struct Loose<'a>(pub(super) Vec<Parts<'a>>);
 
 impl<'a> Loose<'a> {
+    /// The fields of one object. `None` if the text is no object.
+    pub(super) fn read(text: &'a str) -> Option<Loose<'a>> {
+        Some(Loose(vec![Parts::read(text).ok()?]))
+    }
+
+    /// The first of `keys` that is present, as the ID of a master or a worker. An invalid one counts as absent.
+    pub(super) fn id(&self, keys: &[&str]) -> Result<Option<ServerId>, Why> {
+        Ok(self.value(keys)?.and_then(id))
+    }
+
     /// The value of the first of `keys` that is present, as written.
     pub(super) fn value(&self, keys: &[&str]) -> Result<Option<&'a str>, Why> {
         for key in keys {
@@ -80,7 +86,7 @@ impl<'a> Loose<'a> {
 /// The text of a string, or a number as written.
 pub(super) fn text(raw: &str) -> Option<Cow<'_, str>> {
     match raw.as_bytes().first()? {
-        b'"' => serde_json::from_str(raw).ok().map(|Word(text)| text),
+        b'"' => string(raw),
         b'0'..=b'9' | b'-' => Some(Cow::Borrowed(raw)),
         _ => None,
     }
@@ -89,11 +95,6 @@ pub(super) fn text(raw: &str) -> Option<Cow<'_, str>> {
 /// The id of a master or of a worker.
 pub(super) fn id(raw: &str) -> Option<ServerId> {
     text(raw).and_then(ServerId::new)
-}
-
-/// The ID of a request.
-pub(super) fn mark(raw: &str) -> Option<RequestId> {
-    text(raw).and_then(RequestId::new)
 }
 
 /// A whole number that is not negative. It may be a string, and may end in a fraction of zeros, as in `2.0`.
@@ -115,7 +116,7 @@ fn port(raw: &str) -> Option<u16> {
 /// An address: a string `host:port`, or an object with `ip` and `port`.
 pub(super) fn address(raw: &str) -> Option<Address> {
     if raw.starts_with('{') {
-        let parts = Loose(vec![Parts::read(raw).ok()?]);
+        let parts = Loose::read(raw)?;
         let host = parts.value(&["ip", "host", "address"]).ok()??;
         let host: Host = text(host)?.parse().ok()?;
         return Some(Address { host, port: parts.port(&["port"]).ok()?? });
@@ -139,8 +140,5 @@ pub(super) fn worker(raw: &str) -> Option<ServerId> {
     if !raw.starts_with('{') {
         return id(raw);
     }
-    Loose(vec![Parts::read(raw).ok()?]).value(&WORKER_KEYS).ok()?.and_then(id)
+    Loose::read(raw)?.id(&["id", "worker_uuid", "worker_id"]).ok()?
 }
-
-/// The keys under which an object about a worker may have the worker's ID.
-const WORKER_KEYS: [&str; 3] = ["id", "worker_uuid", "worker_id"];

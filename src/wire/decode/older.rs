@@ -3,7 +3,6 @@
 //! These lines are no tasks of this node, and no error is sent in reply. An incomplete line is ignored, with one sentence for the log.
 
 use crate::wire::fields::Fields;
-use crate::wire::parts::Parts;
 use crate::wire::{
     Body, LoanAnswer, LoanForm, LoanRequest, MAX_LINE_BYTES, MAX_WORKERS_NEEDED, MoveKind, OfferedWorker, Release,
     ReleaseAnswer, ServerId, WorkerMove,
@@ -70,7 +69,7 @@ pub(super) fn of_lower_task(task: &str, fields: &Fields) -> Option<Kind> {
 
 /// The shape of a request for workers. It can be read even if the request is invalid.
 pub(super) fn shape_of_request(text: &str, fields: &Fields) -> Shape {
-    let line = Parts::read(text).ok().map(|line| Loose(vec![line]));
+    let line = Loose::read(text);
     let has = |key: &str| line.as_ref().is_some_and(|line| line.value(&[key]).is_ok_and(|value| value.is_some()));
     let draft = !has("REQUESTOR_INFO") && has("WORKERS_NEEDED");
     shape(if draft { Shape::Draft } else { Shape::Older }, fields)
@@ -88,15 +87,10 @@ fn shape(shape: Shape, fields: &Fields) -> Shape {
 
 /// Reads the line. `fields` are those of `text`.
 pub(super) fn read(kind: Kind, text: &str, fields: &Fields) -> Result<(Body, Shape), Why> {
-    let (body, found) = read_upper(kind, text)?;
-    Ok((body, shape(found, fields)))
-}
-
-fn read_upper(kind: Kind, text: &str) -> Result<(Body, Shape), Why> {
-    let line = Loose(vec![Parts::read(text).map_err(|_| "it is no JSON object")?]);
+    let line = Loose::read(text).ok_or("it is no JSON object")?;
     let body = match kind {
-        Kind::WorkerRequest => return worker_request(&line),
-        Kind::WorkerResponse => return Ok((worker_response(&line)?, Shape::Draft)),
+        Kind::WorkerRequest => return worker_request(&line).map(|(body, found)| (body, shape(found, fields))),
+        Kind::WorkerResponse => return Ok((worker_response(&line)?, shape(Shape::Draft, fields))),
         Kind::Available => Body::LoanAnswer(Box::new(available(&line, &["WORKERS_UUID", "WORKERS"])?)),
         Kind::Unavailable => Body::LoanAnswer(Box::new(unavailable(&line)?)),
         Kind::Redirect => Body::Move(Box::new(redirect(&line)?)),
@@ -108,17 +102,17 @@ fn read_upper(kind: Kind, text: &str) -> Result<(Body, Shape), Why> {
             completed: kind == Kind::ReleaseCompleted,
         })),
     };
-    Ok((body, Shape::Older))
+    Ok((body, shape(Shape::Older, fields)))
 }
 
 /// The ID of the master that speaks. An invalid one counts as absent.
 fn master(line: &Loose) -> Result<Option<ServerId>, Why> {
-    Ok(line.value(&["SERVER_UUID", "MASTER_UUID"])?.and_then(loose::id))
+    line.id(&["SERVER_UUID", "MASTER_UUID"])
 }
 
 fn worker_request(line: &Loose) -> Result<(Body, Shape), Why> {
     let why = "a WORKER_REQUEST whose `REQUESTOR_INFO` is no object of ip, port and needed";
-    let info = line.maybe(&["REQUESTOR_INFO"], |raw| Parts::read(raw).ok(), why)?.map(|info| Loose(vec![info]));
+    let info = line.maybe(&["REQUESTOR_INFO"], Loose::read, why)?;
     let is_draft = info.is_none();
     if is_draft && line.value(&["WORKERS_NEEDED"])?.is_none() {
         return Err("a WORKER_REQUEST without `REQUESTOR_INFO`; expected an object of ip, port and needed");
@@ -130,10 +124,9 @@ fn worker_request(line: &Loose) -> Result<(Body, Shape), Why> {
         port = if address.is_none() && !has_host { info.port(&["port"])? } else { None };
         needed = info.value(&["needed", "workers_needed"])?;
     }
-    let needed = match needed {
-        Some(needed) => Some(needed),
-        None => line.value(&["WORKERS_NEEDED", "NEEDED"])?,
-    };
+    if needed.is_none() {
+        needed = line.value(&["WORKERS_NEEDED", "NEEDED"])?;
+    }
     let why = "a WORKER_REQUEST that needs no whole number of workers";
     let needed = needed.map(|raw| loose::whole(raw).ok_or(why)).transpose()?.unwrap_or(1);
     let request = LoanRequest {

@@ -28,16 +28,14 @@ type Found = Result<(Body, Shape), Option<Fault>>;
 pub(super) fn read(text: &str, fields: &Fields, worker: Option<&ServerId>) -> Result<(Message, Shape), Undecoded> {
     let exact = Request { text, fields, worker }.read();
     let Some((name, task)) = in_any_case(fields) else { return exact };
-    match exact {
-        // The line belongs to a conversation in which this node takes no part.
-        Err(Undecoded::Ignored) => Err(Undecoded::Ignored),
-        exact => {
-            let id = fields.parts.by(Manner::Typed).maybe("ID", REQUEST_ID_FORM, RequestId::new);
-            let body = declared(fields, task, task.manner).map(|body| body.map(|body| (body, Shape::Plain)));
-            let found = message(&name, id, body.map_err(Some).and_then(|body| body.ok_or(None)));
-            if found.is_err() && exact.is_ok() { exact } else { found }
-        }
+    // The line belongs to a conversation in which this node takes no part.
+    if matches!(exact, Err(Undecoded::Ignored)) {
+        return exact;
     }
+    let id = fields.parts.by(Manner::Typed).maybe("ID", REQUEST_ID_FORM, RequestId::new);
+    let body = declared(fields, task, task.manner).map_err(Some).and_then(|body| body.ok_or(None));
+    let found = message(&name, id, body.map(|body| (body, Shape::Plain)));
+    if found.is_err() && exact.is_ok() { exact } else { found }
 }
 
 /// The task of a line whose task or keys are in another letter case than the official one, and its name as written.
@@ -72,14 +70,11 @@ fn declared(fields: &Fields, task: &Task, manner: Manner) -> Result<Option<Body>
 
 /// A message, or the error answer to send.
 fn message(task: &str, id: Result<Option<RequestId>, Fault>, found: Found) -> Result<(Message, Shape), Undecoded> {
-    let (id, wrong_id) = match id {
-        Ok(id) => (id, None),
-        Err(fault) => (None, Some(fault)),
-    };
-    match (found, wrong_id) {
-        (Ok((body, shape)), None) => Ok((Message { id, body }, shape)),
+    match (found, id) {
+        (Ok((body, shape)), Ok(id)) => Ok((Message { id, body }, shape)),
         (Err(None), _) => Err(Undecoded::Ignored),
-        (Err(Some(fault)), _) | (Ok(_), Some(fault)) => Err(refuse(beginning(task), id, fault.code, fault.detail)),
+        (Err(Some(fault)), id) => Err(refuse(beginning(task), id.ok().flatten(), fault.code, fault.detail)),
+        (Ok(_), Err(fault)) => Err(refuse(beginning(task), None, fault.code, fault.detail)),
     }
 }
 
@@ -107,9 +102,7 @@ impl Request<'_, '_> {
             }
             (None, Some(name)) => self.task(name),
             (None, None) => match envelope::kind(self.fields) {
-                Some(kind) => {
-                    return envelope::read(kind, self.text, self.fields).map_err(|_| Undecoded::Ignored);
-                }
+                Some(kind) => return envelope::read(kind, self.text, self.fields).map_err(|_| Undecoded::Ignored),
                 None => self.without_task(),
             },
         };

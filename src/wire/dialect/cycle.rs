@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use crate::wire::decode::Shape;
 use crate::wire::encode::{Object, encode};
 use crate::wire::fields::is_known;
-use crate::wire::{Body, Json, MAX_LINE_BYTES, Message, StatusAck, WorkerAlive, WorkerStatus};
+use crate::wire::{Body, Json, MAX_LINE_BYTES, Message, WorkerAlive, WorkerStatus};
 
 use super::Dialect;
 
@@ -106,10 +106,6 @@ pub(super) fn shown(form: Option<Form>, body: &Body, shape: Shape) -> Option<For
         Shape::Envelope | Shape::UpperEnvelope => return form,
         Shape::Older | Shape::Draft | Shape::LowerOlder | Shape::LowerDraft => return form,
     };
-    // Native nodes also write an election in the official form, so it does not show what they understand.
-    if matches!((body, found), (Body::ElectionAck { .. } | Body::ElectionAccepted { .. }, Form::Upper)) {
-        return form;
-    }
     if form == Some(Form::Native) && !matches!(body, Body::WorkerAlive(_)) {
         return form;
     }
@@ -124,11 +120,13 @@ pub(super) fn render(message: &Message, form: Option<Form>, out: &mut Vec<u8>) {
             let line = Object::begin(out).text("WORKER", "ALIVE").worker_uuid(Some(&alive.worker));
             line.maybe("SERVER_UUID", alive.owner.as_deref()).listens(alive, "WORKER_HOST", "WORKER_PORT").end();
         }
-        (Body::WorkerStatus(status), None) if status.attempt.is_none() => universal_status(status, out),
+        // A STATUS that every program reads. Some masters answer one message on each connection, so on a new one the form is unknown again.
+        (Body::WorkerStatus(status), None) if status.attempt.is_none() => {
+            lower_status(official_status(status, out), status).end()
+        }
         (Body::WorkerStatus(status), Some(Form::Upper)) => official_status(status, out).end(),
         (Body::StatusAck(ack), Some(Form::Upper)) => {
-            let ack = StatusAck { worker: ack.worker.clone(), attempt: None };
-            encode(&Message { id: message.id.clone(), body: Body::StatusAck(Box::new(ack)) }, out);
+            Object::begin(out).text("STATUS", "ACK").id(message.id.as_ref()).worker_uuid(ack.worker.as_ref()).end();
         }
         (_, Some(Form::Lower)) => lower(message, out),
         _ => encode(message, out),
@@ -140,14 +138,10 @@ fn universal_alive(alive: &WorkerAlive, message: &Message, out: &mut Vec<u8>) {
     let line = Object::begin(out).text("WORKER", "ALIVE").id(message.id.as_ref());
     let line = lower_alive(line.worker_alive(alive), alive);
     // Where the worker listens comes last, since native masters do not need it. Without native fields, `worker_alive` has written it already.
-    let line = match &alive.native {
-        Some(_) => {
-            let strange = WorkerAlive { native: None, ..alive.clone() };
-            line.listens(&strange, "WORKER_HOST", "WORKER_PORT")
-        }
-        None => line,
-    };
-    line.end();
+    match &alive.native {
+        Some(_) => line.listens(&WorkerAlive { native: None, ..alive.clone() }, "WORKER_HOST", "WORKER_PORT").end(),
+        None => line.end(),
+    }
 }
 
 fn lower_alive<'o>(line: Object<'o>, alive: &WorkerAlive) -> Object<'o> {
@@ -165,11 +159,6 @@ fn lower_status<'o>(line: Object<'o>, status: &WorkerStatus) -> Object<'o> {
     line.maybe("worker_uuid", status.worker.as_ref().map(|id| id.as_str()))
 }
 
-/// Appends a STATUS that every program reads. Some masters answer one message on each connection, so on a new one the form is unknown again.
-fn universal_status(status: &WorkerStatus, out: &mut Vec<u8>) {
-    lower_status(official_status(status, out), status).end();
-}
-
 /// Adds those members of a result that foreign masters understand, such as `CPF` and `SALDO`.
 ///
 /// These are the members with upper-case names and plain values. Names that have another meaning in a STATUS are left out.
@@ -183,7 +172,7 @@ fn members<'o>(mut line: Object<'o>, result: Option<&Json>, name: impl Fn(&str) 
         if !plain || key.is_empty() || !key.bytes().all(upper) || is_known(&key) || is_known(&written) {
             continue;
         }
-        // Keep room for the end of the line, and for the lower-case fields of `universal_status`.
+        // Keep room for the end of the line, and for the lower-case fields that may follow.
         if line.length() + written.len() + value.get().len() + 1024 > MAX_LINE_BYTES {
             break;
         }
@@ -195,38 +184,27 @@ fn members<'o>(mut line: Object<'o>, result: Option<&Json>, name: impl Fn(&str) 
 /// Appends a message in lower case. A message without such a form is written in native form.
 fn lower(message: &Message, out: &mut Vec<u8>) {
     let id = message.id.as_ref();
-    let uuid = |worker: &Option<crate::wire::ServerId>| worker.as_ref().map(|id| id.as_str().to_owned());
-    match &message.body {
-        Body::WorkerAlive(alive) => {
-            lower_alive(Object::begin(out), alive).listens(alive, "worker_host", "worker_port").end();
-        }
+    let line = Object::begin(out);
+    let line = match &message.body {
+        Body::WorkerAlive(alive) => lower_alive(line, alive).listens(alive, "worker_host", "worker_port"),
         Body::WorkerStatus(status) => {
-            let line = lower_status(Object::begin(out), status);
-            members(line, status.result.as_ref(), str::to_ascii_lowercase).end();
+            members(lower_status(line, status), status.result.as_ref(), str::to_ascii_lowercase)
         }
-        Body::StatusAck(ack) => {
-            let line = Object::begin(out).text("status", "ack").id(id);
-            line.maybe("worker_uuid", uuid(&ack.worker).as_deref()).end();
-        }
-        Body::Query { user } => Object::begin(out).text("task", "query").id(id).json("user", user).end(),
-        Body::NoTask => Object::begin(out).text("task", "no_task").id(id).end(),
-        Body::KeepAlive => Object::begin(out).text("task", "keepalive").end(),
-        Body::Pong { worker } => {
-            Object::begin(out).text("status", "pong").maybe("worker_uuid", uuid(worker).as_deref()).end();
-        }
-        Body::TaskRequest { worker } => {
-            Object::begin(out).text("task", "request").maybe("worker_uuid", uuid(worker).as_deref()).end();
-        }
+        Body::StatusAck(ack) => line.text("status", "ack").id(id).server("worker_uuid", ack.worker.as_ref()),
+        Body::Query { user } => line.text("task", "query").id(id).json("user", user),
+        Body::NoTask => line.text("task", "no_task").id(id),
+        Body::KeepAlive => line.text("task", "keepalive"),
+        Body::Pong { worker } => line.text("status", "pong").server("worker_uuid", worker.as_ref()),
+        Body::TaskRequest { worker } => line.text("task", "request").server("worker_uuid", worker.as_ref()),
         Body::ElectionAck { worker, selected } => {
-            let line = Object::begin(out).text("type", "election_ack").text("worker_uuid", worker.as_str());
-            line.text("selected_master", selected).end();
+            line.text("type", "election_ack").text("worker_uuid", worker.as_str()).text("selected_master", selected)
         }
         Body::ElectionAccepted { master } => {
-            let line = Object::begin(out).text("type", "election_ack").id(id).text("status", "accepted");
-            line.text("master_name", master).end();
+            line.text("type", "election_ack").id(id).text("status", "accepted").text("master_name", master)
         }
-        _ => encode(message, out),
-    }
+        _ => return encode(message, out),
+    };
+    line.end();
 }
 
 #[cfg(test)]
@@ -245,6 +223,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::wire::StatusAck;
 
     fn id(text: &str) -> ServerId {
         ServerId::new(text).unwrap()

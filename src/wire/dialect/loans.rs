@@ -9,8 +9,8 @@
 
 use crate::time::Time;
 use crate::wire::decode::Shape;
-use crate::wire::encode::{Object, loans as forms};
-use crate::wire::{Body, Dialect, LoanForm, Message, REGISTER_WAIT, Registration, WorkerAlive};
+use crate::wire::encode::{Object, encode, loans as forms};
+use crate::wire::{Body, Dialect, LoanForm, Message, REGISTER_WAIT, Registration};
 
 use super::Decoded;
 use super::cycle::Form;
@@ -45,13 +45,6 @@ impl LoanForm {
             form => form,
         }
     }
-
-    fn of_dialect(dialect: Dialect) -> LoanForm {
-        match dialect {
-            Dialect::Gen2025_2 => LoanForm::Older,
-            Dialect::Native | Dialect::Seed | Dialect::Gen2026_1 => LoanForm::Envelope,
-        }
-    }
 }
 
 /// What is known of a link when a message is written to it.
@@ -72,7 +65,8 @@ impl Known {
             (Some(LoanForm::Envelope), Some(LoanForm::UpperEnvelope)) => LoanForm::UpperEnvelope,
             (Some(named), _) => named,
             (None, Some(shown)) => shown,
-            (None, None) => self.told.map_or(LoanForm::Envelope, LoanForm::of_dialect),
+            (None, None) if self.told == Some(Dialect::Gen2025_2) => LoanForm::Older,
+            (None, None) => LoanForm::Envelope,
         }
     }
 
@@ -116,64 +110,29 @@ pub(super) fn render(message: &Message, known: Known, out: &mut Vec<u8>) -> Opti
 fn render_raised(message: &Message, known: Known, out: &mut Vec<u8>) -> Option<LoanForm> {
     let id = message.id.as_ref();
     let form = match &message.body {
-        Body::LoanRequest(asked) => match known.form(asked.dialect) {
-            form if !form.is_envelope() => {
-                forms::older_request(asked, None, out);
-                form
-            }
-            form => {
-                forms::loan_request(asked, id, out);
-                form
-            }
-        },
-        Body::LoanAnswer(answer) => {
-            let form = known.form(None);
-            match form.raised() {
-                LoanForm::Older => forms::older_answer(answer, id, out),
-                LoanForm::Draft => forms::draft_answer(answer, id, out),
-                _ => forms::loan_answer(answer, id, out),
-            }
-            form
-        }
-        Body::Move(order) => {
-            // Only envelopes can hold native fields.
-            let named = if order.native.is_some() { Some(LoanForm::Envelope) } else { order.dialect };
-            let form = known.form_of_order(named);
-            match form.raised() {
-                LoanForm::Draft => forms::draft_move(order, None, out),
-                LoanForm::Older => forms::older_move(order, None, out),
-                _ => forms::worker_move(order, id, out),
-            }
-            form
-        }
-        Body::Register(registration) => match known.form(None) {
-            form if form.is_envelope() => {
-                forms::register(registration, id, out);
-                form
-            }
-            // In 2025/2, a borrowed worker sends an ALIVE that names its owner, and no registration.
-            form => {
-                borrowed_alive(registration, out);
-                form
-            }
-        },
-        Body::Returned(returned) => {
-            forms::notify(returned, id, out);
-            match known.shown {
-                Some(LoanForm::UpperEnvelope) => LoanForm::UpperEnvelope,
-                _ => LoanForm::Envelope,
-            }
-        }
-        Body::Release(release) => {
-            forms::older_release(release, None, out);
-            LoanForm::Older
-        }
-        Body::ReleaseAnswer(answer) => {
-            forms::older_release_answer(answer, id, out);
-            LoanForm::Older
-        }
+        Body::LoanRequest(asked) => known.form(asked.dialect),
+        Body::LoanAnswer(_) | Body::Register(_) => known.form(None),
+        // Only envelopes can hold native fields.
+        Body::Move(order) if order.native.is_some() => known.form_of_order(Some(LoanForm::Envelope)),
+        Body::Move(order) => known.form_of_order(order.dialect),
+        Body::Returned(_) => known.form(Some(LoanForm::Envelope)),
+        Body::Release(_) | Body::ReleaseAnswer(_) => LoanForm::Older,
         _ => return answer(message, known, out),
     };
+    match (&message.body, form.raised()) {
+        (Body::LoanRequest(asked), LoanForm::Older | LoanForm::Draft) => forms::older_request(asked, None, out),
+        (Body::LoanRequest(asked), _) => forms::loan_request(asked, id, out),
+        (Body::LoanAnswer(answer), LoanForm::Older) => forms::older_answer(answer, id, out),
+        (Body::LoanAnswer(answer), LoanForm::Draft) => forms::draft_answer(answer, id, out),
+        (Body::LoanAnswer(answer), _) => forms::loan_answer(answer, id, out),
+        (Body::Move(order), LoanForm::Older) => forms::older_move(order, None, out),
+        (Body::Move(order), LoanForm::Draft) => forms::draft_move(order, None, out),
+        (Body::Move(order), _) => forms::worker_move(order, id, out),
+        // In 2025/2, a borrowed worker sends an ALIVE that names its owner, and no registration.
+        (Body::Register(registration), LoanForm::Older | LoanForm::Draft) => borrowed_alive(registration, out),
+        (Body::Release(release), _) => forms::older_release(release, None, out),
+        _ => encode(message, out),
+    }
     Some(form)
 }
 
@@ -189,8 +148,7 @@ fn answer(message: &Message, known: Known, out: &mut Vec<u8>) -> Option<LoanForm
             let lower = known.cycle == Some(Form::Lower);
             let line = Object::begin(out);
             let line = if lower { line.text("status", "ack") } else { line.text("STATUS", "ACK") };
-            let worker = ack.worker.as_ref().map(|id| id.as_str());
-            let line = line.maybe(if lower { "worker_uuid" } else { "WORKER_UUID" }, worker);
+            let line = line.server(if lower { "worker_uuid" } else { "WORKER_UUID" }, ack.worker.as_ref());
             line.text(mark, id.as_str()).end();
         }
         Body::Query { .. } | Body::NoTask if known.cycle != Some(Form::Native) => {
@@ -239,22 +197,16 @@ pub(super) fn name_form(body: &mut Body, shape: Shape) {
 /// A registration that is held back, because an ALIVE may follow it.
 #[derive(Debug)]
 pub(super) struct Held {
-    /// The registration. `None` once it was handed on.
-    registration: Option<Message>,
-    /// The time at which the registration is handed on, if nothing follows it.
+    /// The registration. Once that was handed on: the message that came after it, which had to wait.
+    decoded: Decoded,
+    /// The time at which it is handed on, if nothing follows it.
     until: Time,
-    /// The message that came after the registration, if it has to wait until the registration was handed on.
-    next: Option<Decoded>,
 }
 
 impl Held {
     /// Whether `decoded` is a registration, which must be held back.
     pub(super) fn is_due(decoded: &Decoded) -> bool {
         matches!(decoded, Decoded::Message(Message { body: Body::Register(_), .. }))
-    }
-
-    fn new(registration: Message, now: Time) -> Box<Held> {
-        Box::new(Held { registration: Some(registration), until: now + REGISTER_WAIT, next: None })
     }
 
     /// When [`give_up`] must hand on the registration.
@@ -266,61 +218,42 @@ impl Held {
 /// Takes the next message, and returns what to hand on now.
 ///
 /// A registration is held back. An ALIVE of the same worker replaces it, and takes over its fields. Any other message is handed on after it.
-pub(super) fn look_ahead(held: &mut Option<Box<Held>>, decoded: Decoded, now: Time) -> Option<Decoded> {
-    let first = held.take().and_then(|held| held.registration);
-    match (first, decoded) {
-        (None, Decoded::Message(registration)) if matches!(registration.body, Body::Register(_)) => {
-            *held = Some(Held::new(registration, now));
-            None
-        }
-        (None, decoded) => Some(decoded),
-        // The connection is being closed, so nobody could answer the registration any more.
-        (Some(_), close @ Decoded::Close(_)) => Some(close),
-        (Some(first), Decoded::Message(second)) => match merge(&first, second) {
-            Ok(alive) => Some(Decoded::Message(alive)),
-            Err(second) if matches!(second.body, Body::Register(_)) => {
-                *held = Some(Held::new(second, now));
-                Some(Decoded::Message(first))
-            }
-            Err(second) => {
-                *held = Some(Box::new(Held { registration: None, until: now, next: Some(Decoded::Message(second)) }));
-                Some(Decoded::Message(first))
-            }
-        },
-        (Some(first), second) => {
-            *held = Some(Box::new(Held { registration: None, until: now, next: Some(second) }));
-            Some(Decoded::Message(first))
-        }
+pub(super) fn look_ahead(held: &mut Option<Box<Held>>, mut decoded: Decoded, now: Time) -> Option<Decoded> {
+    let first = give_up(held);
+    let passes = match &first {
+        None => !Held::is_due(&decoded),
+        // If the connection is being closed, nobody could answer the registration any more.
+        Some(first) => matches!(decoded, Decoded::Close(_)) || merge(first, &mut decoded),
+    };
+    if passes {
+        return Some(decoded);
     }
+    let until = if Held::is_due(&decoded) { now + REGISTER_WAIT } else { now };
+    *held = Some(Box::new(Held { decoded, until }));
+    first
 }
 
 /// The message that came after a registration, once the registration was handed on.
 pub(super) fn after(held: &mut Option<Box<Held>>) -> Option<Decoded> {
-    if held.as_ref()?.registration.is_some() {
-        return None;
-    }
-    held.take()?.next
+    held.take_if(|held| !Held::is_due(&held.decoded)).map(|held| held.decoded)
 }
 
 /// Hands on a registration that nothing has followed.
 pub(super) fn give_up(held: &mut Option<Box<Held>>) -> Option<Decoded> {
-    held.take()?.registration.map(Decoded::Message)
+    held.take().map(|held| held.decoded).filter(Held::is_due)
 }
 
-/// The ALIVE in `second`, with the fields of the registration in `first`. `Err` returns `second` if it is no ALIVE of the same worker.
-fn merge(first: &Message, second: Message) -> Result<Message, Message> {
-    match (&first.body, second) {
-        (Body::Register(registration), Message { id, body: Body::WorkerAlive(alive) })
-            if alive.worker == registration.worker =>
-        {
-            let home = || registration.home.as_ref().map(|home| home.to_string());
-            let owner = alive.owner.clone().or_else(|| registration.owner.clone()).or_else(home);
-            let listens = alive.listens.clone().or_else(|| registration.listens.clone().map(Into::into));
-            let alive = WorkerAlive { owner, listens, ..*alive };
-            Ok(Message { id, body: Body::WorkerAlive(Box::new(alive)) })
-        }
-        (_, second) => Err(second),
+/// Adds the fields of the registration in `first` to `second`, if that is an ALIVE of the same worker. Returns whether it is.
+fn merge(first: &Decoded, second: &mut Decoded) -> bool {
+    let Decoded::Message(Message { body: Body::Register(registration), .. }) = first else { return false };
+    let Decoded::Message(Message { body: Body::WorkerAlive(alive), .. }) = second else { return false };
+    if alive.worker != registration.worker {
+        return false;
     }
+    let home = || registration.home.as_ref().map(|home| home.to_string());
+    alive.owner = alive.owner.take().or_else(|| registration.owner.clone()).or_else(home);
+    alive.listens = alive.listens.take().or_else(|| registration.listens.clone().map(Into::into));
+    true
 }
 
 #[cfg(test)]

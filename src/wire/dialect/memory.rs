@@ -55,9 +55,6 @@ impl DialectMemory {
 
     /// Notes which dialect the peer has shown to speak. Returns whether this is new, and so worth storing.
     pub fn learn(&mut self, address: &Address, dialect: Dialect) -> bool {
-        if self.entries.get(address).is_some_and(|entry| entry.told.is_some()) {
-            return false;
-        }
         let Some(entry) = self.entry(address) else { return false };
         entry.stage = match entry.stage {
             _ if dialect == Dialect::Native => Stage::Universal,
@@ -90,9 +87,6 @@ impl DialectMemory {
     /// The heartbeat had the form that [`DialectMemory::get`] returned. The next connection tries another form, unless the operator has told one.
     pub fn unanswered(&mut self, address: &Address) {
         let Some(entry) = self.entry(address) else { return };
-        if entry.told.is_some() {
-            return;
-        }
         let native = entry.found == Some(Dialect::Native);
         entry.stage = match entry.stage {
             // Another program may have replaced the native node, so forget the dialect.
@@ -108,12 +102,13 @@ impl DialectMemory {
         };
     }
 
-    /// The entry of an address, created if necessary. `None` if it is new and there are already [`MAX_DIALECTS`] others.
+    /// The entry of an address, created if necessary. `None` if the operator has told its dialect, or if it is new
+    /// and there are already [`MAX_DIALECTS`] others.
     fn entry(&mut self, address: &Address) -> Option<&mut Entry> {
         if self.entries.len() >= MAX_DIALECTS && !self.entries.contains_key(address) {
             return None;
         }
-        Some(self.entries.entry(address.clone()).or_default())
+        Some(self.entries.entry(address.clone()).or_default()).filter(|entry| entry.told.is_none())
     }
 
     /// The dialects that this node has found out, sorted by address, for storing. The operator tells the others again at each start.

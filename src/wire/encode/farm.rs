@@ -1,6 +1,6 @@
 //! Writes what workers and masters say to each other, in native form.
 
-use crate::wire::{Presence, RequestId, Role, ServerId, StatusAck, WorkerAlive, WorkerStatus};
+use crate::wire::{Address, Presence, RequestId, Role, ServerId, StatusAck, WorkerAlive, WorkerStatus};
 
 use super::object::Object;
 
@@ -36,7 +36,18 @@ pub(super) fn ack(ack: &StatusAck, id: Option<&RequestId>, out: &mut Vec<u8>) {
 impl<'o> Object<'o> {
     #[inline(always)]
     pub(in crate::wire) fn worker_uuid(self, worker: Option<&ServerId>) -> Object<'o> {
-        self.maybe("WORKER_UUID", worker.map(|id| id.as_str()))
+        self.server("WORKER_UUID", worker)
+    }
+
+    /// The ID of a master or a worker, left out if `None`.
+    #[inline(always)]
+    pub(in crate::wire) fn server(self, key: &str, id: Option<&ServerId>) -> Object<'o> {
+        self.maybe(key, id.map(ServerId::as_str))
+    }
+
+    /// An address as two fields.
+    pub(in crate::wire) fn host_and_port(self, host: &str, port: &str, address: &Address) -> Object<'o> {
+        self.text(host, &address.host.to_string()).number(port, u64::from(address.port))
     }
 
     /// The fields of `WORKER` `ALIVE`.
@@ -67,8 +78,6 @@ impl<'o> Object<'o> {
         if presence.role != Role::Worker || presence.address.port == 0 {
             return self;
         }
-        let line = self.worker_uuid(Some(&presence.server_id));
-        let line = line.text("WORKER_HOST", &presence.address.host.to_string());
-        line.number("WORKER_PORT", u64::from(presence.address.port))
+        self.worker_uuid(Some(&presence.server_id)).host_and_port("WORKER_HOST", "WORKER_PORT", &presence.address)
     }
 }

@@ -2,9 +2,10 @@
 //!
 //! The form is that of 2026/1, envelopes, with native fields beside the payload if the message has any. Some functions write the form of 2025/2.
 
+use crate::wire::declare::{Codec, Plain, SENTENCE};
 use crate::wire::{
-    Address, Body, LoanAnswer, LoanForm, LoanId, LoanRequest, MAX_LINE_BYTES, MoveKind, OfferedWorker, Registration,
-    Release, ReleaseAnswer, RequestId, Returned, ServerId, ServiceName, WorkerMove,
+    Body, LoanAnswer, LoanForm, LoanId, LoanRequest, MAX_LINE_BYTES, MoveKind, OfferedWorker, Registration, Release,
+    ReleaseAnswer, RequestId, Returned, ServerId, ServiceName, WorkerMove,
 };
 
 use super::object::{Object, push_text};
@@ -12,9 +13,6 @@ use super::request;
 
 /// The form of 2025/2, which has no envelopes.
 const OLDER: Option<LoanForm> = Some(LoanForm::Older);
-
-/// Most bytes of a sentence in an answer about loans, as JSON.
-const SENTENCE: usize = 2048;
 
 /// Bytes kept free at the end of a line for what follows its last list.
 const END: usize = 64;
@@ -64,12 +62,13 @@ pub(in crate::wire) fn loan_request(asked: &LoanRequest, id: Option<&RequestId>,
             .number("capacity", asked.capacity)
             .number("workers_needed", u64::from(asked.needed));
         let payload = match (&asked.address, asked.port) {
-            (Some(address), _) => payload.three("master_address", "master_host", "master_port", address),
+            (Some(address), _) => {
+                payload.address("master_address", address).host_and_port("master_host", "master_port", address)
+            }
             (None, Some(port)) => payload.number("master_port", u64::from(port)),
             (None, None) => payload,
         };
-        let uuid = asked.master.as_ref().map(ServerId::as_str);
-        payload.maybe("master_uuid", uuid).maybe("master_name", asked.name.as_deref()).close();
+        payload.server("master_uuid", asked.master.as_ref()).maybe("master_name", asked.name.as_deref()).close();
     };
     line.object("payload", payload).end();
 }
@@ -98,7 +97,7 @@ pub(in crate::wire) fn loan_answer(answer: &LoanAnswer, id: Option<&RequestId>, 
 fn offered_worker(offered: &OfferedWorker, out: &mut Vec<u8>) {
     let worker = offered.worker.as_str();
     let object = Object::begin(out).text("id", worker).text("worker_uuid", worker);
-    object.maybe_address("address", offered.address.as_ref()).close();
+    Plain::write(&offered.address, "address", object).close();
 }
 
 /// `command_redirect`, `command_release`.
@@ -109,21 +108,17 @@ pub(in crate::wire) fn worker_move(order: &WorkerMove, id: Option<&RequestId>, o
     };
     let mut line = envelope(kind, id, out);
     if let Some(native) = &order.native {
-        line = line.maybe("SERVER_ID", order.target_id.as_ref().map(ServerId::as_str)).all(native);
-        if order.registers {
-            line = line.flag("REGISTER", true);
-        }
+        line = line.server("SERVER_ID", order.target_id.as_ref()).all(native).mark("REGISTER", order.registers);
     }
     let (target_id, name) = (order.target_id.as_ref().map(ServerId::as_str), order.target_name.as_deref());
     let payload = |payload: Object<'_>| {
-        let payload = match (order.kind, &order.target) {
-            (_, None) => payload,
-            (MoveKind::Redirect, Some(address)) => {
-                payload.three("new_master_address", "new_master_host", "new_master_port", address)
-            }
-            (MoveKind::Return, Some(address)) => {
-                payload.three("original_master_address", "return_to_master_host", "return_to_master_port", address)
-            }
+        let [whole, host, port] = match order.kind {
+            MoveKind::Redirect => ["new_master_address", "new_master_host", "new_master_port"],
+            MoveKind::Return => ["original_master_address", "return_to_master_host", "return_to_master_port"],
+        };
+        let payload = match &order.target {
+            Some(address) => payload.address(whole, address).host_and_port(host, port, address),
+            None => payload,
         };
         let [id, uuid, called] = match order.kind {
             MoveKind::Redirect => ["new_master_id", "new_master_uuid", "new_master_name"],
@@ -137,18 +132,16 @@ pub(in crate::wire) fn worker_move(order: &WorkerMove, id: Option<&RequestId>, o
 /// `register_temporary_worker`.
 ///
 /// Some masters answer `ACK` if the message has `original_master_id` or `worker_address`. Without `wants_ack`, other keys replace these two.
-pub(in crate::wire) fn register(registration: &Registration, id: Option<&RequestId>, out: &mut Vec<u8>) {
+fn register(registration: &Registration, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let Registration { worker, home, owner, listens, wants_ack } = registration;
     let payload = |payload: Object<'_>| {
         let payload = payload.text("worker_id", worker.as_str()).text("worker_uuid", worker.as_str());
-        let payload = payload.maybe_address("original_master_address", home.as_ref());
+        let payload = Plain::write(home, "original_master_address", payload);
         let owned_by = if *wants_ack { "original_master_id" } else { "original_master_uuid" };
         let payload = payload.maybe(owned_by, owner.as_deref());
         match listens {
             Some(address) if *wants_ack => payload.address("worker_address", address).close(),
-            Some(Address { host, port }) => {
-                payload.text("worker_host", &host.to_string()).number("worker_port", u64::from(*port)).close();
-            }
+            Some(address) => payload.host_and_port("worker_host", "worker_port", address).close(),
             None => payload.close(),
         }
     };
@@ -156,9 +149,10 @@ pub(in crate::wire) fn register(registration: &Registration, id: Option<&Request
 }
 
 /// `notify_worker_returned`.
-pub(in crate::wire) fn notify(returned: &Returned, id: Option<&RequestId>, out: &mut Vec<u8>) {
+fn notify(returned: &Returned, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let worker = returned.worker.as_str();
-    let line = envelope("notify_worker_returned", id, out).loan_id(returned.loan_id.as_ref());
+    let line =
+        envelope("notify_worker_returned", id, out).maybe("LOAN_ID", returned.loan_id.as_ref().map(LoanId::as_str));
     line.object("payload", |payload| payload.text("worker_id", worker).text("worker_uuid", worker).close()).end();
 }
 
@@ -166,7 +160,7 @@ pub(in crate::wire) fn notify(returned: &Returned, id: Option<&RequestId>, out: 
 pub(in crate::wire) fn older_request(asked: &LoanRequest, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let requestor = |object: Object<'_>| {
         let object = match (&asked.address, asked.port) {
-            (Some(Address { host, port }), _) => object.text("ip", &host.to_string()).number("port", u64::from(*port)),
+            (Some(address), _) => object.host_and_port("ip", "port", address),
             (None, Some(port)) => object.number("port", u64::from(port)),
             (None, None) => object,
         };
@@ -174,17 +168,17 @@ pub(in crate::wire) fn older_request(asked: &LoanRequest, id: Option<&RequestId>
     };
     let line = request("WORKER_REQUEST", id, out).object("REQUESTOR_INFO", requestor);
     let line = line.number("WORKERS_NEEDED", u64::from(asked.needed));
-    line.maybe("SERVER_UUID", asked.master.as_ref().map(ServerId::as_str)).end();
+    line.server("SERVER_UUID", asked.master.as_ref()).end();
 }
 
 /// `AVAILABLE` or `UNAVAILABLE` of 2025/2.
 pub(in crate::wire) fn older_answer(answer: &LoanAnswer, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let (LoanAnswer::Accepted { master, .. } | LoanAnswer::Rejected { master, .. }) = answer;
-    let line = Object::begin(out).maybe("SERVER_UUID", master.as_ref().map(ServerId::as_str));
+    let line = Object::begin(out).server("SERVER_UUID", master.as_ref());
     match answer {
         LoanAnswer::Accepted { workers, .. } => {
             let workers = workers.iter().map(|offered| &offered.worker);
-            line.text("RESPONSE", "AVAILABLE").id(id).workers_uuid(workers).end();
+            line.text("RESPONSE", "AVAILABLE").id(id).ids("WORKERS_UUID", workers).end();
         }
         LoanAnswer::Rejected { .. } => line.text("RESPONSE", "UNAVAILABLE").id(id).end(),
     }
@@ -195,12 +189,9 @@ pub(in crate::wire) fn draft_answer(answer: &LoanAnswer, id: Option<&RequestId>,
     let (LoanAnswer::Accepted { master, .. } | LoanAnswer::Rejected { master, .. }) = answer;
     let accepted = matches!(answer, LoanAnswer::Accepted { .. });
     let line = request("WORKER_RESPONSE", id, out).text("STATUS", if accepted { "ACK" } else { "NACK" });
-    let line = line.maybe("MASTER_UUID", master.as_ref().map(ServerId::as_str));
+    let line = line.server("MASTER_UUID", master.as_ref());
     match answer {
-        LoanAnswer::Accepted { workers, .. } => {
-            let workers = workers.iter().map(|offered| &offered.worker);
-            line.ids("WORKERS", workers).end();
-        }
+        LoanAnswer::Accepted { workers, .. } => line.ids("WORKERS", workers.iter().map(|it| &it.worker)).end(),
         LoanAnswer::Rejected { .. } => line.end(),
     }
 }
@@ -213,17 +204,15 @@ pub(in crate::wire) fn older_move(order: &WorkerMove, id: Option<&RequestId>, ou
     };
     let line = request(task, id, out);
     match &order.target {
-        Some(Address { host, port }) => {
-            line.object(key, |to| to.text("ip", &host.to_string()).number("port", u64::from(*port)).close()).end();
-        }
+        Some(address) => line.object(key, |to| to.host_and_port("ip", "port", address).close()).end(),
         None => line.end(),
     }
 }
 
 /// `REDIRECT` or `RETURN` in the drafts of 2025/2.
 pub(in crate::wire) fn draft_move(order: &WorkerMove, id: Option<&RequestId>, out: &mut Vec<u8>) {
-    let Some(Address { host, port }) = &order.target else { return older_move(order, id, out) };
-    let to = |to: Object<'_>| to.text("IP", &host.to_string()).number("PORT", u64::from(*port)).close();
+    let Some(address) = &order.target else { return older_move(order, id, out) };
+    let to = |to: Object<'_>| to.host_and_port("IP", "PORT", address).close();
     match order.kind {
         // The order says neither where the worker is at home nor which other masters it could call, so the list is empty.
         MoveKind::Redirect => {
@@ -236,15 +225,15 @@ pub(in crate::wire) fn draft_move(order: &WorkerMove, id: Option<&RequestId>, ou
 
 /// `COMMAND_RELEASE` of 2025/2.
 pub(in crate::wire) fn older_release(release: &Release, id: Option<&RequestId>, out: &mut Vec<u8>) {
-    let line = Object::begin(out).maybe("SERVER_UUID", release.master.as_ref().map(ServerId::as_str));
-    line.text("TASK", "COMMAND_RELEASE").id(id).workers_uuid(&release.workers).end();
+    let line = Object::begin(out).server("SERVER_UUID", release.master.as_ref());
+    line.text("TASK", "COMMAND_RELEASE").id(id).ids("WORKERS_UUID", &release.workers).end();
 }
 
 /// `RELEASE_ACK` or `RELEASE_COMPLETED` of 2025/2.
-pub(in crate::wire) fn older_release_answer(answer: &ReleaseAnswer, id: Option<&RequestId>, out: &mut Vec<u8>) {
-    let line = Object::begin(out).maybe("SERVER_UUID", answer.master.as_ref().map(ServerId::as_str));
+fn older_release_answer(answer: &ReleaseAnswer, id: Option<&RequestId>, out: &mut Vec<u8>) {
+    let line = Object::begin(out).server("SERVER_UUID", answer.master.as_ref());
     let word = if answer.completed { "RELEASE_COMPLETED" } else { "RELEASE_ACK" };
-    line.text("RESPONSE", word).id(id).workers_uuid(&answer.workers).end();
+    line.text("RESPONSE", word).id(id).ids("WORKERS_UUID", &answer.workers).end();
 }
 
 impl<'o> Object<'o> {
@@ -255,26 +244,8 @@ impl<'o> Object<'o> {
         self
     }
 
-    fn loan_id(self, loan_id: Option<&LoanId>) -> Object<'o> {
-        self.maybe("LOAN_ID", loan_id.map(LoanId::as_str))
-    }
-
-    fn maybe_address(self, key: &str, address: Option<&Address>) -> Object<'o> {
-        match address {
-            Some(address) => self.address(key, address),
-            None => self,
-        }
-    }
-
-    /// An address under three keys: as a whole, its host, and its port.
-    fn three(self, whole: &str, host: &str, port: &str, address: &Address) -> Object<'o> {
-        let line = self.address(whole, address).text(host, &address.host.to_string());
-        line.number(port, u64::from(address.port))
-    }
-
     fn master(self, master: Option<&ServerId>) -> Object<'o> {
-        let id = master.map(ServerId::as_str);
-        self.maybe("master_id", id).maybe("master_uuid", id)
+        self.server("master_id", master).server("master_uuid", master)
     }
 
     /// `LOANS`: the terms of the offers that have terms.
@@ -288,10 +259,6 @@ impl<'o> Object<'o> {
             Object::begin(out).text("WORKER_UUID", worker.as_str()).all(terms).close();
         })
         .0
-    }
-
-    fn workers_uuid<'t>(self, workers: impl IntoIterator<Item = &'t ServerId>) -> Object<'o> {
-        self.ids("WORKERS_UUID", workers)
     }
 
     fn ids<'t>(self, key: &str, ids: impl IntoIterator<Item = &'t ServerId>) -> Object<'o> {
