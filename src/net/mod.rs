@@ -74,7 +74,7 @@ pub use listener::Listener;
 #[cfg(unix)]
 pub(crate) use os::Alarm;
 pub use services::{Services, ServicesAtRest};
-pub use stores::{GroupAtRest, GroupNote, Jobs, JobsAtRest, StoreNote, TellGroup, TellStored};
+pub use stores::{GroupAtRest, GroupLog, GroupNote, Jobs, JobsAtRest, StoreNote, TellGroup, TellStored};
 pub use supervisor::{Supervisor, Tls, TlsError};
 pub use udp::{DISCOVERY_PORT, Discovery};
 

@@ -27,7 +27,7 @@ use super::sampler::Sampler;
 use super::services::Services;
 use super::spin_guard::SpinGuard;
 use super::stopping::Stopping;
-use super::stores::{Jobs, group_input, job_input};
+use super::stores::{GroupLog, Jobs, group_input, job_input};
 use super::supervisor::Reporter;
 use super::timers::{TimerOwner, Timers};
 use super::tokens::{self, Source};
@@ -98,7 +98,7 @@ pub(super) struct Reactor {
     pub(super) dialects: DialectMemory,
     writer: Option<crate::store::Writer>,
     pub(super) jobs: Option<Box<dyn Jobs>>,
-    pub(super) group: Option<crate::store::group::GroupWriter>,
+    pub(super) group: Option<Box<dyn GroupLog>>,
     /// Writes for the job store or the group store were queued in this turn.
     pub(super) pushed: bool,
     pub(super) services: Option<Box<dyn Services>>,

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::core::{Input, JobWrite, Ticket};
+use crate::core::{GroupWrite, Input, JobWrite, LogTicket, Ticket};
 use crate::store::group::{GroupStore, GroupWriter};
 use crate::store::jobs::{JobStore, JobWriter};
 
@@ -56,12 +56,30 @@ pub trait GroupAtRest: Send {
     ///
     /// # Errors
     /// The operating system refuses to create a thread. The node does not start then.
-    fn start(self: Box<Self>, tell: TellGroup) -> io::Result<GroupWriter>;
+    fn start(self: Box<Self>, tell: TellGroup) -> io::Result<Box<dyn GroupLog>>;
+}
+
+/// A running group store. Dropping it writes what is queued, for a limited time.
+pub trait GroupLog: Send {
+    /// Queues a write. Never blocks. Tickets are ascending.
+    fn push(&mut self, ticket: LogTicket, write: GroupWrite);
+    /// Makes all queued writes durable, as one batch. Never blocks. Called at most once per turn of the event loop.
+    fn flush(&mut self);
 }
 
 impl GroupAtRest for GroupStore {
-    fn start(self: Box<Self>, tell: TellGroup) -> io::Result<GroupWriter> {
-        GroupStore::start(*self, tell)
+    fn start(self: Box<Self>, tell: TellGroup) -> io::Result<Box<dyn GroupLog>> {
+        Ok(Box::new(GroupStore::start(*self, tell)?))
+    }
+}
+
+impl GroupLog for GroupWriter {
+    fn push(&mut self, ticket: LogTicket, write: GroupWrite) {
+        GroupWriter::push(self, ticket, write);
+    }
+
+    fn flush(&mut self) {
+        GroupWriter::flush(self);
     }
 }
 
