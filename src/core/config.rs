@@ -40,7 +40,7 @@ pub struct Config {
     pub load: LoadConfig,
     /// The job queue of a master.
     pub queue: QueueConfig,
-    /// Whether [`Output::Event`] also reports jobs that end OK. Failed jobs are always reported, and `EVENTS` streams
+    /// Whether [`super::Output::Event`] also reports jobs that end OK. Failed jobs are always reported, and `EVENTS` streams
     /// get all of them. Default true. If unsure, true, unless nobody reads the events.
     pub tell_ends: bool,
     /// Settings of a worker. Present exactly if `role` is worker.

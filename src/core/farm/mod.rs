@@ -15,7 +15,7 @@
 //! [`Notice::Lost`], unless the node has called [`Farm::unwanted`] before. After each input the node calls
 //! [`Farm::end_of_input`], which answers foreign workers that got no job.
 //!
-//! Each [`Reply`] that the farm takes comes back in exactly one [`Effect::Answer`] or [`Effect::Unanswered`].
+//! Each reply that the farm takes comes back in exactly one [`Effect::Answer`] or [`Effect::Unanswered`].
 
 mod foreign;
 mod index;
