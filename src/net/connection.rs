@@ -12,12 +12,12 @@ use super::limits::{
     WRITE_DEADLINE,
 };
 use super::outbox::Outbox;
-use super::transport::Transport;
+use super::transport::Stream;
 
 /// One connection. There may be tens of thousands of idle ones, so rarely used fields are boxed.
 pub(super) struct Connection {
     /// Where its bytes come from and go to.
-    pub(super) stream: Box<dyn Transport>,
+    pub(super) stream: Stream,
     /// The id of the connection in the core.
     pub(super) link: LinkId,
     /// Converts bytes to messages and back.
@@ -91,7 +91,7 @@ impl Connection {
     /// A connection that begins at `now`.
     pub(super) fn new(stream: TcpStream, link: LinkId, session: Session, now: Time) -> Connection {
         Connection {
-            stream: Box::new(stream),
+            stream: Stream::Plain(stream),
             link,
             session,
             out: Outbox::default(),

@@ -165,7 +165,7 @@ impl Reactor {
             return self.arm(slot);
         }
         connection.held_back = false;
-        let flushed = match connection.out.flush(&mut connection.stream, &mut self.pool) {
+        let flushed = match connection.out.flush(&mut *connection.stream, &mut self.pool) {
             Ok(flushed) => flushed,
             Err(error) => return self.close(slot, &error.to_string()),
         };

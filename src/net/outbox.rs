@@ -55,7 +55,7 @@ impl Outbox {
     }
 
     /// Writes and flushes until nothing is left or `to` accepts no more. The latter is not an error.
-    pub(super) fn flush(&mut self, to: &mut impl Write, pool: &mut Pool) -> io::Result<Flushed> {
+    pub(super) fn flush(&mut self, to: &mut dyn Write, pool: &mut Pool) -> io::Result<Flushed> {
         let before = self.written;
         while self.written < self.bytes.len() {
             match to.write(&self.bytes[self.written..]) {

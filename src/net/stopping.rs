@@ -1,7 +1,5 @@
 //! The shutdown of the event loop.
 
-use std::io::Read;
-
 use crate::core::{Command, Input};
 use crate::time::Time;
 

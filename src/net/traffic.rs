@@ -3,7 +3,7 @@
 //! This is the hot path. A plain heartbeat costs one read and one write. It causes no allocation, clock reading,
 //! timer, look-up or input to the core.
 
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
 
 use crate::core::Input;
 use crate::wire::{Body, CloseReason, Decoded, Message};
@@ -181,7 +181,7 @@ impl Reactor {
     #[cold]
     fn must_wait_for_output(&mut self, slot: usize, spent: &mut usize) -> bool {
         let Some(connection) = self.connections.get(slot) else { return true };
-        match connection.out.flush(&mut connection.stream, &mut self.pool) {
+        match connection.out.flush(&mut *connection.stream, &mut self.pool) {
             Err(error) => {
                 self.close(slot, &error.to_string());
                 return true;

@@ -2,6 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
+use std::ops::{Deref, DerefMut};
 
 use mio::net::TcpStream;
 
@@ -32,5 +33,32 @@ impl Transport for TcpStream {
 
     fn short_read_drains(&self) -> bool {
         os::SHORT_READ_DRAINS
+    }
+}
+
+/// The transport of a connection. A plain socket needs no allocation.
+pub(super) enum Stream {
+    Plain(TcpStream),
+    #[cfg_attr(not(test), expect(dead_code, reason = "the listener serves plain connections only"))]
+    Layered(Box<dyn Transport>),
+}
+
+impl Deref for Stream {
+    type Target = dyn Transport;
+
+    fn deref(&self) -> &Self::Target {
+        match self {
+            Stream::Plain(socket) => socket,
+            Stream::Layered(layer) => &**layer,
+        }
+    }
+}
+
+impl DerefMut for Stream {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        match self {
+            Stream::Plain(socket) => socket,
+            Stream::Layered(layer) => &mut **layer,
+        }
     }
 }

@@ -50,6 +50,13 @@ impl Turn {
 /// The session of one connection.
 pub struct Session {
     edge: Edge,
+    /// `None` until the first request for the core, because there may be tens of thousands of idle connections.
+    turns: Option<Box<Turns>>,
+}
+
+/// The order of the answers on one connection.
+#[derive(Default)]
+struct Turns {
     /// The number of the last turn that was given to a request.
     given: u64,
     /// All turns up to this number are over.
@@ -74,7 +81,7 @@ impl Session {
     }
 
     fn new(edge: Edge) -> Session {
-        Session { edge, given: 0, over: 0, early: BTreeMap::new(), early_bytes: 0, waiting: 0, full: false }
+        Session { edge, turns: None }
     }
 
     /// Like [`Edge::poll`]. Answers that need no core are written in their turn.
@@ -110,43 +117,41 @@ impl Session {
         if self.edge.is_outbound() {
             return None;
         }
-        self.waiting += 1;
-        self.note_full();
+        let turns = self.turns.get_or_insert_default();
+        turns.waiting += 1;
+        turns.note_full();
         if message.id.is_some() {
             return Some(Turn::ANY);
         }
-        self.given += 1;
-        Turn::new(self.given)
+        turns.given += 1;
+        Turn::new(turns.given)
     }
 
     /// Gives back a turn: with the answer, or with `None` if there is none. Appends to `out` what can be written now.
     #[inline]
     pub fn answer(&mut self, turn: Turn, message: Option<&Message>, out: &mut Vec<u8>) {
-        debug_assert!(self.waiting > 0, "{turn:?} was given back twice");
-        self.waiting = self.waiting.saturating_sub(1);
+        let turns = self.turns.get_or_insert_default();
+        debug_assert!(turns.waiting > 0, "{turn:?} was given back twice");
+        turns.waiting = turns.waiting.saturating_sub(1);
         match message {
-            Some(message) if turn != Turn::ANY && turn.number() != self.over + 1 => {
+            Some(message) if turn != Turn::ANY && turn.number() != turns.over + 1 => {
                 // Written in the form that the other side speaks now, which is that of the request.
                 let mut bytes = Vec::new();
                 self.edge.render(message, &mut bytes);
-                self.keep(turn.number(), &bytes);
+                turns.keep(turn.number(), &bytes);
             }
             Some(message) => {
                 self.edge.render(message, out);
-                self.pass(turn, out);
+                turns.pass(turn, out);
             }
-            None => self.postpone(turn, out),
+            None => turns.postpone(turn, out),
         }
-        self.note_full();
+        turns.note_full();
     }
 
     /// Lets the answers to later requests overtake the one of this turn, which is given back later as [`Turn::ANY`].
     pub fn postpone(&mut self, turn: Turn, out: &mut Vec<u8>) {
-        if turn == Turn::ANY || turn.number() == self.over + 1 {
-            self.pass(turn, out);
-        } else {
-            self.keep(turn.number(), &[]);
-        }
+        self.turns.get_or_insert_default().postpone(turn, out);
     }
 
     /// Appends a message that answers no request.
@@ -156,12 +161,12 @@ impl Session {
 
     /// Whether requests wait for an answer.
     pub fn is_waiting(&self) -> bool {
-        self.waiting > 0
+        self.turns.as_ref().is_some_and(|turns| turns.waiting > 0)
     }
 
     /// Whether so many requests or answers wait that the connection must not be read.
     pub fn is_full(&self) -> bool {
-        self.full
+        self.turns.as_ref().is_some_and(|turns| turns.full)
     }
 
     /// How many bare heartbeats were answered here since the last call.
@@ -176,7 +181,7 @@ impl Session {
 
     /// Bytes of memory on the heap: a line that is not complete, and answers that wait for their turn.
     pub fn heap_bytes(&self) -> usize {
-        self.edge.heap_bytes() + self.early_bytes
+        self.edge.heap_bytes() + self.turns.as_ref().map_or(0, |turns| turns.early_bytes)
     }
 
     /// Lets the edge decode. What it answers by itself is written now, or waits behind the answers that are due earlier.
@@ -186,7 +191,7 @@ impl Session {
         mut decode: impl FnMut(&mut Edge, &mut Vec<u8>) -> Option<Decoded>,
     ) -> Option<Decoded> {
         loop {
-            let in_turn = self.over == self.given;
+            let in_turn = self.turns.as_ref().is_none_or(|turns| turns.over == turns.given);
             let mut late = Vec::new();
             let decoded = decode(&mut self.edge, if in_turn { &mut *out } else { &mut late });
             match decoded {
@@ -205,14 +210,22 @@ impl Session {
 
     /// Keeps bytes until all earlier requests are answered.
     fn defer(&mut self, bytes: &[u8]) {
-        if bytes.is_empty() {
-            return;
+        let Some(turns) = self.turns.as_mut().filter(|_| !bytes.is_empty()) else { return };
+        if !turns.early.contains_key(&turns.given) {
+            turns.given += 1;
         }
-        if !self.early.contains_key(&self.given) {
-            self.given += 1;
+        turns.keep(turns.given, bytes);
+        turns.note_full();
+    }
+}
+
+impl Turns {
+    fn postpone(&mut self, turn: Turn, out: &mut Vec<u8>) {
+        if turn == Turn::ANY || turn.number() == self.over + 1 {
+            self.pass(turn, out);
+        } else {
+            self.keep(turn.number(), &[]);
         }
-        self.keep(self.given, bytes);
-        self.note_full();
     }
 
     fn keep(&mut self, turn: u64, bytes: &[u8]) {
@@ -329,7 +342,8 @@ mod tests {
             parts.iter().map(|part| text.find(part).unwrap_or_else(|| panic!("{part}: {text}"))).collect();
         assert!(places.is_sorted(), "{text}");
         assert_eq!(link.answer(turns[1], None), ALIVE.replace("}\n", " "));
-        assert_eq!((link.session.early_bytes, link.session.given), (0, link.session.over));
+        let turns = link.session.turns.unwrap();
+        assert_eq!((turns.early_bytes, turns.given), (0, turns.over));
     }
 
     #[test]
@@ -351,7 +365,7 @@ mod tests {
         let mut link = Link::new();
         let first = link.feed(LOAD)[0];
         while !link.session.is_full() {
-            assert!(link.session.early_bytes < 2 * MAX_EARLY_BYTES);
+            assert!(link.session.heap_bytes() < 2 * MAX_EARLY_BYTES);
             link.feed(&BARE.repeat(1000));
         }
         assert!(link.answer(first, None).len() > MAX_EARLY_BYTES);

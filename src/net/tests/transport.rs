@@ -82,7 +82,8 @@ fn a_layer_such_as_tls_needs_nothing_from_the_event_loop() {
     let mut socket = Socket::from_std(same.into());
     let both = mio::Interest::READABLE.add(mio::Interest::WRITABLE);
     bench.reactor.poll.registry().register(&mut socket, crate::net::tokens::connection(slot.unwrap()), both).unwrap();
-    connection.stream = Box::new(Encrypted { socket, tls: ServerConnection::new(Arc::new(server)).unwrap() });
+    let layer = Encrypted { socket, tls: ServerConnection::new(Arc::new(server)).unwrap() };
+    connection.stream = crate::net::transport::Stream::Layered(Box::new(layer));
 
     let asker = thread::spawn(move || {
         let tls = ClientConnection::new(Arc::new(client), "localhost".try_into().unwrap()).unwrap();
