@@ -143,6 +143,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Whether the line has the key, even with the value `null`.
+    #[inline(always)]
     pub(super) fn stands(&self, key: &str) -> bool {
         self.parts.find(key).is_some()
     }
@@ -168,16 +169,19 @@ impl<'a> Fields<'a> {
     }
 
     /// Whether the field is absent or `null`.
+    #[inline(always)]
     pub(super) fn is_absent(&self, key: &str) -> bool {
         self.raw(key).is_none_or(|json| json == "null")
     }
 
     /// The value as it was written, even if it is `null`.
+    #[inline(always)]
     pub(super) fn raw(&self, key: &str) -> Option<&'a str> {
         self.parts.find(key).map(|(_, json)| json)
     }
 
     /// The text of a string. `None` for other types.
+    #[inline(always)]
     pub(super) fn text(&self, key: &str) -> Option<&str> {
         let (at, json) = self.parts.find(key)?;
         match self.unescaped.iter().find(|(of, _)| *of == at) {

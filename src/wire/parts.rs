@@ -82,8 +82,8 @@ pub(super) struct Parts<'a> {
 /// In a longer object, repeated keys are only looked for when a field is read: comparing all keys would take too long.
 const SHORT: usize = 64;
 
-/// One of 64 bits for a key, the same in any letter case.
-#[inline]
+/// One of 64 bits for a key, the same in any letter case. Look-ups are inlined, so that this is a constant.
+#[inline(always)]
 fn bit(key: &str) -> u64 {
     let (first, last) = (key.as_bytes().first(), key.as_bytes().last());
     let mix = |byte: Option<&u8>| usize::from(byte.map_or(0, |byte| byte | 0x20));
@@ -96,7 +96,7 @@ struct Word<'a>(#[serde(borrow)] Cow<'a, str>);
 /// The text of a JSON string. `None` for other values.
 pub(super) fn string(json: &str) -> Option<Cow<'_, str>> {
     let text = json.strip_prefix('"')?.strip_suffix('"')?;
-    if memchr::memchr(b'\\', text.as_bytes()).is_none() {
+    if scan::all_bytes(text, |byte| byte != b'\\') {
         return Some(Cow::Borrowed(text));
     }
     serde_json::from_str(json).ok().map(|Word(text)| text)
@@ -224,10 +224,12 @@ impl<'a> Parts<'a> {
     }
 
     /// The first field with exactly this key, with its index.
+    #[inline(always)]
     pub(super) fn find(&self, key: &str) -> Option<(usize, &'a str)> {
-        if self.keys & bit(key) == 0 {
-            return None;
-        }
+        if self.keys & bit(key) == 0 { None } else { self.search(key) }
+    }
+
+    fn search(&self, key: &str) -> Option<(usize, &'a str)> {
         let next = self.next.get();
         let is_next = !self.may_repeat && self.parts.get(next).is_some_and(|(word, _)| word == key);
         let at = if is_next { next } else { self.parts.iter().position(|(word, _)| word == key)? };
@@ -241,12 +243,14 @@ impl<'a> Parts<'a> {
     }
 
     /// The text of a value, even if it is `null`. `None` if the field is absent.
+    #[inline(always)]
     pub(super) fn raw(&self, key: &str) -> Result<Option<&'a str>, Fault> {
-        if self.keys & bit(key) == 0 {
-            return Ok(None);
-        }
+        if self.keys & bit(key) == 0 { Ok(None) } else { self.search_by_manner(key) }
+    }
+
+    fn search_by_manner(&self, key: &str) -> Result<Option<&'a str>, Fault> {
         if !self.may_repeat
-            && let Some((_, text)) = self.find(key)
+            && let Some((_, text)) = self.search(key)
         {
             return Ok(Some(text));
         }

@@ -26,7 +26,7 @@ pub(super) fn all_bytes(text: &str, test: impl Fn(u8) -> bool) -> bool {
         4..8 => both_ends::<4>(text.as_bytes(), test),
         8..16 => both_ends::<8>(text.as_bytes(), test),
         16..32 => both_ends::<16>(text.as_bytes(), test),
-        _ => text.bytes().all(test),
+        _ => text.bytes().fold(true, |all, byte| all & test(byte)),
     }
 }
 

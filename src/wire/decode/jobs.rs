@@ -1,4 +1,4 @@
-//! A fast reader for the two lines that a busy master receives most: SUBMIT, and the STATUS of an attempt.
+//! A fast reader for the lines that a busy master receives most: SUBMIT, CALL, and the STATUS of an attempt.
 //!
 //! It accepts only the fields that native nodes write there, in any order and none twice. Strings must have no escapes, and whole
 //! numbers no signs. There are no blanks between fields.
@@ -14,11 +14,11 @@ use memchr::memchr2;
 use crate::wire::codecs::ms;
 use crate::wire::scan::{plain_bytes, value_length};
 use crate::wire::{
-    Attempt, Body, DEFAULT_PRIORITY, JobId, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_ID_BYTES, MAX_JSON_BYTES, MAX_PRIORITY,
-    MAX_WAIT, Message, RequestId, ServerId, ServiceName, Submit, Watch, WorkerStatus,
+    Attempt, Body, Call, DEFAULT_CALL, DEFAULT_PRIORITY, JobId, Json, MAX_ATTEMPTS, MAX_CALL, MAX_DELAY, MAX_ID_BYTES,
+    MAX_JSON_BYTES, MAX_PRIORITY, MAX_WAIT, Message, RequestId, ServerId, ServiceName, Submit, Watch, WorkerStatus,
 };
 
-/// Takes a SUBMIT or the STATUS of an attempt from the front of `text`, and `end`, which must follow it. `None` takes
+/// Takes a SUBMIT, a CALL or the STATUS of an attempt from the front of `text`, and `end`, which must follow it. `None` takes
 /// nothing, and leaves the line to the general reader.
 ///
 /// `worker` makes the id of the worker in a STATUS, or rejects it.
@@ -27,6 +27,8 @@ pub(in crate::wire) fn read(text: &mut &str, end: &str, worker: impl Fn(&str) ->
     let mut line = Rest(text);
     let (id, body, mut rest) = if line.take("{\"TASK\":\"SUBMIT\"") {
         submit(line).map(|(id, submit, rest)| (id, Body::Submit(submit), rest))?
+    } else if line.take("{\"TASK\":\"CALL\"") {
+        call(line).map(|(id, call, rest)| (id, Body::Call(call), rest))?
     } else {
         status(line, worker).map(|(id, status, rest)| (id, Body::WorkerStatus(status), rest))?
     };
@@ -91,6 +93,26 @@ fn submit(mut line: Rest<'_>) -> Found<'_, Submit> {
         ignored: None,
     };
     Some((id, Box::new(submit), line))
+}
+
+fn call(mut line: Rest<'_>) -> Found<'_, Call> {
+    fields! { line:
+        "ID" => id = line.text().filter(|id| id.len() <= MAX_ID_BYTES);
+        "SERVICE" => service = line.text();
+        "METHOD" => method = line.text();
+        "PARAMS" => params = line.json();
+        "TIMEOUT_MS" => timeout = line.number(1, ms(MAX_CALL));
+        "HOPS" => hops = line.number(0, u32::MAX.into());
+    }
+    let call = Call {
+        service: ServiceName::new(service?)?,
+        method: ServiceName::new(method.unwrap_or("run"))?,
+        params: Json::on_one_line(params.unwrap_or("null")),
+        timeout: timeout.map_or(DEFAULT_CALL, Duration::from_millis),
+        hops: hops.unwrap_or_default(),
+        ignored: None,
+    };
+    Some((id, Box::new(call), line))
 }
 
 fn status(mut line: Rest<'_>, id_of: impl Fn(&str) -> Option<ServerId>) -> Found<'_, WorkerStatus> {
@@ -200,6 +222,7 @@ mod tests {
         for line in [
             r#"{"TASK":"SUBMIT","ID":"7","SERVICE":"bench","WAIT_MS":60000,"PARAMS":"0123456789abcdef"}"#,
             r#"{"TASK":"SUBMIT","SERVICE":"a"}"#,
+            r#"{"TASK":"CALL","ID":"7","SERVICE":"a","METHOD":"b","PARAMS":{"n":1},"TIMEOUT_MS":5,"HOPS":1}"#,
             r#"{"TASK":"SUBMIT","SERVICE":"a","METHOD":"b","PARAMS":{"n":[1,-2.5e+3,{"a\"b":"\u00e9\\"}, true ,null]},"KEY":"é"}"#,
             r#"{"TASK":"SUBMIT","SERVICE":"a","PARAMS":"\n","OUTPUT":true}"#,
             r#"{"STATUS":"OK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"3fa9c1d2-7-42","ATTEMPT":1,"RESULT":"x"}"#,
@@ -320,6 +343,8 @@ mod tests {
         fn what_is_read_here_is_read_as_the_general_reader_reads_it(
             begin in proptest::sample::select(vec![
                 r#"{"TASK":"SUBMIT","#,
+                r#"{"TASK":"CALL","#,
+                r#"{"TASK":"CALL","SERVICE":"a","#,
                 r#"{"TASK":"SUBMIT","SERVICE":"a","#,
                 r#"{"STATUS":"OK","TASK":"JOB","#,
                 r#"{"STATUS":"NOK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"1-2","ATTEMPT":3,"#,

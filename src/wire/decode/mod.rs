@@ -89,7 +89,7 @@ pub(super) fn read_from(line: &[u8], worker: Option<&ServerId>) -> Result<(Messa
     let mut rest = text;
     let id_of = |id: &str| worker.filter(|known| known.as_str() == id).cloned().or_else(|| ServerId::new(id));
     match jobs::read(&mut rest, "", id_of).filter(|_| rest.is_empty()) {
-        Some(message @ Message { body: Body::Submit(_), .. }) => Ok((message, Shape::Plain)),
+        Some(message @ Message { body: Body::Submit(_) | Body::Call(_), .. }) => Ok((message, Shape::Plain)),
         Some(message) => Ok((message, Shape::Native)),
         None => read_generally(text, worker),
     }
