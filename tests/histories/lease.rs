@@ -156,7 +156,10 @@ pub(crate) fn check_lease(calls: Vec<Seen>) -> Result<Checked, String> {
 
 /// An unanswered ACQUIRE whose grant was seen has taken effect after everything that saw an earlier grant began, and before anything that saw this one or
 /// a later one ended: as often as it has given grants that were answered to nobody, for members repeat it. One whose grant nobody saw may be
-/// left out: nobody could have ended it, and whoever asked after it would have seen it.
+/// left out.
+///
+/// The leader ends a grant whose client hung up before the answer. So a grant that was answered to nobody may end at any time, as if by an
+/// unanswered RELEASE.
 fn settled(calls: Vec<Seen>) -> Vec<Seen> {
     let (mut sights, mut answered) = (Vec::new(), BTreeSet::new());
     for call in &calls {
@@ -172,6 +175,19 @@ fn settled(calls: Vec<Seen>) -> Vec<Seen> {
         };
         sights.push((call.begun, *ended, seen));
     }
+    // Such a grant may have left nothing but its fencing number on a free lease.
+    let lost = calls.iter().filter(|call| matches!(call.op, Op::Acquire(_)) && call.answer.is_none());
+    if let Some(Call { op: Op::Acquire(holder), begun, .. }) = lost.min_by_key(|call| call.begun) {
+        let known: BTreeSet<u64> = sights.iter().map(|(.., (_, fence))| *fence).collect();
+        for call in &calls {
+            if let Some((ended, Ret::Saw(Some((None, fence, _))))) = &call.answer
+                && begun < ended
+                && !known.contains(fence)
+            {
+                sights.push((call.begun, *ended, (holder.clone(), *fence)));
+            }
+        }
+    }
     let unanswered = |call: &Seen, holder: &String| -> Vec<Seen> {
         let of = |grant: &&Grant| grant.0 == *holder && !answered.contains(*grant);
         let fences: BTreeSet<u64> =
@@ -179,9 +195,11 @@ fn settled(calls: Vec<Seen>) -> Vec<Seen> {
         let grant = |fence: u64| {
             let (begun, ended) =
                 narrowed(call.begun, fence, sights.iter().map(|(begun, ended, it)| (*begun, *ended, it.1)));
-            Call { client: None, begun, answer: Some((ended, Ret::Granted { fence, tick: None })), ..call.clone() }
+            let answer = Some((ended, Ret::Granted { fence, tick: None }));
+            let end = Call { client: None, op: Op::Release((holder.clone(), fence)), begun, answer: None };
+            [Call { client: None, begun, answer, ..call.clone() }, end]
         };
-        fences.into_iter().map(grant).collect()
+        fences.into_iter().flat_map(grant).collect()
     };
     let settle = |call: Seen| match (&call.op, &call.answer) {
         (Op::Acquire(holder), None) => unanswered(&call, holder),
@@ -283,8 +301,26 @@ mod tests {
         ];
         assert!(check_lease(seen.clone()).is_ok());
         assert!(check_lease(seen[1..].to_vec()).is_err(), "refused as not done, and done");
-        assert!(check_lease(seen[..2].iter().cloned().chain([granted("b", 7, 8)]).collect()).is_err());
+        let then = |later| check_lease(seen[..2].iter().cloned().chain([later]).collect());
+        assert!(then(granted("b", 7, 8)).is_ok(), "the leader has ended the grant that reached nobody");
+        assert!(then(granted("b", 7, 5)).is_err(), "its fencing number is used all the same");
         assert_eq!(check_lease(vec![lost(1, 1, Op::Acquire("a".to_owned())), granted("b", 3, 5)]).unwrap().calls, 1);
+    }
+
+    #[test]
+    fn only_a_grant_that_reached_nobody_ends_by_itself() {
+        let held = call(2, 4, 5, Op::Acquire("b".to_owned()), Ret::Held(grant("a", 5)));
+        let repeated = vec![granted("a", 1, 5), lost(1, 3, Op::Acquire("a".to_owned())), held, granted("b", 7, 8)];
+        assert!(check_lease(repeated).is_err(), "its holder knows of it");
+        let mut unseen = vec![
+            granted("a", 1, 5),
+            done(3, Op::Tick(grant("a", 5), 1)),
+            done(5, Op::Release(grant("a", 5))),
+            call(2, 8, 9, Op::List, Ret::Saw(Some((None, 8, 1)))),
+        ];
+        assert!(check_lease(unseen.clone()).is_err(), "nobody has asked for the grant 8");
+        unseen.push(lost(1, 7, Op::Acquire("b".to_owned())));
+        assert!(check_lease(unseen).is_ok());
     }
 
     #[test]
