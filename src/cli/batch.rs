@@ -304,7 +304,7 @@ struct Progress {
     total: usize,
     /// Number of accepted jobs, including those of an interrupted run.
     accepted: usize,
-    /// Whether each job is accepted or refused.
+    /// True once every job has been accepted or refused.
     done: bool,
     /// Why the last job was not accepted, if the master gave a reason.
     trouble: String,

@@ -60,7 +60,7 @@ impl Reactor {
         self.settle(slot);
     }
 
-    /// Lets the dialer take a step, and handles the connection attempts that end with it.
+    /// Runs `step` on the dialer, then handles each connection attempt that succeeded or failed.
     pub(super) fn dial<D: IntoIterator<Item = Dialled>>(&mut self, step: impl FnOnce(&mut Dialer, &mut Context) -> D) {
         let mut context = Context { registry: self.poll.registry(), timers: &mut self.timers, now: self.now };
         for dialled in step(&mut self.dialer, &mut context) {

@@ -16,7 +16,7 @@ use crate::wire::{
 };
 
 impl Group {
-    /// Sends a request of this node itself. The answer is a [`super::Notice::Answered`] with this `mark`.
+    /// Sends this node's own request to the group. The answer is a [`super::Notice::Answered`] with this `mark`.
     /// It comes within five seconds plus an election.
     pub(in crate::core) fn ask(&mut self, mark: u64, action: LoanAction, now: Time) {
         let reply = Reply { link: LinkId::OWN, id: None, turn: Turn::new(mark) };

@@ -102,7 +102,7 @@ machines::node! {
         master_is_open: bool,
         readers: readers::Readers,
         ignored: Ignored,
-        /// Ended attempts that are not durable yet. Their workers get the acknowledgement once they are.
+        /// Attempts whose results are not on disk yet. Each is acknowledged to its worker after the write.
         unacknowledged: BTreeMap<JobNumber, Vec<Attempt>>,
         /// The services that this node itself can run.
         offers: Vec<ServiceOffer>,
