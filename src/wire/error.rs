@@ -128,4 +128,8 @@ codes! {
     Over = ("OVER", false),
     /// This tick of a timetable, or a later one, was already claimed. The asker must not run it.
     Claimed = ("CLAIMED", false),
+    /// This node is protected, and the connection has shown no valid token. The asker must send one in `HELLO`.
+    Unauthorized = ("UNAUTHORIZED", false),
+    /// The token is valid but does not allow this; `DETAIL` says what is missing. The asker needs another token.
+    Forbidden = ("FORBIDDEN", false),
 }

@@ -15,6 +15,7 @@
 //!                     └ bare heartbeat: answered here, and only counted
 //! ```
 
+mod access;
 mod address;
 mod codecs;
 mod datagram;
@@ -37,6 +38,7 @@ mod line;
 mod loan;
 mod message;
 mod mistake;
+mod nodes;
 mod parts;
 mod report;
 mod scan;
@@ -47,9 +49,11 @@ mod tasks;
 mod values;
 mod why;
 
+pub use access::*;
 pub use address::{Address, AddressError, Host};
 pub use datagram::{Undecodable, decode_datagram, encode_datagram};
 pub use decode::{Undecoded, decode};
+pub(crate) use dialect::Opening;
 pub use dialect::{CloseReason, Decoded, Dialect, DialectMemory, Edge, Prepared};
 pub(crate) use encode::Object;
 pub use encode::{encode, encode_report};
@@ -66,6 +70,7 @@ pub use limits::*;
 pub use loan::*;
 pub use message::*;
 pub(crate) use mistake::json_mistake;
+pub use nodes::*;
 pub(crate) use report::Iso8601;
 pub use report::{
     BorrowedWorker, MachineReport, MasterReport, NeighbourReport, Report, TasksReport, ThresholdsReport, WorkersReport,

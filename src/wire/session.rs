@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
-use super::{Decoded, Dialect, Edge, Message, Prepared};
+use super::{Decoded, Dialect, Edge, Message, Opening, Prepared};
 use crate::time::Time;
 
 /// A connection with more requests without an answer than this is full until half of them are answered. This is enough
@@ -82,6 +82,13 @@ impl Session {
 
     fn new(edge: Edge) -> Session {
         Session { edge, turns: None }
+    }
+
+    /// The protocol that the connection speaks if `input` comes next, and the bytes of it that came before. `None` if the
+    /// protocol was decided earlier. A session refuses HTTP and TLS, so a caller that serves them asks this first.
+    #[inline]
+    pub(crate) fn opening(&self, input: &[u8]) -> Option<(Opening, &[u8])> {
+        self.edge.opening(input)
     }
 
     /// Like [`Edge::poll`]. Answers that need no core are written in their turn.

@@ -4,8 +4,8 @@
 //! ```text
 //! tasks! {
 //!     "LEASE" Quoted {
-//!         ask Lease(lease);
-//!         ask LeaseQuestion { after: "AFTER" };
+//!         ask Lease(lease) needs Submit;
+//!         ask LeaseQuestion { after: "AFTER" } needs Read;
 //!         tell LeasesAnswer(answer) if "LEASES";
 //!         tell LeaseAnswer(answer);
 //!     }
@@ -16,6 +16,7 @@
 //!   is a declared struct or enum, or fields with their keys, as in [`declare`](super::declare).
 //! - The first request that fits is the one. A request of an enum fits if it has the selector of the enum, and one of
 //!   fields always does.
+//! - On a protected node, the sender of a request needs the [`Permission`](super::Permission) after `needs`.
 //! - An answer fits if it has the field after `if`.
 //! - The [`Manner`] says how requests are read. After `upper` the name of the task must be in upper case.
 
@@ -35,7 +36,7 @@ macro_rules! tasks {
     ($(
         $task:literal $manner:ident $($case:ident)? {
             $( ask $ask:ident $(($asked:ident))?
-                $({ $( $ask_field:ident: $ask_key:literal $(as $ask_codec:ty)? ),* })?; )*
+                $({ $( $ask_field:ident: $ask_key:literal $(as $ask_codec:ty)? ),* })? needs $permission:ident; )*
             $( tell $tell:ident $(($told:ident))?
                 $({ $( $tell_field:ident: $tell_key:literal $(as $tell_codec:ty)? ),* })? $(if $only:literal)?; )*
         }
@@ -119,11 +120,19 @@ macro_rules! tasks {
         }
 
         impl Body {
+            /// The permission that the declaration of a request names. `None` for other messages.
+            pub(super) fn declared_permission(&self) -> Option<$crate::wire::Permission> {
+                match self {
+                    $( $( Body::$ask { .. } => Some($crate::wire::Permission::$permission), )* )+
+                    _ => None,
+                }
+            }
+
             /// `TASK` of a request or an answer between native nodes. Empty for other messages.
             pub(crate) fn task(&self) -> &'static str {
                 match self {
                     $( $( Body::$ask { .. } => $task, )* $( Body::$tell { .. } => $task, )* )+
-                    Body::Proof(_) => "HELLO",
+                    Body::Proof(_) | Body::Login(_) => "HELLO",
                     _ => "",
                 }
             }

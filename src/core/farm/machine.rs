@@ -115,6 +115,11 @@ impl Farm {
         }
     }
 
+    /// Stops telling workers that anybody may submit jobs here.
+    pub(in crate::core) fn protect(&mut self) {
+        self.open = false;
+    }
+
     /// Handles an ALIVE from a worker at `host`.
     #[cfg(test)]
     pub(in crate::core) fn alive(&mut self, reply: Reply, host: IpAddr, alive: WorkerAlive, now: Time) {

@@ -1,6 +1,6 @@
 //! Access control for the service `shell`, which runs any command as the user of its node.
 //!
-//! A node that is reachable from other machines does not offer `shell`, and must not give access to it through another
+//! A node without a secret that is reachable from other machines does not offer `shell`, and must not give access to it through another
 //! node either:
 //!
 //! - A worker runs no commands for a master that is reachable from other machines.
@@ -9,7 +9,7 @@
 use super::Node;
 use crate::core::{LinkId, LogLevel, Outcome, Output, Run};
 use crate::time::Time;
-use crate::wire::{Body, Call, ErrorAnswer, ErrorCode, RequestId, WorkerWelcome};
+use crate::wire::{Body, Call, ErrorAnswer, ErrorCode, JobRef, RequestId, ServiceName, WorkerWelcome};
 
 /// The service that runs commands.
 const SHELL: &str = "shell";
@@ -18,11 +18,24 @@ const SHELL: &str = "shell";
 const OPTION: &str = "start the worker with --allow-exec-from-anybody to run them all the same";
 
 impl Node {
+    /// Declares that the event loop passes on only messages that their senders may send. Then other machines may reach
+    /// this node without getting at `shell`. The event loop marks the welcome of a master as open unless that master has
+    /// proved the secret.
+    pub(crate) fn protect(&mut self) {
+        self.protected = true;
+        self.farm.protect();
+    }
+
+    /// The service and method of a job, for tokens that may use only some.
+    pub(crate) fn method_of(&self, job: &JobRef) -> Option<(&ServiceName, &ServiceName)> {
+        self.queue.pair_of(self.queue.find(job)?).map(|(_, service, method)| (service, method))
+    }
+
     /// Handles the welcome of this worker's master.
     pub(super) fn welcomed(&mut self, link: LinkId, welcome: &WorkerWelcome) {
         let is_far = self.links.get(link).is_some_and(|link| !link.remote.ip().to_canonical().is_loopback());
         // Masters of version 0.1 do not send `open`. For them, only the address of the connection counts.
-        let open = is_far || welcome.open == Some(true);
+        let open = (is_far && !self.protected) || welcome.open == Some(true);
         let news = std::mem::replace(&mut self.master_is_open, open) != open;
         let offered = self.offers.iter().any(|offer| offer.name.as_str() == SHELL);
         if news && open && offered && !self.config.commands_for_anybody {
@@ -61,6 +74,6 @@ impl Node {
     /// offers only to its own machine.
     pub(super) fn withholds(&self, call: &Call, link: LinkId) -> bool {
         let is_near = || self.links.get(link).is_some_and(|link| link.remote.ip().to_canonical().is_loopback());
-        call.service.as_str() == SHELL && self.config.is_open() && is_near()
+        call.service.as_str() == SHELL && self.config.is_open() && !self.protected && is_near()
     }
 }

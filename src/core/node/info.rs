@@ -6,8 +6,9 @@ use crate::core::report::Reports;
 use crate::core::{LinkId, Output};
 use crate::time::Time;
 use crate::wire::{
-    Address, Body, Dialect, ErrorAnswer, ErrorCode, EventKind, Heartbeat, HeartbeatAnswer, HelloAnswer, Listens,
-    MAX_LINE_BYTES, Message, NODES_PAGE, NodeEntry, NodesAnswer, NodesQuery, Presence, RequestId, Role, ServerId,
+    Address, AuthAnswer, Body, Dialect, ErrorAnswer, ErrorCode, EventKind, Heartbeat, HeartbeatAnswer, HelloAnswer,
+    Listens, MAX_LINE_BYTES, Message, NODES_PAGE, NodeEntry, NodesAnswer, NodesQuery, Permission, Presence, RequestId,
+    Role, ServerId,
 };
 
 impl Node {
@@ -75,7 +76,7 @@ impl Node {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             dialects: Dialect::ALL.iter().map(|dialect| dialect.as_str().to_owned()).collect(),
             line_bytes: MAX_LINE_BYTES as u64,
-            secret: false,
+            secret: self.protected,
             uptime: now.since(self.started),
             heartbeats: self.heartbeats,
             interval: self.config.interval,
@@ -128,4 +129,13 @@ impl Node {
             services: self.known_services(),
         }
     }
+}
+
+/// The answer to AUTH of a node that has no secret. On other nodes the event loop answers.
+pub(super) fn without_secret(request: &Body) -> Body {
+    if let Body::AuthQuestion = request {
+        return Body::AuthAnswer(Box::new(AuthAnswer { permissions: Permission::ALL.to_vec(), subject: None }));
+    }
+    let detail = "this node has no secret, so it knows no tokens; start it with --secret-file";
+    Body::Error(Box::new(ErrorAnswer::new("AUTH", ErrorCode::WrongState, detail)))
 }

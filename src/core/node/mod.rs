@@ -100,6 +100,8 @@ machines::node! {
         ended: bool,
         /// Whether the master of this worker is reachable from other machines.
         master_is_open: bool,
+        /// Whether the event loop authenticates connections. See [`Node::protect`].
+        protected: bool,
         readers: readers::Readers,
         ignored: Ignored,
         /// Attempts whose results are not on disk yet. Each is acknowledged to its worker after the write.

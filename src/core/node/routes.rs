@@ -43,11 +43,11 @@ impl Node {
             Body::CallAnswer(_) | Body::Redirect(_) if link.is_outbound() => {
                 self.call_answered(id.as_ref(), body, now);
             }
-            Body::Hello | Body::Nodes(_) | Body::Load | Body::Events if self.stopped => {
+            Body::Hello | Body::Login(_) | Body::Nodes(_) | Body::Load | Body::Events if self.stopped => {
                 let error = Self::stopping(body.task());
                 self.answer(link, id, Body::Error(Box::new(error)));
             }
-            Body::Hello => {
+            Body::Hello | Body::Login(_) => {
                 let hello = self.hello(link, now);
                 self.answer(link, id, Body::HelloAnswer(Box::new(hello)));
             }
@@ -57,6 +57,7 @@ impl Node {
             }
             Body::Load => self.answer(link, id, Body::LoadAnswer(Box::new(self.load()))),
             Body::Events => self.subscribe(link, id),
+            Body::AuthQuestion | Body::Auth(_) => self.answer(link, id, super::info::without_secret(&body)),
             Body::Usage(task) => self.answer(link, id, Body::UsageAnswer(task)),
             Body::Elect(_)
             | Body::ElectVote(_)

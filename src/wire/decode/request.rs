@@ -10,7 +10,7 @@ use crate::wire::message::{TASKS, read_request};
 use crate::wire::parts::{Fault, Manner, Parts, beginning, string};
 use crate::wire::tasks::Task;
 use crate::wire::{
-    Body, ErrorCode, Heartbeat, JobOrder, JobTask, Json, Message, Proof, RequestId, ServerId, ServiceName,
+    Body, ErrorCode, Heartbeat, JobOrder, JobTask, Json, Message, Proof, RequestId, ServerId, ServiceName, Token,
 };
 
 use super::{Shape, Undecoded, cycle, envelope, older, presence, refuse, server_id};
@@ -64,6 +64,11 @@ fn declared(fields: &Fields, task: &Task, manner: Manner) -> Result<Option<Body>
         && let Some(proof) = Proof::asked(parts)?
     {
         return Ok(Some(Body::Proof(Box::new(proof))));
+    }
+    if task.name == "HELLO"
+        && let Some(token) = parts.value("TOKEN").ok().flatten().and_then(string)
+    {
+        return Ok(Some(Body::Login(Token::new(token))));
     }
     read_request(task.name, parts)
 }

@@ -280,6 +280,19 @@ impl Edge {
         self.lines.heap_bytes() + self.held.as_ref().map_or(0, |_| size_of::<Held>())
     }
 
+    /// The protocol that the connection speaks if `input` comes next, and the bytes of it that came before. `None` if the
+    /// protocol was decided earlier.
+    #[inline]
+    pub(in crate::wire) fn opening(&self, input: &[u8]) -> Option<(Opening, &[u8])> {
+        (self.phase == Phase::Opening).then(|| {
+            let (before, mut input) = (self.lines.tail(), input);
+            if before.is_empty() {
+                Lines::skip_blanks(&mut input);
+            }
+            (opening::judge(&[before, &input[..input.len().min(opening::DECIDING_BYTES)]].concat()), before)
+        })
+    }
+
     /// Looks at the first bytes until they show the protocol or `input` is empty.
     fn open(&mut self, input: &mut &[u8], now: Time, out: &mut Vec<u8>) -> Option<Decoded> {
         if self.lines.is_idle() {

@@ -18,6 +18,7 @@ use super::{Message, ServerId};
 
 pub use edge::Edge;
 pub use memory::DialectMemory;
+pub(crate) use opening::Opening;
 
 words! {
     /// A generation of the protocol, as far as its heartbeats and their answers differ from those of others.
@@ -70,11 +71,11 @@ pub enum CloseReason {
     LineTooLong,
     /// A line was begun but not ended in time. An error answer is queued.
     LineTooSlow,
-    /// The other side speaks HTTP, which this node does not serve yet. If it opened the connection, a 501 answer is queued.
+    /// The other side speaks HTTP, which an edge does not serve. If it opened the connection, a 501 answer is queued.
     Http,
     /// The first bytes looked like the beginning of HTTP, and then nothing more came.
     HeadTooSlow,
-    /// The other side speaks TLS, which this node does not serve yet. If it opened the connection, an error answer is queued.
+    /// The other side speaks TLS, and this node has no certificate. If it opened the connection, an error answer is queued.
     Tls,
 }
 

@@ -6,12 +6,15 @@ use super::CloseReason;
 const METHODS: [&[u8]; 10] =
     [b"GET ", b"POST ", b"PUT ", b"DELETE ", b"HEAD ", b"OPTIONS ", b"PATCH ", b"CONNECT ", b"TRACE ", b"PRI "];
 
+/// This many bytes always decide the protocol.
+pub(super) const DECIDING_BYTES: usize = 8;
+
 /// The first byte of a TLS record that holds a handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
 /// The protocol of a connection, as its first bytes show it. Blanks before them are skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Opening {
+pub(crate) enum Opening {
     /// HTTP.
     Http,
     /// TLS.

@@ -69,6 +69,7 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
             line.text("MASTER_NAME", master).end();
         }
 
+        Body::Login(token) => request("HELLO", id, out).text("TOKEN", token.expose()).end(),
         Body::Proof(proof) => {
             let line = match &**proof {
                 Proof::Challenge { .. } | Proof::Response { .. } => request("HELLO", id, out),
