@@ -62,6 +62,7 @@ mod stopping;
 mod stores;
 mod supervisor;
 mod timers;
+pub(crate) mod tls;
 mod tokens;
 mod traffic;
 mod transport;
@@ -76,6 +77,7 @@ pub(crate) use os::Alarm;
 pub use services::{Services, ServicesAtRest};
 pub use stores::{GroupAtRest, GroupLog, GroupNote, Jobs, JobsAtRest, StoreNote, TellGroup, TellStored};
 pub use supervisor::{Supervisor, Tls, TlsError};
+pub use tls::{CertificateError, CertificateFiles, Certificates};
 pub use udp::{DISCOVERY_PORT, Discovery};
 
 use reactor::Reactor;

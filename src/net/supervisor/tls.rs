@@ -5,10 +5,9 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{CertificateError, ClientConfig, ClientConnection, Error, RootCertStore};
+use rustls::{ClientConfig, ClientConnection, Error, RootCertStore};
 
+use crate::net::tls::{add_authorities, client_builder, explain, read, server_name};
 use crate::wire::Host;
 
 use super::delivery::{DeadlineStream, unsent};
@@ -56,27 +55,20 @@ impl Tls {
         // Some systems have a broken certificate among good ones: ignore it.
         roots.add_parsable_certificates(system.certs);
         if let Some(path) = own {
-            add_own(&mut roots, path)?;
+            let added = read(path).and_then(|pem| add_authorities(&mut roots, &pem));
+            added.map_err(|what| TlsError::File { path: path.to_owned(), what })?;
         }
         if roots.is_empty() {
             let what = system.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
             return Err(TlsError::NoRoots { what });
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let versions = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let builder = versions.map_err(|error| TlsError::Unusable(error.to_string()))?;
-        Ok(Tls(Arc::new(builder.with_root_certificates(roots).with_no_client_auth())))
+        Ok(Tls(Arc::new(client_builder().with_root_certificates(roots).with_no_client_auth())))
     }
 
     /// Sends the line to the host, which must show a certificate for its name or address, and then closes the TLS
     /// session.
     pub(super) fn send(&self, stream: &mut DeadlineStream, host: &Host, line: &[u8]) -> Result<(), String> {
-        let name = match host {
-            Host::Ip(ip) => ServerName::from(*ip),
-            Host::Name(name) => ServerName::try_from(name.clone())
-                .map_err(|_| format!("the name {name} cannot be checked against a certificate"))?,
-        };
-        let connection = ClientConnection::new(Arc::clone(&self.0), name);
+        let connection = ClientConnection::new(Arc::clone(&self.0), server_name(host)?);
         let mut connection = connection.map_err(|error| format!("cannot start TLS: {error}"))?;
         connection.set_buffer_limit(None);
         while connection.is_handshaking() {
@@ -93,30 +85,14 @@ impl Tls {
     }
 }
 
-/// Adds the certificates in a file to the trusted ones.
-fn add_own(roots: &mut RootCertStore, path: &Path) -> Result<(), TlsError> {
-    let bad = |what: String| TlsError::File { path: path.to_owned(), what };
-    let found = CertificateDer::pem_file_iter(path).map_err(|error| bad(error.to_string()))?;
-    let mut count = 0;
-    for certificate in found {
-        let certificate = certificate.map_err(|error| bad(error.to_string()))?;
-        roots.add(certificate).map_err(|error| bad(error.to_string()))?;
-        count += 1;
-    }
-    if count == 0 { Err(bad("it contains no certificate".to_owned())) } else { Ok(()) }
-}
-
 /// Explains a failed TLS handshake, for people.
 fn unagreed(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     match inner {
-        Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            "its certificate comes from an authority that is not trusted here; name the authority with --supervisor-ca FILE".to_owned()
+        Some(error) => explain(error, "--supervisor-ca"),
+        None if error.kind() == io::ErrorKind::UnexpectedEof => {
+            "it closed the connection during the TLS handshake".to_owned()
         }
-        Some(Error::InvalidCertificate(error)) => format!("its certificate was rejected: {error}"),
-        Some(Error::InvalidMessage(error)) => format!("it does not speak TLS ({error:?})"),
-        Some(error) => format!("the TLS handshake failed: {error}"),
-        None if error.kind() == io::ErrorKind::UnexpectedEof => "it closed the connection during the TLS handshake".to_owned(),
         None => unsent(error),
     }
 }

@@ -1,0 +1,175 @@
+//! TLS for the connections of nodes and their clients.
+//!
+//! [`Certificates`] holds what was last read from the files. A thread reads them again, so that the event loop never
+//! waits for a disk. New connections use the new certificates; open ones stay as they are.
+//!
+//! - `configs`: reads the files, and decides which certificates are accepted.
+//! - `stream`: one encrypted connection, and the explanations of its failures.
+
+mod configs;
+mod stream;
+#[cfg(test)]
+mod tests;
+
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+use std::{fmt, thread};
+
+use mio::net::TcpStream;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConnection, ServerConnection};
+
+use super::transport::Transport;
+use crate::wire::Host;
+pub(crate) use configs::{ANY_MASTER, read};
+use configs::{Configs, Contents};
+pub(super) use configs::{add_authorities, client_builder};
+pub(crate) use stream::TlsStream;
+pub(super) use stream::explain;
+
+/// Time between two looks at the files. A change counts once two looks agree, since files are replaced one by one.
+const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The files of [`Certificates`], all in PEM form.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[must_use = "it does nothing until it is loaded"]
+pub struct CertificateFiles {
+    /// The certificate chain and its key.
+    pub(crate) identity: Option<(PathBuf, PathBuf)>,
+    pub(crate) authority: Option<PathBuf>,
+    pub(crate) clients_optional: bool,
+}
+
+impl CertificateFiles {
+    /// The certificate that this side shows, followed by any intermediate ones, and its unencrypted private key.
+    pub fn identity(self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> CertificateFiles {
+        CertificateFiles { identity: Some((certificate.into(), key.into())), ..self }
+    }
+
+    /// The certificate authorities (CA) of which the other side must show a certificate. No others are trusted.
+    pub fn authority(self, certificates: impl Into<PathBuf>) -> CertificateFiles {
+        CertificateFiles { authority: Some(certificates.into()), ..self }
+    }
+
+    /// Lets clients connect without a certificate, although there is an authority.
+    pub fn optional_client_certificates(self) -> CertificateFiles {
+        CertificateFiles { clients_optional: true, ..self }
+    }
+
+    /// Reads the files now, and again within about a second whenever they change.
+    ///
+    /// # Errors
+    /// A file cannot be read or used, or the key does not belong to the certificate.
+    pub fn load(self) -> Result<Certificates, CertificateError> {
+        let contents = Contents::read(&self)?;
+        let shared = Arc::new(Shared { configs: Mutex::new(Configs::new(&self, &contents)?), files: self });
+        let weak = Arc::downgrade(&shared);
+        let thread = thread::Builder::new().name("certificates".into()).spawn(move || reload(&weak, contents));
+        thread.map_err(|error| CertificateError(format!("cannot watch the certificate files: {error}")))?;
+        Ok(Certificates(shared))
+    }
+}
+
+/// Why certificates cannot be loaded. It names the file by its option of the command line. Nothing was changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct CertificateError(String);
+
+/// The certificates of a node or a client. Clones share them.
+#[derive(Clone)]
+pub struct Certificates(Arc<Shared>);
+
+struct Shared {
+    files: CertificateFiles,
+    configs: Mutex<Configs>,
+}
+
+impl fmt::Debug for Certificates {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Certificates").field(&self.0.files).finish()
+    }
+}
+
+impl Certificates {
+    /// Begins to name the files.
+    pub fn files() -> CertificateFiles {
+        CertificateFiles::default()
+    }
+
+    /// Whether there is a certificate, so that a node can accept TLS.
+    pub fn serves(&self) -> bool {
+        self.0.files.identity.is_some()
+    }
+
+    /// Whether there is a certificate authority, so that a node calls others with TLS.
+    pub fn has_authority(&self) -> bool {
+        self.0.files.authority.is_some()
+    }
+
+    /// Whether everybody who connects with TLS must show a certificate of the authority.
+    pub fn authenticates_clients(&self) -> bool {
+        self.serves() && self.has_authority() && !self.0.files.clients_optional
+    }
+
+    /// Serves TLS on an accepted socket, from which `first` was read already. The caller must then read and flush
+    /// without waiting for an event.
+    pub(super) fn accept(&self, socket: TcpStream, first: &[u8]) -> io::Result<Box<dyn Transport>> {
+        let config = self.configs().server.ok_or_else(|| io::Error::other("serving TLS needs --tls-cert"))?;
+        let mut stream = TlsStream::new(socket, ServerConnection::new(config).map_err(io::Error::other)?.into());
+        stream.decrypt(first)?;
+        Ok(Box::new(stream))
+    }
+
+    /// Begins TLS on a socket that is connected to `host`. The first flush starts the handshake.
+    pub(super) fn connect(&self, socket: TcpStream, host: &Host) -> io::Result<Box<dyn Transport>> {
+        Ok(Box::new(self.client(socket, host)?))
+    }
+
+    /// Like `connect`, for any socket.
+    pub(crate) fn client<S: Read + Write>(&self, socket: S, host: &Host) -> io::Result<TlsStream<S>> {
+        let config = self.configs().client.ok_or_else(|| invalid("calling a node with TLS needs --tls-ca".into()))?;
+        let connection = ClientConnection::new(config, server_name(host).map_err(invalid)?);
+        Ok(TlsStream::new(socket, connection.map_err(io::Error::other)?.into()))
+    }
+
+    fn configs(&self) -> Configs {
+        self.0.configs.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// Follows changes of the files until nobody uses the certificates any more.
+fn reload(shared: &Weak<Shared>, loaded: Contents) {
+    let (mut seen, mut is_handled) = (Ok(loaded), true);
+    loop {
+        thread::sleep(RELOAD_INTERVAL);
+        let Some(shared) = shared.upgrade() else { return };
+        let contents = Contents::read(&shared.files);
+        if contents != seen {
+            (seen, is_handled) = (contents, false);
+        } else if !std::mem::replace(&mut is_handled, true) {
+            match contents.and_then(|contents| Configs::new(&shared.files, &contents)) {
+                Ok(configs) => {
+                    *shared.configs.lock().unwrap_or_else(PoisonError::into_inner) = configs;
+                    log::info!(target: super::LOG, "tls: reloaded the certificates");
+                }
+                Err(error) => log::warn!(target: super::LOG, "tls: {error}; the previous certificates stay in use"),
+            }
+        }
+    }
+}
+
+/// The name that the certificate of a host is checked for.
+pub(super) fn server_name(host: &Host) -> Result<ServerName<'static>, String> {
+    match host {
+        Host::Ip(ip) => Ok(ip.to_canonical().into()),
+        Host::Name(name) => ServerName::try_from(name.clone())
+            .map_err(|_| format!("the name {name} cannot be checked against a certificate")),
+    }
+}
+
+/// A failure of TLS itself, which another attempt would repeat.
+fn invalid(text: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
