@@ -8,13 +8,13 @@ use super::codecs::{AfterLease, AtMost, UpTo};
 use super::declare::Sparse;
 use super::tasks::tasks;
 use super::{
-    Admission, Agree, AgreeAnswer, Auth, AuthAnswer, AuthProof, Call, CallAnswer, Elect, ElectAnswer, ElectVote,
-    ErrorAnswer, Event, Heartbeat, HeartbeatAnswer, HelloAnswer, Instance, JobAnswer, JobOrder, JobOutput, JobRef,
-    JobStop, JobTask, JobsAnswer, JobsQuery, Lease, LeaseRequest, LeasesAnswer, LedgerAnswer, LoadAnswer, LoanAction,
-    LoanAnswer, LoanDone, LoanId, LoanRequest, LoansAnswer, MAX_ID_BYTES, MAX_NAME_BYTES, MembersAction, MembersAnswer,
-    MembersDone, NodesAnswer, NodesQuery, OutputTaken, Proof, Redirect, Registration, Release, ReleaseAnswer,
-    ResultQuery, Returned, SettingsAnswer, SettingsQuery, StatusAck, Submit, Token, WhyAnswer, WhyQuery, WorkerAlive,
-    WorkerMove, WorkerStatus, WorkerWelcome, WorkersAnswer,
+    Admission, Agree, AgreeAnswer, Auth, AuthAnswer, AuthProof, Broadcast, BroadcastAnswer, Call, CallAnswer, Elect,
+    ElectAnswer, ElectVote, ErrorAnswer, Event, Heartbeat, HeartbeatAnswer, HelloAnswer, Instance, JobAnswer, JobOrder,
+    JobOutput, JobRef, JobStop, JobTask, JobsAnswer, JobsQuery, Lease, LeaseRequest, LeasesAnswer, LedgerAnswer,
+    LoadAnswer, LoanAction, LoanAnswer, LoanDone, LoanId, LoanRequest, LoansAnswer, MAX_ID_BYTES, MAX_NAME_BYTES,
+    MembersAction, MembersAnswer, MembersDone, NodesAnswer, NodesQuery, OutputTaken, Proof, Redirect, Registration,
+    Release, ReleaseAnswer, ResultQuery, Returned, SettingsAnswer, SettingsQuery, StatusAck, Submit, Token, WhyAnswer,
+    WhyQuery, WorkerAlive, WorkerMove, WorkerStatus, WorkerWelcome, WorkersAnswer,
 };
 
 /// One line of the protocol, in any dialect.
@@ -306,6 +306,11 @@ pub enum Body {
     /// `AUTH` / `OK`: the permissions of the connection. Nobody answers.
     AuthAnswer(Box<AuthAnswer>),
 
+    /// `BROADCAST`: call a method on every node that offers it. A master answers [`Body::BroadcastAnswer`].
+    Broadcast(Box<Broadcast>),
+    /// `BROADCAST` / `OK`: the result or the error of each node. Nobody answers.
+    BroadcastAnswer(Box<BroadcastAnswer>),
+
     /// `RESPONSE` `ERROR`: the answer to any request that failed. [`ErrorAnswer::retry`] tells the asker whether to try
     /// again. Nobody answers.
     Error(Box<ErrorAnswer>),
@@ -411,6 +416,10 @@ tasks! {
         ask AuthQuestion {} needs Read;
         tell AuthProof(proof) if "PROOF";
         tell AuthAnswer(answer);
+    }
+    "BROADCAST" Typed {
+        ask Broadcast(broadcast) needs Admin;
+        tell BroadcastAnswer(answer);
     }
 }
 

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use smol_str::SmolStr;
 
-use super::codecs::{Ignored, Method, Offers, Opaque, OrElse, Passed, Service, UpTo, ms};
-use super::declare::{declare, words};
+use super::codecs::{AtMost, Ignored, Method, Offers, Opaque, OrElse, Passed, Service, UpTo, ms};
+use super::declare::{Sparse, declare, words};
 use super::message::small;
 use super::scan::all_bytes;
-use super::{DEFAULT_CALL, Json, MAX_CALL, MAX_NAME_BYTES, ServerId};
+use super::{DEFAULT_CALL, Json, MAX_CALL, MAX_NAME_BYTES, Role, ServerId};
 
 /// The name of a service or of a method: 1 to 64 ASCII letters, digits, `_` and `-`.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -86,6 +86,57 @@ declare! {
         pub reason: Option<String> = "REASON",
         /// `RESULT`.
         pub result: Json = "RESULT" as Passed,
+    }
+}
+
+declare! {
+    /// `BROADCAST`: call a method once on every node that offers it.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct Broadcast {
+        /// `SERVICE`.
+        pub service: ServiceName = "SERVICE" as Service,
+        /// `METHOD`. Default `run`.
+        pub method: ServiceName = "METHOD" as Method,
+        /// `PARAMS`: any JSON value. Default `null`.
+        pub params: Json = "PARAMS" as Opaque,
+        /// `TIMEOUT_MS`: how long the asker waits for the results. Default 30 s, at most 1 h.
+        pub timeout: Duration = "TIMEOUT_MS" as OrElse<1, { ms(MAX_CALL) }, { ms(DEFAULT_CALL) }>,
+        /// `ROLE`: call only nodes with this role. Default: all.
+        pub role: Option<Role> = "ROLE",
+        /// `LOCAL`: call only the receiver and its workers, not its peers. Default false.
+        pub local: bool = "LOCAL" as Sparse,
+        /// One sentence for the answer that names unknown fields of the request. `None` if it had none. Not sent on.
+        pub ignored: Option<String> = "" as Ignored<Broadcast>,
+    }
+
+    /// The answer to `BROADCAST`.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct BroadcastAnswer {
+        /// `OMITTED`: how many entries did not fit into the line. Successes are omitted first. Left out if 0.
+        pub omitted: u32 = "OMITTED" as UpTo<{ u32::MAX as u64 }>,
+        /// `REASON`: names fields of the request that were ignored. Left out if there were none.
+        pub reason: Option<String> = "REASON",
+        /// `RESULTS`: one entry for each node, ordered by id.
+        pub results: Vec<BroadcastResult> = "RESULTS" as AtMost<{ usize::MAX }>,
+    }
+
+    /// The outcome of a `BROADCAST` on one node: either a result or an error.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct BroadcastResult {
+        /// `SERVER_ID` of the node.
+        pub server_id: ServerId = "SERVER_ID",
+        /// `RESULT` of the call.
+        pub result: Option<Json> = "RESULT" as Passed,
+        /// `ERROR`: why there is no result, in one sentence.
+        pub error: Option<String> = "ERROR",
+    }
+}
+
+impl Broadcast {
+    /// The call that each node gets.
+    pub(crate) fn call(&self) -> Call {
+        let Broadcast { service, method, params, timeout, .. } = self.clone();
+        Call { service, method, params, timeout, hops: 0, ignored: None }
     }
 }
 

@@ -12,6 +12,7 @@
 //! in. This state machine tracks the current calls, and the instances that failed recently.
 
 mod breaker;
+mod broadcast;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,9 +21,10 @@ use super::links::Reply;
 use super::machine::{Machine, Outbox};
 use super::{LinkId, Outcome, RunId};
 use crate::time::{Seconds, Time};
-use crate::wire::{Body, Call, CallAnswer, ErrorAnswer, ErrorCode, JobId, ServerId};
+use crate::wire::{Body, Broadcast, Call, CallAnswer, ErrorAnswer, ErrorCode, JobId, ServerId};
 
 use breaker::Breakers;
+use broadcast::Gathering;
 
 /// Maximum number of calls at a time. Each holds its parameters in memory.
 const MAX_CALLS: usize = 65_536;
@@ -90,6 +92,9 @@ pub(super) enum Notice {
     /// Send the call to this instance. The node reports the result with [`Calls::ended`], [`Calls::lost`] or
     /// [`Calls::refused`].
     Try { call: CallKey, at: Place, request: Call },
+    /// Pass a broadcast on to the peer on this link. The node reports its answer with [`Calls::gathered`], and failures
+    /// like those of a call.
+    Pass { call: CallKey, link: LinkId, request: Broadcast },
     /// Stop the call, because nobody waits for it any more.
     Stop { call: CallKey, at: Place },
 }
@@ -115,6 +120,7 @@ pub(super) struct Calls {
     /// The calls by the links of their clients and instances, so that a closed link finds its calls quickly.
     on_links: BTreeSet<(LinkId, CallKey)>,
     breakers: Breakers,
+    broadcasts: Vec<Gathering>,
     next: u64,
     out: Outbox<Notice>,
 }
@@ -143,8 +149,7 @@ impl Calls {
         order.extend(failing);
         order.truncate(MAX_TRIES);
         let at = order.remove(0);
-        let call = CallKey(self.next);
-        self.next += 1;
+        let call = self.new_key();
         let deadline = now + request.timeout;
         self.out.notice(Notice::Try { call, at: at.at.clone(), request: request.clone() });
         self.agenda.insert((deadline, call));
@@ -157,7 +162,12 @@ impl Calls {
 
     /// Handles the answer of an instance. `by`: the instance that served the call, if it is not the one that was asked.
     pub(super) fn ended(&mut self, call: CallKey, by: Option<ServerId>, outcome: Outcome, now: Time) {
-        let Some(pending) = self.pending.get(&call) else { return };
+        let Some(pending) = self.pending.get(&call) else {
+            return match outcome {
+                Outcome::Ok(result) => self.part_ended(call, Ok(result)),
+                Outcome::Failed { detail, .. } => self.part_ended(call, Err(&detail)),
+            };
+        };
         match outcome {
             Outcome::Ok(result) => {
                 self.breakers.succeeded(&pending.at.server_id);
@@ -186,7 +196,12 @@ impl Calls {
     /// Handles a refusal: the instance did not run the call, because it is full, is stopping or does not offer the
     /// method any more. So it is safe to try another one.
     pub(super) fn refused(&mut self, call: CallKey, error: ErrorAnswer, now: Time) {
-        let Some(pending) = self.pending.get(&call) else { return };
+        let Some(pending) = self.pending.get(&call) else {
+            return match error.code {
+                ErrorCode::UnknownTask => self.part_ended(call, Err("not called: it is too old to know BROADCAST")),
+                _ => self.part_ended(call, Err(&format!("not called: {}", error.detail))),
+            };
+        };
         self.breakers.failed(&pending.at.server_id, now);
         if self.try_next(call, now) {
             return;
@@ -197,7 +212,9 @@ impl Calls {
 
     /// The instance is lost. The call may have been carried out.
     pub(super) fn lost(&mut self, call: CallKey, reason: &str, now: Time) {
-        let Some(pending) = self.pending.get(&call) else { return };
+        let Some(pending) = self.pending.get(&call) else {
+            return self.part_ended(call, Err(&format!("lost during the call, which may have run: {reason}")));
+        };
         self.breakers.failed(&pending.at.server_id, now);
         if pending.at.idempotent && self.try_next(call, now) {
             return;
@@ -212,7 +229,8 @@ impl Calls {
     /// Handles the end of a link. Calls that were sent on it are lost, and calls that came on it are stopped.
     pub(super) fn link_gone(&mut self, link: LinkId, reason: &str, now: Time) {
         let range = (link, CallKey(0))..=(link, CallKey(u64::MAX));
-        let keys: Vec<CallKey> = self.on_links.range(range).map(|(_, key)| *key).collect();
+        let mut keys = self.unlink_broadcasts(link);
+        keys.extend(self.on_links.range(range).map(|(_, key)| *key));
         for key in keys {
             if self.pending.get(&key).is_some_and(|pending| pending.reply.link == link) {
                 self.give_up(key);
@@ -220,6 +238,11 @@ impl Calls {
                 self.lost(key, reason, now);
             }
         }
+    }
+
+    fn new_key(&mut self) -> CallKey {
+        self.next += 1;
+        CallKey(self.next - 1)
     }
 
     fn try_next(&mut self, call: CallKey, now: Time) -> bool {
@@ -265,10 +288,12 @@ impl Machine for Calls {
     const RUNS_WHILE_STOPPING: bool = true;
 
     fn deadline(&self) -> Option<Time> {
-        self.agenda.first().map(|(due, _)| *due)
+        let broadcasts = self.broadcasts.iter().map(|gathering| gathering.deadline);
+        broadcasts.chain(self.agenda.first().map(|(due, _)| *due)).min()
     }
 
     fn tick(&mut self, now: Time) {
+        self.expire_broadcasts(now);
         while let Some(&(_, call)) = self.agenda.first().filter(|(due, _)| *due <= now) {
             let Some(pending) = self.pending.get(&call) else { break };
             self.breakers.failed(&pending.at.server_id, now);

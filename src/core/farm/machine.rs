@@ -346,6 +346,13 @@ impl Farm {
         keys.into_iter().filter_map(|key| Some((key, self.workers.get(&key)?.id.clone()))).collect()
     }
 
+    /// All native workers that offer this method, including those that are disconnected but not lost.
+    pub(in crate::core) fn offering(&self, service: &ServiceName, method: &ServiceName) -> Vec<(WorkerKey, ServerId)> {
+        let fits = |offer: &ServiceOffer| offer.name == *service && offer.has(method);
+        let found = self.workers.iter().filter(|(_, it)| it.native().is_some() && it.services.iter().any(fits));
+        found.map(|(key, worker)| (*key, worker.id.clone())).collect()
+    }
+
     /// Gives a call to a worker. Returns false if the worker is gone or has too many calls.
     pub(in crate::core) fn call(&mut self, worker: WorkerKey, call: JobOrder, now: Time) -> bool {
         self.advance(now);

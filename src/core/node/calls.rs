@@ -1,4 +1,4 @@
-//! CALL and REDIRECT: finds nodes and workers that can serve a call, and asks them.
+//! CALL, BROADCAST and REDIRECT: finds nodes and workers that can serve a call, and asks them.
 
 use super::Node;
 use crate::core::calls::{CallKey, Candidate, Notice, Place};
@@ -6,8 +6,8 @@ use crate::core::links::Reply;
 use crate::core::{Outcome, Output, Run};
 use crate::time::Time;
 use crate::wire::{
-    Attempt, Body, Call, ErrorAnswer, ErrorCode, INSTANCES_PAGE, Instance, JobOrder, MAX_HOPS, MAX_SERVICES, Message,
-    Place as Where, Redirect, RequestId, ServiceName, ServiceOffer, Watch,
+    Attempt, Body, Broadcast, Call, ErrorAnswer, ErrorCode, INSTANCES_PAGE, Instance, JobOrder, MAX_HOPS, MAX_SERVICES,
+    Message, Place as Where, Redirect, RequestId, Role, ServiceName, ServiceOffer, Status, Watch,
 };
 
 /// A hot node redirects clients only to a peer whose score is lower by this much, in thousandths. Below that, the extra
@@ -33,6 +33,36 @@ impl Node {
             missing = format!("no node or worker that is ALIVE offers {what}; CALL without fields lists what there is");
         }
         self.calls.begin(reply, call, candidates, missing, now);
+    }
+
+    pub(super) fn broadcast(&mut self, reply: Reply, request: &Broadcast, now: Time) {
+        let stopping = self.stopped.then(|| Self::stopping("BROADCAST"));
+        if let Some(error) = stopping.or_else(|| self.not_a_master("BROADCAST")) {
+            return self.reply_error(&reply, error);
+        }
+        let (call, mut targets) = (request.call(), Vec::new());
+        if request.role != Some(Role::Worker) && offers(&self.offers, &call).is_some() {
+            targets.push((self.identity.server_id.clone(), Ok(Place::Here)));
+        }
+        if request.role != Some(Role::Master) {
+            let workers = self.farm.offering(&call.service, &call.method);
+            targets.extend(workers.into_iter().map(|(worker, server_id)| (server_id, Ok(Place::Worker(worker)))));
+        }
+        if !request.local {
+            // All peers are asked, because the services in their last heartbeat may be out of date.
+            let alive = self.registry.masters();
+            let peers = self.registry.view(now).into_iter();
+            let masters = peers.filter(|peer| peer.role == Some(Role::Master) && peer.status != Status::Left);
+            for server_id in masters.filter_map(|peer| peer.server_id) {
+                let place = match alive.iter().find(|peer| peer.presence.server_id == server_id) {
+                    Some(peer) if !self.withholds(&call, peer.link) => Ok(Place::Peer(peer.link)),
+                    Some(_) => Err("not called: a master that is open to other machines does not pass commands to it"),
+                    None => Err("not called: this master and its workers cannot be reached"),
+                };
+                targets.push((server_id, place));
+            }
+        }
+        self.calls.broadcast(reply, request, targets, now);
     }
 
     /// The peer to which a hot node redirects this call instead of serving it.
@@ -137,6 +167,7 @@ impl Node {
             Body::CallAnswer(answer) => {
                 self.calls.ended(call, Some(answer.served_by), Outcome::Ok(answer.result), now);
             }
+            Body::BroadcastAnswer(answer) => self.calls.gathered(call, *answer),
             Body::Redirect(redirect) => {
                 let detail = format!("it is busy and sends calls on to {}", redirect.target);
                 self.calls.refused(call, ErrorAnswer::new("CALL", ErrorCode::Busy, detail), now);
@@ -156,6 +187,9 @@ impl Node {
     pub(super) fn on_calls(&mut self, notice: Notice, now: Time) {
         match notice {
             Notice::Try { call, at, request } => self.try_call(call, &at, request, now),
+            Notice::Pass { call, link, request } => {
+                self.send(link, Message { id: RequestId::new(call.id()), body: Body::Broadcast(Box::new(request)) });
+            }
             Notice::Stop { call, at } => match at {
                 Place::Here => self.outputs.push_back(Output::StopRun { run: call.run() }),
                 Place::Worker(_) => self.farm.call_stop(&call.job_id()),
@@ -177,7 +211,8 @@ impl Node {
                 let attempt = Attempt { job_id: call.job_id(), attempt: 1 };
                 let order = JobOrder { attempt, call: true, service, method, params, timeout, output: Watch::No };
                 if !self.farm.call(worker, order, now) {
-                    let error = ErrorAnswer::new("CALL", ErrorCode::NoService, "that worker is gone");
+                    let error =
+                        ErrorAnswer::new("CALL", ErrorCode::NoService, "that worker is gone or has too many calls");
                     self.calls.refused(call, error, now);
                 }
             }
@@ -230,6 +265,10 @@ mod tests {
             hops,
             ignored: None,
         }))
+    }
+
+    fn broadcast(service: &str) -> Body {
+        crate::wire::decode(format!(r#"{{"TASK":"BROADCAST","SERVICE":"{service}"}}"#).as_bytes()).unwrap().body
     }
 
     const CLIENT: LinkId = LinkId(2);
@@ -317,7 +356,7 @@ mod tests {
     fn who_was_called_gives_no_work_on_that_link() {
         let mut pair = Pair::new(0);
         let submit = Submit::new(name("both"), ServiceName::run(), Json::null());
-        for body in [call("both", 0), Body::Submit(Box::new(submit))] {
+        for body in [call("both", 0), broadcast("both"), Body::Submit(Box::new(submit))] {
             let peer = pair.peer;
             let outputs = pair.give(peer, Message { id: RequestId::new("q"), body });
             let [Output::Send { link, message }] = outputs.as_slice() else { panic!("{outputs:?}") };

@@ -40,7 +40,7 @@ impl Node {
                 let reason = format!("it answered the heartbeat with {code}: {detail}");
                 self.registry.rejected(link, reason, now);
             }
-            Body::CallAnswer(_) | Body::Redirect(_) if link.is_outbound() => {
+            Body::CallAnswer(_) | Body::BroadcastAnswer(_) | Body::Redirect(_) if link.is_outbound() => {
                 self.call_answered(id.as_ref(), body, now);
             }
             Body::Hello | Body::Login(_) | Body::Nodes(_) | Body::Load | Body::Events if self.stopped => {
@@ -81,7 +81,9 @@ impl Node {
                 self.late_answer(link, id.as_ref(), &body, now)
             }
             Body::Query { user } if link.is_outbound() => self.task_after_heartbeat(link, &user, now),
-            Body::Submit(_) | Body::Call(_) if link.is_outbound() => self.refuse_work(link, id, &body),
+            Body::Submit(_) | Body::Call(_) | Body::Broadcast(_) if link.is_outbound() => {
+                self.refuse_work(link, id, &body)
+            }
             request => self.request(link, id, request, now),
         }
     }
@@ -110,6 +112,7 @@ impl Node {
             Body::Kick(job) => self.change_job(reply, JobTask::Kick, &job, now),
             Body::Jobs(query) => self.jobs(&reply, &query, now),
             Body::Call(call) => self.call(reply, *call, now),
+            Body::Broadcast(broadcast) => self.broadcast(reply, &broadcast, now),
             Body::Calls => self.list_instances(&reply),
             Body::WhereTo { hops } => self.where_to(&reply, hops),
             Body::Workers { after } => self.workers(&reply, after.as_ref(), now),

@@ -19,9 +19,9 @@ const FRESH: Duration = Duration::from_secs(1);
 ///
 /// | method | answers |
 /// |---|---|
-/// | `info` | `OS`, `HOST`, `CORES`, `MEMORY` (bytes), `VERSION` of mutirão, `PID` |
+/// | `info`, `get_system_info` | `OS`, `HOST`, `CORES`, `MEMORY` (bytes), `VERSION` of mutirão, `PID` |
 /// | `health` | `STATUS` `ok`, `UPTIME_MS` |
-/// | `metrics` | `UPTIME_MS`; `RUNS`, `RUNS_OK`, `RUNS_FAILED`, `RUNNING`; `MEMORY`, `MEMORY_USED` (bytes) |
+/// | `metrics`, `get_system_metrics` | `UPTIME_MS`; `RUNS`, `RUNS_OK`, `RUNS_FAILED`, `RUNNING`; `MEMORY`, `MEMORY_USED` (bytes) |
 /// | `echo` | its PARAMS |
 pub struct System {
     info: Value,
@@ -68,7 +68,7 @@ impl Default for System {
 
 impl Service for System {
     fn offer(&self) -> ServiceOffer {
-        let methods = ["info", "health", "metrics", "echo"];
+        let methods = ["info", "health", "metrics", "echo", "get_system_info", "get_system_metrics"];
         offer("system", &methods, &methods)
     }
 
@@ -78,7 +78,7 @@ impl Service for System {
         match method {
             "echo" => Ok(params.clone()),
             "health" => Ok(json!({ "STATUS": "ok", "UPTIME_MS": uptime })),
-            "metrics" => {
+            "metrics" | "get_system_metrics" => {
                 let (total, used) = self.memory();
                 Ok(json!({
                     "UPTIME_MS": uptime,

@@ -10,6 +10,7 @@ use crate::wire::*;
 const PROTOCOL: &str = include_str!("../../../../protocol.md");
 const AGREEMENT: &str = include_str!("../../../../docs/protocol/agreement.md");
 const LOANS: &str = include_str!("../../../../docs/protocol/loans.md");
+const BROADCAST: &str = include_str!("../../../../docs/protocol/broadcast.md");
 const OUTPUT: &str = include_str!("../../../../docs/protocol/output.md");
 
 /// A declared message.
@@ -64,6 +65,12 @@ const OF_LOANS: &[Table] = &[
     ("### Orders to a worker", 1, &[of::<NativeMove>()], &["SERVER_ID", "REGISTER"]),
     ("## LOANS", 0, &[of::<LoansAnswer>()], &[]),
     ("## LOANS", 1, &[of::<LoanView>()], &[]),
+];
+
+const OF_BROADCAST: &[Table] = &[
+    ("# BROADCAST", 0, &[of::<Broadcast>()], &[]),
+    ("# BROADCAST", 1, &[of::<BroadcastAnswer>()], &[]),
+    ("# BROADCAST", 2, &[of::<BroadcastResult>()], &[]),
 ];
 
 const OF_OUTPUT: &[Table] = &[("# What jobs print", 0, &[of::<JobOutput>()], &["TASK", "EVENT", "ID"])];
@@ -171,7 +178,13 @@ fn type_of(message: &Message, key: &str) -> Option<&'static str> {
 
 #[test]
 fn the_tables_of_fields_in_the_manual_are_those_of_the_messages() {
-    let pages = [(PROTOCOL, OF_PROTOCOL), (AGREEMENT, OF_AGREEMENT), (LOANS, OF_LOANS), (OUTPUT, OF_OUTPUT)];
+    let pages = [
+        (PROTOCOL, OF_PROTOCOL),
+        (AGREEMENT, OF_AGREEMENT),
+        (LOANS, OF_LOANS),
+        (OUTPUT, OF_OUTPUT),
+        (BROADCAST, OF_BROADCAST),
+    ];
     let (mut types, mut needs) = (0, 0);
     for (page, expected) in pages {
         for (heading, nth, messages, except) in expected {
