@@ -9,13 +9,15 @@ const MAX_LINES: usize = 800;
 
 /// The rooms of the house from the street inwards: a room knows its own rank and those behind it. Rooms of one
 /// rank do not know each other.
-const RANKS: [(&str, u8); 10] = [
+const RANKS: [(&str, u8); 12] = [
     ("cli", 0),
     ("api", 1),
     ("net", 2),
     ("sim", 2),
     ("store", 3),
     ("service", 3),
+    ("http", 3),
+    ("auth", 4),
     ("core", 4),
     ("wire", 5),
     ("text", 6),

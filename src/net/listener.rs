@@ -2,13 +2,14 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::OnceLock;
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Registry};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 use super::limits::{ACCEPTS_PER_TURN, BACKLOG};
-use super::{BindError, Brake, os, tokens};
+use super::{BindError, Brake, Security, os, tokens};
 
 /// A bound listening socket. The operating system completes connections from now on; they wait to be accepted.
 #[derive(Debug)]
@@ -16,6 +17,7 @@ pub struct Listener {
     socket: std::net::TcpListener,
     local: SocketAddr,
     brake: Brake,
+    security: OnceLock<Security>,
 }
 
 impl Listener {
@@ -29,12 +31,21 @@ impl Listener {
             _ => BindError::Other(address, error),
         })?;
         let local = socket.local_addr().map_err(|error| BindError::Other(address, error))?;
-        Ok(Listener { socket, local, brake: Brake::default() })
+        Ok(Listener { socket, local, brake: Brake::default(), security: OnceLock::new() })
     }
 
     /// The address on which it listens, with the actual port if 0 was requested.
     pub fn local_addr(&self) -> SocketAddr {
         self.local
+    }
+
+    /// Decides who may use the node that will listen here.
+    pub(crate) fn secure(&self, security: Security) {
+        self.security.set(security).expect("a listener serves one node");
+    }
+
+    pub(super) fn security(&self) -> Security {
+        self.security.get().cloned().unwrap_or_default()
     }
 
     /// Stops the node that will listen here.

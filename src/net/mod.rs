@@ -56,6 +56,7 @@ mod reactor;
 mod resolver;
 mod run_output;
 mod sampler;
+mod security;
 mod services;
 mod spin_guard;
 mod stopping;
@@ -74,6 +75,7 @@ mod tests;
 pub use listener::Listener;
 #[cfg(unix)]
 pub(crate) use os::Alarm;
+pub use security::Security;
 pub use services::{Services, ServicesAtRest};
 pub use stores::{GroupAtRest, GroupLog, GroupNote, Jobs, JobsAtRest, StoreNote, TellGroup, TellStored};
 pub use supervisor::{Supervisor, Tls, TlsError};

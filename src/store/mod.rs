@@ -8,6 +8,7 @@
 //!       identity.json                         the node's id; written once
 //!       dialects.json                         the dialect of each peer; a cache, rewritten by `Writer`
 //!       boot.json                             how often this master was started; part of its job numbers
+//!       revoked.json                          tokens that are no longer accepted
 //!       reserve                               disk space kept for a start on a full disk
 //!       group/                                the master's group: log, votes and snapshot
 //!         group-00000001.log                  text, one file at a time; see `group`
@@ -28,6 +29,7 @@ mod log;
 mod mark;
 mod place;
 mod reserve;
+pub(crate) mod revocations;
 mod state_dir;
 mod writer;
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::codecs::{Hex, Id};
 use super::declare::{declare, words};
-use super::{Body, LeaseAction, MembersAction, Presence, Role};
+use super::{Address, Body, LeaseAction, MembersAction, Presence, Role};
 
 words! {
     /// What the sender of a message must be allowed to do.
@@ -104,6 +104,9 @@ declare! {
             nonce: String = "NONCE" as Hex<32>,
             /// `CLAIMS`: the token of the speaker without its signature, if it has a token instead of the secret.
             claims: Option<String> = "CLAIMS",
+            /// `TO`: the address that the speaker has connected to. A node at another address refuses, so that nobody can
+            /// pass the challenge on.
+            to: Option<Address> = "TO",
         } = "CHALLENGE",
         /// `PROVE`: the calling node gives its own proof.
         Prove {
@@ -126,8 +129,6 @@ declare! {
     pub struct AuthProof {
         /// `NONCE`: the challenge of the called node.
         pub nonce: String = "NONCE" as Hex<32>,
-        /// `CLAIMS`: the token of the speaker without its signature, if it has a token instead of the secret.
-        pub claims: Option<String> = "CLAIMS",
         /// `PROOF`: 64 hexadecimal digits.
         pub proof: String = "PROOF" as Hex<64>,
     }

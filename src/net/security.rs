@@ -1,0 +1,26 @@
+//! The settings that decide who may use a node.
+
+use std::path::PathBuf;
+
+use ipnet::IpNet;
+
+use crate::auth::Secret;
+use crate::wire::Token;
+
+/// Who may use a node. By default, everybody who reaches its port.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Security {
+    /// Other nodes must prove this secret, and clients need a token that is signed with it.
+    pub secret: Option<Secret>,
+    /// What a worker without the secret authenticates with. Its own port then serves only what is public.
+    pub token: Option<Token>,
+    /// Addresses that need neither a token nor TLS. They cannot run commands or manage tokens.
+    pub allow_open: Vec<IpNet>,
+    /// Names that HTTP clients may use for this node, besides IP addresses, `localhost` and its own names.
+    pub hosts: Vec<String>,
+    /// Origins, such as `https://app.example`, whose pages may use the HTTP API.
+    pub origins: Vec<String>,
+    /// Where revoked tokens are stored. `None`: in memory.
+    pub(crate) state_dir: Option<PathBuf>,
+}
