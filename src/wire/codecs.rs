@@ -11,6 +11,7 @@ use serde_json::value::RawValue;
 use super::declare::{Codec, Declared, Name, Plain, Value, codec, maybe};
 use super::encode::{Object, push_text};
 use super::parts::{Fault, Figure, Manner, Parts, epoch, string};
+use super::schema::{Schema, field};
 use super::{
     Address, Attempt, Epoch, JobId, JobStatus, Json, LoanId, MAX_FAILOVER, MAX_JSON_BYTES, MAX_LEASE, MAX_LINE_BYTES,
     MAX_METHODS, MAX_QUOTE, MAX_SERVICES, MAX_SLOTS, MAX_TERM, MAX_WAIT, MAX_WORKERS_NEEDED, ServerId, ServiceName,
@@ -33,6 +34,11 @@ pub(super) const END_ROOM: usize = 8;
 codec! {
     /// `SERVICES`. Left out if there are none. Reading skips invalid items and those beyond [`MAX_SERVICES`].
     Offers for Vec<ServiceOffer> {
+        schema(Schema::Optional(&Schema::List(&Schema::Either(&[ServiceName::SCHEMA, Schema::Object(&[
+            field("NAME", ServiceName::SCHEMA, ""),
+            field("METHODS", Schema::Optional(&Vec::<ServiceName>::SCHEMA), "Absent if it accepts any method."),
+            field("IDEMPOTENT", Schema::Optional(&Vec::<ServiceName>::SCHEMA), "Methods that can safely run twice."),
+        ])]))))
         read(parts, key) { Ok(valid(parts.value(key)?, MAX_SERVICES, offer)) }
         write(offers, key, object) {
             if offers.is_empty() {
@@ -135,6 +141,7 @@ codec! {
 
     /// `DIRECTION` of a loan: `OUT` is `true`, `IN` is `false`.
     Direction for bool {
+        schema(Schema::Words(&[("OUT", "The worker is lent."), ("IN", "The worker is borrowed.")]))
         read(parts, key) {
             parts.text(key, "OUT or IN", |text| ["IN", "OUT"].iter().position(|word| *word == text).map(|at| at == 1))
         }
@@ -169,6 +176,8 @@ pub(super) const LEASE_MS: u64 = ms(MAX_LEASE);
 pub(super) struct Within<const LEAST: u64, const MOST: u64>;
 
 impl<T: Figure, const LEAST: u64, const MOST: u64> Codec<T> for Within<LEAST, MOST> {
+    const SCHEMA: Schema = Schema::Whole(LEAST, MOST);
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<T, Fault> {
         parts.number(key, LEAST..=MOST)
     }
@@ -179,6 +188,8 @@ impl<T: Figure, const LEAST: u64, const MOST: u64> Codec<T> for Within<LEAST, MO
 }
 
 impl<T: Figure, const LEAST: u64, const MOST: u64> Codec<Option<T>> for Within<LEAST, MOST> {
+    const SCHEMA: Schema = Schema::Optional(&Schema::Whole(LEAST, MOST));
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<Option<T>, Fault> {
         parts.maybe_number(key, LEAST..=MOST)
     }
@@ -198,6 +209,8 @@ pub(super) type Count = Within<0, MAX_TERM>;
 pub(super) struct UpTo<const MOST: u64>;
 
 impl<T: Figure, const MOST: u64> Codec<T> for UpTo<MOST> {
+    const SCHEMA: Schema = Schema::Preset(&Schema::Whole(0, MOST), 0);
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<T, Fault> {
         Ok(parts.maybe_number(key, 0..=MOST)?.unwrap_or_else(|| T::of(0)))
     }
@@ -212,6 +225,8 @@ impl<T: Figure, const MOST: u64> Codec<T> for UpTo<MOST> {
 pub(super) struct OrElse<const LEAST: u64, const MOST: u64, const DEFAULT: u64>;
 
 impl<T: Figure, const LEAST: u64, const MOST: u64, const DEFAULT: u64> Codec<T> for OrElse<LEAST, MOST, DEFAULT> {
+    const SCHEMA: Schema = Schema::Preset(&Schema::Whole(LEAST, MOST), DEFAULT);
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<T, Fault> {
         Ok(parts.maybe_number(key, LEAST..=MOST)?.unwrap_or_else(|| T::of(DEFAULT)))
     }
@@ -226,6 +241,8 @@ impl<T: Figure, const LEAST: u64, const MOST: u64, const DEFAULT: u64> Codec<T> 
 pub(super) struct Whole;
 
 impl<T: Figure> Codec<T> for Whole {
+    const SCHEMA: Schema = Schema::Whole(0, T::MOST);
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<T, Fault> {
         parts.maybe_number(key, 0..=T::MOST)?.ok_or_else(|| parts.missing(key, T::WHAT))
     }
@@ -251,6 +268,8 @@ codec! {
 pub(super) struct Said<C>(std::marker::PhantomData<C>);
 
 impl<T, C: Codec<T>> Codec<T> for Said<C> {
+    const SCHEMA: Schema = C::SCHEMA;
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<T, Fault> {
         C::read(parts, key)
     }
@@ -265,6 +284,8 @@ impl<T, C: Codec<T>> Codec<T> for Said<C> {
 pub(super) struct Id;
 
 impl Codec<String> for Id {
+    const SCHEMA: Schema = ServerId::SCHEMA;
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<String, Fault> {
         <Id as Codec<Option<String>>>::read(parts, key)?.ok_or_else(|| parts.missing(key, ServerId::FORM))
     }
@@ -275,6 +296,8 @@ impl Codec<String> for Id {
 }
 
 impl Codec<Option<String>> for Id {
+    const SCHEMA: Schema = Schema::Optional(&ServerId::SCHEMA);
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<Option<String>, Fault> {
         Ok(maybe::<ServerId>(parts, key)?.map(|id| id.as_str().to_owned()))
     }
@@ -287,12 +310,14 @@ impl Codec<Option<String>> for Id {
 codec! {
     /// `AFTER` in a request for a page of the registry.
     AfterEntry for Option<String> {
+        schema(Schema::Optional(&Schema::TEXT))
         read(parts, key) { parts.maybe(key, "a string, the `KEY` of an entry", |text| Some(text.into_owned())) }
         write(text, key, object) { object.maybe(key, text.as_deref()) }
     }
 
     /// `AFTER` in a request for a page of the leases.
     AfterLease for Option<String> {
+        schema(Schema::Optional(&Schema::TEXT))
         read(parts, key) { parts.maybe(key, "a string, the `NAME` of a lease", |text| Some(text.into_owned())) }
         write(text, key, object) { object.maybe(key, text.as_deref()) }
     }
@@ -303,6 +328,8 @@ pub(super) struct Opaque<const MOST: usize = MAX_JSON_BYTES>;
 
 /// If it is absent, it is `null`.
 impl<const MOST: usize> Codec<Json> for Opaque<MOST> {
+    const SCHEMA: Schema = Schema::Optional(&Schema::Any);
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<Json, Fault> {
         Ok(<Opaque<MOST> as Codec<Option<Json>>>::read(parts, key)?.unwrap_or_else(Json::null))
     }
@@ -314,6 +341,8 @@ impl<const MOST: usize> Codec<Json> for Opaque<MOST> {
 }
 
 impl<const MOST: usize> Codec<Option<Json>> for Opaque<MOST> {
+    const SCHEMA: Schema = Schema::Optional(&Schema::Any);
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<Option<Json>, Fault> {
         match parts.raw(key)? {
             Some(json) if json.len() > MOST => Err(parts.too_long(key, json, MOST)),
@@ -347,18 +376,21 @@ fn service_and_method(parts: &Parts<'_>) -> Result<(ServiceName, ServiceName), F
 codec! {
     /// `SERVICE` of a job or call.
     Service for ServiceName {
+        schema(Schema::Text(r"^[A-Za-z0-9_-]{1,64}(\.[A-Za-z0-9_-]{1,64})?$", "sleep"))
         read(parts, _) { service_and_method(parts).map(|(service, _)| service) }
         write(name, key, object) { object.text(key, name.as_str()) }
     }
 
     /// `METHOD` of a job or call. Default `run`.
     Method for ServiceName {
+        schema(Schema::Optional(&ServiceName::SCHEMA))
         read(parts, _) { service_and_method(parts).map(|(_, method)| method) }
         write(name, key, object) { object.text(key, name.as_str()) }
     }
 
     /// `LIST` of a request about the queue. Left out if false. A filter implies it.
     Listed for bool {
+        schema(Schema::MARK)
         read(parts, key) {
             let (status, service) = (maybe::<JobStatus>(parts, "STATUS")?, maybe::<ServiceName>(parts, "SERVICE")?);
             let has_filter = status.is_some() || service.is_some() || maybe::<JobId>(parts, "AFTER")?.is_some();
@@ -369,6 +401,10 @@ codec! {
 
     /// `WAIT_MS`. If it is absent, `WAIT` `true` means [`MAX_WAIT`].
     WaitTime for Option<Duration> {
+        schema(Schema::Flat(&[
+            field("WAIT_MS", Schema::Optional(&Schema::Whole(0, ms(MAX_WAIT))), "Wait so long for the job to end."),
+            field("WAIT", Schema::MARK, "Without `WAIT_MS`, wait as long as possible."),
+        ]))
         read(parts, key) {
             let wait = parts.mark("WAIT")?.then_some(MAX_WAIT);
             Ok(parts.maybe_number(key, 0..=ms(MAX_WAIT))?.or(wait))
@@ -378,6 +414,10 @@ codec! {
 
     /// `OUTPUT` and `BASE64`.
     Watching for Watch {
+        schema(Schema::Flat(&[
+            field("OUTPUT", Schema::MARK, "In the line protocol, send what the job prints before the answer."),
+            field("BASE64", Schema::MARK, "With `OUTPUT`, send bytes that are not UTF-8 as Base64."),
+        ]))
         read(parts, key) { Ok(Watch::of(parts.mark(key)?, parts.mark("BASE64")?)) }
         write(watch, key, object) { object.mark(key, watch.is_wanted()).mark("BASE64", *watch == Watch::Bytes) }
     }
@@ -391,6 +431,8 @@ const NAMED: (usize, usize) = (4, 32);
 pub(super) struct Ignored<T>(std::marker::PhantomData<T>);
 
 impl<T: Declared> Codec<Option<String>> for Ignored<T> {
+    const SCHEMA: Schema = Schema::Flat(&[]);
+
     fn read(parts: &Parts<'_>, _: &str) -> Result<Option<String>, Fault> {
         let is_known = |word: &str| matches!(word, "TASK" | "ID") || (!word.is_empty() && T::KEYS.contains(&word));
         if parts.all().iter().all(|(word, _)| is_known(word)) {
@@ -438,6 +480,8 @@ codec! {
 pub(super) struct AtMost<const MOST: usize, const ROOM: usize = END_ROOM>;
 
 impl<T: Declared + Value, const MOST: usize, const ROOM: usize> Codec<Vec<T>> for AtMost<MOST, ROOM> {
+    const SCHEMA: Schema = Vec::<T>::SCHEMA;
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<Vec<T>, Fault> {
         parts.maybe_objects(key, MOST, T::read)?.ok_or_else(|| parts.missing(key, "a list of objects"))
     }

@@ -24,6 +24,7 @@
 //! - [`headed`] is for messages with common fields between the selector and those of the variant, and [`words`] for
 //!   enums that are the value of a field.
 //! - Fields are written in the order of the struct and read in any order. Unknown fields are ignored.
+//! - The doc comments of fields and words appear in `/openapi.json`: see [`Schema`].
 
 use std::borrow::Cow;
 
@@ -31,12 +32,15 @@ use serde_json::value::RawValue;
 
 use super::encode::Object;
 use super::parts::{Fault, Parts, string};
+use super::schema::{Field, Schema};
 use super::{MAX_LINE_BYTES, MAX_QUOTE, is_valid_name, quote};
 
 /// A type that can be the value of a field.
 pub(super) trait Value: Sized {
     /// The expected form, as error messages name it.
     const FORM: &'static str;
+    /// The possible values.
+    const SCHEMA: Schema = Schema::Unknown;
 
     /// Reads a value from JSON that is not `null`. `None` if the JSON is not a valid value.
     fn read_json(json: &str) -> Option<Self>;
@@ -49,6 +53,8 @@ pub(super) trait Value: Sized {
 pub(super) trait Declared: Sized {
     /// The JSON keys of the fields.
     const KEYS: &'static [&'static str];
+    /// The description of the fields.
+    const FIELDS: &'static [Field] = &[super::schema::field("", Schema::Unknown, "")];
 
     /// Reads the fields from a JSON object, which may have others.
     fn read(parts: &Parts<'_>) -> Result<Self, Fault>;
@@ -81,6 +87,9 @@ pub(super) trait Choice: Sized {
 
 /// How a field of type `T` is read and written.
 pub(super) trait Codec<T> {
+    /// The possible values, and whether the field is required.
+    const SCHEMA: Schema = Schema::Unknown;
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<T, Fault>;
     fn write<'o>(value: &T, key: &str, object: Object<'o>) -> Object<'o>;
 }
@@ -88,24 +97,31 @@ pub(super) trait Codec<T> {
 macro_rules! declare {
     (@codec) => { $crate::wire::declare::Plain };
     (@codec $codec:ty) => { $codec };
+    (@field $key:literal, $type:ty, [$($codec:ty)?], $($doc:literal)*) => {
+        field($key, <$crate::wire::declare::declare!(@codec $($codec)?) as Codec<$type>>::SCHEMA, concat!($($doc),*))
+    };
     ($(
         $(#[$meta:meta])*
         pub struct $name:ident {
-            $( $(#[$doc:meta])* pub $field:ident: $type:ty = $key:literal $(| $also:literal)* $(as $codec:ty)? ),+ $(,)?
+            $( $(#[doc = $doc:literal])*
+            pub $field:ident: $type:ty = $key:literal $(| $also:literal)* $(as $codec:ty)? ),+ $(,)?
         }
     )+) => {$(
         $(#[$meta])*
         pub struct $name {
-            $( $(#[$doc])* pub $field: $type ),+
+            $( $(#[doc = $doc])* pub $field: $type ),+
         }
 
         const _: () = {
             use $crate::wire::declare::{Codec, Declared, Value};
             use $crate::wire::encode::Object;
             use $crate::wire::parts::{Fault, Parts};
+            use $crate::wire::schema::{Field, Schema, field};
 
             impl Declared for $name {
                 const KEYS: &'static [&'static str] = &[$($key, $($also,)*)+];
+                const FIELDS: &'static [Field] =
+                    &[$( $crate::wire::declare::declare!(@field $key, $type, [$($codec)?], $($doc)*) ),+];
 
                 fn read(parts: &Parts<'_>) -> Result<$name, Fault> {
                     Ok($name {
@@ -128,6 +144,7 @@ macro_rules! declare {
 
             impl Value for $name {
                 const FORM: &'static str = "an object";
+                const SCHEMA: Schema = Schema::Object(<$name as Declared>::FIELDS);
 
                 fn read_json(json: &str) -> Option<$name> {
                     <$name as Declared>::read(&Parts::read(json).ok()?).ok()
@@ -142,16 +159,17 @@ macro_rules! declare {
     (
         $(#[$meta:meta])*
         pub enum $name:ident by $by:literal of $words:literal {$(
-            $(#[$doc:meta])*
+            $(#[doc = $doc:literal])*
             $variant:ident $(($inner:ident: $type:ty))?
-            $({$( $(#[$field_doc:meta])* $field:ident: $field_type:ty = $key:literal $(as $codec:ty)? ),+ $(,)?})?
+            $({$( $(#[doc = $field_doc:literal])*
+            $field:ident: $field_type:ty = $key:literal $(as $codec:ty)? ),+ $(,)?})?
             = $word:literal $(or $other:literal if $flag:ident)?
         ),+ $(,)?}
     ) => {
         $(#[$meta])*
         pub enum $name {$(
-            $(#[$doc])*
-            $variant $(($type))? $({ $( $(#[$field_doc])* $field: $field_type ),+ })?
+            $(#[doc = $doc])*
+            $variant $(($type))? $({ $( $(#[doc = $field_doc])* $field: $field_type ),+ })?
         ),+}
 
         impl $name {
@@ -168,6 +186,7 @@ macro_rules! declare {
             use $crate::wire::declare::{Choice, Codec, Declared, chosen, variant};
             use $crate::wire::encode::Object;
             use $crate::wire::parts::{Fault, Parts};
+            use $crate::wire::schema::{Field, Schema, field};
 
             impl Choice for $name {
                 const BY: &'static str = $by;
@@ -204,6 +223,13 @@ macro_rules! declare {
 
             impl Declared for $name {
                 const KEYS: &'static [&'static str] = <$name as Choice>::KEYS;
+                const FIELDS: &'static [Field] = &[field("", Schema::Variants(&[$(
+                    field($word, Schema::Flat(&[
+                        field($by, Schema::Either(&[Schema::Word($word), $(Schema::Word($other))?]), ""),
+                        $( field("", Schema::Flat(<$type as Declared>::FIELDS), ""), )?
+                        $($( $crate::wire::declare::declare!(@field $key, $field_type, [$($codec)?], $($field_doc)*) ),+)?
+                    ]), concat!($($doc),*))
+                ),+]), "")];
 
                 fn read(parts: &Parts<'_>) -> Result<$name, Fault> {
                     let missing = || parts.missing($by, concat!("one of ", $words));
@@ -232,6 +258,14 @@ macro_rules! headed {
     ($($name:ident { $head:ident = $key:literal as $codec:ty, $choice:ident: $type:ty } with $keys:expr;)+) => {$(
         impl $crate::wire::declare::Declared for $name {
             const KEYS: &'static [&'static str] = <$type as $crate::wire::declare::Choice>::KEYS;
+            const FIELDS: &'static [$crate::wire::schema::Field] = {
+                use $crate::wire::declare::{Declared, schema_of};
+                use $crate::wire::schema::{Schema, field};
+                &[
+                    field($key, schema_of::<$codec, $name, _>(|message| Some(&message.$head)), ""),
+                    field("", Schema::Flat(<$type as Declared>::FIELDS), ""),
+                ]
+            };
 
             fn read(parts: &$crate::wire::parts::Parts<'_>) -> Result<$name, $crate::wire::parts::Fault> {
                 let missing = || parts.missing(<$type as $crate::wire::declare::Choice>::BY, "the kind of the message");
@@ -261,12 +295,12 @@ macro_rules! words {
     ($(
         $(#[$meta:meta])*
         pub enum $name:ident of $form:literal {
-            $( $(#[$doc:meta])* $variant:ident = $word:literal ),+ $(,)?
+            $( $(#[$attribute:ident $(= $doc:literal)?])* $variant:ident = $word:literal ),+ $(,)?
         }
     )+) => {$(
         $(#[$meta])*
         pub enum $name {
-            $( $(#[$doc])* $variant ),+
+            $( $(#[$attribute $(= $doc)?])* $variant ),+
         }
 
         impl $name {
@@ -286,6 +320,8 @@ macro_rules! words {
 
         impl $crate::wire::declare::Value for $name {
             const FORM: &'static str = $form;
+            const SCHEMA: $crate::wire::schema::Schema =
+                $crate::wire::schema::Schema::Words(&[$( ($word, concat!($($($doc,)?)*)) ),+]);
 
             fn read_json(json: &str) -> Option<$name> {
                 $name::parse(&$crate::wire::parts::string(json)?)
@@ -300,11 +336,12 @@ macro_rules! words {
 }
 pub(super) use words;
 
-/// Declares codecs for a single type by their two functions.
+/// Declares codecs for a single type by their two functions. Those in messages of clients also have a [`Schema`].
 macro_rules! codec {
     ($(
         $(#[$doc:meta])*
         $name:ident $(<$($param:ident: $kind:ty),+>)? for $type:ty {
+            $(schema($schema:expr))?
             read($parts:pat, $key:pat) $read:block
             write($value:pat, $write_key:pat, $object:ident) $write:block
         }
@@ -313,6 +350,8 @@ macro_rules! codec {
         pub(in crate::wire) struct $name $(<$(const $param: $kind),+>)?;
 
         impl $(<$(const $param: $kind),+>)? $crate::wire::declare::Codec<$type> for $name $(<$($param),+>)? {
+            $(const SCHEMA: $crate::wire::schema::Schema = $schema;)?
+
             fn read(
                 $parts: &$crate::wire::parts::Parts<'_>,
                 $key: &str,
@@ -328,6 +367,11 @@ macro_rules! codec {
     )+};
 }
 pub(super) use codec;
+
+/// The schema of a field of `M` whose type a macro cannot name. The function that finds the field is never called.
+pub(super) const fn schema_of<C: Codec<T>, M, T>(_: fn(&M) -> Option<&T>) -> Schema {
+    C::SCHEMA
+}
 
 /// The word in the selector of `C`. `None` if it is left out. That is an error if the message has fields of some variant.
 pub(super) fn chosen<'a, C: Choice>(
@@ -365,6 +409,8 @@ fn put<'o, T: Value>(value: &T, key: &str, mut object: Object<'o>) -> Object<'o>
 pub(super) struct Plain;
 
 impl<T: Value> Codec<T> for Plain {
+    const SCHEMA: Schema = T::SCHEMA;
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<T, Fault> {
         maybe(parts, key)?.ok_or_else(|| parts.missing(key, T::FORM))
     }
@@ -376,6 +422,8 @@ impl<T: Value> Codec<T> for Plain {
 }
 
 impl<T: Value> Codec<Option<T>> for Plain {
+    const SCHEMA: Schema = Schema::Optional(&T::SCHEMA);
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<Option<T>, Fault> {
         maybe(parts, key)
     }
@@ -393,6 +441,8 @@ impl<T: Value> Codec<Option<T>> for Plain {
 pub(super) struct Sparse;
 
 impl<T: Value + Default + PartialEq> Codec<T> for Sparse {
+    const SCHEMA: Schema = Schema::Preset(&T::SCHEMA, 0);
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<T, Fault> {
         Ok(maybe(parts, key)?.unwrap_or_default())
     }
@@ -407,6 +457,8 @@ impl<T: Value + Default + PartialEq> Codec<T> for Sparse {
 pub(super) struct OrDefault;
 
 impl<T: Value + Default> Codec<T> for OrDefault {
+    const SCHEMA: Schema = Schema::Preset(&T::SCHEMA, 0);
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<T, Fault> {
         Ok(maybe(parts, key)?.unwrap_or_default())
     }
@@ -423,7 +475,12 @@ pub(super) struct Name;
 /// What a name must be, as an error says it.
 pub(super) const NAME_FORM: &str = "a string of 1 to 64 bytes without control characters";
 
+/// The schema of a name.
+pub(super) const NAME: Schema = Schema::Text(r"^[^\x00-\x1f\x7f]{1,64}$", "example");
+
 impl Codec<String> for Name {
+    const SCHEMA: Schema = NAME;
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<String, Fault> {
         <Name as Codec<Option<String>>>::read(parts, key)?.ok_or_else(|| parts.missing(key, NAME_FORM))
     }
@@ -434,6 +491,8 @@ impl Codec<String> for Name {
 }
 
 impl Codec<Option<String>> for Name {
+    const SCHEMA: Schema = Schema::Optional(&NAME);
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<Option<String>, Fault> {
         parts.maybe(key, NAME_FORM, |text| is_valid_name(&text).then(|| text.into_owned()))
     }
@@ -451,6 +510,8 @@ pub(super) const SENTENCE: usize = 2048;
 pub(super) struct Sentence<const ROOM: usize = MAX_LINE_BYTES>;
 
 impl<const ROOM: usize> Codec<String> for Sentence<ROOM> {
+    const SCHEMA: Schema = Schema::Optional(&Schema::TEXT);
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<String, Fault> {
         Ok(maybe(parts, key)?.unwrap_or_default())
     }
@@ -461,6 +522,8 @@ impl<const ROOM: usize> Codec<String> for Sentence<ROOM> {
 }
 
 impl<const ROOM: usize> Codec<Option<String>> for Sentence<ROOM> {
+    const SCHEMA: Schema = Schema::Optional(&Schema::TEXT);
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<Option<String>, Fault> {
         maybe(parts, key)
     }
@@ -478,6 +541,8 @@ impl<const ROOM: usize> Codec<Option<String>> for Sentence<ROOM> {
 pub(super) struct Flat;
 
 impl<T: Declared> Codec<T> for Flat {
+    const SCHEMA: Schema = Schema::Flat(T::FIELDS);
+
     fn read(parts: &Parts<'_>, _: &str) -> Result<T, Fault> {
         T::read(parts)
     }
@@ -489,6 +554,8 @@ impl<T: Declared> Codec<T> for Flat {
 }
 
 impl<T: Declared> Codec<Option<T>> for Flat {
+    const SCHEMA: Schema = Schema::Optional(&Schema::Flat(T::FIELDS));
+
     fn read(parts: &Parts<'_>, _: &str) -> Result<Option<T>, Fault> {
         Ok(if parts.has_any(T::KEYS) { T::read(parts).ok() } else { None })
     }
@@ -503,6 +570,7 @@ impl<T: Declared> Codec<Option<T>> for Flat {
 
 impl<T: Declared> Declared for Box<T> {
     const KEYS: &'static [&'static str] = T::KEYS;
+    const FIELDS: &'static [Field] = T::FIELDS;
 
     fn read(parts: &Parts<'_>) -> Result<Box<T>, Fault> {
         T::read(parts).map(Box::new)
@@ -525,6 +593,8 @@ pub(super) struct Page;
 const PAGE_END: usize = r#"],"MORE":false}"#.len();
 
 impl<T: Value> Codec<Vec<T>> for Page {
+    const SCHEMA: Schema = Vec::<T>::SCHEMA;
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<Vec<T>, Fault> {
         <Plain as Codec<Vec<T>>>::read(parts, key)
     }
@@ -537,6 +607,8 @@ impl<T: Value> Codec<Vec<T>> for Page {
 }
 
 impl<T: Value> Codec<Option<Vec<T>>> for Page {
+    const SCHEMA: Schema = Schema::Optional(&Vec::<T>::SCHEMA);
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<Option<Vec<T>>, Fault> {
         maybe(parts, key)
     }
@@ -552,6 +624,7 @@ impl<T: Value> Codec<Option<Vec<T>>> for Page {
 codec! {
     /// Whether more items follow than the [`Page`] before this field contains. Left out if no page was written.
     More for bool {
+        schema(Schema::MARK)
         read(parts, key) { parts.mark(key) }
         write(more, key, object) {
             let mut object = object;
@@ -565,6 +638,7 @@ codec! {
 
 impl<T: Value> Value for Vec<T> {
     const FORM: &'static str = "a list";
+    const SCHEMA: Schema = Schema::List(&T::SCHEMA);
 
     fn read_json(json: &str) -> Option<Vec<T>> {
         let items: Vec<&RawValue> = serde_json::from_str(json).ok()?;

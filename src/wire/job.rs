@@ -14,6 +14,7 @@ use super::encode::Object;
 use super::message::small;
 use super::parts::{Fault, Parts};
 use super::scan::all_bytes;
+use super::schema::{Field, Schema, field};
 use super::{
     Address, Attempt, DEFAULT_PRIORITY, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_ID_BYTES, MAX_PRIORITY, MAX_WAIT, ServerId,
     ServiceName,
@@ -46,7 +47,7 @@ declare! {
     /// `SUBMIT`: a new job.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Submit {
-        /// `SERVICE` that does the job.
+        /// `SERVICE` that does the job. Without `METHOD` it may be `service.method`.
         pub service: ServiceName = "SERVICE" as Service,
         /// `METHOD` of the service. Default `run`.
         pub method: ServiceName = "METHOD" as Method,
@@ -110,6 +111,14 @@ pub enum JobRef {
 
 impl Declared for JobRef {
     const KEYS: &'static [&'static str] = &["JOB_ID", "KEY"];
+    const FIELDS: &'static [Field] = &[field(
+        "",
+        Schema::Variants(&[
+            field("JOB_ID", JobId::SCHEMA, "The id of the job."),
+            field("KEY", ServerId::SCHEMA, "The key with which the job was submitted."),
+        ]),
+        "",
+    )];
 
     fn read(parts: &Parts<'_>) -> Result<JobRef, Fault> {
         if let Some(id) = maybe(parts, "JOB_ID")? {
@@ -332,7 +341,7 @@ declare! {
     /// `JOBS`: asks for the state of the queue.
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
     pub struct JobsQuery {
-        /// `LIST`: also list the jobs themselves. Each of the fields below implies it.
+        /// `LIST`: also list the jobs themselves. Each of the other fields implies it.
         pub list: bool = "LIST" as Listed,
         /// `STATUS`: list only jobs with this status.
         pub status: Option<JobStatus> = "STATUS",

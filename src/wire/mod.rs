@@ -42,6 +42,7 @@ mod nodes;
 mod parts;
 mod report;
 mod scan;
+pub(crate) mod schema;
 mod service;
 mod session;
 mod settings;
@@ -75,6 +76,7 @@ pub(crate) use report::Iso8601;
 pub use report::{
     BorrowedWorker, MachineReport, MasterReport, NeighbourReport, Report, TasksReport, ThresholdsReport, WorkersReport,
 };
+pub(crate) use schema::{http_task, is_text_field};
 pub use service::*;
 pub use session::{MAX_WAITING, Session, Turn};
 pub use settings::SettingName;

@@ -5,6 +5,7 @@
 //! `lend`. The ledger and the core use it as a whole number, which [`SettingName::read`] returns.
 
 use super::Json;
+use super::schema::Schema;
 
 /// The words for `lend`. The number of a word is its index.
 const LEND: [&str; 3] = ["everyone", "group", "nobody"];
@@ -69,6 +70,8 @@ macro_rules! declare_names {
         impl SettingName {
             /// All settings, sorted by name.
             pub const ALL: [SettingName; [$($name),+].len()] = [$(SettingName::$setting),+];
+
+            pub(super) const SCHEMA: Schema = Schema::Words(&[$( ($name, concat!($($about),+)) ),+]);
 
             const fn form(self) -> Form {
                 match self {$(

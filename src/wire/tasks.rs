@@ -12,15 +12,18 @@
 //! }
 //! ```
 //!
-//! - Each request (`ask`) and each answer with `RESPONSE` `OK` (`tell`) is a variant of [`Body`](super::Body). Its content
+//! - Each request (`ask`) and each answer with `RESPONSE` `OK` (`tell`) is a variant of [`Body`]. Its content
 //!   is a declared struct or enum, or fields with their keys, as in [`declare`](super::declare).
 //! - The first request that fits is the one. A request of an enum fits if it has the selector of the enum, and one of
 //!   fields always does.
-//! - On a protected node, the sender of a request needs the [`Permission`](super::Permission) after `needs`.
+//! - On a protected node, the sender of a request needs the [`Permission`] after `needs`.
 //! - An answer fits if it has the field after `if`.
 //! - The [`Manner`] says how requests are read. After `upper` the name of the task must be in upper case.
 
+use super::declare::Declared;
 use super::parts::Manner;
+use super::schema::{Field, Schema};
+use super::{Body, Permission};
 
 /// A task.
 #[derive(Debug)]
@@ -30,9 +33,32 @@ pub(super) struct Task {
     pub(super) manner: Manner,
     /// Whether its name may have any letter case.
     pub(super) any_case: bool,
+    /// Its declared requests, each with the permission after `needs`.
+    pub(super) requests: &'static [(Field, Permission)],
+    /// Its declared answers. The key of each is the name of its variant.
+    pub(super) answers: &'static [Field],
+}
+
+/// The schema of the content of a variant of [`Body`].
+pub(super) const fn content_of<T: Declared>(_: fn(T) -> Body) -> Schema {
+    Schema::Flat(T::FIELDS)
 }
 
 macro_rules! tasks {
+    (@message $variant:ident ($content:ident)) => {
+        $crate::wire::schema::field(stringify!($variant), $crate::wire::tasks::content_of(Body::$variant), "")
+    };
+    (@message $variant:ident { $( $field:ident: $key:literal $(as $codec:ty)? ),* }) => {{
+        use $crate::wire::schema::{Field, Schema, field};
+        const FIELDS: &[Field] = &[$({
+            use $crate::wire::declare::{declare, schema_of};
+            field($key, schema_of::<declare!(@codec $($codec)?), Body, _>(|body| match body {
+                Body::$variant { $field, .. } => Some($field),
+                _ => None,
+            }), "")
+        }),*];
+        field(stringify!($variant), Schema::Flat(FIELDS), "")
+    }};
     ($(
         $task:literal $manner:ident $($case:ident)? {
             $( ask $ask:ident $(($asked:ident))?
@@ -42,10 +68,17 @@ macro_rules! tasks {
         }
     )+) => {
         /// Every task, in the order in which errors list them.
-        pub(super) const TASKS: &[$crate::wire::tasks::Task] = &[$( $crate::wire::tasks::Task {
+        pub(super) static TASKS: &[$crate::wire::tasks::Task] = &[$( $crate::wire::tasks::Task {
             name: $task,
             manner: $crate::wire::parts::Manner::$manner,
             any_case: concat!($(stringify!($case))?).is_empty(),
+            requests: &[$((
+                tasks!(@message $ask $(($asked))? $({ $( $ask_field: $ask_key $(as $ask_codec)? ),* })?),
+                $crate::wire::Permission::$permission,
+            )),*],
+            answers: &[$(
+                tasks!(@message $tell $(($told))? $({ $( $tell_field: $tell_key $(as $tell_codec)? ),* })?)
+            ),*],
         } ),+];
 
         /// Reads a request. `None` if the task has none that is declared.

@@ -5,7 +5,8 @@ use std::time::Duration;
 use super::declare::{Declared, More, OrDefault, Page, SENTENCE, Sentence, Value, declare, maybe};
 use super::encode::Object;
 use super::parts::{Fault, Parts};
-use super::{JobRef, LoanId, MAX_ID_BYTES, ServerId};
+use super::schema::{Field, Schema, field};
+use super::{JobId, JobRef, LoanId, MAX_ID_BYTES, ServerId};
 
 /// The subject of a `WHY` request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -25,8 +26,23 @@ pub enum WhyQuery {
     },
 }
 
+/// Any text of up to [`MAX_ID_BYTES`].
+const WORD: Schema = Schema::Text(r"^[\s\S]{1,128}$", "example");
+
 impl Declared for WhyQuery {
     const KEYS: &'static [&'static str] = &["JOB_ID", "KEY", "WORKER_UUID", "PEER", "LOAN_ID", "BEFORE"];
+    const FIELDS: &'static [Field] = &[field(
+        "",
+        Schema::Variants(&[
+            field("BEFORE", Schema::Optional(&Schema::Whole(1, u64::MAX)), "List only decisions with a smaller `SEQ`."),
+            field("JOB_ID", JobId::SCHEMA, "Explain the job with this id."),
+            field("KEY", WORD, "Explain the job with this key."),
+            field("WORKER_UUID", ServerId::SCHEMA, "Explain the worker with this id or name."),
+            field("PEER", WORD, "Explain the peer with this id, name or `host:port`."),
+            field("LOAN_ID", LoanId::SCHEMA, "Explain this loan."),
+        ]),
+        "",
+    )];
 
     fn read(parts: &Parts<'_>) -> Result<WhyQuery, Fault> {
         let subjects = &WhyQuery::KEYS[..5];

@@ -1,12 +1,14 @@
 //! Codecs for messages of groups, and for the entries of their ledgers.
 
 use super::{AtMost, Count, Opaque};
-use crate::wire::declare::{Codec, Declared, NAME_FORM, Name, Plain, Value, codec, maybe};
+use crate::wire::declare::{Codec, Declared, NAME, NAME_FORM, Name, Plain, Value, codec, maybe};
 use crate::wire::encode::Object;
 use crate::wire::parts::{Fault, Manner, Parts, string};
+use crate::wire::schema::{Schema, field};
 use crate::wire::{
-    AGREE_BYTES, ENTRIES_SHOWN, GroupId, Json, LedgerEntry, MAX_ENTRY_BYTES, MAX_LINE_BYTES, MAX_MEMBERS, MAX_QUOTE,
-    MAX_SETTING_BYTES, MAX_SNAPSHOT_BYTES, MAX_TERM, Member, RaftId, SettingName, ShownEntry, VoterSets, Votes, quote,
+    AGREE_BYTES, Address, ENTRIES_SHOWN, GroupId, Json, LedgerEntry, MAX_ENTRY_BYTES, MAX_LINE_BYTES, MAX_MEMBERS,
+    MAX_QUOTE, MAX_SETTING_BYTES, MAX_SNAPSHOT_BYTES, MAX_TERM, Member, RaftId, ServerId, SettingName, ShownEntry,
+    Status, VoterSets, Votes, quote,
 };
 
 /// Reserved for a sentence at the end of a line, in bytes.
@@ -33,6 +35,8 @@ pub(in crate::wire) type Members<const ROOM: usize> = AtMost<MAX_MEMBERS, ROOM>;
 /// A member, and whether it votes.
 impl Value for (Member, Votes) {
     const FORM: &'static str = "a member";
+    const SCHEMA: Schema =
+        Schema::Object(&[field("", Schema::Flat(Member::FIELDS), ""), field("VOTES", Votes::SCHEMA, "")]);
 
     fn read_json(json: &str) -> Option<(Member, Votes)> {
         let parts = Parts::read(json).ok()?;
@@ -47,6 +51,13 @@ impl Value for (Member, Votes) {
 codec! {
     /// The leader as fields of the message itself. Their keys all begin with `LEADER`.
     Leader for Option<Member> {
+        schema(Schema::Optional(&Schema::Flat(&[
+            field("LEADER", ServerId::SCHEMA, "The id of the leader. Absent if the speaker knows of none."),
+            field("LEADER_RAFT_ID", RaftId::SCHEMA, ""),
+            field("LEADER_NAME", NAME, ""),
+            field("LEADER_ADDRESS", Address::SCHEMA, ""),
+            field("LEADER_STATUS", Status::SCHEMA, ""),
+        ])))
         read(parts, key) {
             let Some(server_id) = maybe(parts, key)? else { return Ok(None) };
             Ok(Some(Member {
@@ -77,6 +88,8 @@ const WORDS_ROOM: usize = 2048;
 const _: () = assert!(ENTRIES_SHOWN * (WORDS_ROOM + 64) < MAX_LINE_BYTES - 1024);
 
 impl Codec<Vec<ShownEntry>> for Shown {
+    const SCHEMA: Schema = Vec::<ShownEntry>::SCHEMA;
+
     fn read(parts: &Parts<'_>, key: &str) -> Result<Vec<ShownEntry>, Fault> {
         <AtMost<ENTRIES_SHOWN> as Codec<_>>::read(parts, key)
     }
@@ -99,6 +112,7 @@ impl Codec<Vec<ShownEntry>> for Shown {
 codec! {
     /// `STATE_ID`, a uuid.
     StateId for GroupId {
+        schema(GroupId::SCHEMA)
         read(parts, key) { parts.text(key, "a uuid, 8 to 64 characters of 0-9, a-f and `-`", GroupId::new) }
         write(id, key, object) { object.text(key, id.as_str()) }
     }
@@ -261,6 +275,13 @@ codec! {
     /// `VALUE` of the setting in `NAME`, or the JSON value null, which unsets it. A string with a unit, such as `"1.5s"`, is
     /// read as a number, because older members read only numbers.
     NewValue for Option<Json> {
+        schema(Schema::Variants(&[
+            field("Show", Schema::Flat(&[field("NAME", Schema::Optional(&SettingName::SCHEMA), "Only this one.")]), ""),
+            field("Change", Schema::Flat(&[
+                field("NAME", SettingName::SCHEMA, "The setting."),
+                field("VALUE", Schema::Any, "The new value. `null` unsets the setting."),
+            ]), ""),
+        ]))
         read(parts, key) {
             let Some(value) = <Opaque<MAX_SETTING_BYTES> as Codec<Option<Json>>>::read(parts, key)? else {
                 return Ok(None);
