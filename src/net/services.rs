@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::core::{Input, Outcome, Run, RunId};
-use crate::service::{Executor, ExecutorConfig, Report};
+use crate::service::{CacheCounts, Executor, ExecutorConfig, Redis, Report};
 use crate::wire::{ServiceOffer, Stream};
 
 use super::mailbox::{Note, Post};
@@ -27,6 +27,10 @@ pub trait Services: Send {
     fn stop(&self, run: RunId);
     /// Confirms the run's output up to this byte, so that it may print more. Never blocks.
     fn taken(&self, _run: RunId, _through: u64) {}
+    /// The statistics of the cache. Never blocks.
+    fn cache_counts(&self) -> CacheCounts {
+        CacheCounts::default()
+    }
     /// Stops all runs with their process trees: asks them to end, and kills them after `grace`. Returns when all have
     /// ended.
     fn finish(self: Box<Self>, grace: Duration);
@@ -53,6 +57,21 @@ impl ServicesAtRest for ExecutorConfig {
     }
 }
 
+impl ExecutorConfig {
+    /// Adds Redis as a second level of the cache, which nodes share. The node also starts and works while Redis is down.
+    pub fn with_redis(self, redis: Redis) -> impl ServicesAtRest {
+        WithRedis(self, redis)
+    }
+}
+
+struct WithRedis(ExecutorConfig, Redis);
+
+impl ServicesAtRest for WithRedis {
+    fn start(self: Box<Self>, report: Arc<dyn Report>) -> io::Result<Box<dyn Services>> {
+        Ok(Box::new(Executor::start_with(self.0, Some(self.1), report)?))
+    }
+}
+
 impl Services for Executor {
     fn run(&self, run: Run) {
         Executor::run(self, run);
@@ -64,6 +83,10 @@ impl Services for Executor {
 
     fn taken(&self, run: RunId, through: u64) {
         Executor::taken(self, run, through);
+    }
+
+    fn cache_counts(&self) -> CacheCounts {
+        Executor::cache_counts(self)
     }
 
     fn finish(self: Box<Self>, grace: Duration) {

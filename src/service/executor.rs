@@ -1,6 +1,7 @@
 //! The executor: starts runs, assigns them to threads or programs, and stops them.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,6 +12,7 @@ use std::{any, io};
 use crate::core::{Outcome, Run, RunId};
 use crate::wire::{MAX_SERVICES, ServiceName, ServiceOffer};
 
+use super::cache::{Cache, CacheCounts, Redis, Ticket};
 use super::program::Programs;
 use super::running::{Running, Why};
 use super::runs::Runs;
@@ -34,6 +36,15 @@ impl Executor {
     /// Starts the executor and reports its offers before it returns. Fails without starting anything if a setting is out
     /// of range, two services have the same name, the directory cannot be read, or a thread cannot be started.
     pub fn start(config: ExecutorConfig, report: Arc<dyn Report>) -> io::Result<Executor> {
+        Executor::start_with(config, None, report)
+    }
+
+    /// Like [`Executor::start`], with Redis as the second level of the cache.
+    pub(crate) fn start_with(
+        config: ExecutorConfig,
+        redis: Option<Redis>,
+        report: Arc<dyn Report>,
+    ) -> io::Result<Executor> {
         let invalid = |detail: String| Err(io::Error::new(io::ErrorKind::InvalidInput, detail));
         if !(1..=4096).contains(&config.threads) {
             return invalid(format!("threads is {}; expected 1 to 4096", config.threads));
@@ -54,7 +65,7 @@ impl Executor {
         if services.len() > MAX_SERVICES {
             return invalid(format!("{} services; at most {MAX_SERVICES} are allowed", services.len()));
         }
-        let runs = Arc::new(Runs::new(report, config.threads));
+        let runs = Arc::new(Runs::new(report, config.threads, Arc::new(Cache::start(redis)?)));
         let watch = runs.watch()?;
         let own: Vec<ServiceOffer> = services.values().map(|service| service.offer.clone()).collect();
         let mut executor = Executor { services, runs: Arc::clone(&runs), programs: None, watch: Some(watch) };
@@ -66,25 +77,32 @@ impl Executor {
         Ok(executor)
     }
 
-    /// Starts a run and returns immediately. The outcome is sent to the [`Report`]; for a cheap method this happens
-    /// before the function returns. The time limit includes waiting for a thread or a program.
+    /// Starts a run and returns immediately. The outcome is sent to the [`Report`]; for a cheap method or a result in
+    /// memory this happens before the function returns. The time limit includes waiting for a thread or a program.
     pub fn run(&self, run: Run) {
         self.runs.counts.begun.fetch_add(1, Ordering::Relaxed);
         let id = run.run;
         let refuse = |failure: Failure| self.runs.tell(id, failure.into());
-        let running = |run, most| Arc::new(Running::new(run, most, &self.runs));
-        if let Some(found) = self.services.get(&run.service) {
-            if !found.offer.has(&run.method) {
-                return refuse(no_method(&found.offer, &run.method));
+        let is_call = run.attempt.is_none();
+        if let Some(RustService { offer, service }) = self.services.get(&run.service) {
+            if !offer.has(&run.method) {
+                return refuse(no_method(offer, &run.method));
             }
-            let running = running(run, None);
-            if found.service.is_cheap(running.run.method.as_str()) {
+            let time = is_call.then(|| service.cache_time(run.method.as_str())).flatten();
+            let Continue(ticket) = self.try_memory(&run, time, "") else { return };
+            let running = Arc::new(Running::new(run, None, &self.runs));
+            if service.is_cheap(running.run.method.as_str()) {
+                if let Some(ticket) = ticket {
+                    running.missed_cache(ticket);
+                }
                 running.never_waits();
-                let outcome = call(&*found.service, &running);
+                let outcome = call(&**service, &running);
                 running.end();
+                running.fill_cache(&outcome);
                 return self.runs.tell(id, outcome);
             }
-            return self.hand_to_pool(running, Arc::clone(&found.service));
+            let service = Arc::clone(service);
+            return self.begin(running, ticket, move |runs, running| hand_to_pool(runs, running, service));
         }
         let Some(program) = self.programs.as_ref().and_then(|programs| programs.find(&run.service)) else {
             return refuse(Failure::broken(format!("this node has no service {}", run.service)));
@@ -92,12 +110,52 @@ impl Executor {
         if !program.offer.has(&run.method) {
             return refuse(no_method(&program.offer, &run.method));
         }
-        let running = running(run, program.timeout);
-        if self.runs.add(Arc::clone(&running))
-            && let Err(failure) = program.request(running)
-        {
-            self.runs.finish(id, failure.into());
+        let time = program.cache.get(&run.method).copied().filter(|_| is_call);
+        let Continue(ticket) = self.try_memory(&run, time, &program.version) else { return };
+        self.begin(Arc::new(Running::new(run, program.timeout, &self.runs)), ticket, move |runs, running| {
+            if let Err(failure) = program.request(running) {
+                runs.finish(id, failure.into());
+            }
+        });
+    }
+
+    /// Ends a run whose result is in memory. Any other continues, with a ticket if it has a cache time.
+    fn try_memory(&self, run: &Run, time: Option<Duration>, version: &str) -> ControlFlow<(), Option<Box<Ticket>>> {
+        match time.map(|time| self.runs.counts.cache.in_memory(run, time, version)) {
+            Some(Ok(result)) => {
+                self.runs.tell(run.run, Outcome::Ok(result));
+                Break(())
+            }
+            missed => Continue(missed.and_then(Result::err)),
         }
+    }
+
+    /// Adds a run to the table and executes it, unless Redis has its result.
+    fn begin(
+        &self,
+        running: Arc<Running>,
+        ticket: Option<Box<Ticket>>,
+        execute: impl FnOnce(&Arc<Runs>, Arc<Running>) + Send + 'static,
+    ) {
+        if !self.runs.add(Arc::clone(&running)) {
+            return;
+        }
+        let Some(ticket) = ticket else { return execute(&self.runs, running) };
+        let runs = Arc::clone(&self.runs);
+        self.runs.counts.cache.in_redis(ticket, move |found| match found {
+            Ok(result) => runs.finish(running.run.run, Outcome::Ok(result)),
+            // It was stopped during the lookup. The table reports its end.
+            Err(_) if running.why().is_some() => {}
+            Err(ticket) => {
+                running.missed_cache(ticket);
+                execute(&runs, running);
+            }
+        });
+    }
+
+    /// The statistics of the cache.
+    pub fn cache_counts(&self) -> CacheCounts {
+        self.runs.counts.cache.counts()
     }
 
     /// Asks a run to stop, and forces it after two seconds. Its end is still reported. Unknown and ended runs are
@@ -130,31 +188,28 @@ impl Executor {
         // The watch thread only waits for its own alarms.
         let _ = watch.join();
     }
-
-    fn hand_to_pool(&self, running: Arc<Running>, service: Arc<dyn Service>) {
-        if !self.runs.add(Arc::clone(&running)) {
-            return;
-        }
-        let (runs, id) = (Arc::clone(&self.runs), running.run.run);
-        let job = move || {
-            if !running.take() {
-                return;
-            }
-            let outcome = call(&*service, &running);
-            runs.finish(id, running.judged(outcome));
-            if !running.leave() {
-                runs.pool.returned();
-            }
-        };
-        if let Err(reason) = self.runs.pool.run(Box::new(job)) {
-            self.runs.finish(id, Failure::broken(reason).into());
-        }
-    }
 }
 
 impl Drop for Executor {
     fn drop(&mut self) {
         self.shut_down(Duration::ZERO);
+    }
+}
+
+fn hand_to_pool(runs: &Arc<Runs>, running: Arc<Running>, service: Arc<dyn Service>) {
+    let (shared, id) = (Arc::clone(runs), running.run.run);
+    let job = move || {
+        if !running.take() {
+            return;
+        }
+        let outcome = call(&*service, &running);
+        shared.finish(id, running.judged(outcome));
+        if !running.leave() {
+            shared.pool.returned();
+        }
+    };
+    if let Err(reason) = runs.pool.run(Box::new(job)) {
+        runs.finish(id, Failure::broken(reason).into());
     }
 }
 

@@ -24,6 +24,7 @@
 //! them to exit. Commands of `shell` continue until they end, or until they write to the closed output.
 
 mod builtin;
+mod cache;
 mod context;
 mod executor;
 mod output;
@@ -35,7 +36,9 @@ mod shell;
 pub(crate) mod start_error;
 pub(crate) mod tree;
 
+use std::ffi::OsStr;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -47,6 +50,7 @@ use crate::wire::{Json, MAX_JSON_BYTES, ServiceOffer, Stream, json_mistake};
 use crate::core::Run;
 
 pub use builtin::{Primes, Query, Sleep, System, builtins};
+pub use cache::{CacheCounts, Redis};
 pub use context::Context;
 pub use executor::Executor;
 pub use program::manifest_help;
@@ -73,6 +77,13 @@ pub trait Service: Send + Sync + 'static {
     /// node's event loop. This saves the two thread switches (about 10 us) of other methods.
     fn is_cheap(&self, _method: &str) -> bool {
         false
+    }
+
+    /// How long the result of a call may be reused for calls with equal PARAMS, counted from the start of the call. More
+    /// than 24 h counts as 24 h. The default, `None`, turns caching off. Jobs and failures are never cached, and cheap
+    /// methods only in memory. Asked before each call, on the event loop.
+    fn cache_time(&self, _method: &str) -> Option<Duration> {
+        None
     }
 }
 
@@ -171,6 +182,13 @@ impl Default for ExecutorConfig {
 
 /// Time between the request to stop a run and its forced end. The core relies on this value.
 const STOP_GRACE: Duration = Duration::from_secs(2);
+
+/// Creates the command of a job or a program. It inherits the environment of the node, except for the secrets.
+fn child_command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.env_remove("NODE_TOKEN").env_remove("NODE_REDIS_URL");
+    command
+}
 
 /// Formats a duration for people: `2 s`, `1.5 s`, `250 ms`, `10 min`.
 fn spoken(time: Duration) -> String {

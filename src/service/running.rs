@@ -6,15 +6,16 @@
 //! the positions.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use crate::core::{Outcome, Run};
 use crate::wire::{MAX_OUTPUT_BYTES, Stream, Watch};
 
+use super::cache::{Cache, Ticket};
 use super::output::pieces;
 use super::runs::Runs;
-use super::{Failure, Report, spoken};
+use super::{Failure, Report, spoken, within_limits};
 
 /// Maximum number of unacknowledged bytes before a run pauses. This equals the capacity of a link and four times the acknowledgement
 /// interval.
@@ -39,6 +40,8 @@ pub(super) struct Counts {
     pub(super) ok: AtomicU64,
     /// Number of runs without a result.
     pub(super) failed: AtomicU64,
+    /// The cache, which has statistics of its own.
+    pub(super) cache: Arc<Cache>,
 }
 
 impl Counts {
@@ -79,6 +82,8 @@ pub(super) struct Running {
     /// Time limit of the run.
     pub(super) timeout: Duration,
     pub(super) counts: Arc<Counts>,
+    /// Set if the result is to be cached.
+    ticket: OnceLock<Box<Ticket>>,
     report: Arc<dyn Report>,
     state: Mutex<State>,
     changed: Condvar,
@@ -122,7 +127,16 @@ impl Running {
         let timeout = most.map_or(run.timeout, |most| most.min(run.timeout));
         let (counts, report) = (Arc::clone(&runs.counts), Arc::clone(&runs.report));
         let deadline = Instant::now() + timeout;
-        Running { run, deadline, timeout, counts, report, state: Mutex::default(), changed: Condvar::new() }
+        Running {
+            run,
+            deadline,
+            timeout,
+            counts,
+            ticket: OnceLock::new(),
+            report,
+            state: Mutex::default(),
+            changed: Condvar::new(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -259,6 +273,21 @@ impl Running {
         if state.shown >= FAR_AHEAD {
             let note = format!("\n[more than {} MiB were printed; the rest is not shown]\n", FAR_AHEAD >> 20);
             print(Stream::Err, &note);
+        }
+    }
+
+    /// Notes that the cache has no result for this call and waits for one.
+    pub(super) fn missed_cache(&self, ticket: Box<Ticket>) {
+        self.counts.cache.missed();
+        let _ = self.ticket.set(ticket);
+    }
+
+    /// Caches the result, if the cache waits for it. That of a stopped run is left out, because it may be incomplete.
+    pub(super) fn fill_cache(&self, outcome: &Outcome) {
+        if let Some(ticket) = self.ticket.get().filter(|_| self.why().is_none())
+            && let Outcome::Ok(result) = within_limits(outcome.clone())
+        {
+            self.counts.cache.store(ticket, &result);
         }
     }
 

@@ -11,6 +11,7 @@ use std::{io, mem};
 
 use crate::core::{Outcome, RunId};
 
+use super::cache::Cache;
 use super::pool::Pool;
 use super::running::{Counts, Running, Why};
 use super::{Report, STOP_GRACE, within_limits};
@@ -44,8 +45,8 @@ struct Entry {
 
 impl Runs {
     /// Creates an empty table, and a pool with at most this many working threads.
-    pub(super) fn new(report: Arc<dyn Report>, threads: usize) -> Runs {
-        let counts = Arc::new(Counts { since: Instant::now(), begun: 0.into(), ok: 0.into(), failed: 0.into() });
+    pub(super) fn new(report: Arc<dyn Report>, threads: usize, cache: Arc<Cache>) -> Runs {
+        let counts = Arc::new(Counts { since: Instant::now(), begun: 0.into(), ok: 0.into(), failed: 0.into(), cache });
         Runs { report, counts, pool: Pool::new(threads), state: Mutex::default(), changed: Condvar::new() }
     }
 
@@ -85,6 +86,7 @@ impl Runs {
         state.alarms.remove(&(entry.alarm, run));
         drop(state);
         entry.running.end();
+        entry.running.fill_cache(&outcome);
         self.tell(run, outcome);
     }
 

@@ -108,7 +108,7 @@ fn set(command: &mut Command, variables: &Map<String, Value>) -> Result<(), Stri
 }
 
 fn command_of(program: &str, arguments: &[&str]) -> Command {
-    let mut command = Command::new(program);
+    let mut command = super::child_command(program);
     command.args(arguments);
     command
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use sysinfo::MemoryRefreshKind;
 
+use crate::service::cache::Filter;
 use crate::service::{Context, Failure, Service, call_with_values};
 use crate::wire::{Json, ServiceOffer};
 
@@ -15,14 +16,15 @@ use super::offer;
 /// Maximum age of the memory measurement. Measuring takes about 30 us, and these methods run on the node's event loop.
 const FRESH: Duration = Duration::from_secs(1);
 
-/// `system`: information about this node. All methods are cheap and idempotent.
+/// `system`: information about this node. All methods are idempotent, and all but `invalidate` are cheap.
 ///
 /// | method | answers |
 /// |---|---|
 /// | `info`, `get_system_info` | `OS`, `HOST`, `CORES`, `MEMORY` (bytes), `VERSION` of mutirão, `PID` |
 /// | `health` | `STATUS` `ok`, `UPTIME_MS` |
-/// | `metrics`, `get_system_metrics` | `UPTIME_MS`; `RUNS`, `RUNS_OK`, `RUNS_FAILED`, `RUNNING`; `MEMORY`, `MEMORY_USED` (bytes) |
+/// | `metrics`, `get_system_metrics` | `UPTIME_MS`; `RUNS`, `RUNS_OK`, `RUNS_FAILED`, `RUNNING`; `MEMORY`, `MEMORY_USED` (bytes); `CACHE_MEMORY_HITS`, `CACHE_REDIS_HITS`, `CACHE_MISSES`, `CACHE_REDIS_ERRORS` |
 /// | `echo` | its PARAMS |
+/// | `invalidate` | drops cached results, narrowed by PARAMS `service`, `method` and `params`: `REMOVED` from memory; `REDIS` `none`, `done` or `pending` |
 pub struct System {
     info: Value,
     memory: Mutex<Memory>,
@@ -68,7 +70,7 @@ impl Default for System {
 
 impl Service for System {
     fn offer(&self) -> ServiceOffer {
-        let methods = ["info", "health", "metrics", "echo", "get_system_info", "get_system_metrics"];
+        let methods = ["info", "health", "metrics", "echo", "invalidate", "get_system_info", "get_system_metrics"];
         offer("system", &methods, &methods)
     }
 
@@ -77,9 +79,11 @@ impl Service for System {
         let uptime = u64::try_from(counts.since.elapsed().as_millis()).unwrap_or(u64::MAX);
         match method {
             "echo" => Ok(params.clone()),
+            "invalidate" => invalidate(&Json::of(params), context),
             "health" => Ok(json!({ "STATUS": "ok", "UPTIME_MS": uptime })),
             "metrics" | "get_system_metrics" => {
                 let (total, used) = self.memory();
+                let cache = counts.cache.counts();
                 Ok(json!({
                     "UPTIME_MS": uptime,
                     "RUNS": counts.begun.load(Ordering::Relaxed),
@@ -88,6 +92,10 @@ impl Service for System {
                     "RUNNING": counts.running(),
                     "MEMORY": total,
                     "MEMORY_USED": used,
+                    "CACHE_MEMORY_HITS": cache.memory_hits,
+                    "CACHE_REDIS_HITS": cache.redis_hits,
+                    "CACHE_MISSES": cache.misses,
+                    "CACHE_REDIS_ERRORS": cache.redis_errors,
                 }))
             }
             _ => Ok(self.info.clone()),
@@ -97,11 +105,19 @@ impl Service for System {
     fn call_json(&self, method: &str, params: &Json, context: &Context) -> Result<Json, Failure> {
         match method {
             "echo" => Ok(params.clone()),
+            "invalidate" => invalidate(params, context).map(|result| Json::of(&result)),
             _ => call_with_values(self, method, params, context),
         }
     }
 
-    fn is_cheap(&self, _: &str) -> bool {
-        true
+    fn is_cheap(&self, method: &str) -> bool {
+        method != "invalidate"
     }
+}
+
+fn invalidate(params: &Json, context: &Context) -> Result<Value, Failure> {
+    let filter = Filter::read(params).map_err(|error| Failure::refused(error + "; nothing was invalidated"))?;
+    let (removed, confirmed) = context.0.counts.cache.invalidate(&filter);
+    let redis = confirmed.map_or("none", |confirmed| if confirmed() { "done" } else { "pending" });
+    Ok(json!({ "REMOVED": removed, "REDIS": redis }))
 }

@@ -1,12 +1,19 @@
 //! Manifests: TOML files that describe a program and its service.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use ring::digest;
 use toml::{Table, Value};
 
+use crate::service::cache::MAX_CACHE_TIME;
+use crate::service::child_command;
 use crate::text::typographic_quote;
 use crate::wire::{MAX_METHODS, ServiceName, ServiceOffer};
 
@@ -28,6 +35,7 @@ output       longest line of output, \"1KiB\" to \"1MiB\". Default 64KiB
 health       method for health checks, or \"none\". Default: none
 interval     time between health checks, 100ms to 1h. Default 10s
 dir          working directory, relative to the manifest. Default: the directory of the manifest
+[cache]      for each method, how long results of calls are reused, 1ms to 24h, such as count = \"30s\". Default: none
 [env]        additional environment variables: strings
 
 The program reads each request as a line, {\"ID\":\"7\",\"METHOD\":\"run\",\"PARAMS\":...}, and answers with a line,
@@ -58,6 +66,8 @@ pub(super) struct Manifest {
     pub(super) interval: Duration,
     /// Working directory.
     pub(super) dir: PathBuf,
+    /// The cache times of methods.
+    pub(super) cache: BTreeMap<ServiceName, Duration>,
     /// Additional environment variables.
     pub(super) env: BTreeMap<String, String>,
 }
@@ -106,20 +116,26 @@ impl Manifest {
         let health = health.filter(|method| method.as_str() != "none");
         let dir = keys.take("dir", "a directory", |value| Some(beside.join(value.as_str()?)))?;
         let env = keys.take("env", "a table of texts", variables)?.unwrap_or_default();
+        let is_cache = "a table of names from `methods`, each with a time from 1 ms to 24 h, such as \"30s\"";
+        let cached = |(name, value): (&String, &Value)| {
+            Some((ServiceName::new(name).filter(|name| methods.contains(name))?, time(value, ms, MAX_CACHE_TIME)?))
+        };
+        let cache =
+            keys.take("cache", is_cache, |value| value.as_table()?.iter().map(cached).collect())?.unwrap_or_default();
         if let Some(key) = keys.0.keys().next() {
-            let known =
-                "name, command, methods, idempotent, concurrency, timeout, memory, output, health, interval, dir, env";
+            let known = "name, command, methods, idempotent, concurrency, timeout, memory, output, health, interval, \
+                         dir, cache, env";
             return Err(format!("unknown key `{key}`; expected {known}"));
         }
         let output = output.map_or(OUTPUT, |bytes| bytes as usize);
         let dir = dir.unwrap_or_else(|| beside.to_owned());
         let (offer, file) = (ServiceOffer { name, methods, idempotent }, file.to_owned());
-        Ok(Manifest { file, offer, command, concurrency, timeout, memory, output, health, interval, dir, env })
+        Ok(Manifest { file, offer, command, concurrency, timeout, memory, output, health, interval, dir, cache, env })
     }
 
     /// Creates the command, with pipes for all standard streams.
     pub(super) fn command(&self) -> Command {
-        let mut command = Command::new(self.program());
+        let mut command = child_command(self.program());
         command.args(&self.command[1..]).current_dir(&self.dir).envs(&self.env);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
@@ -134,6 +150,22 @@ impl Manifest {
         let beside = self.file.parent().unwrap_or(Path::new(".")).join(program);
         // Some systems would search for a relative path in `dir`.
         std::path::absolute(&beside).unwrap_or(beside)
+    }
+
+    /// A hash of the command, its environment and the contents of its files. Nodes share cached results only if their
+    /// programs have the same version. Empty if nothing is cached.
+    pub(super) fn version(&self) -> String {
+        if self.cache.is_empty() {
+            return String::new();
+        }
+        let (mut hash, mut buffer) = (digest::Context::new(&digest::SHA256), [0; 16 * 1024]);
+        hash.update(format!("{:?}", (&self.command, &self.env, &self.cache)).as_bytes());
+        for mut file in self.files().flat_map(File::open) {
+            while let Ok(read @ 1..) = file.read(&mut buffer) {
+                hash.update(&buffer[..read]);
+            }
+        }
+        BASE64_URL_SAFE_NO_PAD.encode(hash.finish())
     }
 
     /// Files that belong to the program, as far as the command names them. Arguments may be scripts.
@@ -250,6 +282,8 @@ mod tests {
             ("output = \"2MiB\"", "`output` is \"2MiB\"; expected a size from 1 KiB to 1 MiB"),
             ("idempotent = [\"c\"]", "`idempotent` contains c; expected only names from `methods`"),
             ("health = 1", "`health` is 1; expected a method"),
+            ("cache = { c = 1 }", "`cache` is { c = 1 }; expected a table of names from `methods`"),
+            ("cache = { a = \"25h\" }", "each with a time from 1 ms to 24 h"),
             ("dir = 1", "`dir` is 1; expected a directory"),
             ("env = { A = 1 }", "`env` is { A = 1 }; expected a table of texts"),
             ("metods = []", "unknown key `metods`; expected name, command"),

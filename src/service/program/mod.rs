@@ -37,6 +37,7 @@ use crossbeam_channel::{RecvTimeoutError, Sender, bounded, unbounded};
 use crate::wire::{MAX_SERVICES, ServiceName, ServiceOffer};
 
 use super::Failure;
+use super::cache::Filter;
 use super::running::Running;
 use super::runs::Runs;
 
@@ -82,12 +83,17 @@ pub(super) struct Program {
     pub(super) offer: ServiceOffer,
     /// Time limit for one request.
     pub(super) timeout: Option<Duration>,
+    /// The cache times of methods.
+    pub(super) cache: BTreeMap<ServiceName, Duration>,
+    /// See [`Manifest::version`].
+    pub(super) version: String,
     commands: Sender<Command>,
 }
 
 impl Program {
-    fn new(manifest: &Manifest, commands: Sender<Command>) -> Arc<Program> {
-        Arc::new(Program { offer: manifest.offer.clone(), timeout: manifest.timeout, commands })
+    fn new(manifest: &Manifest, version: String, commands: Sender<Command>) -> Arc<Program> {
+        let (offer, cache) = (manifest.offer.clone(), manifest.cache.clone());
+        Arc::new(Program { offer, timeout: manifest.timeout, cache, version, commands })
     }
 
     /// Sends a request. The run must already be in the table.
@@ -179,14 +185,19 @@ impl Shared {
                 continue;
             }
             wanted.insert(name.clone());
+            if !is_new && self.programs().active.contains_key(&name) {
+                continue;
+            }
+            // This reads files, so it must not hold the lock, which the event loop needs.
+            let version = manifest.version();
             let mut programs = self.programs();
             match programs.active.get_mut(&name) {
-                Some(Supervised { program, .. }) if is_new => {
-                    *program = Program::new(&manifest, program.commands.clone());
+                Some(Supervised { program, .. }) => {
+                    let old = mem::replace(program, Program::new(&manifest, version, program.commands.clone()));
                     let _ = program.commands.send(Command::Change(Box::new(manifest)));
+                    self.invalidate(&old);
                 }
-                Some(_) => {}
-                None => match self.supervise(manifest) {
+                None => match self.supervise(manifest, version) {
                     Ok(program) => drop(programs.active.insert(name, program)),
                     Err(error) => log::warn!("service {name}: cannot start a thread: {error}"),
                 },
@@ -198,16 +209,24 @@ impl Shared {
         programs.active = kept;
         for one in gone.into_values() {
             let _ = one.program.commands.send(Command::Retire);
+            self.invalidate(&one.program);
             programs.retired.push(one);
         }
         drop(programs);
         self.tell();
     }
 
+    /// Drops the cached results of a program that was changed or removed.
+    fn invalidate(&self, program: &Program) {
+        if !program.cache.is_empty() {
+            self.runs.counts.cache.invalidate(&Filter::service(&program.offer.name));
+        }
+    }
+
     /// Starts the thread of a program, which starts the program.
-    fn supervise(self: &Arc<Shared>, manifest: Manifest) -> io::Result<Supervised> {
+    fn supervise(self: &Arc<Shared>, manifest: Manifest, version: String) -> io::Result<Supervised> {
         let (commands, told) = unbounded();
-        let (program, is_up) = (Program::new(&manifest, commands), Arc::new(AtomicBool::new(true)));
+        let (program, is_up) = (Program::new(&manifest, version, commands), Arc::new(AtomicBool::new(true)));
         let supervisor = Supervisor::new(manifest, self, Arc::clone(&is_up));
         let thread = thread::Builder::new().name(format!("program-{}", program.offer.name)).stack_size(512 * 1024);
         Ok(Supervised { program, is_up, thread: thread.spawn(move || supervisor.run(&told))? })
