@@ -62,6 +62,8 @@ pub use ledger::HeldLease;
 pub use load::LoadConfig;
 pub use loans::{Lend, LoanConfig};
 pub use node::Node;
+pub(crate) use node::Statistics;
+pub(crate) use queue::ServiceCounts;
 pub use record::{GroupWrite, JobEnd, JobNumber, JobSpec, JobWrite, Membership, StoredGroup, StoredJob, StoredState};
 pub(crate) use worker::AssignmentView;
 pub(crate) use worker_timing::lost_after;

@@ -49,6 +49,7 @@ mod lifecycle;
 mod limits;
 mod listener;
 mod mailbox;
+mod metrics;
 mod open_ports;
 mod os;
 mod outbox;

@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
-use super::{Decoded, Dialect, Edge, Message, Opening, Prepared};
+use super::{Decoded, Dialect, Edge, ErrorCounts, Message, Opening, Prepared};
 use crate::time::Time;
 
 /// A connection with more requests without an answer than this is full until half of them are answered. This is enough
@@ -179,6 +179,12 @@ impl Session {
     /// How many bare heartbeats were answered here since the last call.
     pub fn take_heartbeats(&mut self) -> u64 {
         self.edge.take_heartbeats()
+    }
+
+    /// The errors that were answered here, without the core, since the last call. `None` if there were none.
+    #[inline]
+    pub(crate) fn take_errors(&mut self) -> Option<Box<ErrorCounts>> {
+        self.edge.take_errors()
     }
 
     /// The dialect that the other side speaks, once it has shown it.

@@ -204,7 +204,7 @@ impl Group {
     }
 
     /// The disk problem that delays requests, if any: on this node, or on members that answer but do not store entries.
-    pub(super) fn disk_trouble(&self, now: Time) -> Option<String> {
+    pub(in crate::core) fn disk_trouble(&self, now: Time) -> Option<String> {
         if let Some(reason) = &self.trouble {
             return Some(format!("the disk refuses: {reason}"));
         }

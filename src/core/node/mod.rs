@@ -27,6 +27,7 @@ mod roster;
 mod routes;
 mod settings;
 mod speak;
+mod statistics;
 mod waiters;
 mod why;
 mod work;
@@ -53,6 +54,7 @@ use crate::wire::{Attempt, Body, EventKind, LoadAnswer, Message, NodeEntry, Serv
 use flood::Floods;
 use ignored::Ignored;
 use progress::Progress;
+pub(crate) use statistics::Statistics;
 use waiters::Waiters;
 
 machines::node! {

@@ -107,7 +107,7 @@ impl Queue {
         self.next = self.next.max(JobNumber(number.0.saturating_add(1)));
         let (now, accepted) = (Moment::at(now), Moment::at(now).before(age));
         let names = names_of(&service, &method);
-        let pair = self.names.take(service, method);
+        let pair = self.take_pair(service, method);
         let since = accepted.after(delay);
         let making =
             Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state: State::Queued };
@@ -172,7 +172,7 @@ impl Queue {
             self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Put { number, spec }) });
         }
         let names = names_of(&service, &method);
-        let pair = self.names.take(service, method);
+        let pair = self.take_pair(service, method);
         let key: Option<Arc<str>> = key.map(Arc::from);
         if let Some(key) = &key {
             self.keys.insert(key.clone(), number);

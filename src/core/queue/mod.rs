@@ -20,6 +20,7 @@
 //! Only one of these changes needs no write: the start of an attempt. If an attempt runs for a while, it is written as
 //! a hint for a restart. A crash may forget any other start.
 
+mod counts;
 mod disk;
 mod forget;
 mod holds;
@@ -42,6 +43,7 @@ mod views;
 use super::{JobNumber, LogLevel};
 use crate::wire::{Attempt, ErrorAnswer, EventKind, ServerId};
 
+pub(crate) use counts::ServiceCounts;
 pub(super) use machine::Queue;
 pub(super) use names::Pair;
 

@@ -105,6 +105,12 @@ impl Names {
         }
     }
 
+    /// Whether exactly one job has this pair.
+    #[inline]
+    pub(super) fn is_used_once(&self, pair: Pair) -> bool {
+        self.entries[pair.index()].uses == 1
+    }
+
     /// Whether any job has this service.
     pub(super) fn has_service(&self, service: &ServiceName) -> bool {
         self.pairs.contains_key(service)

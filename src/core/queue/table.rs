@@ -6,6 +6,7 @@
 //! begins with a look-up.
 
 use super::super::JobNumber;
+use super::counts::ByService;
 use super::job::{Job, State};
 use crate::core::ring_map::RingMap;
 use crate::wire::JobStatus;
@@ -17,7 +18,7 @@ const PAGE: u64 = 64;
 const BOOK: u64 = 64;
 
 /// All statuses, and one more for jobs that are being accepted.
-const STATUSES: usize = JobStatus::ALL.len() + 1;
+pub(super) const STATUSES: usize = JobStatus::ALL.len() + 1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Page {
@@ -54,6 +55,7 @@ pub(super) struct Tally {
 pub(super) struct Table {
     books: RingMap<u64, Box<Book>>,
     tallies: [Tally; STATUSES],
+    pub(super) by_service: ByService,
 }
 
 const fn place(number: JobNumber) -> (u64, usize) {
@@ -99,6 +101,7 @@ impl Table {
     pub(super) fn insert(&mut self, number: JobNumber, job: Box<Job>) {
         let (at, slot) = place(number);
         let column = column(job.status());
+        self.by_service.of(job.pair).current[column] += 1;
         self.tallies[column].jobs += 1;
         self.tallies[column].bytes += job.cost();
         let new = || Box::new(Book { pages: [const { None }; BOOK as usize], count: 0 });
@@ -125,6 +128,10 @@ impl Table {
         self.tallies[from].bytes -= cost;
         self.tallies[to].bytes += job.cost();
         if from != to {
+            let counts = self.by_service.of(job.pair);
+            counts.current[from] -= 1;
+            counts.current[to] += 1;
+            counts.reached[to] += 1;
             self.tallies[from].jobs -= 1;
             self.tallies[to].jobs += 1;
             page.with[from] &= !(1 << slot);
@@ -156,6 +163,7 @@ impl Table {
                 self.books.remove(&(at / BOOK));
             }
         }
+        self.by_service.of(job.pair).current[column] -= 1;
         self.tallies[column].jobs -= 1;
         self.tallies[column].bytes -= job.cost();
         Some(job)
@@ -241,5 +249,8 @@ impl Table {
             }
         }
         assert_eq!(tallies, self.tallies, "the tallies are the sums");
+        let by_service =
+            std::array::from_fn(|column| self.by_service.rows.iter().map(|row| row.current[column]).sum::<u64>());
+        assert_eq!(tallies.map(|tally| tally.jobs), by_service, "each job counts for one service");
     }
 }

@@ -12,7 +12,7 @@ use crate::wire::{
 use super::cycle::{self, Form, Meaning};
 use super::loans::{self, Held, Known};
 use super::opening::{self, Opening};
-use super::{CloseReason, Decoded, Dialect, Prepared, gen2025_2, gen2026_1, native, seed};
+use super::{CloseReason, Decoded, Dialect, ErrorCounts, Prepared, gen2025_2, gen2026_1, native, seed};
 
 /// The edge of one link: turns received bytes into messages, and messages into bytes to send.
 ///
@@ -29,9 +29,11 @@ use super::{CloseReason, Decoded, Dialect, Prepared, gen2025_2, gen2026_1, nativ
 pub struct Edge {
     lines: Lines,
     /// Bare heartbeats answered since the last [`Edge::take_heartbeats`].
-    heartbeats: u64,
+    heartbeats: u32,
     /// Lines ignored since the last [`Edge::take_ignored`].
-    ignored: u64,
+    ignored: u32,
+    /// Errors answered since the last [`Edge::take_errors`]. Boxed, to keep idle connections small.
+    errors: Option<Box<ErrorCounts>>,
     phase: Phase,
     /// Which side opened the connection, and whether this node speaks on it as a worker.
     side: Side,
@@ -91,6 +93,7 @@ impl Edge {
             lines,
             heartbeats: 0,
             ignored: 0,
+            errors: None,
             phase,
             side,
             asked: Shape::Native,
@@ -257,7 +260,7 @@ impl Edge {
 
     /// How many bare heartbeats the edge has answered since the last call.
     pub fn take_heartbeats(&mut self) -> u64 {
-        std::mem::take(&mut self.heartbeats)
+        std::mem::take(&mut self.heartbeats).into()
     }
 
     /// How many lines have been ignored since the last call, because no answer was due to them.
@@ -265,7 +268,13 @@ impl Edge {
     /// These are answers that this node did not ask for, and unknown envelopes. On a link that this node opened, every invalid line counts, too,
     /// unless the other side is known to be native.
     pub fn take_ignored(&mut self) -> u64 {
-        std::mem::take(&mut self.ignored)
+        std::mem::take(&mut self.ignored).into()
+    }
+
+    /// The errors that the edge has answered since the last call. `None` if there were none.
+    #[inline]
+    pub(in crate::wire) fn take_errors(&mut self) -> Option<Box<ErrorCounts>> {
+        self.errors.take()
     }
 
     /// The dialect that the other side speaks, once a heartbeat, an answer or a message about loans has shown it.
@@ -358,7 +367,7 @@ impl Edge {
             Err(Undecoded::Refused(answer)) if !is_last && is_no_json(&answer) => return Err(NotJson),
             Err(Undecoded::Refused(answer)) => Some(answer),
             Err(Undecoded::Ignored) if !self.is_outbound() => {
-                self.ignored += 1;
+                self.ignored = self.ignored.saturating_add(1);
                 let refusal = refusal(line).map(|(message, shape)| {
                     self.note(&message, shape);
                     Box::new(message)
@@ -372,13 +381,18 @@ impl Edge {
             // ever. A native peer never does.
             Some(_) if self.is_outbound() && self.spoken != Some(Dialect::Native) => Some(self.stray(line)),
             None if self.is_outbound() => Some(self.stray(line)),
-            Some(answer) if self.held.is_some() => Some(Decoded::Refused(answer)),
             Some(answer) => {
+                if let Body::Error(error) = &answer.body {
+                    self.errors.get_or_insert_default().add(&error.code, 1);
+                }
+                if self.held.is_some() {
+                    return Ok(Some(Decoded::Refused(answer)));
+                }
                 encode(&answer, out);
                 None
             }
             None => {
-                self.ignored += 1;
+                self.ignored = self.ignored.saturating_add(1);
                 None
             }
         })
@@ -396,7 +410,7 @@ impl Edge {
     }
 
     fn stray(&mut self, line: &[u8]) -> Decoded {
-        self.ignored += 1;
+        self.ignored = self.ignored.saturating_add(1);
         if let Some(reason) = opening::of_server(line) {
             return self.close(reason);
         }
@@ -438,7 +452,7 @@ impl Edge {
 
     fn answer_bare(&mut self, prepared: &Prepared, count: usize, out: &mut Vec<u8>) {
         seed::repeat(&prepared.bare_heartbeat, count, out);
-        self.heartbeats += count as u64;
+        self.heartbeats = self.heartbeats.saturating_add(u32::try_from(count).unwrap_or(u32::MAX));
     }
 
     fn render_heartbeat(&self, heartbeat: &Heartbeat, id: Option<&RequestId>, out: &mut Vec<u8>) {
@@ -483,6 +497,7 @@ impl Edge {
     }
 
     fn refuse(&mut self, code: ErrorCode, detail: String, reason: CloseReason, out: &mut Vec<u8>) -> Decoded {
+        self.errors.get_or_insert_default().add(&code, 1);
         encode(&Message::plain(Body::Error(Box::new(ErrorAnswer::new("", code, detail)))), out);
         self.close(reason)
     }

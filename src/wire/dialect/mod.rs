@@ -5,6 +5,7 @@
 
 mod cycle;
 mod edge;
+mod error_counts;
 mod gen2025_2;
 pub(super) mod gen2026_1;
 mod loans;
@@ -17,6 +18,7 @@ use super::declare::words;
 use super::{Message, ServerId};
 
 pub use edge::Edge;
+pub(crate) use error_counts::ErrorCounts;
 pub use memory::DialectMemory;
 pub(crate) use opening::Opening;
 
