@@ -12,7 +12,7 @@
 //!   any error answer    error(code), for lines and HTTP, unless the session wrote it by itself
 //!   perform             event(event) for Output::Event
 //!   any HTTP response   http(..)
-//!   GET /metrics        tell_heartbeats and settle_node, then render
+//!   GET /metrics        tell_heartbeats and settle_node, then cache(counts) and render
 //! ```
 
 mod page;
@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::core::{Node, ServiceCounts, Statistics};
+use crate::service::CacheCounts;
 use crate::time::Time;
 use crate::wire::{
     ElectAnswer, ErrorCode, ErrorCounts, Event, EventKind, GroupRole, JobStatus, LedgerAnswer, Role, Session, Status,
@@ -51,6 +52,7 @@ pub(super) struct Metrics {
     errors: ErrorCounts,
     events: EventCounts,
     routes: Vec<Route>,
+    cache: CacheCounts,
 }
 
 struct EventCounts([u64; EventKind::ALL.len()]);
@@ -124,6 +126,11 @@ impl Metrics {
         }
     }
 
+    /// Sets the counts of the result cache, which counts for itself.
+    pub(super) fn cache(&mut self, counts: CacheCounts) {
+        self.cache = counts;
+    }
+
     /// The body of the response to a scrape.
     pub(super) fn render(&self, node: &Node, connections: usize, now: Time) -> String {
         let (mut page, statistics) = (Page::default(), node.statistics(now));
@@ -131,6 +138,7 @@ impl Metrics {
         page.one("connections", "Open connections.", Gauge(connections as u64));
         self.add_traffic(&mut page);
         self.add_http(&mut page);
+        self.add_cache(&mut page);
         if node.config().role == Role::Master {
             add_jobs(&mut page, node, &statistics);
             self.add_workers(&mut page, &statistics.workers);
@@ -177,6 +185,14 @@ impl Metrics {
         for (path, histogram) in took {
             durations.add(&[("route", path)], Durations(histogram));
         }
+    }
+
+    fn add_cache(&self, page: &mut Page) {
+        page.metric("cache_lookups", "Calls of methods that have a cache time.")
+            .add(&[("result", "memory_hit")], Counter(self.cache.memory_hits))
+            .add(&[("result", "redis_hit")], Counter(self.cache.redis_hits))
+            .add(&[("result", "miss")], Counter(self.cache.misses));
+        page.one("cache_redis_errors", "Failed requests to Redis.", Counter(self.cache.redis_errors));
     }
 
     fn add_workers(&self, page: &mut Page, workers: &WorkersReport) {
