@@ -14,7 +14,9 @@ use std::time::{Duration, Instant};
 use std::{fmt, io, thread};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
-use redis::{Client, Connection, InfoDict, IntoConnectionInfo, RedisResult, cmd, pipe};
+use redis::{
+    Client, Connection, InfoDict, IntoConnectionInfo, Pipeline, RedisResult, Value, cmd, from_redis_value, pipe,
+};
 
 use super::{Filter, Key, MAX_CACHE_TIME};
 use crate::wire::{Json, MAX_JSON_BYTES};
@@ -133,7 +135,7 @@ impl RedisCache {
             let (mut write, value) = (pipe(), format!("{}{result}", stamp.generations));
             write.cmd("SET").arg(result_key(key)).arg(value).arg("PXAT").arg(stamp.expires);
             write.cmd("PEXPIREAT").arg(generation_key(&key.path)).arg(stamp.expires);
-            self.queue(move |session| _ = session.ask(|connection, _| write.exec(connection)));
+            self.queue(move |session| _ = session.ask(|connection, _| exchange(connection, &write)));
         }
     }
 
@@ -233,6 +235,13 @@ fn invalidate(connection: &mut Connection, scope: &[String]) -> RedisResult<()> 
     cmd("DEL").arg(generation_key(scope)).exec(connection)
 }
 
+/// Sends commands and returns the last reply. Stops at the first error, whereas [`Pipeline::query`] would wait for the
+/// timeout once for each command.
+fn exchange(connection: &mut Connection, commands: &Pipeline) -> RedisResult<Value> {
+    connection.send_packed_command(&commands.get_packed_pipeline())?;
+    commands.cmd_iter().try_fold(Value::Nil, |_, _| connection.recv_response()?.extract_error())
+}
+
 /// Reads an entry and its generations in one transaction, which also creates the generations that are missing.
 fn look_up(connection: &mut Connection, run_id: &str, key: &Key, expires: Instant) -> RedisResult<Lookup> {
     let (asked, fresh) = (Instant::now(), uuid::Uuid::new_v4().simple().to_string());
@@ -241,12 +250,14 @@ fn look_up(connection: &mut Connection, run_id: &str, key: &Key, expires: Instan
     // A generation that expires only causes misses. The wide ones are few, so they may stay long.
     let long = 30 * MAX_CACHE_TIME.as_millis() as u64;
     let mut read = pipe();
+    read.cmd("MULTI");
     for (scope, life) in scopes.iter().zip([long, long, long, life.max(1)]) {
-        read.cmd("SET").arg(scope).arg(&fresh).arg("NX").arg("PX").arg(life).ignore();
+        read.cmd("SET").arg(scope).arg(&fresh).arg("NX").arg("PX").arg(life);
     }
     read.cmd("MGET").arg(&scopes[..]).cmd("GET").arg(result_key(key)).cmd("PTTL").arg(result_key(key)).cmd("TIME");
-    let (generations, value, left, (seconds, micros)): (Vec<Option<String>>, Vec<u8>, i64, (u32, u32)) =
-        read.atomic().query(connection)?;
+    type Replies = ((), (), (), (), Vec<Option<String>>, Vec<u8>, i64, (u32, u32));
+    let (.., generations, value, left, (seconds, micros)): Replies =
+        from_redis_value(exchange(connection, read.cmd("EXEC"))?)?;
     let Some(generations) = generations.into_iter().collect::<Option<String>>() else { return Ok(Lookup::Miss(None)) };
     let generations = generations + run_id;
     let text = str::from_utf8(&value).ok().and_then(|value| value.strip_prefix(&generations));
