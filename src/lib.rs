@@ -78,13 +78,15 @@ pub use api::{Client, Error, Events, Lock, Master, Setup, StartError, Worker, er
 pub use serde_json::{Value, json};
 
 #[doc(inline)]
-pub use net::{Running, Stop};
+pub use auth::{Claims, Secret, TokenRequest, TokenRole, inspect};
+#[doc(inline)]
+pub use net::{Certificates, Running, Stop};
 #[doc(inline)]
 pub use service::{Context, Failure, Service};
 #[doc(inline)]
 pub use wire::{
     Address, Event, EventKind, JobId, JobOutput, JobStatus, JobView, JobsQuery, Json, ServerId, ServiceName,
-    ServiceOffer, Stream, Submit,
+    ServiceOffer, Stream, Submit, Token,
 };
 
 /// The examples of the page are tests.

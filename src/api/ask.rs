@@ -32,7 +32,7 @@ pub(crate) struct Reply {
 pub enum AskError {
     /// No answer arrived.
     #[error(transparent)]
-    Connection(#[from] ConnectionError),
+    Connection(ConnectionError),
     /// The node refused the request and gave a reason.
     #[error("{}", refusal(.0, .1))]
     Refused(Address, ErrorAnswer),
@@ -58,10 +58,20 @@ pub enum AskError {
     Target(#[from] TargetError),
 }
 
+impl From<ConnectionError> for AskError {
+    fn from(error: ConnectionError) -> AskError {
+        match error {
+            ConnectionError::Login(address, answer) => AskError::Refused(address, *answer),
+            error => AskError::Connection(error),
+        }
+    }
+}
+
 impl AskError {
     /// Whether the same request may succeed later. If the connection was lost, it may have been carried out already.
     pub fn retry(&self) -> bool {
         match self {
+            AskError::Connection(ConnectionError::Tls(..)) => false,
             AskError::Connection(_) | AskError::Redirected(_) => true,
             AskError::Refused(_, answer) => answer.retry,
             _ => false,
@@ -78,17 +88,34 @@ impl AskError {
         matches!(self, AskError::Connection(error) if error.is_unreachable())
     }
 
+    /// Whether only other credentials can help.
+    pub(crate) fn is_denied(&self) -> bool {
+        matches!(self, AskError::Refused(_, answer) if is_denial(&answer.code))
+            || matches!(self, AskError::Connection(ConnectionError::Tls(..)))
+    }
+
     /// Whether the node refused with this error code.
     pub(crate) fn is_code(&self, code: &ErrorCode) -> bool {
         matches!(self, AskError::Refused(_, answer) if answer.code == *code)
     }
 }
 
+/// Whether a refusal is about the credentials.
+pub(crate) fn is_denial(code: &ErrorCode) -> bool {
+    matches!(code, ErrorCode::Unauthorized | ErrorCode::Forbidden)
+}
+
 /// An error answer as one sentence.
 pub(crate) fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
     let task = if answer.task.is_empty() { "the line" } else { &answer.task };
     let detail = if answer.detail.is_empty() { answer.code.as_str() } else { answer.detail.trim_end_matches('.') };
-    let again = if answer.retry { "; trying again may help" } else { "" };
+    let again = match answer.code {
+        ErrorCode::Unauthorized if detail.contains("TLS") => "; connect with --tls-ca FILE",
+        ErrorCode::Unauthorized => "; give a valid token in --token-file or NODE_TOKEN",
+        ErrorCode::Forbidden => "; `node token` creates tokens with other rights",
+        _ if answer.retry => "; trying again may help",
+        _ => "",
+    };
     printable(&format!("{address} refused {task}: {detail} ({}){again}", answer.code.as_str())).replace('\n', " ")
 }
 
@@ -106,7 +133,7 @@ pub(crate) fn job_line(job: &JobView) -> String {
 pub(crate) fn may_repeat(body: &Body) -> bool {
     match body {
         Body::Submit(submit) => submit.key.is_some(),
-        Body::Call(_) | Body::Kick(_) | Body::Query { .. } => false,
+        Body::Call(_) | Body::Broadcast(_) | Body::Kick(_) | Body::Query { .. } => false,
         _ => true,
     }
 }

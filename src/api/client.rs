@@ -9,13 +9,15 @@ use uuid::Uuid;
 
 use super::ask::{self, AskError as Error, Conversation, Reply, ask, follow};
 use super::connection::Connection;
+use super::credentials::Login;
 use super::event_stream::{EventStream, StreamEvent};
 use super::lock::Lock;
 use super::question::each_page_of_jobs;
 use super::waiting::{Waiting, pass};
+use crate::net::Certificates;
 use crate::wire::{
     Address, Body, Call, CallAnswer, DEFAULT_CALL, Event, JobAnswer, JobId, JobOutput, JobRef, JobStatus, JobView,
-    JobsQuery, Json, ServiceName, Submit, Watch,
+    JobsQuery, Json, ServiceName, Submit, Token, Watch,
 };
 
 /// Time limit for a connection, and for each answer that is due at once.
@@ -79,8 +81,23 @@ impl Client {
     }
 
     /// How long to wait for a connection, and for each answer that is due at once. Default 10 s.
-    pub fn patience(self, patience: Duration) -> Client {
-        Client { node: Connection::new(self.node.address().clone(), patience), ..self }
+    pub fn patience(mut self, patience: Duration) -> Client {
+        self.node.patience = patience;
+        self
+    }
+
+    /// The token for a protected node. Nodes to which a call is redirected get it too.
+    pub fn token(mut self, token: Token) -> Client {
+        self.node.hang_up();
+        self.node.credentials.login = Some(Login::Fixed(token));
+        self
+    }
+
+    /// Connects with TLS. The certificates need an authority, and an identity if the node demands one.
+    pub fn tls(mut self, certificates: Certificates) -> Client {
+        self.node.hang_up();
+        self.node.credentials.certificates = Some(certificates);
+        self
     }
 
     /// Time limit of a [`Client::call`]. Default 30 s, at most 1 h.
@@ -138,9 +155,10 @@ impl Client {
     pub fn call(&mut self, target: &str, params: Value) -> Result<Value, Error> {
         let (Target { service, method }, timeout) = (target.parse()?, self.timeout);
         let call = Call { service, method, params: Json::of(&params), timeout, hops: 0, ignored: None };
-        let patience = self.node.patience();
-        let mut open =
-            |address: &Address| Box::new(Connection::new(address.clone(), patience)) as Box<dyn Conversation>;
+        let (patience, credentials) = (self.node.patience(), self.node.credentials.clone());
+        let mut open = |address: &Address| {
+            Box::new(Connection::new(address.clone(), patience).showing(credentials.clone())) as Box<dyn Conversation>
+        };
         let (_, reply) = follow(&mut self.node, &mut open, &mut |node, hops| {
             ask(node, Body::Call(Box::new(Call { hops, ..call.clone() })), timeout)
         })?;
@@ -149,10 +167,10 @@ impl Client {
 
     /// What happens at the node from now on.
     pub fn events(&self) -> Result<Events, Error> {
-        let mut stream = EventStream::new(self.node.address().clone());
+        let mut stream = EventStream::new(self.node.address().clone(), self.node.credentials.clone());
         match stream.next(Duration::ZERO) {
             StreamEvent::Lost(error) => Err(error),
-            _ => Ok(Events(stream)),
+            _ => Ok(Events(Some(stream))),
         }
     }
 
@@ -160,7 +178,7 @@ impl Client {
     /// group.
     pub fn lock(&self, name: &str) -> Result<Lock, Error> {
         loop {
-            if let Some(lock) = Lock::acquire(self.node.address(), name, Duration::from_secs(30))? {
+            if let Some(lock) = Lock::acquire(&self.node, name, Duration::from_secs(30))? {
                 return Ok(lock);
             }
         }
@@ -168,7 +186,7 @@ impl Client {
 
     /// Takes the lease `name` if nobody holds it.
     pub fn try_lock(&self, name: &str) -> Result<Option<Lock>, Error> {
-        Lock::acquire(self.node.address(), name, Duration::ZERO)
+        Lock::acquire(&self.node, name, Duration::ZERO)
     }
 
     /// Sends any other line of the protocol, such as `{"TASK": "LOAD"}`, once, and returns the answer.
@@ -207,17 +225,21 @@ impl Client {
     }
 }
 
-/// The events of a node, without end. After an error it connects again; what happened meanwhile is lost.
-pub struct Events(EventStream);
+/// The events of a node. After an error it connects again; what happened meanwhile is lost. It ends only after an error
+/// about the token or the certificates.
+pub struct Events(Option<EventStream>);
 
 impl Iterator for Events {
     type Item = Result<Event, Error>;
 
     fn next(&mut self) -> Option<Result<Event, Error>> {
         loop {
-            match self.0.next(Duration::from_secs(3600)) {
+            match self.0.as_mut()?.next(Duration::from_secs(3600)) {
                 StreamEvent::Event(event) => return Some(Ok(event)),
-                StreamEvent::Lost(error) => return Some(Err(error)),
+                StreamEvent::Lost(error) => {
+                    self.0.take_if(|_| error.is_denied());
+                    return Some(Err(error));
+                }
                 StreamEvent::Begun | StreamEvent::Nothing => {}
             }
         }

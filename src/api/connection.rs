@@ -11,7 +11,11 @@ use crossbeam_channel::bounded;
 use serde::de::IgnoredAny;
 use socket2::{SockRef, TcpKeepalive};
 
-use crate::wire::{Address, Host};
+use super::ask::{is_denial, refusal};
+use super::credentials::{Credentials, Login};
+use crate::net::Certificates;
+use crate::net::tls::TlsStream;
+use crate::wire::{self, Address, Body, ErrorAnswer, ErrorCode, Host, Message};
 
 /// Longest answer that is accepted. A page of the registry is far shorter, so a peer that sends more is not a node.
 const MAX_ANSWER_BYTES: usize = 1024 * 1024;
@@ -30,6 +34,7 @@ const TOLD_AFTER: Duration = Duration::from_secs(2);
 
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ConnectionError {
     /// The host name cannot be resolved.
     #[error("cannot resolve the host of {0}: {1}")]
@@ -58,6 +63,12 @@ pub enum ConnectionError {
     /// The connection failed.
     #[error("connection to {0} failed: {1}")]
     Broken(Address, io::Error),
+    /// One side rejects the certificate of the other, or the peer does not speak TLS. Trying again does not help.
+    #[error("TLS with {0} failed: {1}")]
+    Tls(Address, io::Error),
+    /// The node does not accept the token. The request was not sent.
+    #[error("{}", refusal(.0, .1))]
+    Login(Address, Box<ErrorAnswer>),
 }
 
 impl ConnectionError {
@@ -80,12 +91,15 @@ pub(crate) struct Connection {
     abrupt: bool,
     /// Whether to tell a user at a terminal what it waits for.
     tells: bool,
+    pub(super) credentials: Credentials,
     link: Option<Link>,
 }
 
 /// An open connection with the received bytes that are not processed yet.
 struct Link {
     stream: TcpStream,
+    /// TLS over a clone of `stream`.
+    tls: Option<Box<TlsStream<TcpStream>>>,
     buffer: Vec<u8>,
     /// Start of the next line in the buffer.
     start: usize,
@@ -95,7 +109,14 @@ struct Link {
 impl Connection {
     /// A connection that waits at most `wait` for a connection, and again for each answer. It does not connect yet.
     pub(crate) fn new(address: Address, wait: Duration) -> Connection {
-        Connection { address, patience: wait, abrupt: false, tells: false, link: None }
+        Connection {
+            address,
+            patience: wait,
+            abrupt: false,
+            tells: false,
+            credentials: Credentials::default(),
+            link: None,
+        }
     }
 
     /// Like `new`, but connections end with a TCP reset, even if this process is killed. The node then withdraws the
@@ -107,6 +128,11 @@ impl Connection {
     /// Like `new`, but tells the user on standard error what it waits for.
     pub(crate) fn telling(address: Address, wait: Duration) -> Connection {
         Connection { tells: true, ..Connection::new(address, wait) }
+    }
+
+    /// Uses these credentials from now on.
+    pub(crate) fn showing(self, credentials: Credentials) -> Connection {
+        Connection { credentials, link: None, ..self }
     }
 
     /// The patience as a timeout for the operating system, which rejects zero.
@@ -161,9 +187,19 @@ impl Connection {
 
     /// Sends complete lines, each with its newline, and connects first if necessary. A failure closes the connection.
     pub(crate) fn send_bytes(&mut self, bytes: &[u8]) -> Result<(), ConnectionError> {
+        if self.link.as_mut().is_none_or(Link::is_closed) {
+            self.open().inspect_err(|_| self.hang_up())?;
+        }
+        self.write(bytes)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> Result<(), ConnectionError> {
         let (address, wait) = (self.address.clone(), self.wait());
-        let link = self.link()?;
-        let written = link.stream.set_write_timeout(Some(wait)).and_then(|()| link.stream.write_all(bytes));
+        let Some(link) = &mut self.link else { return Err(ConnectionError::Closed(address)) };
+        let written = link.stream.set_write_timeout(Some(wait)).and_then(|()| match &mut link.tls {
+            Some(tls) => tls.write_all(bytes).and_then(|()| tls.flush()),
+            None => link.stream.write_all(bytes),
+        });
         written.inspect_err(|_| self.hang_up()).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => ConnectionError::NoAnswer(address, wait),
             io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => ConnectionError::Closed(address),
@@ -186,6 +222,18 @@ impl Connection {
 
     /// Reads the next line; `None` if the peer has closed the connection. Without a deadline it waits indefinitely.
     pub(crate) fn next_line(&mut self, deadline: Option<Instant>) -> Result<Option<String>, ConnectionError> {
+        let may_renew = self.has_answered() && matches!(self.credentials.login, Some(Login::Renewed(_)));
+        let line = self.read_line(deadline)?;
+        let refused = line.as_deref().filter(|line| may_renew && line.contains("UNAUTHORIZED")).and_then(error_in);
+        if refused.is_some_and(|error| error.code == ErrorCode::Unauthorized) {
+            // The token has expired meanwhile. Callers connect again after a closed connection, which takes a new one.
+            self.hang_up();
+            return Ok(None);
+        }
+        Ok(line)
+    }
+
+    fn read_line(&mut self, deadline: Option<Instant>) -> Result<Option<String>, ConnectionError> {
         let (address, wait) = (self.address.clone(), self.wait());
         let Some(link) = &mut self.link else { return Ok(None) };
         let mut searched = 0;
@@ -223,6 +271,9 @@ impl Connection {
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    return Err(ConnectionError::Tls(address, error));
+                }
                 Err(error) => return Err(ConnectionError::Broken(address, error)),
             }
         }
@@ -233,20 +284,61 @@ impl Connection {
         self.link.as_ref().is_some_and(|link| memchr::memchr(b'\n', &link.buffer[link.start..]).is_some())
     }
 
-    fn link(&mut self) -> Result<&mut Link, ConnectionError> {
-        let link = match self.link.take().filter(|link| !link.is_closed()) {
-            Some(link) => link,
-            None => {
-                let stream = connect(&self.address, self.wait(), self.tells)?;
-                if self.abrupt {
-                    // If this fails, the node only notices the closed connection later.
-                    let _: io::Result<()> = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
-                }
-                Link { stream, buffer: Vec::new(), start: 0, answers: 0 }
+    /// Connects, and shows the credentials.
+    fn open(&mut self) -> Result<(), ConnectionError> {
+        self.hang_up();
+        let (address, wait) = (self.address.clone(), self.wait());
+        let stream = connect(&address, wait, self.tells)?;
+        if self.abrupt {
+            // If this fails, the node only notices the closed connection later.
+            let _: io::Result<()> = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
+        }
+        let tls = self.credentials.certificates.as_ref().map(|own| handshake(own, &stream, &address.host, wait));
+        let tls = tls.transpose().map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => ConnectionError::Tls(address.clone(), error),
+            _ if is_timeout(&error) => ConnectionError::NoAnswer(address.clone(), wait),
+            _ => ConnectionError::Connect(address.clone(), error),
+        })?;
+        self.link = Some(Link { stream, tls, buffer: Vec::new(), start: 0, answers: 0 });
+        let Some(login) = &self.credentials.login else { return Ok(()) };
+        let mut line = Vec::new();
+        wire::encode(&Message::plain(Body::Login(login.token())), &mut line);
+        self.write(&line)?;
+        let answer = self.answer(Some(Instant::now() + wait))?;
+        self.link.iter_mut().for_each(|link| link.answers = 0);
+        match error_in(&answer) {
+            Some(error) if is_denial(&error.code) => Err(ConnectionError::Login(address, error)),
+            Some(error) if error.retry => {
+                Err(ConnectionError::Connect(address.clone(), io::Error::other(refusal(&address, &error))))
             }
-        };
-        Ok(self.link.insert(link))
+            // A program that knows no tokens may serve the request all the same.
+            _ => Ok(()),
+        }
     }
+}
+
+/// Completes the TLS handshake within `wait`.
+fn handshake(
+    own: &Certificates,
+    stream: &TcpStream,
+    host: &Host,
+    wait: Duration,
+) -> io::Result<Box<TlsStream<TcpStream>>> {
+    let (mut tls, deadline) = (own.client(stream.try_clone()?, host)?, Instant::now() + wait);
+    stream.set_write_timeout(Some(wait))?;
+    while tls.is_handshaking() {
+        let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
+        stream.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
+        match tls.flush().and_then(|()| tls.receive(&mut [0; 4096])) {
+            Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(Box::new(tls))
+}
+
+fn error_in(line: &str) -> Option<Box<ErrorAnswer>> {
+    if let Body::Error(error) = wire::decode(line.as_bytes()).ok()?.body { Some(error) } else { None }
 }
 
 impl Link {
@@ -266,18 +358,23 @@ impl Link {
         let pause = pause.map(|pause| pause.max(Duration::from_millis(1)));
         self.stream.set_read_timeout(pause)?;
         let mut chunk = [0; 16 * 1024];
-        let count = self.stream.read(&mut chunk)?;
+        let count = match &mut self.tls {
+            Some(tls) => tls.read(&mut chunk)?,
+            None => self.stream.read(&mut chunk)?,
+        };
         self.buffer.extend_from_slice(&chunk[..count]);
         Ok(count)
     }
 
     /// Whether the operating system already knows that the peer has closed the connection.
-    fn is_closed(&self) -> bool {
+    fn is_closed(&mut self) -> bool {
         let peeked = self
             .stream
             .set_nonblocking(true)
-            .and_then(|()| self.stream.peek(&mut [0]))
-            .map(|count| count == 0)
+            .and_then(|()| match &mut self.tls {
+                Some(tls) => tls.is_at_end(),
+                None => self.stream.peek(&mut [0]).map(|count| count == 0),
+            })
             .unwrap_or_else(|error| error.kind() != io::ErrorKind::WouldBlock);
         self.stream.set_nonblocking(false).is_err() || peeked
     }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::ask::{AskError, line};
 use super::connection::{Connection, ConnectionError};
+use super::credentials::Credentials;
 use super::waiting::pass;
 use crate::wire::{self, Address, Body, Event, Message};
 
@@ -20,7 +21,7 @@ pub(crate) enum StreamEvent {
     Begun,
     /// An event.
     Event(Event),
-    /// The stream failed or could not start. Reported once for each outage.
+    /// The stream failed or could not start. Reported once for each outage, and whenever the credentials are refused.
     Lost(AskError),
     /// No event within the time.
     Nothing,
@@ -38,8 +39,9 @@ pub(crate) struct EventStream {
 
 impl EventStream {
     /// Creates a stream for this node. It does not connect yet.
-    pub(crate) fn new(address: Address) -> EventStream {
-        EventStream { client: Connection::new(address, PATIENCE), stands: false, told: false, again: Instant::now() }
+    pub(crate) fn new(address: Address, credentials: Credentials) -> EventStream {
+        let client = Connection::new(address, PATIENCE).showing(credentials);
+        EventStream { client, stands: false, told: false, again: Instant::now() }
     }
 
     /// Returns what happens within about `within`. Starting the stream may take up to 5 s longer.
@@ -85,7 +87,8 @@ impl EventStream {
         self.client.hang_up();
         self.stands = false;
         self.again = Instant::now() + PAUSE;
-        if std::mem::replace(&mut self.told, true) { StreamEvent::Nothing } else { StreamEvent::Lost(error) }
+        let is_known = std::mem::replace(&mut self.told, true) && !error.is_denied();
+        if is_known { StreamEvent::Nothing } else { StreamEvent::Lost(error) }
     }
 }
 
@@ -110,7 +113,7 @@ mod tests {
                 stream.get_mut().write_all(text.as_bytes()).unwrap();
             }
         });
-        let mut following = EventStream::new(address);
+        let mut following = EventStream::new(address, Credentials::default());
         let mut told = Vec::new();
         while told.len() < 5 {
             told.push(match following.next(Duration::from_secs(20)) {
@@ -131,7 +134,7 @@ mod tests {
             // Wait until the client closes the connection.
             let _ = stream.read_line(&mut String::new());
         });
-        let mut following = EventStream::new(address);
+        let mut following = EventStream::new(address, Credentials::default());
         assert!(matches!(following.next(Duration::from_secs(20)), StreamEvent::Begun));
         assert!(matches!(following.next(Duration::from_millis(5)), StreamEvent::Nothing));
         assert!(following.stands);

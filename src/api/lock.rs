@@ -12,7 +12,7 @@ use super::ask::AskError;
 use super::connection::{Connection, ConnectionError};
 use super::question::question;
 use crate::net;
-use crate::wire::{Address, Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest};
+use crate::wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest};
 
 /// Pause between two renewals.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -44,10 +44,11 @@ impl Lock {
     }
 
     /// Asks for the lease and waits until it is free, at most `wait`, up to 60 s. `None` if somebody else holds it.
-    pub(super) fn acquire(address: &Address, name: &str, wait: Duration) -> Result<Option<Lock>, AskError> {
+    pub(super) fn acquire(like: &Connection, name: &str, wait: Duration) -> Result<Option<Lock>, AskError> {
         let holder = format!("{}-{}", std::process::id(), Uuid::new_v4().simple());
         let until = Arc::new(AtomicU64::new(0));
-        let node = Connection::new(address.clone(), PATIENCE);
+        let address = like.address();
+        let node = Connection::new(address.clone(), PATIENCE).showing(like.credentials.clone());
         let mut tenure = Tenure { node, name: name.to_owned(), holder, fence: 0, until: Arc::clone(&until) };
         let acquire = LeaseAction::Acquire { holder: tenure.holder.clone(), ttl: DEFAULT_LEASE_TTL, wait };
         match tenure.ask(acquire, wait) {

@@ -7,12 +7,13 @@
 //!   lock           a lease as a lock
 //!   question       requests with one kind of answer, and lists in pages
 //!   ask            typed requests, errors, redirects;  waiting: for the end of a job;  event_stream: reconnects
-//!   connection     lines over TCP
+//!   connection     lines over TCP or TLS;  credentials: its token and certificates
 //! ```
 
 pub(crate) mod ask;
 mod client;
 pub(crate) mod connection;
+pub(crate) mod credentials;
 pub(crate) mod event_stream;
 mod lock;
 mod node;
@@ -34,11 +35,13 @@ pub mod settings {
     #[doc(inline)]
     pub use crate::core::{AgreementConfig, Config, Lend, LoadConfig, LoanConfig, PeerHint, QueueConfig, WorkerConfig};
     #[doc(inline)]
-    pub use crate::net::Tls;
+    pub use crate::net::{CertificateFiles, Security, Tls};
     #[doc(inline)]
-    pub use crate::service::{ExecutorConfig, builtins};
+    pub use crate::service::{ExecutorConfig, Redis, builtins};
     #[doc(inline)]
     pub use crate::wire::{Dialect, Durability, Permille, Role, Watch};
+    #[doc(no_inline)]
+    pub use ipnet::IpNet;
 
     #[doc(inline)]
     pub use super::setup::StatePlace;
@@ -47,9 +50,11 @@ pub mod settings {
 /// What the errors [`Error`] and [`StartError`] consist of.
 pub mod errors {
     #[doc(inline)]
+    pub use crate::auth::{SecretError, TokenError};
+    #[doc(inline)]
     pub use crate::core::ConfigError;
     #[doc(inline)]
-    pub use crate::net::{BindError, RunError, TlsError};
+    pub use crate::net::{BindError, CertificateError, RunError, TlsError};
     #[doc(inline)]
     pub use crate::store::StateError;
     #[doc(inline)]

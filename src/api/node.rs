@@ -12,10 +12,11 @@ use serde_json::Value;
 
 use super::client::Target;
 use super::setup::{Setup, StartError, StatePlace, listen};
+use crate::auth::Secret;
 use crate::core::{Config, WorkerConfig};
-use crate::net::{self, DISCOVERY_PORT, Listener, Running, Settings, Stop};
-use crate::service::{Context, ExecutorConfig, Failure, Service, System};
-use crate::wire::{Address, Event, MAX_SLOTS, Role, ServiceName, ServiceOffer};
+use crate::net::{self, Certificates, DISCOVERY_PORT, Listener, Running, Settings, Stop};
+use crate::service::{Context, ExecutorConfig, Failure, Redis, Service, System};
+use crate::wire::{Address, Event, MAX_SLOTS, Role, ServiceName, ServiceOffer, Token};
 
 /// How long a stopping worker may go on with its running jobs, if nothing else is set.
 const GRACE: Duration = Duration::from_secs(30);
@@ -65,6 +66,7 @@ impl Parts {
         fault.map_or(Ok(()), Err)?;
         let methods = methods.into_iter().map(|(name, methods)| Box::new(Methods(name, methods)) as Box<dyn Service>);
         setup.services.services.extend(methods);
+        setup.check()?;
         let listener = listen(setup.config.bind)?;
         let mut dir = setup.find_state(&listener)?;
         if let Some(dir) = &mut dir {
@@ -86,8 +88,7 @@ macro_rules! builder {
         impl $node {
             /// The address to listen on. Port 0 selects any free port.
             ///
-            /// The node does not authenticate clients. On an address that other machines can reach, everybody on the
-            /// network can use it, so choose one only if you trust them.
+            /// Without a secret or client certificates, everybody who reaches the address can use the node.
             pub fn listen(mut self, address: SocketAddr) -> $node {
                 self.0.setup.config.bind = address;
                 self
@@ -109,6 +110,24 @@ macro_rules! builder {
             /// Stores nothing. The node gets a new id at each start, and its jobs end with it.
             pub fn ephemeral(mut self) -> $node {
                 self.0.setup.state = StatePlace::Memory;
+                self
+            }
+
+            /// The secret of the cluster. Other nodes must know it, and clients need a token that it has issued.
+            pub fn secret(mut self, secret: Secret) -> $node {
+                self.0.setup.security.secret = Some(secret);
+                self
+            }
+
+            /// Serves TLS on the port. With an authority, the node also calls others with TLS and demands it from callers.
+            pub fn tls(mut self, certificates: Certificates) -> $node {
+                self.0.setup.security.certificates = Some(certificates);
+                self
+            }
+
+            /// Shares cached results with other nodes through this server.
+            pub fn redis(mut self, redis: Redis) -> $node {
+                self.0.setup.redis = Some(redis);
                 self
             }
 
@@ -257,6 +276,12 @@ impl Worker {
     /// Number of jobs that run at the same time, 1 to 1024. Default: one for each core.
     pub fn slots(mut self, slots: u32) -> Worker {
         self.settings().slots = slots;
+        self
+    }
+
+    /// A token with the role `worker`, for a protected master. The worker then does not need the secret.
+    pub fn token(mut self, token: Token) -> Worker {
+        self.0.setup.security.token = Some(token);
         self
     }
 

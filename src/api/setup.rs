@@ -10,8 +10,10 @@ use uuid::Uuid;
 
 use super::client::TargetError;
 use crate::core::{AgreementConfig, Config, Identity, LoanConfig, StoredGroup};
-use crate::net::{self, BindError, Discovery, GroupAtRest, JobsAtRest, Listener, RunError, Settings, Supervisor, Tls};
-use crate::service::ExecutorConfig;
+use crate::net::{
+    self, BindError, Discovery, GroupAtRest, JobsAtRest, Listener, RunError, Security, Settings, Supervisor, Tls,
+};
+use crate::service::{ExecutorConfig, Redis};
 use crate::store::group::{self, GroupStore};
 use crate::store::jobs::{JobStore, Recovered};
 use crate::store::{self, Owner, StateDir, StateError, Writer, default_base};
@@ -47,9 +49,12 @@ pub enum StartError {
     /// The node would run any command for other machines.
     #[error(
         "anybody who reaches {0} could run any command as this user, because the node does not authenticate clients; \
-         offer no commands, or listen on 127.0.0.1"
+         give it a secret, offer no commands, or listen on 127.0.0.1"
     )]
     OpenCommands(SocketAddr),
+    /// The settings for security contradict each other.
+    #[error("{0}")]
+    Security(&'static str),
     /// The operating system has no random bytes.
     #[error("the operating system provides no random bytes, which are needed to create keys")]
     NoEntropy,
@@ -72,6 +77,7 @@ pub enum StatePlace {
 
 /// All settings of a node, for those that the builders [`Master`](crate::Master) and [`Worker`](crate::Worker) have no
 /// method for.
+#[non_exhaustive]
 pub struct Setup {
     /// The settings of the node itself. Port 0 of `bind` selects any free port.
     pub config: Config,
@@ -93,6 +99,10 @@ pub struct Setup {
     pub discovery: Option<u16>,
     /// TLS for the connection to `config.supervisor`. `None`: plain TCP.
     pub tls: Option<Tls>,
+    /// Who may use the node, and TLS on its port. Default: everybody who reaches it, without TLS.
+    pub security: Security,
+    /// The server in which nodes share cached results. Default none.
+    pub redis: Option<Redis>,
 }
 
 /// The parts of a node that survive a restart.
@@ -117,7 +127,25 @@ impl Setup {
             services,
             discovery: None,
             tls: None,
+            security: Security::default(),
+            redis: None,
         }
+    }
+
+    /// Checks that the settings for security fit the node, before anything is opened.
+    pub(crate) fn check(&self) -> Result<(), StartError> {
+        let Security { secret, token, certificates, .. } = &self.security;
+        let (bind, is_master) = (self.config.bind, self.config.role == Role::Master);
+        if token.is_some() && (is_master || secret.is_some()) {
+            return Err(StartError::Security("a token is only for a worker that does not have the secret"));
+        }
+        if is_master && certificates.as_ref().is_some_and(|own| own.has_authority() && !own.serves()) {
+            return Err(StartError::Security("a master with --tls-ca needs --tls-cert and --tls-key, to serve TLS"));
+        }
+        if self.services.allow_exec && !bind.ip().to_canonical().is_loopback() && secret.is_none() && token.is_none() {
+            return Err(StartError::OpenCommands(bind));
+        }
+        Ok(())
     }
 
     /// Finds and locks the directory of the node's state, or creates it. `None` if nothing is stored.
@@ -167,10 +195,7 @@ impl Setup {
     pub(crate) fn open(self, listener: &Listener, state: State) -> Result<Settings, StartError> {
         let Setup { mut config, mut services, .. } = self;
         let State { dir, identity, mut dialects, writer } = state;
-        let bind = listener.local_addr();
-        if services.allow_exec && !bind.ip().to_canonical().is_loopback() {
-            return Err(StartError::OpenCommands(bind));
-        }
+        listener.secure(Security { state_dir: dir.as_ref().map(|dir| dir.path().to_owned()), ..self.security });
         for (address, dialect) in &self.dialects {
             dialects.tell(address, *dialect);
         }
@@ -209,7 +234,10 @@ impl Setup {
             agreement: self.agreement,
             loans: is_master.then_some(self.loans),
             entropy: net::entropy().ok_or(StartError::NoEntropy)?,
-            services: Some(Box::new(services)),
+            services: Some(match self.redis {
+                Some(redis) => Box::new(services.with_redis(redis)),
+                None => Box::new(services),
+            }),
             discovery: discovery.transpose().map_err(StartError::Discovery)?,
             supervisor: supervisor.map(|address| Supervisor { address, tls: self.tls, directory }),
             ..Settings::new(config, identity, seed())

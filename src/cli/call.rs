@@ -6,12 +6,16 @@ use clap::Args;
 
 use super::ask::{AskError, Conversation, Reply, ask, follow, unexpected};
 use super::command_output::{self, CommandOutput, Form};
-use super::connection::Connection;
+use super::credentials;
 use super::exit;
+use super::question::question;
 use super::table::{self, Columns};
 use super::values::Span;
 use super::work::{Target, parse_json};
-use crate::wire::{Address, Body, Call, DEFAULT_CALL, Instance, Json, MAX_CALL, ServiceOffer};
+use crate::text::printable;
+use crate::wire::{
+    Address, Body, Broadcast, BroadcastAnswer, Call, DEFAULT_CALL, Instance, Json, MAX_CALL, ServiceOffer,
+};
 
 /// Options of `node call`.
 #[derive(Args, Debug)]
@@ -28,6 +32,10 @@ pub(super) struct CallArgs {
     /// Parameters: any JSON value [default: null]
     #[arg(value_name = "PARAMS", value_parser = parse_json)]
     params: Option<Json>,
+
+    /// Call the method on every node that offers it, and print the id and the result of each
+    #[arg(long, requires = "target")]
+    all: bool,
 
     /// Time limit of the call [default: 30]
     #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::from_millis(1), MAX_CALL, "1 ms to 1 h"))]
@@ -46,6 +54,7 @@ const EXAMPLES: &str = "\
 Examples:
   node call 127.0.0.1:9101                           lists all services
   node call 127.0.0.1:9101 system.info
+  node call 127.0.0.1:9101 system.info --all
   node call 127.0.0.1:9101 primes.count '{\"n\":1000}' --timeout 5
 
 This command never repeats a call whose answer was lost, because the call may
@@ -59,9 +68,46 @@ get all output:
 /// Calls and prints the result, or lists the available services.
 pub(super) fn run(args: &CallArgs) -> u8 {
     let mut open =
-        |address: &Address| Box::new(Connection::telling(address.clone(), args.patience.0)) as Box<dyn Conversation>;
+        |address: &Address| Box::new(credentials::connection(address, args.patience.0)) as Box<dyn Conversation>;
     let form = Form::here(args.json);
-    conclude(call(args, &mut open), form).print()
+    match args.call().filter(|_| args.all) {
+        Some(call) => broadcast(open(&args.to).as_mut(), call, form),
+        None => conclude(call(args, &mut open), form),
+    }
+    .print()
+}
+
+impl CallArgs {
+    fn call(&self) -> Option<Call> {
+        let Target { service, method } = self.target.clone()?;
+        let timeout = self.timeout.map_or(DEFAULT_CALL, |span| span.0);
+        let params = self.params.clone().unwrap_or_else(Json::null);
+        Some(Call { service, method, params, timeout, hops: 0, ignored: None })
+    }
+}
+
+/// Calls all nodes. It is a failure if the result of any is missing.
+fn broadcast(talk: &mut dyn Conversation, call: Call, form: Form) -> CommandOutput {
+    let Call { service, method, params, timeout, .. } = call;
+    let request = Broadcast { service, method, params, timeout, role: None, local: false, ignored: None };
+    let (lines, answer): (_, BroadcastAnswer) = match question(talk, Body::Broadcast(Box::new(request)), timeout) {
+        Ok(told) => told,
+        Err(error) => return CommandOutput::error(error),
+    };
+    let (mut out, mut faults) = (String::new(), Vec::new());
+    for node in answer.results {
+        match node.error {
+            Some(error) => faults.push(printable(&format!("{}: {error}", node.server_id))),
+            None => {
+                out +=
+                    &format!("{} {}\n", node.server_id, form.value(node.result.as_ref().map_or("null", Json::as_str)))
+            }
+        }
+    }
+    faults.extend((out.is_empty() && faults.is_empty()).then(|| "no node offers this method".to_owned()));
+    faults.extend((answer.omitted > 0).then(|| format!("{} results did not fit into the answer", answer.omitted)));
+    let out = if form.json { form.value(&lines.concat()) + "\n" } else { out };
+    CommandOutput { out, ..CommandOutput::default() }.with_faults(faults)
 }
 
 fn call(
@@ -69,14 +115,11 @@ fn call(
     open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
 ) -> Result<(Box<dyn Conversation>, Reply), AskError> {
     let mut talk = open(&args.to);
-    let Some(Target { service, method }) = args.target.clone() else {
+    let Some(call) = args.call() else {
         return ask(talk.as_mut(), Body::Calls, Duration::ZERO).map(|reply| (talk, reply));
     };
-    let timeout = args.timeout.map_or(DEFAULT_CALL, |span| span.0);
-    let params = args.params.clone().unwrap_or_else(Json::null);
-    let call = Call { service, method, params, timeout, hops: 0, ignored: None };
     let answered = follow(talk.as_mut(), open, &mut |talk, hops| {
-        ask(talk, Body::Call(Box::new(Call { hops, ..call.clone() })), timeout)
+        ask(talk, Body::Call(Box::new(Call { hops, ..call.clone() })), call.timeout)
     });
     answered.map(|(other, reply)| (other.unwrap_or(talk), reply))
 }

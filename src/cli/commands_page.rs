@@ -7,6 +7,7 @@ use std::path::Path;
 
 use clap::{Arg, Command};
 
+use super::credentials;
 use super::exit;
 use super::help::ProgramName;
 
@@ -20,6 +21,8 @@ Every command, option, default and exit code. `node` and `mutirao` accept the sa
 A test generates this page from the definitions in the program.
 
 ";
+
+const HEAD: &str = "| argument or option | environment | default | meaning |\n|---|---|---|---|\n";
 
 const SOURCES: &str = "\
 ## Configuration file
@@ -100,6 +103,11 @@ fn page() -> String {
             let _ = write!(page, "```text\n{}\n```\n\n", help.to_string().trim_end());
         }
     }
+    page += "## Credentials\n\nEvery command that asks a node has these options.\n\n";
+    page += HEAD;
+    let status = command.find_subcommand("status").unwrap();
+    page.extend(status.get_arguments().filter(|arg| arg.get_help_heading() == Some(credentials::HEADING)).map(row));
+    page += "\nAn option that is typed comes first, then `NODE_TOKEN_FILE`, `NODE_TOKEN` and `NODE_SECRET_FILE`.\n\n";
     page += SOURCES;
     page += "| code | meaning |\n|---|---|\n";
     exit::TABLE.iter().for_each(|(code, meaning)| page += &format!("| {code} | {meaning} |\n"));
@@ -132,10 +140,18 @@ fn options(command: &Command) -> String {
     }
     let mut text = String::new();
     for heading in headings {
+        if heading == Some(credentials::HEADING) {
+            let own = all.iter().filter(|arg| arg.get_help_heading() == heading);
+            let names: Vec<String> = own.map(|arg| format!("--{}", arg.get_long().unwrap())).collect();
+            // One more row for the table before.
+            text.pop();
+            let _ = write!(text, "| `{}` | | | See [Credentials](#credentials) |\n\n", names.join(", "));
+            continue;
+        }
         if let Some(heading) = heading {
             let _ = write!(text, "**{heading}**\n\n");
         }
-        text += "| argument or option | environment | default | meaning |\n|---|---|---|---|\n";
+        text += HEAD;
         all.iter().filter(|arg| arg.get_help_heading() == heading).for_each(|arg| text += &row(arg));
         text += "\n";
     }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use super::ask::{AskError, decode, refusal};
 use super::batch_file::Jobs;
 use super::connection::{Connection, ConnectionError};
+use super::credentials;
 use super::pipeline::{Fate, Pipeline, WINDOW};
 use super::waiting::pass;
 use crate::wire::{Address, Body, ErrorCode, JobId, RequestId};
@@ -32,7 +33,7 @@ pub(super) struct Exchange {
 impl Exchange {
     /// Requests that are answered at once. It does not connect yet.
     pub(super) fn new(jobs: usize, master: &Address, patience: Duration, show: bool) -> Exchange {
-        let client = Connection::new(master.clone(), patience);
+        let client = Connection::new(master.clone(), patience).showing(credentials::current());
         let jobs = Pipeline::new(jobs);
         Exchange { jobs, client, patience: Some(patience), connected: false, refused: None, show }
     }
@@ -107,6 +108,10 @@ impl Exchange {
             }
             let message = decode(self.address(), line)?.message;
             match (message.id.as_ref().and_then(find), message.body) {
+                // All further requests would get the same answer.
+                (_, Body::Error(error)) if error.code == ErrorCode::Unauthorized && answers.is_empty() => {
+                    return Err(AskError::Refused(self.address().clone(), *error));
+                }
                 (Some(job), body) => answers.push((job, body)),
                 // This error is about the connection: the node has no room for it, or is stopping.
                 (None, Body::Error(error)) if error.retry => {

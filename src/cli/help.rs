@@ -113,6 +113,7 @@ Show   status, jobs, workers, loans        the state of a node
        send      send lines to a node and print its answers
 Group  set       change a setting for all masters
        join, leave, remove, lead, recover  change the members or the leader
+Access secret, token, cert                 create a secret, tokens, certificates
 Other  simulate, completions, man
 
 Example: {name} --port 9101 --peer 127.0.0.1:9102
@@ -362,6 +363,30 @@ are accepted, including short ids.
 = status
   node status 127.0.0.1:9101
   node status --to 127.0.0.1:9101 --json
+
+= secret
+  node secret cluster.secret
+  node --secret-file cluster.secret --host 0.0.0.0
+
+= token
+  node token --secret-file cluster.secret --role admin > admin.token
+  node token --secret-file cluster.secret --role worker --ttl 90d
+  node token --secret-file cluster.secret --role client --method 'text.*'
+  node status --token-file admin.token
+
+The token goes to standard output, and its id to standard error.
+
+= token revoke
+  node token revoke old.token --secret-file cluster.secret
+  node token revoke --id 9c1d23fa5b7e4d7c9a517f0b8f1e2d3c --token-file my.token
+
+= cert
+  node cert                                    for a cluster on this machine
+  node cert lab-1 lab-2 lab-3,10.0.0.3         for three masters
+  node cert lab-4                              adds a fourth one later
+
+It also creates one certificate for all workers and one for clients. Existing
+files are kept. To renew a certificate, remove its two files and run this again.
 
 = demo
   node demo

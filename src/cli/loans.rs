@@ -10,6 +10,7 @@ use comfy_table::Color;
 use super::ask::{AskError, Conversation};
 use super::command_output::{CommandOutput, Form, unwritten};
 use super::connection::Connection;
+use super::credentials;
 use super::event_stream::{EventStream, StreamEvent};
 use super::exit;
 use super::pretty::one_line;
@@ -70,10 +71,10 @@ struct Counts {
 
 /// Requests the loans and prints them.
 pub(super) fn run(args: &LoansArgs) -> u8 {
-    let mut node = Connection::telling(args.address.clone(), args.patience.0);
+    let mut node = credentials::connection(&args.address, args.patience.0);
     if args.follow {
-        let mut following = EventStream::new(args.address.clone());
-        return unwritten(&follow(args.output, &mut following, &mut node, &mut io::stdout().lock()), exit::OK);
+        let mut following = EventStream::new(args.address.clone(), credentials::current());
+        return follow(args.output, &mut following, &mut node, &mut io::stdout().lock());
     }
     let form = Form::here(args.output == Shape::Json);
     CommandOutput::answer(pages(&mut node), form, |answer| listing(&answer, form)).print()
@@ -147,14 +148,15 @@ fn row(loan: &LoanView) -> [String; 10] {
     ]
 }
 
-/// Prints events until standard output is closed.
-fn follow(shape: Shape, following: &mut EventStream, node: &mut Connection, out: &mut dyn Write) -> io::Error {
+/// Prints events until standard output is closed or the credentials are refused. Returns the exit code.
+fn follow(shape: Shape, following: &mut EventStream, node: &mut Connection, out: &mut dyn Write) -> u8 {
     let address = node.address().clone();
     loop {
         let line = match (following.next(Duration::from_secs(1)), shape) {
             (StreamEvent::Nothing, _) => continue,
             (StreamEvent::Event(event), _) if !event.kind.is_about_farm() => continue,
             (StreamEvent::Event(event), _) => told(&event, counts(node), shape),
+            (StreamEvent::Lost(error), _) if error.is_denied() => return exit::error(exit::FAILURE, error),
             // With JSON output, only events go to standard output.
             (StreamEvent::Begun, Shape::Json) => {
                 eprintln!("following {address}");
@@ -173,7 +175,7 @@ fn follow(shape: Shape, following: &mut EventStream, node: &mut Connection, out:
             }
         };
         if let Err(error) = writeln!(out, "{line}").and_then(|()| out.flush()) {
-            return error;
+            return unwritten(&error, exit::OK);
         }
     }
 }

@@ -1,11 +1,11 @@
 //! The command line. Each subcommand has its own module; none of them contains logic of the node.
 //!
 //! The table lists the main module of each command, and the modules that it uses. A command that asks a node also uses
-//! `node_args` and `work` for its arguments, `question` to ask, and `command_output` and `table` to print the answer. `ask`,
+//! `node_args`, `credentials` and `work` for its arguments, `question` to ask, and `command_output` and `table` to print the answer. `ask`,
 //! `connection`, `event_stream`, `question` and `waiting` are those of `api`.
 //!
 //! ```text
-//!   node                     run           options, option_source, values;  console, screen, view
+//!   node                     run           options, shared_options, option_source, values;  console, screen, view
 //!   node worker              worker        run
 //!   node submit              submit        waiting, job_output
 //!   node submit --file       batch         batch_file, batch_record, batch_results, exchange, pipeline
@@ -22,6 +22,8 @@
 //!   node send                send          connection, pretty
 //!   node status              status        connection, members
 //!   node cluster, demo       cluster       loans, workers, jobs, exchange
+//!   node secret, token       token
+//!   node cert                cert
 //!   node simulate            simulate      values
 //!   node help,               help
 //!     completions, man
@@ -32,12 +34,14 @@ mod batch_file;
 mod batch_record;
 mod batch_results;
 mod call;
+mod cert;
 mod change;
 mod cluster;
 mod command_output;
 #[cfg(test)]
 mod commands_page;
 mod console;
+mod credentials;
 mod elect;
 mod exchange;
 pub mod exit;
@@ -61,10 +65,12 @@ mod run;
 mod screen;
 mod send;
 mod settings;
+mod shared_options;
 mod simulate;
 mod status;
 mod submit;
 mod table;
+mod token;
 mod values;
 mod view;
 mod why;
@@ -74,12 +80,14 @@ mod workers;
 
 use std::env;
 use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::api::{ask, connection, event_stream, question, waiting};
+use credentials::CredentialArgs;
 use help::ProgramName;
 
 /// A node that monitors its peers, and tools to query nodes.
@@ -91,6 +99,9 @@ struct Cli {
 
     #[command(subcommand)]
     command: Option<Command>,
+
+    #[arg(skip)]
+    credentials: Option<CredentialArgs>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -125,6 +136,16 @@ enum Command {
     Send(send::SendArgs),
     /// Show a node and its registry
     Status(status::StatusArgs),
+    /// Create the secret that protects a cluster
+    Secret {
+        /// The new file, which only you can read
+        #[arg(value_name = "FILE", value_parser = path::parser())]
+        file: PathBuf,
+    },
+    /// Print a new token for a protected cluster, or revoke one
+    Token(token::TokenArgs),
+    /// Create a certificate authority and the TLS certificates of a cluster
+    Cert(cert::CertArgs),
     /// Show a guided tour with a cluster on this machine
     Demo,
     /// Run a whole cluster on this machine, with jobs for it
@@ -157,6 +178,9 @@ fn run_command() -> u8 {
     if matches!(cli.command, None | Some(Command::Worker(_))) {
         option_source::warn_of_service_link();
     }
+    if let Some(Err(error)) = cli.credentials.map(CredentialArgs::load) {
+        return exit::error(exit::USAGE, option_source::with_places(&error.0, None));
+    }
     #[cfg(target_os = "linux")]
     crate::service::tree::adopt_orphans();
     match cli.command {
@@ -176,6 +200,9 @@ fn run_command() -> u8 {
         Some(Command::Lease(args)) => lease::run(&args),
         Some(Command::Send(args)) => send::run(&args),
         Some(Command::Status(args)) => status::run(&args),
+        Some(Command::Secret { file }) => token::secret(&file),
+        Some(Command::Token(args)) => token::run(args),
+        Some(Command::Cert(args)) => cert::run(&args),
         Some(Command::Demo) => cluster::demo(),
         Some(Command::Cluster(args)) => cluster::run(&args),
         Some(Command::Simulate(args)) => simulate::run(&args),
@@ -194,7 +221,7 @@ fn print_parser_message(error: &clap::Error) -> u8 {
 /// Definitions of the command line for one of the program names.
 fn command(name: ProgramName) -> clap::Command {
     let after = help::after(name);
-    let mut command = node_args::with_to(Cli::command())
+    let mut command = CredentialArgs::add_to(node_args::with_to(Cli::command()))
         .name(name.as_str())
         .bin_name(name.as_str())
         .long_about(help::long_about())
@@ -250,7 +277,9 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
         );
         return Err(error.format(&mut definitions_for_errors));
     }
-    Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut definitions_for_errors))
+    let credentials = CredentialArgs::of(&definitions_for_errors, &matches);
+    let cli = Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut definitions_for_errors))?;
+    Ok(Cli { credentials, ..cli })
 }
 
 #[cfg(test)]
@@ -277,7 +306,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 42);
+        assert_eq!(count, 52);
     }
 
     #[test]

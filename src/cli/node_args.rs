@@ -9,6 +9,7 @@ use clap::{Arg, ArgMatches, Args, Command};
 
 use super::command_output::{CommandOutput, Form};
 use super::connection::Connection;
+use super::credentials;
 use super::question::{AGREEMENT, Answer, question};
 use super::values::Span;
 use crate::wire::{Address, Body};
@@ -34,7 +35,7 @@ pub(super) struct ToArgs {
 impl ToArgs {
     /// A conversation with the node. It does not connect yet.
     pub(super) fn open(&self) -> Connection {
-        Connection::telling(self.to.clone(), self.patience.0)
+        credentials::connection(&self.to, self.patience.0)
     }
 }
 
@@ -119,7 +120,10 @@ pub(super) fn address_first(mut words: Vec<OsString>) -> Vec<OsString> {
         words.insert(2, address);
         from += 1;
     }
-    if is_status && words[2..].iter().all(|word| word.to_string_lossy().starts_with('-')) {
+    let takes_value = |word: &str| word.starts_with("--") && !word.contains('=') && !["--json", "--"].contains(&word);
+    let is_option =
+        |pair: &[OsString]| pair[1].to_string_lossy().starts_with('-') || takes_value(&pair[0].to_string_lossy());
+    if is_status && words[1..].windows(2).all(is_option) {
         let named = env::var_os("NODE_TO").filter(|value| !value.is_empty());
         words.insert(2, named.unwrap_or_else(|| DEFAULT_NODE.into()));
     }

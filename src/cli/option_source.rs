@@ -15,10 +15,14 @@ use std::env;
 use std::fs;
 use std::path::Path;
 
+use clap::Args;
 use clap::error::{ContextKind, ContextValue};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use toml::de::{DeTable, Deserializer};
 
 use super::options::OptionError;
+use super::shared_options::SharedArgs;
 use super::values::Span;
 use crate::text::{self, typographic_quote};
 
@@ -81,7 +85,7 @@ fn variable_of(command: &clap::Command, option: &str, value: &str, typed: &[Stri
     own.or_else(|| command.get_subcommands().find_map(|command| variable_of(command, option, value, typed)))
 }
 
-fn is_typed(option: &str, typed: &[String]) -> bool {
+pub(super) fn is_typed(option: &str, typed: &[String]) -> bool {
     let is_it = |word: &String| {
         word.strip_prefix("--")
             .and_then(|word| word.strip_prefix(option))
@@ -138,7 +142,7 @@ fn explain(
 }
 
 /// Reads the options of a master or a worker from the file. Errors name the file, the line and the key.
-pub(super) fn read_file<T: DeserializeOwned>(path: &Path) -> Result<T, OptionError> {
+pub(super) fn read_file<T: DeserializeOwned + AsMut<SharedArgs>>(path: &Path) -> Result<T, OptionError> {
     let wrong = |what: String| OptionError(format!("--config {}: {what}", path.display()));
     let bytes = fs::read(path).map_err(|error| wrong(format!("cannot read the file: {error}")))?;
     text::decode(bytes).and_then(|text| parse(&text)).map_err(wrong)
@@ -152,8 +156,25 @@ fn line_of(path: &Path, key: &str) -> Option<usize> {
     text.lines().position(is_key).map(|at| at + 1)
 }
 
-fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    toml::from_str(text).map_err(|error: toml::de::Error| {
+fn parse<T: DeserializeOwned + AsMut<SharedArgs>>(text: &str) -> Result<T, String> {
+    // With `serde(flatten)`, errors would lose their line. So the shared options are read apart from the others.
+    let shared = SharedArgs::augment_args(clap::Command::new("shared"));
+    let read = DeTable::parse(text).and_then(|all| {
+        let mut own = all.clone();
+        for key in shared.get_arguments().filter_map(clap::Arg::get_long) {
+            own.get_mut().remove(key);
+        }
+        let mut args = T::deserialize(Deserializer::from(own))?;
+        *args.as_mut() = SharedArgs::deserialize(Deserializer::from(all))?;
+        Ok(args)
+    });
+    read.map_err(|mut error| {
+        // The error quotes its line, which may hold a URL with a password.
+        let hide = |line: &str| match (line.find("://"), line.rfind('@')) {
+            (Some(from), Some(to)) if from < to => [&line[..from], &"*".repeat(to - from), &line[to..]].concat(),
+            _ => line.to_owned(),
+        };
+        error.set_input(Some(&text.split_inclusive('\n').map(hide).collect::<String>()));
         let what = error.to_string().trim_end().to_owned();
         match error.span().and_then(|span| typographic_quote(text, span.start)) {
             Some(quote) => format!("{what}: {quote}"),

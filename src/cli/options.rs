@@ -9,11 +9,13 @@ use clap::{Arg, Args, ValueEnum};
 use serde::Deserialize;
 
 use super::path;
+use super::shared_options::SharedArgs;
 use super::values::{
     self, Advertise, BindHost, Bytes, Discovery, Durable, Label, Peer, Peers, Percent, Span, Supervisor,
 };
 use crate::api::{Setup, StatePlace};
 use crate::core::{AgreementConfig, Config, Lend, LoadConfig, LoanConfig, PeerHint, QueueConfig, WorkerConfig};
+use crate::net::Certificates;
 use crate::service::{ExecutorConfig, System};
 use crate::wire::{Address, Dialect, Durability, Permille, Role};
 
@@ -224,6 +226,10 @@ pub(super) struct RunArgs {
     #[serde(deserialize_with = "path::toml")]
     pub(super) supervisor_ca: Option<PathBuf>,
 
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(super) shared: SharedArgs,
+
     /// How much to log [default: info]
     #[arg(long, value_name = "LEVEL", help_heading = "Output")]
     pub(super) log_level: Option<LogLevel>,
@@ -284,11 +290,17 @@ pub(super) enum Output {
     None,
 }
 
+impl AsMut<SharedArgs> for RunArgs {
+    fn as_mut(&mut self) -> &mut SharedArgs {
+        &mut self.shared
+    }
+}
+
 impl RunArgs {
     /// Fills options that are not set from a source of lower priority.
     pub(super) fn or(self, other: RunArgs) -> RunArgs {
         macro_rules! each {
-            ($($field:ident),*) => { RunArgs { $($field: self.$field.or(other.$field)),* } };
+            ($($field:ident),*) => { RunArgs { shared: self.shared.or(other.shared), $($field: self.$field.or(other.$field)),* } };
         }
         each! {
             port, host, peer, advertise, insecure, interval, timeout, forget, forget_owner, lend, keep, cap, cooldown,
@@ -306,9 +318,9 @@ pub(super) struct OptionError(pub(super) String);
 
 /// All options of a node, with defaults filled in and checked against each other.
 pub(super) struct Options {
-    /// Settings of the node, without TLS.
+    /// Settings of the node, without TLS for the supervisor.
     pub(super) setup: Setup,
-    /// Whether other machines can reach the node, which requires `--insecure`.
+    /// Whether other machines can use the node without authentication, which requires `--insecure`.
     pub(super) open: bool,
     /// Supervisor that gets the reports of this master.
     pub(super) supervisor: Option<Supervisor>,
@@ -326,11 +338,14 @@ impl Options {
         let default = Config::default();
         let host = args.host.map_or(default.bind.ip(), |host| host.0);
         let bind = SocketAddr::new(host, args.port.unwrap_or(default.bind.port()));
-        let open = !host.to_canonical().is_loopback();
+        let (security, redis) = (args.shared.clone().security()?, args.shared.redis()?);
+        let needs_tokens = security.secret.is_some() || security.token.is_some();
+        let exposed = !host.to_canonical().is_loopback() && !needs_tokens;
+        let open = exposed && !security.certificates.as_ref().is_some_and(Certificates::authenticates_clients);
         check(!open || args.insecure == Some(true), || {
             format!(
                 "--host {host}: other machines can reach this address, and the node does not authenticate clients; add \
-                 --insecure if you trust everybody on this network, or use 127.0.0.1"
+                 --secret-file, or --insecure if you trust everybody on this network, or use 127.0.0.1"
             )
         })?;
 
@@ -338,8 +353,12 @@ impl Options {
         check(!(open && allow_exec), || {
             format!(
                 "--allow-exec with --insecure on --host {host}: anybody who reaches this address could run any command as \
-                 this user, because the node does not authenticate clients; remove one of them, or use 127.0.0.1"
+                 this user, because the node does not authenticate clients; add --secret-file, or use 127.0.0.1"
             )
+        })?;
+
+        check(!(exposed && allow_exec), || {
+            format!("--allow-exec on --host {host} needs --secret-file, even with TLS")
         })?;
 
         let interval = args.interval.map_or(default.interval, |span| span.0);
@@ -449,8 +468,11 @@ impl Options {
             agreement,
             loans,
             discovery: args.discovery.and_then(|discovery| discovery.0),
+            security,
+            redis,
             ..Setup::new(config, services)
         };
+        setup.check().map_err(|error| OptionError(error.to_string()))?;
         Ok(Options { setup, open, supervisor: args.supervisor, supervisor_ca: args.supervisor_ca, log_level, output })
     }
 

@@ -100,6 +100,8 @@ fn open_state(setup: Setup, open: bool, listener: &Listener, console: &Console) 
     console.announce(&state.identity, &address);
     if open {
         log::warn!("--insecure: other machines can reach {address}, and the node does not authenticate them");
+    } else if setup.security.certificates.is_none() && !Address::of(listener.local_addr()).is_loopback() {
+        log::warn!("tokens and jobs reach {address} unencrypted; `node cert` creates certificates for TLS");
     }
     Ok(setup.open(listener, state)?)
 }
@@ -218,7 +220,7 @@ fn command_with(args: impl Iterator<Item = OsString>, dir: &Path) -> String {
 }
 
 /// Quotes one word for a shell.
-fn shell_word(word: &str) -> String {
+pub(super) fn shell_word(word: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "-_./:=,@%+".contains(c) || cfg!(windows) && c == '\\';
     if !word.is_empty() && word.chars().all(is_plain) {
         return word.to_owned();

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::command_output::{Form, unwritten};
 use super::connection::{Connection, ConnectionError};
+use super::credentials;
 use super::exit;
 use super::pretty::{pretty, printable};
 use super::values::Span;
@@ -61,7 +62,8 @@ pub(super) fn run(args: &SendArgs) -> u8 {
     let Form { terminal, colour, .. } = Form::here(false);
     let style = Style { pretty: args.pretty || (terminal && !args.raw), terminal, colour };
     let mut out = io::stdout().lock();
-    let mut session = Session { client: Connection::new(args.address.clone(), args.wait.0), style, out: &mut out };
+    let client = Connection::new(args.address.clone(), args.wait.0).showing(credentials::current());
+    let mut session = Session { client, style, out: &mut out };
     let outcome = if args.lines.is_empty() {
         session.lines(io::stdin().lock().lines(), args.follow)
     } else {

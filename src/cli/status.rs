@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::ask::{AskError, excerpt};
 use super::command_output::{CommandOutput, Form};
 use super::connection::{Connection, ConnectionError};
+use super::credentials;
 use super::members;
 use super::pretty::printable;
 use super::question::{Told, each_page, question};
@@ -83,7 +84,7 @@ enum StatusError {
 
 impl Report {
     fn ask(address: &Address, wait: Duration) -> Result<Report, StatusError> {
-        let mut client = Connection::telling(address.clone(), wait.min(HELLO_WITHIN));
+        let mut client = credentials::connection(address, wait.min(HELLO_WITHIN));
         let started = Instant::now();
         match client.ask(r#"{"TASK":"HELLO"}"#) {
             Ok(answer) => {
@@ -91,11 +92,7 @@ impl Report {
                 if let Ok(Message { body: Body::HelloAnswer(hello), .. }) = wire::decode(answer.as_bytes()) {
                     // The next connection must not wait for the end of this one.
                     drop(client);
-                    return Report::native(
-                        &mut Connection::telling(address.clone(), wait),
-                        (vec![answer], *hello),
-                        rtt,
-                    );
+                    return Report::native(&mut credentials::connection(address, wait), (vec![answer], *hello), rtt);
                 }
             }
             // Many programs ignore unknown tasks or close the connection.

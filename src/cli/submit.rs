@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::ask::{self, AskError, Conversation, Reply, follow};
 use super::command_output::{self, CommandOutput, Form};
-use super::connection::Connection;
+use super::credentials;
 use super::job_output::OutputWriter;
 use super::node_args::ToArgs;
 use super::option_source::{time_after_wait, typed};
@@ -132,8 +132,7 @@ pub(super) fn run(args: &SubmitArgs) -> u8 {
         eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one: --wait={time}");
     }
     let patience = args.to.patience.0;
-    let mut open =
-        |address: &Address| Box::new(Connection::telling(address.clone(), patience)) as Box<dyn Conversation>;
+    let mut open = |address: &Address| Box::new(credentials::connection(address, patience)) as Box<dyn Conversation>;
     let mut printed = OutputWriter::default();
     let mut print = |output: &JobOutput| printed.write(output);
     // Standard output is reserved for the result.

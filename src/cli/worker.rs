@@ -9,6 +9,7 @@ use super::option_source::read_file;
 use super::options::{LogLevel, OptionError, Options, Output, RunArgs, check, complete, dialects, peers};
 use super::path;
 use super::run::{self, Failure};
+use super::shared_options::SharedArgs;
 use super::values::{self, BindHost, Discovery, Label, Peers, Span};
 use crate::api::worker_defaults;
 use crate::core::WorkerConfig;
@@ -35,7 +36,7 @@ pub(super) struct WorkerArgs {
     services: Option<PathBuf>,
 
     /// Offer shell.run, which runs any command for anybody who can submit jobs to the master. Not available if other
-    /// machines can reach the master
+    /// machines can reach a master that has no secret
     #[arg(long, value_name = "BOOL", help_heading = "Work")]
     allow_exec: Option<bool>,
 
@@ -93,6 +94,15 @@ pub(super) struct WorkerArgs {
     #[arg(long, value_name = "BOOL", help_heading = "Identity and state")]
     ephemeral: Option<bool>,
 
+    /// File with a token of the role worker, for a worker that shall not know the secret
+    #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    token_file: Option<PathBuf>,
+
+    #[command(flatten)]
+    #[serde(skip)]
+    shared: SharedArgs,
+
     /// How much to log [default: info]
     #[arg(long, value_name = "LEVEL", help_heading = "Output")]
     log_level: Option<LogLevel>,
@@ -120,15 +130,21 @@ them at once.
 State: a worker finds its id again by its --name. Without a name, it takes the
 first number that no other worker without a name is using.";
 
+impl AsMut<SharedArgs> for WorkerArgs {
+    fn as_mut(&mut self) -> &mut SharedArgs {
+        &mut self.shared
+    }
+}
+
 impl WorkerArgs {
     /// Fills options that are not set from a source of lower priority.
     fn or(self, other: WorkerArgs) -> WorkerArgs {
         macro_rules! each {
-            ($($field:ident),*) => { WorkerArgs { $($field: self.$field.or(other.$field)),* } };
+            ($($field:ident),*) => { WorkerArgs { shared: self.shared.or(other.shared), $($field: self.$field.or(other.$field)),* } };
         }
         each! {
             master, slots, services, allow_exec, allow_exec_from_anybody, grace, name, port, host, insecure,
-            discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config
+            discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file
         }
     }
 
@@ -159,7 +175,10 @@ impl WorkerArgs {
         check(!exec_from_anybody || self.allow_exec == Some(true), || {
             "--allow-exec-from-anybody has no effect without --allow-exec; expected both".to_owned()
         })?;
-        let shared = RunArgs {
+        let mut shared = self.shared;
+        shared.token_file = self.token_file;
+        let args = RunArgs {
+            shared,
             port: Some(self.port.unwrap_or(0)),
             host: self.host,
             insecure: self.insecure,
@@ -176,7 +195,7 @@ impl WorkerArgs {
             discovery: Some(Discovery(discovery)),
             ..RunArgs::default()
         };
-        let mut options = Options::resolve(shared, Some(worker))?;
+        let mut options = Options::resolve(args, Some(worker))?;
         options.setup.config.commands_for_anybody = exec_from_anybody;
         options.setup.dialects = dialects(&masters);
         Ok(options)

@@ -2,6 +2,8 @@
 
 mod broadcast;
 mod cache;
+mod commands;
 #[path = "../support/mod.rs"]
 mod support;
+mod tls;
 mod web;

@@ -161,7 +161,7 @@ fn reload(shared: &Weak<Shared>, loaded: Contents) {
 }
 
 /// The name that the certificate of a host is checked for.
-pub(super) fn server_name(host: &Host) -> Result<ServerName<'static>, String> {
+pub(crate) fn server_name(host: &Host) -> Result<ServerName<'static>, String> {
     match host {
         Host::Ip(ip) => Ok(ip.to_canonical().into()),
         Host::Name(name) => ServerName::try_from(name.clone())

@@ -50,6 +50,14 @@ impl<S: Read + Write> TlsStream<S> {
         Ok(())
     }
 
+    /// Whether the input has ended and is all read. It may read the socket, but consumes no plaintext.
+    pub(crate) fn is_at_end(&mut self) -> io::Result<bool> {
+        if self.plain.is_empty() && !self.ended {
+            self.receive(&mut [0; 4096])?;
+        }
+        Ok(self.plain.is_empty() && self.ended)
+    }
+
     /// Takes bytes that came from the socket.
     pub(super) fn decrypt(&mut self, mut input: &[u8]) -> io::Result<()> {
         while !input.is_empty() && !self.ended {

@@ -323,6 +323,11 @@ impl Candidate {
                     _ => self.lost(text, true, now),
                 }
             }
+            // A holder goes on until its lease ends, since its token may be replaced in time.
+            (_, ErrorCode::Unauthorized | ErrorCode::Forbidden) if self.phase == Phase::Waiting => {
+                self.say(format!("error: {text}"));
+                self.exit(exit::FAILURE);
+            }
             (Goal::Release, ErrorCode::Over) => self.released(),
             (Goal::Renew | Goal::Tick(_), ErrorCode::Over) => match &self.phase {
                 Phase::Confirming { .. } => self.again(None, now),

@@ -22,7 +22,8 @@ use super::machine::Candidate;
 use super::requests::Request;
 use super::{Answer, ElectArgs, End, Input, Output, Plan, guard_process, program};
 use crate::cli::ask::{line, refusal};
-use crate::cli::connection::Connection;
+use crate::cli::connection::{Connection, ConnectionError};
+use crate::cli::credentials;
 use crate::cli::exit;
 use crate::cli::help::ProgramName;
 use crate::cli::pretty::one_line;
@@ -192,7 +193,8 @@ impl<'a> Runner<'a> {
         let unused = || idle.lock().expect("no holder of this lock panics");
         let known = unused().iter().position(|client| *client.address() == node);
         let client = known.map(|known| unused().swap_remove(known));
-        let client = client.unwrap_or_else(|| Connection::abrupt(node, self.args.patience.0));
+        let client =
+            client.unwrap_or_else(|| Connection::abrupt(node, self.args.patience.0).showing(credentials::current()));
         let work = move || {
             let (answer, client) = put(client, body, connecting, patience);
             let mut idle = idle.lock().expect("no holder of this lock panics");
@@ -303,6 +305,7 @@ fn put(mut client: Connection, body: Body, connecting: Duration, patience: Durat
     match heard {
         Ok(Some(text)) => (read(client.address(), &text), Some(client)),
         Ok(None) => (Answer::Nothing(format!("{} closed the connection without an answer", client.address())), None),
+        Err(ConnectionError::Login(node, error)) => (Answer::Refused(error.code.clone(), refusal(&node, &error)), None),
         Err(error) => (Answer::Nothing(error.to_string()), None),
     }
 }

@@ -1,0 +1,153 @@
+//! The token and the certificates of commands that ask a node. They are loaded once, before the command runs, and all its
+//! connections use them.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+
+use super::connection::Connection;
+use super::options::{OptionError, check, complete};
+use super::path;
+use crate::api::credentials::{Credentials, Login};
+use crate::auth::{Claims, Secret, SecretError, TokenRequest, TokenRole, inspect};
+use crate::net::{CertificateFiles, Certificates, tls};
+use crate::text;
+use crate::wire::{Address, Token};
+
+/// The heading of these options in the help.
+pub(super) const HEADING: &str = "Credentials";
+
+/// Lifetime of a token that is made for one connection. The clock of the node may be ahead by almost this much.
+const SHORT_TTL: Duration = Duration::from_secs(600);
+
+static CURRENT: OnceLock<Credentials> = OnceLock::new();
+
+#[derive(Args, Debug)]
+#[command(next_help_heading = HEADING, mut_args = complete)]
+pub(super) struct CredentialArgs {
+    /// File with the token for a protected node [default: the token in NODE_TOKEN]
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    token_file: Option<PathBuf>,
+
+    /// Secret of the cluster, to act as an admin without a token
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    secret_file: Option<PathBuf>,
+
+    /// Use TLS, and trust the certificate authorities in this file (PEM)
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    tls_ca: Option<PathBuf>,
+
+    /// Client certificate (PEM), if the node demands one
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    tls_cert: Option<PathBuf>,
+
+    /// Private key (PEM) of --tls-cert
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    tls_key: Option<PathBuf>,
+
+    /// Whether the token file and the secret file were typed. They then override the environment.
+    #[arg(skip)]
+    typed: [bool; 2],
+}
+
+impl CredentialArgs {
+    /// Adds these options to all commands that ask a node, which are those with `--to`.
+    pub(super) fn add_to(command: Command) -> Command {
+        if command.get_arguments().all(|arg| arg.get_long() != Some("to")) {
+            return command.mut_subcommands(CredentialArgs::add_to);
+        }
+        command.args(CredentialArgs::augment_args(Command::new(HEADING)).get_arguments())
+    }
+
+    /// The options of the chosen command. `None` if it asks no node.
+    pub(super) fn of(command: &Command, matches: &ArgMatches) -> Option<CredentialArgs> {
+        if let Some((name, below)) = matches.subcommand() {
+            return CredentialArgs::of(command.find_subcommand(name)?, below);
+        }
+        command.get_arguments().find(|arg| arg.get_help_heading() == Some(HEADING))?;
+        let typed = ["token_file", "secret_file"].map(|id| matches.value_source(id) == Some(ValueSource::CommandLine));
+        Some(CredentialArgs { typed, ..CredentialArgs::from_arg_matches(matches).ok()? })
+    }
+
+    /// Reads the files, for [`current`].
+    pub(super) fn load(self) -> Result<(), OptionError> {
+        check(self.typed != [true; 2], || BOTH.to_owned())?;
+        check(self.tls_cert.is_none() || self.tls_ca.is_some(), || {
+            "--tls-cert needs --tls-ca, to check the certificate of the node".to_owned()
+        })?;
+        let login = self.login()?;
+        let certificates = certificates(self.tls_cert, self.tls_key, self.tls_ca, false)?;
+        CURRENT.get_or_init(|| Credentials { login, certificates });
+        Ok(())
+    }
+
+    fn login(&self) -> Result<Option<Login>, OptionError> {
+        let [_, prefers_secret] = self.typed;
+        if let Some(path) = self.token_file.clone().filter(|_| !prefers_secret) {
+            let (first, _) = read_token("--token-file", &path)?;
+            // A pipe can be read only once.
+            let again = move || path.is_file().then(|| read_token("", &path).ok()).flatten();
+            return Ok(Some(Login::Renewed(Arc::new(move || again().map_or_else(|| first.clone(), |read| read.0)))));
+        }
+        if let Some(token) = env::var("NODE_TOKEN").ok().filter(|text| !text.is_empty() && !prefers_secret) {
+            let token = Token::new(token);
+            match inspect(&token) {
+                Ok(_) => return Ok(Some(Login::Fixed(token))),
+                // It may be the password of another program, which no node should see.
+                Err(error) => eprintln!("warning: ignoring NODE_TOKEN: {error}"),
+            }
+        }
+        let Some(secret) = self.secret_file.as_deref().map(read_secret).transpose()? else { return Ok(None) };
+        let request = TokenRequest { ttl: SHORT_TTL, ..TokenRequest::new(TokenRole::Admin) };
+        Ok(Some(Login::Renewed(Arc::new(move || secret.issue(&request).expect("the request is valid")))))
+    }
+}
+
+pub(super) const BOTH: &str = "--token-file takes the place of --secret-file; expected only one of them";
+
+/// The credentials of this command.
+pub(super) fn current() -> Credentials {
+    CURRENT.get().cloned().unwrap_or_default()
+}
+
+/// A connection with these credentials that tells the user what it waits for. It does not connect yet.
+pub(super) fn connection(address: &Address, wait: Duration) -> Connection {
+    Connection::telling(address.clone(), wait).showing(current())
+}
+
+/// Loads the files of `--tls-cert`, `--tls-key` and `--tls-ca`. `None` if there are none.
+pub(super) fn certificates(
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
+    authority: Option<PathBuf>,
+    clients_optional: bool,
+) -> Result<Option<Certificates>, OptionError> {
+    check(certificate.is_some() == key.is_some(), || "--tls-cert and --tls-key belong together; expected both".into())?;
+    let files = CertificateFiles { identity: certificate.zip(key), authority, clients_optional };
+    (files != Certificates::files()).then(|| files.load()).transpose().map_err(|error| OptionError(error.to_string()))
+}
+
+pub(super) fn read_secret(path: &Path) -> Result<Secret, OptionError> {
+    Secret::read(path).map_err(|error| match error {
+        SecretError::File(..) => OptionError(format!("--secret-file {error}")),
+        _ => OptionError(format!("--secret-file {}: {error}", path.display())),
+    })
+}
+
+/// Reads a token. Anything else is refused, so that a secret in the wrong option is not sent anywhere.
+pub(super) fn read_token(option: &str, path: &Path) -> Result<(Token, Claims), OptionError> {
+    check(inspect(&Token::new(path.to_string_lossy())).is_err(), || {
+        format!("{option}: expected the name of a file, not the token itself: other users can see command lines")
+    })?;
+    let token = Token::new(read_text(option, path)?);
+    let claims = inspect(&token).map_err(|error| OptionError(format!("{option} {}: {error}", path.display())))?;
+    Ok((token, claims))
+}
+
+pub(super) fn read_text(option: &str, path: &Path) -> Result<String, OptionError> {
+    tls::read(path).and_then(text::decode).map_err(|what| OptionError(format!("{option} {}: {what}", path.display())))
+}
