@@ -25,15 +25,16 @@ const NOT_FOUND: u8 = 127;
 
 /// The commands of `mutirao`. A test checks that the list is complete.
 const COMMANDS: &str = "\
-    bury call cancel cluster completions demo elect get help jobs join kick lead lease leave loans man members \
-    recover remove result send set simulate status submit why worker workers";
+    bury call cancel cert cluster completions demo elect get help jobs join kick lead lease leave loans man members \
+    recover remove result secret send set simulate status submit token why worker workers";
 
 /// The options of a master without their dashes. A test checks that the list is complete.
 const OPTIONS: &str = "\
-    advertise allow-exec attempts cap capacity config cooldown cpu-threshold data-dir discovery durability election \
-    ephemeral expect forget forget-owner fresh grace group hold host insecure interval job-timeout keep keep-for \
-    keep-results lease lend log-level max-bytes max-jobs name output peer port release retry-pause services \
-    supervisor supervisor-ca timeout";
+    advertise allow-exec allow-open attempts cap capacity config cooldown cpu-threshold data-dir discovery durability \
+    election ephemeral expect forget forget-owner fresh grace group hold host http-host http-origin insecure interval \
+    job-timeout keep keep-for keep-results lease lend log-level max-bytes max-jobs name output peer port \
+    redis-password-file redis-url release retry-pause secret-file services supervisor supervisor-ca timeout tls-ca \
+    tls-cert tls-client-auth tls-key";
 
 /// The program that a command line is meant for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -234,30 +234,36 @@ mod tests {
         super::parse(text)
     }
 
+    const SHARED: &str = "secret-file = 's'\nallow-open = ['::1', '10.0.0.0/8']\ntls-cert = 'c'\ntls-key = 'k'\n\
+        tls-ca = 'a'\ntls-client-auth = 'optional'\nhttp-host = 'h'\nhttp-origin = 'http://h'\n\
+        redis-url = 'redis://h'\nredis-password-file = 'p'\n";
+
     #[test]
     fn every_option_of_a_worker_has_its_key() {
-        let args: WorkerArgs = super::parse(
-            "master = ['a:1', 'b:2,dialect=2025-2']\nslots = 4\nservices = 's'\nallow-exec = true\nallow-exec-from-anybody = true\ngrace = '1m'\n\
+        let args: WorkerArgs = super::parse(&format!("{SHARED}token-file = 't'\nmaster = ['a:1', 'b:2,dialect=2025-2']\nslots = 4\nservices = 's'\nallow-exec = true\nallow-exec-from-anybody = true\ngrace = '1m'\n\
              name = 'w'\nport = 0\nhost = '::1'\ninsecure = false\ninterval = 1\ntimeout = '3s'\ndata-dir = 'd'\n\
-             fresh = false\nephemeral = false\ndiscovery = 6000\nlog-level = 'warn'\noutput = 'text'\n",
+             fresh = false\nephemeral = false\ndiscovery = 6000\nlog-level = 'warn'\noutput = 'text'\n"),
         )
         .unwrap();
         let debug = format!("{args:?}");
-        assert_eq!(debug.matches("None").count(), 4, "only `config`, a dialect, and ports of workers: {debug}");
+        assert_eq!(
+            debug.matches("None").count(),
+            5,
+            "only `config`, the shared `token_file`, a dialect, and ports of workers: {debug}"
+        );
         let error = super::parse::<WorkerArgs>("peer = 'a:1'").unwrap_err();
         assert!(error.contains("peer") && error.contains("master"), "a worker has no peers: {error}");
     }
 
     #[test]
     fn every_option_has_its_key() {
-        let args = parse(
-            "port = 9102\nhost = '::1'\npeer = ['b:2,dialect=native,workers=3', 'a:1,workers=4,dialect=seed']\nadvertise = 'lab:1'\n\
+        let args = parse(&format!("{SHARED}port = 9102\nhost = '::1'\npeer = ['b:2,dialect=native,workers=3', 'a:1,workers=4,dialect=seed']\nadvertise = 'lab:1'\n\
              insecure = true\ninterval = 0.5\ntimeout = '3s'\nforget = 60\nforget-owner = 30\nlend = 'group'\nkeep = 0\ncap = 3\ncooldown = 1\nlease = 20\ngrace = 5\nname = 'b'\ngroup = 'g'\ndata-dir = 'd'\n\
              fresh = false\nephemeral = true\ncapacity = 10\nrelease = 5\nhold = '500ms'\ncpu-threshold = 62.5\n\
              log-level = 'debug'\noutput = 'json'\ndurability = 'os'\nmax-jobs = 5\nmax-bytes = '2G'\n\
              attempts = 2\njob-timeout = 60\nretry-pause = 0.5\nkeep-results = 7\nkeep-for = '1h'\nservices = 's'\n\
              allow-exec = true\ndiscovery = true\nexpect = 3\nelection = '1s'\nsupervisor = 'tls://lab:443'\n\
-             supervisor-ca = 'ca.pem'\n",
+             supervisor-ca = 'ca.pem'\n"),
         )
         .unwrap();
         assert_eq!((args.port, args.insecure, args.ephemeral), (Some(9102), Some(true), Some(true)));
@@ -267,7 +273,7 @@ mod tests {
         assert_eq!((args.log_level, args.output), (Some(LogLevel::Debug), Some(Output::Json)));
         // A key that is missing here would be `None`. Only the path of the file itself may be.
         let debug = format!("{args:?}");
-        assert_eq!(debug.matches("None").count(), 1, "only `config`: {debug}");
+        assert_eq!(debug.matches("None").count(), 2, "only `config`, the shared `token_file`: {debug}");
     }
 
     #[test]

@@ -345,7 +345,7 @@ impl Options {
         check(!open || args.insecure == Some(true), || {
             format!(
                 "--host {host}: other machines can reach this address, and the node does not authenticate clients; add \
-                 --secret-file, or --insecure if you trust everybody on this network, or use 127.0.0.1"
+                 --insecure if you trust everybody on this network, protect it with --secret-file, or use 127.0.0.1"
             )
         })?;
 

@@ -242,7 +242,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 19);
+        assert_eq!(count, 30);
     }
 
     #[test]
