@@ -39,6 +39,7 @@
 //   api      what programs use that run a node or ask one
 //   net      event loop, connections, clock, threads          sim       simulates network, clock and disks for tests
 //   store    state on disk that survives a restart            service   services that workers run
+//   http     HTTP framing and the routes of the API           auth      secrets, tokens and rights
 //   core     all decisions of a node: pure state machines, (input, now) -> outputs
 //   wire     lines, messages, limits, errors, dialects
 //   time     the time type that all modules share
@@ -58,6 +59,8 @@ mod auth;
 pub mod cli;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod core;
+#[cfg_attr(not(internals), doc(hidden))]
+pub mod http;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod net;
 #[cfg_attr(not(internals), doc(hidden))]

@@ -6,11 +6,13 @@
 //! ```text
 //!   secret       reads and creates the file
 //!   token        issues and verifies tokens;  hs256: their signatures
+//!   authority    whether a token is accepted at this moment
 //!   rights       what a caller may do
 //!   challenge    two nodes prove to each other that they know a key, without sending it
 //!   revocations  tokens that are no longer accepted
 //! ```
 
+mod authority;
 mod challenge;
 mod hs256;
 mod revocations;
@@ -20,6 +22,7 @@ mod token;
 
 use crate::wire::{ErrorAnswer, ErrorCode};
 
+pub(crate) use authority::Authority;
 pub(crate) use challenge::{Challenge, Side, unsigned};
 pub(crate) use revocations::Revocations;
 pub(crate) use rights::Rights;

@@ -13,6 +13,11 @@ pub(super) struct Clock {
 }
 
 impl Clock {
+    /// The time of the last reading.
+    pub(super) fn last(&self) -> Time {
+        self.last
+    }
+
     /// The current time.
     pub(super) fn now(&mut self) -> Time {
         self.last = self.last.max(os::now());

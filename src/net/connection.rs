@@ -1,17 +1,18 @@
 //! The state of one connection: its socket, its protocol edge, and its pending output.
 
-use mio::net::TcpStream;
 use socket2::SockRef;
 
 use crate::core::LinkId;
+use crate::http;
 use crate::time::Time;
-use crate::wire::{Address, Dialect, Session};
+use crate::wire::{Address, Dialect, HEAD_DEADLINE, Session};
 
+use super::guard::Access;
 use super::limits::{
     ASKED_LIMIT, HELD_BACK, HIGH_WATER, IDLE_DEADLINE, LINGER, OUTPUT_LIMIT, PROBE_INTERVAL, READER_DEADLINE,
     WRITE_DEADLINE,
 };
-use super::outbox::Outbox;
+use super::outbox::{Outbox, Pool};
 use super::transport::Stream;
 
 /// One connection. There may be tens of thousands of idle ones, so rarely used fields are boxed.
@@ -22,6 +23,10 @@ pub(super) struct Connection {
     pub(super) link: LinkId,
     /// Converts bytes to messages and back.
     pub(super) session: Session,
+    /// Takes the place of `session` if the connection speaks HTTP.
+    pub(super) http: Option<Box<http::Session>>,
+    /// The rights of a line connection of a protected node.
+    pub(super) access: Option<Box<Access>>,
     /// Output that is not written yet.
     pub(super) out: Outbox,
     /// When something was last received or sent.
@@ -62,6 +67,8 @@ pub(super) struct Connection {
     pub(super) held_back: bool,
     /// Marked to be read again in the next turn.
     pub(super) again: bool,
+    /// Waits for a time slice for HTTP and TLS handshakes.
+    pub(super) queued: bool,
 }
 
 /// Additional state of a connection that this node opened.
@@ -89,9 +96,11 @@ pub(super) enum Phase {
 
 impl Connection {
     /// A connection that begins at `now`.
-    pub(super) fn new(stream: TcpStream, link: LinkId, session: Session, now: Time) -> Connection {
+    pub(super) fn new(stream: Stream, link: LinkId, session: Session, now: Time) -> Connection {
         Connection {
-            stream: Stream::Plain(stream),
+            stream,
+            http: None,
+            access: None,
             link,
             session,
             out: Outbox::default(),
@@ -113,6 +122,7 @@ impl Connection {
             dirty: false,
             held_back: false,
             again: false,
+            queued: false,
         }
     }
 
@@ -120,6 +130,9 @@ impl Connection {
     /// already.
     pub(super) fn finish(&mut self, now: Time) {
         if self.phase == Phase::Open {
+            if let Some(session) = &mut self.http {
+                session.end(self.out.buffer(&mut Pool::default()));
+            }
             self.phase = Phase::Finishing;
             self.moved = now;
             self.held = None;
@@ -132,7 +145,8 @@ impl Connection {
     pub(super) fn deadline(&self) -> Time {
         match self.phase {
             Phase::Open => {
-                self.edge_deadline().min(self.write_deadline()).min(self.idle_deadline()).min(self.probe_deadline())
+                let input = self.edge_deadline().min(self.idle_deadline()).min(self.proof_deadline());
+                input.min(self.write_deadline()).min(self.probe_deadline())
             }
             Phase::Finishing => self.moved + WRITE_DEADLINE,
             Phase::Lingering => self.moved + LINGER,
@@ -142,7 +156,28 @@ impl Connection {
     /// The edge's deadline. None while the connection is not being read, because then its silence is this node's
     /// doing.
     pub(super) fn edge_deadline(&self) -> Time {
-        if self.blocked() || self.held.is_some() { Time::FAR } else { self.session.deadline().unwrap_or(Time::FAR) }
+        let deadline = match &self.http {
+            Some(session) if session.is_busy() => session.deadline(),
+            _ if self.blocked() || self.held.is_some() || self.queued => None,
+            Some(session) => session.deadline(),
+            None => self.session.deadline(),
+        };
+        deadline.unwrap_or(Time::FAR)
+    }
+
+    /// When the node that this node has called must have proved the secret.
+    pub(super) fn proof_deadline(&self) -> Time {
+        self.access.as_ref().and_then(|access| access.handshake.deadline()).unwrap_or(Time::FAR)
+    }
+
+    /// Whether it was accepted and has not shown yet whether it speaks HTTP or lines.
+    pub(super) fn is_opening(&self) -> bool {
+        self.http.is_none() && self.session.opening(&[]).is_some()
+    }
+
+    /// Whether a request waits for its answer.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.http.as_ref().map_or_else(|| self.session.is_waiting(), |session| session.is_waiting())
     }
 
     /// When pending output must have made progress.
@@ -152,16 +187,20 @@ impl Connection {
     }
 
     /// When silence ends the connection. There is no limit for links that this node opened, which the core closes,
-    /// and for clients that follow a stream or wait for an answer.
+    /// and for clients that follow a stream or wait for an answer. HTTP sessions have their own.
     pub(super) fn idle_deadline(&self) -> Time {
-        let listens = self.streams || self.session.is_waiting();
-        if listens || self.link.is_outbound() { Time::FAR } else { self.active + IDLE_DEADLINE }
+        let listens = self.streams || self.is_waiting();
+        if self.stream.is_encrypted() && self.stream.is_handshaking() {
+            return self.active + HEAD_DEADLINE;
+        }
+
+        if listens || self.http.is_some() || self.link.is_outbound() { Time::FAR } else { self.active + IDLE_DEADLINE }
     }
 
     /// When to check whether the other side still exists. It has closed its sending direction and waits for an
     /// answer, perhaps a lease. If its process has ended, only sending something reveals that.
     pub(super) fn probe_deadline(&self) -> Time {
-        let waits = self.ended && self.session.is_waiting() && self.outbound.is_none() && self.out.pending() == 0;
+        let waits = self.ended && self.is_waiting() && self.outbound.is_none() && self.out.pending() == 0;
         if waits { self.active + PROBE_INTERVAL } else { Time::FAR }
     }
 
@@ -176,7 +215,7 @@ impl Connection {
     /// The amount of pending output above which the connection is closed. A client may read requested answers slowly,
     /// but the reader of an event stream must keep up. What jobs print is held back instead.
     pub(super) fn output_limit(&self) -> usize {
-        let stream = self.streams && self.outbound.is_none();
+        let stream = (self.streams || self.http.is_some()) && self.outbound.is_none();
         if stream { OUTPUT_LIMIT } else { ASKED_LIMIT }
     }
 

@@ -1,6 +1,7 @@
 //! All connections, found by slot or by link.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use mio::net::TcpStream;
 use slab::Slab;
@@ -10,6 +11,7 @@ use crate::time::Time;
 use crate::wire::Session;
 
 use super::connection::Connection;
+use super::transport::Stream;
 
 /// Bits for the slot in the id of an accepted link. The other bits are a serial number. So ids never repeat, and the
 /// slot is found without a map.
@@ -30,7 +32,7 @@ impl Connections {
         let slot = self.vacant()?;
         self.serial += 1;
         let link = LinkId(((self.serial << SLOT_BITS) | slot as u64) << 1);
-        self.slots.insert(Connection::new(stream, link, session, now));
+        self.slots.insert(Connection::new(Stream::Plain(stream), link, session, now));
         Some(slot)
     }
 
@@ -57,6 +59,20 @@ impl Connections {
     /// The connection in a slot.
     pub(super) fn get(&mut self, slot: usize) -> Option<&mut Connection> {
         self.slots.get_mut(slot)
+    }
+
+    /// Replaces the stream of an accepted connection. After an error the connection is gone, and the time of its timer is
+    /// returned.
+    pub(super) fn change_stream(
+        &mut self,
+        slot: usize,
+        change: impl FnOnce(Stream) -> io::Result<Stream>,
+    ) -> Result<(), (Time, io::Error)> {
+        let Some(mut connection) = self.slots.try_remove(slot) else { return Ok(()) };
+        connection.stream = change(connection.stream).map_err(|error| (connection.armed, error))?;
+        let again = self.slots.insert(connection);
+        debug_assert_eq!(again, slot, "a slab reuses the slot that was freed last");
+        Ok(())
     }
 
     /// Removes a connection.

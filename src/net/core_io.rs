@@ -47,6 +47,8 @@ impl Reactor {
     pub(super) fn tell_heartbeats(&mut self) {
         let count = std::mem::take(&mut self.heartbeats);
         if count > 0 {
+            self.metrics.lines_received(count);
+            self.metrics.lines_sent(count);
             self.node.handle(Input::HeartbeatsAnswered { count }, self.now);
             self.carry_out();
         }
@@ -69,7 +71,10 @@ impl Reactor {
     pub(super) fn perform(&mut self, output: Output) {
         match output {
             Output::Send { link, message } => {
-                self.write_to(link, Some(&message), |session, out| session.send(&message, out));
+                if self.guard.is_active {
+                    self.expel_if_invalid(link);
+                }
+                self.send(link, &message);
             }
             Output::Answer { link, turn, message } => {
                 self.write_to(link, message.as_ref(), |session, out| session.answer(turn, message.as_ref(), out));
@@ -77,7 +82,10 @@ impl Reactor {
             Output::Postpone { link, turn } => self.write_to(link, None, |session, out| session.postpone(turn, out)),
             Output::Open { link, address, within } => self.open(link, address, within),
             Output::Close { link } => self.close_for_core(link),
-            Output::Event(event) => self.new_events.push(event),
+            Output::Event(event) => {
+                self.metrics.event(&event);
+                self.new_events.push(event);
+            }
             Output::Log { level, text } => {
                 let level = match level {
                     LogLevel::Warn => log::Level::Warn,
@@ -121,6 +129,12 @@ impl Reactor {
         }
     }
 
+    /// Writes a message that answers no request.
+    #[inline]
+    pub(super) fn send(&mut self, link: LinkId, message: &Message) {
+        self.write_to(link, Some(message), |session, out| session.send(message, out));
+    }
+
     /// Lets the session of a link write: `message`, if there is one, or what waited for its turn.
     fn write_to(&mut self, link: LinkId, message: Option<&Message>, write: impl FnOnce(&mut Session, &mut Vec<u8>)) {
         let Some(slot) = self.connections.find(link) else { return };
@@ -128,7 +142,12 @@ impl Reactor {
         if connection.phase != Phase::Open {
             return;
         }
+        if connection.http.is_some() {
+            return self.write_http(slot, message);
+        }
+        self.metrics.lines_sent(u64::from(message.is_some()));
         match message.map(|message| &message.body) {
+            Some(Body::Error(error)) => self.metrics.error(&error.code),
             Some(Body::EventsAnswer { .. }) => connection.streams = true,
             Some(Body::JobOutput(_)) if !connection.prints => {
                 connection.prints = true;

@@ -24,6 +24,10 @@ impl Reactor {
                         self.tell(input);
                     }
                 }
+                Note::Continue(continuation) => {
+                    self.worked = true;
+                    (continuation.0)(self);
+                }
                 Note::Resolved { name, found } => {
                     self.dial(|dialer, context| dialer.resolved(&name, &found, context));
                 }

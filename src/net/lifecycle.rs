@@ -9,7 +9,7 @@ use mio::net::TcpStream;
 
 use crate::core::{Input, LinkId};
 use crate::time::Time;
-use crate::wire::{Address, Session};
+use crate::wire::{Address, Dialect, Session};
 
 use super::connection::{Connection, Outbound, Phase};
 use super::dialer::{Context, Dialer, Dialled};
@@ -77,22 +77,22 @@ impl Reactor {
     }
 
     fn connected(&mut self, link: LinkId, address: Address, stream: TcpStream) -> io::Result<()> {
-        let opened = link_opened(link, &stream)?;
         stream.set_nodelay(true)?;
-        let mut connection = Connection::new(stream, link, Session::opened(self.dialects.get(&address)), self.now);
+        let (stream, is_native) = self.secure(stream, &address)?;
+        let dialect = if is_native { Some(Dialect::Native) } else { self.dialects.get(&address) };
+        let mut connection = Connection::new(stream, link, Session::opened(dialect), self.now);
         connection.outbound = Some(Box::new(Outbound { address, spoken: None, asked: false, heard: false }));
-        connection.in_core = true;
         let full = || io::Error::other("this node has no room for another connection");
         let slot = self.connections.vacant().ok_or_else(full)?;
         // Until now, events of this socket referred to the connection attempt.
         self.poll.registry().reregister(connection.stream.socket(), tokens::connection(slot), BOTH)?;
         self.connections.opened(connection);
-        self.tell(opened);
+        self.greet(slot);
         self.settle(slot);
         Ok(())
     }
 
-    /// Announces an accepted connection to the core, just before its first message. Returns whether the core knows
+    /// Announces a connection to the core; an accepted one just before its first message. Returns whether the core knows
     /// the connection.
     pub(super) fn introduce(&mut self, slot: usize) -> bool {
         let Some(connection) = self.connections.get(slot) else { return false };
@@ -180,7 +180,7 @@ impl Reactor {
                     return self.close(slot, "read its answers too slowly");
                 }
                 connection.prints &= !flushed.all;
-                let listens = (connection.streams || connection.session.is_waiting()) && connection.outbound.is_none();
+                let listens = (connection.streams || connection.is_waiting()) && connection.outbound.is_none();
                 if connection.ended && !listens && (flushed.all || connection.outbound.is_some()) {
                     return self.close(slot, "closed by the other side");
                 }
@@ -231,6 +231,8 @@ impl Reactor {
             }
         } else if connection.write_deadline() <= now {
             return self.close(slot, "accepted no output for too long");
+        } else if connection.proof_deadline() <= now {
+            return self.unproved(slot);
         } else if connection.idle_deadline() <= now {
             self.hang_up(slot, "idle for too long");
         } else if connection.probe_deadline() <= now {
@@ -242,6 +244,9 @@ impl Reactor {
     }
 
     fn expire_edge(&mut self, slot: usize) {
+        if self.with_http(slot, |session, api, view, out| session.expire(api, view, out)).is_some() {
+            return;
+        }
         while let Some(connection) = self.connections.get(slot).filter(|connection| connection.phase == Phase::Open) {
             let out = connection.out.buffer(&mut self.pool);
             let Some(decoded) = connection.session.expire(&self.prepared, self.now, out) else { break };
@@ -252,21 +257,37 @@ impl Reactor {
 
     /// Tells the core that a connection has ended, and closes it once its output is written.
     pub(super) fn hang_up(&mut self, slot: usize, reason: &str) {
-        let Some(connection) = self.connections.get(slot) else { return };
-        let (link, told) = (connection.link, connection.in_core);
-        connection.finish(self.now);
-        if told {
-            self.tell(Input::LinkClosed { link, reason: reason.to_owned() });
+        if let Some(ended) = self.finish(slot, reason) {
+            self.tell(ended);
         }
+    }
+
+    /// Like [`Reactor::hang_up`], while outputs of the core are being carried out.
+    pub(super) fn hang_up_later(&mut self, slot: usize, reason: &str) {
+        let ended = self.finish(slot, reason);
+        self.later.extend(ended);
+    }
+
+    fn finish(&mut self, slot: usize, reason: &str) -> Option<Input> {
+        let connection = self.connections.get(slot)?;
+        let ended = link_ended(connection, reason);
+        connection.finish(self.now);
         self.mark(slot);
+        ended
+    }
+
+    pub(super) fn cancel_timer(&mut self, slot: usize, armed: Time) {
+        if let Ok(index) = u32::try_from(slot) {
+            self.timers.cancel(armed, TimerOwner::Connection(index));
+        }
     }
 
     /// Closes a connection immediately. Tells the core, if it knows the connection and did not close it itself.
     pub(super) fn close(&mut self, slot: usize, reason: &str) {
-        let Some(connection) = self.connections.remove(slot) else { return };
-        if let Ok(index) = u32::try_from(slot) {
-            self.timers.cancel(connection.armed, TimerOwner::Connection(index));
-        }
+        let Some(mut connection) = self.connections.remove(slot) else { return };
+        self.cancel_timer(slot, connection.armed);
+        self.metrics.edge_errors(&mut connection.session);
+        self.web.connections -= usize::from(connection.http.is_some());
         if let Some(outbound) = &connection.outbound
             && connection.phase == Phase::Open
             && outbound.asked
@@ -282,15 +303,27 @@ impl Reactor {
         {
             self.store_dialects();
         }
-        if connection.in_core {
+        if let Some(ended) = link_ended(&connection, reason) {
             log::debug!(target: super::LOG, "link {} ended: {reason}", connection.link.0);
-            self.tell(Input::LinkClosed { link: connection.link, reason: reason.to_owned() });
+            self.tell(ended);
         }
     }
 }
 
-/// The input that announces a connection to the core. IPv4-mapped IPv6 addresses become IPv4.
+/// The input that announces a connection to the core.
 fn link_opened(link: LinkId, socket: &TcpStream) -> io::Result<Input> {
-    let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
     Ok(Input::LinkOpened { link, local: canonical(socket.local_addr()?), remote: canonical(socket.peer_addr()?) })
+}
+
+/// The input that reports the end of a connection, if the core knows it or waits for it.
+fn link_ended(&Connection { link, in_core, phase, .. }: &Connection, reason: &str) -> Option<Input> {
+    if in_core {
+        return Some(Input::LinkClosed { link, reason: reason.to_owned() });
+    }
+    (link.is_outbound() && phase == Phase::Open).then(|| Input::LinkRefused { link, reason: reason.to_owned() })
+}
+
+/// Turns an IPv4-mapped IPv6 address into IPv4.
+pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
 }

@@ -19,6 +19,7 @@ use mio::{Registry, Token, Waker};
 
 use crate::core::Input;
 
+use super::background::Continuation;
 use super::limits::NOTES;
 
 /// A message to the event loop.
@@ -26,6 +27,8 @@ use super::limits::NOTES;
 pub(super) enum Note {
     /// An input for the core: a measurement, or news of a store, a run, the services or a report.
     Input(Input),
+    /// A step on another thread has ended.
+    Continue(Continuation),
     /// The result of a name look-up.
     Resolved {
         /// The requested name.

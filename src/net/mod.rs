@@ -9,11 +9,14 @@
 //!   reactor      the event loop: wait, read, fire timers, write
 //!   core_io      passes inputs to the core and carries out its outputs
 //!   traffic      reads, decodes and answers the input of a connection
+//!   opening      chooses TLS, HTTP or lines by the first bytes
+//!   web, polls   serve HTTP connections; poll the HTTP servers that have registered
+//!   guard        authenticates connections and checks permissions
 //!   lifecycle    opens, flushes and closes connections
 //!   connection, connections, outbox      the state of connections
 //!   transport    the bytes of a connection, plain or through a layer such as TLS
 //!   listener, dialer, resolver           accepts and opens connections, looks up names
-//!   mailbox, incoming                    messages from other threads to the loop
+//!   mailbox, incoming, background        messages from other threads to the loop
 //!   stores, services                     interfaces to the storing threads and to the service executor
 //!   run_output   queues what jobs print, at the pace of the connections
 //!   udp          discovery of masters
@@ -38,12 +41,14 @@ use crate::core::{
 use crate::store::Writer;
 use crate::wire::{DialectMemory, Event, LoadAnswer, NodeEntry};
 
+mod background;
 mod busy_poll;
 mod clock;
 mod connection;
 mod connections;
 mod core_io;
 mod dialer;
+mod guard;
 mod incoming;
 mod lifecycle;
 mod limits;
@@ -51,8 +56,10 @@ mod listener;
 mod mailbox;
 mod metrics;
 mod open_ports;
+mod opening;
 mod os;
 mod outbox;
+mod polls;
 mod reactor;
 mod resolver;
 mod run_output;
@@ -69,6 +76,7 @@ mod tokens;
 mod traffic;
 mod transport;
 mod udp;
+mod web;
 
 #[cfg(test)]
 mod tests;

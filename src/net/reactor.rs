@@ -14,13 +14,16 @@ use super::busy_poll::BusyPoll;
 use super::clock::{Clock, wall_clock};
 use super::connections::Connections;
 use super::dialer::Dialer;
+use super::guard::Guard;
 use super::limits::{
     CATCH_UP_ROUNDS, CONNECTIONS, DESCRIPTORS_FOR_SERVICES, DESCRIPTORS_PER_RUN, EVENTS_PER_TURN, FIRST_REGISTRY,
     READ_BUFFER, RESERVED_DESCRIPTORS, SERVICES_DEADLINE, STOP_AFTER_GRACE, STOP_DEADLINE,
 };
 use super::listener::{Acceptor, Listener};
 use super::mailbox::{Mailbox, Note, Stopper};
+use super::metrics::Metrics;
 use super::outbox::Pool;
+use super::polls::Polls;
 use super::resolver::Resolver;
 use super::run_output::RunOutput;
 use super::sampler::Sampler;
@@ -32,6 +35,7 @@ use super::supervisor::Reporter;
 use super::timers::{TimerOwner, Timers};
 use super::tokens::{self, Source};
 use super::udp::Udp;
+use super::web::Web;
 use super::{RunError, Settings, Stop, Watcher, os};
 
 /// A node and everything around it.
@@ -43,7 +47,7 @@ pub(super) struct Reactor {
     pub(super) poll: Poll,
     pub(super) mailbox: Mailbox,
     pub(super) timers: Timers,
-    clock: Clock,
+    pub(super) clock: Clock,
     busy_poll: BusyPoll,
     spin_guard: SpinGuard,
     /// Whether this turn did any work.
@@ -83,6 +87,11 @@ pub(super) struct Reactor {
     pub(super) held_until: Time,
     /// Slots to continue reading in the next turn.
     pub(super) again: Vec<usize>,
+
+    pub(super) guard: Guard,
+    pub(super) web: Web,
+    pub(super) polls: Polls,
+    pub(super) metrics: Metrics,
 
     pub(super) prepared: Prepared,
     /// The answer to connections beyond the limit.
@@ -145,7 +154,11 @@ impl Reactor {
         let mut clock = Clock::default();
         let now = clock.now();
         let prepared = Prepared::new(&identity.server_id);
+        let (web, guard) = (Web::new(&listener.security(), &config), Guard::new(listener.security())?);
         let mut node = Node::restored(config, identity, boot, settings.stored, seed, now)?;
+        if guard.authority.is_protected() {
+            node.protect();
+        }
         if let Some(stored) = settings.stored_group {
             node.agree(settings.agreement, stored, settings.entropy, seed.rotate_left(32), now)
                 .map_err(RunError::Group)?;
@@ -206,6 +219,10 @@ impl Reactor {
             held_back: Vec::new(),
             held_until: now,
             again: Vec::new(),
+            guard,
+            web,
+            polls: Polls::default(),
+            metrics: Metrics::default(),
             prepared,
             busy_answer: busy,
             max_accepted: room,
@@ -279,11 +296,14 @@ impl Reactor {
         events: &mut Events,
         buffer: &mut [u8],
     ) -> Result<Option<Stop>, RunError> {
-        let timeout = self.timeout();
-        self.take_events(events, timeout, buffer)?;
+        let (timeout, slept_at) = (self.timeout(), self.now);
+        self.take_events(events, timeout, true, buffer)?;
         self.read_on(buffer);
+        self.serve_queue(buffer);
         self.read_mailbox();
-        if self.something_due() {
+        let due = self.next_deadline();
+        if due <= self.now {
+            self.metrics.loop_delay(self.clock.now().since(due.max(slept_at)));
             self.catch_up(events, buffer)?;
             self.read_mailbox();
             self.fire_timers();
@@ -313,14 +333,14 @@ impl Reactor {
     /// How long this turn may wait. `None` means until an event; the alarm is one.
     fn timeout(&mut self) -> Option<Duration> {
         let rest = self.spin_guard.rest(self.now);
-        if !self.again.is_empty() || !self.dirty.is_empty() || !self.later.is_empty() {
+        if !self.again.is_empty() || !self.dirty.is_empty() || !self.later.is_empty() || !self.web.queue.is_empty() {
             return Some(rest);
         }
         let talks = self.run_output.is_waiting() && !self.congested;
         if talks || self.accept_more || self.udp_more || !self.mailbox.may_sleep() {
             return Some(rest);
         }
-        let next = self.node_deadline().min(self.timers.next().unwrap_or(Time::FAR));
+        let next = self.next_deadline();
         let next = if rest.is_zero() { next } else { next.max(self.now + rest) };
         let timeout = self.alarm.arm(next, self.now);
         if self.held_back.is_empty() {
@@ -331,9 +351,9 @@ impl Reactor {
         Some(timeout.map_or(held, |timeout| timeout.min(held)))
     }
 
-    /// Whether a timer or the node's deadline is due.
-    fn something_due(&mut self) -> bool {
-        self.timers.next().is_some_and(|at| at <= self.now) || self.node_deadline() <= self.now
+    /// The earliest of the timers and the node's deadline.
+    fn next_deadline(&mut self) -> Time {
+        self.node_deadline().min(self.timers.next().unwrap_or(Time::FAR))
     }
 
     /// The node's next deadline. Queried once after its inputs, not before each wait.
@@ -353,6 +373,7 @@ impl Reactor {
         &mut self,
         events: &mut Events,
         timeout: Option<Duration>,
+        is_new_turn: bool,
         buffer: &mut [u8],
     ) -> Result<usize, RunError> {
         // Poll briefly only after messages for the node. Requests that the edges answer themselves are handled more
@@ -364,6 +385,9 @@ impl Reactor {
         }
         self.mailbox.wakes_up();
         self.now = self.clock.now();
+        if is_new_turn {
+            self.web.begin_slice(self.now);
+        }
         if works {
             self.busy_poll.waited(self.now.since(begun));
         }
@@ -428,7 +452,7 @@ impl Reactor {
     /// answers arrived in time and are still in socket buffers.
     fn catch_up(&mut self, events: &mut Events, buffer: &mut [u8]) -> Result<(), RunError> {
         for _ in 0..CATCH_UP_ROUNDS {
-            if self.take_events(events, Some(Duration::ZERO), buffer)? < EVENTS_PER_TURN {
+            if self.take_events(events, Some(Duration::ZERO), false, buffer)? < EVENTS_PER_TURN {
                 break;
             }
         }
@@ -442,6 +466,7 @@ impl Reactor {
                 TimerOwner::Connection(slot) => self.expired(slot as usize),
                 TimerOwner::Dial(key) => self.dial(|dialer, context| dialer.expired(key as usize, context)),
                 TimerOwner::Acceptor => self.accept(),
+                TimerOwner::Polls => self.start_polls(),
                 TimerOwner::Registry => {
                     self.registry_due = true;
                     // After a suspension, skip the missed ones.

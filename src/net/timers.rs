@@ -15,6 +15,8 @@ pub(super) enum TimerOwner {
     Acceptor,
     /// The registry, which the watcher sees regularly.
     Registry,
+    /// The polls of registered HTTP servers.
+    Polls,
     /// The deadline for stopping.
     Stop,
 }

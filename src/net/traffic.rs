@@ -6,7 +6,7 @@
 use std::io::ErrorKind;
 
 use crate::core::Input;
-use crate::wire::{Body, CloseReason, Decoded, Message};
+use crate::wire::{Body, CloseReason, Decoded, Message, Permission};
 
 use super::connection::Phase;
 use super::limits::{ANSWERS_PER_TURN, BATCH, HIGH_WATER, LINGER_BYTES, PIECE, READS_PER_TURN};
@@ -21,14 +21,14 @@ impl Reactor {
             return self.close(slot, "the connection broke");
         }
         // The connection is not being read, so reading would not notice the error.
-        if connection.session.is_full() && event.is_error() {
+        if (connection.session.is_full() || connection.held.is_some()) && event.is_error() {
             return self.close(slot, "the connection broke while answers were pending");
         }
         // It is settled below, so outputs of the core need not mark it.
         connection.dirty = true;
         let to_end = event.is_read_closed() || event.is_error();
         self.messages_read = 0;
-        if to_end || event.is_readable() {
+        if (to_end || event.is_readable()) && !self.waits_for_slice(slot) {
             self.read(slot, to_end, buffer);
         }
         self.has_read(slot);
@@ -53,19 +53,24 @@ impl Reactor {
     pub(super) fn read_on(&mut self, buffer: &mut [u8]) {
         for slot in std::mem::take(&mut self.again) {
             let Some(connection) = self.connections.get(slot) else { continue };
-            if !std::mem::take(&mut connection.again) || connection.blocked() {
-                continue;
+            if std::mem::take(&mut connection.again) && !self.waits_for_slice(slot) {
+                self.resume(slot, buffer);
             }
-            connection.dirty = true;
-            self.messages_read = 0;
-            let mut spent = 0;
-            if let Some(held) = connection.held.take() {
-                self.decode(slot, &held, &mut spent);
-            }
-            // The event that reported the end of input is gone, so read until the socket itself reports it.
-            self.read(slot, true, buffer);
-            self.has_read(slot);
         }
+    }
+
+    /// Continues with the input of a connection that had to wait.
+    pub(super) fn resume(&mut self, slot: usize, buffer: &mut [u8]) {
+        let Some(connection) = self.connections.get(slot).filter(|connection| !connection.blocked()) else { return };
+        connection.dirty = true;
+        self.messages_read = 0;
+        let mut spent = 0;
+        if let Some(held) = connection.held.take() {
+            self.decode(slot, &held, &mut spent);
+        }
+        // The event that reported the end of input is gone, so read until the socket itself reports it.
+        self.read(slot, true, buffer);
+        self.has_read(slot);
     }
 
     /// Reads a connection until it is empty or has used up its share of the turn. `to_end`: the end of input may
@@ -117,6 +122,12 @@ impl Reactor {
 
     /// Decodes input and passes it on, as long as there is room for the answers.
     fn decode(&mut self, slot: usize, mut input: &[u8], spent: &mut usize) {
+        if self.connections.get(slot).is_some_and(|connection| connection.http.is_some()) {
+            return self.serve_http(slot, input, spent);
+        }
+        if self.switch_protocol(slot, input, spent) {
+            return;
+        }
         while !input.is_empty() {
             let length = piece(input);
             let mut rest = &input[..length];
@@ -160,7 +171,7 @@ impl Reactor {
     }
 
     /// Keeps input until there is room for its answers.
-    fn hold(&mut self, slot: usize, input: &[u8]) {
+    pub(super) fn hold(&mut self, slot: usize, input: &[u8]) {
         if let Some(connection) = self.connections.get(slot)
             && connection.phase == Phase::Open
         {
@@ -172,7 +183,7 @@ impl Reactor {
     /// Whether the rest of a connection's input must wait: because too many of its requests are unanswered, too much
     /// output is pending, or it has used up its share of the turn. Each of these also makes reading resume later.
     #[inline]
-    fn must_wait(&mut self, slot: usize, spent: &mut usize) -> bool {
+    pub(super) fn must_wait(&mut self, slot: usize, spent: &mut usize) -> bool {
         let Some(connection) = self.connections.get(slot) else { return true };
         connection.session.is_full()
             || (connection.out.pending() > HIGH_WATER && self.must_wait_for_output(slot, spent))
@@ -206,7 +217,13 @@ impl Reactor {
 
     /// Passes on what an edge has decoded.
     pub(super) fn decoded(&mut self, slot: usize, decoded: Decoded) {
+        if self.guard.is_active && self.continue_handshake(slot, &decoded) {
+            return;
+        }
+        self.metrics.lines_received(u64::from(matches!(decoded, Decoded::Stray { .. } | Decoded::Ignored { .. })));
         match decoded {
+            // Strangers must not write to the log.
+            Decoded::Ignored { .. } if self.guard.is_active && !self.rights(slot).has(Permission::Work) => {}
             Decoded::Message(mut message) => {
                 if !self.introduce(slot) {
                     return;
@@ -244,13 +261,18 @@ impl Reactor {
 
     /// Passes on a message of a connection that the core knows.
     #[inline(always)]
-    fn received(&mut self, slot: usize, message: Message) {
+    fn received(&mut self, slot: usize, mut message: Message) {
         let Some(connection) = self.connections.get(slot) else { return };
         let link = connection.link;
         // Heartbeats that came before the message on the same connection count first.
         self.heartbeats += connection.session.take_heartbeats();
         self.messages_read += 1;
-        let input = match connection.session.take_turn(&message) {
+        self.metrics.lines_received(1);
+        let turn = connection.session.take_turn(&message);
+        if self.guard.is_active && !self.admit(slot, turn, &mut message) {
+            return;
+        }
+        let input = match turn {
             Some(turn) => Input::Request { link, turn, message },
             None => Input::Message { link, message },
         };
@@ -263,6 +285,9 @@ impl Reactor {
         connection.ended = true;
         if connection.phase == Phase::Lingering {
             return self.close(slot, "finished");
+        }
+        if connection.http.is_some() {
+            return;
         }
         while let Some(connection) = self.connections.get(slot).filter(|connection| connection.phase == Phase::Open) {
             let out = connection.out.buffer(&mut self.pool);
@@ -279,6 +304,7 @@ impl Reactor {
     pub(super) fn collect_from_edge(&mut self, slot: usize) {
         let Some(connection) = self.connections.get(slot) else { return };
         self.heartbeats += connection.session.take_heartbeats();
+        self.metrics.edge_errors(&mut connection.session);
         if let Some(outbound) = &mut connection.outbound {
             let spoken = connection.session.spoken();
             if let Some(dialect) = spoken

@@ -20,6 +20,11 @@ pub(super) trait Transport: Read + Write + Send {
 
     /// Whether a read that does not fill the buffer has taken everything, so that the next event tells of more.
     fn short_read_drains(&self) -> bool;
+
+    /// Whether the layer cannot carry data yet.
+    fn is_handshaking(&self) -> bool {
+        false
+    }
 }
 
 impl Transport for TcpStream {
@@ -39,8 +44,13 @@ impl Transport for TcpStream {
 /// The transport of a connection. A plain socket needs no allocation.
 pub(super) enum Stream {
     Plain(TcpStream),
-    #[cfg_attr(not(test), expect(dead_code, reason = "the listener serves plain connections only"))]
     Layered(Box<dyn Transport>),
+}
+
+impl Stream {
+    pub(super) fn is_encrypted(&self) -> bool {
+        matches!(self, Stream::Layered(_))
+    }
 }
 
 impl Deref for Stream {

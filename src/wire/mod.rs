@@ -56,7 +56,7 @@ pub use datagram::{Undecodable, decode_datagram, encode_datagram};
 pub use decode::{Undecoded, decode};
 pub use dialect::{CloseReason, Decoded, Dialect, DialectMemory, Edge, Prepared};
 pub(crate) use dialect::{ErrorCounts, Opening};
-pub(crate) use encode::Object;
+pub(crate) use encode::{Object, push_number};
 pub use encode::{encode, encode_report};
 pub use error::{ErrorAnswer, ErrorCode};
 pub use event::*;

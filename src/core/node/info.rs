@@ -6,9 +6,9 @@ use crate::core::report::Reports;
 use crate::core::{LinkId, Output};
 use crate::time::Time;
 use crate::wire::{
-    Address, AuthAnswer, Body, Dialect, ErrorAnswer, ErrorCode, EventKind, Heartbeat, HeartbeatAnswer, HelloAnswer,
-    Listens, MAX_LINE_BYTES, Message, NODES_PAGE, NodeEntry, NodesAnswer, NodesQuery, Permission, Presence, RequestId,
-    Role, ServerId,
+    Address, AuthAnswer, Body, Dialect, ErrorAnswer, ErrorCode, EventKind, Heartbeat, HelloAnswer, Listens,
+    MAX_LINE_BYTES, Message, NODES_PAGE, NodeEntry, NodesAnswer, NodesQuery, Permission, Presence, RequestId, Role,
+    ServerId,
 };
 
 impl Node {
@@ -35,10 +35,7 @@ impl Node {
 
     pub(super) fn heartbeat(&mut self, link: LinkId, id: Option<RequestId>, heartbeat: Heartbeat, now: Time) {
         self.heartbeats = self.heartbeats.saturating_add(1);
-        let native = heartbeat.presence.is_some();
-        let presence = native.then(|| Box::new(self.presence(link)));
-        let answer = HeartbeatAnswer { server_id: self.identity.server_id.clone(), presence };
-        self.answer(link, id, Body::HeartbeatAnswer(answer));
+        self.answer(link, id, self.heartbeat_answer(link, &heartbeat));
         let Some(remote) = self.links.get(link).map(|link| link.remote) else { return };
         if let Some((worker, listens)) = heartbeat.listens.map(|listens| *listens)
             && self.worker.is_none()

@@ -19,6 +19,7 @@ mod loans;
 mod machines;
 mod needs;
 mod outgoing;
+mod overview;
 mod ownership;
 mod progress;
 mod readers;

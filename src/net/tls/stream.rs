@@ -145,6 +145,10 @@ impl Transport for TlsStream<TcpStream> {
         self.socket.shutdown(Shutdown::Write)
     }
 
+    fn is_handshaking(&self) -> bool {
+        self.tls.is_handshaking()
+    }
+
     fn short_read_drains(&self) -> bool {
         os::SHORT_READ_DRAINS && !self.unannounced
     }

@@ -17,8 +17,8 @@ use super::declare::{Choice, Declared};
 use super::message::write_declared;
 use super::{Body, Message, Proof, RequestId};
 
-pub(crate) use object::Object;
-pub(super) use object::{push_decimal, push_number, push_text, push_thousandths};
+pub(crate) use object::{Object, push_number};
+pub(super) use object::{push_decimal, push_text, push_thousandths};
 pub use report::encode_report;
 
 /// Appends `message` as a line in native form, newline included.

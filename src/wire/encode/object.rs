@@ -312,7 +312,7 @@ fn push_joined<const N: usize>(out: &mut Vec<u8>, texts: [&str; N]) {
 }
 
 #[inline]
-pub(in crate::wire) fn push_number(out: &mut Vec<u8>, number: u64) {
+pub(crate) fn push_number(out: &mut Vec<u8>, number: u64) {
     match u8::try_from(number) {
         Ok(digit @ 0..=9) => out.push(b'0' + digit),
         _ => push_digits(out, number),

@@ -1,0 +1,41 @@
+//! Finds where HTTP/1.1 requests begin and end (RFC 9112).
+//!
+//! [`Head::parse`] and [`BodyDecoder`] borrow from the input and never allocate. [`Reader`] uses them to collect whole
+//! requests. Anything that two parsers could read differently is a [`Violation`], even where the RFC allows leniency.
+
+mod body;
+mod head;
+mod reader;
+#[cfg(test)]
+mod tests;
+
+pub use body::{BodyDecoder, Length};
+pub use head::{FieldSpace, Head, field_space};
+pub use reader::Reader;
+
+/// Bytes of a head, and of the extensions and trailers of a chunked body. Cookies of other programs on `localhost` fit.
+pub const MAX_HEAD_BYTES: usize = 16 * 1024;
+
+/// Fields in a head. Browsers send about twenty.
+pub const MAX_FIELDS: usize = 100;
+
+/// Bytes of a body that [`Reader`] collects. A body becomes a message, so it is as long as a line.
+pub const MAX_BODY_BYTES: usize = crate::wire::MAX_LINE_BYTES;
+
+/// Why a request cannot be read. The connection must be closed, because the start of the next request is unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Violation {
+    /// The status of the response.
+    pub status: u16,
+    /// What is wrong, for people.
+    pub detail: &'static str,
+}
+
+const fn bad(detail: &'static str) -> Violation {
+    Violation { status: 400, detail }
+}
+
+/// Whether a byte may be part of a method or a field name.
+fn is_token(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
+}

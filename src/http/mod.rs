@@ -1,0 +1,66 @@
+//! HTTP/1.1 without I/O: the framing of messages, and the API of a node. `docs/http.md` describes both for users.
+//!
+//! The event loop keeps one `Api` and a `Session` for each connection. It passes bytes and a view of the node in, and gets
+//! response bytes or a request for the core out. Errors are responses; after a framing error the connection ends.
+//!
+//! ```text
+//!   framing     heads and bodies; knows nothing of the API
+//!   session     one connection: a request at a time, its caller, event streams
+//!   browsers    checks Host and Origin
+//!   routes      the table of all routes;  context: what a handler gets
+//!   response    status codes, validators, compression;  answers: turns answers of the core into responses
+//!   tasks, rpc, status, redirect, tokens, documents      the handlers
+//!   servers     other HTTP servers that have registered here
+//! ```
+
+mod answers;
+mod browsers;
+mod context;
+mod documents;
+pub mod framing;
+mod redirect;
+mod response;
+mod routes;
+mod rpc;
+mod servers;
+mod session;
+mod status;
+mod tasks;
+mod tokens;
+
+use std::time::Duration;
+
+use crate::auth::Authority;
+use crate::core::Node;
+use crate::time::Time;
+
+pub(crate) use browsers::Sites;
+pub(crate) use response::Response;
+pub(crate) use servers::{Polled, Registration, Servers};
+pub(crate) use session::{Caller, Need, Session};
+
+/// What all HTTP connections of a node share.
+#[derive(Default)]
+pub(crate) struct Api {
+    sites: Sites,
+    pub(crate) servers: Servers,
+    date: response::DateField,
+    health: status::Health,
+    totals: status::Totals,
+}
+
+impl Api {
+    pub(crate) fn new(sites: Sites) -> Api {
+        Api { sites, ..Api::default() }
+    }
+}
+
+/// The node at the moment of a request or a response.
+#[derive(Clone, Copy)]
+pub(crate) struct View<'a> {
+    pub(crate) node: &'a Node,
+    pub(crate) authority: &'a Authority,
+    pub(crate) now: Time,
+    /// The time since 1970.
+    pub(crate) wall: Duration,
+}
