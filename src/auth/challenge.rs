@@ -20,12 +20,12 @@ pub(crate) enum Side {
 /// One exchange of proofs.
 pub(crate) struct Challenge {
     key: hmac::Key,
-    /// The nonce of the caller, and the address that it named.
+    /// The nonce of the caller, and the addresses that it named.
     opening: String,
 }
 
 impl Challenge {
-    /// `to`: the address that the caller named, or nothing.
+    /// `to`: the addresses that the caller named, or nothing.
     pub(crate) fn new(key: &Token, nonce: &str, to: &str) -> Challenge {
         Challenge { key: hmac::Key::new(hmac::HMAC_SHA256, key.expose().as_bytes()), opening: format!("{nonce} {to}") }
     }

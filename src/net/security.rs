@@ -17,6 +17,8 @@ pub struct Security {
     pub token: Option<Token>,
     /// Addresses that need neither a token nor TLS. They cannot run commands or manage tokens.
     pub allow_open: Vec<IpNet>,
+    /// TLS on the port, and to other nodes.
+    pub certificates: Option<super::Certificates>,
     /// Names that HTTP clients may use for this node, besides IP addresses, `localhost` and its own names.
     pub hosts: Vec<String>,
     /// Origins, such as `https://app.example`, whose pages may use the HTTP API.

@@ -139,6 +139,9 @@ impl Reactor {
     fn render_metrics(&mut self) -> String {
         self.tell_heartbeats();
         self.settle_node();
+        if let Some(services) = &self.services {
+            self.metrics.cache(services.cache_counts());
+        }
         self.metrics.render(&self.node, self.connections.inbound(), self.now)
     }
 

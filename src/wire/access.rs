@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::codecs::{Hex, Id};
-use super::declare::{declare, words};
+use super::declare::{Sparse, declare, words};
 use super::{Address, Body, LeaseAction, MembersAction, Presence, Role};
 
 words! {
@@ -104,9 +104,9 @@ declare! {
             nonce: String = "NONCE" as Hex<32>,
             /// `CLAIMS`: the token of the speaker without its signature, if it has a token instead of the secret.
             claims: Option<String> = "CLAIMS",
-            /// `TO`: the address that the speaker has connected to. A node at another address refuses, so that nobody can
-            /// pass the challenge on.
-            to: Option<Address> = "TO",
+            /// `TO`: the address that the speaker has called, and the one that it has resolved that to. A node that has
+            /// neither refuses, so that nobody can pass the challenge on. Left out if any node may answer.
+            to: Vec<Address> = "TO" as Sparse,
         } = "CHALLENGE",
         /// `PROVE`: the calling node gives its own proof.
         Prove {

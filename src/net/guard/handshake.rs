@@ -80,9 +80,11 @@ impl Reactor {
         let config = self.node.config();
         let chosen = config.worker.as_ref().map_or(&config.peers, |worker| &worker.masters);
         let is_chosen = until.is_some() && connection.outbound.as_ref().is_some_and(|it| chosen.contains(&it.address));
-        let to = connection.outbound.as_ref().filter(|_| !is_chosen).map(|outbound| outbound.address.clone());
+        let called = connection.outbound.as_ref().map(|outbound| outbound.address.clone());
+        let reached = connection.stream.socket().peer_addr().ok().map(canonical).map(Address::of);
+        let to: Vec<Address> = called.into_iter().chain(reached).filter(|_| !is_chosen).collect();
         let (link, nonce) = (connection.link, auth::nonce());
-        let challenge = Challenge::new(&key, &nonce, &text(to.as_ref()));
+        let challenge = Challenge::new(&key, &nonce, &text(&to));
         if let Some(access) = self.access(slot) {
             access.handshake = Handshake::Challenged(Box::new(challenge), until);
         }
@@ -132,11 +134,11 @@ impl Reactor {
         slot: usize,
         their_nonce: &str,
         claims: Option<&str>,
-        to: Option<&Address>,
+        to: &[Address],
     ) -> Result<Option<Body>, ErrorAnswer> {
         let local = self.connections.get(slot).and_then(|connection| connection.stream.socket().local_addr().ok());
         let own = [local.map(canonical).map(Address::of), self.node.config().advertise.clone()];
-        if let Some(to) = to.filter(|to| !own.iter().flatten().any(|own| own == *to)) {
+        if let Some(to) = to.first().filter(|_| !own.iter().flatten().any(|own| to.contains(own))) {
             return Err(unauthorized(format!(
                 "{to} is not its address; if that port is forwarded, it needs --advertise"
             )));
@@ -168,6 +170,6 @@ impl Reactor {
     }
 }
 
-fn text(address: Option<&Address>) -> String {
-    address.map(Address::to_string).unwrap_or_default()
+fn text(addresses: &[Address]) -> String {
+    addresses.iter().map(Address::to_string).collect::<Vec<_>>().join(",")
 }

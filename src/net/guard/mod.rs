@@ -111,7 +111,7 @@ impl Reactor {
             },
             (Ok(()), Body::AuthQuestion) => Ok(Some(describe(&rights))),
             (Ok(()), Body::Auth(auth)) if is_protected => match &**auth {
-                Auth::Challenge { nonce, claims, to } => self.challenged(slot, nonce, claims.as_deref(), to.as_ref()),
+                Auth::Challenge { nonce, claims, to } => self.challenged(slot, nonce, claims.as_deref(), to),
                 Auth::Prove { proof } => self.proved(slot, proof),
                 Auth::Revoked { token_id, expires } => self.revoke(link, token_id, *expires).map(|()| None),
                 Auth::Revoke { token_id, expires } => match self.revoke(link, token_id, *expires) {
