@@ -121,7 +121,7 @@ macro_rules! builder {
 
             /// Serves TLS on the port. With an authority, the node also calls others with TLS and demands it from callers.
             pub fn tls(mut self, certificates: Certificates) -> $node {
-                self.0.setup.certificates = Some(certificates);
+                self.0.setup.security.certificates = Some(certificates);
                 self
             }
 

@@ -101,8 +101,6 @@ pub struct Setup {
     pub tls: Option<Tls>,
     /// Who may use the node, and TLS on its port. Default: everybody who reaches it, without TLS.
     pub security: Security,
-    /// Belongs in `security`, once that has a field for it.
-    pub(crate) certificates: Option<net::Certificates>,
     /// The server in which nodes share cached results. Default none.
     pub redis: Option<Redis>,
 }
@@ -131,14 +129,12 @@ impl Setup {
             tls: None,
             security: Security::default(),
             redis: None,
-            certificates: None,
         }
     }
 
     /// Checks that the settings for security fit the node, before anything is opened.
     pub(crate) fn check(&self) -> Result<(), StartError> {
-        let Security { secret, token, .. } = &self.security;
-        let certificates = &self.certificates;
+        let Security { secret, token, certificates, .. } = &self.security;
         let (bind, is_master) = (self.config.bind, self.config.role == Role::Master);
         if token.is_some() && (is_master || secret.is_some()) {
             return Err(StartError::Security("a token is only for a worker that does not have the secret"));
@@ -199,9 +195,6 @@ impl Setup {
     pub(crate) fn open(self, listener: &Listener, state: State) -> Result<Settings, StartError> {
         let Setup { mut config, mut services, .. } = self;
         let State { dir, identity, mut dialects, writer } = state;
-        if self.certificates.is_some() {
-            return Err(StartError::Security("the event loop does not serve TLS yet"));
-        }
         listener.secure(Security { state_dir: dir.as_ref().map(|dir| dir.path().to_owned()), ..self.security });
         for (address, dialect) in &self.dialects {
             dialects.tell(address, *dialect);

@@ -338,10 +338,10 @@ impl Options {
         let default = Config::default();
         let host = args.host.map_or(default.bind.ip(), |host| host.0);
         let bind = SocketAddr::new(host, args.port.unwrap_or(default.bind.port()));
-        let ((security, certificates), redis) = (args.shared.clone().security()?, args.shared.redis()?);
+        let (security, redis) = (args.shared.clone().security()?, args.shared.redis()?);
         let needs_tokens = security.secret.is_some() || security.token.is_some();
         let exposed = !host.to_canonical().is_loopback() && !needs_tokens;
-        let open = exposed && !certificates.as_ref().is_some_and(Certificates::authenticates_clients);
+        let open = exposed && !security.certificates.as_ref().is_some_and(Certificates::authenticates_clients);
         check(!open || args.insecure == Some(true), || {
             format!(
                 "--host {host}: other machines can reach this address, and the node does not authenticate clients; add \
@@ -470,7 +470,6 @@ impl Options {
             discovery: args.discovery.and_then(|discovery| discovery.0),
             security,
             redis,
-            certificates,
             ..Setup::new(config, services)
         };
         setup.check().map_err(|error| OptionError(error.to_string()))?;

@@ -100,7 +100,7 @@ fn open_state(setup: Setup, open: bool, listener: &Listener, console: &Console) 
     console.announce(&state.identity, &address);
     if open {
         log::warn!("--insecure: other machines can reach {address}, and the node does not authenticate them");
-    } else if setup.certificates.is_none() && !Address::of(listener.local_addr()).is_loopback() {
+    } else if setup.security.certificates.is_none() && !Address::of(listener.local_addr()).is_loopback() {
         log::warn!("tokens and jobs reach {address} unencrypted; `node cert` creates certificates for TLS");
     }
     Ok(setup.open(listener, state)?)

@@ -109,7 +109,7 @@ impl SharedArgs {
     }
 
     /// Checks the options for security, and reads their files.
-    pub(super) fn security(self) -> Result<(Security, Option<crate::net::Certificates>), OptionError> {
+    pub(super) fn security(self) -> Result<Security, OptionError> {
         check(self.secret_file.is_none() || self.token_file.is_none(), || BOTH.to_owned())?;
         check(self.tls_client_auth.is_none() || self.tls_ca.is_some() && self.tls_cert.is_some(), || {
             "--tls-client-auth has no effect without --tls-ca and --tls-cert".to_owned()
@@ -126,23 +126,20 @@ impl SharedArgs {
         })?;
         let host = |text: &str| text.parse::<Host>().ok().map(|_| text.to_ascii_lowercase());
         let clients_optional = self.tls_client_auth == Some(ClientAuth::Optional);
-        Ok((
-            Security {
-                secret: self.secret_file.as_deref().map(read_secret).transpose()?,
-                token,
-                allow_open,
-
-                hosts: list("--http-host", self.http_host, host, "a host name without a port, such as jobs.example")?,
-                origins: list(
-                    "--http-origin",
-                    self.http_origin,
-                    origin,
-                    "one origin without a path, such as https://app.example",
-                )?,
-                ..Security::default()
-            },
-            certificates(self.tls_cert, self.tls_key, self.tls_ca, clients_optional)?,
-        ))
+        Ok(Security {
+            secret: self.secret_file.as_deref().map(read_secret).transpose()?,
+            token,
+            allow_open,
+            certificates: certificates(self.tls_cert, self.tls_key, self.tls_ca, clients_optional)?,
+            hosts: list("--http-host", self.http_host, host, "a host name without a port, such as jobs.example")?,
+            origins: list(
+                "--http-origin",
+                self.http_origin,
+                origin,
+                "one origin without a path, such as https://app.example",
+            )?,
+            ..Security::default()
+        })
     }
 
     /// Checks the options for Redis. It does not connect.
