@@ -26,19 +26,16 @@ mod support;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
 
 use serde_json::json;
 
-use support::load::{Ask, Load, Round};
+use support::load::{Ask, Load, interleave};
 use support::options::Options;
 use support::process::{Program, Server, ping};
 use support::report::{Measurement, Series, Targets};
 use support::server::Kind;
 use support::{Failure, machine};
 
-/// Rounds of each server in a full run.
-const ROUNDS: usize = 5;
 /// Rounds that may be run again because something else wanted the cores.
 const REPEATS: usize = 5;
 
@@ -146,28 +143,7 @@ impl Yard {
             series.push(Series { name: server.name, reply_bytes: ask.reply_bytes(), rounds: Vec::new() });
         }
 
-        let (rounds, mut repeats) = if options.smoke { (1, 0) } else { (ROUNDS, REPEATS) };
-        let (length, warm) = (options.round(0.1), Duration::from_millis(if options.smoke { 20 } else { 150 }));
-        let mut undisturbed = true;
-        let mut kept = 0;
-        while kept < rounds {
-            let mut together: Vec<Round> = Vec::new();
-            for (server, load) in &mut field {
-                let round = load.round(server.pid, warm, length);
-                together.push(round.map_err(|failure| named(server, failure))?);
-            }
-            if together.iter().any(|round| round.disturbed(one_core)) {
-                if repeats > 0 {
-                    repeats -= 1;
-                    continue;
-                }
-                undisturbed = false;
-            }
-            for (series, round) in series.iter_mut().zip(together) {
-                series.rounds.push(round);
-            }
-            kept += 1;
-        }
+        let undisturbed = interleave(options, &mut field, &mut series, one_core, REPEATS)?;
         machine::pin_self(cores)?;
         Ok(Measurement {
             name: Measurement::name(task, conns, depth),

@@ -17,10 +17,17 @@ use hdrhistogram::Histogram;
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 
+use super::http::Expected;
+use super::options::Options;
+use super::process::Server;
 use super::repeated::{Due, Repeated};
+use super::report::Series;
 use super::server::each_line;
+use super::transport::{Tls, Transport};
 use super::{Failure, machine};
 
+/// Rounds of each server in a full run.
+const ROUNDS: usize = 5;
 const READ_BYTES: usize = 256 * 1024;
 /// No reply for this long ends the bench: the server hangs, or lost a request.
 const STALLED: Duration = Duration::from_secs(10);
@@ -41,6 +48,8 @@ pub(crate) struct Ask {
 pub(crate) enum Check {
     /// Exactly these bytes, newline included.
     Exact(Vec<u8>),
+    /// An HTTP response. `length`: that of the first one.
+    Http { expected: Box<Expected>, length: usize },
     /// A line that begins and ends with these, newline included, and is as long as the first reply but for `slack`
     /// bytes. One in 1,024 is given to `parse`.
     Varying {
@@ -79,7 +88,7 @@ impl Round {
 }
 
 struct Conn {
-    stream: TcpStream,
+    stream: Transport<TcpStream>,
     due: Due,
     /// How far into the expected line the replies have come.
     phase: usize,
@@ -107,21 +116,29 @@ pub(crate) struct Load {
 impl Load {
     /// Connects. Nothing is sent yet.
     pub(crate) fn connect(to: SocketAddr, ask: &Ask, conns: usize, depth: usize) -> Result<Load, Failure> {
+        Load::connect_with(to, None, ask, conns, depth)
+    }
+
+    /// Like [`Load::connect`], over TLS if that is given.
+    pub(crate) fn connect_with(
+        to: SocketAddr,
+        tls: Option<&Tls>,
+        ask: &Ask,
+        conns: usize,
+        depth: usize,
+    ) -> Result<Load, Failure> {
         let poll = Poll::new()?;
         let connected: Result<Vec<Conn>, Failure> = (0..conns)
             .map(|index| {
-                let stream = std::net::TcpStream::connect(to)?;
-                stream.set_nodelay(true)?;
-                stream.set_nonblocking(true)?;
-                let mut stream = TcpStream::from_std(stream);
-                poll.registry().register(&mut stream, Token(index), Interest::READABLE | Interest::WRITABLE)?;
+                let mut stream = Transport::connect(to, tls)?.into_nonblocking()?;
+                poll.registry().register(&mut stream.socket, Token(index), Interest::READABLE | Interest::WRITABLE)?;
                 let sent = VecDeque::with_capacity(depth);
                 Ok(Conn { stream, due: Due::default(), phase: 0, partial: Vec::new(), sent })
             })
             .collect();
         let expected: &[u8] = match &ask.check {
             Check::Exact(line) => line,
-            Check::Varying { .. } => b"\n",
+            Check::Varying { .. } | Check::Http { .. } => b"\n",
         };
         Ok(Load {
             poll,
@@ -214,6 +231,15 @@ impl Load {
                     conn.phase = phase;
                     lines
                 }
+                Check::Http { expected, .. } => {
+                    conn.partial.extend_from_slice(chunk);
+                    let mut responses = 0;
+                    while let Some(length) = expected.first(&conn.partial)? {
+                        conn.partial.drain(..length);
+                        responses += 1;
+                    }
+                    responses
+                }
                 check @ Check::Varying { .. } => {
                     let (seen, mut wrong) = (&mut self.seen, Ok(()));
                     let lines = each_line(chunk, &mut conn.partial, |line| {
@@ -264,12 +290,47 @@ impl Load {
     }
 }
 
+/// Runs the rounds of all servers in turn, and adds them to `series`. Up to `repeats` disturbed rounds are run again.
+/// Returns whether all rounds that count were undisturbed.
+pub(crate) fn interleave(
+    options: &Options,
+    field: &mut [(&Server, Load)],
+    series: &mut [Series],
+    one_core: bool,
+    repeats: usize,
+) -> Result<bool, Failure> {
+    let (rounds, mut repeats) = if options.smoke { (1, 0) } else { (ROUNDS, repeats) };
+    let (length, warm) = (options.round(0.1), Duration::from_millis(if options.smoke { 20 } else { 150 }));
+    let mut undisturbed = true;
+    let mut kept = 0;
+    while kept < rounds {
+        let mut together: Vec<Round> = Vec::new();
+        for (server, load) in &mut *field {
+            let round = load.round(server.pid, warm, length);
+            together.push(round.map_err(|failure| format!("{}: {failure}", server.name))?);
+        }
+        if together.iter().any(|round| round.disturbed(one_core)) {
+            if repeats > 0 {
+                repeats -= 1;
+                continue;
+            }
+            undisturbed = false;
+        }
+        for (series, round) in series.iter_mut().zip(together) {
+            series.rounds.push(round);
+        }
+        kept += 1;
+    }
+    Ok(undisturbed)
+}
+
 impl Ask {
     /// Length of the (first) reply, newline included.
     pub(crate) fn reply_bytes(&self) -> usize {
         match &self.check {
             Check::Exact(line) => line.len(),
             Check::Varying { length, .. } => length + 1,
+            Check::Http { length, .. } => *length,
         }
     }
 }
@@ -282,6 +343,7 @@ impl Check {
                 true => Ok(()),
                 false => Err(format!("a wrong reply: {}", text(line))),
             },
+            Check::Http { .. } => Err("an HTTP response is not a line".to_owned()),
             Check::Varying { prefix, length, slack, parse } => {
                 if !line.starts_with(prefix) || !line.ends_with(b"}") || line.len().abs_diff(*length) > *slack {
                     return Err(format!("a wrong reply: {}", text(line)));

@@ -6,6 +6,7 @@
 //!   edge       ─┤            ├─ broker    the languages of job brokers; relay drives them
 //!   jobs       ─┤            ├─ commits   clients that write to a cluster in a closed loop, by lines or gRPC
 //!   agree      ─┤            ├─ cluster   three nodes, or three etcd
+//!   http       ─┤            ├─ http      checks of responses, and nginx; transport has TLS, slow the slow clients
 //!   loans      ─┘            ├─ farms     masters with workers of their own, each a process
 //!                            ├─ crowd     thousands of workers played by one thread
 //!                            ├─ process   children: the node, redis-server, brokers, our yardsticks
@@ -24,6 +25,7 @@ pub(crate) mod crowd;
 pub(crate) mod failover;
 pub(crate) mod farms;
 pub(crate) mod grpc;
+pub(crate) mod http;
 pub(crate) mod load;
 pub(crate) mod machine;
 pub(crate) mod options;
@@ -32,6 +34,8 @@ pub(crate) mod relay;
 pub(crate) mod repeated;
 pub(crate) mod report;
 pub(crate) mod server;
+pub(crate) mod slow;
+pub(crate) mod transport;
 
 /// What ends a bench: one sentence for the person who runs it.
 pub(crate) type Failure = Box<dyn std::error::Error>;

@@ -11,13 +11,14 @@ use tempfile::TempDir;
 
 use super::load::{Ask, Check, text};
 use super::server::{HEARTBEAT, Kind, LOAD};
+use super::transport::Tls;
 use super::{Failure, machine};
 
 const START_WITHIN: Duration = Duration::from_secs(10);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// What a child is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Program<'a> {
     /// The node at this path, keeping nothing.
     Node(&'a Path),
@@ -31,6 +32,8 @@ pub(crate) enum Program<'a> {
     RedisDurable,
     /// A broker from the PATH: `nats`, `gearmand` or `beanstalkd`.
     Broker(&'static str),
+    /// nginx from the PATH, which always sends this HTTP response.
+    Nginx(&'a str, Option<&'a Tls>),
 }
 
 impl Program<'_> {
@@ -82,6 +85,12 @@ impl Server {
                 command.arg("--data-dir").arg(directory.path()).args(options);
                 ("node", command)
             }
+            Program::Nginx(response, tls) => {
+                std::fs::write(directory.path().join("nginx.conf"), super::http::nginx_conf(port, response, tls))?;
+                let mut command = Command::new("nginx");
+                command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(directory.path());
+                ("nginx", command)
+            }
             Program::RedisDurable => {
                 let mut command = Command::new("redis-server");
                 command.args(["--save", "", "--appendonly", "yes", "--appendfsync", "always", "--bind", "127.0.0.1"]);
@@ -123,6 +132,7 @@ impl Server {
             Program::Redis | Program::RedisDurable => {
                 server.wait(|address| Ok(exchange(address, PING)? == PONG), begin)?
             }
+            Program::Nginx(..) => server.wait(|address| Ok(TcpStream::connect(address).map(|_| true)?), begin)?,
             _ => server.wait(|address| Ok(is_alive(&exchange(address, HEARTBEAT)?)), begin)?,
         }
         server.started_in = begin.elapsed();

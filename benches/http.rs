@@ -1,0 +1,216 @@
+//! The HTTP server of the node: beside nginx, with tokens, with TLS, and among slow clients. Linux only.
+//!
+//! ```text
+//!   cargo bench --bench http                     all, under three minutes
+//!   cargo bench --bench http -- --only health    names are like `health, one core`, `rpc token tls, two cores`, `slow`
+//!   cargo bench --bench http -- --smoke          a few seconds: does it work?
+//! ```
+//!
+//! One generator drives both servers over 64 keep-alive connections without pipelining, and checks every response. nginx
+//! has one worker and no access log. Its fixed response has the body and the headers of the node's, plus `Server` and
+//! `Connection`. TLS is version 1.3 with AES-128-GCM; handshakes are not measured.
+//!
+//! With `one core`, server and generator share a core. With `two cores`, each has its own. `throughput.rs` explains rounds
+//! and ratios.
+//!
+//! `slow` connects 4,000 slow clients to the leader of three masters, and asks it for `/health` 200 times a second, each
+//! time on a new connection. The latency counts from when a request was due, so a stall shows in all that it delays.
+//!
+//! The last line is the same as JSON. Targets are listed and never fail a run.
+
+#[path = "support/mod.rs"]
+mod support;
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use support::cluster::{Cluster, Kind};
+use support::http::Expected;
+use support::load::{Load, histogram, interleave};
+use support::options::Options;
+use support::process::{Program, Server};
+use support::report::{Measurement, Series, Targets, count, human};
+use support::slow::SlowClients;
+use support::transport::Tls;
+use support::{Failure, machine};
+
+const CONNECTIONS: usize = 64;
+const HEALTH: &str = "GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n";
+const HEALTHY: &str = "\"status\":";
+const ECHO: &str = r#"{"method":"echo","params":{"message":"hello from the benchmark"},"id":"1"}"#;
+const ECHOED: &str = "hello from the benchmark";
+/// Rounds that may be run again because something else wanted the cores.
+const REPEATS: usize = 3;
+
+/// Each task, and whether server and generator share a core.
+const PLAN: [(&str, bool); 8] = [
+    ("health", true),
+    ("health", false),
+    ("health tls", true),
+    ("health tls", false),
+    ("rpc", false),
+    ("rpc token", false),
+    ("rpc tls", false),
+    ("rpc token tls", false),
+];
+
+fn main() -> ExitCode {
+    match run(&Options::read()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            eprintln!("http: {failure}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(options: &Options) -> Result<(), Failure> {
+    machine::raise_open_files()?;
+    let path = options.node.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_mutirao")));
+    let (mut measurements, mut targets) = (Vec::new(), Targets::default());
+    let cores = machine::cores()?.len();
+    for (task, one_core) in PLAN.into_iter().filter(|(task, one_core)| options.wants(&name(task, *one_core))) {
+        if !one_core && cores < 2 {
+            println!("{}: skipped, this machine has one core", name(task, one_core));
+            continue;
+        }
+        let measurement = measure(options, &path, task, one_core).map_err(|why| format!("{task}: {why}"))?;
+        measurement.print();
+        judge(&measurement, &mut targets);
+        measurements.push(measurement.json());
+    }
+    if options.wants("slow") {
+        measurements.push(slow(options, path, &mut targets).map_err(|why| format!("slow: {why}"))?);
+    }
+    targets.print(options.smoke);
+    println!(
+        "{}",
+        json!({"bench": "http", "smoke": options.smoke, "measurements": measurements, "targets": targets.json()})
+    );
+    Ok(())
+}
+
+fn name(task: &str, one_core: bool) -> String {
+    format!("{task}, {}", if one_core { "one core" } else { "two cores" })
+}
+
+fn measure(options: &Options, path: &Path, task: &'static str, one_core: bool) -> Result<Measurement, Failure> {
+    let tls = task.contains("tls").then(Tls::new).transpose()?;
+    let tls = tls.as_ref();
+    let mut secret = tempfile::NamedTempFile::new()?;
+    write!(secret, "{}", uuid::Uuid::new_v4())?;
+    let secret = secret.path().to_string_lossy();
+    let (mut arguments, mut authorization) = (vec!["--cpu-threshold", "0"], String::new());
+    if let Some(tls) = tls {
+        arguments.extend(["--tls-cert", &tls.certificate, "--tls-key", &tls.key]);
+    }
+    if task.contains("token") {
+        arguments.extend(["--secret-file", &secret]);
+        authorization = format!("Authorization: Bearer {}\r\n", token(path, &secret)?);
+    }
+    let call = format!(
+        "POST /rpc/system/echo HTTP/1.1\r\nHost: localhost\r\n{authorization}\
+         Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{ECHO}",
+        ECHO.len()
+    );
+    let (request, content) = if task.starts_with("health") { (HEALTH, HEALTHY) } else { (call.as_str(), ECHOED) };
+    let mut servers = vec![Server::required(Program::NodeWith(path, &arguments))?];
+    if request == HEALTH && !options.no_yardsticks {
+        let response = Expected::new(content).fetch(servers[0].address, tls, request)?;
+        match Server::start(Program::Nginx(&response, tls))? {
+            Some(nginx) => servers.push(nginx),
+            None => println!("nginx is not installed: no comparison with it"),
+        }
+    }
+
+    let cores = machine::cores()?;
+    machine::pin_self(&[cores[0]])?;
+    let (mut field, mut series) = (Vec::new(), Vec::new());
+    for server in &servers {
+        server.pin(&[cores[usize::from(!one_core)]])?;
+        let ask = Expected::new(content).ask(server.address, tls, request)?;
+        field.push((server, Load::connect_with(server.address, tls, &ask, CONNECTIONS, 1)?));
+        series.push(Series { name: server.name, reply_bytes: ask.reply_bytes(), rounds: Vec::new() });
+    }
+    let undisturbed = interleave(options, &mut field, &mut series, one_core, REPEATS)?;
+    machine::pin_self(&cores)?;
+    Ok(Measurement { name: name(task, one_core), task, conns: CONNECTIONS, depth: 1, one_core, undisturbed, series })
+}
+
+fn token(program: &Path, secret_file: &str) -> Result<String, Failure> {
+    let output = Command::new(program).args(["token", "--secret-file", secret_file, "--role", "client"]).output()?;
+    if !output.status.success() {
+        return Err(format!("no token: {}", String::from_utf8_lossy(&output.stderr)).into());
+    }
+    Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+}
+
+fn judge(measurement: &Measurement, targets: &mut Targets) {
+    let name = format!("{}{}", measurement.name, if measurement.undisturbed { "" } else { " (disturbed)" });
+    match (measurement.task, &measurement.series[..]) {
+        ("health", [node, nginx]) if measurement.one_core => {
+            let (rate, cpu) = (node.rate_ratio(nginx), node.cpu_ratio(nginx));
+            targets.note(
+                format!("{name}: rate at least 1.2 of nginx"),
+                rate >= 1.2,
+                format!("{rate:.2}, cpu {cpu:.2}"),
+            );
+        }
+        ("rpc" | "rpc token", [node]) => {
+            targets.note(format!("{name}: at least 100k calls/s"), node.rate() >= 1e5, count(node.rate()));
+        }
+        _ => {}
+    }
+}
+
+fn slow(options: &Options, path: PathBuf, targets: &mut Targets) -> Result<Value, Failure> {
+    // A full run outlasts the node's time limits, so that it includes the closing and reopening of connections.
+    let (clients, length) = (if options.smoke { 300 } else { 4000 }, options.round(0.03) * 35);
+    let mut cluster = Cluster::start(Kind::Node(path))?.ok_or("the node is not installed")?;
+    let leader = cluster.leader()?;
+    let to = cluster.address(leader);
+    let events = |kind: &str| -> Result<u64, Failure> {
+        (0..3).map(|nth| metric(&cluster, nth, &format!("mutirao_events_total{{event=\"{kind}\"}}"))).sum()
+    };
+    let before = (events("PEER_TIMEOUT")?, events("LEADER")?);
+
+    let mut crowd = SlowClients::connect(to, clients)?;
+    let (mut due, mut latency, healthy) = (Instant::now(), histogram(), Expected::new(HEALTHY));
+    let end = due + length;
+    let reopened = std::thread::scope(|scope| -> Result<u64, Failure> {
+        let running = scope.spawn(|| crowd.run(end));
+        while due < end {
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            healthy.fetch(to, None, HEALTH)?;
+            latency.saturating_record(u64::try_from(due.elapsed().as_nanos())?);
+            due += Duration::from_millis(5);
+        }
+        Ok(running.join().map_err(|_| "the thread of the slow clients panicked")??)
+    })?;
+    let open = metric(&cluster, leader, "mutirao_connections")?;
+    let (timeouts, leaders) = (events("PEER_TIMEOUT")? - before.0, events("LEADER")? - before.1);
+
+    let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| Duration::from_nanos(latency.value_at_quantile(quantile)));
+    println!("slow, {clients} slow connections for {length:.0?}: {reopened} opened again, {open} open at the end");
+    println!("  /health  p50 {}  p99 {}  max {}", human(p50), human(p99), human(max));
+    targets.note("slow: p99 of /health below 50 ms", p99 < Duration::from_millis(50), human(p99));
+    let seen = format!("{timeouts} PEER_TIMEOUT and {leaders} LEADER events");
+    targets.note("slow: no peer becomes TIMEOUT, and the leader stays", timeouts + leaders == 0, seen);
+    Ok(json!({
+        "name": "slow", "connections": clients, "reopened": reopened, "open_at_end": open,
+        "p50_us": p50.as_micros(), "p99_us": p99.as_micros(), "max_us": max.as_micros(),
+        "peer_timeout_events": timeouts, "leader_events": leaders,
+    }))
+}
+
+/// The value of a sample in `/metrics` of one master.
+fn metric(cluster: &Cluster, nth: usize, sample: &str) -> Result<u64, Failure> {
+    let request = "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    let page = Expected::new("mutirao_").fetch(cluster.address(nth), None, request)?;
+    let value = page.lines().find_map(|line| line.strip_prefix(sample)?.strip_prefix(' ')?.parse().ok());
+    value.ok_or_else(|| format!("/metrics has no {sample}").into())
+}
