@@ -18,6 +18,7 @@ mod browsers;
 mod context;
 mod documents;
 pub mod framing;
+mod openapi;
 mod redirect;
 mod response;
 mod routes;

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use super::Schema::{Any, Flat, Optional, Text, Word};
+use super::Schema::{Any, Flat, Word};
 use super::{Field, Form, Schema, field};
 use crate::wire::declare::{Declared, Value};
 use crate::wire::message::TASKS;
@@ -15,8 +15,6 @@ const HANDSHAKE: [(&str, &str); 2] = [("AUTH", "CHALLENGE"), ("AUTH", "PROVE")];
 /// Answers that only nodes get.
 const FOR_NODES: [&str; 5] = ["ElectVote", "AgreeAnswer", "Admission", "LoanDone", "AuthProof"];
 
-const ID: Field =
-    field("ID", Optional(&Text(r"^[\s\S]{0,128}$", "7")), "A mark of the asker, which the answer repeats.");
 const USAGE: &[Field] =
     &[field("USAGE", Schema::TEXT, "How the task is used."), field("EXAMPLE", Schema::TEXT, "A line to type.")];
 
@@ -26,7 +24,7 @@ pub(crate) struct TaskSchema {
     pub(crate) name: &'static str,
     /// The forms of its requests without `TASK`, each with the permission that it needs.
     pub(crate) requests: Vec<(Form, Permission)>,
-    /// The forms of its answers, except errors.
+    /// The forms of its answers, except errors and redirects to a less busy node. Each title names one type of answer.
     pub(crate) answers: Vec<Form>,
 }
 
@@ -65,7 +63,7 @@ fn requests(task: &Task) -> Vec<(Form, Permission)> {
     };
     let mut requests = Vec::new();
     for (request, declared) in task.requests.iter().copied().chain(undeclared) {
-        for form in Form::all(&[request, ID]) {
+        for form in Form::all(&[request]) {
             // Some forms need more than their declaration says. Only the message itself knows that.
             let permission = decoded(task.name, &form).map_or(declared, |body| body.permission());
             if !matches!(permission, Permission::Work | Permission::Node)
@@ -87,25 +85,26 @@ fn decoded(task: &str, form: &Form) -> Option<Body> {
 
 fn answers(task: &Task) -> Vec<Form> {
     let mut answers = Vec::new();
-    let mut add = |title, name, response, content| {
-        let fields = [content, field("TASK", Word(name), ""), field("RESPONSE", Word(response), ""), ID];
+    let mut add = |title, response, content| {
+        let fields =
+            [content, field("TASK", Schema::TEXT, "The name of the task."), field("RESPONSE", Word(response), "")];
         answers.extend(Form::all(&fields).into_iter().map(|form| Form { title, ..form }));
     };
     let flat = |fields| field("", Flat(fields), "");
     for answer in task.answers.iter().filter(|answer| !FOR_NODES.contains(&answer.key)) {
-        add(answer.key, task.name, "OK", *answer);
+        add(answer.key, "OK", *answer);
     }
     match task.name {
-        "HEARTBEAT" => add("HeartbeatAnswer", task.name, "ALIVE", field("SERVER_ID", ServerId::SCHEMA, "Who answers.")),
-        "QUERY" => add("JobAnswer", "SUBMIT", "OK", flat(JobAnswer::FIELDS)),
+        "HEARTBEAT" => add("HeartbeatAnswer", "ALIVE", field("SERVER_ID", ServerId::SCHEMA, "Who answers.")),
+        "QUERY" => add("JobAnswer", "OK", flat(JobAnswer::FIELDS)),
         name if JobTask::parse(name).is_some() => {
-            add("JobAnswer", name, "OK", flat(JobAnswer::FIELDS));
-            add("UsageAnswer", name, "OK", flat(USAGE));
+            add("JobAnswer", "OK", flat(JobAnswer::FIELDS));
+            add("UsageAnswer", "OK", flat(USAGE));
         }
         _ => {}
     }
-    if matches!(task.name, "SUBMIT" | "CALL" | "REDIRECT") {
-        add("Redirect", task.name, "REDIRECT", flat(Redirect::FIELDS));
+    if task.name == "REDIRECT" {
+        add("Redirect", "REDIRECT", flat(Redirect::FIELDS));
     }
     answers
 }
