@@ -347,8 +347,10 @@ fn misnamed(shown: &str, options: &BTreeMap<String, BTreeSet<String>>) -> Option
             let known = options.values().any(|options| options.contains(&name(option)));
             return (!known).then(|| format!("no command has {option}"));
         }
-        ["node" | "mutirao", "lease", action, ref words @ ..] if !action.starts_with(['-', '[', '<']) => {
-            (&*format!("lease {action}"), words)
+        ["node" | "mutirao", command @ ("lease" | "token"), action, ref words @ ..]
+            if !action.starts_with(['-', '[', '<']) =>
+        {
+            (&*format!("{command} {action}"), words)
         }
         ["node" | "mutirao", command, ref words @ ..] if !command.starts_with(['-', '[']) => (command, words),
         ["node" | "mutirao", ref words @ ..] => ("node", words),

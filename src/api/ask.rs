@@ -110,7 +110,7 @@ pub(crate) fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
     let task = if answer.task.is_empty() { "the line" } else { &answer.task };
     let detail = if answer.detail.is_empty() { answer.code.as_str() } else { answer.detail.trim_end_matches('.') };
     let again = match answer.code {
-        ErrorCode::Unauthorized if detail.contains("TLS") => "; connect with --tls-ca FILE",
+        ErrorCode::Unauthorized if detail.contains("TLS") => "; add --tls-ca FILE",
         ErrorCode::Unauthorized => "; give a valid token in --token-file or NODE_TOKEN",
         ErrorCode::Forbidden => "; `node token` creates tokens with other rights",
         _ if answer.retry => "; trying again may help",

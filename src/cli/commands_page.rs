@@ -145,7 +145,7 @@ fn options(command: &Command) -> String {
             let names: Vec<String> = own.map(|arg| format!("--{}", arg.get_long().unwrap())).collect();
             // One more row for the table before.
             text.pop();
-            let _ = write!(text, "| `{}` | | | See [Credentials](#credentials) |\n\n", names.join(", "));
+            let _ = write!(text, "| `{}` | | | See [Credentials](#credentials) |\n\n", names.join(" "));
             continue;
         }
         if let Some(heading) = heading {

@@ -8,8 +8,6 @@
 
 mod configs;
 mod stream;
-#[cfg(test)]
-mod tests;
 
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
@@ -173,3 +171,6 @@ pub(crate) fn server_name(host: &Host) -> Result<ServerName<'static>, String> {
 fn invalid(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
+
+#[cfg(test)]
+mod tests;
