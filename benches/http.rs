@@ -14,7 +14,7 @@
 //! and ratios.
 //!
 //! `slow` connects 4,000 slow clients to the leader of three masters, and asks it for `/health` 200 times a second, each
-//! time on a new connection. The latency counts from when a request was due, so a stall shows in all that it delays.
+//! time on a new connection. Latency is corrected for coordinated omission: a stall counts for each probe that it delays.
 //!
 //! The last line is the same as JSON. Targets are listed and never fail a run.
 
@@ -43,6 +43,7 @@ const HEALTH: &str = "GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n";
 const HEALTHY: &str = "\"status\":";
 const ECHO: &str = r#"{"method":"echo","params":{"message":"hello from the benchmark"},"id":"1"}"#;
 const ECHOED: &str = "hello from the benchmark";
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// Rounds that may be run again because something else wanted the cores.
 const REPEATS: usize = 3;
 
@@ -179,15 +180,14 @@ fn slow(options: &Options, path: PathBuf, targets: &mut Targets) -> Result<Value
     let before = (events("PEER_TIMEOUT")?, events("LEADER")?);
 
     let mut crowd = SlowClients::connect(to, clients)?;
-    let (mut due, mut latency, healthy) = (Instant::now(), histogram(), Expected::new(HEALTHY));
-    let end = due + length;
+    let (end, mut latency, healthy) = (Instant::now() + length, histogram(), Expected::new(HEALTHY));
     let reopened = std::thread::scope(|scope| -> Result<u64, Failure> {
         let running = scope.spawn(|| crowd.run(end));
-        while due < end {
-            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+        while Instant::now() < end {
+            let begun = Instant::now();
             healthy.fetch(to, None, HEALTH)?;
-            latency.saturating_record(u64::try_from(due.elapsed().as_nanos())?);
-            due += Duration::from_millis(5);
+            latency.record_correct(begun.elapsed().as_nanos().try_into()?, PROBE_INTERVAL.as_nanos().try_into()?)?;
+            std::thread::sleep(PROBE_INTERVAL.saturating_sub(begun.elapsed()));
         }
         Ok(running.join().map_err(|_| "the thread of the slow clients panicked")??)
     })?;

@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
 
+use super::Failure;
+use super::http::Expected;
+
 /// How often each client sends something.
 const PACE: Duration = Duration::from_millis(500);
 const LARGE: &str = "GET /openapi.json HTTP/1.1\r\nHost: localhost\r\n\r\n";
@@ -27,7 +30,9 @@ pub(crate) struct SlowClients {
 }
 
 impl SlowClients {
-    pub(crate) fn connect(to: SocketAddr, count: usize) -> io::Result<SlowClients> {
+    pub(crate) fn connect(to: SocketAddr, count: usize) -> Result<SlowClients, Failure> {
+        // A short error in its place would fill no buffer.
+        Expected::new("\"openapi\"").fetch(to, None, LARGE)?;
         Ok(SlowClients { to, streams: (0..count).map(|nth| open(to, nth)).collect::<Result<_, _>>()? })
     }
 
