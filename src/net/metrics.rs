@@ -135,7 +135,7 @@ impl Metrics {
     pub(super) fn render(&self, node: &Node, connections: usize, now: Time) -> String {
         let (mut page, statistics) = (Page::default(), node.statistics(now));
         add_node(&mut page, node, &statistics, now);
-        page.one("connections", "Open connections.", Gauge(connections as u64));
+        page.one("connections", "Open inbound connections.", Gauge(connections as u64));
         self.add_traffic(&mut page);
         self.add_http(&mut page);
         self.add_cache(&mut page);

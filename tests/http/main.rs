@@ -3,6 +3,7 @@
 mod broadcast;
 mod cache;
 mod commands;
+mod metrics;
 #[path = "../support/mod.rs"]
 mod support;
 mod tls;
