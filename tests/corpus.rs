@@ -5,6 +5,8 @@ use std::path::Path;
 
 #[path = "../fuzz/bodies/core.rs"]
 mod core;
+#[path = "../fuzz/bodies/http.rs"]
+mod http;
 #[path = "../fuzz/bodies/line.rs"]
 mod line;
 #[path = "../fuzz/bodies/message.rs"]
@@ -34,4 +36,9 @@ fn the_corpus_of_message_decoding_holds() {
 #[test]
 fn the_corpus_of_core_inputs_holds() {
     replay("core", core::run);
+}
+
+#[test]
+fn the_corpus_of_http_framing_holds() {
+    replay("http", http::run);
 }

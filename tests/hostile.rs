@@ -148,28 +148,15 @@ fn a_node_out_of_file_descriptors_serves_whom_it_has_and_does_not_spin() {
 }
 
 #[test]
-fn http_is_answered_501_and_closed() {
+fn http_is_recognised_when_its_method_comes_in_pieces() {
     let node = NodeProcess::start(&[]);
-    let requests = [
-        "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n",
-        "HEAD /health HTTP/1.0\r\n\r\n",
-        "OPTIONS * HTTP/1.1\r\nHost: localhost\r\n\r\n",
-        "DELETE /x HTTP/1.1\r\nHost: localhost\r\n\r\n",
-    ];
-    for request in requests {
-        let mut stream = connect(node.port);
-        stream.write_all(request.as_bytes()).unwrap();
-        let answer = read_all(&mut stream);
-        assert!(answer.starts_with("HTTP/1.1 501 "), "{request:?} was answered {answer:?}");
-    }
-    // The same when the method comes in two pieces.
     for cut in 1..4 {
         let mut stream = connect(node.port);
-        stream.write_all(&b"GET / HTTP/1.1\r\n\r\n"[..cut]).unwrap();
+        stream.write_all(&b"GET / HTTP/1.0\r\n\r\n"[..cut]).unwrap();
         pause(Duration::from_millis(20));
-        stream.write_all(&b"GET / HTTP/1.1\r\n\r\n"[cut..]).unwrap();
+        stream.write_all(&b"GET / HTTP/1.0\r\n\r\n"[cut..]).unwrap();
         let answer = read_all(&mut stream);
-        assert!(answer.starts_with("HTTP/1.1 501 "), "cut at {cut}: {answer:?}");
+        assert!(answer.starts_with("HTTP/1.1 200 "), "cut at {cut}: {answer:?}");
     }
     node.assert_healthy();
 }
@@ -185,7 +172,8 @@ fn lines_in_the_body_of_a_post_are_never_tasks() {
     let node = NodeProcess::start(&[]);
     let before = heartbeats(&node);
     let body = format!("{HEARTBEAT}\n").repeat(20);
-    let head = format!("POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n", body.len());
+    let head =
+        format!("POST / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
     for pieces in [
         vec![format!("{head}{body}")],
         vec![head.clone(), body.clone()],
@@ -253,7 +241,7 @@ fn a_line_that_is_no_json_is_refused_once_with_the_cause() {
 #[test]
 fn a_word_that_only_begins_like_http_is_a_line() {
     let node = NodeProcess::start(&[]);
-    for text in ["GETTING", "POSTER", "get / HTTP/1.1", "G"] {
+    for text in ["GETTING", "POSTER", "get /", "G"] {
         let answer = node.ask(text);
         assert_eq!(answer["ERROR"], "BAD_JSON", "`{text}`: {answer}");
     }

@@ -14,6 +14,7 @@ pub(crate) fn run(line: &[u8]) {
     match &mut message.body {
         Body::Submit(submit) => submit.ignored = None,
         Body::Call(call) => call.ignored = None,
+        Body::Broadcast(broadcast) => broadcast.ignored = None,
         _ => {}
     }
     let mut encoded = Vec::new();

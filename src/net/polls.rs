@@ -47,7 +47,7 @@ impl Reactor {
     }
 
     fn resolved(&mut self, link: LinkId, registration: Registration, found: io::Result<Vec<SocketAddr>>) {
-        let socket = choose(&registration, found.unwrap_or_default());
+        let socket = choose(&registration.address, registration.from, found.unwrap_or_default());
         let response = self.web.api.servers.resolved(registration, socket, self.now);
         self.respond(link, response);
         self.start_polls();
@@ -78,10 +78,7 @@ impl Reactor {
 }
 
 /// The socket among those `found` for the host that is on the machine of the caller.
-fn choose(
-    Registration { address, from, .. }: &Registration,
-    mut found: Vec<SocketAddr>,
-) -> Result<SocketAddr, Response> {
+fn choose(address: &Address, from: Option<IpAddr>, mut found: Vec<SocketAddr>) -> Result<SocketAddr, Response> {
     // A caller on this machine may use any name of this machine. Only its addresses can be bound.
     let is_here = |ip: IpAddr| UdpSocket::bind((ip, 0)).is_ok();
     let fits = |ip: IpAddr| from.is_none_or(|from| from == ip || (from.is_loopback() && is_here(ip)));
@@ -115,4 +112,17 @@ fn poll(host: &Address, socket: SocketAddr) -> io::Result<Polled> {
     };
     let body: serde_json::Value = serde_json::from_slice(&bytes[head..filled]).unwrap_or_default();
     Ok(Polled { cpu: body["cpuLoad"].as_f64().map(|percent| Permille::new((percent * 10.0).round() as u64)), rtt })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_admin_may_register_another_machine() {
+        let address: Address = "192.0.2.7:80".parse().unwrap();
+        let may =
+            |from: Option<[u8; 4]>| choose(&address, from.map(IpAddr::from), vec![address.socket().unwrap()]).is_ok();
+        assert!(may(None) && may(Some([192, 0, 2, 7])) && !may(Some([192, 0, 2, 8])));
+    }
 }

@@ -192,11 +192,11 @@ fn a_stream_goes_on_after_the_client_has_half_closed() {
 fn a_browser_gets_the_whole_refusal_even_while_it_is_still_sending() {
     let (node, _shown) = node("self", &[]);
     let mut stream = client(&node);
-    stream.write_all(b"POST / HTTP/1.1\r\nContent-Length: 100000\r\n\r\n").unwrap();
+    stream.write_all(b"POST / HTTP/1.0\r\nContent-Length: 100000\r\n\r\n").unwrap();
     // A reset instead of an orderly end would be an error here.
     let _ = stream.write_all(&[b'x'; 100_000]);
     let text = rest(&stream);
-    assert!(text.starts_with("HTTP/1.1 501 "), "{text}");
+    assert!(text.starts_with("HTTP/1.1 413 "), "{text}");
     assert!(text.contains("\r\n\r\n"), "{text}");
 }
 

@@ -1,10 +1,14 @@
 //! HTTP, tokens, TLS, metrics and the cache, with nodes as real processes. Ignored tests need other programs.
 
+mod api;
 mod broadcast;
 mod cache;
 mod commands;
 mod metrics;
+mod permissions;
+mod semantics;
 #[path = "../support/mod.rs"]
 mod support;
 mod tls;
+mod tokens;
 mod web;

@@ -75,3 +75,10 @@ pub(crate) fn get(port: u16, target: &str) -> Reply {
 pub(crate) fn post(port: u16, target: &str, body: &Value) -> Reply {
     request(port, &format!("POST {target}"), &[], &body.to_string())
 }
+
+/// What a script prints in the Python of the system, which has the modules of its packages.
+pub(crate) fn python(script: &str, args: &[&str]) -> String {
+    let output = std::process::Command::new("/usr/bin/python3").args(["-c", script]).args(args).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
