@@ -76,7 +76,8 @@ impl Route {
         let mut segments = path.strip_prefix(fixed)?.split('/');
         let mut next = || segments.next().filter(|segment| !segment.is_empty());
         let arguments = [next()?, if open.contains('{') { next()? } else { "" }];
-        segments.next().is_none().then_some(arguments)
+        let needs_post = (self.method, fixed) == ("GET", "/tasks/") && tasks::is_never_safe(arguments[0]);
+        (segments.next().is_none() && !needs_post).then_some(arguments)
     }
 }
 

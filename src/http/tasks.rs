@@ -39,12 +39,21 @@ pub(super) fn events(_: &mut Context<'_>) -> Handled {
     ask(Body::Events, Form::Line)
 }
 
+/// Whether every request of this task changes something. The other tasks are questions when they have no fields.
+pub(super) fn is_never_safe(name: &str) -> bool {
+    http_task(name).is_some_and(|task| read(task, BTreeMap::new()).is_err())
+}
+
+fn is_safe(context: &Context<'_>) -> bool {
+    matches!(context.head.method, "GET" | "HEAD")
+}
+
 /// Sends a task with the fields of the request. `fixed`: a field that the route sets.
 fn send(context: &Context<'_>, task: &str, fixed: Option<(&str, Json)>) -> Handled {
     let mut fields = fields(context, task)?;
     fields.extend(fixed.map(|(key, value)| (key.to_owned(), value)));
     let request = read(task, fields)?;
-    let is_safe = matches!(context.head.method, "GET" | "HEAD");
+    let is_safe = is_safe(context);
     let is_handshake = matches!(&request, Body::Auth(auth) if !matches!(**auth, Auth::Revoke { .. }));
     let no_output = || invalid("OUTPUT", "true", "false, because only a line connection carries the output of jobs");
     match (request.permission(), request) {
@@ -75,7 +84,7 @@ fn fields(context: &Context<'_>, task: &str) -> Result<BTreeMap<String, Json>, R
         }
     }
     for (key, value) in context.parameters().filter(|(key, _)| key != "wait") {
-        let typed = Json::new(&*value).filter(|_| !is_text_field(task, &key));
+        let typed = Json::new(&*value).filter(|_| !is_text_field(task, &key) && (value != "null" || !is_safe(context)));
         fields.insert(key.to_ascii_uppercase(), typed.unwrap_or_else(|| Json::string(&value)));
     }
     if let Some(wait) = context.read("wait", "a duration such as 5s or 500ms", duration)? {

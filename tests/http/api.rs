@@ -6,7 +6,8 @@ use std::net::TcpListener;
 use serde_json::{Value, json};
 
 use crate::support::farm::worker_command;
-use crate::support::process::Process;
+use crate::support::ports::free_port;
+use crate::support::process::{Process, command};
 use crate::support::{NodeProcess, wait_for, wait_until};
 use crate::web::{Reply, get, post, request, send, text_of};
 
@@ -87,6 +88,7 @@ fn mistakes_get_their_status_and_a_cause() {
         ("GET /nodes?limit=0", "", 400, "1 to 100"),
         ("GET /tasks/dance", "", 404, "no task"),
         ("GET /tasks/submit?service=a", "", 405, "POST"),
+        ("GET /tasks/query", "", 405, "only POST"),
         ("POST /tasks/query", r#"{"WORKER":"ALIVE","WORKER_UUID":"w"}"#, 403, "between nodes"),
         ("POST /rpc/no/run", "", 404, "`no`"),
         ("POST /rpc/system/echo", r#"{"text":1}"#, 400, "params"),
@@ -184,9 +186,9 @@ fn registered_servers_get_the_redirects_by_score_while_they_answer() {
 
 #[test]
 fn a_worker_is_live_at_once_and_ready_only_with_a_master() {
-    let (port, master_port) = (crate::support::ports::free_port(), crate::support::ports::free_port());
-    let mut command = worker_command(&format!("127.0.0.1:{master_port}"), "w", &["--port", &port.to_string()]);
-    let _worker = Process::spawn(&mut command);
+    let (port, master_port) = (free_port(), free_port());
+    let options = format!("worker --ephemeral --port {port} --master 127.0.0.1:{master_port}");
+    let _worker = Process::spawn(&mut command(options.split(' ')));
     wait_for("it listens", || std::net::TcpStream::connect(("127.0.0.1", port)).ok());
     let unready = get(port, "/readyz");
     assert_eq!((unready.status, unready.text()), (503, "[+]shutdown ok\n[-]master failed\nreadyz check failed\n"));

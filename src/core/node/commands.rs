@@ -65,7 +65,7 @@ impl Node {
     /// Refuses work from a node that this node has called. A node that serves only its own machine still calls others,
     /// and they must not get access through such a connection.
     pub(super) fn refuse_work(&mut self, link: LinkId, id: Option<RequestId>, body: &Body) {
-        let task = if let Body::Submit(_) = body { "SUBMIT" } else { "CALL" };
+        let task = body.task();
         let detail = format!("{task} is accepted only on a connection that the client has opened");
         self.answer(link, id, Body::Error(Box::new(ErrorAnswer::new(task, ErrorCode::NotNative, detail))));
     }

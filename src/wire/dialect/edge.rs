@@ -35,6 +35,8 @@ pub struct Edge {
     /// Errors answered since the last [`Edge::take_errors`]. Boxed, to keep idle connections small.
     errors: Option<Box<ErrorCounts>>,
     phase: Phase,
+    /// Whether the connection may still turn out to be HTTP with an unknown method, because it has shown no message.
+    may_be_http: bool,
     /// Which side opened the connection, and whether this node speaks on it as a worker.
     side: Side,
     /// The form of the last heartbeat received. Its answer has the same form.
@@ -95,6 +97,7 @@ impl Edge {
             ignored: 0,
             errors: None,
             phase,
+            may_be_http: false,
             side,
             asked: Shape::Native,
             ours,
@@ -316,7 +319,7 @@ impl Edge {
                     *input = rest;
                 }
                 Opening::Lines => {
-                    self.phase = Phase::Lines;
+                    (self.phase, self.may_be_http) = (Phase::Lines, first != b"{");
                     return None;
                 }
                 Opening::Http => {
@@ -350,6 +353,11 @@ impl Edge {
     ) -> Result<Option<Decoded>, NotJson> {
         let end = line.iter().rposition(|byte| !is_blank(*byte)).map_or(0, |last| last + 1);
         let line = &line[..end];
+        if self.may_be_http && opening::is_request_line(line) {
+            // Otherwise the lines in the body of this request would be run.
+            opening::refuse_http(line, out);
+            return Ok(Some(self.close(CloseReason::Http)));
+        }
         if seed::is_bare(line) && self.held.is_none() {
             self.answer_bare(prepared, 1, out);
             return Ok(None);
@@ -357,6 +365,7 @@ impl Edge {
         let refused = match read_from(line, self.worker.as_deref()) {
             Ok((mut message, shape)) => match self.meaning(&message.body) {
                 Meaning::Message => {
+                    self.may_be_http = false;
                     self.note(&message, shape);
                     loans::name_form(&mut message.body, shape);
                     return Ok(Some(Decoded::Message(message)));

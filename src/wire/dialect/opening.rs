@@ -38,11 +38,17 @@ pub(super) fn judge(first: &[u8]) -> Opening {
     }
 }
 
-/// Appends the answer to an HTTP request: this node does not serve HTTP.
+/// Whether a line is the first one of an HTTP request, with any method.
+pub(super) fn is_request_line(line: &[u8]) -> bool {
+    line.ends_with(b" HTTP/1.1") || line.ends_with(b" HTTP/1.0")
+}
+
+/// Appends the answer to an HTTP request that no HTTP session has taken.
 pub(super) fn refuse_http(first: &[u8], out: &mut Vec<u8>) {
-    let body = "This port speaks lines of JSON, not HTTP. Try: printf '{\"TASK\":\"HELLO\"}\\n' | nc HOST PORT\n";
+    let body = r#"{"detail":"this HTTP method is not served here","error":"NOT_IMPLEMENTED","retry":false}"#;
     let head = format!(
-        "HTTP/1.1 501 Not Implemented\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\n\
+        "HTTP/1.1 501 Not Implemented\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\
+         X-Content-Type-Options: nosniff\r\nContent-Security-Policy: default-src 'none'; frame-ancestors 'none'\r\n\
          Connection: close\r\n\r\n",
         body.len()
     );
