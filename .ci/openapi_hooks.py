@@ -14,6 +14,7 @@ RULES = [
     ("/jobs$", "expected the JOB_ID of a job of this master"),
     ("/tasks/members", "CONFIRM must be the GROUP_ID"),
     # They depend on another field.
+    ("POST", "appears twice in the body"),  # In another letter case.
     ("POST", r'`SERVICE` is "[\w-]+\.'),
     ("GET /tasks/result", "`JOB_ID` is missing"),
     ("/tasks/why", "stands beside another"),

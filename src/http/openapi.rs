@@ -180,8 +180,9 @@ impl Builder<'_> {
                 // Otherwise every invalid request of another form would fit this one.
                 let others = requests.iter().flat_map(|(form, _)| &form.fields).filter(|it| it.required);
                 let keys: BTreeSet<_> = others.map(|it| it.key).filter(|key| form.get(key).is_none()).collect();
-                schema["patternProperties"][format!("^({})$", Vec::from_iter(keys).join("|"))] =
-                    json!({"type": "null"});
+                // For `VALUE`, `null` does not mean that it is absent.
+                let absent = if keys.contains("VALUE") { json!(false) } else { json!({"type": "null"}) };
+                schema["patternProperties"][format!("^({})$", Vec::from_iter(keys).join("|"))] = absent;
             }
             schema
         });

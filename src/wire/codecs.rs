@@ -402,7 +402,7 @@ codec! {
     /// `WAIT_MS`. If it is absent, `WAIT` `true` means [`MAX_WAIT`].
     WaitTime for Option<Duration> {
         schema(Schema::Flat(&[
-            field("WAIT_MS", Schema::Optional(&Schema::Whole(0, ms(MAX_WAIT))), "Wait so long for the job to end."),
+            field("WAIT_MS", Schema::Optional(&Schema::Whole(0, ms(MAX_WAIT))), "How long to wait for the job to end."),
             field("WAIT", Schema::MARK, "Without `WAIT_MS`, wait as long as possible."),
         ]))
         read(parts, key) {

@@ -51,8 +51,6 @@ impl Schema {
         match self {
             Schema::Unknown | Schema::Any => json!({}),
             Schema::Flag => json!({"type": "boolean"}),
-            // Many readers of JSON would round this maximum.
-            Schema::Whole(least, u64::MAX) => json!({"type": "integer", "format": "uint64", "minimum": least}),
             Schema::Whole(least, most) => json!({"type": "integer", "minimum": least, "maximum": most}),
             Schema::Number => json!({"type": "number", "minimum": 0}),
             Schema::Text("", _) => json!({"type": "string"}),

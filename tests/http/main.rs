@@ -5,6 +5,7 @@ mod broadcast;
 mod cache;
 mod commands;
 mod metrics;
+mod openapi;
 mod permissions;
 mod semantics;
 #[path = "../support/mod.rs"]

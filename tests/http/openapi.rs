@@ -28,7 +28,8 @@ fn the_example_of_each_operation_is_a_valid_request() {
         // The node would poll the address in the example of /register.
         let Some(operation) = item.get("post").filter(|_| path != "/register") else { continue };
         let target = path.replace("{service}/{method}", "system/echo");
-        let reply = post(master.node.port, &target, &operation["requestBody"]["content"]["application/json"]["example"]);
+        let reply =
+            post(master.node.port, &target, &operation["requestBody"]["content"]["application/json"]["example"]);
         assert_ne!(reply.status, 400, "{path}: {}", reply.text());
         assert_ne!(operation["responses"][reply.status.to_string()], json!(null), "{path}: {}", reply.head);
         successes += usize::from(reply.status < 300);

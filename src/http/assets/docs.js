@@ -19,6 +19,7 @@ const inline = (text) => text.split("`").map((part, nth) => el(nth % 2 ? "code" 
 const prose = (text) => (text ? text.split("\n\n").map((paragraph) => el("p", inline(paragraph))) : []);
 const resolve = (item) => item?.$ref?.split("/").slice(1).reduce((parent, key) => parent[key], api) ?? item;
 const forms = (schema) => resolve(schema).anyOf?.flatMap(forms) ?? [resolve(schema)];
+const isStream = (operation) => "text/event-stream" in operation.responses[200].content;
 const quote = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 // Keeps the digits of numbers, which may have more of them than a double.
 const parse = (text) =>
@@ -43,7 +44,7 @@ function typeName(schema, required) {
   if (schema.anyOf) return [...new Set(forms(schema).map((form) => typeName(form)))].join(" or ");
   if (schema.items) return `list of ${typeName(resolve(schema.items))}`;
   if (schema.enum?.length === 1) return JSON.stringify(schema.enum[0]);
-  const range = "maximum" in schema ? ` ${schema.minimum} to ${schema.maximum}` : "";
+  const range = Number.isSafeInteger(schema.maximum) ? ` ${schema.minimum} to ${schema.maximum}` : "";
   const [type, orNull] = [schema.type ?? "any JSON"].flat();
   return type + range + (orNull && required ? " or null" : "") + ("default" in schema ? `, default ${schema.default}` : "");
 }
@@ -104,7 +105,7 @@ function commandBox(title, text) {
 // The commands name the token as $TOKEN, so that they can be shown to others.
 function curl({ method, url, body }, operation) {
   const words = ["curl"];
-  if (operation.responses[200]?.content?.["text/event-stream"]) words.push("-N");
+  if (isStream(operation)) words.push("-N");
   if (method !== (body ? "POST" : "GET")) words.push("-X", method);
   words.push(quote(location.origin + url));
   if (operation.security) words.push('-H "Authorization: Bearer $TOKEN"');
@@ -115,7 +116,7 @@ function curl({ method, url, body }, operation) {
 function netcat({ fields }, operation) {
   const line = quote(JSON.stringify({ TASK: operation["x-task"], ...fields }));
   const login = operation.security ? `'{"TASK":"HELLO","TOKEN":"'"$TOKEN"'"}' ` : "";
-  const [program, port] = location.protocol === "https:" ? ["ncat --ssl", 443] : ["nc", 80];
+  const [program, port] = location.protocol === "https:" ? ["ncat --ssl", 443] : [isStream(operation) ? "nc" : "nc -N", 80];
   const host = location.hostname.replace(/[[\]]/g, "");
   return `printf '%s\\n' ${login}${line} | ${program} ${host} ${location.port || port}`;
 }
@@ -139,15 +140,17 @@ async function send({ method, url, body }, signal, status, view) {
     const time = Math.round(performance.now() - start);
     say(`${response.status} ${response.statusText}, ${time} ms`, response.ok ? "good" : "bad");
     const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
-    const isStream = response.headers.get("Content-Type")?.startsWith("text/event-stream");
+    const streams = response.headers.get("Content-Type")?.startsWith("text/event-stream");
     let text = "";
     for (let part; reader && !(part = await reader.read()).done; ) {
       text += part.value;
-      if (!isStream) continue;
+      if (!streams) continue;
       view.textContent = text = text.slice(-KEPT);
       view.scrollTop = view.scrollHeight;
     }
-    view.textContent = JSON.stringify(parseOr(text), null, 2) ?? text;
+    const named = ["Location", "Link", "Retry-After"].filter((name) => response.headers.has(name));
+    const head = named.map((name) => `${name}: ${response.headers.get(name)}\n\n`).join("");
+    view.textContent = head + (JSON.stringify(parseOr(text), null, 2) ?? text);
   } catch (error) {
     if (signal.aborted) say("Stopped.", "muted");
     else say(`The connection to the node failed: ${error.message}`, "bad");
@@ -196,7 +199,7 @@ function operationPanels(method, path, operation) {
     if (body) {
       bodyRows.replaceChildren(...schemaRows(body));
       const blank = Object.fromEntries((body.required ?? []).map((name) => [name, ""]));
-      editor.value = JSON.stringify(body.examples?.[0] ?? blank, null, 2);
+      editor.value = JSON.stringify({ ...blank, ...body.examples?.[0] }, null, 2);
     }
     form.oninput();
   };
