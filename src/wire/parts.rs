@@ -288,7 +288,8 @@ impl<'a> Parts<'a> {
 
     /// Whether at least one of these fields is there and not `null`.
     pub(super) fn has_any(&self, keys: &[&str]) -> bool {
-        self.parts.iter().any(|(word, text)| *text != "null" && keys.contains(&word.as_ref()))
+        // In `keys`, an empty one stands for flattened fields.
+        self.parts.iter().any(|(word, text)| *text != "null" && !word.is_empty() && keys.contains(&word.as_ref()))
     }
 
     /// A value that `read` converts from JSON. `None` if it is absent.

@@ -116,7 +116,7 @@ function curl({ method, url, body }, operation) {
 function netcat({ fields }, operation) {
   const line = quote(JSON.stringify({ TASK: operation["x-task"], ...fields }));
   const login = operation.security ? `'{"TASK":"HELLO","TOKEN":"'"$TOKEN"'"}' ` : "";
-  const [program, port] = location.protocol === "https:" ? ["ncat --ssl", 443] : [isStream(operation) ? "nc" : "nc -N", 80];
+  const [program, port] = location.protocol === "https:" ? ["ncat --ssl", 443] : ["nc", 80];
   const host = location.hostname.replace(/[[\]]/g, "");
   return `printf '%s\\n' ${login}${line} | ${program} ${host} ${location.port || port}`;
 }
@@ -192,7 +192,7 @@ function operationPanels(method, path, operation) {
     editor.rows = Math.min(editor.value.split("\n").length + 1, 16);
     const hasLine = operation["x-task"] && now.fields?.constructor === Object;
     commands.replaceChildren(...commandBox("curl", curl(now, operation)));
-    if (hasLine) commands.append(...commandBox("netcat", netcat(now, operation)));
+    if (hasLine) commands.append(...commandBox("netcat (Ctrl-C ends it)", netcat(now, operation)));
   };
   choice.onchange = () => {
     const body = bodies[choice.selectedIndex];
