@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 use std::{fmt, thread};
 
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use mio::net::TcpStream;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection};
@@ -62,9 +63,10 @@ impl CertificateFiles {
     /// A file cannot be read or used, or the key does not belong to the certificate.
     pub fn load(self) -> Result<Certificates, CertificateError> {
         let contents = Contents::read(&self)?;
-        let shared = Arc::new(Shared { configs: Mutex::new(Configs::new(&self, &contents)?), files: self });
+        let (_end, ended) = bounded(0);
+        let shared = Arc::new(Shared { configs: Mutex::new(Configs::new(&self, &contents)?), files: self, _end });
         let weak = Arc::downgrade(&shared);
-        let thread = thread::Builder::new().name("certificates".into()).spawn(move || reload(&weak, contents));
+        let thread = thread::Builder::new().name("certificates".into()).spawn(move || reload(&weak, &ended, contents));
         thread.map_err(|error| CertificateError(format!("cannot watch the certificate files: {error}")))?;
         Ok(Certificates(shared))
     }
@@ -82,6 +84,8 @@ pub struct Certificates(Arc<Shared>);
 struct Shared {
     files: CertificateFiles,
     configs: Mutex<Configs>,
+    /// Dropped to end the thread.
+    _end: Sender<()>,
 }
 
 impl fmt::Debug for Certificates {
@@ -138,10 +142,9 @@ impl Certificates {
 }
 
 /// Follows changes of the files until nobody uses the certificates any more.
-fn reload(shared: &Weak<Shared>, loaded: Contents) {
+fn reload(shared: &Weak<Shared>, ended: &Receiver<()>, loaded: Contents) {
     let (mut seen, mut is_handled) = (Ok(loaded), true);
-    loop {
-        thread::sleep(RELOAD_INTERVAL);
+    while ended.recv_timeout(RELOAD_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let Some(shared) = shared.upgrade() else { return };
         let contents = Contents::read(&shared.files);
         if contents != seen {
