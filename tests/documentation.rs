@@ -85,7 +85,7 @@ fn commands(text: &str) -> Vec<Shown> {
             (None, Some(language)) => {
                 let kind = language.split(' ').next().unwrap_or_default();
                 // Those of `rust` are documentation tests.
-                let known = ["sh", "console", "text", "toml", "json", "rust", "transcript"].contains(&kind);
+                let known = ["sh", "console", "text", "toml", "yaml", "json", "rust", "transcript"].contains(&kind);
                 assert!(known, "line {line}: a block of `{language}`; commands are in blocks of `sh` or `console`");
                 block = Some(if left_out { "" } else { language });
             }

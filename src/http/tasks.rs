@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use serde_json::value::RawValue;
 
-use super::Response;
 use super::answers::Form;
 use super::context::{Context, Handled, ask, duration, invalid};
+use super::{Response, tokens};
 use crate::wire::{
     Auth, Body, ErrorCode, Json, MAX_QUOTE, Message, Permission, Undecoded, decode, http_task, is_text_field, quote,
 };
@@ -16,7 +16,12 @@ use crate::wire::{
 pub(super) fn any(context: &mut Context<'_>) -> Handled {
     let name = context.argument(0);
     let unknown = || format!("there is no task `{}` here; /docs lists them", quote(&name, MAX_QUOTE));
-    send(context, http_task(&name).ok_or_else(|| Response::error(ErrorCode::UnknownTask, unknown()))?, None)
+    let task = http_task(&name).ok_or_else(|| Response::error(ErrorCode::UnknownTask, unknown()))?;
+    // A caller without a token hears that first, not what is wrong with its fields.
+    if !read(task, BTreeMap::new()).is_ok_and(|bare| bare.permission() == Permission::Public) {
+        tokens::authorize(context.caller, context.head, None)?;
+    }
+    send(context, task, None)
 }
 
 pub(super) fn submit(context: &mut Context<'_>) -> Handled {

@@ -223,7 +223,11 @@ impl Connection {
     /// not ask more. Connections that this node opened are always read, because the other side may need to send
     /// before it reads.
     pub(super) fn read_limit(&self) -> usize {
-        if self.outbound.is_none() { HIGH_WATER } else { usize::MAX }
+        match (&self.outbound, &self.http) {
+            (Some(_), _) => usize::MAX,
+            (None, Some(_)) => 0,
+            (None, None) => HIGH_WATER,
+        }
     }
 
     /// Updates which pending output may wait, after output was appended to `before` pending bytes. `may_wait`: nobody

@@ -184,7 +184,7 @@ impl Reactor {
                 if connection.ended && !listens && (flushed.all || connection.outbound.is_some()) {
                     return self.close(slot, "closed by the other side");
                 }
-                if connection.paused && pending <= LOW_WATER {
+                if connection.paused && pending <= LOW_WATER.min(connection.read_limit()) {
                     connection.paused = false;
                     self.mark_again(slot);
                 } else if pending > connection.read_limit() {

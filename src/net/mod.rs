@@ -14,7 +14,8 @@
 //!   guard        authenticates connections and checks permissions
 //!   lifecycle    opens, flushes and closes connections
 //!   connection, connections, outbox      the state of connections
-//!   transport    the bytes of a connection, plain or through a layer such as TLS
+//!   transport    the bytes of a connection, plain or through `tls`
+//!   metrics      counts what happens, for Prometheus
 //!   listener, dialer, resolver           accepts and opens connections, looks up names
 //!   mailbox, incoming, background        messages from other threads to the loop
 //!   stores, services                     interfaces to the storing threads and to the service executor

@@ -7,13 +7,17 @@ use crate::wire::Opening;
 impl Reactor {
     /// Takes the input if it begins HTTP or TLS. Returns `false` if it is for the line session.
     #[inline]
-    pub(super) fn switch_protocol(&mut self, slot: usize, input: &[u8], spent: &mut usize) -> bool {
+    pub(super) fn switch_protocol(&mut self, slot: usize, input: &[u8]) -> bool {
         let Some(connection) = self.connections.get(slot) else { return true };
         match connection.session.opening(input) {
             Some((Opening::Http, before)) => {
                 let input = [before, input].concat();
                 self.begin_http(slot);
-                self.serve_http(slot, &input, spent);
+                if self.waits_for_slice(slot) {
+                    self.hold(slot, &input)
+                } else {
+                    self.serve_http(slot, &input)
+                }
                 true
             }
             Some((Opening::Tls, _)) if !connection.stream.is_encrypted() => self.begin_tls(slot, input),

@@ -299,7 +299,7 @@ impl Reactor {
         let (timeout, slept_at) = (self.timeout(), self.now);
         self.take_events(events, timeout, true, buffer)?;
         self.read_on(buffer);
-        self.serve_queue(buffer);
+        self.serve_queues(buffer);
         self.read_mailbox();
         let due = self.next_deadline();
         if due <= self.now {
@@ -333,7 +333,7 @@ impl Reactor {
     /// How long this turn may wait. `None` means until an event; the alarm is one.
     fn timeout(&mut self) -> Option<Duration> {
         let rest = self.spin_guard.rest(self.now);
-        if !self.again.is_empty() || !self.dirty.is_empty() || !self.later.is_empty() || !self.web.queue.is_empty() {
+        if !self.again.is_empty() || !self.dirty.is_empty() || !self.later.is_empty() || self.web.has_queued() {
             return Some(rest);
         }
         let talks = self.run_output.is_waiting() && !self.congested;

@@ -121,7 +121,7 @@ fn settings_hold_other_random_bytes_each_time() {
 
 #[test]
 fn an_idle_connection_takes_little_beside_its_edge() {
-    assert!(size_of::<Connection>() - size_of::<Session>() <= 136, "{}", size_of::<Connection>());
+    assert!(size_of::<Connection>() - size_of::<Session>() <= 152, "{}", size_of::<Connection>());
 }
 
 #[test]

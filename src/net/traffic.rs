@@ -123,9 +123,9 @@ impl Reactor {
     /// Decodes input and passes it on, as long as there is room for the answers.
     fn decode(&mut self, slot: usize, mut input: &[u8], spent: &mut usize) {
         if self.connections.get(slot).is_some_and(|connection| connection.http.is_some()) {
-            return self.serve_http(slot, input, spent);
+            return self.serve_http(slot, input);
         }
-        if self.switch_protocol(slot, input, spent) {
+        if self.switch_protocol(slot, input) {
             return;
         }
         while !input.is_empty() {
@@ -183,7 +183,7 @@ impl Reactor {
     /// Whether the rest of a connection's input must wait: because too many of its requests are unanswered, too much
     /// output is pending, or it has used up its share of the turn. Each of these also makes reading resume later.
     #[inline]
-    pub(super) fn must_wait(&mut self, slot: usize, spent: &mut usize) -> bool {
+    fn must_wait(&mut self, slot: usize, spent: &mut usize) -> bool {
         let Some(connection) = self.connections.get(slot) else { return true };
         connection.session.is_full()
             || (connection.out.pending() > HIGH_WATER && self.must_wait_for_output(slot, spent))

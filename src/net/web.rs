@@ -1,10 +1,13 @@
 //! Serves HTTP connections on the event loop.
 //!
 //! HTTP requests and TLS handshakes share a time slice in each turn. Connections that are ready after it has ended wait in
-//! a queue. So heartbeats and votes never wait longer than two slices and a request, however many clients there are.
+//! a queue. A connection that pipelines more work than its share goes to a second queue, so that it does not delay clients
+//! with single requests. Each queue has its own slice. So a turn ends soon, however many clients there are.
 
 use std::collections::VecDeque;
 use std::time::Duration;
+
+use socket2::SockRef;
 
 use super::Security;
 use super::clock::wall_clock;
@@ -17,8 +20,20 @@ use crate::http::{Api, Caller, Need, Response, Session, Sites, View};
 use crate::time::Time;
 use crate::wire::{Body, ErrorCode, Message, Turn};
 
-/// Enough for a thousand small requests, and far below the timeouts of elections.
-const SLICE: Duration = Duration::from_millis(5);
+/// Enough for hundreds of small requests, and far below the timeouts of elections.
+const SLICE: Duration = Duration::from_millis(2);
+
+/// The share of a connection with pipelined requests: this much time, or this many bytes of responses.
+const SHARE: (Duration, usize) = (Duration::from_micros(200), 32 * 1024);
+
+/// The send buffer of such a connection. By default the system would keep megabytes for each client that does not read.
+const SEND_BUFFER: usize = 64 * 1024;
+
+#[derive(Clone, Copy)]
+enum Queue {
+    Ready,
+    Pipelined,
+}
 
 /// The HTTP state of the event loop.
 #[derive(Default)]
@@ -26,8 +41,8 @@ pub(super) struct Web {
     pub(super) api: Api,
     /// The number of HTTP connections.
     pub(super) connections: usize,
-    /// Slots that wait for a time slice.
-    pub(super) queue: VecDeque<usize>,
+    /// Slots that wait for a time slice, by [`Queue`].
+    queues: [VecDeque<usize>; 2],
     slice_ends: Time,
 }
 
@@ -40,6 +55,10 @@ impl Web {
             local_names: !config.bind.ip().to_canonical().is_loopback(),
         };
         Web { api: Api::new(sites), ..Web::default() }
+    }
+
+    pub(super) fn has_queued(&self) -> bool {
+        self.queues.iter().any(|queue| !queue.is_empty())
     }
 
     pub(super) fn begin_slice(&mut self, now: Time) {
@@ -73,9 +92,12 @@ impl Reactor {
     pub(super) fn waits_for_slice(&mut self, slot: usize) -> bool {
         let Some(connection) = self.connections.get(slot) else { return false };
         let is_sliced = connection.http.is_some() || (self.guard.certificates.is_some() && connection.is_opening());
-        let waits = is_sliced && (!self.web.queue.is_empty() || self.clock.last() > self.web.slice_ends);
+        let waits = is_sliced
+            && (connection.queued
+                || !self.web.queues[Queue::Ready as usize].is_empty()
+                || self.clock.last() > self.web.slice_ends);
         if waits {
-            self.enqueue(slot);
+            self.enqueue(slot, Queue::Ready);
         } else if is_sliced && connection.http.is_none() {
             // Requests read the clock anyway; handshakes do not.
             self.clock.now();
@@ -83,21 +105,25 @@ impl Reactor {
         waits
     }
 
-    fn enqueue(&mut self, slot: usize) {
+    fn enqueue(&mut self, slot: usize, queue: Queue) {
         if self.connections.get(slot).is_some_and(|connection| !std::mem::replace(&mut connection.queued, true)) {
-            self.web.queue.push_back(slot);
+            self.web.queues[queue as usize].push_back(slot);
         }
     }
 
     /// Gives a time slice to the connections that wait for one.
-    pub(super) fn serve_queue(&mut self, buffer: &mut [u8]) {
-        if self.web.queue.is_empty() {
-            return;
+    pub(super) fn serve_queues(&mut self, buffer: &mut [u8]) {
+        if self.web.has_queued() {
+            self.serve_queue(Queue::Ready, buffer);
+            self.serve_queue(Queue::Pipelined, buffer);
         }
+    }
+
+    fn serve_queue(&mut self, queue: Queue, buffer: &mut [u8]) {
         self.worked = true;
         self.web.begin_slice(self.clock.now());
         while self.clock.now() <= self.web.slice_ends
-            && let Some(slot) = self.web.queue.pop_front()
+            && let Some(slot) = self.web.queues[queue as usize].pop_front()
         {
             if self.connections.get(slot).is_some_and(|connection| std::mem::take(&mut connection.queued)) {
                 self.resume(slot, buffer);
@@ -106,15 +132,18 @@ impl Reactor {
     }
 
     /// Handles the requests in `input`, and keeps those that must wait.
-    pub(super) fn serve_http(&mut self, slot: usize, mut input: &[u8], spent: &mut usize) {
+    pub(super) fn serve_http(&mut self, slot: usize, mut input: &[u8]) {
+        let (begun, all) = (self.clock.now(), input.len());
         while !input.is_empty() {
             let Some(connection) = self.connections.get(slot) else { return };
             let link = connection.link;
-            if connection.http.as_ref().is_none_or(|session| session.is_busy()) || self.must_wait(slot, spent) {
+            if connection.http.as_ref().is_none_or(|session| session.is_busy()) {
                 return self.hold(slot, input);
             }
-            if self.clock.now() > self.web.slice_ends {
-                self.enqueue(slot);
+            if input.len() < all && (self.clock.last() > begun + SHARE.0 || connection.out.pending() > SHARE.1) {
+                // If this fails, the connection only takes more memory.
+                let _ = SockRef::from(&*connection.stream.socket()).set_send_buffer_size(SEND_BUFFER);
+                self.enqueue(slot, Queue::Pipelined);
                 return self.hold(slot, input);
             }
             match self.with_http(slot, |session, api, view, out| session.poll(api, view, &mut input, out)).flatten() {

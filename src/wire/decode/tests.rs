@@ -195,7 +195,7 @@ fn an_unknown_task_is_told_which_tasks_exist() {
 fn errors_quote_little_and_never_cut_a_character() {
     let (_, error) = error(format!(r#"{{"TASK":"{}"}}"#, "ç".repeat(500)));
     assert_eq!(error.task, "ç".repeat(QUOTE_CHARS));
-    assert!(error.detail.chars().count() < 300);
+    assert_eq!(error.detail.matches('ç').count(), QUOTE_CHARS);
 }
 
 #[test]
