@@ -40,6 +40,7 @@
 //   net      event loop, connections, clock, threads          sim       simulates network, clock and disks for tests
 //   store    state on disk that survives a restart            service   services that workers run
 //   http     HTTP framing and the routes of the API           auth      secrets, tokens and rights
+//   board    the state of a cluster, for the dashboard
 //   core     all decisions of a node: pure state machines, (input, now) -> outputs
 //   wire     lines, messages, limits, errors, dialects
 //   time     the time type that all modules share
@@ -54,6 +55,7 @@
 
 mod api;
 mod auth;
+mod board;
 #[cfg(feature = "cli")]
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod cli;

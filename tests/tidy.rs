@@ -9,7 +9,7 @@ const MAX_LINES: usize = 800;
 
 /// The rooms of the house from the street inwards: a room knows its own rank and those behind it. Rooms of one
 /// rank do not know each other.
-const RANKS: [(&str, u8); 12] = [
+const RANKS: [(&str, u8); 13] = [
     ("cli", 0),
     ("api", 1),
     ("net", 2),
@@ -18,6 +18,7 @@ const RANKS: [(&str, u8); 12] = [
     ("service", 3),
     ("http", 3),
     ("auth", 4),
+    ("board", 4),
     ("core", 4),
     ("wire", 5),
     ("text", 6),

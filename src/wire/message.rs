@@ -8,13 +8,14 @@ use super::codecs::{AfterLease, AtMost, UpTo};
 use super::declare::Sparse;
 use super::tasks::tasks;
 use super::{
-    Admission, Agree, AgreeAnswer, Auth, AuthAnswer, AuthProof, Broadcast, BroadcastAnswer, Call, CallAnswer, Elect,
-    ElectAnswer, ElectVote, ErrorAnswer, Event, Heartbeat, HeartbeatAnswer, HelloAnswer, Instance, JobAnswer, JobOrder,
-    JobOutput, JobRef, JobStop, JobTask, JobsAnswer, JobsQuery, Lease, LeaseRequest, LeasesAnswer, LedgerAnswer,
-    LoadAnswer, LoanAction, LoanAnswer, LoanDone, LoanId, LoanRequest, LoansAnswer, MAX_ID_BYTES, MAX_NAME_BYTES,
-    MembersAction, MembersAnswer, MembersDone, NodesAnswer, NodesQuery, OutputTaken, Proof, Redirect, Registration,
-    Release, ReleaseAnswer, ResultQuery, Returned, SettingsAnswer, SettingsQuery, StatusAck, Submit, Token, WhyAnswer,
-    WhyQuery, WorkerAlive, WorkerMove, WorkerStatus, WorkerWelcome, WorkersAnswer,
+    Admission, Agree, AgreeAnswer, Auth, AuthAnswer, AuthProof, Broadcast, BroadcastAnswer, Call, CallAnswer, Control,
+    ControlAnswer, Elect, ElectAnswer, ElectVote, ErrorAnswer, Event, Heartbeat, HeartbeatAnswer, HelloAnswer,
+    Instance, JobAnswer, JobOrder, JobOutput, JobRef, JobStop, JobTask, JobsAnswer, JobsQuery, Lease, LeaseRequest,
+    LeasesAnswer, LedgerAnswer, LoadAnswer, LoanAction, LoanAnswer, LoanDone, LoanId, LoanRequest, LoansAnswer,
+    MAX_ID_BYTES, MAX_NAME_BYTES, MembersAction, MembersAnswer, MembersDone, NodesAnswer, NodesQuery, OutputTaken,
+    Proof, Redirect, Registration, Release, ReleaseAnswer, ResultQuery, Returned, SettingsAnswer, SettingsQuery,
+    StatsAnswer, StatusAck, Submit, Token, WhyAnswer, WhyQuery, WorkerAlive, WorkerMove, WorkerStatus, WorkerWelcome,
+    WorkersAnswer,
 };
 
 /// One line of the protocol, in any dialect.
@@ -115,6 +116,10 @@ pub enum Body {
     Jobs(Box<JobsQuery>),
     /// `JOBS` / `OK`: the number of jobs of each status, and a page of jobs if one was asked for.
     JobsAnswer(Box<JobsAnswer>),
+    /// `STATS`: jobs by service, and the throughput. The receiver answers [`Body::StatsAnswer`].
+    Stats,
+    /// `STATS` / `OK`: these figures.
+    StatsAnswer(Box<StatsAnswer>),
 
     /// `CALL` with `SERVICE`: do this now. The receiver answers [`Body::CallAnswer`], an error, or [`Body::Redirect`].
     /// `RETRY` of the error says whether calling again is safe and may help.
@@ -146,6 +151,10 @@ pub enum Body {
     },
     /// `WORKERS` / `OK`: a page of the workers of a master.
     WorkersAnswer(Box<WorkersAnswer>),
+    /// `CONTROL`: drain, resume or release a worker. The receiver answers [`Body::ControlAnswer`].
+    Control(Box<Control>),
+    /// `CONTROL` / `OK`: what happens to the worker.
+    ControlAnswer(Box<ControlAnswer>),
     /// `WORKER` `ALIVE`: a worker asks for work. A master answers a native worker with [`Body::WorkerWelcome`]. It
     /// answers any other worker with [`Body::Query`] or [`Body::NoTask`]. In one family of classroom programs the
     /// answer is [`Body::StatusAck`].
@@ -358,6 +367,10 @@ tasks! {
         ask Jobs(query) needs Read;
         tell JobsAnswer(answer);
     }
+    "STATS" Typed {
+        ask Stats {} needs Read;
+        tell StatsAnswer(answer);
+    }
     "CALL" Typed {
         ask Call(call) needs Submit;
         ask Calls {} needs Read;
@@ -370,6 +383,10 @@ tasks! {
     "WORKERS" Typed {
         ask Workers { after: "AFTER" } needs Read;
         tell WorkersAnswer(answer);
+    }
+    "CONTROL" Typed {
+        ask Control(control) needs Admin;
+        tell ControlAnswer(answer);
     }
     "QUERY" Exact upper {}
     "ELECT" Quoted upper {

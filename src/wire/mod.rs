@@ -18,6 +18,7 @@
 mod access;
 mod address;
 mod codecs;
+mod control;
 mod datagram;
 mod declare;
 mod decode;
@@ -46,12 +47,14 @@ pub(crate) mod schema;
 mod service;
 mod session;
 mod settings;
+mod stats;
 mod tasks;
 mod values;
 mod why;
 
 pub use access::*;
 pub use address::{Address, AddressError, Host};
+pub use control::*;
 pub use datagram::{Undecodable, decode_datagram, encode_datagram};
 pub use decode::{Undecoded, decode};
 pub use dialect::{CloseReason, Decoded, Dialect, DialectMemory, Edge, Prepared};
@@ -81,4 +84,5 @@ pub use service::*;
 pub use session::{MAX_WAITING, Session, Turn};
 pub use settings::SettingName;
 pub(crate) use settings::for_each_setting;
+pub use stats::*;
 pub use why::*;

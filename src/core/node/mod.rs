@@ -105,6 +105,7 @@ machines::node! {
         master_is_open: bool,
         /// Whether the event loop authenticates connections. See [`Node::protect`].
         protected: bool,
+        throughput: statistics::Throughput,
         readers: readers::Readers,
         ignored: Ignored,
         /// Attempts whose results are not on disk yet. Each is acknowledged to its worker after the write.
@@ -208,6 +209,7 @@ impl Node {
         let now = now.max(self.now);
         // Only the first input with a new time matters. The event loop may pass hundreds with the same time.
         if now != self.now {
+            self.throughput.advance(now, &self.queue);
             self.advance(now);
         }
         if self.farm.has_guests() {

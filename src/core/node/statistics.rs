@@ -1,11 +1,13 @@
 //! The figures of a node for monitoring. The time to read them grows with peers, workers and methods, but not with jobs.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::Node;
-use crate::core::queue::ServiceCounts;
+use crate::core::links::Reply;
+use crate::core::queue::{Queue, ServiceCounts};
 use crate::time::Time;
-use crate::wire::{ElectAnswer, LedgerAnswer, WorkersReport};
+use crate::wire::{Body, ElectAnswer, JobStatus, LedgerAnswer, ServiceStats, StatsAnswer, WorkersReport};
 
 /// The figures that [`Node::load`] and [`Node::registry`] do not have.
 pub(crate) struct Statistics<'a> {
@@ -24,7 +26,56 @@ pub(crate) struct Statistics<'a> {
     pub(crate) group: Option<(ElectAnswer, LedgerAnswer)>,
 }
 
+/// Seconds for which the throughput is kept.
+const THROUGHPUT_SECONDS: usize = 300;
+
+/// How many jobs ended in each of the last seconds. It needs no timer, because jobs end only with an input.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Throughput {
+    second: u64,
+    /// All jobs that ended before `second`.
+    before: u64,
+    /// The seconds before `second`, the latest first.
+    past: VecDeque<u64>,
+}
+
+impl Throughput {
+    /// Closes the seconds that have passed. Call it before an input is handled.
+    #[inline]
+    pub(super) fn advance(&mut self, now: Time, queue: &Queue) {
+        let second = now.as_micros() / 1_000_000;
+        for _ in (std::mem::replace(&mut self.second, second)..second).take(THROUGHPUT_SECONDS) {
+            let ended = self.current(queue);
+            self.before += ended;
+            self.past.push_front(ended);
+            self.past.truncate(THROUGHPUT_SECONDS - 1);
+        }
+    }
+
+    fn current(&self, queue: &Queue) -> u64 {
+        let ends =
+            |jobs: &ServiceCounts| [JobStatus::Ok, JobStatus::Nok, JobStatus::Buried].map(|end| jobs.reached(end));
+        queue.counts_by_service().iter().flat_map(ends).sum::<u64>() - self.before
+    }
+}
+
 impl Node {
+    /// Answers STATS.
+    pub(super) fn stats(&mut self, reply: &Reply, now: Time) {
+        if let Some(error) = self.not_a_master("STATS") {
+            return self.reply_error(reply, error);
+        }
+        let services = self.queue.counts_by_service().iter().map(|jobs| ServiceStats {
+            name: jobs.service.as_ref().map_or("(other)", |name| name.as_str()).to_owned(),
+            waiting: jobs.current(JobStatus::Queued) + jobs.current(JobStatus::Delayed),
+            running: jobs.current(JobStatus::Running),
+            failed: jobs.current(JobStatus::Nok) + jobs.current(JobStatus::Buried),
+        });
+        let ended = [self.throughput.current(&self.queue)].into_iter().chain(self.throughput.past.clone()).collect();
+        let answer = StatsAnswer { oldest: self.queue.oldest_queued(now), ended, services: services.collect() };
+        self.reply(reply, Body::StatsAnswer(Box::new(answer)));
+    }
+
     pub(crate) fn statistics(&self, now: Time) -> Statistics<'_> {
         let group = self.group.as_deref();
         Statistics {
