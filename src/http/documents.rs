@@ -6,15 +6,37 @@ use super::context::{Context, Handled, respond};
 use super::response::{HTML, JSON};
 use super::{Response, openapi};
 
+macro_rules! embed {
+    ($($name:literal)+) => { &[$(($name, include_str!(concat!("assets/", $name)))),+] };
+}
+
+const ASSETS: &[(&str, &str)] = embed! {
+    "icon.svg" "docs.css" "docs.js"
+};
+
 pub(super) fn serve(context: &mut Context<'_>) -> Handled {
     respond(match context.head.path {
         "/openapi.json" => Response::new(JSON, openapi(context.view.authority.is_protected())),
         "/docs" | "/redoc" => Response::new(HTML, include_bytes!("assets/docs.html")),
-        "/assets/docs.css" => Response::new("text/css; charset=utf-8", include_bytes!("assets/docs.css")),
-        "/assets/docs.js" => Response::new("text/javascript; charset=utf-8", include_bytes!("assets/docs.js")),
-        "/assets/icon.svg" => Response::new("image/svg+xml", include_bytes!("assets/icon.svg")),
-        _ => Response::refusal(404, "there is no such document"),
+        path => asset(path).unwrap_or_else(|| Response::refusal(404, "there is no such document")),
     })
+}
+
+/// The file at a path such as `/assets/icon.svg`.
+pub(crate) fn asset(path: &str) -> Option<Response> {
+    let name = path.strip_prefix("/assets/")?;
+    let (_, text) = ASSETS.iter().find(|(known, _)| *known == name)?;
+    let content_type = match name.rsplit('.').next() {
+        Some("css") => "text/css; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        _ => "text/javascript; charset=utf-8",
+    };
+    Some(Response::new(content_type, text.as_bytes()))
+}
+
+/// The dashboard, with `notice_html` at its top. The notice is not escaped, and may be empty.
+pub(crate) fn dashboard(notice_html: &str) -> Response {
+    Response::new(HTML, include_str!("assets/dashboard.html").replace("{notice}", notice_html).into_bytes())
 }
 
 /// The OpenAPI document, built on first use. One process may run both open and protected nodes.

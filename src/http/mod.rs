@@ -36,6 +36,7 @@ use crate::core::Node;
 use crate::time::Time;
 
 pub(crate) use browsers::Sites;
+pub(crate) use documents::{asset, dashboard};
 pub(crate) use response::Response;
 pub(crate) use servers::{Polled, Registration, Servers};
 pub(crate) use session::{Caller, Need, Session};
