@@ -1,0 +1,41 @@
+// The events of the last hour, narrowed by the selected node and by the slider.
+
+import { $, h, render } from './dom.js';
+import { clock, count, tag } from './format.js';
+import { cluster, selected, selects } from './model.js';
+
+const PAGE = 100;
+let limit = PAGE;
+// A time, not an age, so that the list stands still. Infinity follows the newest events.
+let until = Infinity;
+
+function rewind(seconds) {
+  [until, limit] = [seconds < 0 ? cluster.now + seconds : Infinity, PAGE];
+  drawEvents();
+  $('events').scrollTop = 0;
+}
+
+$('until').oninput = () => rewind($('until').valueAsNumber);
+$('now').onclick = () => rewind(0);
+
+export function drawEvents() {
+  const node = selected();
+  const events = cluster.events.filter(event => event.time <= until && (!node || [event.master, event.about].includes(node.key)));
+  const position = until === Infinity ? 'Now' : clock(until);
+  const more = () => { limit += PAGE; drawEvents(); };
+  $('until').value = Math.min(0, until - cluster.now);
+  $('until').setAttribute('aria-valuetext', position);
+  render($('now'), position);
+  render($('events-title'), node ? `Events of ${node.name}` : 'Events');
+  render($('events'), events.slice(0, limit).map(row),
+    events.length > limit && h('li', { key: 'more' }, h('button.link', { onclick: more }, count(events.length - limit, 'older event'))),
+    !events.length && h('li.empty', {}, until === Infinity ? 'No events yet.' : `No events before ${position}.`));
+}
+
+function row({ key, time, master, about, kind, text = '' }) {
+  const name = node => node && h('button.name', { ...selects(node), class: (node.home ?? node).colour }, node.name);
+  const subject = cluster.nodes.get(about);
+  const at = subject ? ` ${text.replace(/[`,:;]/g, ' ')} `.indexOf(` ${subject.name} `) : -1;
+  const sentence = at < 0 ? text : [text.slice(0, at), name(subject), text.slice(at + subject.name.length)];
+  return h('li.entry', { key }, h('time', {}, clock(time)), h('span', {}, name(cluster.nodes.get(master))), h('p', {}, tag(kind), ' ', sentence));
+}

@@ -1,0 +1,123 @@
+// A card for each master, with its queue and its workers.
+
+import { $, h, render } from './dom.js';
+import { count, duration, number } from './format.js';
+import { drawArrows, withTravel } from './loans.js';
+import { cluster, selects } from './model.js';
+
+// Above these numbers, workers are dots until their farm is opened.
+const NAMED_IN_FARM = 12;
+const NAMED_IN_CLUSTER = 60;
+const SHORT_NAME = 7;
+const SYMBOLS = { ALIVE: '●', TIMEOUT: '✕', LEFT: '■' };
+const memories = new Map();
+
+export function drawFarms() {
+  const { masters } = cluster;
+  for (const identity of memories.keys()) {
+    if (!masters.some(master => master.identity === identity)) memories.delete(identity);
+  }
+  $('farms').classList.toggle('many', masters.length > 6);
+  withTravel(() => render($('farms'), masters.length ? masters.map(farm) : h('p.empty', {}, 'No farm has reported yet.')));
+  $('legend').hidden = !$('farms').querySelector('.dot');
+  drawArrows();
+}
+
+/** Puts each worker in the place that it had `before`, and new ones in the first free places. */
+function seat(before, workers) {
+  const standing = new Map(workers.map(worker => [worker.identity, worker]));
+  const places = before.map(previous => standing.get(previous?.identity));
+  const seated = new Set(places);
+  for (const worker of workers.filter(worker => !seated.has(worker))) {
+    const free = places.indexOf(undefined);
+    places[free < 0 ? places.length : free] = worker;
+  }
+  return places.slice(0, places.findLastIndex(Boolean) + 1);
+}
+
+function farm(master) {
+  const { own, guests, unlisted = 0, alive } = master;
+  const memory = memories.get(master.identity) ?? { own: [], guests: [] };
+  memories.set(master.identity, memory);
+  [memory.own, memory.guests] = [seat(memory.own, own), seat(memory.guests, guests)];
+  const large = Math.max(own.length, guests.length) > NAMED_IN_FARM;
+  const open = memory.open ?? !(large || cluster.workers.length > NAMED_IN_CLUSTER);
+  const width = workers => workers.some(worker => worker?.name.length > SHORT_NAME) && 'long';
+  const group = workers => h('div', { class: open ? ['workers', width(workers)] : 'dots', 'aria-hidden': !open && 'true' },
+    workers.map(worker => (worker ? place(worker, master, open) : h('span'))));
+  const toggle = () => { memory.open = !open; drawFarms(); };
+  const lent = own.filter(worker => worker.lent);
+  const size = count(own.length + unlisted, 'worker');
+  const classes = [master.colour, !alive && 'down', alive && master.saturated && 'saturated', open && large && 'wide'];
+  return h('article.farm', { key: master.key, class: classes, 'data-name': master.name },
+    h('div.title', {},
+      h('h3', {}, h('button.name', selects(master), master.name)),
+      alive && master.leader && h('span.badge.leader', {}, '★ leader'),
+      h('span.badge.status', { class: alive ? 'good' : master.status === 'TIMEOUT' ? 'bad' : 'neutral' },
+        `${SYMBOLS[master.status] ?? '?'} ${master.status}`)),
+    condition(master),
+    queue(master),
+    h('p.caption', {},
+      own.length + guests.length > 0
+        ? h('button.toggle', { 'aria-expanded': String(open), 'aria-label': `${size} of ${master.name}`, onclick: toggle }, size)
+        : h('span', {}, unlisted || master.native ? size : 'No workers reported'),
+      unlisted > 0 && own.length > 0 && h('span', {}, `${number(unlisted)} not listed`),
+      lent.length > 0 && h('b', {}, `${lent.length} lent to ${partners(lent, 'at')}`)),
+    own.length > 0 && group(memory.own),
+    guests.length > 0 && h('p.caption', {}, h('b', {}, `+ ${guests.length} borrowed from ${partners(guests, 'home')}`)),
+    guests.length > 0 && group(memory.guests),
+    master.reason && h('p.reason', {}, master.reason));
+}
+
+function partners(workers, side) {
+  const masters = [...new Set(workers.map(worker => worker[side]))];
+  return masters.length > 2 ? count(masters.length, 'farm') : masters.map(master => master.name).join(' and ');
+}
+
+function condition({ alive, stale, saturated, hot, address, cpu }) {
+  if (!alive) {
+    return h('p.condition', {}, stale === undefined ? address : h('b', {}, `Last seen ${duration(cluster.now - stale)} ago`));
+  }
+  return h('p.condition', {},
+    saturated && h('span.badge.warn', {}, '▲ saturated'),
+    hot && h('span.badge.bad', {}, '◆ hot'),
+    !saturated && !hot && h('span', {}, address),
+    cpu !== undefined && h('span.end', {}, `CPU ${cpu}%`));
+}
+
+/** The length of the queue, as a number and as a bar with both thresholds. */
+function queue({ waiting, running, capacity, release, oldest, stale }) {
+  if (waiting === undefined && running === undefined) return undefined;
+  const x = jobs => `${Math.min(100, (100 * jobs) / (1.5 * capacity || 1))}%`;
+  const mark = jobs => jobs !== undefined && h('line', { x1: x(jobs), x2: x(jobs), y2: '100%' });
+  return h('div.load', {},
+    h('p.figures', {},
+      h('span', {}, h('b', {}, number(waiting)), ' waiting'),
+      h('span', {}, h('b', {}, number(running)), ' running'),
+      oldest !== undefined && h('span.end', {}, `oldest ${duration((stale ?? cluster.now) - oldest)}`)),
+    capacity !== undefined && [
+      h('svg.gauge', { 'aria-hidden': 'true' }, h('rect', { width: x(waiting ?? 0), height: '100%' }), mark(release), mark(capacity)),
+      h('p.thresholds', {},
+        h('span', {}, release !== undefined && `release < ${number(release)}`), h('span', {}, `saturate > ${number(capacity)}`)),
+    ]);
+}
+
+/** A worker as it appears in the farm of `master`: in person, or as the gap that it has left. */
+function place(worker, master, named) {
+  const gap = worker.at !== master;
+  const guest = worker.home !== master;
+  const off = !master.alive || (worker.status && worker.status !== 'LENT');
+  const shape = gap ? 'gap' : off ? 'off' : worker.running > 0 && 'busy';
+  const attributes = { key: worker.key, class: [worker.home.colour, shape, guest && 'guest'], 'data-worker': !gap && worker.key };
+  if (!named) return h('i.dot', { ...attributes, title: worker.name });
+  return h('button.worker', { ...attributes, ...selects(worker), 'data-name': worker.name },
+    h('b', {}, worker.name),
+    h('span', {}, gap ? `→ ${worker.at.name}` : activity(worker)),
+    guest && h('span', {}, `from ${worker.home.name}`));
+}
+
+export function activity({ at, status, running, slots }) {
+  if (!at.alive) return 'unknown';
+  if (status) return status.toLowerCase() + (running ? ` ${running}` : '');
+  return running ? `runs ${running}${slots > 1 ? `/${slots}` : ''}` : 'idle';
+}

@@ -1,0 +1,40 @@
+// The search in the histories of all masters.
+
+import { ask } from './api.js';
+import { $, h, render } from './dom.js';
+import { clock, count, tag } from './format.js';
+import { cluster } from './model.js';
+
+const PAGE = 25;
+let latest;
+
+$('search').onsubmit = event => {
+  event.preventDefault();
+  const filters = [...new FormData($('search'))].map(([name, value]) => [name, value.trim()]).filter(([, value]) => value);
+  render($('found'));
+  search({ TASK: 'HISTORY', LIMIT: PAGE, ...Object.fromEntries(filters) }, []);
+};
+
+/** Shows one more page below the `earlier` rows. */
+async function search(message, earlier) {
+  latest = message;
+  render($('searched'), h('p.muted', {}, 'Searching…'));
+  const { ENTRIES = [], UNREACHED = [], NEXT, error } = await ask(message).catch(error => ({ error }));
+  if (latest !== message) return;
+  if (error) {
+    render($('searched'), h('p.error', {}, error.message));
+    return;
+  }
+  const rows = [...earlier, ...ENTRIES.map(row)];
+  render($('searched'), h('p.muted', {}, rows.length ? `${count(rows.length, 'result')}, newest first.` : 'Nothing was found.'),
+    UNREACHED.map(master => h('p.error', {}, `Without ${master.NAME || master.ADDRESS}: ${master.REASON}`)));
+  render($('found'), h('ol', {}, rows), NEXT && h('button', { onclick: () => search({ ...message, BEFORE: NEXT }, rows) }, 'More'));
+}
+
+function row(entry) {
+  const time = cluster.now - entry.AGE_MS / 1000;
+  const day = new Date(time * 1000).toLocaleDateString('en', { month: 'short', day: 'numeric' });
+  const facts = [[entry.SERVICE, entry.METHOD].filter(Boolean).join('.'), entry.WORKER_NAME ?? entry.WORKER_UUID, entry.ABOUT];
+  return h('li.entry', {}, h('time', {}, `${day}, ${clock(time)}`), h('b', {}, entry.MASTER_NAME),
+    h('p', {}, tag(entry.STATE), ' ', entry.DETAIL, ' ', h('span.muted', {}, facts.filter(Boolean).join(' · '))));
+}
