@@ -10,12 +10,12 @@ use super::tasks::tasks;
 use super::{
     Admission, Agree, AgreeAnswer, Auth, AuthAnswer, AuthProof, Broadcast, BroadcastAnswer, Call, CallAnswer, Control,
     ControlAnswer, Elect, ElectAnswer, ElectVote, ErrorAnswer, Event, Heartbeat, HeartbeatAnswer, HelloAnswer,
-    Instance, JobAnswer, JobOrder, JobOutput, JobRef, JobStop, JobTask, JobsAnswer, JobsQuery, Lease, LeaseRequest,
-    LeasesAnswer, LedgerAnswer, LoadAnswer, LoanAction, LoanAnswer, LoanDone, LoanId, LoanRequest, LoansAnswer,
-    MAX_ID_BYTES, MAX_NAME_BYTES, MembersAction, MembersAnswer, MembersDone, NodesAnswer, NodesQuery, OutputTaken,
-    Proof, Redirect, Registration, Release, ReleaseAnswer, ResultQuery, Returned, SettingsAnswer, SettingsQuery,
-    StatsAnswer, StatusAck, Submit, Token, WhyAnswer, WhyQuery, WorkerAlive, WorkerMove, WorkerStatus, WorkerWelcome,
-    WorkersAnswer,
+    HistoryAnswer, HistoryQuery, Instance, JobAnswer, JobOrder, JobOutput, JobRef, JobStop, JobTask, JobsAnswer,
+    JobsQuery, Lease, LeaseRequest, LeasesAnswer, LedgerAnswer, LoadAnswer, LoanAction, LoanAnswer, LoanDone, LoanId,
+    LoanRequest, LoansAnswer, MAX_ID_BYTES, MAX_NAME_BYTES, MembersAction, MembersAnswer, MembersDone, NodesAnswer,
+    NodesQuery, OutputTaken, Proof, Redirect, Registration, Release, ReleaseAnswer, ResultQuery, Returned,
+    SettingsAnswer, SettingsQuery, StatsAnswer, StatusAck, Submit, Token, WhyAnswer, WhyQuery, WorkerAlive, WorkerMove,
+    WorkerStatus, WorkerWelcome, WorkersAnswer,
 };
 
 /// One line of the protocol, in any dialect.
@@ -302,6 +302,10 @@ pub enum Body {
     Why(Box<WhyQuery>),
     /// `WHY` / `OK`: the explanation or the decisions. Nobody answers.
     WhyAnswer(Box<WhyAnswer>),
+    /// `HISTORY`: search the ended jobs and past events of all masters. A master answers [`Body::HistoryAnswer`].
+    History(Box<HistoryQuery>),
+    /// `HISTORY` / `OK`: a page of the entries that were found. Nobody answers.
+    HistoryAnswer(Box<HistoryAnswer>),
 
     /// `HELLO` with `TOKEN`: give this connection the rights of the token. The receiver answers [`Body::HelloAnswer`],
     /// or an error `UNAUTHORIZED`.
@@ -427,6 +431,10 @@ tasks! {
     "WHY" Quoted {
         ask Why(query) needs Read;
         tell WhyAnswer(answer);
+    }
+    "HISTORY" Typed {
+        ask History(query) needs Read;
+        tell HistoryAnswer(answer);
     }
     "AUTH" Quoted {
         ask Auth(auth) needs Public;
