@@ -20,6 +20,7 @@ const PAGES: [&str; 6] = [
     "docs/protocol/examples.md",
     "docs/protocol/output.md",
     "docs/protocol/broadcast.md",
+    "docs/protocol/history.md",
     "docs/protocol/loans.md",
     "docs/protocol/agreement.md",
 ];

@@ -109,7 +109,7 @@ Jobs   submit    submit a job, or a file of jobs
        cancel, bury, kick                  stop, put aside or requeue a job
 Show   status, jobs, workers, loans        the state of a node
        members, lease, get                 the group, its leases and settings
-       why       why a job waits, a worker is not lent, a peer is gone
+       why, history                        why a job waits; what has happened
        send      send lines to a node and print its answers
 Group  set       change a setting for all masters
        join, leave, remove, lead, recover  change the members or the leader
@@ -305,6 +305,11 @@ const OTHER_EXAMPLES: &str = "
   node workers
   node workers 127.0.0.1:9102 --json
 
+= history
+  node history                                 the latest jobs and events
+  node history 3fa9c1d2-7-42                   how this job ended
+  node history --service sleep --state NOK     failed jobs of a service
+  node history --kind loan --worker w1         the loans of a worker
 = why
   node why                                     the latest decisions
   node why 3fa9c1d2-7-42                       why this job waits or failed

@@ -12,7 +12,7 @@
 //!   node result              result        waiting, job_output
 //!   node cancel, bury, kick  change
 //!   node jobs, workers       jobs, workers
-//!   node why                 why
+//!   node why, history        why, history
 //!   node loans               loans         event_stream
 //!   node call, lease         call, lease
 //!   node members, leave,     members
@@ -46,6 +46,7 @@ mod elect;
 mod exchange;
 pub mod exit;
 mod help;
+mod history;
 mod interrupts;
 mod job_output;
 mod jobs;
@@ -120,6 +121,8 @@ enum Command {
     Workers(workers::WorkersArgs),
     /// Explain why a job waits, a worker is not lent or a peer is gone; or list the latest decisions
     Why(why::WhyArgs),
+    /// Search the ended jobs, loans, elections and failures of all masters
+    History(history::HistoryArgs),
     /// Show the workers that a master has lent and borrowed
     Loans(loans::LoansArgs),
     /// Call a service and print its result, or list the available services
@@ -192,6 +195,7 @@ fn run_command() -> u8 {
         Some(Command::Jobs(args)) => jobs::run(&args),
         Some(Command::Workers(args)) => workers::run(&args),
         Some(Command::Why(args)) => why::run(&args),
+        Some(Command::History(args)) => history::run(args),
         Some(Command::Loans(args)) => loans::run(&args),
         Some(Command::Call(args)) => call::run(&args),
         Some(Command::Group(command)) => members::run(command),

@@ -26,6 +26,7 @@ mod events;
 mod farm;
 mod group;
 mod heartbeat;
+pub(crate) mod history;
 mod ledger;
 mod links;
 mod load;

@@ -468,6 +468,11 @@ impl Registry {
         Some((best.status, silent, best.address.clone()))
     }
 
+    /// The name of a native peer.
+    pub(super) fn name_of(&self, server_id: &ServerId) -> Option<&str> {
+        self.peers.values().flat_map(|peer| &peer.presence).find(|it| it.server_id == *server_id).map(|it| &*it.name)
+    }
+
     /// The open link to this native peer, if any.
     pub(super) fn native_link_to(&self, server_id: &ServerId) -> Option<LinkId> {
         let its =

@@ -50,6 +50,7 @@ mod connections;
 mod core_io;
 mod dialer;
 mod guard;
+mod history;
 mod incoming;
 mod lifecycle;
 mod limits;

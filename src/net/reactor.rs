@@ -8,13 +8,14 @@ use mio::{Events, Poll};
 
 use crate::core::{Input, Node};
 use crate::time::Time;
-use crate::wire::{Body, DialectMemory, ErrorAnswer, ErrorCode, Event, Message, Prepared, encode};
+use crate::wire::{Body, DialectMemory, ErrorAnswer, ErrorCode, Event, Message, Prepared, Role, encode};
 
 use super::busy_poll::BusyPoll;
 use super::clock::{Clock, wall_clock};
 use super::connections::Connections;
 use super::dialer::Dialer;
 use super::guard::Guard;
+use super::history::HistorySaver;
 use super::limits::{
     CATCH_UP_ROUNDS, CONNECTIONS, DESCRIPTORS_FOR_SERVICES, DESCRIPTORS_PER_RUN, EVENTS_PER_TURN, FIRST_REGISTRY,
     READ_BUFFER, RESERVED_DESCRIPTORS, SERVICES_DEADLINE, STOP_AFTER_GRACE, STOP_DEADLINE,
@@ -105,6 +106,7 @@ pub(super) struct Reactor {
     pub(super) accept_at: Time,
     pub(super) dialer: Dialer,
     pub(super) dialects: DialectMemory,
+    history: Option<HistorySaver>,
     writer: Option<crate::store::Writer>,
     pub(super) jobs: Option<Box<dyn Jobs>>,
     pub(super) group: Option<Box<dyn GroupLog>>,
@@ -156,6 +158,8 @@ impl Reactor {
         let prepared = Prepared::new(&identity.server_id);
         let (web, guard) = (Web::new(&listener.security(), &config), Guard::new(listener.security())?);
         let mut node = Node::restored(config, identity, boot, settings.stored, seed, now)?;
+        let dir = listener.security().state_dir.filter(|_| node.config().role == Role::Master);
+        let history = dir.map(|dir| HistorySaver::open(&dir, &mut node, boot, now)).transpose()?;
         if guard.authority.is_protected() {
             node.protect();
         }
@@ -231,6 +235,7 @@ impl Reactor {
             accept_at: now,
             dialer,
             dialects: settings.dialects,
+            history,
             writer: settings.writer,
             jobs,
             group,
@@ -267,14 +272,17 @@ impl Reactor {
     /// Runs until the node has stopped, then ends the other threads.
     pub(super) fn run(mut self, watcher: &mut dyn Watcher) -> Result<Stop, RunError> {
         let ended = self.turns(watcher);
-        let Reactor { mailbox, services, jobs, group, writer, .. } = self;
+        if let Some(saver) = &mut self.history {
+            saver.save(self.node.history());
+        }
+        let Reactor { mailbox, services, jobs, group, history, writer, .. } = self;
         // Drop the mailbox first, so that no thread waits for the loop to receive something.
         drop(mailbox);
         if let Some(services) = services {
             let grace = if matches!(ended, Ok(Stop::Graceful)) { SERVICES_DEADLINE } else { Duration::ZERO };
             services.finish(grace);
         }
-        drop((group, jobs, writer));
+        drop((group, jobs, history, writer));
         ended
     }
 
@@ -318,6 +326,9 @@ impl Reactor {
         }
         self.settle_all();
         self.flush_stores();
+        if let Some(saver) = &mut self.history {
+            saver.turn(self.node.history(), &mut self.timers, self.now);
+        }
         self.check_printing();
         self.show(watcher);
         if self.spin_guard.turned(std::mem::take(&mut self.worked), self.now) {
@@ -473,8 +484,8 @@ impl Reactor {
                     self.registry_at = (self.registry_at + self.interval).max(self.now + Duration::from_micros(1));
                     self.timers.arm(self.registry_at, TimerOwner::Registry);
                 }
-                // `ended` checks the time.
-                TimerOwner::Stop => {}
+                // The end of the turn checks the time.
+                TimerOwner::Stop | TimerOwner::History => {}
             }
         }
     }

@@ -17,6 +17,8 @@ pub(super) enum TimerOwner {
     Registry,
     /// The polls of registered HTTP servers.
     Polls,
+    /// The next write of the history.
+    History,
     /// The deadline for stopping.
     Stop,
 }

@@ -12,6 +12,7 @@
 //!       reserve                               disk space kept for a start on a full disk
 //!       group/                                the master's group: log, votes and snapshot
 //!         group-00000001.log                  text, one file at a time; see `group`
+//!       history/                              the last ended jobs and events; see `history`
 //!       jobs/                                 the jobs that the master accepted
 //!         jobs-00000001.log                   an append log in segments; see `jobs`
 //! ```
@@ -23,6 +24,7 @@ mod dialects;
 mod disk;
 mod error;
 pub mod group;
+pub(crate) mod history;
 mod identity;
 pub mod jobs;
 mod log;

@@ -20,6 +20,7 @@
 mod foreign;
 mod index;
 mod machine;
+mod name;
 mod native;
 mod ownership;
 mod quarantine;

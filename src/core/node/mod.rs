@@ -12,6 +12,7 @@ mod dispatch;
 mod farm;
 mod flood;
 mod group;
+mod history;
 mod ignored;
 mod info;
 mod jobs;
@@ -39,6 +40,8 @@ use super::calls::{CallKey, Calls};
 use super::events::Events;
 use super::farm::Farm;
 use super::group::Group;
+use super::history::History;
+use super::history::search::Searches;
 use super::links::{Links, Reply};
 use super::load::Load;
 use super::loans::Loans;
@@ -72,6 +75,7 @@ machines::node! {
         queue: Queue = Queue::new(config.queue.clone(), &identity.server_id, boot) => Node::on_queue,
         farm: Farm = Farm::new(identity, config) => Node::on_farm,
         calls: Calls = Calls::default() => Node::on_calls,
+        searches: Searches = Searches::default() => Node::nothing,
         /// `None` on a master.
         worker: Option<Box<Worker>> = work::machine(config, identity, seed, now) => Node::on_worker,
         /// `None` if this node takes no part in agreement.
@@ -92,6 +96,7 @@ machines::node! {
         identity: Identity = identity.clone(),
         links: Links,
         events: Events,
+        history: History,
         outputs: VecDeque<Output>,
         started: Time = now,
         /// The latest `now` that was passed in.
@@ -152,6 +157,7 @@ impl Node {
         node.queue.hold_for(lost_after(config.timeout));
         jobs.into_iter().for_each(|job| node.queue.restore(job, now));
         node.restore_done();
+        node.record_jobs();
         Ok(node)
     }
 
@@ -397,6 +403,7 @@ impl Node {
         if self.farm.has_guests() {
             self.orphan_check.due.get_or_insert(now);
         }
+        self.record_jobs();
         self.release_output();
         self.end();
     }
@@ -421,6 +428,7 @@ impl Node {
         self.reader(link, false);
         self.farm.closed(link, now);
         self.calls.link_gone(link, reason, now);
+        self.searches.link_gone(link, now);
         self.waiters.link_gone(link);
     }
 }

@@ -2,6 +2,7 @@
 
 use super::Node;
 use crate::core::LinkId;
+use crate::core::history::search::Searches;
 use crate::time::Time;
 use crate::wire::{Body, Heartbeat, JobTask, LoanAction, MAX_QUOTE, Message, RequestId, quote};
 
@@ -31,6 +32,9 @@ impl Node {
                 self.group_may_see(now);
             }
             Body::Leave { server_id } => self.leave(link, id, &server_id, now),
+            Body::HistoryAnswer(_) | Body::Error(_) if id.as_ref().is_some_and(Searches::has_sent) => {
+                self.searches.answered(link, id, body, now);
+            }
             Body::Error(error) if self.registry.peer_of_link(link) => {
                 if id.as_ref().is_some_and(|id| crate::core::calls::CallKey::of_id(id.as_str()).is_some()) {
                     return self.call_answered(id.as_ref(), Body::Error(error), now);
@@ -118,6 +122,7 @@ impl Node {
             Body::WhereTo { hops } => self.where_to(&reply, hops),
             Body::Workers { after } => self.workers(&reply, after.as_ref(), now),
             Body::Query { user } => self.query(reply, &user, now),
+            Body::History(query) => self.search(reply, *query, now),
             Body::Why(query) => self.why(&reply, &query, now),
             Body::LoanRequest(_) | Body::Release(_) | Body::Returned(_) | Body::Loans { .. } | Body::LoanAction(_) => {
                 self.loan_request(reply, body, now)

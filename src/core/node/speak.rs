@@ -69,6 +69,7 @@ impl Node {
         detail: String,
     ) {
         let event = self.events.number(kind, server_id, address, detail);
+        self.record_event(&event);
         for link in self.events.streams() {
             let body = Body::Event(Box::new(event.clone()));
             self.outputs.push_back(Output::Send { link, message: Message::plain(body) });

@@ -59,6 +59,7 @@ pub(in crate::core) struct Queue {
     pub(super) retention: Retention,
     pub(super) disk: Disk,
     pub(super) holds: Holds,
+    pub(super) ends: super::ends::Ends,
     pub(super) out: Outbox<Notice>,
     /// How many jobs were removed since the start: those that were OK, and those that were NOK or BURIED.
     pub(super) forgotten: (u64, u64),
@@ -82,6 +83,7 @@ impl Queue {
             retention: Retention::default(),
             disk: Disk::default(),
             holds: Holds::default(),
+            ends: Default::default(),
             out: Outbox::default(),
             forgotten: (0, 0),
             mute: false,
@@ -668,10 +670,10 @@ impl Queue {
 
     /// If all writes of a job are done, reports that, and how the job has ended.
     fn settle(&mut self, number: JobNumber) {
-        let mute = self.mute;
         let told = self.table.change_writes(number, |job| {
             job.is_settled().then(|| {
-                let unheard = mute && job.status() == Some(JobStatus::Ok);
+                self.ends.note(number, job, &self.names);
+                let unheard = self.mute && job.status() == Some(JobStatus::Ok);
                 std::mem::take(&mut job.untold) && !unheard
             })
         });

@@ -22,6 +22,7 @@
 
 mod counts;
 mod disk;
+mod ends;
 mod forget;
 mod holds;
 mod ids;

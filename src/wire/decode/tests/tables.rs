@@ -11,6 +11,7 @@ const PROTOCOL: &str = include_str!("../../../../protocol.md");
 const AGREEMENT: &str = include_str!("../../../../docs/protocol/agreement.md");
 const LOANS: &str = include_str!("../../../../docs/protocol/loans.md");
 const BROADCAST: &str = include_str!("../../../../docs/protocol/broadcast.md");
+const HISTORY: &str = include_str!("../../../../docs/protocol/history.md");
 const OUTPUT: &str = include_str!("../../../../docs/protocol/output.md");
 
 /// A declared message.
@@ -71,6 +72,12 @@ const OF_BROADCAST: &[Table] = &[
     ("# BROADCAST", 0, &[of::<Broadcast>()], &[]),
     ("# BROADCAST", 1, &[of::<BroadcastAnswer>()], &[]),
     ("# BROADCAST", 2, &[of::<BroadcastResult>()], &[]),
+];
+
+const OF_HISTORY: &[Table] = &[
+    ("# HISTORY", 0, &[of::<HistoryQuery>()], &[]),
+    ("# HISTORY", 1, &[of::<HistoryAnswer>()], &[]),
+    ("# HISTORY", 2, &[of::<HistoryEntry>()], &[]),
 ];
 
 const OF_OUTPUT: &[Table] = &[("# What jobs print", 0, &[of::<JobOutput>()], &["TASK", "EVENT", "ID"])];
@@ -184,6 +191,7 @@ fn the_tables_of_fields_in_the_manual_are_those_of_the_messages() {
         (LOANS, OF_LOANS),
         (OUTPUT, OF_OUTPUT),
         (BROADCAST, OF_BROADCAST),
+        (HISTORY, OF_HISTORY),
     ];
     let (mut types, mut needs) = (0, 0);
     for (page, expected) in pages {
