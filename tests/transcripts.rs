@@ -15,12 +15,13 @@ use support::transcript::{Cut, Ports, Transcript, parse_all};
 use support::{Client, DEADLINE, Line, NodeProcess};
 
 /// The pages that have transcripts. The tables of messages, limits, errors and events stand in the first.
-const PAGES: [&str; 6] = [
+const PAGES: &[&str] = &[
     "protocol.md",
     "docs/protocol/examples.md",
     "docs/protocol/output.md",
     "docs/protocol/broadcast.md",
     "docs/protocol/history.md",
+    "docs/protocol/control.md",
     "docs/protocol/loans.md",
     "docs/protocol/agreement.md",
 ];

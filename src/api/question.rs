@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::ask::{AskError, Conversation, Reply, ask, unexpected};
 use crate::wire::{
-    Address, AuthAnswer, Body, BroadcastAnswer, CallAnswer, ElectAnswer, HistoryAnswer, JobAnswer, JobId, JobsAnswer,
-    JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer, MembersDone, NodesAnswer, ServerId, SettingsAnswer,
-    WhyAnswer, WorkersAnswer,
+    Address, AuthAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HistoryAnswer, JobAnswer,
+    JobId, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer, MembersDone, NodesAnswer, ServerId,
+    SettingsAnswer, WhyAnswer, WorkersAnswer,
 };
 
 /// A useful answer.
@@ -29,7 +29,7 @@ answers! {
     CallAnswer: CallAnswer, ElectAnswer: ElectAnswer, JobAnswer: JobAnswer, JobsAnswer: JobsAnswer, Lease: LeaseAnswer,
     LeasesAnswer: LeasesAnswer, LoadAnswer: LoadAnswer, LoansAnswer: LoansAnswer, MembersDone: MembersDone, NodesAnswer: NodesAnswer,
     SettingsAnswer: SettingsAnswer, WhyAnswer: WhyAnswer, WorkersAnswer: WorkersAnswer, AuthAnswer: AuthAnswer,
-    BroadcastAnswer: BroadcastAnswer, HistoryAnswer: HistoryAnswer
+    BroadcastAnswer: BroadcastAnswer, HistoryAnswer: HistoryAnswer, ControlAnswer: ControlAnswer
 }
 
 /// An answer that is one page of a list.

@@ -1,4 +1,4 @@
-//! `node cancel`, `bury` and `kick`: cancel a job, put it aside, or queue one or all buried jobs again.
+//! `node cancel`, `bury` and `kick`: cancel a job, put it aside, or queue buried and failed jobs again.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub(super) enum ChangeCommand {
     Cancel(ChangeArgs),
     /// Put a waiting job aside until it is kicked
     Bury(ChangeArgs),
-    /// Queue buried jobs again
+    /// Queue a buried or failed (NOK) job again
     Kick {
         /// Id of the job, as printed by `node submit`
         #[arg(value_name = "JOB_ID", required_unless_present_any = ["key", "all"], value_parser = parse_job_id)]

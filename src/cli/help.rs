@@ -103,10 +103,10 @@ Start  demo      guided tour with a cluster on this machine
        cluster   run a whole cluster on this machine, with jobs for it
        worker    start a worker, which runs the jobs of a master
        elect     run a command on one machine of a cluster at a time
-Jobs   submit    submit a job, or a file of jobs
-       result    show the status or result of a job
+Jobs   submit, result                      submit jobs, show their results
        call      call a service and print its result
        cancel, bury, kick                  stop, put aside or requeue a job
+Farm   drain, resume, release              pause a worker, or end its loan
 Show   status, jobs, workers, loans        the state of a node
        members, lease, get                 the group, its leases and settings
        why, history                        why a job waits; what has happened
@@ -294,7 +294,7 @@ const OTHER_EXAMPLES: &str = "
 = kick
   node kick 3fa9c1d2-7-42
   node kick --all
-  node jobs --status buried                    lists what can be kicked
+  node jobs --status buried                    lists what --all kicks
 
 = jobs
   node jobs
@@ -310,6 +310,17 @@ const OTHER_EXAMPLES: &str = "
   node history 3fa9c1d2-7-42                   how this job ended
   node history --service sleep --state NOK     failed jobs of a service
   node history --kind loan --worker w1         the loans of a worker
+
+= drain
+  node drain w1
+  node workers                                 shows when its jobs have ended
+
+= resume
+  node resume w1
+
+= release
+  node release w4                              at its borrower or its owner
+
 = why
   node why                                     the latest decisions
   node why 3fa9c1d2-7-42                       why this job waits or failed

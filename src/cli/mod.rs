@@ -13,6 +13,8 @@
 //!   node cancel, bury, kick  change
 //!   node jobs, workers       jobs, workers
 //!   node why, history        why, history
+//!   node drain, resume,      control
+//!     release
 //!   node loans               loans         event_stream
 //!   node call, lease         call, lease
 //!   node members, leave,     members
@@ -41,6 +43,7 @@ mod command_output;
 #[cfg(test)]
 mod commands_page;
 mod console;
+mod control;
 mod credentials;
 mod elect;
 mod exchange;
@@ -119,6 +122,8 @@ enum Command {
     Jobs(jobs::JobsArgs),
     /// Show the workers of a master
     Workers(workers::WorkersArgs),
+    #[command(flatten)]
+    Control(control::ControlCommand),
     /// Explain why a job waits, a worker is not lent or a peer is gone; or list the latest decisions
     Why(why::WhyArgs),
     /// Search the ended jobs, loans, elections and failures of all masters
@@ -194,6 +199,7 @@ fn run_command() -> u8 {
         Some(Command::Change(command)) => change::run(command),
         Some(Command::Jobs(args)) => jobs::run(&args),
         Some(Command::Workers(args)) => workers::run(&args),
+        Some(Command::Control(command)) => control::run(command),
         Some(Command::Why(args)) => why::run(&args),
         Some(Command::History(args)) => history::run(args),
         Some(Command::Loans(args)) => loans::run(&args),

@@ -232,7 +232,7 @@ impl Disk {
     }
 
     /// Invariants: job numbers grow, states belong to stored jobs, and an end replaces another one only if one of
-    /// them is BURIED.
+    /// them is BURIED, or a NOK job was kicked in between.
     fn store_job(&mut self, write: JobWrite, now: Time) -> Result<(), String> {
         match write {
             JobWrite::Put { number, spec } => {
@@ -255,7 +255,8 @@ impl Disk {
                 // cancelled or kicked, only the last state is seen here.
                 let unseen = was == Some(JobStatus::Nok) && self.failing_until > Time::ZERO;
                 let buried = [was, is].contains(&Some(JobStatus::Buried));
-                if was.is_some() && kept.state != state && !buried && !unseen {
+                let kicked = was == Some(JobStatus::Nok) && is.is_none();
+                if was.is_some() && kept.state != state && !buried && !kicked && !unseen {
                     return Err(format!("{number:?} ended twice: as {:?}, then as {state:?}", kept.state));
                 }
                 if !(self.loses_ends && is.is_some()) {

@@ -4,6 +4,7 @@ mod api;
 mod broadcast;
 mod cache;
 mod commands;
+mod control;
 mod history;
 mod metrics;
 mod openapi;

@@ -50,6 +50,10 @@ pub(in crate::core) struct Farm {
     pub(super) successes: Successes,
     /// Workers that belong to other masters.
     pub(super) guests: BTreeSet<WorkerKey>,
+    /// Workers that an operator has drained, here or not.
+    pub(super) drained: BTreeSet<ServerId>,
+    /// The names of workers that were drained or sent away, so that an operator can still use them.
+    pub(super) names: BTreeMap<ServerId, String>,
     pub(super) timers: BTreeSet<(Time, WorkerKey)>,
     /// Foreign workers without a link and a job, by host, sorted by their last message.
     pub(super) left_behind: BTreeMap<IpAddr, BTreeSet<(Time, WorkerKey)>>,
@@ -104,6 +108,8 @@ impl Farm {
             ack_links: BTreeMap::new(),
             successes: Successes::default(),
             guests: BTreeSet::new(),
+            drained: BTreeSet::new(),
+            names: BTreeMap::new(),
             timers: BTreeSet::new(),
             left_behind: BTreeMap::new(),
             out: Outbox::default(),

@@ -32,6 +32,11 @@ impl Farm {
     /// Sends a worker to another master, and gives it no new jobs. An order for a native worker must have an epoch.
     /// Returns false if the worker is unknown.
     pub(in crate::core) fn send_off(&mut self, worker: &ServerId, order: WorkerMove, now: Time) -> bool {
+        match self.is_borrowed(worker) {
+            // Otherwise the guest would be useless on its next loan, and its owner could not know.
+            Some(true) => self.set_drained(worker, false),
+            _ => self.remember_name(worker),
+        }
         self.ordered(worker, Ordered { order, goes: true }, now)
     }
 

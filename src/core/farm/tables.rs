@@ -71,6 +71,7 @@ impl Farm {
             conduct: Conduct::default(),
             kind,
             reserved: false,
+            drained: self.drained.contains(&id),
             ordered: None,
             filed: Filed::default(),
             loose: false,

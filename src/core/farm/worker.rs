@@ -46,6 +46,8 @@ pub(super) struct Worker {
     pub(super) kind: Kind,
     /// It is reserved for another master and gets no new jobs.
     pub(super) reserved: bool,
+    /// An operator has drained it.
+    pub(super) drained: bool,
     /// An order that it may not have seen, or that it will follow soon.
     pub(super) ordered: Option<Box<Ordered>>,
     /// Its place in the farm's tables.
@@ -192,7 +194,7 @@ impl Worker {
 
     /// Whether it takes no new jobs any more.
     pub(super) fn is_draining(&self) -> bool {
-        self.goes() || self.native().is_some_and(|native| native.slots == 0)
+        self.drained || self.goes() || self.native().is_some_and(|native| native.slots == 0)
     }
 
     /// The worker for display, such as `W-B1, borrowed from SERVER_2`.
@@ -238,7 +240,7 @@ impl Worker {
 
     /// Whether it can take a job now.
     pub(super) fn has_room(&self, now: Time) -> bool {
-        if self.reserved || self.goes() || self.conduct.quarantine().is_some() {
+        if self.reserved || self.goes() || self.drained || self.conduct.quarantine().is_some() {
             return false;
         }
         match &self.kind {
@@ -260,9 +262,9 @@ impl Worker {
             Kind::Native(native) => {
                 let linked = self.link.is_some();
                 let calls = u32::try_from(native.calls.len()).unwrap_or(u32::MAX);
-                let room = linked && !quarantined && native.slots > 0 && !self.goes() && native.calls.len() < MAX_CALLS;
+                let room = linked && !quarantined && !self.is_draining() && native.calls.len() < MAX_CALLS;
                 let callable: Option<Rank> = room.then_some((calls, native.called, self.key));
-                let draining = linked && !quarantined && (native.slots == 0 || self.goes());
+                let draining = linked && !quarantined && self.is_draining();
                 let promised = linked && !quarantined && !draining && self.reserved;
                 Standing { alive: linked, linked, quarantined, draining, promised, idle, callable }
             }
@@ -270,7 +272,8 @@ impl Worker {
                 // A foreign worker gets its order when it asks for work. Until then one of this master counts as
                 // reserved, and a guest as draining.
                 let goes = !quarantined && (self.reserved || self.goes());
-                let (promised, draining) = (goes && self.owner.is_none(), goes && self.owner.is_some());
+                let draining = (goes && self.owner.is_some()) || (self.drained && !quarantined);
+                let promised = goes && !draining;
                 Standing { alive: true, linked: false, quarantined, draining, promised, idle, callable: None }
             }
         }
@@ -320,6 +323,10 @@ impl Worker {
         }
         if self.link.is_none() && self.running.is_empty() && now.since(self.seen) >= timeout {
             return (WorkerState::Away, format!("it has not asked for work for {silent} s"));
+        }
+        if self.drained {
+            let reason = "an operator has drained it, so it gets no new jobs until it is resumed".to_owned();
+            return (WorkerState::Draining, reason);
         }
         if let Some(quarantine) = self.conduct.quarantine() {
             let rest = Seconds(quarantine.until.since(now));

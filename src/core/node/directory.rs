@@ -13,7 +13,7 @@ use crate::core::loans::{Neighbour, Party, of_borrower};
 use crate::core::registry::Registry;
 use crate::core::{Config, Identity, LinkId};
 use crate::time::Time;
-use crate::wire::{Address, Host, Listens, LoanRequest, NodeEntry, ServerId, Status};
+use crate::wire::{Address, Host, Listens, LoanRequest, NodeEntry, ServerId, ServiceName, Status};
 
 /// All known masters, including this node, at one moment.
 pub(super) struct Directory<'a> {
@@ -96,6 +96,10 @@ impl Directory<'_> {
         for neighbour in &mut known {
             neighbour.asks_back = self.config.hints.get(&neighbour.address).is_some_and(|hint| hint.older);
             neighbour.member &= self.is_fellow(&neighbour.peer);
+            // Heartbeats leave out `system`, because every node offers it. An empty list already stands for any service.
+            if !neighbour.services.is_empty() {
+                neighbour.services.extend(ServiceName::new("system"));
+            }
         }
         known
     }

@@ -7,6 +7,7 @@
 mod arrivals;
 mod calls;
 mod commands;
+mod control;
 mod directory;
 mod dispatch;
 mod farm;

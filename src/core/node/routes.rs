@@ -123,6 +123,7 @@ impl Node {
             Body::Workers { after } => self.workers(&reply, after.as_ref(), now),
             Body::Query { user } => self.query(reply, &user, now),
             Body::History(query) => self.search(reply, *query, now),
+            Body::Control(control) => self.control(&reply, &control, now),
             Body::Why(query) => self.why(&reply, &query, now),
             Body::LoanRequest(_) | Body::Release(_) | Body::Returned(_) | Body::Loans { .. } | Body::LoanAction(_) => {
                 self.loan_request(reply, body, now)

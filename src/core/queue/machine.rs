@@ -281,11 +281,11 @@ impl Queue {
         Ok(())
     }
 
-    /// Queues a BURIED job again, with the rest of its attempts. If none are left, it gets another round of attempts.
+    /// Queues a BURIED or NOK job again, with the rest of its attempts. If none are left, it gets another round.
     pub(in crate::core) fn kick(&mut self, number: JobNumber, now: Time) -> Result<(), ErrorAnswer> {
         let job = self.reach(number, JobTask::Kick)?;
-        if job.status() != Some(JobStatus::Buried) {
-            return Err(wrong_state(JobTask::Kick, job, "BURIED"));
+        if !matches!(job.status(), Some(JobStatus::Buried | JobStatus::Nok)) {
+            return Err(wrong_state(JobTask::Kick, job, "BURIED or NOK"));
         }
         let full = |detail: String| Err(refusal(JobTask::Kick, ErrorCode::QueueFull, detail));
         if self.table.open() >= self.config.max_jobs {

@@ -11,7 +11,7 @@
 //!   QUEUED ── start ──> RUNNING ── finish(Ok), finish(Failed, no retry) ──> OK, NOK
 //!      ^                   │ finish(Failed, retry), time is up: DELAYED, then QUEUED
 //!      └───────────────────┤ lost: at once
-//!        kick <── BURIED <─┘ no attempts left
+//!        kick <── BURIED <─┘ no attempts left; kick also takes NOK
 //!
 //!   every change after the Put:  Write(State) ─ written ─> Settled
 //!                                     └──────── failed ──> written again later, until it is

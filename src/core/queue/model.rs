@@ -394,7 +394,7 @@ impl World {
         if before != after {
             assert!(!matches!(before, Some(JobStatus::Ok | JobStatus::Cancelled)), "{before:?} is final");
             promise.settled = None;
-            promise.kicks += u32::from(before == Some(JobStatus::Buried) && after == Some(JobStatus::Queued));
+            promise.kicks += u32::from(after == Some(JobStatus::Queued));
         }
     }
 

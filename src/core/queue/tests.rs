@@ -754,11 +754,14 @@ fn a_cancelled_job_is_not_done_and_its_attempt_is_stopped() {
 }
 
 #[test]
-fn what_is_buried_can_be_kicked_or_cancelled_and_nothing_else_can_be_kicked() {
+fn what_is_buried_can_be_kicked_or_cancelled_and_what_waits_cannot_be_kicked() {
     let mut harness = Harness::memory();
     let number = harness.submit(Submit { attempts: Some(2), ..job("query") });
     let error = harness.queue.kick(number, harness.now).unwrap_err();
-    assert_eq!((error.code, error.detail), (ErrorCode::WrongState, "the job is QUEUED; expected BURIED".to_owned()));
+    assert_eq!(
+        (error.code, error.detail),
+        (ErrorCode::WrongState, "the job is QUEUED; expected BURIED or NOK".to_owned())
+    );
     harness.queue.bury(number, harness.now).unwrap();
     assert_eq!((harness.status(number), harness.next()), (JobStatus::Buried, vec![]));
     assert_eq!(harness.queue.bury(number, harness.now).unwrap_err().code, ErrorCode::WrongState);

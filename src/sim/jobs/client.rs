@@ -81,6 +81,7 @@ impl JobClient {
             "BURIED" if meddle && dice.chance(5) => Some("CANCEL"),
             "OK" | "CANCELLED" | "BURIED" => None,
             "NOK" if meddle && dice.chance(10) => Some("BURY"),
+            "NOK" if meddle && job.kicks < MAX_KICKS && dice.chance(20) => Some("KICK"),
             "NOK" => None,
             _ if meddle && dice.chance(4) => Some("CANCEL"),
             _ if meddle && dice.chance(4) => Some("BURY"),

@@ -3,7 +3,7 @@
 //! 1. **No accepted job is lost.** Once a client was told that its job is accepted, its key and its id lead to that
 //!    job.
 //! 2. **Ends are final.** A reported end does not change, including the result. Exceptions: KICK and CANCEL change
-//!    BURIED, and BURY changes NOK. Each KICK counts once.
+//!    BURIED, and KICK and BURY change NOK. Each KICK counts once.
 //! 3. **Results are genuine.** Each result was computed by an executor for this job, and is not used for another one.
 //!    Workers of other authors do not name the job, so their result may belong to an earlier task of the same worker.
 //! 4. **Attempts are limited.** Attempt numbers do not exceed ATTEMPTS, plus ATTEMPTS for each KICK, plus those whose
@@ -262,11 +262,7 @@ impl Record {
 
     /// Whether new attempts are allowed after this reported end.
     fn may_go_on(&self, was: &str) -> bool {
-        match was {
-            "BURIED" => self.kicks > 0,
-            "NOK" => self.buries > 0 && self.kicks > 0,
-            _ => false,
-        }
+        matches!(was, "BURIED" | "NOK") && self.kicks > 0
     }
 }
 

@@ -26,7 +26,7 @@ fn usage(task: JobTask) -> (&'static str, &'static str) {
             r#"{"TASK":"BURY","JOB_ID":"3fa9c1d2-7-42"}"#,
         ),
         JobTask::Kick => (
-            "KICK queues the buried job with a JOB_ID or a KEY again, with all its attempts.",
+            "KICK queues the BURIED or NOK job with a JOB_ID or a KEY again.",
             r#"{"TASK":"KICK","JOB_ID":"3fa9c1d2-7-42"}"#,
         ),
     }

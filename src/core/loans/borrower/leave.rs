@@ -46,6 +46,15 @@ impl Loans {
         }
     }
 
+    /// Like [`Loans::call_home`], for a guest. `None`: the worker is not borrowed.
+    pub(in crate::core) fn dismiss(&mut self, worker: &ServerId, why: &str, now: Time) -> Option<&'static str> {
+        if self.borrower.guests.get(worker)?.stage != Stage::Active {
+            return Some("is already on its way home");
+        }
+        self.let_go(vec![worker.clone()], why, now);
+        Some("is released: it finishes its jobs and goes home")
+    }
+
     /// This master's status has become TIMEOUT.
     pub(in crate::core::loans) fn owner_timeout(&mut self, peer: &ServerId) {
         if self.borrower.silent.len() < MAX_SILENT {

@@ -1,4 +1,4 @@
-//! Recalls workers: when their owner is saturated itself, or when it is another borrower's turn.
+//! Recalls workers: when their owner is saturated itself, when it is another borrower's turn, or for an operator.
 
 use std::collections::BTreeSet;
 
@@ -44,6 +44,27 @@ impl Loans {
         let mut all: Vec<_> = all.filter(|(_, loan)| loan.renewal == Renewal::Lease || loan.here).collect();
         all.sort_by_key(|(_, loan)| loan.since);
         all.into_iter().map(|(worker, _)| worker.clone()).collect()
+    }
+
+    /// Ends the loan of an own worker for an operator. Returns what happens or why nothing does, as a sentence without
+    /// its subject. `None`: the worker is not lent.
+    pub(in crate::core) fn call_home(
+        &mut self,
+        worker: &ServerId,
+        why: &str,
+        now: Time,
+    ) -> Option<Result<&'static str, &'static str>> {
+        let loan = self.owner.lent.get(worker)?;
+        Some(if let Stage::Proposed { deal } = loan.stage {
+            self.cancel(deal, Some("no_workers_available"), why, now);
+            Ok("is released: it stays at home")
+        } else if !loan.is_running() {
+            Ok("is already on its way home")
+        } else if (loan.renewal == Renewal::Lease || loan.here) && self.want_back(worker, why, now) {
+            Ok("is released: it is called home")
+        } else {
+            Err("cannot be recalled: only its borrower can send it home")
+        })
     }
 
     /// Calls a worker back. Returns whether it is here or will come.

@@ -12,6 +12,7 @@ const AGREEMENT: &str = include_str!("../../../../docs/protocol/agreement.md");
 const LOANS: &str = include_str!("../../../../docs/protocol/loans.md");
 const BROADCAST: &str = include_str!("../../../../docs/protocol/broadcast.md");
 const HISTORY: &str = include_str!("../../../../docs/protocol/history.md");
+const CONTROL: &str = include_str!("../../../../docs/protocol/control.md");
 const OUTPUT: &str = include_str!("../../../../docs/protocol/output.md");
 
 /// A declared message.
@@ -79,6 +80,8 @@ const OF_HISTORY: &[Table] = &[
     ("# HISTORY", 1, &[of::<HistoryAnswer>()], &[]),
     ("# HISTORY", 2, &[of::<HistoryEntry>()], &[]),
 ];
+const OF_CONTROL: &[Table] =
+    &[("# CONTROL", 0, &[of::<Control>()], &[]), ("# CONTROL", 1, &[of::<ControlAnswer>()], &[])];
 
 const OF_OUTPUT: &[Table] = &[("# What jobs print", 0, &[of::<JobOutput>()], &["TASK", "EVENT", "ID"])];
 
@@ -192,6 +195,7 @@ fn the_tables_of_fields_in_the_manual_are_those_of_the_messages() {
         (OUTPUT, OF_OUTPUT),
         (BROADCAST, OF_BROADCAST),
         (HISTORY, OF_HISTORY),
+        (CONTROL, OF_CONTROL),
     ];
     let (mut types, mut needs) = (0, 0);
     for (page, expected) in pages {
