@@ -3,6 +3,8 @@
 //! It connects when there is something to send and no open connection. Only [`Connection::ask`] repeats a line, so it is
 //! only for queries; the module `ask` decides which other requests may be repeated.
 
+mod get;
+
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
@@ -284,8 +286,8 @@ impl Connection {
         self.link.as_ref().is_some_and(|link| memchr::memchr(b'\n', &link.buffer[link.start..]).is_some())
     }
 
-    /// Connects, and shows the credentials.
-    fn open(&mut self) -> Result<(), ConnectionError> {
+    /// Connects, with TLS if there are certificates.
+    fn dial(&mut self) -> Result<(), ConnectionError> {
         self.hang_up();
         let (address, wait) = (self.address.clone(), self.wait());
         let stream = connect(&address, wait, self.tells)?;
@@ -300,6 +302,13 @@ impl Connection {
             _ => ConnectionError::Connect(address.clone(), error),
         })?;
         self.link = Some(Link { stream, tls, buffer: Vec::new(), start: 0, answers: 0 });
+        Ok(())
+    }
+
+    /// Connects, and shows the credentials.
+    fn open(&mut self) -> Result<(), ConnectionError> {
+        self.dial()?;
+        let (address, wait) = (self.address.clone(), self.wait());
         let Some(login) = &self.credentials.login else { return Ok(()) };
         let mut line = Vec::new();
         wire::encode(&Message::plain(Body::Login(login.token())), &mut line);

@@ -107,7 +107,7 @@ Jobs   submit, result                      submit jobs, show their results
        call      call a service and print its result
        cancel, bury, kick                  stop, put aside or requeue a job
 Farm   drain, resume, release              pause a worker, or end its loan
-Show   status, jobs, workers, loans        the state of a node
+Show   top, status, jobs, workers, loans   the state of the cluster or a node
        members, lease, get                 the group, its leases and settings
        why, history                        why a job waits; what has happened
        send      send lines to a node and print its answers
@@ -404,8 +404,13 @@ The token goes to standard output, and its id to standard error.
 It also creates one certificate for all workers and one for clients. Existing
 files are kept. To renew a certificate, remove its two files and run this again.
 
+= top
+  node top
+  node top 127.0.0.1:9102 > cluster.txt        one frame as text
+
 = demo
   node demo
+  node demo --page                             watch it in a browser
   node cluster --jobs 5000                     similar, with your own options
 
 = simulate

@@ -23,6 +23,7 @@
 //!   node elect               elect         connection
 //!   node send                send          connection, pretty
 //!   node status              status        connection, members
+//!   node top                 top           connection
 //!   node cluster, demo       cluster       loans, workers, jobs, exchange
 //!   node secret, token       token
 //!   node cert                cert
@@ -75,6 +76,7 @@ mod status;
 mod submit;
 mod table;
 mod token;
+mod top;
 mod values;
 mod view;
 mod why;
@@ -144,6 +146,8 @@ enum Command {
     Send(send::SendArgs),
     /// Show a node and its registry
     Status(status::StatusArgs),
+    /// Watch the whole cluster in the terminal
+    Top(node_args::NodeArgs),
     /// Create the secret that protects a cluster
     Secret {
         /// The new file, which only you can read
@@ -155,7 +159,11 @@ enum Command {
     /// Create a certificate authority and the TLS certificates of a cluster
     Cert(cert::CertArgs),
     /// Show a guided tour with a cluster on this machine
-    Demo,
+    Demo {
+        /// Open the dashboard in a browser instead, and keep the cluster busy until Ctrl-C
+        #[arg(long)]
+        page: bool,
+    },
     /// Run a whole cluster on this machine, with jobs for it
     Cluster(cluster::ClusterArgs),
     /// Simulate clusters with faults and check their invariants
@@ -213,7 +221,8 @@ fn run_command() -> u8 {
         Some(Command::Secret { file }) => token::secret(&file),
         Some(Command::Token(args)) => token::run(args),
         Some(Command::Cert(args)) => cert::run(&args),
-        Some(Command::Demo) => cluster::demo(),
+        Some(Command::Top(node)) => top::run(&node.to()),
+        Some(Command::Demo { page }) => cluster::demo(page),
         Some(Command::Cluster(args)) => cluster::run(&args),
         Some(Command::Simulate(args)) => simulate::run(&args),
         Some(Command::Describe(command)) => help::run(command, called),

@@ -14,4 +14,5 @@ mod semantics;
 mod support;
 mod tls;
 mod tokens;
+mod top;
 mod web;

@@ -15,6 +15,9 @@ pub(crate) struct Screen {
     pub(crate) moves_up: usize,
     /// How often a colour or another style was set.
     pub(crate) styles: usize,
+    /// Whether the alternate screen is in use.
+    pub(crate) alternate: bool,
+    pub(crate) hides_cursor: bool,
 }
 
 impl Screen {
@@ -30,6 +33,8 @@ impl Screen {
             lost: String::new(),
             moves_up: 0,
             styles: 0,
+            alternate: false,
+            hides_cursor: false,
         }
     }
 
@@ -64,6 +69,14 @@ impl Screen {
             ("" | "0", "J") => {
                 self.rows.truncate(self.row + 1);
                 self.rows[self.row].truncate(self.column);
+            }
+            ("?1049", _) => self.alternate = command == "h",
+            ("?25", _) => self.hides_cursor = command == "l",
+            (place, "H") => {
+                let mut numbers =
+                    place.split(';').map(|number| number.parse().map_or(0, |from_one: usize| from_one - 1));
+                (self.row, self.column) = (self.top() + numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+                self.rows.resize(self.rows.len().max(self.row + 1), Vec::new());
             }
             (count, "A") => {
                 let count = if count.is_empty() { 1 } else { count.parse().expect("the number of rows to go up") };

@@ -8,8 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 use rustix::fs::{Mode, OFlags, open};
+use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
-use rustix::termios::{Winsize, tcsetwinsize};
+use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
 use super::screen::Screen;
 use super::wait::wait_for;
@@ -58,6 +59,17 @@ impl Terminal {
     /// Types.
     pub(crate) fn press(&mut self, keys: &[u8]) {
         self.keyboard.write_all(keys).expect("the terminal takes keys");
+    }
+
+    /// Sends SIGTERM to the program.
+    pub(crate) fn terminate(&self) {
+        kill_process(Pid::from_child(&self.child), Signal::TERM).expect("it runs");
+    }
+
+    /// Whether it is as a shell needs it: the main screen with a cursor, lines and echo.
+    pub(crate) fn is_restored(&self) -> bool {
+        let (screen, modes) = (self.screen(), tcgetattr(&self.keyboard).expect("a terminal").local_modes);
+        !screen.alternate && !screen.hides_cursor && modes.contains(LocalModes::ECHO | LocalModes::ICANON)
     }
 
     /// What stands on it now.

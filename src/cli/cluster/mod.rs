@@ -7,6 +7,7 @@
 //!       │   polling   state and events of each master          jobs      submits the jobs, and counts the results
 //!       │   phases    which phases of a loan were seen         merge     sorts log lines of all nodes by time
 //!       │   printer   output of `node cluster`                 tour      output of `node demo`
+//!       │   page      output of `node demo --page`
 //!       v
 //!   m1, m2, ..., w1, w2, ...     child: a process that ends with its parent, and its log
 //! ```
@@ -14,6 +15,7 @@
 pub(super) mod child;
 mod jobs;
 mod merge;
+mod page;
 mod phases;
 mod plan;
 mod polling;
@@ -97,8 +99,11 @@ pub(super) fn run(args: &ClusterArgs) -> u8 {
     }
 }
 
-/// Runs the guided tour.
-pub(super) fn demo() -> u8 {
+/// Runs the guided tour, or with `page` a cluster for the dashboard.
+pub(super) fn demo(page: bool) -> u8 {
+    if page {
+        return runner::run(Plan::of_the_page(), &mut page::Page(printer::Printer::here()));
+    }
     runner::run(Plan::of_the_tour(), &mut tour::Tour::here())
 }
 

@@ -77,6 +77,8 @@ pub(super) struct Plan {
     pub(super) limit: Option<Duration>,
     /// Directory for the state and the logs.
     pub(super) keep_dir: Option<PathBuf>,
+    /// Whether the masters get the jobs in turn, until the user ends the cluster.
+    pub(super) waves: bool,
     base: Option<u16>,
     ports: Vec<u16>,
 }
@@ -93,6 +95,7 @@ impl Plan {
             kills: Vec::new(),
             limit: args.limit.map(|limit| limit.0),
             keep_dir: args.keep_dir.clone(),
+            waves: false,
             base: args.port,
             ports: Vec::new(),
         };
@@ -121,6 +124,11 @@ impl Plan {
         let (kill, port, keep_dir) = (Vec::new(), None, None);
         let args = ClusterArgs { masters: 2, workers: 3, jobs: 120, job_ms: 100, kill, port, keep_dir, limit };
         Plan::new(&args).expect("no option is invalid")
+    }
+
+    /// Creates the plan of `node demo --page`. Workers stay away for about 15 s in each wave.
+    pub(super) fn of_the_page() -> Plan {
+        Plan { masters: 3, job: Duration::from_secs(1), limit: None, waves: true, ..Plan::of_the_tour() }
     }
 
     /// All nodes.

@@ -41,6 +41,9 @@ const ORPHANS: Duration = Duration::from_secs(5);
 /// Interval for printing changed job counts while no worker moves.
 const COUNTS_EVERY: Duration = Duration::from_secs(1);
 
+/// How long all workers are at home before the next wave of jobs.
+const BETWEEN_WAVES: Duration = Duration::from_secs(7);
+
 /// Pause between two checks of the clock.
 const TURN: Duration = Duration::from_millis(20);
 
@@ -215,6 +218,8 @@ struct Runner<'a> {
     began: u64,
     /// When the jobs were submitted, on both clocks.
     came: Option<(Instant, u64)>,
+    /// The master that got the last wave, and when the cluster was last busy.
+    wave: (NodeIndex, Instant),
     kills: VecDeque<(Duration, NodeIndex)>,
     accepted: Option<u32>,
     /// When all jobs had ended.
@@ -246,6 +251,7 @@ impl<'a> Runner<'a> {
             stamps: BTreeMap::new(),
             began: clock(),
             came: None,
+            wave: (NodeIndex(0), Instant::now()),
             kills: plan.kills.iter().copied().collect(),
             accepted: None,
             all_ended: None,
@@ -268,7 +274,9 @@ impl<'a> Runner<'a> {
                 recv(self.notes) -> note => note.ok(),
                 recv(signals) -> _ => {
                     self.say("interrupted");
-                    self.troubles.push("interrupted before all jobs had ended".to_owned());
+                    if !self.plan.waves {
+                        self.troubles.push("interrupted before all jobs had ended".to_owned());
+                    }
                     break;
                 }
                 default(TURN) => None,
@@ -287,6 +295,7 @@ impl<'a> Runner<'a> {
                     return Err(Trouble::Failed(format!("not ready within {} s: {missing}", READY.as_secs())));
                 }
             }
+            self.next_wave()?;
             self.kill_due_nodes();
             self.check_workers_home();
             self.flush(false);
@@ -295,7 +304,7 @@ impl<'a> Runner<'a> {
         self.handle_remaining()?;
         self.flush(true);
         self.end(signals);
-        let fine = summary.fine;
+        let fine = if self.plan.waves { self.troubles.is_empty() } else { summary.fine };
         self.push(Item::Ends(Box::new(summary)));
         self.flush(true);
         Ok(fine)
@@ -478,8 +487,28 @@ impl<'a> Runner<'a> {
         self.plan.masters().for_each(|master| self.print_counts(master));
         self.push(Item::JobsCome);
         self.came = Some((Instant::now(), clock()));
-        let (address, tell) = (self.plan.address(NodeIndex(0)), self.tell.clone());
-        let Plan { jobs, job, .. } = *self.plan;
+        self.submit_to(NodeIndex(0))
+    }
+
+    /// Gives the jobs to the next master that answers, once the cluster has been calm for a while.
+    fn next_wave(&mut self) -> Result<(), Trouble> {
+        if !self.plan.waves || self.came.is_none() {
+            return Ok(());
+        }
+        if self.is_lending() || self.looks.values().any(|look| look.counts.pending > self.plan.capacity.into()) {
+            self.wave.1 = Instant::now();
+        }
+        let next = self.looks.keys().copied().min_by_key(|master| *master <= self.wave.0);
+        next.filter(|_| self.wave.1.elapsed() >= BETWEEN_WAVES).map_or(Ok(()), |master| self.submit_to(master))
+    }
+
+    fn submit_to(&mut self, master: NodeIndex) -> Result<(), Trouble> {
+        let (address, tell) = (self.plan.address(master), self.tell.clone());
+        let Plan { jobs, job, waves, .. } = *self.plan;
+        if waves {
+            self.wave = (master, Instant::now());
+            self.say(&format!("{} gets {jobs} jobs", self.plan.name(master)));
+        }
         // The receiver may be gone.
         let submit = move || drop(tell.send(Note::Submitted(jobs::submit_all(&address, jobs, job))));
         let thread = thread::Builder::new().name("submit".to_owned()).spawn(submit);
@@ -521,6 +550,9 @@ impl<'a> Runner<'a> {
 
     fn is_over(&mut self) -> bool {
         let Some((came, _)) = self.came else { return self.closed || !self.troubles.is_empty() };
+        if self.plan.waves {
+            return self.closed || self.children.is_empty();
+        }
         let (own, orphans) = self.away();
         let done = self.all_ended.is_some() && own.is_empty() && !self.is_lending();
         self.settled = if done { self.settled.or_else(|| Some(Instant::now())) } else { None };
@@ -546,7 +578,7 @@ impl<'a> Runner<'a> {
 
     fn summarise(&mut self) -> Summary {
         let accepted = self.accepted.unwrap_or_default();
-        let has_jobs = self.children.contains_key(&NodeIndex(0)) && self.came.is_some();
+        let has_jobs = self.children.contains_key(&NodeIndex(0)) && self.came.is_some() && !self.plan.waves;
         let master = has_jobs.then(|| self.plan.address(NodeIndex(0)));
         let tally = master.and_then(|master| jobs::settled_tally(&master, self.all_ended.is_some()).ok());
         let (came, came_at) = self.came.unwrap_or_else(|| (Instant::now(), clock()));

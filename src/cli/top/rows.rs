@@ -1,0 +1,166 @@
+//! Turns the state of a cluster into rows of text. Words say everything; colours only repeat them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use ratatui::style::Color;
+
+use crate::board::{Jobs, Master, State, THROUGHPUT_STEP, Worker};
+use crate::text::age_text;
+
+/// The title of each pane, which stands above the names, and the heads of its other columns.
+pub(super) const TITLES: [(&str, &str); 3] = [
+    ("FARMS", "WORKERS  RUN   WAIT OLDEST CAP/REL STATE"),
+    ("QUEUE", " FAILED  RUN   WAIT SERVICE"),
+    ("EVENTS", "UTC      NEWEST FIRST"),
+];
+
+#[derive(Clone, Default)]
+pub(super) struct Row {
+    /// The key of its master and its own key, by which the selection follows it.
+    pub(super) key: (String, String),
+    pub(super) name: String,
+    pub(super) text: String,
+    pub(super) colour: Color,
+    /// The HTTP targets that explain it.
+    pub(super) why: Vec<String>,
+}
+
+/// What the rows are made from.
+#[derive(Default)]
+pub(super) struct Source {
+    pub(super) state: State,
+    /// Whether the node that sent the state has stopped answering.
+    pub(super) lost: bool,
+    /// A part of a name, or empty.
+    pub(super) filter: String,
+    /// The masters whose workers are listed against the default, or hidden against it.
+    pub(super) toggled: BTreeSet<String>,
+}
+
+impl Source {
+    /// The rows of each pane. `open`: whether farms list their workers by default.
+    pub(super) fn rows(&self, open: bool) -> [Vec<Row>; 3] {
+        let (mut farms, mut queue) = (Vec::new(), Vec::new());
+        let mut masters: Vec<_> = self.state.masters.iter().collect();
+        let mut workers: Vec<_> = self.state.workers.iter().collect();
+        // Shorter names first, so that w2 comes before w10.
+        masters.sort_by_key(|(_, master)| (master.name.len(), &master.name));
+        workers.sort_by_key(|(_, worker)| (worker.name.len(), &worker.name));
+        for (key, master) in masters {
+            let fits = |name: &str| self.fits(name) || self.fits(&master.name);
+            let own: Vec<_> = workers.iter().filter(|(_, it)| it.home == *key && fits(&it.name)).collect();
+            if self.fits(&master.name) || !own.is_empty() {
+                farms.push(self.master(key, master));
+            }
+            if open != self.toggled.contains(key) || !self.filter.is_empty() {
+                farms.extend(own.into_iter().map(|(key, worker)| self.worker(key, worker)));
+            }
+            for (service, Jobs { waiting, running, failed }) in master.services.iter().filter(|(name, _)| fits(name)) {
+                let list = |status| self.target(key, &format!("/jobs?status={status}&service"), service);
+                queue.push(Row {
+                    key: (key.clone(), service.clone()),
+                    name: master.name.clone(),
+                    text: format!("{failed:>7} {running:>4} {waiting:>6} {service}{}", self.staleness(master)),
+                    colour: if *failed > 0 { Color::Yellow } else { Color::Reset },
+                    why: ["QUEUED", "DELAYED", "NOK", "BURIED"].into_iter().filter_map(list).collect(),
+                });
+            }
+        }
+        [farms, queue, self.events()]
+    }
+
+    fn master(&self, key: &str, master: &Master) -> Row {
+        let count =
+            |own, here| self.state.workers.values().filter(|it| (it.home == key, it.at == key) == (own, here)).count();
+        let signed = |sign, count| if count > 0 { format!("{sign}{count}") } else { String::new() };
+        let own = master.unlisted.saturating_add((count(true, true) + count(true, false)) as u64);
+        let workers = format!("{own}{}{}", signed('-', count(true, false)), signed('+', count(false, true)));
+        let [running, waiting, capacity, release] = [master.running, master.waiting, master.capacity, master.release]
+            .map(|number| number.map_or("-".to_owned(), |number| number.to_string()));
+        let oldest = master.oldest.map_or("-".to_owned(), |since| age(self.state.now.saturating_sub(since)));
+        let (limits, was) = (format!("{capacity}/{release}"), if self.lost { "was " } else { "" });
+        let mut text = format!("{workers:>7} {running:>4} {waiting:>6} {oldest:>6} {limits:>7} {was}{}", master.status);
+        text += &self.staleness(master);
+        let flags = [(master.leader, " leader"), (master.saturated, " saturated"), (master.hot, " hot")];
+        text.extend(flags.into_iter().filter_map(|(is, word)| is.then_some(word)));
+        text.extend(master.cpu.map(|cpu| format!(", CPU {cpu}%")));
+        text.extend((!master.reason.is_empty()).then(|| format!(": {}", master.reason)));
+        let colour = match self.is_current(master) {
+            true if master.saturated || master.hot => Color::Yellow,
+            true => Color::Green,
+            false => Color::Red,
+        };
+        let why = self.target(key, "/tasks/why?peer", &master.id).into_iter().collect();
+        Row { key: (key.to_owned(), String::new()), name: master.name.clone(), text, colour, why }
+    }
+
+    fn worker(&self, key: &str, worker: &Worker) -> Row {
+        let Worker { id, name, home, at, status, running, slots } = worker;
+        let was = if self.state.masters.get(at).is_some_and(|master| self.is_current(master)) { "" } else { "was " };
+        let (status, colour) = match status.as_str() {
+            "" => (if *running > 0 { "busy" } else { "idle" }, if at == home { Color::Reset } else { Color::Cyan }),
+            other => (other, Color::Yellow),
+        };
+        let mut text = format!("{:>12} {was}{status}", format!("{running}/{slots}"));
+        text.extend((at != home).then(|| format!(", lent to {}", self.name(at))));
+        let why = self.target(at, "/tasks/why?worker_uuid", id).into_iter().collect();
+        Row { key: (home.clone(), key.to_owned()), name: format!("  {name}"), text, colour, why }
+    }
+
+    fn events(&self) -> Vec<Row> {
+        let mut events: Vec<_> = self.state.events.iter().collect();
+        events.retain(|(_, it)| [self.name(&it.master), self.name(&it.about), &it.text].iter().any(|it| self.fits(it)));
+        events.sort_by_key(|(_, event)| event.time);
+        let rows = events.into_iter().rev().map(|(key, event)| {
+            let (hour, minute, second) = (event.time / 3600 % 24, event.time / 60 % 60, event.time % 60);
+            let text = format!("{hour:02}:{minute:02}:{second:02} {} {}", event.kind, event.text);
+            let name = self.name(&event.master).to_owned();
+            Row { key: (event.master.clone(), key.to_string()), name, text, ..Row::default() }
+        });
+        rows.collect()
+    }
+
+    /// The rate in the last complete step, and a bar for each step of the last four minutes.
+    pub(super) fn throughput(&self, unicode: bool) -> String {
+        let State { now, throughput, .. } = &self.state;
+        let ended = |back| throughput.get(&((now / THROUGHPUT_STEP).saturating_sub(back) * THROUGHPUT_STEP));
+        let rate = |back| ended(back).map_or(0.0, |jobs| *jobs as f64 / THROUGHPUT_STEP as f64);
+        let peak = (1..=48).map(rate).fold(0.0, f64::max);
+        let levels = if unicode { "▁▂▃▄▅▆▇█" } else { "_.:-=+*#" };
+        let bar = |back| levels.chars().nth((rate(back) / peak.max(0.1) * 7.0).ceil() as usize);
+        format!("{} {:.1} jobs/s, peak {peak:.1}", (1..=48).rev().filter_map(bar).collect::<String>(), rate(1))
+    }
+
+    fn is_current(&self, master: &Master) -> bool {
+        !self.lost && master.status == "ALIVE" && master.stale.is_none()
+    }
+
+    fn staleness(&self, master: &Master) -> String {
+        master
+            .stale
+            .map(|since| format!(" (data {} old)", age(self.state.now.saturating_sub(since))))
+            .unwrap_or_default()
+    }
+
+    fn fits(&self, text: &str) -> bool {
+        self.filter.is_empty() || text.to_lowercase().contains(&self.filter.to_lowercase())
+    }
+
+    fn name(&self, key: &str) -> &str {
+        let worker = || self.state.workers.get(key).map(|worker| &worker.name);
+        self.state.masters.get(key).map(|master| &master.name).or_else(worker).map_or("", String::as_str)
+    }
+
+    /// A question to the master with this key, if it can be asked.
+    fn target(&self, key: &str, start: &str, value: &str) -> Option<String> {
+        let master = self.state.masters.get(key).filter(|master| master.native && !self.state.viewer.is_empty())?;
+        let [value, at] = [value, &master.id].map(|text| utf8_percent_encode(text, NON_ALPHANUMERIC));
+        Some(format!("{start}={value}&at={at}"))
+    }
+}
+
+pub(super) fn age(seconds: u64) -> String {
+    age_text(Duration::from_secs(seconds)).replace(".0", "")
+}
