@@ -10,6 +10,7 @@
 //!   routes      the table of all routes;  context: what a handler gets
 //!   response    status codes, validators, compression;  answers: turns answers of the core into responses
 //!   tasks, rpc, status, redirect, tokens, documents      the handlers
+//!   openapi     describes the routes;  probe: caches the response to /health
 //!   servers     other HTTP servers that have registered here
 //! ```
 
@@ -19,6 +20,7 @@ mod context;
 mod documents;
 pub mod framing;
 mod openapi;
+mod probe;
 mod redirect;
 mod response;
 mod routes;
@@ -48,6 +50,7 @@ pub(crate) struct Api {
     pub(crate) servers: Servers,
     date: response::DateField,
     health: status::Health,
+    probe: probe::ProbeCache,
     totals: status::Totals,
 }
 

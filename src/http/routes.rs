@@ -33,6 +33,9 @@ macro_rules! routes {
     };
 }
 
+/// The number of the route `/health`.
+pub(super) const HEALTH: usize = 0;
+
 routes! {
     GET "/health" Public status::health, "Whether the node is running";
     POST "/rpc/{service}/{method}" Submit rpc::call, "Call a method anywhere in the cluster";

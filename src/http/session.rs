@@ -10,7 +10,7 @@ use super::answers::{self, Form};
 use super::context::{Action, Context, Handled, Target, respond};
 use super::framing::{Head, Reader};
 use super::response::{Delivery, EVENT_STREAM};
-use super::routes::{self, ROUTES};
+use super::routes::{self, HEALTH, ROUTES};
 use super::{Api, Registration, Response, View, tokens};
 use crate::auth::Rights;
 use crate::time::Time;
@@ -27,7 +27,7 @@ pub(crate) struct Caller {
     pub(super) ip: IpAddr,
     /// The address that it has connected to.
     pub(super) local: SocketAddr,
-    encrypted: bool,
+    pub(super) encrypted: bool,
     /// What it may do without a token.
     pub(super) basic_rights: Rights,
     /// What its current request may do.
@@ -105,8 +105,16 @@ impl Session {
     /// Takes at most one request from the front of `input`. The session must not be busy.
     pub(crate) fn poll(&mut self, api: &mut Api, view: View<'_>, input: &mut &[u8], out: &mut Vec<u8>) -> Option<Need> {
         debug_assert!(!self.is_busy());
+        let (request, start, is_new) = (*input, out.len(), self.reader.deadline().is_none());
+        if is_new && let Some(response) = api.probe.response_to(request, &self.caller, view.now) {
+            out.extend_from_slice(response);
+            (*input, self.since) = (&[], view.now);
+            self.served =
+                Some(Served { route: HEALTH, path: ROUTES[HEALTH].path, status: 200, code: None, begun: view.now });
+            return None;
+        }
         let (exchange, caller) = (&mut self.exchange, &mut self.caller);
-        exchange.delivery.head_only |= self.reader.deadline().is_none() && input.starts_with(b"HEAD ");
+        exchange.delivery.head_only |= is_new && input.starts_with(b"HEAD ");
         let read = self.reader.read(input, view.now, out, |head, body| exchange.begin(api, view, caller, head, body));
         let handled = read.transpose()?.unwrap_or_else(|violation| Err(violation.into()));
         self.since = view.now;
@@ -116,6 +124,10 @@ impl Session {
                 (self.state, self.exchange.form) = (State::Waiting, form);
                 return Some(need);
             }
+        }
+        let was_alone = is_new && input.is_empty() && !self.is_busy();
+        if was_alone && matches!(self.served, Some(Served { route: HEALTH, status: 200, .. })) {
+            api.probe.keep(request, &out[start..], &self.caller, view.now);
         }
         None
     }

@@ -67,6 +67,9 @@ pub(super) const KEPT_BUFFER: usize = 64 * 1024;
 /// Empty output buffers that are kept for reuse. Only connections answered in the same turn need one.
 pub(super) const KEPT_BUFFERS: usize = 16;
 
+/// Output buffers up to this size are kept for all connections of a turn. That takes 1 MiB at most.
+pub(super) const SMALL_BUFFER: usize = 1024;
+
 /// A connection is closed if no pending output can be written for this long. Even a slow line takes something in that
 /// time.
 pub(super) const WRITE_DEADLINE: Duration = Duration::from_secs(10);

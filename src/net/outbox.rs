@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind, Write};
 
-use super::limits::{KEPT_BUFFER, KEPT_BUFFERS};
+use super::limits::{EVENTS_PER_TURN, KEPT_BUFFER, KEPT_BUFFERS, SMALL_BUFFER};
 
 /// Empty buffers for reuse, so that answers need no allocation and idle connections hold no buffer.
 #[derive(Debug, Default)]
@@ -16,7 +16,8 @@ impl Pool {
     }
 
     fn give(&mut self, mut buffer: Vec<u8>) {
-        if buffer.capacity() <= KEPT_BUFFER && self.buffers.len() < KEPT_BUFFERS {
+        let most = if buffer.capacity() <= SMALL_BUFFER { EVENTS_PER_TURN } else { KEPT_BUFFERS };
+        if buffer.capacity() <= KEPT_BUFFER && self.buffers.len() < most {
             buffer.clear();
             self.buffers.push(buffer);
         }

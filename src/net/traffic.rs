@@ -9,7 +9,7 @@ use crate::core::Input;
 use crate::wire::{Body, CloseReason, Decoded, Message, Permission};
 
 use super::connection::Phase;
-use super::limits::{ANSWERS_PER_TURN, BATCH, HIGH_WATER, LINGER_BYTES, PIECE, READS_PER_TURN};
+use super::limits::{ANSWERS_PER_TURN, BATCH, HIGH_WATER, LINGER_BYTES, PIECE, READS_PER_TURN, SMALL_BUFFER};
 use super::open_ports;
 use super::reactor::Reactor;
 
@@ -41,12 +41,18 @@ impl Reactor {
             self.settle_node();
             self.dirty.push(slot);
             self.write_dirty();
-        } else if self.unsettled {
+        } else if self.unsettled || self.has_short_response(slot) {
             // More output for the same connections may follow; then it is written together.
             self.dirty.push(slot);
         } else {
             self.settle(slot);
         }
+    }
+
+    /// Whether a short HTTP response is pending. Writing all of them in a row is cheaper than alternating with reads.
+    #[inline]
+    fn has_short_response(&mut self, slot: usize) -> bool {
+        self.connections.get(slot).is_some_and(|it| it.http.is_some() && it.out.pending() <= SMALL_BUFFER)
     }
 
     /// Continues with connections that used up their share in the last turn.

@@ -293,8 +293,12 @@ impl Running {
 
     /// Stops all further output.
     pub(super) fn end(&self) {
-        self.state().ended = true;
-        self.changed.notify_all();
+        let mut state = self.state();
+        state.ended = true;
+        // Notifying is a system call even if nobody waits.
+        if state.waiting > 0 {
+            self.changed.notify_all();
+        }
     }
 
     /// Assigns the run to a thread. Returns false if it has ended or shall stop.
