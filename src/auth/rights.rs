@@ -57,6 +57,11 @@ impl Rights {
         })
     }
 
+    /// Whether the caller may use any method, commands included.
+    pub(crate) fn has_all_methods(&self) -> bool {
+        *self == Rights::All || self.claims().is_some_and(|it| it.role == TokenRole::Admin && it.methods.is_empty())
+    }
+
     /// Checks that the caller may use this method, in a job or in a call.
     pub(crate) fn require_method(&self, service: &str, method: &str) -> Result<(), ErrorAnswer> {
         if (service, method) == ("system", "invalidate") {

@@ -1,11 +1,20 @@
 //! What the dashboard and `node top` show: the [`State`] of a whole cluster. Nothing here does I/O.
 //!
 //! ```text
-//!   answers of masters ──> collector ──> State ──> Feed ──> a snapshot, then a patch each second
+//!   answers of masters ──> collector ──> compose ──> State ──> Feed ──> a snapshot, then a patch each second
 //! ```
 
+mod collector;
+mod compose;
 mod feed;
 mod state;
 
+pub(crate) use collector::Collector;
+pub(crate) use compose::Known;
 pub(crate) use feed::Feed;
 pub(crate) use state::*;
+
+/// The key of a master or worker in a [`State`]: the beginning of a uuid, or any other id whole.
+fn key_of(id: &str) -> String {
+    crate::wire::ServerId::new(id).map_or_else(|| id.to_owned(), |id| id.tag().to_owned())
+}

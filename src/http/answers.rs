@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::context::Target;
-use super::response::{EVENT_STREAM, JSON};
+use super::response::JSON;
 use super::{Caller, Response, View};
 use crate::wire::{Body, BroadcastAnswer, ErrorCode, JobTask, Json, Message, encode};
 
@@ -50,14 +50,14 @@ impl Form {
             (_, Body::Error(error)) => (**error).clone().into(),
             (Form::Broadcast, Body::BroadcastAnswer(answer)) => text(&[&broadcast(answer, view.wall.as_secs()), "\n"]),
             (Form::Done, _) => done(),
-            (_, Body::EventsAnswer { .. }) => Response::new(EVENT_STREAM, &[]).with("X-Accel-Buffering", "no"),
+            (_, Body::EventsAnswer { .. }) => Response::event_stream(),
             (_, Body::Redirect(redirect)) if redirect.task != "REDIRECT" => {
                 let target = target.with("hops", &redirect.hops.to_string());
                 line().status(307).with("Location", &(caller.url_of(&redirect.target) + &target))
             }
             (_, Body::JobAnswer(answer)) if answer.task == JobTask::Submit => {
                 let status = if answer.job.status.is_ended() { 200 } else { 202 };
-                line().status(status).with("Location", &format!("/jobs/{}", answer.job.job_id))
+                line().status(status).with("Location", &format!("/jobs/{}{}", answer.job.job_id, target.only("at")))
             }
             (Form::Page, body) => next_page(body).map_or_else(line, |(key, at)| target.link_next(line(), key, &at)),
             _ => line(),
@@ -87,14 +87,15 @@ fn next_page(body: &Body) -> Option<(&'static str, String)> {
         Body::LeasesAnswer(_) => ("LEASES", "NAME", "after"),
         Body::LoansAnswer(_) => ("LOANS", "LOAN_ID", "after"),
         Body::WhyAnswer(_) => ("DECISIONS", "SEQ", "before"),
+        Body::HistoryAnswer(answer) if answer.next.is_some() => ("", "NEXT", "before"),
         _ => return None,
     };
     // Only the written line shows where the page ends, because writing cuts a page that is too long.
     let mut line = Vec::new();
     encode(&Message::plain(body.clone()), &mut line);
-    line.ends_with(b"\"MORE\":true}\n").then_some(())?;
+    (list.is_empty() || line.ends_with(b"\"MORE\":true}\n")).then_some(())?;
     let page: serde_json::Value = serde_json::from_slice(&line).ok()?;
-    let last = &page[list].as_array()?.last()?[key];
+    let last = if list.is_empty() { &page[key] } else { &page[list].as_array()?.last()?[key] };
     Some((parameter, last.as_str().map_or_else(|| last.to_string(), str::to_owned)))
 }
 

@@ -148,6 +148,12 @@ impl Target {
         format!("{}?{}", self.0, query.extend_pairs(others).append_pair(name, value).finish())
     }
 
+    /// A query with only this parameter, or nothing if it is absent.
+    pub(super) fn only(&self, name: &str) -> String {
+        let found = self.1.split('&').find(|pair| pair.split_once('=').is_some_and(|(key, _)| key == name));
+        found.map(|pair| format!("?{pair}")).unwrap_or_default()
+    }
+
     /// Adds the link to the next page, which has another value for one parameter.
     pub(super) fn link_next(&self, response: Response, name: &str, value: &str) -> Response {
         response.with("Link", &format!("<{}>; rel=\"next\"", self.with(name, value)))

@@ -9,12 +9,13 @@
 //!   browsers    checks Host and Origin
 //!   routes      the table of all routes;  context: what a handler gets
 //!   response    status codes, validators, compression;  answers: turns answers of the core into responses
-//!   tasks, rpc, status, redirect, tokens, documents      the handlers
+//!   tasks, rpc, status, redirect, tokens, board, documents  the handlers
 //!   openapi     describes the routes;  probe: caches the response to /health
 //!   servers     other HTTP servers that have registered here
 //! ```
 
 mod answers;
+mod board;
 mod browsers;
 mod context;
 mod documents;
@@ -42,6 +43,7 @@ pub(crate) use documents::{asset, dashboard};
 pub(crate) use response::Response;
 pub(crate) use servers::{Polled, Registration, Servers};
 pub(crate) use session::{Caller, Need, Session};
+pub(crate) use tasks::MAX_RELAYED_WAIT;
 
 /// What all HTTP connections of a node share.
 #[derive(Default)]

@@ -111,6 +111,10 @@ impl Builder<'_> {
         let summary = note.change.take().filter(|_| !is_get).or(note.summary);
         note.summary = is_general.then(|| summary.unwrap_or_else(|| format!("{fallback} {}", task.name)));
         note.query.clone_from(&own.query);
+        if super::tasks::RELAYED.contains(&task.name) {
+            note.query.push("at".to_owned());
+            note.errors.push(502);
+        }
         note.redirects &= !is_get;
         note.errors.extend([404, 409, 504]);
         if note.media.is_empty() {

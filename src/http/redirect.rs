@@ -2,11 +2,11 @@
 
 use serde_json::json;
 
-use super::Response;
 use super::context::{Context, Handled, Target, respond};
-use super::response::{HTML, accepts};
+use super::response::accepts;
 use super::servers::others;
 use super::status::percent;
+use super::{Response, board};
 use crate::wire::{MAX_HOPS, Score};
 
 /// The score and URL of the best peer that can take clients. Servers of a named service serve something else.
@@ -36,7 +36,7 @@ pub(super) fn home(context: &mut Context<'_>) -> Handled {
     let best = is_busy.then(|| best_peer(context)).flatten();
     let better = best.filter(|(score, _)| own.load.saturated || *score < own.score).map(|(_, peer)| peer);
     if accepts(context.head, "accept", "text/html") {
-        return respond(Response::new(HTML, page(context, better.as_deref()).into_bytes()));
+        return board::page(context, better.as_deref());
     }
     match better.filter(|_| hops < MAX_HOPS) {
         Some(peer) => redirect(&peer, &Target::of(context.head).with("hops", &(hops + 1).to_string()), hops + 1),
@@ -49,24 +49,4 @@ pub(super) fn home(context: &mut Context<'_>) -> Handled {
             "busy": is_busy,
         }))),
     }
-}
-
-/// The page for browsers. Somebody who opens a busy node wants to see that node, so it only links to a better one.
-fn page(context: &Context<'_>, better: Option<&str>) -> String {
-    let link = |url: &str| format!(r#"<a href="{0}/">{0}</a>"#, escape(url));
-    let load = context.view.node.load().load;
-    format!(
-        include_str!("assets/home.html"),
-        name = escape(&context.view.node.identity().name),
-        busy = better.map(|peer| format!("This node is busy. {} has less to do.", link(peer))).unwrap_or_default(),
-        cpu = percent(load.cpu),
-        pending = load.pending,
-        running = load.running,
-        workers = load.workers,
-        peers = others(context).iter().map(|peer| format!("<li>{}</li>", link(&peer.url))).collect::<String>(),
-    )
-}
-
-fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }

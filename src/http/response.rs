@@ -96,6 +96,11 @@ impl Response {
         Response::new(JSON, format!("{value}\n").into_bytes())
     }
 
+    /// The head of a stream of server-sent events. nginx is asked not to hold them back.
+    pub(crate) fn event_stream() -> Response {
+        Response::new(EVENT_STREAM, &[]).with("X-Accel-Buffering", "no")
+    }
+
     /// An error with a code of the line protocol.
     pub(crate) fn error(code: ErrorCode, detail: impl Into<String>) -> Response {
         ErrorAnswer::new("", code, detail).into()

@@ -3,7 +3,7 @@
 use super::context::{Context, Handled};
 use super::framing::Head;
 use super::response::{Response, TEXT};
-use super::{documents, redirect, rpc, servers, status, tasks, tokens};
+use super::{board, documents, redirect, rpc, servers, status, tasks, tokens};
 use crate::wire::{MAX_QUOTE, Permission, quote};
 
 /// One method on one path.
@@ -46,7 +46,7 @@ routes! {
     GET "/events" Read tasks::events, "Follow the events of the node";
     GET "/tasks/{task}" Public tasks::any, "Send a task that changes nothing";
     POST "/tasks/{task}" Public tasks::any, "Send a task";
-    GET "/" Read redirect::home, "Show this node, or redirect if it is busy";
+    GET "/" Read redirect::home, "The dashboard for browsers; for others this node, or a redirect if it is busy";
     GET "/livez" Public status::live, "Liveness probe";
     GET "/healthz" Public status::live, "Liveness probe, under its older name";
     GET "/readyz" Public status::ready, "Readiness probe";
@@ -58,6 +58,8 @@ routes! {
     POST "/register" Work servers::register, "Register an HTTP server for 15 seconds";
     GET "/cluster/status" Read status::cluster, "Count the nodes that this node knows";
     GET "/cluster/nodes" Read status::nodes, "List this node, its live peers and its workers";
+    GET "/cluster/state" Read board::state, "All masters, workers, queues and events, as the dashboard shows them";
+    GET "/cluster/stream" Read board::stream, "Follow that state: a snapshot, then patches";
     GET "/local/services" Read rpc::services, "List the services of this node and its workers";
     GET "/local/services/{service}" Read rpc::service, "Show one of these services";
     POST "/local/call/{service}/{method}" Submit rpc::call_here, "Call a method on this node or its workers";

@@ -14,7 +14,7 @@ use super::routes::{self, HEALTH, ROUTES};
 use super::{Api, Registration, Response, View, tokens};
 use crate::auth::Rights;
 use crate::time::Time;
-use crate::wire::{Address, Body, ErrorCode, Message, Permission, Token};
+use crate::wire::{Address, Body, ErrorCode, Message, Permission, ServerId, Token};
 
 /// A connection is closed after this time without a request. Common load balancers close theirs first, after 60 s.
 const IDLE: Duration = Duration::from_secs(75);
@@ -51,6 +51,10 @@ impl Caller {
 pub(crate) enum Need {
     /// Check the caller's rights for this message and pass it on.
     Core(Body),
+    /// The same, for another master.
+    Peer(ServerId, Body),
+    /// Respond with the state of the cluster, or with a stream of its changes.
+    Board { streams: bool },
     /// Respond with the metrics.
     Metrics,
     /// Look up the host of this server, and respond with [`Servers::resolved`](super::Servers::resolved).
@@ -161,7 +165,7 @@ impl Session {
     }
 
     /// Writes a part of the event stream, or ends the stream if its token is no longer valid.
-    fn stream(&mut self, view: View<'_>, part: &[u8], out: &mut Vec<u8>) {
+    pub(crate) fn stream(&mut self, view: View<'_>, part: &[u8], out: &mut Vec<u8>) {
         self.since = view.now;
         if view.authority.recheck(&self.caller.rights, view.wall.as_secs()).is_err() {
             self.end(out);

@@ -3,15 +3,24 @@
 //! The path alone chooses the task. The body is one JSON object with its fields, so lines in a body are never run.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde_json::value::RawValue;
 
 use super::answers::Form;
-use super::context::{Context, Handled, ask, duration, invalid};
-use super::{Response, tokens};
+use super::context::{Action, Context, Handled, ask, duration, invalid};
+use super::{Need, Response, tokens};
 use crate::wire::{
-    Auth, Body, ErrorCode, Json, MAX_QUOTE, Message, Permission, Undecoded, decode, http_task, is_text_field, quote,
+    Auth, Body, ErrorCode, Json, MAX_QUOTE, Message, Permission, ServerId, Undecoded, decode, http_task, is_text_field,
+    quote,
 };
+
+/// The tasks that `at` can pass on to another master. They have one answer, and tie nothing to their connection.
+pub(super) const RELAYED: [&str; 10] =
+    ["SUBMIT", "RESULT", "CANCEL", "BURY", "KICK", "JOBS", "WHY", "WORKERS", "LOANS", "CONTROL"];
+
+/// How long such a request may wait for its job. The other master does not learn that the client has gone.
+pub(crate) const MAX_RELAYED_WAIT: Duration = Duration::from_secs(20);
 
 pub(super) fn any(context: &mut Context<'_>) -> Handled {
     let name = context.argument(0);
@@ -75,8 +84,28 @@ fn send(context: &Context<'_>, task: &str, fixed: Option<(&str, Json)>) -> Handl
         }
         (_, Body::Submit(submit)) if submit.output.is_wanted() => Err(no_output()),
         (_, Body::Result(query)) if query.output.is_wanted() => Err(no_output()),
-        (_, request) => ask(request, if is_safe { Form::Page } else { Form::Line }),
+        (_, request) => {
+            Ok(Action::Wait(receiver(context, task, request)?, if is_safe { Form::Page } else { Form::Line }))
+        }
     }
+}
+
+/// Addresses a request to this node, or to the master that `at` names.
+fn receiver(context: &Context<'_>, task: &str, request: Body) -> Result<Need, Response> {
+    let at = context.read("at", "the id of a master", |id| ServerId::new(id))?;
+    let Some(master) = at.filter(|id| *id != context.view.node.identity().server_id) else {
+        return Ok(Need::Core(request));
+    };
+    let wait = match &request {
+        Body::Submit(submit) => submit.wait,
+        Body::Result(query) => query.wait,
+        _ => None,
+    };
+    if !RELAYED.contains(&task) || wait > Some(MAX_RELAYED_WAIT) {
+        let detail = format!("`at` works only with {}, and with waits of at most 20 s", RELAYED.join(", "));
+        return Err(Response::error(ErrorCode::BadField, detail));
+    }
+    Ok(Need::Peer(master, request))
 }
 
 /// The fields of the body and of the query, with keys in upper case. The query wins.
@@ -88,7 +117,7 @@ fn fields(context: &Context<'_>, task: &str) -> Result<BTreeMap<String, Json>, R
             return Err(Response::error(ErrorCode::BadJson, detail));
         }
     }
-    for (key, value) in context.parameters().filter(|(key, _)| key != "wait") {
+    for (key, value) in context.parameters().filter(|(key, _)| key != "wait" && key != "at") {
         let typed = Json::new(&*value).filter(|_| !is_text_field(task, &key) && (value != "null" || !is_safe(context)));
         fields.insert(key.to_ascii_uppercase(), typed.unwrap_or_else(|| Json::string(&value)));
     }

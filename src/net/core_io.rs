@@ -8,6 +8,7 @@ use crate::wire::{Address, Body, Message, Session};
 use super::connection::Phase;
 use super::dialer::{Context, Dialled};
 use super::limits::OUTPUTS_PER_INPUT;
+use super::questions::OWN_LINK;
 use super::reactor::Reactor;
 
 impl Reactor {
@@ -70,6 +71,7 @@ impl Reactor {
     /// Carries out one output.
     pub(super) fn perform(&mut self, output: Output) {
         match output {
+            Output::Send { link: OWN_LINK, message } => _ = self.questions.take_answer(OWN_LINK, &message),
             Output::Send { link, message } => {
                 if self.guard.is_active {
                     self.expel_if_invalid(link);

@@ -287,6 +287,9 @@ impl Reactor {
         let Some(mut connection) = self.connections.remove(slot) else { return };
         self.cancel_timer(slot, connection.armed);
         self.metrics.edge_errors(&mut connection.session);
+        if connection.link.is_outbound() {
+            self.questions.link_ended(connection.link);
+        }
         self.web.connections -= usize::from(connection.http.is_some());
         if let Some(outbound) = &connection.outbound
             && connection.phase == Phase::Open

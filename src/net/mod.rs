@@ -11,6 +11,7 @@
 //!   traffic      reads, decodes and answers the input of a connection
 //!   opening      chooses TLS, HTTP or lines by the first bytes
 //!   web, polls   serve HTTP connections; poll the HTTP servers that have registered
+//!   viewers      feeds the dashboard;  questions: asks other masters for it
 //!   guard        authenticates connections and checks permissions
 //!   lifecycle    opens, flushes and closes connections
 //!   connection, connections, outbox      the state of connections
@@ -62,6 +63,7 @@ mod opening;
 mod os;
 mod outbox;
 mod polls;
+mod questions;
 mod reactor;
 mod resolver;
 mod run_output;
@@ -78,6 +80,7 @@ mod tokens;
 mod traffic;
 mod transport;
 mod udp;
+mod viewers;
 mod web;
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ use super::mailbox::{Mailbox, Note, Stopper};
 use super::metrics::Metrics;
 use super::outbox::Pool;
 use super::polls::Polls;
+use super::questions::Questions;
 use super::resolver::Resolver;
 use super::run_output::RunOutput;
 use super::sampler::Sampler;
@@ -36,6 +37,7 @@ use super::supervisor::Reporter;
 use super::timers::{TimerOwner, Timers};
 use super::tokens::{self, Source};
 use super::udp::Udp;
+use super::viewers::Board;
 use super::web::Web;
 use super::{RunError, Settings, Stop, Watcher, os};
 
@@ -92,6 +94,8 @@ pub(super) struct Reactor {
     pub(super) guard: Guard,
     pub(super) web: Web,
     pub(super) polls: Polls,
+    pub(super) questions: Questions,
+    pub(super) board: Option<Box<Board>>,
     pub(super) metrics: Metrics,
 
     pub(super) prepared: Prepared,
@@ -226,6 +230,8 @@ impl Reactor {
             guard,
             web,
             polls: Polls::default(),
+            questions: Questions::default(),
+            board: None,
             metrics: Metrics::default(),
             prepared,
             busy_answer: busy,
@@ -321,6 +327,8 @@ impl Reactor {
                 self.tell(Input::Tick);
             }
         }
+        self.deliver_answers();
+        self.serve_board();
         if self.held_until <= self.now {
             self.flush_held_back();
         }
@@ -351,7 +359,11 @@ impl Reactor {
         if talks || self.accept_more || self.udp_more || !self.mailbox.may_sleep() {
             return Some(rest);
         }
-        let next = self.next_deadline();
+        let asking = self.questions.deadline().min(self.board.as_ref().map_or(Time::FAR, |board| board.deadline()));
+        if asking <= self.now {
+            return Some(rest);
+        }
+        let next = self.next_deadline().min(asking);
         let next = if rest.is_zero() { next } else { next.max(self.now + rest) };
         let timeout = self.alarm.arm(next, self.now);
         if self.held_back.is_empty() {

@@ -278,6 +278,9 @@ impl Reactor {
         if self.guard.is_active && !self.admit(slot, turn, &mut message) {
             return;
         }
+        if turn.is_none() && self.questions.take_answer(link, &message) {
+            return;
+        }
         let input = match turn {
             Some(turn) => Input::Request { link, turn, message },
             None => Input::Message { link, message },

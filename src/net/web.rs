@@ -18,7 +18,7 @@ use super::reactor::Reactor;
 use crate::core::{Config, Input, LinkId};
 use crate::http::{Api, Caller, Need, Response, Session, Sites, View};
 use crate::time::Time;
-use crate::wire::{Body, ErrorCode, Message, Turn};
+use crate::wire::{Body, ErrorCode, Message, ServerId, Turn};
 
 /// Enough for hundreds of small requests, and far below the timeouts of elections.
 const SLICE: Duration = Duration::from_millis(2);
@@ -30,9 +30,10 @@ const SHARE: (Duration, usize) = (Duration::from_micros(200), 32 * 1024);
 const SEND_BUFFER: usize = 64 * 1024;
 
 #[derive(Clone, Copy)]
-enum Queue {
+pub(super) enum Queue {
     Ready,
-    Pipelined,
+    /// Connections that pipeline, and viewers of the dashboard.
+    Bulk,
 }
 
 /// The HTTP state of the event loop.
@@ -105,7 +106,7 @@ impl Reactor {
         waits
     }
 
-    fn enqueue(&mut self, slot: usize, queue: Queue) {
+    pub(super) fn enqueue(&mut self, slot: usize, queue: Queue) {
         if self.connections.get(slot).is_some_and(|connection| !std::mem::replace(&mut connection.queued, true)) {
             self.web.queues[queue as usize].push_back(slot);
         }
@@ -115,7 +116,7 @@ impl Reactor {
     pub(super) fn serve_queues(&mut self, buffer: &mut [u8]) {
         if self.web.has_queued() {
             self.serve_queue(Queue::Ready, buffer);
-            self.serve_queue(Queue::Pipelined, buffer);
+            self.serve_queue(Queue::Bulk, buffer);
         }
     }
 
@@ -126,6 +127,7 @@ impl Reactor {
             && let Some(slot) = self.web.queues[queue as usize].pop_front()
         {
             if self.connections.get(slot).is_some_and(|connection| std::mem::take(&mut connection.queued)) {
+                self.update_viewer(slot);
                 self.resume(slot, buffer);
             }
         }
@@ -143,12 +145,14 @@ impl Reactor {
             if input.len() < all && (self.clock.last() > begun + SHARE.0 || connection.out.pending() > SHARE.1) {
                 // If this fails, the connection only takes more memory.
                 let _ = SockRef::from(&*connection.stream.socket()).set_send_buffer_size(SEND_BUFFER);
-                self.enqueue(slot, Queue::Pipelined);
+                self.enqueue(slot, Queue::Bulk);
                 return self.hold(slot, input);
             }
             match self.with_http(slot, |session, api, view, out| session.poll(api, view, &mut input, out)).flatten() {
                 None => {}
-                Some(Need::Core(request)) => self.ask_core(slot, link, request),
+                Some(Need::Core(request)) => self.ask_core(slot, link, None, request),
+                Some(Need::Peer(master, request)) => self.ask_core(slot, link, Some(&master), request),
+                Some(Need::Board { streams }) => self.add_viewer(slot, link, streams),
                 Some(Need::Resolve(registration)) => self.register(link, *registration),
                 Some(Need::Metrics) => {
                     let text = self.render_metrics();
@@ -158,10 +162,14 @@ impl Reactor {
         }
     }
 
-    fn ask_core(&mut self, slot: usize, link: LinkId, request: Body) {
+    /// `at`: the master to pass the request on to.
+    fn ask_core(&mut self, slot: usize, link: LinkId, at: Option<&ServerId>, request: Body) {
         let (turn, mut message) = (Turn::ANY, Message::plain(request));
         if self.introduce(slot) && (!self.guard.is_active || self.admit(slot, Some(turn), &mut message)) {
-            self.tell_one_of_many(Input::Request { link, turn, message });
+            match at {
+                Some(master) => self.relay(slot, link, master, message.body),
+                None => self.tell_one_of_many(Input::Request { link, turn, message }),
+            }
         }
     }
 

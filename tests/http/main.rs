@@ -1,6 +1,7 @@
 //! HTTP, tokens, TLS, metrics and the cache, with nodes as real processes. Ignored tests need other programs.
 
 mod api;
+mod board;
 mod broadcast;
 mod cache;
 mod commands;

@@ -73,7 +73,12 @@ impl Node {
     /// Whether this call must not be passed to the peer on this link, because others could use a service that the peer
     /// offers only to its own machine.
     pub(super) fn withholds(&self, call: &Call, link: LinkId) -> bool {
+        call.service.as_str() == SHELL && self.would_expose(link)
+    }
+
+    /// Whether anybody can reach this node, while the peer on this link may serve only its own machine.
+    pub(crate) fn would_expose(&self, link: LinkId) -> bool {
         let is_near = || self.links.get(link).is_some_and(|link| link.remote.ip().to_canonical().is_loopback());
-        call.service.as_str() == SHELL && self.config.is_open() && !self.protected && is_near()
+        self.config.is_open() && !self.protected && is_near()
     }
 }

@@ -6,7 +6,9 @@ use super::Node;
 use crate::core::LinkId;
 use crate::core::worker::Phase;
 use crate::time::Time;
-use crate::wire::{Body, Heartbeat, HeartbeatAnswer, ServerId, ServiceOffer, WorkerView};
+use crate::wire::{
+    Address, Body, Heartbeat, HeartbeatAnswer, Learnt, NodeEntry, ServerId, ServiceOffer, Status, WorkerView,
+};
 
 impl Node {
     pub(crate) fn uptime(&self, now: Time) -> Duration {
@@ -31,6 +33,45 @@ impl Node {
     /// A page of the workers, and whether more follow.
     pub(crate) fn workers_after(&self, after: Option<&ServerId>, now: Time) -> (Vec<WorkerView>, bool) {
         self.farm.view(after, now)
+    }
+
+    /// This node as an entry of the registry, followed by the registry.
+    pub(crate) fn masters(&self, now: Time) -> Vec<NodeEntry> {
+        let own = self.presence(LinkId::OWN);
+        let own = NodeEntry {
+            key: own.server_id.to_string(),
+            server_id: Some(own.server_id),
+            name: Some(own.name),
+            address: own.address,
+            role: Some(own.role),
+            group: Some(own.group),
+            group_id: own.group_presence.group_id,
+            leads: false,
+            status: Status::Alive,
+            last_seen: Some(Duration::ZERO),
+            rtt: None,
+            load: Some(own.load),
+            score: None,
+            learnt: Learnt::Configured,
+            reason: String::new(),
+        };
+        let mut all: Vec<NodeEntry> = [own].into_iter().chain(self.registry(now)).collect();
+        // The group knows of a new leader before the next heartbeat tells of it.
+        let (group_id, leader) = (all[0].group_id.clone(), self.group_presence().leader);
+        for member in all.iter_mut().filter(|entry| group_id.is_some() && entry.group_id == group_id) {
+            member.leads = member.server_id == leader;
+        }
+        all
+    }
+
+    /// The open link to a native master that is ALIVE.
+    pub(crate) fn link_to(&self, master: &ServerId) -> Option<LinkId> {
+        self.registry.masters().into_iter().find(|peer| peer.presence.server_id == *master).map(|peer| peer.link)
+    }
+
+    /// The master of this worker.
+    pub(crate) fn master_address(&self) -> Option<Address> {
+        self.worker.as_ref()?.state().master
     }
 
     /// The answer to a heartbeat. Nothing is learnt from it.
