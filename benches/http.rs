@@ -1,7 +1,7 @@
 //! The HTTP server of the node: beside nginx, with tokens, with TLS, and among slow clients. Linux only.
 //!
 //! ```text
-//!   cargo bench --bench http                     all, under three minutes
+//!   cargo bench --bench http                     all, about four minutes
 //!   cargo bench --bench http -- --only health    names are like `health, one core`, `rpc token tls, two cores`, `slow`
 //!   cargo bench --bench http -- --smoke          a few seconds: does it work?
 //! ```
@@ -16,10 +16,14 @@
 //! `slow` connects 4,000 slow clients to the leader of three masters, and asks it for `/health` 200 times a second, each
 //! time on a new connection. Latency is corrected for coordinated omission: a stall counts for each probe that it delays.
 //!
+//! `viewers` lets 1,000 viewers follow the dashboard of a busy cluster of 50 nodes.
+//!
 //! The last line is the same as JSON. Targets are listed and never fail a run.
 
 #[path = "support/mod.rs"]
 mod support;
+#[path = "support/viewers.rs"]
+mod viewers;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -29,7 +33,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use support::cluster::{Cluster, Kind};
-use support::http::Expected;
+use support::http::{Expected, metric};
 use support::load::{Load, histogram, interleave};
 use support::options::Options;
 use support::process::{Program, Server};
@@ -85,7 +89,10 @@ fn run(options: &Options) -> Result<(), Failure> {
         measurements.push(measurement.json());
     }
     if options.wants("slow") {
-        measurements.push(slow(options, path, &mut targets).map_err(|why| format!("slow: {why}"))?);
+        measurements.push(slow(options, path.clone(), &mut targets).map_err(|why| format!("slow: {why}"))?);
+    }
+    for (masters, workers) in [(10, 4), (25, 1)].into_iter().filter(|_| options.wants("viewers")) {
+        measurements.push(viewers::measure(options, &path, masters, workers, &mut targets)?);
     }
     targets.print(options.smoke);
     println!(
@@ -175,7 +182,7 @@ fn slow(options: &Options, path: PathBuf, targets: &mut Targets) -> Result<Value
     let leader = cluster.leader()?;
     let to = cluster.address(leader);
     let events = |kind: &str| -> Result<u64, Failure> {
-        (0..3).map(|nth| metric(&cluster, nth, &format!("mutirao_events_total{{event=\"{kind}\"}}"))).sum()
+        (0..3).map(|nth| metric(cluster.address(nth), &format!("mutirao_events_total{{event=\"{kind}\"}}"))).sum()
     };
     let before = (events("PEER_TIMEOUT")?, events("LEADER")?);
 
@@ -191,7 +198,7 @@ fn slow(options: &Options, path: PathBuf, targets: &mut Targets) -> Result<Value
         }
         Ok(running.join().map_err(|_| "the thread of the slow clients panicked")??)
     })?;
-    let open = metric(&cluster, leader, "mutirao_connections")?;
+    let open = metric(to, "mutirao_connections")?;
     let (timeouts, leaders) = (events("PEER_TIMEOUT")? - before.0, events("LEADER")? - before.1);
 
     let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| Duration::from_nanos(latency.value_at_quantile(quantile)));
@@ -205,12 +212,4 @@ fn slow(options: &Options, path: PathBuf, targets: &mut Targets) -> Result<Value
         "p50_us": p50.as_micros(), "p99_us": p99.as_micros(), "max_us": max.as_micros(),
         "peer_timeout_events": timeouts, "leader_events": leaders,
     }))
-}
-
-/// The value of a sample in `/metrics` of one master.
-fn metric(cluster: &Cluster, nth: usize, sample: &str) -> Result<u64, Failure> {
-    let request = "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
-    let page = Expected::new("mutirao_").fetch(cluster.address(nth), None, request)?;
-    let value = page.lines().find_map(|line| line.strip_prefix(sample)?.strip_prefix(' ')?.parse().ok());
-    value.ok_or_else(|| format!("/metrics has no {sample}").into())
 }

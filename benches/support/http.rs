@@ -80,3 +80,11 @@ pub(crate) fn nginx_conf(port: u16, response: &str, tls: Option<&Tls>) -> String
          }}"
     )
 }
+
+/// The value of a sample in `/metrics` of one master.
+pub(crate) fn metric(master: SocketAddr, sample: &str) -> Result<u64, Failure> {
+    let request = "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    let page = Expected::new("mutirao_").fetch(master, None, request)?;
+    let value = page.lines().find_map(|line| line.strip_prefix(sample)?.strip_prefix(' ')?.parse().ok());
+    value.ok_or_else(|| format!("/metrics has no {sample}").into())
+}

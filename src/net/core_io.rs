@@ -78,7 +78,10 @@ impl Reactor {
                 }
                 self.send(link, &message);
             }
-            Output::Answer { link, turn, message } => {
+            Output::Answer { link, turn, mut message } => {
+                if let Some(Message { body: Body::JobsAnswer(page), .. }) = &mut message {
+                    self.hide_results_from(link, page);
+                }
                 self.write_to(link, message.as_ref(), |session, out| session.answer(turn, message.as_ref(), out));
             }
             Output::Postpone { link, turn } => self.write_to(link, None, |session, out| session.postpone(turn, out)),

@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::guard::hide_results;
 use super::reactor::Reactor;
-use crate::auth::forbidden;
+use crate::auth::{Rights, forbidden};
 use crate::core::{Input, LinkId};
 use crate::http::{MAX_RELAYED_WAIT, Response};
 use crate::time::Time;
@@ -85,6 +86,10 @@ impl Reactor {
 
     /// Sends a request. Without a link it ends without an answer.
     pub(super) fn ask(&mut self, link: Option<LinkId>, body: Body, purpose: Purpose) {
+        if self.questions.next == 0 && link.is_some() {
+            let here = self.node.config().bind;
+            self.tell(Input::LinkOpened { link: OWN_LINK, local: here, remote: here });
+        }
         let questions = &mut self.questions;
         let Some(link) = link else { return questions.ended.push((purpose, None)) };
         questions.next += 1;
@@ -104,7 +109,12 @@ impl Reactor {
         for ended in std::mem::take(&mut self.questions.ended) {
             match ended {
                 (Purpose::Board(master), answer) => self.board_answered(master, answer),
-                (Purpose::Relay(client), answer) => {
+                (Purpose::Relay(client), mut answer) => {
+                    if let Some(Body::JobsAnswer(page)) = &mut answer {
+                        // What commands have printed is not passed on in lists, whoever asks.
+                        hide_results(page, &Rights::Open);
+                        self.hide_results_from(client, page);
+                    }
                     if let Some(slot) = self.connections.find(client) {
                         self.write_http(slot, answer.map(Message::plain).as_ref());
                     }

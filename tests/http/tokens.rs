@@ -105,6 +105,9 @@ fn a_worker_with_a_token_is_lent_runs_commands_and_is_thrown_out_when_it_is_revo
     wait_until("it has joined", || keys.ask(&owner, "GET /tasks/load", "")["WORKERS"] == 1);
     (0..9).for_each(|_| drop(keys.ask(&busy, "POST /jobs", r#"{"service":"shell","params":{"line":"true"}}"#)));
     wait_until("the borrowed worker has run a command", || keys.ask(&busy, "GET /jobs", "")["OK"] != 0);
+    let listed =
+        |role| request(busy.port, "GET /jobs", &[&bearer(&keys.token(role, &[]))], "").text().contains("RESULT");
+    assert_eq!([Admin, Client].map(listed), [true, false], "only who may run commands sees their results");
     keys.ask(&owner, "POST /auth/revoke", &json!({"token": token}).to_string());
     wait_until("it says why it cannot work", || worker.stderr.text().contains("revoked"));
     wait_until("no master has it", || {

@@ -17,7 +17,9 @@ use super::{Certificates, Security};
 use crate::auth::{Authority, Rights, unauthorized};
 use crate::core::{LinkId, Node, Output};
 use crate::store::revocations;
-use crate::wire::{Auth, AuthAnswer, Body, ErrorAnswer, JobRef, Message, Permission, RequestId, ServiceName, Turn};
+use crate::wire::{
+    Auth, AuthAnswer, Body, ErrorAnswer, JobRef, JobsAnswer, Message, Permission, RequestId, ServiceName, Turn,
+};
 
 pub(super) use handshake::Handshake;
 
@@ -152,6 +154,13 @@ impl Reactor {
         }
     }
 
+    /// Removes the results from a list of jobs that the client on this link could not ask for.
+    pub(super) fn hide_results_from(&mut self, link: LinkId, page: &mut JobsAnswer) {
+        if let Some(slot) = self.connections.find(link).filter(|_| self.guard.is_active) {
+            hide_results(page, &self.rights(slot));
+        }
+    }
+
     /// Ends a line connection whose token has expired or was revoked, so that it gets no more events or jobs.
     pub(super) fn expel_if_invalid(&mut self, link: LinkId) {
         let Some(slot) = self.connections.find(link) else { return };
@@ -187,6 +196,16 @@ fn permits(rights: &Rights, body: &Body, node: &Node) -> Result<(), ErrorAnswer>
         Body::Result(query) => job(&query.job),
         Body::Cancel(named) | Body::Bury(named) | Body::Kick(named) => job(named),
         _ => Ok(()),
+    }
+}
+
+/// Removes the results of the methods that these rights do not allow.
+pub(super) fn hide_results(page: &mut JobsAnswer, rights: &Rights) {
+    for job in page.jobs.iter_mut().flatten() {
+        let names = job.service.as_ref().zip(job.method.as_ref());
+        if names.is_none_or(|(service, method)| rights.require_method(service.as_str(), method.as_str()).is_err()) {
+            job.result = None;
+        }
     }
 }
 

@@ -32,6 +32,7 @@ type Table = (&'static str, usize, &'static [Message], &'static [&'static str]);
 const OF_PROTOCOL: &[Table] = &[
     ("### SUBMIT", 0, &[of::<Submit>()], &[]),
     ("### SUBMIT", 1, &[of::<JobAnswer>(), of::<JobView>()], &["TASK", "SERVICE", "METHOD", "AGE_MS"]),
+    ("### STATS", 0, &[of::<StatsAnswer>()], &[]),
     ("### JOBS", 0, &[of::<JobsQuery>()], &[]),
     ("### JOBS", 1, &[of::<JobsAnswer>(), of::<JobCounts>()], &[]),
     ("### CALL", 0, &[of::<Call>()], &[]),
