@@ -71,7 +71,8 @@ fn a_small_cluster_fits_on_one_screen_and_old_data_says_so() {
 fn a_large_cluster_is_folded_scrolled_and_filtered() {
     let view = &mut view_of(cluster(20, 50), true);
     shows(view, &[End], &[">m19 50-1", "of 20)"]);
-    shows(view, &[Char(' '), End], &["> w999", "of 70)", "sleep", "SATURATED"]);
+    shows(view, &[Char(' ')], &[">m19", "w950"]);
+    shows(view, &[End], &["> w999", "of 70)", "sleep", "SATURATED"]);
     shows(view, &[Char(' ')], &[">m19"]);
     let filtered = shows(view, &[Char('/'), Char('W'), Char('1'), Enter], &["w10 ", "WORKER_JOINED"]);
     assert!(!filtered.contains("SATURATED"));

@@ -85,7 +85,12 @@ impl View {
             }
             (KeyCode::Char('/') | KeyCode::Esc, _) => (*filter, self.typing) = (String::new(), !key.code.is_esc()),
             (KeyCode::Char('f'), _) => row?.name.trim().clone_into(filter),
-            (KeyCode::Char(' '), _) => _ = toggled.remove(&row?.key.0) || toggled.insert(row?.key.0.clone()),
+            (KeyCode::Char(' '), _) => {
+                if !toggled.remove(&row?.key.0) {
+                    toggled.insert(row?.key.0.clone());
+                }
+                pane.top = pane.selected;
+            }
             (KeyCode::Tab, _) => self.focus = (self.focus + 1) % 3,
             (KeyCode::BackTab, _) => self.focus = (self.focus + 2) % 3,
             (KeyCode::Down | KeyCode::Char('j'), _) => pane.selected = last.min(pane.selected + 1),

@@ -150,6 +150,7 @@ fn example(expected: &str) -> &'static str {
         _ if expected.contains("master or worker") => "\"master\"",
         _ if expected.contains("UNKNOWN, ALIVE") => "\"ALIVE\"",
         _ if expected.contains("the kind of an event") => "\"HOT\"",
+        _ if expected.contains("DRAIN, RESUME") => "\"DRAIN\"",
         _ if expected.contains("configured") => "\"configured\"",
         _ => "\"00000000\"",
     }
