@@ -4,6 +4,8 @@
 //!   answers of masters ──> collector ──> compose ──> State ──> Feed ──> a snapshot, then a patch each second
 //! ```
 
+#[cfg(feature = "cli")]
+pub(crate) mod class;
 mod collector;
 mod compose;
 mod feed;

@@ -114,7 +114,7 @@ Show   top, status, jobs, workers, loans   the state of the cluster or a node
 Group  set       change a setting for all masters
        join, leave, remove, lead, recover  change the members or the leader
 Access secret, token, cert                 create a secret, tokens, certificates
-Other  simulate, completions, man
+Other  supervisor, simulate, completions, man
 
 Example: {name} --port 9101 --peer 127.0.0.1:9102
 

@@ -27,6 +27,7 @@
 //!   node cluster, demo       cluster       loans, workers, jobs, exchange
 //!   node secret, token       token
 //!   node cert                cert
+//!   node supervisor          supervisor    console
 //!   node simulate            simulate      values
 //!   node help,               help
 //!     completions, man
@@ -74,6 +75,7 @@ mod shared_options;
 mod simulate;
 mod status;
 mod submit;
+mod supervisor;
 mod table;
 mod token;
 mod top;
@@ -166,6 +168,8 @@ enum Command {
     },
     /// Run a whole cluster on this machine, with jobs for it
     Cluster(cluster::ClusterArgs),
+    /// Show the farms of a class on one page, from the reports of their masters
+    Supervisor(supervisor::SupervisorArgs),
     /// Simulate clusters with faults and check their invariants
     Simulate(simulate::SimulateArgs),
     #[command(flatten)]
@@ -224,6 +228,7 @@ fn run_command() -> u8 {
         Some(Command::Top(node)) => top::run(&node.to()),
         Some(Command::Demo { page }) => cluster::demo(page),
         Some(Command::Cluster(args)) => cluster::run(&args),
+        Some(Command::Supervisor(args)) => supervisor::run(args),
         Some(Command::Simulate(args)) => simulate::run(&args),
         Some(Command::Describe(command)) => help::run(command, called),
     }

@@ -36,7 +36,7 @@ pub(super) enum Failure {
 }
 
 impl Failure {
-    fn exit_code(&self) -> u8 {
+    pub(super) fn exit_code(&self) -> u8 {
         match self {
             Failure::Options(_) | Failure::Start(StartError::Run(RunError::Config(_))) => exit::USAGE,
             Failure::Start(StartError::PortTaken(_)) => exit::PORT_TAKEN,

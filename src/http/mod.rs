@@ -17,6 +17,8 @@
 mod answers;
 mod board;
 mod browsers;
+#[cfg(feature = "cli")]
+pub(crate) mod class;
 mod context;
 mod documents;
 pub mod framing;

@@ -14,7 +14,7 @@ use super::{BindError, Brake, Security, os, tokens};
 /// A bound listening socket. The operating system completes connections from now on; they wait to be accepted.
 #[derive(Debug)]
 pub struct Listener {
-    socket: std::net::TcpListener,
+    pub(super) socket: std::net::TcpListener,
     local: SocketAddr,
     brake: Brake,
     security: OnceLock<Security>,

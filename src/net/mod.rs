@@ -45,6 +45,8 @@ use crate::wire::{DialectMemory, Event, LoadAnswer, NodeEntry};
 
 mod background;
 mod busy_poll;
+#[cfg(feature = "cli")]
+pub(crate) mod class;
 mod clock;
 mod connection;
 mod connections;

@@ -23,6 +23,8 @@ mod datagram;
 mod declare;
 mod decode;
 mod dialect;
+#[cfg(feature = "cli")]
+mod documents;
 mod encode;
 mod error;
 mod event;
@@ -88,3 +90,5 @@ pub use settings::SettingName;
 pub(crate) use settings::for_each_setting;
 pub use stats::*;
 pub use why::*;
+#[cfg(feature = "cli")]
+pub(crate) use {dialect::opening::judge, documents::Documents};

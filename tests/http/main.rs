@@ -11,6 +11,7 @@ mod metrics;
 mod openapi;
 mod permissions;
 mod semantics;
+mod supervisor;
 #[path = "../support/mod.rs"]
 mod support;
 mod tls;

@@ -7,6 +7,8 @@
 //! - `stream`: one encrypted connection, and the explanations of its failures.
 
 mod configs;
+#[cfg(feature = "cli")]
+mod one_way;
 mod stream;
 
 use std::io::{self, Read, Write};

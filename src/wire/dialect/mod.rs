@@ -11,7 +11,7 @@ pub(super) mod gen2026_1;
 mod loans;
 mod memory;
 mod native;
-mod opening;
+pub(super) mod opening;
 mod seed;
 
 use super::declare::words;

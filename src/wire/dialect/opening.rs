@@ -26,7 +26,7 @@ pub(crate) enum Opening {
 }
 
 /// Recognises the protocol by the first bytes.
-pub(super) fn judge(first: &[u8]) -> Opening {
+pub(crate) fn judge(first: &[u8]) -> Opening {
     if first.first() == Some(&TLS_HANDSHAKE) {
         Opening::Tls
     } else if METHODS.iter().any(|method| first.starts_with(method)) {

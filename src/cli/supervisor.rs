@@ -1,0 +1,74 @@
+//! `node supervisor`: shows the farms that report to it on the dashboard, until Ctrl-C.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::console::Console;
+use super::options::{LogLevel, Output, check};
+use super::run::Failure;
+use super::values::{BindHost, parse_port};
+use super::{credentials, exit, interrupts::interrupts, path};
+use crate::api::setup::listen;
+use crate::http::Sites;
+use crate::net;
+
+const EXAMPLES: &str = "\
+Examples:
+  node supervisor --port 8000
+  node supervisor --host 0.0.0.0 --insecure
+  node supervisor --tls-cert certs/localhost.pem --tls-key certs/localhost.key";
+
+#[derive(Args, Debug)]
+#[command(after_long_help = EXAMPLES)]
+pub(super) struct SupervisorArgs {
+    /// TCP port for the reports and the page; 0 takes any free one
+    #[arg(long, default_value = "8000", value_parser = parse_port)]
+    port: u16,
+
+    /// IP address to listen on, or localhost
+    #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
+    host: BindHost,
+
+    /// Allow an address that other machines can reach. Anybody there can report and watch
+    #[arg(long)]
+    insecure: bool,
+
+    /// Further host name under which browsers may open the page; can be repeated
+    #[arg(long, value_name = "NAME")]
+    http_host: Vec<String>,
+
+    /// Certificate (PEM), to accept TLS as well as plain TCP
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    tls_cert: Option<PathBuf>,
+
+    /// Private key (PEM) of --tls-cert
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    tls_key: Option<PathBuf>,
+}
+
+pub(super) fn run(args: SupervisorArgs) -> u8 {
+    serve(args).unwrap_or_else(|failure| exit::error(failure.exit_code(), failure))
+}
+
+fn serve(args: SupervisorArgs) -> Result<u8, Failure> {
+    let (host, risk) = (args.host.0, "anybody who reaches this address can report and watch");
+    let open = !host.to_canonical().is_loopback();
+    check(!open || args.insecure, || format!("--host {host}: {risk}; add --insecure if you trust this network"))
+        .map_err(Failure::Options)?;
+    let certificates = credentials::certificates(args.tls_cert, args.tls_key, None, false).map_err(Failure::Options)?;
+    let stop = interrupts(false).map_err(Failure::Console)?;
+    let listener = listen((host, args.port).into())?;
+    let address = listener.local_addr().to_string();
+    // At other levels, lines that differ only in a number count as repeats, such as those of two addresses.
+    let console = Console::start(Output::None, LogLevel::Debug, false, &address).map_err(Failure::Console)?;
+    let page = if host.is_unspecified() { &format!("localhost:{}", listener.local_addr().port()) } else { &address };
+    log::info!("listening for reports on {address}; the page is http://{page}/");
+    if open {
+        log::warn!("--insecure: {risk}");
+    }
+    let hosts = args.http_host.into_iter().chain(sysinfo::System::host_name()).collect();
+    let ended = net::class::run(listener, Sites { hosts, origins: Vec::new(), local_names: open }, certificates, &stop);
+    console.finish();
+    Ok(ended.map_or_else(|error| exit::error(exit::FAILURE, format!("cannot serve {address}: {error}")), |()| exit::OK))
+}
