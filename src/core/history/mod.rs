@@ -24,7 +24,7 @@ pub(crate) const RINGS: [(&str, usize); 3] = [("jobs", 10_000), ("events", 10_00
 const SEQ_GAP: u64 = 1_000_000_000;
 
 /// The longest text of a record, in characters.
-pub(super) const MAX_TEXT: usize = 300;
+const MAX_TEXT: usize = 300;
 
 /// One entry of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -52,6 +52,12 @@ pub(crate) type Records = [Vec<(Record, Option<Arc<str>>)>; RINGS.len()];
 /// Milliseconds on the clock of the node.
 pub(crate) fn millis(time: Time) -> i64 {
     (time.as_micros() / 1000) as i64
+}
+
+/// The text for a record: one line, which ends with `…` if it was cut.
+pub(super) fn brief(text: &str) -> Box<str> {
+    let end = if text.chars().count() > MAX_TEXT { "…" } else { "" };
+    (quote(&text.replace('\n', " "), MAX_TEXT) + end).into()
 }
 
 /// The kind of the entry for an event, and whether the event is about a worker.
@@ -137,7 +143,7 @@ impl History {
 
     pub(super) fn add_event(&mut self, kind: EventKind, node: Option<ServerId>, detail: &str, now: Time) {
         let loan = node.as_ref().and_then(|worker| self.loan_of(kind, worker, detail));
-        self.add(node, What::Event { kind, loan }, quote(detail, MAX_TEXT).into(), now);
+        self.add(node, What::Event { kind, loan }, brief(detail), now);
     }
 
     /// The loan that an event belongs to. The events that begin and end a loan name it, and those in between do not.

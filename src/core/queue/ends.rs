@@ -4,9 +4,9 @@ use super::job::{Job, State};
 use super::machine::Queue;
 use super::names::Names;
 use crate::core::JobNumber;
-use crate::core::history::{History, MAX_TEXT, What};
+use crate::core::history::{History, What, brief};
 use crate::time::Time;
-use crate::wire::{ServerId, quote};
+use crate::wire::ServerId;
 
 /// The ends that the history has not taken yet, each with its worker and reason. `None`: there is no history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -20,8 +20,7 @@ impl Ends {
         let (service, method) = (names.service(job.pair).clone(), names.method(job.pair).clone());
         let took_ms = job.since.since(job.accepted).as_millis() as u64;
         let what = What::Job { number, status: end.status, service, method, attempt: job.attempt, took_ms };
-        let why = job.why.as_ref().map(|why| quote(&why.replace('\n', " "), MAX_TEXT).into());
-        ends.push((end.worker.clone(), what, why.unwrap_or_default()));
+        ends.push((end.worker.clone(), what, job.why.as_deref().map(brief).unwrap_or_default()));
     }
 }
 
