@@ -21,7 +21,6 @@ mod drain;
 mod foreign;
 mod index;
 mod machine;
-mod name;
 mod native;
 mod ownership;
 mod quarantine;

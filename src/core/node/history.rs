@@ -28,9 +28,10 @@ impl Node {
         // A peer that has never answered is known by its address.
         let node = event.server_id.clone().or_else(|| ServerId::new(event.address.as_ref()?.to_string()));
         if let Some(node) = &node {
-            let name = if is_worker { farm.worker_name(node) } else { registry.name_of(node) };
+            let is_here = |id: &ServerId| farm.is_borrowed(id).is_some();
+            let name = if is_worker { is_here(node).then(|| farm.name_of(node)) } else { registry.name_of(node) };
             if let Some(name) = name.or((*node == identity.server_id).then_some(&identity.name)) {
-                history.learn_name(node, name, |id| farm.worker_name(id).is_some());
+                history.learn_name(node, name, is_here);
             }
         }
         history.add_event(event.kind, node, &event.detail, self.now);
