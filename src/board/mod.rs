@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   answers of masters ──> collector ──> compose ──> State ──> Feed ──> a snapshot, then a patch each second
+//!   reports to a supervisor ──> class ──> State
 //! ```
 
 #[cfg(feature = "cli")]

@@ -32,7 +32,7 @@ pub(crate) struct Master {
     /// Empty if it has never answered.
     pub(crate) id: String,
     pub(crate) name: String,
-    /// `host:port`. Empty if it is known only from a loan.
+    /// `host:port`. Empty if it is known only from a loan. A supervisor knows only the IP address.
     pub(crate) address: String,
     /// `ALIVE`, `TIMEOUT`, `LEFT` or `UNKNOWN`.
     pub(crate) status: String,
@@ -74,6 +74,7 @@ pub(crate) struct Jobs {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Worker {
+    /// Id and name are empty if a report to a supervisor only counts the worker.
     pub(crate) id: String,
     pub(crate) name: String,
     /// The key of its owner.
@@ -83,6 +84,7 @@ pub(crate) struct Worker {
     /// Empty if it takes jobs. Else `DRAINING`, `QUARANTINED`, `AWAY`, or `LENT` if only its owner reports it.
     pub(crate) status: String,
     pub(crate) running: u32,
+    /// 0 if it is not known.
     pub(crate) slots: u32,
 }
 
@@ -90,7 +92,7 @@ pub(crate) struct Worker {
 #[serde(default)]
 pub(crate) struct Event {
     pub(crate) time: u64,
-    /// The key of the master on which it happened.
+    /// The key of the master on which it happened. Empty for an event of a supervisor itself.
     pub(crate) master: String,
     /// The key of the master or worker that it is about. That one may be gone.
     pub(crate) about: String,

@@ -48,7 +48,7 @@ impl Sites {
                     || (head.method == "GET" && head.field("sec-fetch-mode") == Some("navigate"))
             }
         };
-        let detail = "pages of other sites may not use this node; --http-origin allows one";
+        let detail = "pages of other sites may not use this server; a node allows one with --http-origin";
         is_own.then_some(None).ok_or_else(|| Response::refusal(403, detail))
     }
 }

@@ -11,6 +11,7 @@
 //!   response    status codes, validators, compression;  answers: turns answers of the core into responses
 //!   tasks, rpc, status, redirect, tokens, board, documents  the handlers
 //!   openapi     describes the routes;  probe: caches the response to /health
+//!   class       the few routes of `node supervisor`
 //!   servers     other HTTP servers that have registered here
 //! ```
 

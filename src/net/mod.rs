@@ -23,6 +23,7 @@
 //!   run_output   queues what jobs print, at the pace of the connections
 //!   udp          discovery of masters
 //!   supervisor   sends a master's reports, on a thread of its own
+//!   class        receives such reports, for `node supervisor`
 //!   stopping     the shutdown
 //!   busy_poll    polls briefly before sleeping, under load
 //!   spin_guard   slows down a loop that spins because of a bug
