@@ -8,9 +8,12 @@ use crate::core::history::{History, What, brief};
 use crate::time::Time;
 use crate::wire::ServerId;
 
-/// The ends that the history has not taken yet, each with its worker and reason. `None`: there is no history.
+/// An ended job with its worker and its reason.
+type NotedEnd = (Option<ServerId>, What, Box<str>);
+
+/// The ends that the history has not taken yet. `None`: there is no history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Ends(Option<Vec<(Option<ServerId>, What, Box<str>)>>);
+pub(super) struct Ends(Option<Vec<NotedEnd>>);
 
 impl Ends {
     /// Notes a job if it has ended, and that is not reported yet.
