@@ -9,6 +9,7 @@ import { cluster, selects } from './model.js';
 const NAMED_IN_FARM = 12;
 const NAMED_IN_CLUSTER = 60;
 const SHORT_NAME = 7;
+const MAX_COUNTED = 100;
 const SYMBOLS = { ALIVE: '●', TIMEOUT: '✕', LEFT: '■' };
 const memories = new Map();
 
@@ -17,7 +18,7 @@ export function drawFarms() {
   for (const identity of memories.keys()) {
     if (!masters.some(master => master.identity === identity)) memories.delete(identity);
   }
-  $('farms').classList.toggle('many', masters.length > 6);
+  $('farms').classList.toggle('many', masters.length > 8);
   withTravel(() => render($('farms'), masters.length ? masters.map(farm) : h('p.empty', {}, 'No farm has reported yet.')));
   $('legend').hidden = !$('farms').querySelector('.dot');
   drawArrows();
@@ -51,7 +52,7 @@ function farm(master) {
   const classes = [master.colour, !alive && 'down', alive && master.saturated && 'saturated', open && large && 'wide'];
   return h('article.farm', { key: master.key, class: classes, 'data-name': master.name },
     h('div.title', {},
-      h('h3', {}, h('button.name', selects(master), master.name)),
+      h('h3', { class: master.name.length > SHORT_NAME && 'long' }, h('button.name', selects(master), master.name)),
       alive && master.leader && h('span.badge.leader', {}, '★ leader'),
       h('span.badge.status', { class: alive ? 'good' : master.status === 'TIMEOUT' ? 'bad' : 'neutral' },
         `${SYMBOLS[master.status] ?? '?'} ${master.status}`)),
@@ -61,9 +62,10 @@ function farm(master) {
       own.length + guests.length > 0
         ? h('button.toggle', { 'aria-expanded': String(open), 'aria-label': `${size} of ${master.name}`, onclick: toggle }, size)
         : h('span', {}, unlisted || master.native ? size : 'No workers reported'),
-      unlisted > 0 && own.length > 0 && h('span', {}, `${number(unlisted)} not listed`),
-      lent.length > 0 && h('b', {}, `${lent.length} lent to ${partners(lent, 'at')}`)),
+      unlisted > 0 && own.length > 0 && h('span', {}, `${number(unlisted)} not listed`)),
     own.length > 0 && group(memory.own),
+    unlisted > 0 && h('div.counted', {}, Array.from({ length: Math.min(unlisted, MAX_COUNTED) }, () => h('i'))),
+    lent.length > 0 && h('p.caption', {}, h('b', {}, `− ${lent.length} lent to ${partners(lent, 'at')}`)),
     guests.length > 0 && h('p.caption', {}, h('b', {}, `+ ${guests.length} borrowed from ${partners(guests, 'home')}`)),
     guests.length > 0 && group(memory.guests),
     master.reason && h('p.reason', {}, master.reason));
@@ -90,16 +92,15 @@ function queue({ waiting, running, capacity, release, oldest, stale }) {
   if (waiting === undefined && running === undefined) return undefined;
   const x = jobs => `${Math.min(100, (100 * jobs) / (1.5 * capacity || 1))}%`;
   const mark = jobs => jobs !== undefined && h('line', { x1: x(jobs), x2: x(jobs), y2: '100%' });
-  return h('div.load', {},
-    h('p.figures', {},
-      h('span', {}, h('b', {}, number(waiting)), ' waiting'),
-      h('span', {}, h('b', {}, number(running)), ' running'),
-      oldest !== undefined && h('span.end', {}, `oldest ${duration((stale ?? cluster.now) - oldest)}`)),
-    capacity !== undefined && [
-      h('svg.gauge', { 'aria-hidden': 'true' }, h('rect', { width: x(waiting ?? 0), height: '100%' }), mark(release), mark(capacity)),
-      h('p.thresholds', {},
-        h('span', {}, release !== undefined && `release < ${number(release)}`), h('span', {}, `saturate > ${number(capacity)}`)),
-    ]);
+  const figure = (jobs, label) => jobs !== undefined && h('span', {}, h('b', {}, number(jobs)), label);
+  return h('div', {},
+    h('p.figures', {}, figure(waiting, ' waiting'), figure(running, ' running')),
+    capacity !== undefined && h('svg.gauge', { 'aria-hidden': 'true' },
+      h('rect', { width: x(waiting ?? 0), height: '100%' }), mark(release), mark(capacity)),
+    h('p.thresholds', {},
+      h('span', {}, oldest !== undefined && `oldest ${duration((stale ?? cluster.now) - oldest)}`),
+      h('span', {}, release !== undefined && `release <${number(release)}`),
+      h('span', {}, capacity !== undefined && `saturate >${number(capacity)}`)));
 }
 
 /** A worker as it appears in the farm of `master`: in person, or as the gap that it has left. */
