@@ -3,6 +3,10 @@
 mod api;
 mod board;
 mod broadcast;
+#[cfg(unix)]
+mod browser;
+#[cfg(unix)]
+mod browser_driver;
 mod cache;
 mod commands;
 mod control;

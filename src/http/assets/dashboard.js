@@ -34,6 +34,8 @@ function drawConnection(age, lost) {
   document.title = `${lost ? 'No contact · ' : ''}${source} · mutirão`;
   document.body.classList.toggle('lost', lost);
   document.body.classList.toggle('node', Boolean(cluster.viewer));
+  // A node's notice says that it is busy, which may be over by now.
+  if (cluster.viewer) $('notice').hidden = lost || !(cluster.viewer.saturated || cluster.viewer.hot);
   $('submit').disabled = lost;
   render($('connection'), lost ? '✕ No contact' : `● Live from ${source}`);
   render($('lost'), lost && [`No contact with ${source}. `, cluster.sent && `What you see is ${duration(age)} old. `, 'Reconnecting…',

@@ -4,6 +4,9 @@ import { $, h, render } from './dom.js';
 import { clock, count, tag } from './format.js';
 import { cluster, selected, selects } from './model.js';
 
+const UUID = /\b[\da-f]{8}-[\da-f-]{27}\b/g;
+// These repeat while a master is saturated, and would push the loans themselves out of view.
+const REQUESTS = ['LOAN_ASKED', 'LOAN_REFUSED'];
 const PAGE = 100;
 let limit = PAGE;
 // A time, not an age, so that the list stands still. Infinity follows the newest events.
@@ -16,11 +19,14 @@ function rewind(seconds) {
 }
 
 $('until').oninput = () => rewind($('until').valueAsNumber);
+$('requests').onchange = drawEvents;
 $('now').onclick = () => rewind(0);
 
 export function drawEvents() {
   const node = selected();
-  const events = cluster.events.filter(event => event.time <= until && (!node || [event.master, event.about].includes(node.key)));
+  const events = cluster.events.filter(event => event.time <= until
+    && (!node || [event.master, event.about].includes(node.key))
+    && ($('requests').checked || !REQUESTS.includes(event.kind)));
   const position = until === Infinity ? 'Now' : clock(until);
   const more = () => { limit += PAGE; drawEvents(); };
   $('until').value = Math.min(0, until - cluster.now);
@@ -34,8 +40,12 @@ export function drawEvents() {
 
 function row({ key, time, master, about, kind, text = '' }) {
   const name = node => node && h('button.name', { ...selects(node), class: (node.home ?? node).colour }, node.name);
+  const readable = text.replace(UUID, id => cluster.masters.find(known => known.id === id)?.name ?? id.slice(0, 8));
+  // The figures that follow the first semicolon matter less.
+  const [main, figures] = readable.split(/(;.*)/s);
   const subject = cluster.nodes.get(about);
-  const at = subject ? ` ${text.replace(/[`,:;]/g, ' ')} `.indexOf(` ${subject.name} `) : -1;
-  const sentence = at < 0 ? text : [text.slice(0, at), name(subject), text.slice(at + subject.name.length)];
-  return h('li.entry', { key }, h('time', {}, clock(time)), h('span', {}, name(cluster.nodes.get(master))), h('p', {}, tag(kind), ' ', sentence));
+  const at = subject ? ` ${main.replace(/[`,:]/g, ' ')} `.indexOf(` ${subject.name} `) : -1;
+  const sentence = at < 0 ? main : [main.slice(0, at), name(subject), main.slice(at + subject.name.length)];
+  return h('li.entry', { key }, h('time', {}, clock(time)), h('span', {}, name(cluster.nodes.get(master))),
+    h('p', {}, tag(kind), ' ', sentence, h('span.muted', {}, figures)));
 }

@@ -34,7 +34,6 @@ async function search(message, earlier) {
 function row(entry) {
   const time = cluster.now - entry.AGE_MS / 1000;
   const day = new Date(time * 1000).toLocaleDateString('en', { month: 'short', day: 'numeric' });
-  const facts = [[entry.SERVICE, entry.METHOD].filter(Boolean).join('.'), entry.WORKER_NAME ?? entry.WORKER_UUID, entry.ABOUT];
   return h('li.entry', {}, h('time', {}, `${day}, ${clock(time)}`), h('b', {}, entry.MASTER_NAME),
-    h('p', {}, tag(entry.STATE), ' ', entry.DETAIL, ' ', h('span.muted', {}, facts.filter(Boolean).join(' · '))));
+    h('p', {}, tag(entry.STATE), ' ', entry.DETAIL, ' ', h('code.muted', {}, entry.LOAN_ID ?? entry.ABOUT)));
 }

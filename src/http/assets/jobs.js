@@ -13,7 +13,7 @@ let lists = [];
 /** Shows the jobs behind one number of the queue. */
 export function listJobs(service, column, masters) {
   lists = masters.flatMap(master => STATUSES[column].map(status => ({ master, service, status, jobs: [] })));
-  render($('jobs-title'), `${service}: ${column} at ${clock(cluster.now)}`);
+  render($('jobs-title'), `${service}: ${column} jobs, as of ${clock(cluster.now)}`);
   lists.forEach(extend);
   draw();
   $('jobs').showModal();
