@@ -8,7 +8,7 @@ import { cluster, selects } from './model.js';
 // Above these numbers, workers are dots until their farm is opened.
 const NAMED_IN_FARM = 12;
 const NAMED_IN_CLUSTER = 60;
-const SHORT_NAME = 7;
+const SHORT_NAME = 6;
 const MAX_COUNTED = 100;
 const SYMBOLS = { ALIVE: '●', TIMEOUT: '✕', LEFT: '■' };
 const memories = new Map();
@@ -109,7 +109,7 @@ function place(worker, master, named) {
   const guest = worker.home !== master;
   const off = !master.alive || (worker.status && worker.status !== 'LENT');
   const shape = gap ? 'gap' : off ? 'off' : worker.running > 0 && 'busy';
-  const attributes = { key: worker.key, class: [worker.home.colour, shape, guest && 'guest'], 'data-worker': !gap && worker.key };
+  const attributes = { key: worker.key, class: [worker.home.colour, shape, guest && 'guest'], [gap ? 'data-gap' : 'data-worker']: worker.key };
   if (!named) return h('i.dot', { ...attributes, title: worker.name });
   return h('button.worker', { ...attributes, ...selects(worker), 'data-name': worker.name },
     h('b', {}, worker.name),
@@ -120,5 +120,6 @@ function place(worker, master, named) {
 export function activity({ at, status, running, slots }) {
   if (!at.alive) return 'unknown';
   if (status) return status.toLowerCase() + (running ? ` ${running}` : '');
+  if (!running && !slots) return 'present';
   return running ? `runs ${running}${slots > 1 ? `/${slots}` : ''}` : 'idle';
 }

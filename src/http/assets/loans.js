@@ -5,19 +5,20 @@ import { count } from './format.js';
 import { cluster } from './model.js';
 
 const reducedMotion = matchMedia('(prefers-reduced-motion: reduce)');
-let whereabouts = new Map();
+let whereabouts;
 
 /** Calls `draw`, and lets each worker that has changed its master travel from its old place to the new one. */
 export function withTravel(draw) {
-  const find = worker => $('farms').querySelector(`[data-worker="${CSS.escape(worker.key)}"]`);
-  const hasMoved = ({ identity, at }) => whereabouts.has(identity) && whereabouts.get(identity) !== at.identity;
+  const find = (worker, what = 'worker') => $('farms').querySelector(`[data-${what}="${CSS.escape(worker.key)}"]`);
+  // A worker that was only counted until its loan began starts from its gap.
+  const hasMoved = ({ identity, home, at }) => whereabouts && (whereabouts.get(identity) ?? home.identity) !== at.identity;
   const moved = reducedMotion.matches ? [] : cluster.workers.filter(hasMoved);
   const measure = () => moved.map(worker => find(worker)?.getBoundingClientRect());
   whereabouts = new Map(cluster.workers.map(worker => [worker.identity, worker.at.identity]));
   const [starts, focused] = [measure(), document.activeElement];
   draw();
   measure().forEach((end, index) => {
-    const start = starts[index];
+    const start = starts[index] ?? find(moved[index], 'gap')?.getBoundingClientRect();
     if (!start || !end) return;
     const [x, y] = [start.x - end.x, start.y - end.y];
     find(moved[index]).animate(

@@ -21,14 +21,16 @@ export function load(state, age, lost) {
     const name = master.name ?? master.address ?? master.id ?? 'unnamed';
     const takesActions = Boolean(alive && master.native && state.viewer);
     // Keys change when the node restarts, so whatever the page remembers refers to `identity`.
-    const identity = `${master.id} ${name}`;
+    // In a class, however, two teams may report the same id.
+    const identity = `${state.viewer ? master.id : key} ${name}`;
     return [key, { ...master, key, identity, name, stale, status, alive, takesActions, own: [], guests: [] }];
   }));
   const workers = Object.entries(state.workers ?? {}).flatMap(([key, worker]) => {
     const home = masters.get(worker.home) ?? masters.get(worker.at);
     if (!home) return [];
     const [at, name] = [masters.get(worker.at) ?? home, worker.name ?? worker.id ?? 'unnamed'];
-    return [{ ...worker, key, identity: `${home.identity} ${worker.id}`, name, home, at, lent: at !== home }];
+    const identity = `${home.identity} ${(state.viewer && worker.id) || key}`;
+    return [{ ...worker, key, identity, name, home, at, lent: at !== home }];
   }).sort(byName);
   for (const worker of workers) {
     worker.home.own.push(worker);

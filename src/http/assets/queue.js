@@ -41,8 +41,8 @@ function table(masters) {
 }
 
 function throughput() {
-  // The current step is not complete, so it is left out.
-  const first = cluster.sent - (cluster.sent % STEP) - STEPS * STEP;
+  // The current step is not complete, so it is left out. Reports reach a supervisor up to two steps late.
+  const first = cluster.sent - (cluster.sent % STEP) - (STEPS + (cluster.viewer ? 0 : 2)) * STEP;
   const rates = Array.from({ length: STEPS }, (_, index) => (cluster.throughput[first + index * STEP] ?? 0) / STEP);
   const peak = Math.max(...rates);
   const bars = rates.map((rate, index) => `M${index + 0.5} 1v${-rate / (peak || 1)}`).join('');
