@@ -65,6 +65,8 @@ fn a_small_cluster_fits_on_one_screen_and_old_data_says_so() {
     let lost = draw(view, (80, 24), 9);
     assert!(lost.contains("is LOST; this data is 9 s old"), "{lost}");
     assert_eq!(lost.matches("ALIVE").count(), lost.matches("was ALIVE").count());
+    shows(view, &[Enter], &["60 ALIVE", "asking..."]);
+    assert!(draw(view, (80, 24), 9).contains("60 was ALIVE"));
 }
 
 #[test]

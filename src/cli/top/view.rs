@@ -52,8 +52,8 @@ pub(super) struct View {
     focus: usize,
     /// Whether keys go into the filter.
     typing: bool,
-    /// While the selected row is explained: its text, and how far the explanation is scrolled.
-    explained: Option<(String, u16)>,
+    /// While the selected row is explained: its key, and how far the explanation is scrolled.
+    explained: Option<((String, String), u16)>,
     pub(super) answer: Vec<String>,
 }
 
@@ -79,7 +79,7 @@ impl View {
             (KeyCode::Up | KeyCode::Char('k'), Some((_, scroll))) => *scroll = scroll.saturating_sub(1),
             (_, Some(_)) => return self.explained.take().map(|_| Action::StopAsking),
             (KeyCode::Enter, _) => {
-                self.explained = Some((format!("{}  {}", row?.name.trim(), row?.text.trim()), 0));
+                self.explained = Some((row?.key.clone(), 0));
                 self.answer = vec!["asking...".to_owned()];
                 return Some(Action::Ask(row?.why.clone()));
             }
@@ -120,15 +120,18 @@ impl View {
             filter => format!("filter: {filter}  Esc clear  q quit  Tab pane  Enter why"),
         };
         frame.render_widget(self.line(&keys, Color::Reset), foot);
-        let Some((row, scroll)) = &self.explained else { return self.draw_panes(frame, body) };
-        let mut lines = vec![Line::default(), self.line(row, Color::Reset).bold(), Line::default()];
+        let State { masters, workers, .. } = &self.source.state;
+        let rows = self.source.rows(masters.len() + workers.len() <= usize::from(body.height) * 2 / 3);
+        let Some((key, scroll)) = &self.explained else { return self.draw_panes(frame, body, rows) };
+        let row = rows[self.focus].iter().find(|row| row.key == *key);
+        let row = row.map_or("no longer listed".to_owned(), |row| format!("{}  {}", row.name, row.text.trim()));
+        let mut lines = vec![Line::default(), self.line(&row, Color::Reset).bold(), Line::default()];
         lines.extend(self.answer.iter().map(|text| self.line(text, Color::Reset)));
         frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: true }).scroll((*scroll, 0)), body);
     }
 
-    fn draw_panes(&mut self, frame: &mut Frame<'_>, area: Rect) {
-        let (State { masters, workers, .. }, room) = (&self.source.state, usize::from(area.height));
-        let rows = self.source.rows(masters.len() + workers.len() <= room * 2 / 3);
+    fn draw_panes(&mut self, frame: &mut Frame<'_>, area: Rect, rows: [Vec<Row>; 3]) {
+        let room = usize::from(area.height);
         let width = self.name_width(&rows).min(usize::from(area.width).saturating_sub(FIGURES).max(8));
         // Each pane gets up to a fifth of the room. The rest goes to those that need it, first to the one in focus.
         let mut heights = rows.each_ref().map(|rows| (rows.len() + 1).min(room / 5));
