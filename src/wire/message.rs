@@ -97,7 +97,7 @@ pub enum Body {
     /// `BURY` with a job: put it aside until somebody kicks it. Only a waiting job can be buried. The receiver answers
     /// [`Body::JobAnswer`].
     Bury(JobRef),
-    /// `KICK` with a job: queue a BURIED job again and restore all its attempts. The receiver answers
+    /// `KICK` with a job: queue a BURIED or NOK job again. The receiver answers
     /// [`Body::JobAnswer`].
     Kick(JobRef),
     /// `SUBMIT`, `RESULT`, `CANCEL`, `BURY` or `KICK` without other fields: how is this request used? The receiver
