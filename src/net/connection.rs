@@ -180,10 +180,10 @@ impl Connection {
         self.http.as_ref().map_or_else(|| self.session.is_waiting(), |session| session.is_waiting())
     }
 
-    /// When pending output must have made progress.
+    /// When pending output must have made progress. Output that has not been offered to the socket yet has no deadline.
     pub(super) fn write_deadline(&self) -> Time {
         let within = if self.prints { READER_DEADLINE } else { WRITE_DEADLINE };
-        if self.out.pending() > 0 { self.moved + within } else { Time::FAR }
+        if self.waits && self.out.pending() > 0 { self.moved + within } else { Time::FAR }
     }
 
     /// When silence ends the connection. There is no limit for links that this node opened, which the core closes,
@@ -250,5 +250,21 @@ impl Connection {
     /// Whether reading is suspended, because answers do not keep up with requests.
     pub(super) fn blocked(&self) -> bool {
         self.paused || self.session.is_full()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timer_that_fires_between_a_request_and_its_answer_finds_nothing_overdue() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = mio::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let mut connection = Connection::new(Stream::Plain(socket), LinkId(2), Session::accepted(), Time::ZERO);
+        connection.out.buffer(&mut Pool::default()).push(b'x');
+        assert_eq!(connection.write_deadline(), Time::FAR);
+        connection.waits = true;
+        assert_eq!(connection.write_deadline(), Time::ZERO + WRITE_DEADLINE);
     }
 }
