@@ -294,7 +294,7 @@ const OTHER_EXAMPLES: &str = "
 = kick
   node kick 3fa9c1d2-7-42
   node kick --all
-  node jobs --status buried                    lists what --all kicks
+  node jobs --status buried                    lists the buried jobs
 
 = jobs
   node jobs

@@ -54,7 +54,7 @@ pub(super) fn authorize(caller: &Caller, head: &Head<'_>, permission: Option<Per
 /// A browser cannot send a bearer token when it opens a page, so it is told to ask its user for a password.
 fn refuse(head: &Head<'_>, error: ErrorAnswer) -> Response {
     let response = Response::from(error);
-    if response.status == 401 && accepts(head, "accept", "text/html") {
+    if response.status == 401 && (accepts(head, "accept", "text/html") || head.path.starts_with("/assets/")) {
         return response.with("WWW-Authenticate", "Basic realm=\"Enter a token as the password\"");
     }
     response
