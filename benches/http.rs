@@ -127,7 +127,7 @@ fn measure(options: &Options, path: &Path, task: &'static str, one_core: bool) -
     );
     let (request, content) = if task.starts_with("health") { (HEALTH, HEALTHY) } else { (call.as_str(), ECHOED) };
     let mut servers = vec![Server::required(Program::NodeWith(path, &arguments))?];
-    if request == HEALTH && !options.no_yardsticks {
+    if !options.no_yardsticks {
         let response = Expected::new(content).fetch(servers[0].address, tls, request)?;
         match Server::start(Program::Nginx(&response, tls))? {
             Some(nginx) => servers.push(nginx),
@@ -168,7 +168,7 @@ fn judge(measurement: &Measurement, targets: &mut Targets) {
                 format!("{rate:.2}, cpu {cpu:.2}"),
             );
         }
-        ("rpc" | "rpc token", [node]) => {
+        ("rpc" | "rpc token", [node, ..]) => {
             targets.note(format!("{name}: at least 100k calls/s"), node.rate() >= 1e5, count(node.rate()));
         }
         _ => {}

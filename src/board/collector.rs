@@ -6,17 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Event, key_of};
-use crate::wire::{Body, HistoryAnswer, HistoryQuery, LoadAnswer, LoanView, ServerId, StatsAnswer, WorkerView, quote};
+use super::events::Events;
+use crate::wire::{Body, HistoryQuery, LoadAnswer, LoanView, ServerId, StatsAnswer, WorkerView};
 
 /// Workers, and also loans, that are fetched from one master.
 const MAX_LISTED: usize = 1000;
-
-/// Events in the state. They are the larger part of a snapshot.
-const MAX_EVENTS: usize = 1000;
-
-const EVENT_CHARS: usize = 240;
-const EVENT_SECONDS: u64 = 3600;
 
 /// The answers of one round.
 #[derive(Default)]
@@ -51,9 +45,7 @@ struct Source {
 #[derive(Default)]
 pub(crate) struct Collector {
     sources: BTreeMap<ServerId, Source>,
-    /// The events by their time and their key.
-    pub(super) events: BTreeMap<(u64, u64), Event>,
-    next_event: u64,
+    pub(super) events: Events,
     /// The names of workers, for the time in which one is on its way and no master lists it.
     pub(super) names: BTreeMap<String, String>,
 }
@@ -97,31 +89,13 @@ impl Collector {
                 source.seen = page.entries.iter().map(|entry| entry.seq).max().filter(|seq| *seq > source.seen)?;
                 source.round = Some((step, report));
                 let request = events(source.seen);
-                self.add_events(master, *page, now);
+                self.events.add(master, page.entries, now);
                 return Some(request);
             }
             _ => return None,
         };
         source.round = Some((step, report));
         Some(request)
-    }
-
-    fn add_events(&mut self, master: &ServerId, mut page: HistoryAnswer, now: Duration) {
-        page.entries.sort_by_key(|entry| entry.seq);
-        for entry in page.entries {
-            let event = Event {
-                time: now.saturating_sub(entry.age).as_secs(),
-                master: key_of(master.as_str()),
-                about: entry.about.as_deref().map(key_of).unwrap_or_default(),
-                kind: quote(&entry.state, EVENT_CHARS),
-                text: quote(&entry.detail, EVENT_CHARS),
-            };
-            self.next_event += 1;
-            self.events.insert((event.time, self.next_event), event);
-            if self.events.len() > MAX_EVENTS {
-                self.events.pop_first();
-            }
-        }
     }
 
     /// Whether all rounds have ended.
@@ -132,7 +106,7 @@ impl Collector {
     /// Drops old events, and the masters that are no longer known.
     pub(super) fn forget(&mut self, is_known: impl Fn(&ServerId) -> bool, now: Duration) {
         self.sources.retain(|master, _| is_known(master));
-        self.events.retain(|(time, _), _| time + EVENT_SECONDS >= now.as_secs());
+        self.events.expire(now);
     }
 
     /// The last complete round of a master.

@@ -32,7 +32,7 @@ impl Collector {
             viewer: masters.first().map(|own| key_of(&own.entry.key)).unwrap_or_default(),
             protected,
             throughput: (step.saturating_sub(THROUGHPUT_STEPS)..step).map(|step| (step * THROUGHPUT_STEP, 0)).collect(),
-            events: self.events.iter().map(|((_, key), event)| (*key, event.clone())).collect(),
+            events: self.events.by_key(),
             ..State::default()
         };
         let mut reports = Vec::new();

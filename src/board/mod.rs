@@ -9,6 +9,7 @@
 pub(crate) mod class;
 mod collector;
 mod compose;
+mod events;
 mod feed;
 mod state;
 

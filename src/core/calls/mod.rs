@@ -115,7 +115,7 @@ struct Pending {
 /// The current calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Calls {
-    pending: BTreeMap<CallKey, Pending>,
+    pending: BTreeMap<CallKey, Box<Pending>>,
     agenda: BTreeSet<(Time, CallKey)>,
     /// The calls by the links of their clients and instances, so that a closed link finds its calls quickly.
     on_links: BTreeSet<(LinkId, CallKey)>,
@@ -157,7 +157,8 @@ impl Calls {
         if let Place::Peer(link) = at.at {
             self.on_links.insert((link, call));
         }
-        self.pending.insert(call, Pending { reply, request, begun: now, deadline, at, next: order, tries: 1 });
+        self.pending
+            .insert(call, Box::new(Pending { reply, request, begun: now, deadline, at, next: order, tries: 1 }));
     }
 
     /// Handles the answer of an instance. `by`: the instance that served the call, if it is not the one that was asked.
@@ -272,7 +273,7 @@ impl Calls {
         }
     }
 
-    fn finish(&mut self, call: CallKey) -> Option<Pending> {
+    fn finish(&mut self, call: CallKey) -> Option<Box<Pending>> {
         let pending = self.pending.remove(&call)?;
         self.agenda.remove(&(pending.deadline, call));
         self.on_links.remove(&(pending.reply.link, call));

@@ -7,7 +7,6 @@ import { cluster, selected, selects } from './model.js';
 const UUID = /\b[\da-f]{8}-[\da-f-]{27}\b/g;
 // These repeat while a master is saturated, and would push the loans themselves out of view.
 const REQUESTS = ['LOAN_ASKED', 'LOAN_REFUSED'];
-const MOVES = ['WORKER_LENT', 'WORKER_BORROWED', 'WORKER_RETURNED'];
 const PAGE = 100;
 let limit = PAGE;
 // A time, not an age, so that the list stands still. Infinity follows the newest events.
@@ -23,12 +22,6 @@ $('until').oninput = () => rewind($('until').valueAsNumber);
 $('requests').onchange = drawEvents;
 $('now').onclick = () => rewind(0);
 
-/** A worker that is lent or returned also leaves a master. Shown alone, that would read like a loss. */
-function isDeparture({ kind, about, time }) {
-  return kind === 'WORKER_LEFT' && cluster.nodes.has(about)
-    && cluster.events.some(other => other.about === about && MOVES.includes(other.kind) && Math.abs(other.time - time) < 5);
-}
-
 /** Reports that a supervisor has refused in the last minute, above the farms, where their senders will look. */
 function drawRefusals() {
   const recent = cluster.events.filter(event => event.kind === 'REPORT_REFUSED' && cluster.now - event.time < 60);
@@ -39,7 +32,7 @@ export function drawEvents() {
   const node = selected();
   const events = cluster.events.filter(event => event.time <= until
     && (!node || [event.master, event.about].includes(node.key))
-    && ($('requests').checked || !(REQUESTS.includes(event.kind) || isDeparture(event))));
+    && ($('requests').checked || !REQUESTS.includes(event.kind)));
   drawRefusals();
   const position = until === Infinity ? 'Now' : clock(until);
   const more = () => { limit += PAGE; drawEvents(); };
