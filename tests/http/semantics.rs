@@ -113,9 +113,12 @@ fn pages_of_other_sites_get_nothing_done() {
         }
     }
     // After DNS rebinding, a page may choose any method.
-    for method in ["PUT", "patch", "PROPFIND", "20", "'", "true", &"X".repeat(30_000)] {
-        let text = rest(send(node.port, text_of(&format!("{method} /?{{}}{{"), &["Connection: close"], line)));
-        assert!(!text.contains("JOB_ID"), "{text}");
+    for method in ["PUT", "patch", "X", "2", "20", "'", "true", &"X".repeat(30_000)] {
+        for target in ["/", "/[", "/{", "/?{", "/?{}{", "/[]"] {
+            let text =
+                rest(send(node.port, text_of(&format!("{method} {target}"), &["Connection: close"], &line.repeat(3))));
+            assert!(!text.contains("JOB_ID"), "{target}: {text}");
+        }
     }
     assert_eq!(request(node.port, "POST /jobs", &[], &line.repeat(2)).status, 400);
     assert_eq!(get(node.port, "/jobs").json()["JOBS"], json!([]));

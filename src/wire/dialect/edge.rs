@@ -353,11 +353,6 @@ impl Edge {
     ) -> Result<Option<Decoded>, NotJson> {
         let end = line.iter().rposition(|byte| !is_blank(*byte)).map_or(0, |last| last + 1);
         let line = &line[..end];
-        if self.may_be_http && opening::is_request_line(line) {
-            // Otherwise the lines in the body of this request would be run.
-            opening::refuse_http(line, out);
-            return Ok(Some(self.close(CloseReason::Http)));
-        }
         if seed::is_bare(line) && self.held.is_none() {
             self.answer_bare(prepared, 1, out);
             return Ok(None);
@@ -374,6 +369,11 @@ impl Edge {
                 Meaning::Order(task) => Some(Box::new(refuse_order(task, message.id))),
             },
             Err(Undecoded::Refused(answer)) if !is_last && is_no_json(&answer) => return Err(NotJson),
+            Err(Undecoded::Refused(answer)) if self.may_be_http && is_no_json(&answer) && opening::names_http(line) => {
+                // Otherwise the lines in the body of this request would be run.
+                opening::refuse_http(line, out);
+                return Ok(Some(self.close(CloseReason::Http)));
+            }
             Err(Undecoded::Refused(answer)) => Some(answer),
             Err(Undecoded::Ignored) if !self.is_outbound() => {
                 self.ignored = self.ignored.saturating_add(1);

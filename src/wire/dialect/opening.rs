@@ -38,9 +38,9 @@ pub(crate) fn judge(first: &[u8]) -> Opening {
     }
 }
 
-/// Whether a line is the first one of an HTTP request, with any method.
-pub(super) fn is_request_line(line: &[u8]) -> bool {
-    line.ends_with(b" HTTP/1.1") || line.ends_with(b" HTTP/1.0")
+/// Whether a line has the end of an HTTP request line. More may follow it, if a bracket in the target has joined lines.
+pub(super) fn names_http(line: &[u8]) -> bool {
+    memchr::memmem::find(line, b" HTTP/1.").is_some()
 }
 
 /// Appends the answer to an HTTP request that no HTTP session has taken.
