@@ -25,7 +25,7 @@ $('now').onclick = () => rewind(0);
 /** Reports that a supervisor has refused in the last minute, above the farms, where their senders will look. */
 function drawRefusals() {
   const recent = cluster.events.filter(event => event.kind === 'REPORT_REFUSED' && cluster.now - event.time < 60);
-  render($('refused'), recent.slice(0, 3).map(({ key, text }) => h('p', { key }, h('b', {}, 'Report refused: '), text)));
+  render($('refused'), recent.slice(0, 3).map(({ key, text }) => h('p', { key }, `✕ ${text}`)));
 }
 
 export function drawEvents() {
