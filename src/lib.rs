@@ -36,7 +36,7 @@
 // The modules, from the outermost to the innermost. A module imports only from those below it:
 //
 //   cli      one file per subcommand; no node logic
-//   api      what programs use that run a node or ask one
+//   api      what programs use that run a node or ask one   proxy     the load balancer
 //   net      event loop, connections, clock, threads          sim       simulates network, clock and disks for tests
 //   store    state on disk that survives a restart            service   services that workers run
 //   http     HTTP framing and the routes of the API           auth      secrets, tokens and rights
@@ -65,6 +65,8 @@ pub mod core;
 pub mod http;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod net;
+#[cfg(feature = "cli")]
+mod proxy;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod service;
 #[cfg(feature = "cli")]
