@@ -327,7 +327,7 @@ impl Connection {
 }
 
 /// Completes the TLS handshake within `wait`.
-fn handshake(
+pub(crate) fn handshake(
     own: &Certificates,
     stream: &TcpStream,
     host: &Host,
@@ -393,7 +393,7 @@ fn tell_waiting(address: &Address, what: &str, left: Duration) {
     eprintln!("waiting: {address} {what} yet; giving up in {} s", left.as_secs_f64().round() as u64);
 }
 
-fn is_timeout(error: &io::Error) -> bool {
+pub(crate) fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
@@ -437,7 +437,7 @@ fn connect(address: &Address, wait: Duration, tells: bool) -> Result<TcpStream, 
 }
 
 /// Resolves a host. The system's resolver has no timeout, so it runs on a thread of its own.
-fn resolve(address: &Address, wait: Duration) -> Result<Vec<SocketAddr>, ConnectionError> {
+pub(crate) fn resolve(address: &Address, wait: Duration) -> Result<Vec<SocketAddr>, ConnectionError> {
     let Host::Name(name) = &address.host else { return Ok(address.socket().into_iter().collect()) };
     let (found, told) = bounded(1);
     let (name, port) = (name.clone(), address.port);

@@ -45,7 +45,7 @@ pub(super) fn sync_dir(_dir: &Path) -> io::Result<()> {
 }
 
 /// Creates `dir` and its parents. On Unix, only the owner can enter the created directories.
-pub(super) fn create_dir(dir: &Path) -> io::Result<()> {
+pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true);
     #[cfg(unix)]

@@ -35,6 +35,7 @@ pub(crate) mod revocations;
 mod state_dir;
 mod writer;
 
+pub(crate) use disk::create_dir;
 pub use error::StateError;
 pub use log::writer::LogWriter;
 pub use place::Owner;

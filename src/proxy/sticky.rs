@@ -1,0 +1,60 @@
+//! The cookie `SERVERID`. Its value is an HMAC of the route and the backend: it reveals neither, cannot be made up, and is
+//! valid at every proxy with the same key. Its path is that of the route, so browsers keep one cookie for each route.
+
+use std::fs;
+use std::io::Write;
+use std::path::Path;
+
+use subtle::ConstantTimeEq;
+
+use super::{Backend, Route};
+use crate::auth::{Secret, SecretError};
+use crate::http::framing::Head;
+
+/// Characters of base64 that are kept of a signature, about 128 bits.
+const LENGTH: usize = 22;
+
+/// The key in the data directory, which is created at first use. Fails if it cannot be read or written.
+pub(crate) fn stored_key(directory: &Path) -> Result<Secret, SecretError> {
+    let path = directory.join("proxy-cookie.key");
+    if !path.exists() {
+        crate::store::create_dir(directory).map_err(|error| SecretError::File(directory.to_owned(), error))?;
+        let draft = path.with_extension(uuid::Uuid::new_v4().to_string());
+        Secret::create(&draft)?;
+        // A link never replaces the key of a proxy that starts at the same moment. Not every file system has links.
+        let is_there = fs::hard_link(&draft, &path).is_ok() || path.exists();
+        let done = if is_there { fs::remove_file(&draft) } else { fs::rename(&draft, &path) };
+        done.map_err(|error| SecretError::File(draft, error))?;
+    }
+    Secret::read(path)
+}
+
+pub(super) fn value(key: &Secret, route: &str, url: &str) -> String {
+    // No token has spaces, so this signature is of no use elsewhere.
+    let signed = key.complete(&format!("sticky {url} {route}"));
+    signed.expose()[signed.expose().len() - LENGTH..].to_owned()
+}
+
+impl Route {
+    /// The id of the backend that a valid cookie of the request names.
+    pub(crate) fn pinned(&self, head: &Head<'_>) -> Option<u64> {
+        if !self.sticky_sessions {
+            return None;
+        }
+        let fields = head.fields.iter().filter(|field| field.name.eq_ignore_ascii_case("cookie"));
+        let cookies = fields.flat_map(|field| field.value.split(|byte| *byte == b';'));
+        let mut values = cookies.filter_map(|cookie| cookie.trim_ascii().strip_prefix(b"SERVERID="));
+        let member = values.find_map(|value| self.members.iter().find(|it| it.cookie.as_bytes().ct_eq(value).into()));
+        member.map(|it| it.backend.id)
+    }
+
+    /// Appends a whole `Set-Cookie` line, or nothing without sticky sessions. `secure`: the client uses TLS.
+    pub(crate) fn write_cookie(&self, backend: &Backend, secure: bool, out: &mut Vec<u8>) {
+        if self.sticky_sessions
+            && let Some(member) = self.members.iter().find(|it| it.backend.id == backend.id)
+        {
+            let (value, path, secure) = (&member.cookie, &self.path, if secure { "; Secure" } else { "" });
+            write!(out, "Set-Cookie: SERVERID={value}; Path={path}; HttpOnly{secure}\r\n").expect("a Vec takes all");
+        }
+    }
+}
