@@ -24,6 +24,8 @@ pub(crate) struct State {
     pub(crate) throughput: BTreeMap<u64, u64>,
     /// The events of the last hour, without the ends of jobs. Later events of a master have larger keys.
     pub(crate) events: BTreeMap<u64, Event>,
+    /// The proxies that use the sender as their registry, by URL. Each has its services, with their numbers of servers.
+    pub(crate) proxies: BTreeMap<String, BTreeMap<String, usize>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

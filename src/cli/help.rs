@@ -114,6 +114,7 @@ Show   top, status, jobs, workers, loans   the state of the cluster or a node
 Group  set       change a setting for all masters
        join, leave, remove, lead, recover  change the members or the leader
 Access secret, token, cert                 create a secret, tokens, certificates
+Web    proxy, backend, export              balance HTTP requests over servers
 Other  supervisor, simulate, completions, man
 
 Example: {name} --port 9101 --peer 127.0.0.1:9102
@@ -412,6 +413,29 @@ files are kept. To renew a certificate, remove its two files and run this again.
   node demo
   node demo --page                             watch it in a browser
   node cluster --jobs 5000                     similar, with your own options
+
+= backend
+  node backend ls
+  node backend drain http://127.0.0.1:5000     before you stop that server
+  node backend add http://127.0.0.1:5000       after you have started it again
+
+= backend ls
+  node backend ls
+  node backend ls --to 127.0.0.1:8080 --json
+
+= backend add
+  node backend add http://127.0.0.1:5002
+  node backend add http://127.0.0.1:5002 --weight 3 --route api
+
+= backend drain
+  node backend drain http://127.0.0.1:5000 --timeout 60
+
+= backend remove
+  node backend remove http://127.0.0.1:5000
+
+= export
+  node export haproxy --service api
+  node export nginx --output web.conf --watch --reload 'nginx -s reload'
 
 = simulate
   node simulate --seeds 100

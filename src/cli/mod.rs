@@ -26,6 +26,7 @@
 //!   node top                 top           connection
 //!   node cluster, demo       cluster       loans, workers, jobs, exchange
 //!   node secret, token       token
+//!   node backend, export     backend, export
 //!   node cert                cert
 //!   node supervisor          supervisor    console
 //!   node simulate            simulate      values
@@ -33,6 +34,7 @@
 //!     completions, man
 //! ```
 
+mod backend;
 mod batch;
 mod batch_file;
 mod batch_record;
@@ -50,6 +52,7 @@ mod credentials;
 mod elect;
 mod exchange;
 pub mod exit;
+mod export;
 mod help;
 mod history;
 mod interrupts;
@@ -170,6 +173,11 @@ enum Command {
     Cluster(cluster::ClusterArgs),
     /// Show the farms of a class on one page, from the reports of their masters
     Supervisor(supervisor::SupervisorArgs),
+    /// List, add, drain or remove the backends of a running proxy
+    #[command(subcommand)]
+    Backend(backend::BackendCommand),
+    /// Write the registered servers of a service as a section for nginx or HAProxy
+    Export(export::ExportArgs),
     /// Simulate clusters with faults and check their invariants
     Simulate(simulate::SimulateArgs),
     #[command(flatten)]
@@ -201,8 +209,11 @@ fn run_command() -> u8 {
     if let Some(Err(error)) = cli.credentials.map(CredentialArgs::load) {
         return exit::error(exit::USAGE, option_source::with_places(&error.0, None));
     }
+    // Reaping would take the exit status of its reload command from `node export`.
     #[cfg(target_os = "linux")]
-    crate::service::tree::adopt_orphans();
+    if !matches!(cli.command, Some(Command::Export(_))) {
+        crate::service::tree::adopt_orphans();
+    }
     match cli.command {
         None => run::run(cli.run),
         Some(Command::Worker(args)) => worker::run(*args),
@@ -229,6 +240,8 @@ fn run_command() -> u8 {
         Some(Command::Demo { page }) => cluster::demo(page),
         Some(Command::Cluster(args)) => cluster::run(&args),
         Some(Command::Supervisor(args)) => supervisor::run(args),
+        Some(Command::Backend(command)) => backend::run(command),
+        Some(Command::Export(args)) => export::run(&args),
         Some(Command::Simulate(args)) => simulate::run(&args),
         Some(Command::Describe(command)) => help::run(command, called),
     }

@@ -13,7 +13,7 @@ macro_rules! embed {
 const ASSETS: &[(&str, &str)] = embed! {
     "icon.svg" "docs.css" "docs.js" "dashboard.css" "farms.css" "actions.js" "api.js" "dashboard.js" "dom.js"
     "events.js" "farms.js" "format.js" "history.js" "jobs.js" "loans.js" "model.js" "queue.js" "selection.js"
-    "shell.js" "stream.js"
+    "shell.js" "stream.js" "proxy.css" "proxy.js"
 };
 
 pub(super) fn serve(context: &mut Context<'_>) -> Handled {
@@ -39,6 +39,11 @@ pub(crate) fn asset(path: &str) -> Option<Response> {
 /// The dashboard, with `notice_html` at its top. The notice is not escaped, and may be empty.
 pub(crate) fn dashboard(notice_html: &str) -> Response {
     Response::new(HTML, include_str!("assets/dashboard.html").replace("{notice}", notice_html).into_bytes())
+}
+
+/// The page of a proxy. It loads its assets from `/proxy/assets/`.
+pub(crate) fn proxy_page() -> Response {
+    Response::new(HTML, include_bytes!("assets/proxy.html"))
 }
 
 /// The OpenAPI document, built on first use. One process may run both open and protected nodes.

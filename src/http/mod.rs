@@ -12,7 +12,8 @@
 //!   tasks, rpc, status, redirect, tokens, board, documents  the handlers
 //!   openapi     describes the routes;  probe: caches the response to /health
 //!   class       the few routes of `node supervisor`
-//!   servers     other HTTP servers that have registered here
+//!   servers     other HTTP servers that have registered here;  followers: the proxies that ask for them
+//!   gate        who may use the routes of `node proxy`
 //! ```
 
 mod answers;
@@ -22,7 +23,10 @@ mod browsers;
 pub(crate) mod class;
 mod context;
 mod documents;
+mod followers;
 pub mod framing;
+#[cfg(feature = "cli")]
+pub(crate) mod gate;
 mod openapi;
 mod probe;
 mod redirect;
@@ -42,8 +46,8 @@ use crate::core::Node;
 use crate::time::Time;
 
 pub(crate) use browsers::Sites;
-pub(crate) use documents::{asset, dashboard};
-pub(crate) use response::Response;
+pub(crate) use documents::{asset, dashboard, proxy_page};
+pub(crate) use response::{JSON, Response};
 pub(crate) use servers::{Polled, Registration, Servers};
 pub(crate) use session::{Caller, Need, Session};
 pub(crate) use tasks::MAX_RELAYED_WAIT;
@@ -53,6 +57,7 @@ pub(crate) use tasks::MAX_RELAYED_WAIT;
 pub(crate) struct Api {
     sites: Sites,
     pub(crate) servers: Servers,
+    pub(crate) followers: followers::Followers,
     date: response::DateField,
     health: status::Health,
     probe: probe::ProbeCache,

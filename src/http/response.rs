@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::framing::{Head, Violation};
 use crate::wire::{ErrorAnswer, ErrorCode, push_number};
 
-pub(super) const JSON: &str = "application/json";
+pub(crate) const JSON: &str = "application/json";
 pub(super) const HTML: &str = "text/html; charset=utf-8";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 pub(super) const EVENT_STREAM: &str = "text/event-stream";
@@ -92,7 +92,7 @@ impl Response {
         Response { status: 200, content_type, body: body.into(), fields: Vec::new(), code: None }
     }
 
-    pub(super) fn json(value: &Value) -> Response {
+    pub(crate) fn json(value: &Value) -> Response {
         Response::new(JSON, format!("{value}\n").into_bytes())
     }
 
@@ -107,17 +107,17 @@ impl Response {
     }
 
     /// An error that only HTTP has. Its code is the name of the status, such as `METHOD_NOT_ALLOWED`.
-    pub(super) fn refusal(status: u16, detail: impl Into<String>) -> Response {
+    pub(crate) fn refusal(status: u16, detail: impl Into<String>) -> Response {
         let code = ErrorCode::parse(&reason(status).to_ascii_uppercase().replace(' ', "_"));
         Response::from(ErrorAnswer { retry: status == 408, ..ErrorAnswer::new("", code, detail) }).status(status)
     }
 
-    pub(super) fn status(self, status: u16) -> Response {
+    pub(crate) fn status(self, status: u16) -> Response {
         Response { status, ..self }
     }
 
     /// Adds a field. Control characters are percent-encoded, so that no value can end the field.
-    pub(super) fn with(mut self, name: &str, value: &str) -> Response {
+    pub(crate) fn with(mut self, name: &str, value: &str) -> Response {
         let value: Cow<'_, str> = percent_encoding::utf8_percent_encode(value, percent_encoding::CONTROLS).into();
         push_field(&mut self.fields, name, &value);
         self

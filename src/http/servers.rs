@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use super::answers::{Form, done};
 use super::context::{Action, Context, Handled, invalid, respond};
 use super::status::{date, percent, points};
-use super::{Need, Response, rpc};
+use super::{Need, Response, followers, rpc};
 use crate::auth::TokenRole;
 use crate::time::Time;
 use crate::wire::{Address, ErrorCode, Permille, Role, Score, ServiceName, Status};
@@ -103,6 +103,11 @@ impl Servers {
         (server.last_poll, server.next_poll) = (polled, Some(now + POLL_INTERVAL));
     }
 
+    /// The number of healthy servers of a service.
+    pub(super) fn count(&self, service: &ServiceName, now: Time) -> usize {
+        self.healthy(now).filter(|server| server.service.as_ref() == Some(service)).count()
+    }
+
     fn healthy(&self, now: Time) -> impl Iterator<Item = Listed> {
         let healthy = self.0.iter().filter(move |(_, it)| now < it.seen + LIFETIME && it.failures < MAX_FAILURES);
         healthy.map(move |(address, server)| Listed {
@@ -143,6 +148,7 @@ pub(super) fn list(context: &mut Context<'_>) -> Handled {
     let (load, saturated) = (Some((own.load.cpu, own.score)), own.load.saturated);
     let own = Listed { url: context.own_url(), ago: Duration::ZERO, service: None, load, saturated };
     let service = context.parameter("service").map(|name| rpc::name("service", &name)).transpose()?;
+    followers::note(context, service.as_ref())?;
     let nodes = [own].into_iter().chain(others(context)).filter(|node| service.is_none() || node.service == service);
     let entries = nodes.map(|node| {
         let entry = json!({

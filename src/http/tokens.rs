@@ -36,7 +36,7 @@ pub(super) fn authenticate(caller: &mut Caller, head: &Head<'_>, view: View<'_>)
 }
 
 /// A bearer token, or the password of basic authentication.
-fn token_of(authorization: &str) -> Option<Token> {
+pub(super) fn token_of(authorization: &str) -> Option<Token> {
     let (scheme, value) = authorization.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("basic") {
         let pair = String::from_utf8(BASE64_STANDARD.decode(value.trim()).ok()?).ok()?;
@@ -52,9 +52,9 @@ pub(super) fn authorize(caller: &Caller, head: &Head<'_>, permission: Option<Per
 }
 
 /// A browser cannot send a bearer token when it opens a page, so it is told to ask its user for a password.
-fn refuse(head: &Head<'_>, error: ErrorAnswer) -> Response {
+pub(super) fn refuse(head: &Head<'_>, error: ErrorAnswer) -> Response {
     let response = Response::from(error);
-    if response.status == 401 && (accepts(head, "accept", "text/html") || head.path.starts_with("/assets/")) {
+    if response.status == 401 && (accepts(head, "accept", "text/html") || head.path.contains("/assets/")) {
         return response.with("WWW-Authenticate", "Basic realm=\"Enter a token as the password\"");
     }
     response

@@ -26,7 +26,7 @@ impl Clock {
 }
 
 /// The time since 1970 by the wall clock, which people and programs may set. Zero if it shows an earlier date.
-pub(super) fn wall_clock() -> Duration {
+pub(crate) fn wall_clock() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 

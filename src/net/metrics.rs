@@ -15,7 +15,7 @@
 //!   GET /metrics        tell_heartbeats and settle_node, then cache(counts) and render
 //! ```
 
-mod page;
+pub(crate) mod page;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,7 +45,7 @@ const LOAN_OUTCOMES: [(&str, EventKind); 8] = [
 
 /// What the event loop has counted since the start.
 #[derive(Default)]
-pub(super) struct Metrics {
+pub(crate) struct Metrics {
     loop_delay: Histogram,
     lines_received: u64,
     lines_sent: u64,
@@ -73,7 +73,7 @@ struct Route {
 
 impl Metrics {
     /// The media type of [`Metrics::render`].
-    pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+    pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
     /// Records how late a deadline was handled.
     pub(super) fn loop_delay(&mut self, delay: Duration) {

@@ -60,7 +60,7 @@ mod lifecycle;
 mod limits;
 mod listener;
 mod mailbox;
-mod metrics;
+pub(crate) mod metrics;
 mod open_ports;
 mod opening;
 mod os;
@@ -89,6 +89,7 @@ mod web;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use clock::wall_clock;
 pub use listener::Listener;
 #[cfg(unix)]
 pub(crate) use os::Alarm;

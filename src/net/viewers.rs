@@ -134,8 +134,9 @@ impl Reactor {
             board.to_skip -= 1;
             return;
         }
-        board.patch =
-            board.feed.advance(&board.collector.state(&masters, self.guard.authority.is_protected(), wall_clock()));
+        let mut state = board.collector.state(&masters, self.guard.authority.is_protected(), wall_clock());
+        state.proxies = self.web.api.followers.list(&self.web.api.servers, self.now);
+        board.patch = board.feed.advance(&state);
         // The first patch is the whole state, and is sent to nobody.
         board.to_skip = if board.version == 0 { 0 } else { (board.patch.len() / BYTES_PER_SECOND).min(MAX_SKIPPED) };
         board.version += 1;

@@ -9,7 +9,7 @@ use std::path::Path;
 ///
 /// After an error the old file is unchanged. A temporary file may remain; the next call overwrites it. Only one
 /// caller at a time may replace a given name; the lock on the directory ensures that.
-fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = dir.join(format!(".{name}.tmp"));
     let mut file = File::create(&temporary)?;
     file.write_all(bytes)?;

@@ -21,7 +21,7 @@
 //! file, complete.
 
 mod dialects;
-mod disk;
+pub(crate) mod disk;
 mod error;
 pub mod group;
 pub(crate) mod history;

@@ -13,12 +13,17 @@ function exact(key, value, context) {
 export const parse = text => JSON.parse(text, exact);
 
 /** The answer of `master` to a message. Throws an Error with a sentence for the user. */
-export async function ask(message, master = cluster.viewer) {
+export function ask(message, master = cluster.viewer) {
   const at = master.id === cluster.viewer.id ? '' : `?at=${encodeURIComponent(master.id)}`;
+  return post(`/tasks/${message.TASK.toLowerCase()}${at}`, message);
+}
+
+/** Posts JSON to the server of this page, with the token of the dialog if there is one. Throws like `ask`. */
+export async function post(target, message) {
   const token = $('token').validity.valid && $('token').value.trim();
   let response, answer;
   try {
-    response = await fetch(`${location.origin}/tasks/${message.TASK.toLowerCase()}${at}`, {
+    response = await fetch(`${location.origin}${target}`, {
       method: 'POST',
       body: JSON.stringify(message),
       headers: token ? { Authorization: `Bearer ${token}` } : {},
@@ -26,7 +31,7 @@ export async function ask(message, master = cluster.viewer) {
     });
     answer = parse(await response.text());
   } catch {
-    throw new Error('The node did not answer. The request may have been carried out.');
+    throw new Error('The server did not answer. The request may have been carried out.');
   }
   if (!response.ok) throw new Error(`${answer.error}: ${answer.detail}`);
   return answer;

@@ -4,7 +4,7 @@ import { submitJobs } from './actions.js';
 import { $, h, render } from './dom.js';
 import { drawEvents } from './events.js';
 import { drawFarms } from './farms.js';
-import { duration, number } from './format.js';
+import { count, duration, number } from './format.js';
 import './history.js';
 import { drawArrows } from './loans.js';
 import { aliveMasters, cluster, load, sum } from './model.js';
@@ -42,8 +42,15 @@ function drawConnection(age, lost) {
     cluster.protected && ' If your token has expired, reload the page.']);
 }
 
+function drawProxies() {
+  $('proxies').hidden = !cluster.proxies.length;
+  render($('proxy-list'), cluster.proxies.map(([url, services]) => h('li', { key: url },
+    h('a.name.colour-0', { href: `${url}/proxy/` }, url), ' serves ',
+    Object.entries(services).map(([name, servers]) => `${name} (${count(servers, 'registered server')})`).join(', '))));
+}
+
 function draw() {
-  for (const part of [drawTotals, drawFarms, drawQueue, drawEvents, drawSelection]) part();
+  for (const part of [drawTotals, drawFarms, drawProxies, drawQueue, drawEvents, drawSelection]) part();
 }
 
 $('submit').onclick = () => submitJobs();

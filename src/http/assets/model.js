@@ -46,6 +46,7 @@ export function load(state, age, lost) {
     masters: [...masters.values()].sort(byName),
     nodes: new Map([...workers.map(worker => [worker.key, worker]), ...masters]),
     events: events.sort((a, b) => b.time - a.time || b.key - a.key),
+    proxies: Object.entries(state.proxies ?? {}),
     throughput: state.throughput ?? {},
   });
   cluster.masters.forEach((master, index) => { master.colour = `colour-${index % COLOURS}`; });

@@ -4,7 +4,7 @@ import { cluster } from './model.js';
 
 const TLS = location.protocol === 'https:';
 
-const quote = word => (/^[\w.:/-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+export const quote = word => (/^[\w.:/-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 const addressOf = master => master.address ?? location.host;
 
 /** Names come from other nodes, so one that looks like an option must not become one. */
@@ -22,9 +22,11 @@ export function netcat({ master, message, times }) {
   return `${input} | ${TLS ? 'ncat --ssl-verify --ssl-trustfile ca.pem' : 'nc'} ${operands(target)}`;
 }
 
+/** The options that a command needs for the server of this page. */
+export const credentials = needsToken => (needsToken ? ' --token-file my.token' : '') + (TLS ? ' --tls-ca ca.pem' : '');
+
 export function command({ master, message: { TASK, ...job }, times, words: [verb, ...rest] }) {
-  const credentials = (cluster.protected ? ' --token-file my.token' : '') + (TLS ? ' --tls-ca ca.pem' : '');
-  const start = `node ${verb} --to ${quote(addressOf(master))}${credentials}`;
+  const start = `node ${verb} --to ${quote(addressOf(master))}${credentials(cluster.protected)}`;
   // For `node submit`, `--` would begin a command to run.
   const needsFile = TASK === 'SUBMIT' && (times > 1 || operands(rest).startsWith('--'));
   return needsFile ? `${print(job, times)} | ${start} --file -` : `${start} ${operands(rest)}`;

@@ -17,7 +17,7 @@ const BOUNDS: [u64; 12] =
 
 /// A histogram of durations.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Histogram {
+pub(crate) struct Histogram {
     buckets: [u64; BOUNDS.len() + 1],
     /// In microseconds.
     sum: u64,
@@ -25,13 +25,13 @@ pub(super) struct Histogram {
 
 impl Histogram {
     #[inline]
-    pub(super) fn record(&mut self, duration: Duration) {
+    pub(crate) fn record(&mut self, duration: Duration) {
         let duration = micros(duration);
         self.buckets[BOUNDS.iter().take_while(|bound| **bound < duration).count()] += 1;
         self.sum = self.sum.saturating_add(duration);
     }
 
-    pub(super) fn merge(&mut self, other: &Histogram) {
+    pub(crate) fn merge(&mut self, other: &Histogram) {
         self.buckets.iter_mut().zip(other.buckets).for_each(|(own, other)| *own += other);
         self.sum = self.sum.saturating_add(other.sum);
     }
@@ -39,7 +39,7 @@ impl Histogram {
 
 /// The value of a sample. All samples of a metric have the same variant.
 #[derive(Debug)]
-pub(super) enum Value {
+pub(crate) enum Value {
     Counter(u64),
     Gauge(u64),
     Seconds(Duration),
@@ -48,7 +48,7 @@ pub(super) enum Value {
 }
 
 #[derive(Debug)]
-pub(super) struct Metric {
+pub(crate) struct Metric {
     name: &'static str,
     help: &'static str,
     samples: Vec<(Vec<(&'static str, String)>, Value)>,
@@ -56,29 +56,29 @@ pub(super) struct Metric {
 
 impl Metric {
     /// Adds a sample. No two samples may have the same labels.
-    pub(super) fn add(&mut self, labels: &[(&'static str, &str)], value: Value) -> &mut Metric {
+    pub(crate) fn add(&mut self, labels: &[(&'static str, &str)], value: Value) -> &mut Metric {
         self.samples.push((labels.iter().map(|(name, value)| (*name, (*value).to_owned())).collect(), value));
         self
     }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Page(Vec<Metric>);
+pub(crate) struct Page(Vec<Metric>);
 
 impl Page {
     /// Begins a metric. Its name gets the prefix `mutirao_`, and the suffix `_total` if it is a counter. It is left out
     /// if it gets no sample.
-    pub(super) fn metric(&mut self, name: &'static str, help: &'static str) -> &mut Metric {
+    pub(crate) fn metric(&mut self, name: &'static str, help: &'static str) -> &mut Metric {
         self.0.push(Metric { name, help, samples: Vec::new() });
         self.0.last_mut().expect("it was just pushed")
     }
 
     /// Adds a metric without labels.
-    pub(super) fn one(&mut self, name: &'static str, help: &'static str, value: Value) {
+    pub(crate) fn one(&mut self, name: &'static str, help: &'static str, value: Value) {
         self.metric(name, help).add(&[], value);
     }
 
-    pub(super) fn into_text(self) -> String {
+    pub(crate) fn into_text(self) -> String {
         let (mut registry, mut text) = (Registry::with_prefix("mutirao"), String::new());
         registry.register_collector(Box::new(self));
         prometheus_text::encode(&mut text, &registry).expect("writing to a string does not fail");

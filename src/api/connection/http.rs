@@ -1,4 +1,4 @@
-//! HTTP GET on a [`Connection`], with its token and certificates. It reads what nodes send: bodies with a length.
+//! HTTP requests on a [`Connection`], with its token and certificates. It reads what nodes send: bodies with a length.
 
 use std::io::ErrorKind;
 use std::time::Instant;
@@ -16,8 +16,18 @@ const MAX_RESPONSE_BYTES: usize = 32 << 20;
 impl Connection {
     /// Gets a JSON document. After a redirect, the connection stays with the new node.
     pub(crate) fn get<T: DeserializeOwned>(&mut self, target: &str) -> Result<T, AskError> {
+        self.request("GET", target, "")
+    }
+
+    /// Like [`Connection::get`], with POST and a body.
+    pub(crate) fn post<T: DeserializeOwned>(&mut self, target: &str, body: &Value) -> Result<T, AskError> {
+        self.request("POST", target, &body.to_string())
+    }
+
+    fn request<T: DeserializeOwned>(&mut self, method: &str, target: &str, body: &str) -> Result<T, AskError> {
+        let what = format!("{method} {target}");
         for _ in 0..=MAX_HOPS {
-            match self.get_once(target).inspect_err(|_| self.hang_up())? {
+            match self.request_once(&what, body).inspect_err(|_| self.hang_up())? {
                 (307, Some(address), _) => (self.address, self.link) = (address, None),
                 (status, _, body) => {
                     let strange = || unexpected(&self.address, &format!("{status} {}", String::from_utf8_lossy(&body)));
@@ -26,7 +36,7 @@ impl Connection {
                     }
                     let error: Value = serde_json::from_slice(&body).unwrap_or_default();
                     let (code, detail) = error["error"].as_str().zip(error["detail"].as_str()).ok_or_else(strange)?;
-                    let error = ErrorAnswer::new(format!("GET {target}"), ErrorCode::parse(code), detail);
+                    let error = ErrorAnswer::new(what, ErrorCode::parse(code), detail);
                     return Err(AskError::Refused(self.address.clone(), error));
                 }
             }
@@ -35,16 +45,16 @@ impl Connection {
     }
 
     /// Returns the status, the node in `Location`, and the body.
-    fn get_once(&mut self, target: &str) -> Result<(u16, Option<Address>, Vec<u8>), AskError> {
+    fn request_once(&mut self, what: &str, body: &str) -> Result<(u16, Option<Address>, Vec<u8>), AskError> {
         if self.link.as_mut().is_none_or(Link::is_closed) {
             self.dial()?;
         }
         let (address, wait, began) = (self.address.clone(), self.wait(), Instant::now());
         let token =
             self.credentials.login.as_ref().map(|it| format!("Authorization: Bearer {}\r\n", it.token().expose()));
-        self.write(
-            format!("GET {target} HTTP/1.1\r\nHost: {address}\r\n{}\r\n", token.unwrap_or_default()).as_bytes(),
-        )?;
+        let length = (!body.is_empty()).then(|| format!("Content-Length: {}\r\n", body.len()));
+        let fields: String = token.into_iter().chain(length).collect();
+        self.write(format!("{what} HTTP/1.1\r\nHost: {address}\r\n{fields}\r\n{body}").as_bytes())?;
         let link = self.link.as_mut().expect("the request was written to it");
         let error = loop {
             let mut fields = [httparse::EMPTY_HEADER; 64];
@@ -58,7 +68,13 @@ impl Connection {
                 let length: usize = field("content-length").and_then(|text| text.parse().ok()).ok_or_else(strange)?;
                 if link.buffer.len() - start >= length {
                     let location = field("location").and_then(|url| url.split('/').nth(2)?.parse().ok());
-                    return Ok((head.code.unwrap_or(0), location, std::mem::take(&mut link.buffer).split_off(start)));
+                    let closes = field("connection") == Some("close");
+                    let response =
+                        (head.code.unwrap_or(0), location, std::mem::take(&mut link.buffer).split_off(start));
+                    if closes {
+                        self.hang_up();
+                    }
+                    return Ok(response);
                 }
             }
             let Some(left) = wait.checked_sub(began.elapsed()) else { break ConnectionError::NoAnswer(address, wait) };
