@@ -163,6 +163,9 @@ impl Calls {
 
     /// Handles the answer of an instance. `by`: the instance that served the call, if it is not the one that was asked.
     pub(super) fn ended(&mut self, call: CallKey, by: Option<ServerId>, outcome: Outcome, now: Time) {
+        if matches!(outcome, Outcome::Failed { .. }) && self.time_out_if_due(call, now) {
+            return;
+        }
         let Some(pending) = self.pending.get(&call) else {
             return match outcome {
                 Outcome::Ok(result) => self.part_ended(call, Ok(result)),
@@ -213,6 +216,9 @@ impl Calls {
 
     /// The instance is lost. The call may have been carried out.
     pub(super) fn lost(&mut self, call: CallKey, reason: &str, now: Time) {
+        if self.time_out_if_due(call, now) {
+            return;
+        }
         let Some(pending) = self.pending.get(&call) else {
             return self.part_ended(call, Err(&format!("lost during the call, which may have run: {reason}")));
         };
@@ -267,6 +273,20 @@ impl Calls {
         true
     }
 
+    /// Ends a call whose time is over, and returns whether it was. The instance gives up at the same deadline, rounded
+    /// down to a millisecond, so its failure can arrive before the tick. The caller gets `TIMED_OUT` in either order.
+    fn time_out_if_due(&mut self, call: CallKey, now: Time) -> bool {
+        let due = now + std::time::Duration::from_millis(1);
+        let Some(pending) = self.pending.get(&call).filter(|pending| pending.deadline <= due) else { return false };
+        self.breakers.failed(&pending.at.server_id, now);
+        let waited = Seconds(now.since(pending.begun));
+        let detail = format!("no answer from {} within {waited} s", pending.at.server_id.tag());
+        let reply = pending.reply.clone();
+        self.give_up(call);
+        self.out.error(reply, ErrorAnswer::new("CALL", ErrorCode::TimedOut, detail));
+        true
+    }
+
     fn give_up(&mut self, call: CallKey) {
         if let Some(pending) = self.finish(call) {
             self.out.notice(Notice::Stop { call, at: pending.at.at });
@@ -296,14 +316,9 @@ impl Machine for Calls {
     fn tick(&mut self, now: Time) {
         self.expire_broadcasts(now);
         while let Some(&(_, call)) = self.agenda.first().filter(|(due, _)| *due <= now) {
-            let Some(pending) = self.pending.get(&call) else { break };
-            self.breakers.failed(&pending.at.server_id, now);
-            let waited = Seconds(now.since(pending.begun));
-            let detail = format!("no answer from {} within {waited} s", pending.at.server_id.tag());
-            let reply = pending.reply.clone();
-            self.give_up(call);
-            let error = ErrorAnswer::new("CALL", ErrorCode::TimedOut, detail);
-            self.out.error(reply, error);
+            if !self.time_out_if_due(call, now) {
+                break;
+            }
         }
     }
 

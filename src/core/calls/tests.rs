@@ -57,6 +57,21 @@ fn code(effects: &[Effect]) -> (ErrorCode, bool) {
 }
 
 #[test]
+fn a_failure_that_arrives_at_the_deadline_before_the_tick_is_a_timeout() {
+    let stopped = || Outcome::Failed { detail: "no result within 1 s; stopped".into(), result: None, retry: true };
+    for (ms, failed, lost) in
+        [(900, ErrorCode::Failed, ErrorCode::Lost), (1000, ErrorCode::TimedOut, ErrorCode::TimedOut)]
+    {
+        let mut calls = Calls::default();
+        (0..2).for_each(|_| begin(&mut calls, peers(&["a"], false), 0));
+        calls.ended(CallKey(0), None, stopped(), at(ms));
+        assert_eq!(code(&calls.take_effects()).0, failed);
+        calls.lost(CallKey(1), "no answer", at(ms));
+        assert_eq!((code(&calls.take_effects()).0, calls.deadline()), (lost, None));
+    }
+}
+
+#[test]
 fn the_first_candidate_does_it_and_the_asker_has_the_result() {
     let mut calls = Calls::default();
     begin(&mut calls, peers(&["a", "b"], false), 0);
