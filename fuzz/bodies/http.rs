@@ -1,6 +1,7 @@
-//! Any bytes as HTTP: reading never panics, and finds the same requests however the bytes are cut.
+//! Any bytes as HTTP: reading never panics, and finds the same requests however the bytes are cut. A body that the proxy
+//! copies keeps its content and ends where the original does.
 
-use mutirao::http::framing::{MAX_BODY_BYTES, Reader};
+use mutirao::http::framing::{BodyCopier, BodyDecoder, Length, MAX_BODY_BYTES, Reader, ResponseHead, field_space};
 use mutirao::time::Time;
 
 /// Runs one case. Panics where a law is broken.
@@ -9,6 +10,34 @@ pub(crate) fn run(bytes: &[u8]) {
     for piece in [1, 2 + bytes.len() % 61] {
         assert_eq!(requests(bytes, piece), whole, "in pieces of {piece}");
     }
+    match ResponseHead::parse(bytes, &mut field_space()) {
+        Ok(Some(ResponseHead { length: Some(length), bytes: head, .. })) => copy(&bytes[head..], length),
+        _ => copy(bytes, Length::Chunked),
+    }
+}
+
+fn copy(body: &[u8], length: Length) {
+    let (mut copier, mut copied, mut used) = (BodyCopier::new(Some(length), true), Vec::new(), 0);
+    for piece in body.chunks(1 + body.len() % 17).chain([&[][..]]) {
+        let mut rest = piece;
+        if copier.copy(&mut rest, &mut copied, |_| true).is_err() {
+            break;
+        }
+        used += piece.len() - rest.len();
+    }
+    let (original, copy) = (decode(body, length), decode(&copied, Length::Chunked));
+    assert_eq!(original.0, copy.0, "the content");
+    assert_eq!((original.1, copy.1), copier.is_done().then_some((used, copied.len())).unzip(), "the ends");
+}
+
+/// The content before the first violation, and where the body ends if it does.
+fn decode(body: &[u8], length: Length) -> (Vec<u8>, Option<usize>) {
+    let (mut decoder, mut rest, mut content) = (BodyDecoder::new(length), body, Vec::new());
+    while let Ok(piece) = decoder.next(&mut rest) {
+        let Some(piece) = piece else { return (content, decoder.is_done().then_some(body.len() - rest.len())) };
+        content.extend(piece);
+    }
+    (content, None)
 }
 
 /// The requests before the first violation.

@@ -223,7 +223,7 @@ fn status_of(code: &ErrorCode) -> u16 {
     }
 }
 
-fn reason(status: u16) -> &'static str {
+pub(crate) fn reason(status: u16) -> &'static str {
     match status {
         200 => "OK",
         202 => "Accepted",

@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
 
 use mio::net::{TcpListener, TcpStream};
-use mio::{Interest, Registry};
+use mio::{Interest, Registry, Token};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 use super::limits::{ACCEPTS_PER_TURN, BACKLOG};
-use super::{BindError, Brake, Security, os, tokens};
+use super::{BindError, Brake, Security, os};
 
 /// A bound listening socket. The operating system completes connections from now on; they wait to be accepted.
 #[derive(Debug)]
@@ -71,14 +71,15 @@ fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     Ok(socket.into())
 }
 
-fn set_options(socket: SockRef<'_>) -> io::Result<()> {
+/// Sets what every connection needs: no delay of small writes, and keepalive.
+pub(crate) fn set_options(socket: SockRef<'_>) -> io::Result<()> {
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_keepalive(&os::keepalive())
 }
 
 /// Accepts connections for the event loop. Readiness is edge-triggered: after an event, call [`Acceptor::accept`]
 /// until it returns [`Accepted::Drained`], in this turn or later ones.
-pub(super) struct Acceptor {
+pub(crate) struct Acceptor {
     listener: TcpListener,
     /// Accepting has failed, and this was logged.
     starved: bool,
@@ -86,7 +87,7 @@ pub(super) struct Acceptor {
 
 /// The result of accepting a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Accepted {
+pub(crate) enum Accepted {
     /// No connection is waiting.
     Drained,
     /// More connections may be waiting. Continue in the next turn.
@@ -97,14 +98,14 @@ pub(super) enum Accepted {
 
 impl Acceptor {
     /// Registers the listener with the event loop.
-    pub(super) fn new(listener: Listener, registry: &Registry) -> io::Result<Acceptor> {
+    pub(crate) fn new(listener: Listener, registry: &Registry, token: Token) -> io::Result<Acceptor> {
         let mut listener = TcpListener::from_std(listener.socket);
-        registry.register(&mut listener, tokens::LISTENER, Interest::READABLE)?;
+        registry.register(&mut listener, token, Interest::READABLE)?;
         Ok(Acceptor { listener, starved: false })
     }
 
     /// Accepts a limited number of connections into `take`.
-    pub(super) fn accept(&mut self, take: &mut Vec<TcpStream>) -> Accepted {
+    pub(crate) fn accept(&mut self, take: &mut Vec<TcpStream>) -> Accepted {
         for _ in 0..ACCEPTS_PER_TURN {
             match self.listener.accept() {
                 Ok((stream, _)) => {
@@ -193,7 +194,7 @@ mod tests {
         let poll = Poll::new().unwrap();
         let listener = Listener::bind(any_port("127.0.0.1")).unwrap();
         let address = listener.local_addr();
-        let mut acceptor = Acceptor::new(listener, poll.registry()).unwrap();
+        let mut acceptor = Acceptor::new(listener, poll.registry(), crate::net::tokens::LISTENER).unwrap();
         let _client = std::net::TcpStream::connect(address).unwrap();
         let streams = accept(&mut acceptor, 1);
         assert!(streams[0].nodelay().unwrap());
@@ -213,7 +214,7 @@ mod tests {
         let poll = Poll::new().unwrap();
         let listener = Listener::bind(any_port("127.0.0.1")).unwrap();
         let address = listener.local_addr();
-        let mut acceptor = Acceptor::new(listener, poll.registry()).unwrap();
+        let mut acceptor = Acceptor::new(listener, poll.registry(), crate::net::tokens::LISTENER).unwrap();
         let clients: Vec<_> = (0..300).map(|_| std::net::TcpStream::connect(address).unwrap()).collect();
         let mut streams = Vec::new();
         assert_eq!(acceptor.accept(&mut streams), Accepted::More);

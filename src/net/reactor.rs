@@ -188,7 +188,7 @@ impl Reactor {
         let dialer = Dialer::new(Resolver::new(mailbox.post.clone()));
         let udp = discovery.map(|discovery| Udp::new(discovery, listener.local_addr(), poll.registry())).transpose()?;
         let reporter = supervisor.map(|it| Reporter::start(it, mailbox.post.clone())).transpose()?;
-        let acceptor = Acceptor::new(listener, poll.registry())?;
+        let acceptor = Acceptor::new(listener, poll.registry(), crate::net::tokens::LISTENER)?;
         let post = mailbox.post.clone();
         let jobs =
             jobs.map(|jobs| jobs.start(Box::new(move |note| post.send(Note::Input(job_input(note)))))).transpose()?;

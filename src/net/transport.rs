@@ -11,7 +11,7 @@ use super::os;
 /// A connection as a stream of bytes. Nothing here blocks: reading and writing return [`io::ErrorKind::WouldBlock`]
 /// instead, and so does flushing while a layer holds bytes that the socket does not accept yet. The event loop flushes
 /// after each read, so a layer can answer a handshake there.
-pub(super) trait Transport: Read + Write + Send {
+pub(crate) trait Transport: Read + Write + Send {
     /// The socket, whose events tell when to continue.
     fn socket(&mut self) -> &mut TcpStream;
 
@@ -42,13 +42,13 @@ impl Transport for TcpStream {
 }
 
 /// The transport of a connection. A plain socket needs no allocation.
-pub(super) enum Stream {
+pub(crate) enum Stream {
     Plain(TcpStream),
     Layered(Box<dyn Transport>),
 }
 
 impl Stream {
-    pub(super) fn is_encrypted(&self) -> bool {
+    pub(crate) fn is_encrypted(&self) -> bool {
         matches!(self, Stream::Layered(_))
     }
 }

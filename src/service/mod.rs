@@ -191,7 +191,7 @@ fn child_command(program: impl AsRef<OsStr>) -> Command {
 }
 
 /// Formats a duration for people: `2 s`, `1.5 s`, `250 ms`, `10 min`.
-fn spoken(time: Duration) -> String {
+pub(crate) fn spoken(time: Duration) -> String {
     let ms = time.as_millis();
     match ms {
         0 if !time.is_zero() => "1 ms".to_owned(),

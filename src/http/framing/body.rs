@@ -63,6 +63,15 @@ impl BodyDecoder {
     /// # Errors
     /// The chunked encoding is malformed, or its extensions and trailers are too long.
     pub fn next<'b>(&mut self, input: &mut &'b [u8]) -> Result<Option<&'b [u8]>, Violation> {
+        self.next_with_trailers(input, drop)
+    }
+
+    /// Like [`BodyDecoder::next`], and passes each byte of the trailer section to `trailer`.
+    pub(super) fn next_with_trailers<'b>(
+        &mut self,
+        input: &mut &'b [u8],
+        mut trailer: impl FnMut(u8),
+    ) -> Result<Option<&'b [u8]>, Violation> {
         while let Some((byte, rest)) = input.split_first().filter(|_| !self.is_done()) {
             if let State::Content | State::Chunk = self.state {
                 let (content, rest) = input.split_at(input.len().min(self.left.try_into().unwrap_or(usize::MAX)));
@@ -74,6 +83,9 @@ impl BodyDecoder {
                 return Ok(Some(content));
             }
             *input = rest;
+            if let State::Trailer | State::TrailerName | State::TrailerValue | State::TrailerLf = self.state {
+                trailer(*byte);
+            }
             self.state = self.after(*byte).ok_or(bad("the chunked encoding of the body is malformed"))?;
             if self.extras > MAX_HEAD_BYTES {
                 return Err(Violation { status: 431, detail: "chunk extensions and trailers are longer than 16 KiB" });

@@ -19,6 +19,8 @@ pub const fn field_space<'b>() -> FieldSpace<'b> {
 pub struct Head<'a> {
     /// The method, such as `GET`.
     pub method: &'a str,
+    /// The target as it was sent.
+    pub(crate) target: &'a str,
     /// The path, not decoded. `*` if `OPTIONS` asks about the whole server.
     pub path: &'a str,
     /// What follows `?`, not decoded.
@@ -60,6 +62,7 @@ impl<'a> Head<'a> {
         }
         let mut head = Head {
             method: request.method.unwrap_or_default(),
+            target: request.path.unwrap_or_default(),
             path: "",
             query: "",
             host: "",
@@ -71,7 +74,7 @@ impl<'a> Head<'a> {
             expects_continue: false,
         };
         head.length = head.body_length()?;
-        head.locate(request.path.unwrap_or_default())?;
+        head.locate(head.target)?;
         let has_option = |option: &str| head.list("connection").any(|item| item.eq_ignore_ascii_case(option));
         head.keep_alive = !has_option("close") && (!head.is_http_10 || has_option("keep-alive"));
         if head.list("expect").any(|item| !item.eq_ignore_ascii_case("100-continue")) {

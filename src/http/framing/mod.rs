@@ -1,17 +1,22 @@
-//! Finds where HTTP/1.1 requests begin and end (RFC 9112).
+//! Finds where HTTP/1.1 messages begin and end (RFC 9112).
 //!
 //! [`Head::parse`] and [`BodyDecoder`] borrow from the input and never allocate. [`Reader`] uses them to collect whole
-//! requests. Anything that two parsers could read differently is a [`Violation`], even where the RFC allows leniency.
+//! requests, and the proxy adds [`ResponseHead`] and [`BodyCopier`].
+//! Anything that two parsers could read differently is a [`Violation`], even where the RFC allows leniency.
 
 mod body;
+mod copier;
 mod head;
 mod reader;
+mod response;
 #[cfg(test)]
 mod tests;
 
 pub use body::{BodyDecoder, Length};
+pub use copier::BodyCopier;
 pub use head::{FieldSpace, Head, field_space};
 pub use reader::Reader;
+pub use response::ResponseHead;
 
 /// Bytes of a head, and of the extensions and trailers of a chunked body. Cookies of other programs on `localhost` fit.
 pub const MAX_HEAD_BYTES: usize = 16 * 1024;
@@ -33,6 +38,11 @@ pub struct Violation {
 
 const fn bad(detail: &'static str) -> Violation {
     Violation { status: 400, detail }
+}
+
+/// The comma-separated items of a field's value.
+pub(crate) fn items(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+    value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii)
 }
 
 /// Whether a byte may be part of a method or a field name.

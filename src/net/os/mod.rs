@@ -16,12 +16,12 @@
 #[cfg(unix)]
 mod unix;
 #[cfg(unix)]
-pub(super) use unix::*;
+pub(crate) use unix::*;
 
 #[cfg(not(unix))]
 mod other;
 #[cfg(not(unix))]
-pub(super) use other::*;
+pub(crate) use other::*;
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
 mod alarm_linux;

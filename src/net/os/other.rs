@@ -34,12 +34,12 @@ pub(in super::super) fn share_port(socket: &Socket) -> io::Result<()> {
 }
 
 /// There is no limit to raise.
-pub(in super::super) fn raise_descriptor_limit() -> usize {
+pub(crate) fn raise_descriptor_limit() -> usize {
     CONNECTIONS
 }
 
 /// Whether accepting failed because of too few sockets (WSAEMFILE) or too little memory (WSAENOBUFS).
-pub(in super::super) fn out_of_descriptors(error: &io::Error) -> bool {
+pub(crate) fn out_of_descriptors(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(10_024 | 10_055))
 }
 

@@ -10,7 +10,7 @@ use socket2::{Socket, TcpKeepalive};
 
 use crate::time::Time;
 
-pub(in super::super) use crate::service::tree::raise_descriptor_limit;
+pub(crate) use crate::service::tree::raise_descriptor_limit;
 
 use super::super::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
 use super::super::mailbox::Stopper;
@@ -48,7 +48,7 @@ pub(in super::super) fn share_port(socket: &Socket) -> io::Result<()> {
 }
 
 /// Whether accepting failed because of too few descriptors or too little memory, which may be temporary.
-pub(in super::super) fn out_of_descriptors(error: &io::Error) -> bool {
+pub(crate) fn out_of_descriptors(error: &io::Error) -> bool {
     let code = error.raw_os_error();
     [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM].iter().any(|want| code == Some(want.raw_os_error()))
 }

@@ -75,6 +75,18 @@ pub(super) struct Configs {
 }
 
 impl Configs {
+    pub(super) fn for_servers(authority: Option<&Path>) -> Result<Configs, CertificateError> {
+        let mut roots = RootCertStore::empty();
+        if let Some(path) = authority {
+            let added = read(path).and_then(|pem| add_authorities(&mut roots, &pem).map_err(expecting_pem));
+            added.map_err(|what| CertificateError(format!("--backend-ca {}: {what}", path.display())))?;
+        } else {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
+        let client = client_builder().with_root_certificates(roots).with_no_client_auth();
+        Ok(Configs { server: None, client: Some(Arc::new(client)) })
+    }
+
     pub(super) fn new(files: &CertificateFiles, contents: &Contents) -> Result<Configs, CertificateError> {
         let provider = Arc::new(default_provider());
         let identity = files.identity.as_ref().map(|(chain, key)| contents.identity(chain, key)).transpose()?;

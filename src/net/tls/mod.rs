@@ -102,6 +102,13 @@ impl Certificates {
         CertificateFiles::default()
     }
 
+    /// For calling web servers. Their certificates must come from `authority`, or else from one that the system trusts.
+    pub(crate) fn for_servers(authority: Option<PathBuf>) -> Result<Certificates, CertificateError> {
+        let configs = Mutex::new(Configs::for_servers(authority.as_deref())?);
+        let files = CertificateFiles { authority, ..CertificateFiles::default() };
+        Ok(Certificates(Arc::new(Shared { files, configs, _end: bounded(0).0 })))
+    }
+
     /// Whether there is a certificate, so that a node can accept TLS.
     pub fn serves(&self) -> bool {
         self.0.files.identity.is_some()
@@ -119,7 +126,7 @@ impl Certificates {
 
     /// Serves TLS on an accepted socket, from which `first` was read already. The caller must then read and flush
     /// without waiting for an event.
-    pub(super) fn accept(&self, socket: TcpStream, first: &[u8]) -> io::Result<Box<dyn Transport>> {
+    pub(crate) fn accept(&self, socket: TcpStream, first: &[u8]) -> io::Result<Box<dyn Transport>> {
         let config = self.configs().server.ok_or_else(|| io::Error::other("serving TLS needs --tls-cert"))?;
         let mut stream = TlsStream::new(socket, ServerConnection::new(config).map_err(io::Error::other)?.into());
         stream.decrypt(first)?;
@@ -127,7 +134,7 @@ impl Certificates {
     }
 
     /// Begins TLS on a socket that is connected to `host`. The first flush starts the handshake.
-    pub(super) fn connect(&self, socket: TcpStream, host: &Host) -> io::Result<Box<dyn Transport>> {
+    pub(crate) fn connect(&self, socket: TcpStream, host: &Host) -> io::Result<Box<dyn Transport>> {
         Ok(Box::new(self.client(socket, host)?))
     }
 

@@ -1,0 +1,68 @@
+//! The head of a response, as a proxy reads it.
+
+use httparse::{Header, ParserConfig, Status};
+
+use super::{FieldSpace, Length, MAX_HEAD_BYTES, Violation, items};
+
+/// A valid head of a response.
+#[derive(Debug)]
+pub struct ResponseHead<'a> {
+    /// The status, from 100 to 999.
+    pub status: u16,
+    /// The text after the status. It may be empty.
+    pub reason: &'a str,
+    /// All fields in their order.
+    pub fields: &'a [Header<'a>],
+    /// The bytes of the head, with its empty line.
+    pub bytes: usize,
+    /// The length that the fields declare. `None`: a body ends with the connection. Responses to `HEAD`, and those with
+    /// status 1xx, 204 or 304, have no body whatever they declare.
+    pub length: Option<Length>,
+    /// Whether the connection may carry another request.
+    pub keep_alive: bool,
+}
+
+impl<'a> ResponseHead<'a> {
+    /// Reads the head at the front of `input`. `None` if it is not complete yet.
+    ///
+    /// # Errors
+    /// The head is malformed, ambiguous or too large. The status of the error is 502.
+    pub fn parse<'b: 'a>(input: &'b [u8], space: &'a mut FieldSpace<'b>) -> Result<Option<Self>, Violation> {
+        let invalid = |detail| Violation { status: 502, detail };
+        let input = &input[..input.len().min(MAX_HEAD_BYTES)];
+        let mut response = httparse::Response::new(&mut []);
+        let bytes = match ParserConfig::default().parse_response_with_uninit_headers(&mut response, input, space) {
+            Ok(Status::Complete(bytes)) => bytes,
+            Ok(Status::Partial) if input.len() < MAX_HEAD_BYTES => return Ok(None),
+            Ok(Status::Partial) => return Err(invalid("the head is longer than 16 KiB")),
+            Err(httparse::Error::TooManyHeaders) => return Err(invalid("the head has more than 100 fields")),
+            Err(_) => return Err(invalid("the head is not valid HTTP/1.1")),
+        };
+        let status = response.code.filter(|code| *code >= 100).ok_or(invalid("the status is below 100"))?;
+        let is_http_11 = response.version == Some(1);
+        let (mut length, mut persists, mut closes) = (None, is_http_11, false);
+        for Header { name, value } in &*response.headers {
+            let declared = if name.eq_ignore_ascii_case("content-length") {
+                let digits = str::from_utf8(value).ok().filter(|digits| !digits.starts_with('+'));
+                let number = digits.and_then(|digits| digits.parse().ok());
+                Length::Fixed(number.ok_or(invalid("Content-Length is not a decimal number"))?)
+            } else if name.eq_ignore_ascii_case("transfer-encoding") {
+                let is_chunked = is_http_11 && value.eq_ignore_ascii_case(b"chunked");
+                is_chunked.then_some(Length::Chunked).ok_or(invalid("Transfer-Encoding is not chunked HTTP/1.1"))?
+            } else {
+                if name.eq_ignore_ascii_case("connection") {
+                    for option in items(value) {
+                        persists |= option.eq_ignore_ascii_case(b"keep-alive");
+                        closes |= option.eq_ignore_ascii_case(b"close");
+                    }
+                }
+                continue;
+            };
+            if length.replace(declared).is_some() {
+                return Err(invalid("the length of the body is declared twice"));
+            }
+        }
+        let (reason, keep_alive) = (response.reason.unwrap_or_default(), persists && !closes);
+        Ok(Some(ResponseHead { status, reason, fields: response.headers, bytes, length, keep_alive }))
+    }
+}
