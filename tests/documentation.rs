@@ -157,7 +157,7 @@ fn goes_on(command: &str) -> bool {
     };
     let first = arguments.first().copied().unwrap_or_default();
     let starts_node = first.starts_with("--") && !["--help", "--version"].contains(&first);
-    starts_node || ["worker", "supervisor"].contains(&first) || arguments.contains(&"--follow")
+    starts_node || ["worker", "proxy", "supervisor"].contains(&first) || arguments.contains(&"--follow")
 }
 
 /// What runs on a page: a directory of its own, and the nodes and workers that the page has started.

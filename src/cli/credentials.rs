@@ -26,7 +26,7 @@ const SHORT_TTL: Duration = Duration::from_secs(600);
 
 static CURRENT: OnceLock<Credentials> = OnceLock::new();
 
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 #[command(next_help_heading = HEADING, mut_args = complete)]
 pub(super) struct CredentialArgs {
     /// File with the token for a protected node [default: the token in NODE_TOKEN]
@@ -85,6 +85,14 @@ impl CredentialArgs {
         Ok(())
     }
 
+    /// The login of a command that has these options for itself, and has read the secret.
+    pub(super) fn login_with(
+        token_file: Option<PathBuf>,
+        secret: Option<Secret>,
+    ) -> Result<Option<Login>, OptionError> {
+        Ok(CredentialArgs { token_file, ..CredentialArgs::default() }.login()?.or(secret.map(admin_login)))
+    }
+
     fn login(&self) -> Result<Option<Login>, OptionError> {
         let [_, prefers_secret] = self.typed;
         if let Some(path) = self.token_file.clone().filter(|_| !prefers_secret) {
@@ -101,10 +109,13 @@ impl CredentialArgs {
                 Err(error) => eprintln!("warning: ignoring NODE_TOKEN: {error}"),
             }
         }
-        let Some(secret) = self.secret_file.as_deref().map(read_secret).transpose()? else { return Ok(None) };
-        let request = TokenRequest { ttl: SHORT_TTL, ..TokenRequest::new(TokenRole::Admin) };
-        Ok(Some(Login::Renewed(Arc::new(move || secret.issue(&request).expect("the request is valid")))))
+        Ok(self.secret_file.as_deref().map(read_secret).transpose()?.map(admin_login))
     }
+}
+
+fn admin_login(secret: Secret) -> Login {
+    let request = TokenRequest { ttl: SHORT_TTL, ..TokenRequest::new(TokenRole::Admin) };
+    Login::Renewed(Arc::new(move || secret.issue(&request).expect("the request is valid")))
 }
 
 pub(super) const BOTH: &str = "--token-file takes the place of --secret-file; expected only one of them";

@@ -25,6 +25,7 @@
 //!   node status              status        connection, members
 //!   node top                 top           connection
 //!   node cluster, demo       cluster       loans, workers, jobs, exchange
+//!   node proxy               proxy         console
 //!   node secret, token       token
 //!   node backend, export     backend, export
 //!   node cert                cert
@@ -68,6 +69,7 @@ mod options;
 mod path;
 mod pipeline;
 mod pretty;
+mod proxy;
 mod repeats;
 mod result;
 mod run;
@@ -153,6 +155,8 @@ enum Command {
     Status(status::StatusArgs),
     /// Watch the whole cluster in the terminal
     Top(node_args::NodeArgs),
+    /// Run a load balancer in front of web servers
+    Proxy(Box<proxy::ProxyArgs>),
     /// Create the secret that protects a cluster
     Secret {
         /// The new file, which only you can read
@@ -233,6 +237,7 @@ fn run_command() -> u8 {
         Some(Command::Lease(args)) => lease::run(&args),
         Some(Command::Send(args)) => send::run(&args),
         Some(Command::Status(args)) => status::run(&args),
+        Some(Command::Proxy(args)) => proxy::run(&args),
         Some(Command::Secret { file }) => token::secret(&file),
         Some(Command::Token(args)) => token::run(args),
         Some(Command::Cert(args)) => cert::run(&args),

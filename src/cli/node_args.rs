@@ -18,7 +18,7 @@ use crate::wire::{Address, Body};
 const ADDRESS_FIRST: [&str; 4] = ["call", "loans", "send", "status"];
 
 /// Node to ask if none is given.
-const DEFAULT_NODE: &str = "127.0.0.1:9101";
+pub(super) const DEFAULT_NODE: &str = "127.0.0.1:9101";
 
 /// The node that a command asks.
 #[derive(Args, Clone, Debug)]

@@ -168,19 +168,22 @@ fn parse<T: DeserializeOwned + AsMut<SharedArgs>>(text: &str) -> Result<T, Strin
         *args.as_mut() = SharedArgs::deserialize(Deserializer::from(all))?;
         Ok(args)
     });
-    read.map_err(|mut error| {
-        // The error quotes its line, which may hold a URL with a password.
-        let hide = |line: &str| match (line.find("://"), line.rfind('@')) {
-            (Some(from), Some(to)) if from < to => [&line[..from], &"*".repeat(to - from), &line[to..]].concat(),
-            _ => line.to_owned(),
-        };
-        error.set_input(Some(&text.split_inclusive('\n').map(hide).collect::<String>()));
-        let what = error.to_string().trim_end().to_owned();
-        match error.span().and_then(|span| typographic_quote(text, span.start)) {
-            Some(quote) => format!("{what}: {quote}"),
-            None => what,
-        }
-    })
+    read.map_err(|error| explain_toml(error, text))
+}
+
+/// Describes a mistake in the TOML `text`, with its line.
+pub(super) fn explain_toml(mut error: toml::de::Error, text: &str) -> String {
+    // The error quotes its line, which may hold a URL with a password.
+    let hide = |line: &str| match (line.find("://"), line.rfind('@')) {
+        (Some(from), Some(to)) if from < to => [&line[..from], &"*".repeat(to - from), &line[to..]].concat(),
+        _ => line.to_owned(),
+    };
+    error.set_input(Some(&text.split_inclusive('\n').map(hide).collect::<String>()));
+    let what = error.to_string().trim_end().to_owned();
+    match error.span().and_then(|span| typographic_quote(text, span.start)) {
+        Some(quote) => format!("{what}: {quote}"),
+        None => what,
+    }
 }
 
 #[cfg(test)]

@@ -161,7 +161,7 @@ impl SharedArgs {
 }
 
 /// Reads the values of a repeated option. Each may hold several, separated by commas or spaces.
-fn list<T>(
+pub(super) fn list<T>(
     option: &str,
     values: Option<Vec<String>>,
     read: impl Fn(&str) -> Option<T>,
@@ -171,7 +171,7 @@ fn list<T>(
     words.map(|word| read(word).ok_or_else(|| OptionError(format!("{option} {word}: expected {expected}")))).collect()
 }
 
-fn network(text: &str) -> Option<IpNet> {
+pub(super) fn network(text: &str) -> Option<IpNet> {
     text.parse::<IpAddr>().map(|ip| ip.to_canonical().into()).or_else(|_| text.parse()).ok()
 }
 
@@ -184,7 +184,7 @@ fn origin(text: &str) -> Option<String> {
     is_valid.then(|| format!("{scheme}://{}", host.trim_end_matches(default_port)))
 }
 
-fn one_or_more<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
+pub(super) fn one_or_more<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a string, or a list of strings")]
     enum Texts {

@@ -4,8 +4,6 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use serde::Deserialize;
-
 use super::{Algorithm, Forwarding};
 use crate::auth::Secret;
 use crate::wire::{Address, ServiceName};
@@ -63,8 +61,7 @@ impl Default for Checks {
 }
 
 /// A backend as people write it: `URL` or `URL=WEIGHT`. Without a scheme, it is `http://`.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
-#[serde(try_from = "String")]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Target {
     /// `SCHEME://HOST:PORT` in lower case, so that a backend has one name.
     pub(crate) url: String,
@@ -100,13 +97,5 @@ impl FromStr for Target {
     fn from_str(text: &str) -> Result<Target, String> {
         let (url, weight) = text.rsplit_once('=').filter(|_| !text.contains('@')).unwrap_or((text, "1"));
         Target::new(url, weight.trim().parse().unwrap_or(0))
-    }
-}
-
-impl TryFrom<String> for Target {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Target, String> {
-        text.parse()
     }
 }

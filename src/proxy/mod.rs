@@ -13,6 +13,8 @@ mod relay;
 mod shared;
 mod sticky;
 mod table;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use admin::Admin;
 pub(crate) use backend::{Backend, BackendReport, Lease};

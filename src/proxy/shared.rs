@@ -219,7 +219,7 @@ impl Sources {
 
     fn start(&mut self, target: &Target, health: Health) -> Result<Arc<Backend>, String> {
         if self.tls.is_none() && (target.encrypted || self.config.backend_ca.is_some()) {
-            let loaded = self.config.backend_ca.iter().fold(Certificates::files(), |it, ca| it.authority(ca)).load();
+            let loaded = Certificates::for_servers(self.config.backend_ca.clone());
             self.tls = Some(loaded.map_err(|error| error.to_string().replace("--tls-ca", "--backend-ca"))?);
         }
         Backend::start(target, self.tls.clone().filter(|_| target.encrypted), health)

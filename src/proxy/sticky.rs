@@ -1,6 +1,7 @@
 //! The cookie `SERVERID`. Its value is an HMAC of the route and the backend: it reveals neither, cannot be made up, and is
 //! valid at every proxy with the same key. Its path is that of the route, so browsers keep one cookie for each route.
 
+use std::fmt::Display;
 use std::fs;
 use std::io::Write;
 use std::path::Path;
@@ -8,25 +9,26 @@ use std::path::Path;
 use subtle::ConstantTimeEq;
 
 use super::{Backend, Route};
-use crate::auth::{Secret, SecretError};
+use crate::auth::Secret;
 use crate::http::framing::Head;
 
 /// Characters of base64 that are kept of a signature, about 128 bits.
 const LENGTH: usize = 22;
 
 /// The key in the data directory, which is created at first use. Fails if it cannot be read or written.
-pub(crate) fn stored_key(directory: &Path) -> Result<Secret, SecretError> {
+pub(crate) fn stored_key(directory: &Path) -> Result<Secret, String> {
     let path = directory.join("proxy-cookie.key");
+    let failed = |error: &dyn Display| format!("cannot use {} as the key of sticky cookies: {error}", path.display());
     if !path.exists() {
-        crate::store::create_dir(directory).map_err(|error| SecretError::File(directory.to_owned(), error))?;
+        crate::store::create_dir(directory).map_err(|error| failed(&error))?;
         let draft = path.with_extension(uuid::Uuid::new_v4().to_string());
-        Secret::create(&draft)?;
+        Secret::create(&draft).map_err(|error| failed(&error))?;
         // A link never replaces the key of a proxy that starts at the same moment. Not every file system has links.
         let is_there = fs::hard_link(&draft, &path).is_ok() || path.exists();
         let done = if is_there { fs::remove_file(&draft) } else { fs::rename(&draft, &path) };
-        done.map_err(|error| SecretError::File(draft, error))?;
+        done.map_err(|error| failed(&error))?;
     }
-    Secret::read(path)
+    Secret::read(&path).map_err(|error| failed(&error))
 }
 
 pub(super) fn value(key: &Secret, route: &str, url: &str) -> String {
