@@ -1,11 +1,11 @@
 //! What the operator has asked for, from the command line and the configuration file. `cli/proxy` reads and checks it.
 
-use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
 use super::{Algorithm, Forwarding};
 use crate::auth::Secret;
+use crate::net::Certificates;
 use crate::wire::{Address, ServiceName};
 
 /// The path that is checked unless the operator names another. A server need not have it.
@@ -17,7 +17,7 @@ pub(crate) struct Config {
     pub(crate) forwarding: Forwarding,
     pub(crate) routes: Vec<RouteConfig>,
     /// The authorities for `https://` backends. `None`: those of the system.
-    pub(crate) backend_ca: Option<PathBuf>,
+    pub(crate) backend_ca: Option<Certificates>,
 }
 
 /// Which requests go to which backends.

@@ -95,7 +95,9 @@ impl Listing {
         let address = registry.address().clone();
         self.asked = Some(Instant::now());
         let asked = instances(registry, service, &self.instances, Some(proxy)).map(|found| self.instances = found);
-        let applied = shared.discovered(service, &address, &self.instances);
+        // At the start, requests wait through the first failure, so that another registry node has time to answer.
+        let is_final = asked.is_ok() || self.is_failing;
+        let applied = if is_final { shared.discovered(service, &address, &self.instances) } else { Ok(()) };
         // Scores go stale, so a failure clears them. It does that once, because another registry node may have newer ones.
         for instance in self.instances.iter().filter(|_| asked.is_ok() || !self.is_failing) {
             if let Ok(backend) = shared.backend(&instance.target.url) {

@@ -57,7 +57,7 @@ struct Sources {
     added: BTreeMap<(String, String), Target>,
     /// Route and URL. An entry lasts while another source lists that backend.
     removed: BTreeSet<(String, String)>,
-    /// Loaded for the first `https://` backend.
+    /// The authorities of the system are loaded only for the first `https://` backend.
     tls: Option<Certificates>,
 }
 
@@ -89,6 +89,7 @@ impl Shared {
         self.change(|sources| {
             sources.added.retain(|(name, _), _| config.routes.iter().any(|route| route.name == *name));
             sources.discovered.retain(|name, _| config.routes.iter().any(|it| it.service.as_ref() == Some(name)));
+            sources.tls = config.backend_ca.clone().or(sources.tls.take());
             sources.config = config;
         })
     }
@@ -218,9 +219,8 @@ impl Sources {
     }
 
     fn start(&mut self, target: &Target, health: Health) -> Result<Arc<Backend>, String> {
-        if self.tls.is_none() && (target.encrypted || self.config.backend_ca.is_some()) {
-            let loaded = Certificates::for_servers(self.config.backend_ca.clone());
-            self.tls = Some(loaded.map_err(|error| error.to_string().replace("--tls-ca", "--backend-ca"))?);
+        if self.tls.is_none() && target.encrypted {
+            self.tls = Some(Certificates::for_servers(None).map_err(|error| error.to_string())?);
         }
         Backend::start(target, self.tls.clone().filter(|_| target.encrypted), health)
             .map_err(|error| format!("cannot start the health checks of {}: {error}", target.url))

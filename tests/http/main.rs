@@ -14,6 +14,7 @@ mod history;
 mod metrics;
 mod openapi;
 mod permissions;
+mod proxy_balance;
 mod proxy_support;
 mod semantics;
 mod supervisor;

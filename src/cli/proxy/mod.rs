@@ -21,6 +21,7 @@ use super::{exit, interrupts::interrupts, path};
 use crate::api::credentials::Credentials;
 use crate::api::setup::listen;
 use crate::auth::Secret;
+use crate::net::Certificates;
 use crate::proxy::{Admin, Config, Relay, Shared, discovery, stored_key};
 use crate::wire::Address;
 use settings::{ForwardingArgs, RouteArgs};
@@ -168,9 +169,11 @@ impl ProxyArgs {
             stored_key(&directory.map_err(|error| error.to_string())?)
         };
         let key = || secret.cloned().map_or_else(stored, Ok);
+        let backend_ca = self.backend_ca.clone().map(|path| Certificates::for_servers(Some(path))).transpose();
+        let backend_ca = backend_ca.map_err(|error| error.to_string().replace("--tls-ca", "--backend-ca"))?;
         match (settings::resolve(text, &self.route, &self.forwarding, &key), &self.config) {
             (Err(error), Some(path)) => Err(format!("--config {}: {error}", path.display())),
-            (config, _) => Ok(Config { backend_ca: self.backend_ca.clone(), ..config? }),
+            (config, _) => Ok(Config { backend_ca, ..config? }),
         }
     }
 
