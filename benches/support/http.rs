@@ -15,12 +15,18 @@ pub(crate) struct Expected {
     end_of_head: Finder<'static>,
     content_length: Finder<'static>,
     content: Finder<'static>,
+    is_upgrade: bool,
 }
 
 impl Expected {
     pub(crate) fn new(content: &'static str) -> Expected {
         let [end_of_head, content_length, content] = ["\r\n\r\n", "\nContent-Length: ", content].map(Finder::new);
-        Expected { end_of_head, content_length, content }
+        Expected { end_of_head, content_length, content, is_upgrade: false }
+    }
+
+    /// Accepts the status 101 instead.
+    pub(crate) fn upgrade() -> Expected {
+        Expected { is_upgrade: true, ..Expected::new("") }
     }
 
     /// The length of the first response in `bytes`. `None` if it is not complete.
@@ -28,6 +34,9 @@ impl Expected {
         let Some(end) = self.end_of_head.find(bytes) else { return Ok(None) };
         let (head, rest) = bytes.split_at(end + 4);
         let wrong = || format!("a wrong response: {} ... {}", text(head), text(rest));
+        if self.is_upgrade {
+            return if head.starts_with(b"HTTP/1.1 101 ") { Ok(Some(head.len())) } else { Err(wrong()) };
+        }
         let value = self.content_length.find(head).ok_or_else(wrong)? + self.content_length.needle().len();
         let digits = head[value..].iter().take_while(|byte| byte.is_ascii_digit());
         let length = digits.fold(0, |length, digit| length * 10 + usize::from(digit - b'0'));
@@ -68,10 +77,7 @@ pub(crate) fn nginx_conf(port: u16, response: &str, tls: Option<&Tls>) -> String
         _ => format!("add_header {name} {value:?};"),
     };
     let headers: String = head.lines().filter_map(|line| line.split_once(": ")).map(directive).collect();
-    let tls = tls.map_or_else(String::new, |Tls { certificate, key, .. }| {
-        format!("ssl; ssl_protocols TLSv1.3; ssl_certificate {certificate:?}; ssl_certificate_key {key:?}")
-    });
-    let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|it| format!("{it}_temp_path {it};")).concat();
+    let (paths, tls) = (nginx_temp_paths(), nginx_tls(tls));
     format!(
         "daemon off; master_process off; pid nginx.pid; events {{}}
          http {{
@@ -79,6 +85,18 @@ pub(crate) fn nginx_conf(port: u16, response: &str, tls: Option<&Tls>) -> String
              server {{ listen 127.0.0.1:{port} {tls}; {headers} return 200 {body:?}; }}
          }}"
     )
+}
+
+/// What follows the address in `listen`.
+pub(crate) fn nginx_tls(tls: Option<&Tls>) -> String {
+    tls.map_or_else(String::new, |Tls { certificate, key, .. }| {
+        format!("ssl; ssl_protocols TLSv1.3; ssl_certificate {certificate:?}; ssl_certificate_key {key:?}")
+    })
+}
+
+/// Keeps nginx out of the directories of the system.
+pub(crate) fn nginx_temp_paths() -> String {
+    ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|it| format!("{it}_temp_path {it};")).concat()
 }
 
 /// The value of a sample in `/metrics` of one master.

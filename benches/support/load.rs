@@ -17,7 +17,9 @@ use hdrhistogram::Histogram;
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 
+use super::backends::{Backends, FIRST_TOKEN};
 use super::http::Expected;
+use super::machine::Spent;
 use super::options::Options;
 use super::process::Server;
 use super::repeated::{Due, Repeated};
@@ -110,6 +112,9 @@ pub(crate) struct Load {
     in_flight: usize,
     seen: u64,
     done: u64,
+    backends: Option<Backends>,
+    /// Further processes whose CPU time counts as the server's.
+    workers: Vec<u32>,
     latency: Histogram<u64>,
 }
 
@@ -152,7 +157,38 @@ impl Load {
             in_flight: 0,
             seen: 0,
             done: 0,
+            backends: None,
+            workers: Vec::new(),
             latency: histogram(),
+        })
+    }
+
+    /// From now on it also plays the backends of the server, which is a proxy. Exchanges one request on each connection.
+    pub(crate) fn play_backends(&mut self, mut backends: Backends, workers: &[u32]) -> Result<&Backends, Failure> {
+        backends.register(self.poll.registry())?;
+        (self.backends, self.workers) = (Some(backends), workers.to_vec());
+        for index in 0..self.conns.len() {
+            self.send(index, 1, Instant::now())?;
+        }
+        self.until(Instant::now() + STALLED, false)?;
+        Ok(self.backends().expect("they were set above"))
+    }
+
+    pub(crate) fn backends(&self) -> Option<&Backends> {
+        self.backends.as_ref()
+    }
+
+    /// Goes on with another request and its exact reply, on the same connections.
+    pub(crate) fn switch_to(&mut self, request: &[u8], reply: Vec<u8>) {
+        self.requests = Repeated::new(request, self.depth * request.len());
+        self.replies = Repeated::new(&reply, READ_BYTES);
+        self.check = Check::Exact(reply);
+    }
+
+    fn spent_by(&self, server: u32) -> Result<Spent, Failure> {
+        self.workers.iter().try_fold(machine::spent_by(server)?, |sum, worker| {
+            let more = machine::spent_by(*worker)?;
+            Ok(Spent { cpu: sum.cpu + more.cpu, waited: sum.waited + more.waited })
         })
     }
 
@@ -166,10 +202,10 @@ impl Load {
         self.latency.reset();
         self.done = 0;
         let (start, own) = (Instant::now(), std::process::id());
-        let before = [machine::spent_by(server)?, machine::spent_by(own)?];
+        let before = [self.spent_by(server)?, machine::spent_by(own)?];
         self.until(start + length, true)?;
         let wall = start.elapsed().as_secs_f64();
-        let theirs = machine::spent_by(server)?.since(before[0]);
+        let theirs = self.spent_by(server)?.since(before[0]);
         let ours = machine::spent_by(own)?.since(before[1]);
         let (done, latency) = (self.done, self.latency.clone());
         self.until(Instant::now() + STALLED, false)?;
@@ -202,7 +238,12 @@ impl Load {
                 return Err(format!("{} requests without a reply for {STALLED:?}", self.in_flight).into());
             }
             for event in &events {
-                last = self.turn(event.token().0, refill)?;
+                match &mut self.backends {
+                    Some(backends) if event.token().0 >= FIRST_TOKEN => {
+                        backends.turn(event.token(), self.poll.registry(), &mut self.buffer)?
+                    }
+                    _ => last = self.turn(event.token().0, refill)?,
+                }
             }
             self.events = events;
         }
@@ -231,6 +272,8 @@ impl Load {
                     conn.phase = phase;
                     lines
                 }
+                // The usual case needs no copy.
+                Check::Http { expected, .. } if conn.partial.is_empty() && expected.first(chunk)? == Some(n) => 1,
                 Check::Http { expected, .. } => {
                     conn.partial.extend_from_slice(chunk);
                     let mut responses = 0;
@@ -252,7 +295,8 @@ impl Load {
                     lines
                 }
             };
-            if n < self.buffer.len() {
+            // A short read has emptied the socket. But TLS stops after a record, which may be a part of a response.
+            if n < self.buffer.len() && (conn.partial.is_empty() || !conn.stream.is_encrypted()) {
                 break;
             }
         }

@@ -78,7 +78,16 @@ fn spent_in_ticks(pid: u32) -> Result<Spent, Failure> {
 /// Resident memory of process `pid`, in bytes. From smaps_rollup, which is exact; VmRSS of status may lag by
 /// some hundred pages.
 pub(crate) fn rss_of(pid: u32) -> Result<u64, Failure> {
-    for (file, field) in [("smaps_rollup", "Rss:"), ("status", "VmRSS:")] {
+    memory_of(pid, &[("smaps_rollup", "Rss:"), ("status", "VmRSS:")])
+}
+
+/// Like [`rss_of`], but a page that several processes share is divided among them.
+pub(crate) fn pss_of(pid: u32) -> Result<u64, Failure> {
+    memory_of(pid, &[("smaps_rollup", "Pss:")])
+}
+
+fn memory_of(pid: u32, sources: &[(&str, &str)]) -> Result<u64, Failure> {
+    for (file, field) in sources {
         let text = fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
         let line = text.lines().find_map(|line| line.strip_prefix(field));
         if let Some(kib) = line.and_then(|rest| rest.split_whitespace().next()).and_then(|kib| kib.parse::<u64>().ok())
@@ -87,6 +96,13 @@ pub(crate) fn rss_of(pid: u32) -> Result<u64, Failure> {
         }
     }
     Err(format!("no resident memory of process {pid} in /proc").into())
+}
+
+/// The processes that `parent` has started.
+pub(crate) fn children_of(parent: u32) -> Result<Vec<u32>, Failure> {
+    let line = format!("\nPPid:\t{parent}\n");
+    let all = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    Ok(all.filter(|pid| fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|it| it.contains(&line))).collect())
 }
 
 /// Raises the soft limit of open files to the hard one, for this process and what it starts. Returns the limit.

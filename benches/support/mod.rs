@@ -7,6 +7,7 @@
 //!   jobs       ─┤            ├─ commits   clients that write to a cluster in a closed loop, by lines or gRPC
 //!   agree      ─┤            ├─ cluster   three nodes, or three etcd
 //!   http       ─┤            ├─ http      checks of responses, and nginx; transport has TLS, slow the slow clients
+//!   proxy      ─┤            ├─ proxies   ours, nginx and HAProxy with equal settings; backends answers them
 //!   loans      ─┘            ├─ farms     masters with workers of their own, each a process
 //!                            ├─ crowd     thousands of workers played by one thread
 //!                            ├─ process   children: the node, redis-server, brokers, our yardsticks
@@ -18,6 +19,7 @@
 //! A yardstick server of ours is a child process too: the bench starts itself again with a hidden option.
 #![allow(dead_code, reason = "each bench uses its part of this")]
 
+pub(crate) mod backends;
 pub(crate) mod broker;
 pub(crate) mod cluster;
 pub(crate) mod commits;
@@ -30,6 +32,7 @@ pub(crate) mod load;
 pub(crate) mod machine;
 pub(crate) mod options;
 pub(crate) mod process;
+pub(crate) mod proxies;
 pub(crate) mod relay;
 pub(crate) mod repeated;
 pub(crate) mod report;

@@ -7,9 +7,11 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use super::load::{Ask, Check, text};
+use super::proxies::{self, Proxy};
 use super::server::{HEARTBEAT, Kind, LOAD};
 use super::transport::Tls;
 use super::{Failure, machine};
@@ -34,12 +36,20 @@ pub(crate) enum Program<'a> {
     Broker(&'static str),
     /// nginx from the PATH, which always sends this HTTP response.
     Nginx(&'a str, Option<&'a Tls>),
+    /// A load balancer: ours, or one from the PATH.
+    Proxy(&'a Proxy<'a>),
 }
 
 impl Program<'_> {
     /// Whether it may be missing on this machine.
     fn is_foreign(self) -> bool {
-        !matches!(self, Program::Node(_) | Program::NodeWith(..) | Program::Ours(_))
+        !matches!(
+            self,
+            Program::Node(_)
+                | Program::NodeWith(..)
+                | Program::Ours(_)
+                | Program::Proxy(Proxy { kind: proxies::Kind::Node(_), .. })
+        )
     }
 }
 
@@ -51,6 +61,8 @@ pub(crate) struct Server {
     pub(crate) address: SocketAddr,
     /// Its process.
     pub(crate) pid: u32,
+    /// The worker processes of nginx as a proxy.
+    pub(crate) workers: Vec<u32>,
     /// From the spawn to its first right answer.
     pub(crate) started_in: Duration,
     child: Child,
@@ -91,6 +103,7 @@ impl Server {
                 command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(directory.path());
                 ("nginx", command)
             }
+            Program::Proxy(proxy) => proxy.prepare(port, directory.path())?,
             Program::RedisDurable => {
                 let mut command = Command::new("redis-server");
                 command.args(["--save", "", "--appendonly", "yes", "--appendfsync", "always", "--bind", "127.0.0.1"]);
@@ -123,7 +136,15 @@ impl Server {
         };
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let pid = child.id();
-        let mut server = Server { name, address, pid, started_in: Duration::ZERO, child, _directory: directory };
+        let mut server = Server {
+            name,
+            address,
+            pid,
+            workers: Vec::new(),
+            started_in: Duration::ZERO,
+            child,
+            _directory: directory,
+        };
         match program {
             Program::Broker(name) => server.wait(
                 |address| Ok(super::broker::knock(name, address).is_ok_and(|answer| !answer.is_empty())),
@@ -133,6 +154,14 @@ impl Server {
                 server.wait(|address| Ok(exchange(address, PING)? == PONG), begin)?
             }
             Program::Nginx(..) => server.wait(|address| Ok(TcpStream::connect(address).map(|_| true)?), begin)?,
+            Program::Proxy(proxy) => {
+                let is_up = |address| match machine::children_of(pid)?.len() == proxy.workers() {
+                    true => Ok(TcpStream::connect(address).map(|_| true)?),
+                    false => Err("a worker is missing".into()),
+                };
+                server.wait(is_up, begin)?;
+                server.workers = machine::children_of(pid)?;
+            }
             _ => server.wait(|address| Ok(is_alive(&exchange(address, HEARTBEAT)?)), begin)?,
         }
         server.started_in = begin.elapsed();
@@ -198,8 +227,11 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may have ended by itself: then there is nothing to kill.
-        let _ = self.child.kill();
+        // SIGKILL would leave its workers running.
+        let signal = if self.workers.is_empty() { Signal::KILL } else { Signal::TERM };
+        if let Ok(None) = self.child.try_wait() {
+            let _ = kill_process(Pid::from_child(&self.child), signal);
+        }
         let _ = self.child.wait();
     }
 }

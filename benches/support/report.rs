@@ -90,7 +90,7 @@ impl Measurement {
             let bytes = series.reply_bytes;
             let bytes = if bytes == 0 { String::new() } else { format!("of {bytes:>3} B   ") };
             print!(
-                "  {name:<6} {rate:>7}/s  {bytes}p50 {p50:>8}  p99 {p99:>8}  p99.9 {p999:>8}   cpu {cpu:>9}/request"
+                "  {name:<7} {rate:>7}/s  {bytes}p50 {p50:>8}  p99 {p99:>8}  p99.9 {p999:>8}   cpu {cpu:>9}/request"
             );
             match ours.filter(|_| name != "node") {
                 Some(ours) => {

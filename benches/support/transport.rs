@@ -46,6 +46,12 @@ pub(crate) struct Transport<S> {
     tls: Option<Box<ClientConnection>>,
 }
 
+impl<S> Transport<S> {
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.tls.is_some()
+    }
+}
+
 impl Transport<TcpStream> {
     /// Connects, and completes the handshake.
     pub(crate) fn connect(to: SocketAddr, tls: Option<&Tls>) -> Result<Self, Failure> {

@@ -1,0 +1,194 @@
+//! The load balancer beside nginx and HAProxy. Linux only.
+//!
+//! ```text
+//!   cargo bench --bench proxy                    all, under three minutes
+//!   cargo bench --bench proxy -- --only plain    names are like `plain 100 B`, `tls 10 KB`, `two threads`, `websocket`
+//!   cargo bench --bench proxy -- --smoke         a few seconds: does it work?
+//! ```
+//!
+//! The proxy has one core. The generator and two backends are one thread on another. There are 64 keep-alive connections
+//! without pipelining, and every response is checked. `support/proxies.rs` has the settings; `bare` is nginx that adds no
+//! headers. TLS is version 1.3 with AES-128-GCM, and handshakes are not measured. `throughput.rs` explains rounds and ratios.
+//!
+//! `busy` is the use of each side's core. Where the proxy stays below 100 %, the generator limits the rate, and CPU time
+//! per request is the better comparison. On a machine with two cores, `two threads` shares one of them with the generator.
+//!
+//! Memory is the sum over a proxy's processes after the last round. RSS counts the pages that nginx's master shares with its
+//! worker twice, PSS once. The last line is the same as JSON. Targets are listed and never fail a run.
+
+#[path = "support/mod.rs"]
+mod support;
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use serde_json::{Value, json};
+
+use support::backends::{Backends, UPGRADE, frames};
+use support::http::Expected;
+use support::load::{Ask, Check, Load, Round, interleave};
+use support::options::Options;
+use support::process::{Program, Server};
+use support::proxies::{HEADERS, Kind, Proxy};
+use support::report::{Measurement, Series, Targets, human, median, rounded};
+use support::transport::Tls;
+use support::{Failure, machine};
+
+const CONNECTIONS: usize = 64;
+const REQUEST: &str = "GET /page HTTP/1.1\r\nHost: localhost\r\nUser-Agent: bench\r\nAccept: */*\r\n\r\n";
+/// Rounds that may be run again because something else wanted the cores.
+const REPEATS: usize = 2;
+
+struct Case {
+    name: &'static str,
+    /// Of a response's body, or of a WebSocket message.
+    bytes: usize,
+    threads: usize,
+    /// The wanted multiple of nginx's rate.
+    target: Option<f64>,
+}
+
+const PLAN: [Case; 6] = [
+    Case { name: "plain 100 B", bytes: 100, threads: 1, target: Some(1.3) },
+    Case { name: "plain 10 KB", bytes: 10_240, threads: 1, target: Some(1.2) },
+    Case { name: "two threads 100 B", bytes: 100, threads: 2, target: None },
+    Case { name: "tls 100 B", bytes: 100, threads: 1, target: None },
+    Case { name: "tls 10 KB", bytes: 10_240, threads: 1, target: None },
+    Case { name: "websocket 100 B", bytes: 100, threads: 1, target: None },
+];
+
+/// What one proxy has used.
+#[derive(serde::Serialize)]
+struct Usage {
+    server: &'static str,
+    /// Percent of one core.
+    proxy_busy: f64,
+    generator_busy: f64,
+    rss_mb: f64,
+    pss_mb: f64,
+    backend_connections: usize,
+}
+
+fn main() -> ExitCode {
+    match run(&Options::read()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            eprintln!("proxy: {failure}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(options: &Options) -> Result<(), Failure> {
+    machine::raise_open_files()?;
+    let (mut measurements, mut targets, cores) = (Vec::<Value>::new(), Targets::default(), machine::cores()?);
+    for case in PLAN.iter().filter(|case| options.wants(case.name)) {
+        let (measurement, usage) = measure(options, case, &cores).map_err(|why| format!("{}: {why}", case.name))?;
+        measurement.print();
+        for Usage { server, proxy_busy, generator_busy, rss_mb, pss_mb, backend_connections } in &usage {
+            println!(
+                "  {server:<7} busy: proxy {proxy_busy:3.0} %, generator and backends {generator_busy:3.0} %   \
+                 RSS {rss_mb:4.1} MB  PSS {pss_mb:4.1} MB   {backend_connections} connections to backends"
+            );
+        }
+        judge(case, &measurement, &usage, &mut targets);
+        let mut figures = measurement.json();
+        figures["usage"] = json!(usage);
+        measurements.push(figures);
+    }
+    targets.print(options.smoke);
+    println!(
+        "{}",
+        json!({"bench": "proxy", "smoke": options.smoke, "measurements": measurements, "targets": targets.json()})
+    );
+    Ok(())
+}
+
+fn measure(options: &Options, case: &Case, cores: &[usize]) -> Result<(Measurement, Vec<Usage>), Failure> {
+    let tls = case.name.starts_with("tls").then(Tls::new).transpose()?;
+    let mut kinds = vec![Kind::Node(options.node.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_mutirao"))))];
+    if !options.no_yardsticks {
+        kinds.extend([Kind::Nginx, Kind::Haproxy].into_iter().chain(case.target.map(|_| Kind::BareNginx)));
+    }
+    // The proxies inherit these cores.
+    machine::pin_self(&cores[cores.len().saturating_sub(case.threads)..])?;
+    let (mut servers, mut loads, mut series) = (Vec::new(), Vec::new(), Vec::new());
+    for kind in kinds {
+        let Some((server, load)) = start(case, kind, tls.as_ref()).map_err(|why| format!("{kind:?}: {why}"))? else {
+            println!("{kind:?} is not installed: no comparison with it");
+            continue;
+        };
+        series.push(Series { name: server.name, reply_bytes: 0, rounds: Vec::new() });
+        servers.push(server);
+        loads.push(load);
+    }
+    machine::pin_self(&cores[..1])?;
+    let (one_core, repeats) = (cores.len() == 1, if cores.len() > case.threads { REPEATS } else { 0 });
+    let mut field: Vec<_> = servers.iter().zip(loads).collect();
+    let undisturbed = interleave(options, &mut field, &mut series, one_core, repeats)?;
+
+    // Each ends before the next is measured: the bare nginx would halve the shared pages in the PSS of the other.
+    let loads: Vec<Load> = field.into_iter().map(|(_, load)| load).collect();
+    let mut usage = Vec::new();
+    for ((server, load), series) in servers.into_iter().zip(loads).zip(&series).rev() {
+        usage.insert(0, usage_of(&server, &load, series)?);
+    }
+    let (name, task) = (case.name.to_owned(), case.name);
+    Ok((Measurement { name, task, conns: CONNECTIONS, depth: 1, one_core, undisturbed, series }, usage))
+}
+
+/// Starts a proxy with backends of its own, and sends one request on each connection.
+fn start(case: &Case, kind: Kind<'_>, tls: Option<&Tls>) -> Result<Option<(Server, Load)>, Failure> {
+    let (backends, websocket) = (Backends::bind(case.bytes)?, case.name.starts_with("websocket"));
+    let proxy = Proxy { kind, backends: backends.addresses, threads: case.threads, tls, websocket };
+    let Some(server) = Server::start(Program::Proxy(&proxy))? else { return Ok(None) };
+    let (request, expected) = if websocket { (UPGRADE, Expected::upgrade()) } else { (REQUEST, Expected::new("xxxx")) };
+    let ask = Ask { request: request.into(), check: Check::Http { expected: expected.into(), length: case.bytes } };
+    let mut load = Load::connect_with(server.address, tls, &ask, CONNECTIONS, 1)?;
+    let seen = load.play_backends(backends, &server.workers)?.sample.to_lowercase();
+    let adds_all = HEADERS.iter().all(|(name, ..)| seen.contains(&format!("\n{}: ", name.to_lowercase())));
+    if !adds_all && kind != Kind::BareNginx {
+        return Err(format!("a forwarding header is missing in {seen:?}").into());
+    }
+    if websocket {
+        let (frame, echo) = frames(case.bytes.try_into()?);
+        load.switch_to(&frame, echo);
+    }
+    Ok(Some((server, load)))
+}
+
+fn usage_of(server: &Server, load: &Load, series: &Series) -> Result<Usage, Failure> {
+    let megabytes = |of: fn(u32) -> Result<u64, Failure>| {
+        let bytes = server.workers.iter().copied().chain([server.pid]).map(of).sum::<Result<u64, _>>();
+        bytes.map(|bytes| rounded(bytes as f64 / 1e6))
+    };
+    let proxy = |round: &Round| round.rate * round.cpu_ns / 1e7;
+    Ok(Usage {
+        server: server.name,
+        proxy_busy: median(series.rounds.iter().map(proxy)).round(),
+        generator_busy: median(series.rounds.iter().map(|round| round.share * 100.0 - proxy(round))).round(),
+        rss_mb: megabytes(machine::rss_of)?,
+        pss_mb: megabytes(machine::pss_of)?,
+        backend_connections: load.backends().map_or(0, |backends| backends.accepted),
+    })
+}
+
+fn judge(case: &Case, measurement: &Measurement, usage: &[Usage], targets: &mut Targets) {
+    let Some(target) = case.target else { return };
+    let name = format!("{}{}", case.name, if measurement.undisturbed { "" } else { " (disturbed)" });
+    let (node, ours) = (&measurement.series[0], &usage[0]);
+    if let Some(nginx) = measurement.series("nginx") {
+        let (rate, cpu) = (node.rate_ratio(nginx), node.cpu_ratio(nginx));
+        let figure = format!("{rate:.2}, cpu {cpu:.2}");
+        targets.note(format!("{name}: rate at least {target} of nginx"), rate >= target, figure);
+    }
+    for (other, theirs) in measurement.series.iter().zip(usage).skip(1).filter(|(other, _)| other.name != "bare") {
+        let p99 = [node, other].map(|series| series.latency(0.99));
+        let figure = p99.map(human).join(" against ");
+        targets.note(format!("{name}: p99 no worse than {}", other.name), p99[0] <= p99[1], figure);
+        for (what, ours, theirs) in [("RSS", ours.rss_mb, theirs.rss_mb), ("PSS", ours.pss_mb, theirs.pss_mb)] {
+            let figure = format!("{ours:.1} against {theirs:.1} MB");
+            targets.note(format!("{name}: less {what} than {}", other.name), ours < theirs, figure);
+        }
+    }
+}
