@@ -52,6 +52,13 @@ impl Proxy {
         web::get(self.port, "/proxy/status").json()
     }
 
+    /// The most resident memory that it has had, in bytes.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn peak_memory(&self) -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
+        status.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap().parse::<u64>().unwrap() * 1024
+    }
+
     /// The sum of a field of `node_stats` over all backends.
     pub(crate) fn total(&self, field: &str) -> u64 {
         self.status()["node_stats"].as_object().unwrap().values().map(|stats| stats[field].as_u64().unwrap()).sum()
