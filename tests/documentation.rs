@@ -157,7 +157,10 @@ fn goes_on(command: &str) -> bool {
     };
     let first = arguments.first().copied().unwrap_or_default();
     let starts_node = first.starts_with("--") && !["--help", "--version"].contains(&first);
-    starts_node || ["worker", "proxy", "supervisor"].contains(&first) || arguments.contains(&"--follow")
+    starts_node
+        || ["worker", "proxy", "supervisor"].contains(&first)
+        || arguments.contains(&"--follow")
+        || arguments.contains(&"--nodes")
 }
 
 /// What runs on a page: a directory of its own, and the nodes and workers that the page has started.

@@ -100,7 +100,7 @@ pub(super) fn short(name: ProgramName) -> String {
 Usage: {name} [OPTIONS] starts a master; {name} COMMAND does one of these:
 
 Start  demo      guided tour with a cluster on this machine
-       cluster   run a whole cluster on this machine, with jobs for it
+       cluster   run a whole cluster on this machine, for jobs or for the web
        worker    start a worker, which runs the jobs of a master
        elect     run a command on one machine of a cluster at a time
 Jobs   submit, result                      submit jobs, show their results
@@ -114,7 +114,7 @@ Show   top, status, jobs, workers, loans   the state of the cluster or a node
 Group  set       change a setting for all masters
        join, leave, remove, lead, recover  change the members or the leader
 Access secret, token, cert                 create a secret, tokens, certificates
-Web    proxy, backend, export              balance HTTP requests over servers
+Web    proxy, backend, export, webserver   balance HTTP requests over servers
 Other  supervisor, simulate, completions, man
 
 Example: {name} --port 9101 --peer 127.0.0.1:9102

@@ -27,7 +27,8 @@ const NOT_FOUND: u8 = 127;
 const COMMANDS: &str = "\
     backend bury call cancel cert cluster completions demo drain elect export get help history \
     jobs join kick lead lease leave loans man \
-    members proxy recover release remove result resume secret send set simulate status submit supervisor token top why worker workers";
+    members proxy recover release remove result resume secret send set simulate status submit supervisor token top \
+    webserver why worker workers";
 
 /// The options of a master without their dashes. A test checks that the list is complete.
 const OPTIONS: &str = "\

@@ -26,6 +26,7 @@
 //!   node top                 top           connection
 //!   node cluster, demo       cluster       loans, workers, jobs, exchange
 //!   node proxy               proxy         console
+//!   node webserver           cluster
 //!   node secret, token       token
 //!   node backend, export     backend, export
 //!   node cert                cert
@@ -173,8 +174,10 @@ enum Command {
         #[arg(long)]
         page: bool,
     },
-    /// Run a whole cluster on this machine, with jobs for it
-    Cluster(cluster::ClusterArgs),
+    /// Run a whole cluster on this machine, with jobs for it; or web servers behind a proxy
+    Cluster(Box<cluster::ClusterArgs>),
+    /// Start a demo web server that says who has answered
+    Webserver(cluster::web::DemoServer),
     /// Show the farms of a class on one page, from the reports of their masters
     Supervisor(supervisor::SupervisorArgs),
     /// List, add, drain or remove the backends of a running proxy
@@ -196,6 +199,9 @@ pub fn main() -> ExitCode {
 fn run_command() -> u8 {
     #[cfg(unix)]
     if let Some(code) = elect::inner(env::args_os()) {
+        return code;
+    }
+    if let Some(code) = cluster::web::guard(env::args_os()) {
         return code;
     }
     let called = ProgramName::called();
@@ -244,6 +250,7 @@ fn run_command() -> u8 {
         Some(Command::Top(node)) => top::run(&node.to()),
         Some(Command::Demo { page }) => cluster::demo(page),
         Some(Command::Cluster(args)) => cluster::run(&args),
+        Some(Command::Webserver(server)) => server.run(),
         Some(Command::Supervisor(args)) => supervisor::run(args),
         Some(Command::Backend(command)) => backend::run(command),
         Some(Command::Export(args)) => export::run(&args),

@@ -47,7 +47,7 @@ use crate::time::Time;
 
 pub(crate) use browsers::Sites;
 pub(crate) use documents::{asset, dashboard, proxy_page};
-pub(crate) use response::{JSON, Response, reason};
+pub(crate) use response::{Delivery, JSON, Response, reason};
 pub(crate) use servers::{Polled, Registration, Servers};
 pub(crate) use session::{Caller, Need, Session};
 pub(crate) use tasks::MAX_RELAYED_WAIT;

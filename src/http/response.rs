@@ -37,9 +37,9 @@ pub(crate) struct Response {
 
 /// What a request says about the form of its response.
 #[derive(Debug, Default)]
-pub(super) struct Delivery {
+pub(crate) struct Delivery {
     pub(super) head_only: bool,
-    pub(super) keep_alive: bool,
+    pub(crate) keep_alive: bool,
     pub(super) is_http_10: bool,
     /// Whether the response gets an `ETag`.
     pub(super) validates: bool,
@@ -50,7 +50,7 @@ pub(super) struct Delivery {
 }
 
 impl Delivery {
-    pub(super) fn of(head: &Head<'_>) -> Delivery {
+    pub(crate) fn of(head: &Head<'_>) -> Delivery {
         Delivery {
             head_only: head.method == "HEAD",
             keep_alive: head.keep_alive,
@@ -124,7 +124,7 @@ impl Response {
     }
 
     /// Appends the response in the form that the request asks for. That may change its status.
-    pub(super) fn write(&mut self, delivery: &Delivery, date: &str, out: &mut Vec<u8>) {
+    pub(crate) fn write(&mut self, delivery: &Delivery, date: &str, out: &mut Vec<u8>) {
         let streams = self.content_type == EVENT_STREAM;
         let validates = delivery.validates && self.status == 200 && !streams;
         if validates {

@@ -14,7 +14,7 @@ use super::{BindError, Brake, Security, os};
 /// A bound listening socket. The operating system completes connections from now on; they wait to be accepted.
 #[derive(Debug)]
 pub struct Listener {
-    pub(super) socket: std::net::TcpListener,
+    pub(crate) socket: std::net::TcpListener,
     local: SocketAddr,
     brake: Brake,
     security: OnceLock<Security>,

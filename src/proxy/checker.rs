@@ -72,7 +72,7 @@ fn locate(backend: &Backend, address: &Address, checks: &Checks) -> io::Result<O
 }
 
 /// Returns the status, and as much of the body as is short and in time. `stream` runs over `socket`.
-fn exchange(
+pub(crate) fn exchange(
     mut stream: impl Read + Write,
     socket: &TcpStream,
     request: &str,

@@ -3,7 +3,7 @@
 mod admin;
 mod backend;
 mod balance;
-mod checker;
+pub(crate) mod checker;
 mod config;
 pub(crate) mod discovery;
 mod forwarding;

@@ -16,6 +16,8 @@ mod openapi;
 mod permissions;
 mod proxy_balance;
 mod proxy_boundaries;
+#[cfg(target_os = "linux")]
+mod proxy_cluster;
 mod proxy_faults;
 mod proxy_semantics;
 mod proxy_support;

@@ -43,10 +43,7 @@ impl Child {
         let mut file = File::create(log)?;
         let mut command = Command::new(program()?);
         command.arg(WORD).arg(std::process::id().to_string()).args(options);
-        // Only the planned options must apply.
-        for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("NODE_")) {
-            command.env_remove(name);
-        }
+        remove_node_variables(&mut command);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut tree = Tree::spawn(&mut command)?;
         let (rope, _, errors) = tree.pipes();
@@ -93,8 +90,15 @@ impl Child {
     }
 }
 
+/// Makes sure that only the planned options apply.
+pub(super) fn remove_node_variables(command: &mut Command) {
+    for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("NODE_")) {
+        command.env_remove(name);
+    }
+}
+
 /// Path of this program, even if its file has been replaced or deleted since it started.
-fn program() -> io::Result<PathBuf> {
+pub(super) fn program() -> io::Result<PathBuf> {
     let path = env::current_exe()?;
     let running = PathBuf::from("/proc/self/exe");
     Ok(if cfg!(target_os = "linux") && !path.exists() { running } else { path })

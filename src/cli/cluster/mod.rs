@@ -1,5 +1,5 @@
 //! `node cluster`: starts masters and workers as processes on this machine, and submits jobs that saturate the first
-//! master. `node demo` does the same as a guided tour.
+//! master. `node demo` does the same as a guided tour. With `--nodes`, [`web`] runs web servers instead.
 //!
 //! ```text
 //!   node cluster, node demo
@@ -22,6 +22,7 @@ mod polling;
 mod printer;
 mod runner;
 mod tour;
+pub(super) mod web;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -68,6 +69,9 @@ pub(super) struct ClusterArgs {
     /// Stop this long after the jobs are submitted, even if not all have ended
     #[arg(long = "for", value_name = "SECONDS")]
     limit: Option<Span>,
+
+    #[command(flatten)]
+    web: Option<web::WebArgs>,
 }
 
 const EXAMPLES: &str = "\
@@ -79,6 +83,8 @@ Examples:
   node cluster --jobs 5000 --port 9101         runs long enough for queries:
     node loans 127.0.0.1:9101 --follow
     printf '{\"TASK\":\"LOANS\"}\\n' | nc 127.0.0.1 9101
+  node cluster --nodes 3 --proxy-port 8080     web servers behind a proxy
+  node cluster -n 4 -s --command 'python app.py'
 
 Masters are called m1, m2, ..., and workers w1, w2, ...: with --workers 3, m1
 has w1 to w3, and m2 has w4 to w6. The output contains the logs of all nodes,
@@ -89,10 +95,16 @@ each node.
 
 The command ends when all jobs have ended and all workers are back at their own
 masters. The exit code is 0 if all jobs ended OK, otherwise 1. All nodes end
-with this command, even if it is killed.";
+with this command, even if it is killed.
+
+Web servers run until Ctrl-C, and are replaced if they end or freeze. SIGHUP
+restarts them one by one without losing a request.";
 
 /// Runs a cluster and prints what happens.
 pub(super) fn run(args: &ClusterArgs) -> u8 {
+    if let Some(web) = &args.web {
+        return web.run().unwrap_or_else(|code| code);
+    }
     match Plan::new(args) {
         Ok(plan) => runner::run(plan, &mut printer::Printer::here()),
         Err(what) => exit::error(exit::USAGE, what),

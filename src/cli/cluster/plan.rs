@@ -122,7 +122,8 @@ impl Plan {
     pub(super) fn of_the_tour() -> Plan {
         let limit = Some(Span(Duration::from_secs(30)));
         let (kill, port, keep_dir) = (Vec::new(), None, None);
-        let args = ClusterArgs { masters: 2, workers: 3, jobs: 120, job_ms: 100, kill, port, keep_dir, limit };
+        let args =
+            ClusterArgs { masters: 2, workers: 3, jobs: 120, job_ms: 100, kill, port, keep_dir, limit, web: None };
         Plan::new(&args).expect("no option is invalid")
     }
 

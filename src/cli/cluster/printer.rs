@@ -36,9 +36,14 @@ impl Printer {
 
     /// Prints a line of a node with time and name.
     pub(super) fn of_node(&mut self, plan: &Plan, at: Duration, who: NodeIndex, text: &str) -> io::Result<()> {
-        let line = stamped(at, &plan.name(who), text);
+        self.named(at, who.0, &plan.name(who), text)
+    }
+
+    /// Prints a line of the process with this number and name.
+    pub(super) fn named(&mut self, at: Duration, number: usize, name: &str, text: &str) -> io::Result<()> {
+        let line = stamped(at, name, text);
         match self.colour {
-            true => self.line(&format!("\x1b[38;5;{}m{line}{PLAIN}", COLOURS[who.0 % COLOURS.len()])),
+            true => self.line(&format!("\x1b[38;5;{}m{line}{PLAIN}", COLOURS[number % COLOURS.len()])),
             false => self.line(&line),
         }
     }
