@@ -103,8 +103,7 @@ Start  demo      guided tour with a cluster on this machine
        cluster   run a whole cluster on this machine, for jobs or for the web
        worker    start a worker, which runs the jobs of a master
        elect     run a command on one machine of a cluster at a time
-Jobs   submit, result                      submit jobs, show their results
-       call      call a service and print its result
+Jobs   submit, result, call                run jobs or calls, show their results
        cancel, bury, kick                  stop, put aside or requeue a job
 Farm   drain, resume, release              pause a worker, or end its loan
 Show   top, status, jobs, workers, loans   the state of the cluster or a node

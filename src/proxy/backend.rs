@@ -29,8 +29,6 @@ pub(crate) struct Backend {
     /// A hash of the URL that is the same in every process.
     pub(crate) id: u64,
     pub(crate) url: String,
-    /// `host:port`.
-    pub(crate) authority: String,
     pub(crate) host: Host,
     /// For `https://`.
     pub(crate) tls: Option<Certificates>,
@@ -111,7 +109,6 @@ impl Backend {
         let backend = Arc::new(Backend {
             id: target.url.bytes().fold(0, |hash, byte| mix(hash ^ u64::from(byte))),
             url: target.url.clone(),
-            authority: address.to_string(),
             host: address.host.clone(),
             tls,
             created,

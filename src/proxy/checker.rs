@@ -1,7 +1,7 @@
 //! Active health checks. Each backend has a thread for them, so a frozen server or name server delays no other backend.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
@@ -26,14 +26,23 @@ pub(super) fn run(backend: &Weak<Backend>, address: &Address, changes: &Receiver
         }
         let failure = check(&backend, address, &checks).err().map(|error| match is_timeout(&error) {
             true => format!("no answer to the health check within {} s", checks.timeout.as_secs_f64()),
-            false => error.to_string().replace("--tls-ca", "--backend-ca"),
+            // The advice in TLS errors is written for nodes.
+            false => error
+                .to_string()
+                .split("; a node needs")
+                .take(1)
+                .collect::<String>()
+                .replace("--tls-ca", "--backend-ca"),
         });
         backend.handle(failure.as_deref().map_or(Input::CheckPassed, Input::CheckFailed), Instant::now());
     }
 }
 
 fn check(backend: &Backend, address: &Address, checks: &Checks) -> io::Result<()> {
-    let (Some(socket), Some(path)) = (locate(backend, address, checks)?, &checks.path) else { return Ok(()) };
+    // A failing name server must not take working backends out.
+    let found = resolve(address, checks.timeout).or_else(|error| backend.address().map(|it| vec![it]).ok_or(error));
+    let found = found.map_err(io::Error::other)?;
+    let (Some(socket), Some(path)) = (locate(backend, found, checks)?, &checks.path) else { return Ok(()) };
     let request = format!(
         "GET {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: mutirao-health-check\r\nConnection: close\r\n\r\n"
     );
@@ -49,13 +58,10 @@ fn check(backend: &Backend, address: &Address, checks: &Checks) -> io::Result<()
     Ok(())
 }
 
-/// Looks up the host, and gives the backend the first of its addresses that accepts a connection. Without active checks,
+/// Gives the backend the first of the addresses of its host that accepts a connection. Without active checks,
 /// it connects only if there is a choice, and fails only if there is no address.
-fn locate(backend: &Backend, address: &Address, checks: &Checks) -> io::Result<Option<TcpStream>> {
+fn locate(backend: &Backend, mut found: Vec<SocketAddr>, checks: &Checks) -> io::Result<Option<TcpStream>> {
     let current = backend.address();
-    // A failing name server must not take working backends out.
-    let found = resolve(address, checks.timeout).or_else(|error| current.map(|it| vec![it]).ok_or(error));
-    let mut found = found.map_err(io::Error::other)?;
     found.sort_by_key(|it| (Some(*it) != current, it.is_ipv6()));
     let mut failure = io::Error::other("its name has no address");
     for socket in found.iter().filter(|_| checks.path.is_some() || found.len() > 1) {
@@ -103,4 +109,30 @@ pub(crate) fn exchange(
         }
     }
     reply.ok_or_else(|| io::Error::other("it did not answer the health check with an HTTP response"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use socket2::{Domain, Socket, Type};
+
+    use super::super::health::Health;
+    use super::*;
+
+    #[test]
+    fn a_backend_moves_to_the_address_that_accepts_connections() {
+        let listening = TcpListener::bind("[::1]:0").or_else(|_| TcpListener::bind("127.0.0.1:0")).unwrap();
+        let refusing = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        refusing.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+        let (good, bad) = (listening.local_addr().unwrap(), refusing.local_addr().unwrap().as_socket().unwrap());
+        let passive = Checks { path: None, interval: Duration::MAX, ..Checks::default() };
+        for checks in [&Checks::default(), &passive] {
+            let backend =
+                Backend::start(&bad.to_string().parse().unwrap(), None, Health::new(passive.clone(), false)).unwrap();
+            assert_eq!(locate(&backend, vec![bad], checks).is_err(), checks.path.is_some());
+            locate(&backend, vec![bad, good], checks).unwrap();
+            assert_eq!(backend.address(), Some(good));
+        }
+    }
 }
