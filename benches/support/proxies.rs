@@ -53,7 +53,7 @@ impl Proxy<'_> {
                      --threads {threads} --health-path none --data-dir state"
                 );
                 let mut command = Command::new(path);
-                command.args(line.split(' ')).env("NODE_LOG_LEVEL", "error");
+                command.args(line.split(' '));
                 command.args(self.tls.iter().flat_map(|tls| ["--tls-cert", &tls.certificate, "--tls-key", &tls.key]));
                 Ok(("node", command))
             }

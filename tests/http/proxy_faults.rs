@@ -3,7 +3,9 @@
 use std::io::ErrorKind;
 use std::time::Duration;
 
-use crate::proxy_semantics::{CHUNKED_OK, CHUNKED_POST, GET, Stage, UPGRADE, UPGRADED, assert_in_step, reason};
+use crate::proxy_semantics::{
+    CHUNKED_OK, CHUNKED_POST, EXPECTING, GET, Stage, UPGRADE, UPGRADED, assert_in_step, reason,
+};
 use crate::proxy_support::{Backend, ManualBackend, Proxy, Wire, ok, refusing};
 use crate::support::{wait_for, wait_until, watch};
 use crate::web::text_of;
@@ -146,6 +148,62 @@ fn a_truncated_response_is_neither_repeated_nor_completed() {
         trio.assert_no_further_attempt();
         assert_eq!(trio.proxy.total("errors"), 1, "{start}");
     }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_reset_that_a_write_discovers_still_truncates_the_response() {
+    use rustix::process::{Pid, Signal, WaitOptions, waitpid};
+    let stage = Stage::new("");
+    let (mut client, mut server, _) = stage.begin(HALF_A_POST);
+    server.send("HTTP/1.1 200 OK\r\n\r\n");
+    let head = client.head();
+    // The proxy finds all three events at once. The system reports a reset only to the first call that meets it.
+    stage.proxy.process.signal(Signal::STOP);
+    waitpid(Pid::from_raw(stage.proxy.process.id().cast_signed()), WaitOptions::UNTRACED).unwrap();
+    server.send("half");
+    server.reset();
+    client.send("more");
+    stage.proxy.process.signal(Signal::CONT);
+    assert_cut_short(client.body(head));
+}
+
+#[test]
+fn websockets_that_end_with_a_reset_do_not_count_against_the_backend() {
+    let stage = Stage::new("");
+    let tunnels = [(); 4].map(|()| {
+        let (mut client, mut server, _) = stage.begin(UPGRADE);
+        server.send(UPGRADED);
+        client.head();
+        (client, server)
+    });
+    for (mut client, server) in tunnels {
+        // Any client can cause this: closing a socket with unread input resets it.
+        client.send("unread");
+        server.socket().peek(&mut [0]).unwrap();
+        drop(server);
+        assert_eq!(client.rest(), "");
+    }
+    stage.wait_idle();
+    assert_eq!([stage.proxy.total("errors"), stage.proxy.total("ejections")], [0, 0]);
+}
+
+#[test]
+fn a_client_that_waits_for_100_continue_is_not_blamed_for_the_silence() {
+    let stage = Stage::new("--timeout 0.5");
+    let (mut client, mut server, _) = stage.begin(EXPECTING);
+    let _ = server.try_send("HTTP/1.1 103 Early Hints\r\n\r\n");
+    reason(&std::iter::repeat_with(|| client.message()).find(|response| response.status() != 103).unwrap(), 504);
+}
+
+#[test]
+fn a_backend_that_closes_during_the_handshake_is_a_502() {
+    let (site, backend) = (crate::commands::Site::new(), ManualBackend::new());
+    let options = format!("--connect-timeout 600 --backend-ca {}", site.path("certs/ca.pem").display());
+    let proxy = Proxy::to(&[&backend.url.replace("http", "https")], &options);
+    let (mut client, server) = (proxy.send(GET), backend.accept());
+    server.socket().shutdown(std::net::Shutdown::Write).unwrap();
+    reason(&client.message(), 502);
 }
 
 #[test]
