@@ -79,6 +79,7 @@ mod send;
 mod settings;
 mod shared_options;
 mod simulate;
+mod simulate_gossip;
 mod status;
 mod submit;
 mod supervisor;

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use super::exit;
 use super::values::Span;
+use super::{exit, simulate_gossip};
 use crate::sim;
 
 /// Number of seeds between two progress messages.
@@ -51,11 +51,17 @@ pub(super) struct SimulateArgs {
     /// Print the log of every simulated node with its own clock, to analyse a single seed
     #[arg(long)]
     log: bool,
+
+    #[command(flatten)]
+    gossip: simulate_gossip::GossipArgs,
 }
 
 /// Runs the simulations and prints statistics. Stops at the first violated invariant and prints the seed that
 /// reproduces it.
 pub(super) fn run(args: &SimulateArgs) -> u8 {
+    if args.gossip.gossip {
+        return simulate_gossip::run(&args.gossip, args.seed, args.seeds);
+    }
     let begun = Instant::now();
     if args.log {
         // This only fails if the crate is used as a library and a logger is already installed.

@@ -24,6 +24,7 @@ mod config;
 mod election;
 mod events;
 mod farm;
+pub(crate) mod gossip;
 mod group;
 mod heartbeat;
 pub(crate) mod history;
@@ -39,6 +40,7 @@ mod queue;
 mod record;
 mod registry;
 mod report;
+pub(crate) mod requests;
 mod ring_map;
 pub(crate) mod rng;
 #[cfg(test)]

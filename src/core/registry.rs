@@ -382,6 +382,11 @@ impl Registry {
         self.peers.get(self.by_link.get(&link)?)?.server_id.as_ref()
     }
 
+    /// The address that the registry has called for this link.
+    pub(super) fn address_of(&self, link: LinkId) -> Option<&Address> {
+        Some(&self.peers.get(self.by_link.get(&link)?)?.address)
+    }
+
     /// Whether the registry opened this link.
     pub(super) fn peer_of_link(&self, link: LinkId) -> bool {
         self.by_link.contains_key(&link)
@@ -564,7 +569,8 @@ impl Registry {
         self.tick(now);
     }
 
-    fn callable(&self, said: &Address, remote: SocketAddr) -> Address {
+    /// Where a node may be called that connects from `remote` and names the address `said`.
+    pub(super) fn callable(&self, said: &Address, remote: SocketAddr) -> Address {
         // All loopback addresses mean this machine. A node may call from ::1 and listen on 127.0.0.1.
         let looped = |host: &Host| matches!(host, Host::Ip(ip) if ip.is_loopback());
         if remote.ip().to_canonical().is_loopback() && looped(&said.host) {

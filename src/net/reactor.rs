@@ -175,6 +175,7 @@ impl Reactor {
         if let Some(loans) = settings.loans {
             node.lend(loans, boot, seed.rotate_left(16), now).map_err(RunError::Group)?;
         }
+        node.start_gossip(uuid::Uuid::new_v4().as_u64_pair().1, false, seed.rotate_left(48), now);
         let mut busy = Vec::new();
         let detail = format!("this node serves {room} connections already; try again later");
         let refusal = ErrorAnswer::new("", ErrorCode::Busy, detail);
@@ -188,7 +189,7 @@ impl Reactor {
         let dialer = Dialer::new(Resolver::new(mailbox.post.clone()));
         let udp = discovery.map(|discovery| Udp::new(discovery, listener.local_addr(), poll.registry())).transpose()?;
         let reporter = supervisor.map(|it| Reporter::start(it, mailbox.post.clone())).transpose()?;
-        let acceptor = Acceptor::new(listener, poll.registry(), crate::net::tokens::LISTENER)?;
+        let acceptor = Acceptor::new(listener, poll.registry(), tokens::LISTENER)?;
         let post = mailbox.post.clone();
         let jobs =
             jobs.map(|jobs| jobs.start(Box::new(move |note| post.send(Note::Input(job_input(note)))))).transpose()?;

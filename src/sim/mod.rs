@@ -31,6 +31,7 @@ mod disk;
 mod executor;
 mod faults;
 mod foreign;
+pub(crate) mod gossip;
 mod host;
 mod jobs;
 mod loans;

@@ -183,6 +183,7 @@ macro_rules! declare {
         }
 
         const _: () = {
+            #[allow(unused_imports, reason = "only variants with fields of their own use `Codec`")]
             use $crate::wire::declare::{Choice, Codec, Declared, chosen, variant};
             use $crate::wire::encode::Object;
             use $crate::wire::parts::{Fault, Parts};

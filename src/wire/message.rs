@@ -55,6 +55,12 @@ pub enum Body {
     Heartbeat(Heartbeat),
     /// `HEARTBEAT` / `ALIVE`: yes, and this is my id. The asker notes the time; nobody answers.
     HeartbeatAnswer(HeartbeatAnswer),
+    /// `GOSSIP`: a packet over TCP, or a request for members.
+    Gossip(Box<super::gossip::Request>),
+    /// `GOSSIP` / `OK`: the answer to a packet.
+    GossipAck(Box<super::gossip::Packet>),
+    /// `GOSSIP` / `OK`: a page of members.
+    GossipPage(Box<super::gossip::MemberPage>),
     /// `HELLO`: who are you? The receiver answers [`Body::HelloAnswer`].
     Hello,
     /// `HELLO` / `OK`: identity, version, dialects and limits of the speaker.
@@ -435,6 +441,11 @@ tasks! {
     "HISTORY" Typed {
         ask History(query) needs Read;
         tell HistoryAnswer(answer);
+    }
+    "GOSSIP" Quoted {
+        ask Gossip(request) needs Node;
+        tell GossipAck(packet) if "GOSSIP";
+        tell GossipPage(page);
     }
     "AUTH" Quoted {
         ask Auth(auth) needs Public;

@@ -30,6 +30,7 @@ mod error;
 mod event;
 mod farm;
 mod fields;
+pub mod gossip;
 mod group;
 mod history;
 mod job;

@@ -60,6 +60,7 @@ impl Node {
         let of_farm = self.farm.worker_on(link) == Some(server_id);
         if speaker == Some(server_id) || of_farm || self.registry.peer_of(link) == Some(server_id) {
             self.farm.left(server_id, now);
+            self.gossip.iter_mut().for_each(|gossip| gossip.left(server_id, now));
             return self.registry.left(server_id, now);
         }
         let detail = "LEAVE is accepted only on a link on which SERVER_ID has sent native heartbeats";

@@ -12,6 +12,7 @@ mod directory;
 mod dispatch;
 mod farm;
 mod flood;
+mod gossip;
 mod group;
 mod history;
 mod ignored;
@@ -40,6 +41,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::calls::{CallKey, Calls};
 use super::events::Events;
 use super::farm::Farm;
+use super::gossip::Gossip;
 use super::group::Group;
 use super::history::History;
 use super::history::search::Searches;
@@ -50,6 +52,7 @@ use super::machine::{Machine, Timer};
 use super::queue::Queue;
 use super::registry::Registry;
 use super::report::Reports;
+use super::requests::Requests;
 use super::worker::Worker;
 use super::worker_timing::lost_after;
 use super::{Command, Config, ConfigError, Identity, Input, JobNumber, LinkId, LoanConfig, Output, StoredJob};
@@ -83,6 +86,9 @@ machines::node! {
         group: Option<Box<Group>> = None => Node::on_group,
         /// `None` on a worker.
         loans: Option<Box<Loans>> = None => Node::on_loans,
+        /// `None` on a worker.
+        gossip: Option<Box<Gossip>> = None => Node::on_gossip,
+        requests: Requests<gossip::Purpose> = Requests::new() => Node::on_outcome,
         orphan_check: Timer = Timer::default() => Node::check_orphans,
         ledger_check: Timer = Timer::default() => Node::check_ledger,
         /// Wakes the node, which tells the loans its load when it settles.
@@ -99,6 +105,8 @@ machines::node! {
         events: Events,
         history: History,
         outputs: VecDeque<Output>,
+        /// Datagrams of gossip to send. `None` without UDP.
+        packets: Option<VecDeque<(std::net::SocketAddr, crate::wire::gossip::Packet)>>,
         started: Time = now,
         /// The latest `now` that was passed in.
         now: Time = now,
@@ -230,6 +238,10 @@ impl Node {
     fn take(&mut self, input: Input, now: Time) {
         let now = self.begin_input(now);
         match input {
+            Input::LinkOpened { link, .. } if self.requests.owns(link) => self.requests.opened(link),
+            Input::LinkRefused { link, reason } if self.requests.owns(link) => self.requests.refused(link, &reason),
+            Input::LinkClosed { link, .. } if self.requests.owns(link) => self.requests.closed(link, now),
+            Input::Message { link, message } if self.requests.owns(link) => self.requests.message(link, message, now),
             Input::LinkOpened { link, local, remote } => {
                 self.links.opened(link, local, remote);
                 let outgoing = self.outgoing.is_dialled(link);
@@ -374,6 +386,7 @@ impl Node {
             let body = Body::Leave { server_id: self.identity.server_id.clone() };
             self.outputs.push_back(Output::Send { link, message: Message::plain(body) });
         }
+        self.gossip.iter_mut().for_each(|gossip| gossip.leave());
         self.stopped = true;
         self.release_waiters();
     }

@@ -28,6 +28,7 @@ impl Node {
                 if let Some(loans) = &mut self.loans {
                     loans.peer_alive(&answer.server_id, now);
                 }
+                self.join_gossip(link, &answer, now);
                 self.registry.answered(link, sequence, answer, now);
                 self.group_may_see(now);
             }
@@ -124,6 +125,7 @@ impl Node {
             Body::Query { user } => self.query(reply, &user, now),
             Body::History(query) => self.search(reply, *query, now),
             Body::Control(control) => self.control(&reply, &control, now),
+            Body::Gossip(request) => self.gossip_request(&reply, *request, now),
             Body::Why(query) => self.why(&reply, &query, now),
             Body::LoanRequest(_) | Body::Release(_) | Body::Returned(_) | Body::Loans { .. } | Body::LoanAction(_) => {
                 self.loan_request(reply, body, now)
