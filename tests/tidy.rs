@@ -9,9 +9,10 @@ const MAX_LINES: usize = 800;
 
 /// The rooms of the house from the street inwards: a room knows its own rank and those behind it. Rooms of one
 /// rank do not know each other.
-const RANKS: [(&str, u8); 13] = [
+const RANKS: [(&str, u8); 14] = [
     ("cli", 0),
     ("api", 1),
+    ("proxy", 1),
     ("net", 2),
     ("sim", 2),
     ("store", 3),
