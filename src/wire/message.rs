@@ -313,6 +313,29 @@ pub enum Body {
     /// `HISTORY` / `OK`: a page of the entries that were found. Nobody answers.
     HistoryAnswer(Box<HistoryAnswer>),
 
+    /// `PUBLISH`: set or delete a shared value. A master answers [`Body::PublishAnswer`] once that is durable.
+    Publish(Box<super::shared::Publish>),
+    /// `PUBLISH` / `OK`: the value is stored, or its next piece may come.
+    PublishAnswer(Box<super::shared::Published>),
+    /// `READ`: what is this shared value? A master answers [`Body::ReadAnswer`], or an error `NOT_FOUND`.
+    Read(Box<super::shared::Read>),
+    /// `READ` / `OK`: the value, or a piece of it.
+    ReadAnswer(Box<super::shared::Entry>),
+    /// `KEYS`: which shared values exist? A master answers [`Body::KeysAnswer`].
+    Keys(Box<super::shared::Keys>),
+    /// `KEYS` / `OK`: a page of the keys.
+    KeysAnswer(Box<super::shared::KeyPage>),
+    /// `WATCH`: tell me the shared values and their changes. A master answers [`Body::WatchAnswer`] once, and then
+    /// sends [`Body::Change`] until the link closes.
+    Watch {
+        /// `PREFIX`: only keys that begin with this.
+        prefix: String,
+    },
+    /// `WATCH` / `OK`: the stream begins.
+    WatchAnswer,
+    /// `WATCH` / `OK` with `EVENT`: one line of the stream. Nobody answers.
+    Change(Box<super::shared::Change>),
+
     /// `HELLO` with `TOKEN`: give this connection the rights of the token. The receiver answers [`Body::HelloAnswer`],
     /// or an error `UNAUTHORIZED`.
     Login(Token),
@@ -446,6 +469,23 @@ tasks! {
         ask Gossip(request) needs Node;
         tell GossipAck(packet) if "GOSSIP";
         tell GossipPage(page);
+    }
+    "PUBLISH" Typed {
+        ask Publish(publish) needs Submit;
+        tell PublishAnswer(answer);
+    }
+    "READ" Typed {
+        ask Read(read) needs Read;
+        tell ReadAnswer(entry);
+    }
+    "KEYS" Typed {
+        ask Keys(query) needs Read;
+        tell KeysAnswer(page);
+    }
+    "WATCH" Typed {
+        ask Watch { prefix: "PREFIX" as Sparse } needs Read;
+        tell Change(change) if "EVENT";
+        tell WatchAnswer {};
     }
     "AUTH" Quoted {
         ask Auth(auth) needs Public;

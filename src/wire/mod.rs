@@ -51,6 +51,7 @@ pub(crate) mod schema;
 mod service;
 mod session;
 mod settings;
+pub mod shared;
 mod stats;
 mod tasks;
 mod values;
