@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use super::ask::AskError;
 use super::command_output::{CommandOutput, Form};
 use super::credentials;
 use super::pretty::printable;
@@ -75,7 +76,7 @@ pub(super) struct ProxyArgs {
 
 #[derive(Args, Debug)]
 pub(super) struct BackendArgs {
-    /// The backend, such as 127.0.0.1:5000 with http:// or https:// before it
+    /// The backend, such as `http://127.0.0.1:5000`
     url: String,
 
     #[command(flatten)]
@@ -84,7 +85,7 @@ pub(super) struct BackendArgs {
 
 impl ProxyArgs {
     fn status(&self) -> Outcome<Value> {
-        let status: Value = credentials::connection(&self.to, self.patience.0).get("/proxy/status")?;
+        let status: Value = credentials::connection(&self.to, self.patience.0).get("/proxy/status").map_err(explain)?;
         if status["node_stats"].is_object() { Ok(status) } else { Err(format!("{} is not a proxy", self.to).into()) }
     }
 
@@ -98,9 +99,18 @@ impl BackendArgs {
     fn change(&self, mut request: Value) -> Outcome<(String, Value)> {
         let ProxyArgs { to, patience, .. } = &self.proxy;
         request["url"] = json!(self.url);
-        let answer: Value = credentials::connection(to, patience.0).post("/proxy/backends", &request)?;
+        let answer: Value =
+            credentials::connection(to, patience.0).post("/proxy/backends", &request).map_err(explain)?;
         let url = answer["url"].as_str().filter(|_| answer["backend"]["connections"].is_u64());
         Ok((printable(url.ok_or_else(|| format!("{to} is not a proxy"))?), answer))
+    }
+}
+
+/// The errors of a connection assume that a node is at its other end.
+fn explain(error: AskError) -> String {
+    match error.to_string() {
+        text if text.contains("speaks HTTPS") => "the proxy speaks HTTPS; add --tls-ca FILE".to_owned(),
+        text => text.replace("like a node", "like a proxy"),
     }
 }
 

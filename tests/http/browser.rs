@@ -7,6 +7,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::browser_driver::Browser;
+use crate::proxy_support::{Backend, Proxy, refusing};
 use crate::support::farm::{Master, worker, worker_command};
 use crate::support::group::Masters;
 use crate::support::process::Process;
@@ -235,4 +236,38 @@ fn eight_tabs_share_a_stream_and_notice_silence() {
     master.node.process.signal(Signal::CONT);
     browser.sees(".farm", "ALIVE");
     browser.assert_quiet(&master.address(), &[]);
+}
+
+#[test]
+#[ignore = "needs chromium and chromedriver"]
+fn a_node_links_to_its_proxy_whose_page_drains_and_resumes() {
+    let Some(browser) = Browser::start() else { return };
+    let (node, server) = (NodeProcess::start(&[]), Backend::named(&json!({"server_id": HOSTILE}).to_string()));
+    let (dead, _port) = refusing();
+    let mut proxy = Proxy::start(&format!("-b {},{dead} --service web --registry {}", server.url, node.address()));
+    open(&browser, &node.address());
+    browser.sees("#proxies", "serves web");
+    browser.assert_accessible();
+    browser.click("#proxies a");
+    let card = format!("[data-url='{}']", server.url);
+    browser.sees(&card, "● healthy");
+    browser.sees(&card, HOSTILE);
+    browser.sees(".down", "✕ unhealthy");
+    wait_until("its share", || get(proxy.port, "/").status == 200 && browser.text(&card).contains("100 % of traffic"));
+    browser.assert_accessible();
+
+    browser.click(&format!("{card} [name=Drain]"));
+    browser.assert_accessible();
+    browser.click("#send");
+    browser.sees(&card, "■ drained");
+    assert_eq!(get(proxy.port, "/").status, 503);
+    browser.click("[name=Resume]");
+    assert!(run_shown(&browser, "#command").contains("added"));
+    browser.click("#close");
+    browser.sees(&card, "● healthy");
+    browser.assert_quiet(&format!("127.0.0.1:{}", proxy.port), &[]);
+
+    proxy.process.kill();
+    browser.sees("#lost", "No contact");
+    browser.sees(&card, "? unknown");
 }

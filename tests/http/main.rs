@@ -14,10 +14,13 @@ mod history;
 mod metrics;
 mod openapi;
 mod permissions;
+mod proxy_admin;
 mod proxy_balance;
 mod proxy_boundaries;
 #[cfg(target_os = "linux")]
 mod proxy_cluster;
+#[cfg(unix)]
+mod proxy_export;
 mod proxy_faults;
 mod proxy_semantics;
 mod proxy_support;

@@ -19,7 +19,7 @@ use crate::web::{Reply, python, request, send, text_of};
 /// A secret in a directory of its own.
 pub(crate) struct Keys {
     dir: tempfile::TempDir,
-    path: String,
+    pub(crate) path: String,
     secret: Secret,
 }
 

@@ -36,7 +36,8 @@ impl Connection {
                     }
                     let error: Value = serde_json::from_slice(&body).unwrap_or_default();
                     let (code, detail) = error["error"].as_str().zip(error["detail"].as_str()).ok_or_else(strange)?;
-                    let error = ErrorAnswer::new(what, ErrorCode::parse(code), detail);
+                    let retry = error["retry"] == true;
+                    let error = ErrorAnswer { retry, ..ErrorAnswer::new(what, ErrorCode::parse(code), detail) };
                     return Err(AskError::Refused(self.address.clone(), error));
                 }
             }

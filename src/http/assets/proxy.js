@@ -29,7 +29,7 @@ function rate(urls) {
   return urls.reduce((total, url) => total + grown(url), 0) / (status.uptime - oldest.uptime || 1);
 }
 
-const rounded = value => number(value && Number(value.toFixed(value < 10 ? 1 : 0)));
+const rounded = value => number(value && Number(value.toFixed(value < 1 ? 2 : value < 10 ? 1 : 0)));
 const figure = (value, label) => h('span', {}, h('b', {}, rounded(value)), ` ${label}`);
 
 function backend(url, index, routeRate) {
@@ -54,7 +54,7 @@ function route({ name, host, path, algorithm, sticky_sessions: sticky, backends 
   const routeRate = rate(backends);
   return h('section', { key: name },
     h('div.heading', {}, h('h2', {}, `Route ${name}`),
-      h('p.muted', {}, `${host}${path} · ${algorithm}`, sticky && ' · sticky sessions')),
+      h('p.muted', {}, `${host + path === '/' ? 'any host and path' : host + path} · ${algorithm}`, sticky && ' · sticky sessions')),
     backends.length ? h('ul.backends', {}, backends.map((url, index) => backend(url, index, routeRate)))
       : h('p.empty', {}, 'This route has no backends.'));
 }

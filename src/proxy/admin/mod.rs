@@ -97,7 +97,7 @@ impl Admin {
             _ => Err(ChangeError::Invalid("`action` is unknown; expected add, drain or remove".to_owned())),
         };
         let backend = changed.map_err(|error| match error {
-            ChangeError::Unknown(cause) => refusal(ErrorCode::NotFound, &cause),
+            ChangeError::Unknown(cause) => Response::refusal(404, cause),
             ChangeError::Invalid(cause) => refusal(ErrorCode::BadField, &cause),
         })?;
         log::info!("{peer} asked to {action} backend {}", backend.url);
