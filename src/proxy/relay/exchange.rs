@@ -140,7 +140,8 @@ impl Exchange {
             if is_interim && self.is_http_10 {
                 continue;
             }
-            (self.status, self.awaits_continue) = (Some(head.status), false);
+            self.status = Some(head.status);
+            self.awaits_continue &= is_interim && head.status != 100;
             let digits = [100, 10, 1].map(|place| b'0' + (head.status / place % 10) as u8);
             put!(out, "HTTP/1.1 ", digits, " ", head.reason, "\r\n");
             let hop = HopByHop::of(head.fields);

@@ -26,6 +26,8 @@ pub(super) struct Socket {
     hung_up: bool,
     /// Whether the connection was reset or refused.
     pub(super) failed: bool,
+    /// Whether a write was told of a reset. The system tells only once, so reading would see an orderly end.
+    was_reset: bool,
     /// Whether the sending direction was ended.
     shut_down: bool,
 }
@@ -46,6 +48,7 @@ impl Socket {
             writable: false,
             hung_up: false,
             failed: false,
+            was_reset: false,
             shut_down: false,
         }
     }
@@ -76,6 +79,7 @@ impl Socket {
             }
             let drains = self.stream.short_read_drains() && !self.hung_up;
             let count = match self.stream.read(scratch) {
+                Ok(0) if self.was_reset => return Err(ErrorKind::ConnectionReset.into()),
                 Ok(0) => return Ok(Input::End),
                 Ok(count) => count,
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
@@ -128,7 +132,10 @@ impl Socket {
                 Ok(Some(count)) => buffer.sent += count,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => self.writable = false,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
+                Err(error) => {
+                    self.was_reset |= error.kind() == ErrorKind::ConnectionReset;
+                    return Err(error);
+                }
             }
         }
         Ok(false)

@@ -164,6 +164,10 @@ impl Transfer {
 
     /// Ends the running attempt, and begins another if that is safe.
     fn retry(&mut self, failure: Failure, cx: &mut Context) -> Result<(), Failure> {
+        // A client can make a healthy backend reset its WebSocket, so that must not count against the backend.
+        if self.exchange.is_tunnel() {
+            return Err(failure);
+        }
         let Stage::Assigned(attempt) = std::mem::replace(&mut self.stage, Stage::Unassigned) else {
             return Err(failure);
         };
