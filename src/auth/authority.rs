@@ -31,11 +31,15 @@ impl Authority {
         self.recheck(&rights, now).map(|()| rights)
     }
 
-    /// Checks that rights which were given earlier have neither expired nor been revoked.
+    /// Checks that rights which were given earlier still hold.
     pub(crate) fn recheck(&self, rights: &Rights, now: u64) -> Result<(), ErrorAnswer> {
+        let is_retired = |signer| self.secret.as_ref().is_some_and(|secret| !secret.accepts(signer));
         match rights.claims() {
             Some(claims) if claims.expires <= now => Err(unauthorized("the token has expired; get a new one")),
             Some(claims) if self.revoked.contains(claims) => Err(unauthorized("the token was revoked")),
+            Some(claims) if claims.signer.is_some_and(is_retired) => {
+                Err(unauthorized("the secret that has signed the token was replaced; get a new token"))
+            }
             _ => Ok(()),
         }
     }

@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use ring::hmac;
 use subtle::ConstantTimeEq;
 
-use super::Secret;
+use super::Key;
 use crate::wire::Token;
 
 /// Who gives a proof. The two proofs differ, so that one cannot be sent back as the other.
@@ -47,10 +47,27 @@ pub(crate) fn unsigned(token: &Token) -> &str {
     token.expose().rsplit_once('.').map_or("", |(unsigned, _)| unsigned)
 }
 
-impl Secret {
+/// Digits of a caller's nonce that are random. The other 8 are its mark.
+const RANDOM_DIGITS: usize = 24;
+
+/// A nonce by which a callee with several secrets recognises the caller's key. The mark proves nothing.
+pub(crate) fn marked_nonce(key: &Token) -> String {
+    with_mark(key, &super::nonce()[..RANDOM_DIGITS])
+}
+
+pub(crate) fn is_marked(key: &Token, nonce: &str) -> bool {
+    nonce.get(..RANDOM_DIGITS).is_some_and(|random| with_mark(key, random) == nonce)
+}
+
+fn with_mark(key: &Token, random: &str) -> String {
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.expose().as_bytes()), random.as_bytes());
+    format!("{random}{}", super::hex(&tag.as_ref()[..4]))
+}
+
+impl Key {
     /// Adds the signature to a token that lacks it. The result must not leave this node.
     pub(crate) fn complete(&self, unsigned: &str) -> Token {
-        let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), unsigned.as_bytes());
+        let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.bytes), unsigned.as_bytes());
         Token::new(format!("{unsigned}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature)))
     }
 

@@ -4,7 +4,8 @@
 //! seconds since 1970. Refusals are error answers with the code `UNAUTHORIZED` or `FORBIDDEN`, and never quote a token.
 //!
 //! ```text
-//!   secret       reads and creates the file
+//!   secret       reads and creates the file;  rotation: follows its changes
+//!   seal         encrypts datagrams
 //!   token        issues and verifies tokens;  hs256: their signatures
 //!   authority    whether a token is accepted at this moment
 //!   rights       what a caller may do
@@ -17,15 +18,19 @@ mod challenge;
 mod hs256;
 mod revocations;
 mod rights;
+mod rotation;
+mod seal;
 mod secret;
 mod token;
 
 use crate::wire::{ErrorAnswer, ErrorCode};
 
 pub(crate) use authority::Authority;
-pub(crate) use challenge::{Challenge, Side, unsigned};
+pub(crate) use challenge::{Challenge, Side, is_marked, marked_nonce, unsigned};
 pub(crate) use revocations::Revocations;
 pub(crate) use rights::Rights;
+pub(crate) use seal::SEAL_BYTES;
+pub(crate) use secret::Key;
 pub use secret::{Secret, SecretError};
 pub use token::{Claims, TokenError, TokenRequest, TokenRole, inspect};
 

@@ -4,9 +4,12 @@ use std::fmt;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
+
+use crate::wire::gossip::Bits;
 
 /// RFC 7518 demands a key that is as long as the hash.
 const MIN_BYTES: usize = 32;
@@ -14,9 +17,25 @@ const MIN_BYTES: usize = 32;
 /// A longer file is not a secret, but a mistake such as `/dev/urandom`.
 const MAX_BYTES: usize = 4096;
 
-/// The key with which nodes authenticate each other and sign tokens. `Debug` does not show it.
+/// The key with which nodes authenticate each other, encrypt packets and sign tokens. `Debug` does not show it.
 #[derive(Clone)]
-pub struct Secret(pub(super) Arc<[u8]>);
+pub struct Secret(pub(super) Arc<Mutex<Arc<[Key]>>>);
+
+/// One value of a [`Secret`], which has several during a rotation.
+#[derive(Clone, PartialEq)]
+pub(crate) struct Key {
+    pub(super) bytes: Arc<[u8]>,
+    /// Names the key without revealing it.
+    pub(crate) fingerprint: Bits,
+}
+
+impl Key {
+    fn new(bytes: &[u8]) -> Key {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, bytes), b"fingerprint");
+        let first = *tag.as_ref().first_chunk().expect("the hash has 32 bytes");
+        Key { bytes: bytes.into(), fingerprint: Bits(u64::from_be_bytes(first)) }
+    }
+}
 
 /// Why there is no secret. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +60,7 @@ impl Secret {
         match bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes).trim_ascii() {
             _ if bytes.len() > MAX_BYTES => Err(SecretError::TooLong),
             short if short.len() < MIN_BYTES => Err(SecretError::TooShort(short.len())),
-            secret => Ok(Secret(secret.into())),
+            secret => Ok(Secret::of(&[Key::new(secret)])),
         }
     }
 
@@ -68,6 +87,33 @@ impl Secret {
         writeln!(file, "{text}").and_then(|()| file.sync_all()).map_err(failed)?;
         Secret::new(text)
     }
+
+    /// `keys` begins with the current one.
+    pub(super) fn of(keys: &[Key]) -> Secret {
+        Secret(Arc::new(Mutex::new(keys.into())))
+    }
+
+    pub(super) fn keys(&self) -> MutexGuard<'_, Arc<[Key]>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The key for all that this process sends or signs.
+    pub(crate) fn current(&self) -> Key {
+        self.keys()[0].clone()
+    }
+
+    /// The keys that others may use, beginning with the current one.
+    pub(crate) fn accepted(&self) -> Arc<[Key]> {
+        self.keys().clone()
+    }
+
+    pub(crate) fn accepts(&self, fingerprint: Bits) -> bool {
+        self.keys().iter().any(|key| key.fingerprint == fingerprint)
+    }
+
+    pub(crate) fn fingerprints(&self) -> Vec<Bits> {
+        self.keys().iter().map(|key| key.fingerprint).collect()
+    }
 }
 
 impl fmt::Debug for Secret {
@@ -88,7 +134,7 @@ mod tests {
         assert!(matches!(Secret::create(&path), Err(SecretError::File(..))));
         let text = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, format!("\u{feff}{}\r\n", text.trim())).unwrap();
-        assert_eq!(Secret::read(&path).unwrap().0, secret.0);
+        assert_eq!(Secret::read(&path).unwrap().current().bytes, secret.current().bytes);
     }
 
     #[test]

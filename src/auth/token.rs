@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::rights::covers;
 use super::{Secret, hs256};
+use crate::wire::gossip::Bits;
 use crate::wire::{Iso8601, MAX_QUOTE, ServerId, ServiceName, Token, is_valid_name, quote};
 
 /// Patterns in one token. With this many, a token still fits into the head of an HTTP request.
@@ -76,7 +77,17 @@ impl TokenRequest {
             "the subject is invalid; expected 1 to 64 bytes without control characters".to_owned()
         } else {
             let (id, expires) = (super::nonce(), now + ttl.as_secs());
-            return Ok(Claims { id, subject, role, methods, issued: now, not_before: 0, expires, parents: Vec::new() });
+            return Ok(Claims {
+                id,
+                subject,
+                role,
+                methods,
+                issued: now,
+                not_before: 0,
+                expires,
+                parents: Vec::new(),
+                signer: None,
+            });
         };
         Err(TokenError(wrong))
     }
@@ -115,6 +126,9 @@ pub struct Claims {
     /// The ids of the tokens that it was obtained with.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) parents: Vec<String>,
+    /// The fingerprint of the secret that has signed it, once it is verified.
+    #[serde(skip)]
+    pub(super) signer: Option<Bits>,
 }
 
 /// RFC 7519 allows fractions of a second.
@@ -135,7 +149,8 @@ impl Claims {
             "this token comes from too many exchanges in a row; use the first one"
         } else {
             let parents = self.parents.iter().chain([&self.id]).cloned().collect();
-            return Ok(Claims { expires: wanted.expires.min(self.expires), parents, ..wanted });
+            // The same signer, or whoever has an old secret could get tokens that outlive it.
+            return Ok(Claims { signer: self.signer, expires: wanted.expires.min(self.expires), parents, ..wanted });
         };
         Err(TokenError(wrong.to_owned()))
     }
@@ -176,17 +191,26 @@ impl Secret {
 
     pub(crate) fn sign(&self, claims: &Claims) -> Result<Token, TokenError> {
         hs256::install();
-        let key = EncodingKey::from_secret(&self.0).map_err(explain)?;
+        let keys = self.accepted();
+        let key = keys.iter().find(|key| claims.signer.is_none_or(|signer| signer == key.fingerprint));
+        let key = key.ok_or_else(|| explain(ErrorKind::InvalidSignature.into()))?;
+        let key = EncodingKey::from_secret(&key.bytes).map_err(explain)?;
         jsonwebtoken::encode(&Header::new(Algorithm::HS256), claims, &key).map(Token::new).map_err(explain)
     }
 
-    /// The claims of a token that was signed with this secret and is valid at `now`.
+    /// The claims of a token that was signed with an accepted secret and is valid at `now`.
     pub(crate) fn verify(&self, token: &Token, now: u64) -> Result<Claims, TokenError> {
         hs256::install();
         let mut validation = Validation::new(Algorithm::HS256);
         validation.validate_exp = false;
-        let key = DecodingKey::from_secret(&self.0).map_err(explain)?;
-        let claims: Claims = jsonwebtoken::decode(token.expose(), &key, &validation).map_err(explain)?.claims;
+        let keys = self.accepted();
+        let mut tries = keys.iter().map(|key| -> jsonwebtoken::errors::Result<Claims> {
+            let decoded = jsonwebtoken::decode(token.expose(), &DecodingKey::from_secret(&key.bytes)?, &validation)?;
+            Ok(Claims { signer: Some(key.fingerprint), ..decoded.claims })
+        });
+        let signed =
+            tries.find(|tried| !tried.as_ref().is_err_and(|it| matches!(it.kind(), ErrorKind::InvalidSignature)));
+        let claims = signed.unwrap_or_else(|| Err(ErrorKind::InvalidSignature.into())).map_err(explain)?;
         let date = |seconds| Iso8601(Duration::from_secs(seconds));
         if claims.expires <= now {
             return Err(TokenError(format!("the token expired at {}; get a new one", date(claims.expires))));
@@ -214,7 +238,7 @@ pub(super) mod tests {
     fn a_token_is_valid_with_its_secret_until_it_expires() {
         let (secret, claims) = (Secret::new([b'a'; 32]).unwrap(), claims(Client, &["a.*"]));
         let token = secret.sign(&claims).unwrap();
-        assert_eq!(secret.verify(&token, 1059), Ok(claims));
+        assert_eq!(secret.verify(&token, 1059), Ok(Claims { signer: Some(secret.current().fingerprint), ..claims }));
         assert!(secret.verify(&token, 1060).unwrap_err().0.contains("expired at 1970-01-01T00:17:40Z"));
         assert!(Secret::new([b'b'; 32]).unwrap().verify(&token, 1000).unwrap_err().0.contains("not signed"));
     }
@@ -225,7 +249,7 @@ pub(super) mod tests {
         let verify = |algorithm: &str, claims: &str| {
             let parts = [&format!(r#"{{"alg":"{algorithm}"}}"#), claims].map(|it| BASE64_URL_SAFE_NO_PAD.encode(it));
             assert!(secret.verify(&Token::new(parts.join(".") + "."), 1000).is_err(), "it has no signature");
-            secret.verify(&secret.complete(&parts.join(".")), 1000)
+            secret.verify(&secret.current().complete(&parts.join(".")), 1000)
         };
         let good = r#"{"role":"client","exp":2000.5}"#;
         assert_eq!(verify("HS256", good).unwrap().id.len(), 32, "it can be revoked without `jti`");

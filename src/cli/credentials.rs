@@ -143,7 +143,7 @@ pub(super) fn certificates(
 }
 
 pub(super) fn read_secret(path: &Path) -> Result<Secret, OptionError> {
-    Secret::read(path).map_err(|error| match error {
+    Secret::watch(path).map_err(|error| match error {
         SecretError::File(..) => OptionError(format!("--secret-file {error}")),
         _ => OptionError(format!("--secret-file {}: {error}", path.display())),
     })

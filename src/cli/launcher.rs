@@ -34,7 +34,7 @@ const COMMANDS: &str = "\
 const OPTIONS: &str = "\
     advertise allow-exec allow-open attempts cap capacity config cooldown cpu-threshold data-dir discovery durability \
     election ephemeral expect forget forget-owner fresh grace group hold host http-host http-origin insecure interval \
-    job-timeout keep keep-for keep-results lease lend log-level max-bytes max-jobs name output peer port \
+    job-timeout keep keep-for keep-results lease lend log-level max-bytes max-jobs name no-udp output peer port \
     redis-password-file redis-url release retry-pause secret-file services supervisor supervisor-ca timeout tls-ca \
     tls-cert tls-client-auth tls-key";
 

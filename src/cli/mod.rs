@@ -5,7 +5,7 @@
 //! `connection`, `event_stream`, `question` and `waiting` are those of `api`.
 //!
 //! ```text
-//!   node                     run           options, shared_options, option_source, values;  console, screen, view
+//!   node                     run           run_args, options, shared_options, option_source, values;  console, screen, view
 //!   node worker              worker        run
 //!   node submit              submit        waiting, job_output
 //!   node submit --file       batch         batch_file, batch_record, batch_results, exchange, pipeline
@@ -74,6 +74,7 @@ mod proxy;
 mod repeats;
 mod result;
 mod run;
+mod run_args;
 mod screen;
 mod send;
 mod settings;

@@ -57,19 +57,25 @@ impl Reactor {
 
     /// Carries out the node's pending outputs. Inputs that result from this are queued in `later`, not passed to the
     /// node here.
-    fn carry_out(&mut self) {
+    pub(super) fn carry_out(&mut self) {
         let mut count = 0;
         while let Some(output) = self.node.poll_output() {
             count += 1;
             debug_assert!(count < OUTPUTS_PER_INPUT, "endless outputs of the core: {output:?}");
             self.perform(output);
         }
+        self.send_packets();
         self.worked |= count > 0;
         self.node_changed();
     }
 
     /// Carries out one output.
-    pub(super) fn perform(&mut self, output: Output) {
+    pub(super) fn perform(&mut self, mut output: Output) {
+        if let Output::Send { message, .. } | Output::Answer { message: Some(message), .. } = &mut output
+            && let Body::DoctorAnswer(answer) = &mut message.body
+        {
+            self.complete_diagnosis(answer);
+        }
         match output {
             Output::Send { link: OWN_LINK, message } => _ = self.questions.take_answer(OWN_LINK, &message),
             Output::Send { link, message } => {

@@ -15,6 +15,7 @@
 //!   GET /metrics        tell_heartbeats and settle_node, then cache(counts) and render
 //! ```
 
+mod gossip;
 pub(crate) mod page;
 
 use std::collections::BTreeMap;
@@ -53,6 +54,7 @@ pub(crate) struct Metrics {
     events: EventCounts,
     routes: Vec<Route>,
     cache: CacheCounts,
+    pub(super) packets: gossip::PacketCounts,
 }
 
 struct EventCounts([u64; EventKind::ALL.len()]);
@@ -142,6 +144,7 @@ impl Metrics {
         if node.config().role == Role::Master {
             add_jobs(&mut page, node, &statistics);
             self.add_workers(&mut page, &statistics.workers);
+            self.packets.add_to(&mut page, node);
         }
         if let Some((election, ledger)) = &statistics.group {
             self.add_consensus(&mut page, election, ledger);

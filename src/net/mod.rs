@@ -22,6 +22,7 @@
 //!   stores, services                     interfaces to the storing threads and to the service executor
 //!   run_output   queues what jobs print, at the pace of the connections
 //!   udp          discovery of masters
+//!   gossip       the UDP socket of gossip
 //!   supervisor   sends a master's reports, on a thread of its own
 //!   class        receives such reports, for `node supervisor`
 //!   stopping     the shutdown
@@ -53,6 +54,7 @@ mod connection;
 mod connections;
 mod core_io;
 mod dialer;
+mod gossip;
 mod guard;
 mod history;
 mod incoming;

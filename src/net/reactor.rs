@@ -8,12 +8,14 @@ use mio::{Events, Poll};
 
 use crate::core::{Input, Node};
 use crate::time::Time;
+use crate::wire::doctor::UdpState;
 use crate::wire::{Body, DialectMemory, ErrorAnswer, ErrorCode, Event, Message, Prepared, Role, encode};
 
 use super::busy_poll::BusyPoll;
 use super::clock::{Clock, wall_clock};
 use super::connections::Connections;
 use super::dialer::Dialer;
+use super::gossip::GossipSocket;
 use super::guard::Guard;
 use super::history::HistorySaver;
 use super::limits::{
@@ -121,6 +123,10 @@ pub(super) struct Reactor {
     pub(super) reporter: Option<Reporter>,
     /// More datagrams may be waiting.
     pub(super) udp_more: bool,
+    /// The socket of gossip, or why there is none.
+    pub(super) gossip: Result<GossipSocket, UdpState>,
+    /// More packets may be waiting there.
+    pub(super) packets_more: bool,
     /// All inputs of the node.
     #[cfg(test)]
     pub(super) heard: Vec<Input>,
@@ -175,13 +181,14 @@ impl Reactor {
         if let Some(loans) = settings.loans {
             node.lend(loans, boot, seed.rotate_left(16), now).map_err(RunError::Group)?;
         }
-        node.start_gossip(uuid::Uuid::new_v4().as_u64_pair().1, false, seed.rotate_left(48), now);
+        let poll = Poll::new()?;
+        let gossip = GossipSocket::open(node.config().role, &listener, discovery.as_ref(), poll.registry());
+        node.start_gossip(uuid::Uuid::new_v4().as_u64_pair().1, gossip.is_ok(), seed.rotate_left(48), now);
         let mut busy = Vec::new();
         let detail = format!("this node serves {room} connections already; try again later");
         let refusal = ErrorAnswer::new("", ErrorCode::Busy, detail);
         encode(&Message::plain(Body::Error(Box::new(refusal))), &mut busy);
 
-        let poll = Poll::new()?;
         let alarm = os::Alarm::new(poll.registry(), tokens::ALARM)?;
         let mailbox = Mailbox::new(poll.registry(), tokens::WAKER)?;
         listener.brake().set(mailbox.post.stopper());
@@ -251,6 +258,8 @@ impl Reactor {
             udp,
             reporter,
             udp_more: false,
+            gossip,
+            packets_more: false,
             #[cfg(test)]
             heard: Vec::new(),
             _sampler: sampler,
@@ -357,7 +366,7 @@ impl Reactor {
             return Some(rest);
         }
         let talks = self.run_output.is_waiting() && !self.congested;
-        if talks || self.accept_more || self.udp_more || !self.mailbox.may_sleep() {
+        if talks || self.accept_more || self.udp_more || self.packets_more || !self.mailbox.may_sleep() {
             return Some(rest);
         }
         let asking = self.questions.deadline().min(self.board.as_ref().map_or(Time::FAR, |board| board.deadline()));
@@ -415,6 +424,7 @@ impl Reactor {
         if works {
             self.busy_poll.waited(self.now.since(begun));
         }
+        self.follow_rotation();
         for event in &*events {
             match tokens::source(event.token()) {
                 Source::Connection(slot) => self.ready(slot, event, buffer),
@@ -422,6 +432,7 @@ impl Reactor {
                 Source::Listener => self.accept_more = true,
                 Source::Alarm => self.alarm.rang(),
                 Source::Discovery => self.udp_more = true,
+                Source::Gossip => self.packets_more = true,
                 // Every turn reads the mailbox.
                 Source::Waker => {}
                 Source::Signals => {
@@ -436,6 +447,9 @@ impl Reactor {
         }
         if self.udp_more {
             self.receive_datagrams();
+        }
+        if self.packets_more {
+            self.receive_packets();
         }
         Ok(events.iter().count())
     }

@@ -23,6 +23,8 @@ pub struct Security {
     pub hosts: Vec<String>,
     /// Origins, such as `https://app.example`, whose pages may use the HTTP API.
     pub origins: Vec<String>,
+    /// A master opens no UDP port for gossip, which then uses only TCP and is slower.
+    pub no_udp: bool,
     /// Where revoked tokens are stored. `None`: in memory.
     pub(crate) state_dir: Option<PathBuf>,
 }

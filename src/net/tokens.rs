@@ -12,6 +12,8 @@ pub(super) const SIGNALS: Token = Token(2);
 pub(super) const ALARM: Token = Token(3);
 /// The discovery socket.
 pub(super) const DISCOVERY: Token = Token(4);
+/// The socket of gossip.
+pub(super) const GOSSIP: Token = Token(5);
 
 /// Even, so that connections have even tokens and connection attempts odd ones.
 const FIRST: usize = 6;
@@ -30,6 +32,8 @@ pub(super) enum Source {
     Alarm,
     /// [`DISCOVERY`].
     Discovery,
+    /// [`GOSSIP`].
+    Gossip,
     /// The connection in this slot.
     Connection(usize),
     /// The connection attempt in this slot of the dialer.
@@ -54,6 +58,7 @@ pub(super) const fn source(token: Token) -> Source {
         2 => Source::Signals,
         3 => Source::Alarm,
         4 => Source::Discovery,
+        5 => Source::Gossip,
         number if number % 2 == 0 => Source::Connection((number - FIRST) / 2),
         number => Source::Dial((number - FIRST) / 2),
     }
@@ -70,6 +75,7 @@ mod tests {
         assert_eq!(source(SIGNALS), Source::Signals);
         assert_eq!(source(ALARM), Source::Alarm);
         assert_eq!(source(DISCOVERY), Source::Discovery);
+        assert_eq!(source(GOSSIP), Source::Gossip);
         for slot in [0, 1, 2, 77, 1_000_000] {
             assert_eq!(source(connection(slot)), Source::Connection(slot));
             assert_eq!(source(dial(slot)), Source::Dial(slot));

@@ -232,7 +232,7 @@ impl Udp {
 
 /// Counts datagrams of each sender within a second.
 #[derive(Debug, Default)]
-struct Window {
+pub(super) struct Window {
     since: Time,
     counts: BTreeMap<IpAddr, u32>,
 }
@@ -240,7 +240,7 @@ struct Window {
 impl Window {
     /// Counts a datagram. Returns whether the sender stays within `most` per second, and whether there is room to
     /// count it.
-    fn allows(&mut self, from: IpAddr, most: u32, now: Time) -> bool {
+    pub(super) fn allows(&mut self, from: IpAddr, most: u32, now: Time) -> bool {
         if now.since(self.since) >= Duration::from_secs(1) {
             self.since = now;
             self.counts.clear();

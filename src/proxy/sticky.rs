@@ -33,7 +33,7 @@ pub(crate) fn stored_key(directory: &Path) -> Result<Secret, String> {
 
 pub(super) fn value(key: &Secret, route: &str, url: &str) -> String {
     // No token has spaces, so this signature is of no use elsewhere.
-    let signed = key.complete(&format!("sticky {url} {route}"));
+    let signed = key.current().complete(&format!("sticky {url} {route}"));
     signed.expose()[signed.expose().len() - LENGTH..].to_owned()
 }
 

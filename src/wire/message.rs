@@ -308,6 +308,10 @@ pub enum Body {
     Why(Box<WhyQuery>),
     /// `WHY` / `OK`: the explanation or the decisions. Nobody answers.
     WhyAnswer(Box<WhyAnswer>),
+    /// `DOCTOR`: which address, time and secrets do you use? The receiver answers [`Body::DoctorAnswer`].
+    Doctor,
+    /// `DOCTOR` / `OK`: what `node doctor` compares between nodes. Nobody answers.
+    DoctorAnswer(Box<super::doctor::DoctorAnswer>),
     /// `HISTORY`: search the ended jobs and past events of all masters. A master answers [`Body::HistoryAnswer`].
     History(Box<HistoryQuery>),
     /// `HISTORY` / `OK`: a page of the entries that were found. Nobody answers.
@@ -460,6 +464,10 @@ tasks! {
     "WHY" Quoted {
         ask Why(query) needs Read;
         tell WhyAnswer(answer);
+    }
+    "DOCTOR" Typed {
+        ask Doctor {} needs Public;
+        tell DoctorAnswer(answer);
     }
     "HISTORY" Typed {
         ask History(query) needs Read;

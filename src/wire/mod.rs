@@ -23,6 +23,7 @@ mod datagram;
 mod declare;
 mod decode;
 mod dialect;
+pub mod doctor;
 #[cfg(feature = "cli")]
 mod documents;
 mod encode;

@@ -15,6 +15,7 @@ use crate::web::{Reply, request, send, text_of};
 const TASKS: &[(&str, &str, &str)] = &[
     ("HEARTBEAT", "", "aclwno"),
     ("HELLO", "", "aclwno"),
+    ("DOCTOR", "", "aclwno"),
     ("NODES", "", "aclo"),
     ("LOAD", "", "aclo"),
     ("EVENTS", "", "aclo"),

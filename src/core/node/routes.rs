@@ -116,6 +116,7 @@ impl Node {
             Body::Bury(job) => self.change_job(reply, JobTask::Bury, &job, now),
             Body::Kick(job) => self.change_job(reply, JobTask::Kick, &job, now),
             Body::Jobs(query) => self.jobs(&reply, &query, now),
+            Body::Doctor => self.doctor(&reply),
             Body::Stats => self.stats(&reply, now),
             Body::Call(call) => self.call(reply, *call, now),
             Body::Broadcast(broadcast) => self.broadcast(reply, &broadcast, now),

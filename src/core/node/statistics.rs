@@ -7,6 +7,8 @@ use super::Node;
 use crate::core::links::Reply;
 use crate::core::queue::{Queue, ServiceCounts};
 use crate::time::Time;
+use crate::wire::doctor::{DoctorAnswer, UdpState};
+use crate::wire::gossip::State;
 use crate::wire::{Body, ElectAnswer, JobStatus, LedgerAnswer, ServiceStats, StatsAnswer, WorkersReport};
 
 /// The figures that [`Node::load`] and [`Node::registry`] do not have.
@@ -74,6 +76,28 @@ impl Node {
         let ended = [self.throughput.current(&self.queue)].into_iter().chain(self.throughput.past.clone()).collect();
         let answer = StatsAnswer { oldest: self.queue.oldest_queued(now), ended, services: services.collect() };
         self.reply(reply, Body::StatsAnswer(Box::new(answer)));
+    }
+
+    /// Answers DOCTOR. The event loop adds the clock and the secrets, and why it has no UDP socket.
+    pub(super) fn doctor(&mut self, reply: &Reply) {
+        let gossip = self.gossip.as_ref().filter(|gossip| gossip.members().live() > 1);
+        let answer = DoctorAnswer {
+            server_id: self.identity.server_id.clone(),
+            address: gossip
+                .map_or_else(|| self.directory().address_on(reply.link), |it| it.own().profile.address.clone()),
+            clock: Duration::ZERO,
+            udp: if gossip.is_none_or(|it| it.has_udp()) { UdpState::On } else { UdpState::Unanswered },
+            secrets: Vec::new(),
+        };
+        self.reply(reply, Body::DoctorAnswer(Box::new(answer)));
+    }
+
+    pub(crate) fn gossips_over_udp(&self) -> bool {
+        self.gossip.as_ref().is_some_and(|gossip| gossip.has_udp())
+    }
+
+    pub(crate) fn count_members(&self, state: State) -> usize {
+        self.gossip.iter().flat_map(|gossip| gossip.members().iter()).filter(|member| member.state == state).count()
     }
 
     pub(crate) fn statistics(&self, now: Time) -> Statistics<'_> {

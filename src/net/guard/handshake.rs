@@ -5,20 +5,24 @@
 //!          <── its proof ──          the caller's core learns of the connection only now
 //!          ──── PROVE ────>          the callee grants rights
 //! ```
+//!
+//! A caller that switches to another secret repeats this on its open connections, which go on working meanwhile.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mio::net::TcpStream;
 
 use super::{Access, describe};
-use crate::auth::{self, Challenge, Rights, Side, unauthorized};
+use crate::auth::{self, Challenge, Key, Rights, Side, unauthorized};
 use crate::net::clock::wall_clock;
 use crate::net::connection::Phase;
 use crate::net::lifecycle::canonical;
 use crate::net::reactor::Reactor;
 use crate::net::transport::Stream;
 use crate::time::Time;
+use crate::wire::gossip::Bits;
 use crate::wire::{Address, Auth, AuthProof, Body, Decoded, ErrorAnswer, ErrorCode, Message, quote};
 
 /// Time for the proof of a node that was called.
@@ -26,7 +30,7 @@ const PROOF_WITHIN: Duration = Duration::from_secs(5);
 
 const UNPROVED: &str = "it did not prove the secret; give it the same --secret-file, or name it in --allow-open";
 
-/// How far the handshake of a connection has come.
+/// How far the handshake of a connection has come. `Bits` are the fingerprint of its secret, unless it uses a token.
 #[derive(Default)]
 pub(in crate::net) enum Handshake {
     #[default]
@@ -35,15 +39,25 @@ pub(in crate::net) enum Handshake {
     /// because other programs would not understand it.
     Optional,
     /// This node waits for the proof of the node that it has called. `None`: the connection works without it.
-    Challenged(Box<Challenge>, Option<Time>),
+    Challenged(Box<Challenge>, Option<Time>, Option<Bits>),
     /// This node has answered with this nonce, and grants these rights for the caller's proof.
-    Answered(Box<Challenge>, String, Rights),
+    Answered(Box<Challenge>, String, Rights, Option<Bits>),
 }
 
 impl Handshake {
     /// When the connection fails without a proof.
     pub(in crate::net) fn deadline(&self) -> Option<Time> {
-        if let Handshake::Challenged(_, until) = self { *until } else { None }
+        if let Handshake::Challenged(_, until, _) = self { *until } else { None }
+    }
+}
+
+impl Access {
+    /// The secret that the connection has proved, and the one that it is about to prove.
+    fn secrets(&self) -> [Option<Bits>; 2] {
+        match self.handshake {
+            Handshake::Challenged(.., pending) | Handshake::Answered(.., pending) => [self.proved, pending],
+            Handshake::None | Handshake::Optional => [self.proved, None],
+        }
     }
 }
 
@@ -61,15 +75,35 @@ impl Reactor {
     pub(in crate::net) fn greet(&mut self, slot: usize) {
         if self.guard.authority.is_protected() {
             match self.access(slot) {
-                Some(Access { rights: Rights::Open, handshake }) => *handshake = Handshake::Optional,
+                Some(Access { rights: Rights::Open, handshake, .. }) => *handshake = Handshake::Optional,
                 _ => return self.challenge(slot, Some(self.now + PROOF_WITHIN)),
             }
         }
         self.introduce(slot);
     }
 
+    /// After a change of the secrets: ends the connections of those that are no longer accepted, and moves the ones that
+    /// this node has opened to the current secret.
+    pub(in crate::net) fn follow_rotation(&mut self) {
+        let keys = self.guard.authority.secret.as_ref().map(|secret| secret.accepted());
+        let Some(keys) = keys.filter(|keys| !Arc::ptr_eq(keys, &self.guard.keys)) else { return };
+        let open = self.connections.iter().filter(|(_, connection)| connection.phase == Phase::Open);
+        let open: Vec<_> = open.filter_map(|(slot, it)| Some((slot, it.link, it.access.as_ref()?.secrets()))).collect();
+        let is_retired = |used: &Bits| keys.iter().all(|key| key.fingerprint != *used);
+        for (slot, link, secrets) in open {
+            match secrets {
+                _ if secrets.iter().flatten().any(is_retired) => self.hang_up_later(slot, "its secret was replaced"),
+                [Some(proved), _] if link.is_outbound() && proved != keys[0].fingerprint => self.challenge(slot, None),
+                _ => self.expel_if_invalid(link),
+            }
+        }
+        self.guard.keys = keys;
+    }
+
     fn challenge(&mut self, slot: usize, until: Option<Time>) {
-        let (key, claims) = match (&self.guard.authority.secret, &self.guard.authority.token) {
+        let secret = self.guard.authority.secret.as_ref().map(|secret| secret.current());
+        let is_open = self.rights(slot) == Rights::Open;
+        let (key, claims) = match (&secret, &self.guard.authority.token) {
             (Some(secret), _) => (secret.node_key(), None),
             (None, Some(token)) => (token.clone(), Some(auth::unsigned(token).to_owned())),
             (None, None) => return,
@@ -79,14 +113,14 @@ impl Reactor {
         // Chosen addresses are not named, so that they may be forwarded ports.
         let config = self.node.config();
         let chosen = config.worker.as_ref().map_or(&config.peers, |worker| &worker.masters);
-        let is_chosen = until.is_some() && connection.outbound.as_ref().is_some_and(|it| chosen.contains(&it.address));
+        let is_chosen = !is_open && connection.outbound.as_ref().is_some_and(|it| chosen.contains(&it.address));
         let called = connection.outbound.as_ref().map(|outbound| outbound.address.clone());
         let reached = connection.stream.socket().peer_addr().ok().map(canonical).map(Address::of);
         let to: Vec<Address> = called.into_iter().chain(reached).filter(|_| !is_chosen).collect();
-        let (link, nonce) = (connection.link, auth::nonce());
+        let (link, nonce) = (connection.link, auth::marked_nonce(&key));
         let challenge = Challenge::new(&key, &nonce, &text(&to));
         if let Some(access) = self.access(slot) {
-            access.handshake = Handshake::Challenged(Box::new(challenge), until);
+            access.handshake = Handshake::Challenged(Box::new(challenge), until, secret.map(|it| it.fingerprint));
         }
         self.send(link, &Message::plain(Body::Auth(Box::new(Auth::Challenge { nonce, claims, to }))));
     }
@@ -101,21 +135,21 @@ impl Reactor {
                 self.challenge(slot, None);
                 return false;
             }
-            (Handshake::Challenged(challenge, _), Some(Body::AuthProof(answer)))
+            (Handshake::Challenged(challenge, _, secret), Some(Body::AuthProof(answer)))
                 if challenge.is_proved(Side::Callee, &answer.nonce, &answer.proof) =>
             {
-                let proof = challenge.proof(Side::Caller, &answer.nonce);
+                let (proof, secret) = (challenge.proof(Side::Caller, &answer.nonce), *secret);
                 access.handshake = Handshake::None;
                 self.send(link, &Message::plain(Body::Auth(Box::new(Auth::Prove { proof }))));
-                self.grant(slot, Rights::All);
+                self.grant(slot, Rights::All, secret);
                 self.introduce(slot);
             }
-            (Handshake::Challenged(_, Some(_)), Some(Body::Error(error)))
+            (Handshake::Challenged(_, Some(_), _), Some(Body::Error(error)))
                 if matches!(error.code, ErrorCode::Unauthorized | ErrorCode::Busy) =>
             {
                 self.close(slot, &format!("it refuses this node: {}", quote(&error.detail, 200)));
             }
-            (Handshake::Challenged(_, Some(_)), _) => self.unproved(slot),
+            (Handshake::Challenged(_, Some(_), _), _) => self.unproved(slot),
             (_, Some(Body::AuthProof(_) | Body::AuthAnswer(_))) => {}
             (_, Some(Body::Error(error))) if error.task == "AUTH" => {}
             _ => return false,
@@ -144,15 +178,18 @@ impl Reactor {
             )));
         }
         let authority = &self.guard.authority;
-        let secret = authority.secret()?;
-        let (rights, key) = match claims.map(|claims| secret.complete(claims)) {
-            Some(token) => (authority.check(&token, wall_clock().as_secs())?, token),
-            None => (Rights::All, secret.node_key()),
+        let accepted = authority.secret()?.accepted();
+        let key_of = |secret: &Key| claims.map_or_else(|| secret.node_key(), |claims| secret.complete(claims));
+        let secret = accepted[1..].iter().find(|it| auth::is_marked(&key_of(it), their_nonce)).unwrap_or(&accepted[0]);
+        let key = key_of(secret);
+        let (rights, secret) = match claims {
+            Some(_) => (authority.check(&key, wall_clock().as_secs())?, None),
+            None => (Rights::All, Some(secret.fingerprint)),
         };
         let (challenge, nonce) = (Box::new(Challenge::new(&key, their_nonce, &text(to))), auth::nonce());
         let proof = challenge.proof(Side::Callee, &nonce);
         if let Some(access) = self.access(slot) {
-            access.handshake = Handshake::Answered(challenge, nonce.clone(), rights);
+            access.handshake = Handshake::Answered(challenge, nonce.clone(), rights, secret);
         }
         Ok(Some(Body::AuthProof(Box::new(AuthProof { nonce, proof }))))
     }
@@ -160,9 +197,11 @@ impl Reactor {
     /// Checks the proof of a caller. A challenge allows one try.
     pub(super) fn proved(&mut self, slot: usize, proof: &str) -> Result<Option<Body>, ErrorAnswer> {
         match self.access(slot).map(|access| std::mem::take(&mut access.handshake)) {
-            Some(Handshake::Answered(challenge, nonce, rights)) if challenge.is_proved(Side::Caller, &nonce, proof) => {
+            Some(Handshake::Answered(challenge, nonce, rights, secret))
+                if challenge.is_proved(Side::Caller, &nonce, proof) =>
+            {
                 let answer = describe(&rights);
-                self.grant(slot, rights);
+                self.grant(slot, rights, secret);
                 Ok(Some(answer))
             }
             _ => Err(unauthorized("the proof does not fit the last CHALLENGE of this connection")),

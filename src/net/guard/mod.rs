@@ -8,15 +8,17 @@ mod revoke;
 
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 
 use super::clock::wall_clock;
 use super::reactor::Reactor;
 use super::{Certificates, Security};
-use crate::auth::{Authority, Rights, unauthorized};
+use crate::auth::{Authority, Key, Rights, unauthorized};
 use crate::core::{LinkId, Node, Output};
 use crate::store::revocations;
+use crate::wire::gossip::Bits;
 use crate::wire::{
     Auth, AuthAnswer, Body, ErrorAnswer, JobRef, JobsAnswer, Message, Permission, RequestId, ServiceName, Turn,
 };
@@ -31,11 +33,15 @@ pub(super) struct Guard {
     pub(super) certificates: Option<Certificates>,
     allow_open: Vec<IpNet>,
     saves: revoke::Saves,
+    /// The accepted secrets, as of the last check of all connections.
+    keys: Arc<[Key]>,
 }
 
 /// The security state of a line connection.
 pub(super) struct Access {
     rights: Rights,
+    /// The fingerprint of the secret that the other side has proved.
+    proved: Option<Bits>,
     pub(super) handshake: Handshake,
 }
 
@@ -56,7 +62,14 @@ impl Guard {
         let revoked = dir.as_deref().map(revocations::load).transpose()?.unwrap_or_default();
         let authority = Authority { secret, token, revoked };
         let is_active = authority.is_protected() || certificates.as_ref().is_some_and(Certificates::has_authority);
-        Ok(Guard { is_active, authority, certificates, allow_open, saves: revoke::Saves::new(dir) })
+        Ok(Guard {
+            is_active,
+            authority,
+            certificates,
+            allow_open,
+            saves: revoke::Saves::new(dir),
+            keys: Arc::default(),
+        })
     }
 
     /// What a caller may do before it has shown a token.
@@ -78,7 +91,7 @@ impl Reactor {
         Some(connection.access.get_or_insert_with(|| {
             let (encrypted, remote) = (connection.stream.is_encrypted(), connection.stream.socket().peer_addr());
             let rights = remote.map_or(Rights::Unencrypted, |remote| self.guard.basic_rights(remote.ip(), encrypted));
-            Box::new(Access { rights, handshake: Handshake::None })
+            Box::new(Access { rights, proved: None, handshake: Handshake::None })
         }))
     }
 
@@ -108,7 +121,7 @@ impl Reactor {
             (Err(_), Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_)) => Ok(None),
             (Err(error), _) => Err(error),
             (Ok(()), Body::Login(token)) if is_protected => match self.guard.authority.check(token, now) {
-                Ok(rights) => return self.grant(slot, rights),
+                Ok(rights) => return self.grant(slot, rights, None),
                 Err(error) => Err(error),
             },
             (Ok(()), Body::AuthQuestion) => Ok(Some(describe(&rights))),
@@ -135,9 +148,9 @@ impl Reactor {
     }
 
     /// Gives rights to a line connection. Returns whether it still exists.
-    fn grant(&mut self, slot: usize, rights: Rights) -> bool {
+    fn grant(&mut self, slot: usize, rights: Rights, proved: Option<Bits>) -> bool {
         let (Some(access), is_node) = (self.access(slot), rights == Rights::All) else { return false };
-        access.rights = rights;
+        (access.rights, access.proved) = (rights, proved);
         if is_node {
             self.share_revocations(slot);
         }
@@ -181,7 +194,9 @@ fn permits(rights: &Rights, body: &Body, node: &Node) -> Result<(), ErrorAnswer>
     let method = |service: &ServiceName, name: &ServiceName| rights.require_method(service.as_str(), name.as_str());
     let job = |job: &JobRef| node.method_of(job).map_or(Ok(()), |(service, name)| method(service, name));
     match body {
-        Body::Login(_) | Body::Auth(_) if *rights == Rights::Unencrypted => rights.require(Permission::Read),
+        Body::Login(_) | Body::Auth(_) | Body::Doctor if *rights == Rights::Unencrypted => {
+            rights.require(Permission::Read)
+        }
         Body::Auth(_) if *rights == Rights::Open && body.permission() != Permission::Public => {
             Err(unauthorized("revoking needs an admin token, even with --allow-open"))
         }
