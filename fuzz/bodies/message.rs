@@ -1,10 +1,13 @@
 //! Any line: decoding never panics, and what was decoded is the same after it was encoded and decoded again. So is
-//! every error answer.
+//! every error answer. The same bytes are also read as a datagram on the port of gossip.
 
-use mutirao::wire::{Body, MAX_LINE_BYTES, Undecoded, decode, encode};
+use mutirao::wire::doctor::Echo;
+use mutirao::wire::gossip::{MAX_PACKET_BYTES, Packet};
+use mutirao::wire::{Body, MAX_LINE_BYTES, ServerId, Undecoded, decode, encode};
 
 /// Runs one case. Panics where a law is broken.
 pub(crate) fn run(line: &[u8]) {
+    datagram(line);
     let mut message = match decode(line) {
         Ok(message) => message,
         Err(Undecoded::Refused(answer)) => *answer,
@@ -24,5 +27,18 @@ pub(crate) fn run(line: &[u8]) {
     // Encoding may lengthen a line, and a page or a sentence beyond the limit is cut.
     if rendered.len() <= MAX_LINE_BYTES {
         assert_eq!(decode(rendered).as_ref(), Ok(&message), "{}", String::from_utf8_lossy(rendered));
+    }
+}
+
+fn datagram(bytes: &[u8]) {
+    if let Some(packet) = Packet::decode(bytes) {
+        let mut encoded = Vec::new();
+        packet.encode(&mut encoded);
+        assert_eq!(Packet::decode(&encoded), (encoded.len() <= MAX_PACKET_BYTES).then_some(packet));
+    }
+    let own = ServerId::new("own").expect("a valid id");
+    if let Some(answer) = Echo::answer(bytes, &own) {
+        assert!(answer.len() <= bytes.len(), "no amplification");
+        assert_eq!(Echo::answer(&answer, &own), None, "an answer is not answered");
     }
 }

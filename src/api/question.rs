@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::ask::{AskError, Conversation, Reply, ask, unexpected};
+use crate::wire::doctor::DoctorAnswer;
 use crate::wire::{
     Address, AuthAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HistoryAnswer, JobAnswer,
     JobId, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer, MembersDone, NodesAnswer, ServerId,
@@ -26,6 +27,7 @@ macro_rules! answers {
     )*};
 }
 answers! {
+    DoctorAnswer: DoctorAnswer,
     CallAnswer: CallAnswer, ElectAnswer: ElectAnswer, JobAnswer: JobAnswer, JobsAnswer: JobsAnswer, Lease: LeaseAnswer,
     LeasesAnswer: LeasesAnswer, LoadAnswer: LoadAnswer, LoansAnswer: LoansAnswer, MembersDone: MembersDone, NodesAnswer: NodesAnswer,
     SettingsAnswer: SettingsAnswer, WhyAnswer: WhyAnswer, WorkersAnswer: WorkersAnswer, AuthAnswer: AuthAnswer,

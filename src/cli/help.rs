@@ -384,6 +384,17 @@ are accepted, including short ids.
   node secret cluster.secret
   node --secret-file cluster.secret --host 0.0.0.0
 
+To replace the secret FILE without downtime, finish each step on all machines:
+1. Copy the old and the new secret into the directory FILE.accepted.
+2. Copy the new secret to FILE. Then give clients and workers new tokens.
+3. Remove the directory.
+
+= doctor
+  node doctor
+  node doctor 127.0.0.1:9102 --secret-file cluster.secret --peers 50 --json
+
+The exit code is 1 if there is a problem.
+
 = token
   node token --secret-file cluster.secret --role admin > admin.token
   node token --secret-file cluster.secret --role worker --ttl 90d

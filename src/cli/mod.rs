@@ -29,6 +29,7 @@
 //!   node webserver           cluster
 //!   node secret, token       token
 //!   node backend, export     backend, export
+//!   node doctor              doctor        connection
 //!   node cert                cert
 //!   node supervisor          supervisor    console
 //!   node simulate            simulate      values
@@ -51,6 +52,7 @@ mod commands_page;
 mod console;
 mod control;
 mod credentials;
+mod doctor;
 mod elect;
 mod exchange;
 pub mod exit;
@@ -170,6 +172,8 @@ enum Command {
     Token(token::TokenArgs),
     /// Create a certificate authority and the TLS certificates of a cluster
     Cert(cert::CertArgs),
+    /// Check the address, UDP, clock and secret of a node and its peers
+    Doctor(doctor::DoctorArgs),
     /// Show a guided tour with a cluster on this machine
     Demo {
         /// Open the dashboard in a browser instead, and keep the cluster busy until Ctrl-C
@@ -248,6 +252,7 @@ fn run_command() -> u8 {
         Some(Command::Proxy(args)) => proxy::run(&args),
         Some(Command::Secret { file }) => token::secret(&file),
         Some(Command::Token(args)) => token::run(args),
+        Some(Command::Doctor(args)) => doctor::run(&args),
         Some(Command::Cert(args)) => cert::run(&args),
         Some(Command::Top(node)) => top::run(&node.to()),
         Some(Command::Demo { page }) => cluster::demo(page),

@@ -8,6 +8,7 @@ use crate::wire::parts::{Fault, Parts};
 use crate::wire::*;
 
 const PROTOCOL: &str = include_str!("../../../../protocol.md");
+const DOCTOR: &str = include_str!("../../../../docs/doctor.md");
 const AGREEMENT: &str = include_str!("../../../../docs/protocol/agreement.md");
 const LOANS: &str = include_str!("../../../../docs/protocol/loans.md");
 const BROADCAST: &str = include_str!("../../../../docs/protocol/broadcast.md");
@@ -62,6 +63,8 @@ const OF_AGREEMENT: &[Table] = &[
     ("## LEASE", 0, &[of::<Lease>()], &[]),
     ("## LEASE", 1, &[of::<LeaseAction>()], &["ACTION", "NAME"]),
 ];
+
+const OF_DOCTOR: &[Table] = &[("## Messages", 0, &[of::<doctor::DoctorAnswer>()], &[])];
 
 const OF_LOANS: &[Table] = &[
     ("### The offer and the refusal", 1, &[of::<OfferTerms>()], &["WORKER_UUID"]),
@@ -193,6 +196,7 @@ fn the_tables_of_fields_in_the_manual_are_those_of_the_messages() {
     let pages = [
         (PROTOCOL, OF_PROTOCOL),
         (AGREEMENT, OF_AGREEMENT),
+        (DOCTOR, OF_DOCTOR),
         (LOANS, OF_LOANS),
         (OUTPUT, OF_OUTPUT),
         (BROADCAST, OF_BROADCAST),

@@ -1,0 +1,197 @@
+//! Judges what `node doctor` has seen. Each warning and each problem has a solution.
+
+use std::fmt::Display;
+
+use serde::Serialize;
+
+use super::Visit;
+use crate::api::ask::AskError;
+use crate::wire::doctor::{DoctorAnswer, MAX_DATAGRAM_BYTES, UdpState};
+use crate::wire::gossip::Bits;
+use crate::wire::{Address, ErrorCode, NodeEntry, ServerId, Status};
+
+/// Seconds by which two clocks may differ. Clocks that follow NTP are far closer.
+const MAX_SKEW: f64 = 1.0;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub(super) enum Level {
+    Ok,
+    /// It may be intended, or could not be checked.
+    Warning,
+    Problem,
+}
+
+/// The result of one check. `node` and `check` are set when it is reported.
+#[derive(Serialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub(super) struct Finding {
+    pub(super) node: String,
+    pub(super) check: &'static str,
+    pub(super) level: Level,
+    pub(super) detail: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) solution: Option<&'static str>,
+}
+
+pub(super) fn ok(detail: impl Display) -> Finding {
+    Finding { node: String::new(), check: "", level: Level::Ok, detail: detail.to_string(), solution: None }
+}
+
+fn warning(detail: impl Display, solution: &'static str) -> Finding {
+    Finding { level: Level::Warning, solution: Some(solution), ..ok(detail) }
+}
+
+fn problem(detail: impl Display, solution: &'static str) -> Finding {
+    Finding { level: Level::Problem, ..warning(detail, solution) }
+}
+
+pub(super) fn unfinished() -> Finding {
+    problem("some checks did not end in time", "allow more time with --patience")
+}
+
+pub(super) fn out_of_reach() -> Finding {
+    warning("not checked: this is a loopback address of the node's machine", "run `node doctor` on that machine")
+}
+
+pub(super) fn unanswered(error: &AskError) -> Finding {
+    if error.is_code(&ErrorCode::UnknownTask) {
+        warning("not checked: it runs a version without gossip", "upgrade it")
+    } else if error.is_denied() {
+        problem(error, "use --tls-ca, --tls-cert and --tls-key of the same authority here and on all nodes")
+    } else if error.is_unreachable() {
+        problem(error, "start the node, check its --host and --port, and allow this TCP port in the firewall")
+    } else {
+        problem(error, "check that the program on this port is a node, and that it is not suspended or overloaded")
+    }
+}
+
+pub(super) fn unlisted(error: &AskError) -> Finding {
+    let solution = if error.is_denied() { "give its secret in --secret-file, or a client token" } else { "try again" };
+    problem(format!("not checked: {error}"), solution)
+}
+
+/// `who_is_at` asks an address for its id. `is_on_network`: other machines are involved.
+pub(super) fn address(
+    node: &DoctorAnswer,
+    is_on_network: bool,
+    who_is_at: impl FnOnce(&Address) -> Result<ServerId, AskError>,
+) -> Finding {
+    let told = format!("others are told {}", node.address);
+    if node.address.is_wildcard() || (node.address.is_loopback() && is_on_network) {
+        let solution = "set --host or --advertise to its address in the network";
+        return problem(format!("{told}, which other machines cannot use"), solution);
+    }
+    match who_is_at(&node.address) {
+        Ok(id) if id == node.server_id => ok(format!("{told}, and it answers there")),
+        Ok(id) => problem(format!("{told}, but that is another node, {}", id.tag()), "correct its --advertise"),
+        Err(error) => {
+            problem(format!("{told}, but: {error}"), "correct its --advertise, or allow and forward that port")
+        }
+    }
+}
+
+/// Compares a peer that answers here with its entry in the registry of `node`.
+pub(super) fn link(entry: &NodeEntry, node: &Visit, peer: &Visit) -> Finding {
+    let seen = format!("{} has it as {}", node.at, entry.status.as_str());
+    match (entry.server_id.as_ref().filter(|id| **id != peer.answer.server_id), entry.status) {
+        (None, Status::Alive) => ok(seen),
+        (None, _) => problem(
+            format!("it answers here, but {seen}: {}", entry.reason),
+            "allow TCP between the two machines, and give both the same --tls-ca or none",
+        ),
+        (Some(id), status) => (if status == Status::Alive { problem } else { warning })(
+            format!("another node answers at the address of {}; {seen}", id.tag()),
+            "give each node its own --advertise; the entry of a replaced node goes away after --forget",
+        ),
+    }
+}
+
+pub(super) fn udp_state(state: UdpState) -> Finding {
+    let detail = state.explanation();
+    match state {
+        UdpState::On | UdpState::Off | UdpState::Worker => ok(detail),
+        UdpState::Unanswered => warning(detail, "allow UDP between all masters, in both directions"),
+        UdpState::Taken => problem(detail, "free that UDP port and restart the node, or choose another --port"),
+        UdpState::Discovery => warning(detail, "choose another --port"),
+        UdpState::NoSecret => warning(detail, "give all masters a --secret-file, which encrypts packets"),
+    }
+}
+
+/// `largest` measures the longest datagram that the node answers.
+pub(super) fn echoes(node: &DoctorAnswer, largest: impl FnOnce() -> Option<usize>) -> Finding {
+    if node.address.socket().is_none() {
+        return warning("TCP only, because packets are not sent to host names", "give --advertise an IP address");
+    }
+    match largest() {
+        Some(MAX_DATAGRAM_BYTES) => udp_state(node.udp),
+        Some(_) => problem(
+            format!("small packets arrive, but those of {MAX_DATAGRAM_BYTES} bytes are lost"),
+            "raise the MTU of the network to 1450, or allow IP fragments",
+        ),
+        None => problem(
+            format!("no answer over UDP at {}, so gossip is slower", node.address),
+            "allow and forward this port for UDP too, or start the node with --no-udp",
+        ),
+    }
+}
+
+/// A clock is `ahead` seconds ahead of that of `other`, give or take `error`.
+pub(super) fn clock(ahead: f64, error: f64, other: impl Display) -> Finding {
+    if ahead.abs() <= MAX_SKEW + error {
+        return ok(format!("within {:.3} s of {other}", ahead.abs() + error));
+    }
+    let detail = format!("{:.1} s {} {other}", ahead.abs(), if ahead > 0.0 { "ahead of" } else { "behind" });
+    problem(detail, "synchronise both clocks with NTP; tokens, timetables and shared values depend on them")
+}
+
+pub(super) fn own_secrets(secrets: &[Bits]) -> Finding {
+    match &secrets.iter().map(|it| format!("{:016x}", it.0)).collect::<Vec<_>>()[..] {
+        [] => ok("has no secret"),
+        [only] => ok(format!("uses the secret with the fingerprint {only}")),
+        [used, others @ ..] => {
+            ok(format!("uses the secret with the fingerprint {used} (also accepts {})", others.join(", ")))
+        }
+    }
+}
+
+/// Two nodes work together if each accepts the secret that the other uses.
+pub(super) fn secrets(node: &Visit, peer: &Visit) -> Finding {
+    let (ours, theirs) = (&node.answer.secrets, &peer.answer.secrets);
+    let accepts = |one: &[Bits], other: &[Bits]| other.first().is_some_and(|used| one.contains(used));
+    let both = format!("{}, but {} {}", own_secrets(theirs).detail, node.at, own_secrets(ours).detail);
+    if ours.first() == theirs.first() && ours.len() == theirs.len() && ours.iter().all(|it| theirs.contains(it)) {
+        own_secrets(theirs)
+    } else if accepts(ours, theirs) && accepts(theirs, ours) {
+        warning(both, "finish this step of the rotation on all nodes before you begin the next")
+    } else {
+        problem(both, "start all masters with a copy of the same --secret-file")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loopback_address_is_wrong_on_a_network_and_a_wildcard_everywhere() {
+        let level = |told: &str, is_on_network| {
+            let (server_id, told) = (ServerId::new("a").unwrap(), told.parse().unwrap());
+            let node = DoctorAnswer {
+                server_id,
+                address: told,
+                clock: Default::default(),
+                udp: UdpState::On,
+                secrets: Vec::new(),
+            };
+            address(&node, is_on_network, |_| Ok(node.server_id.clone())).level
+        };
+        assert_eq!([level("127.0.0.1:1", false), level("192.0.2.1:1", true)], [Level::Ok; 2]);
+        assert_eq!([level("127.0.0.1:1", true), level("0.0.0.0:1", false)], [Level::Problem; 2]);
+    }
+
+    #[test]
+    fn a_slow_answer_is_not_taken_for_a_wrong_clock() {
+        assert_eq!([0.1, 0.7].map(|error| clock(-1.5, error, "").level), [Level::Problem, Level::Ok]);
+    }
+}
