@@ -13,15 +13,18 @@ RULES = [
     # They depend on the state of the node.
     ("/jobs$", "expected the JOB_ID of a job of this master"),
     ("/tasks/members", "CONFIRM must be the GROUP_ID"),
+    ("/tasks/(publish|read)", "OFFSET"),
     # They depend on another field.
+    ("/tasks/publish", "is there too|or DELETE true"),
     ("POST", "appears twice in the body"),  # In another letter case.
     ("POST", r'`SERVICE` is "[\w-]+\.'),
     ("GET /tasks/result", "`JOB_ID` is missing"),
     ("/tasks/why", "stands beside another"),
     ("POST /tasks/settings", "`VALUE`"),
     ("/auth/token", "a worker token takes no method patterns"),
-    # Addresses and tokens have more structure than their patterns.
+    # Addresses, durations and tokens have more structure than their patterns.
     ("/tasks/(nodes|members)", "expected a string host:port"),
+    ("PUT /values", "from 1ms to 8760h"),
     ("/register", "`address` is `"),
     ("/auth/revoke", "the token"),
 ]

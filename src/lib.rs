@@ -28,7 +28,8 @@
 //! ```
 //!
 //! [`Master`] and [`Worker`] build nodes, with the defaults of the command line. [`Client`] also calls services, follows
-//! what jobs print, reads events and takes locks. `docs/library.md` has an example of each.
+//! what jobs print, reads events and takes locks. [`Member`] joins a cluster only to know its nodes and share values.
+//! `docs/library.md` has an example of each.
 //!
 //! The feature `cli` is the command line with its dependencies. It is on by default; programs that only use the library
 //! turn it off.
@@ -80,7 +81,7 @@ pub mod time;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod wire;
 
-pub use api::{Client, Error, Events, Lock, Master, Setup, StartError, Worker, errors, settings};
+pub use api::{Changes, Client, Error, Events, Lock, Master, Member, Setup, StartError, Worker, errors, settings};
 #[doc(no_inline)]
 pub use serde_json::{Value, json};
 
@@ -91,8 +92,10 @@ pub use net::{Certificates, Running, Stop};
 #[doc(inline)]
 pub use service::{Context, Failure, Service};
 #[doc(inline)]
+pub use wire::shared::{Change, Entry, Version};
+#[doc(inline)]
 pub use wire::{
-    Address, Event, EventKind, JobId, JobOutput, JobStatus, JobView, JobsQuery, Json, ServerId, ServiceName,
+    Address, Event, EventKind, JobId, JobOutput, JobStatus, JobView, JobsQuery, Json, NodeEntry, ServerId, ServiceName,
     ServiceOffer, Stream, Submit, Token,
 };
 

@@ -158,7 +158,7 @@ fn goes_on(command: &str) -> bool {
     let first = arguments.first().copied().unwrap_or_default();
     let starts_node = first.starts_with("--") && !["--help", "--version"].contains(&first);
     starts_node
-        || ["worker", "proxy", "supervisor"].contains(&first)
+        || ["worker", "proxy", "supervisor", "watch"].contains(&first)
         || arguments.contains(&"--follow")
         || arguments.contains(&"--nodes")
 }

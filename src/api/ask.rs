@@ -44,6 +44,12 @@ pub enum AskError {
         "the request is {0} bytes long; expected at most {MAX_LINE_BYTES}: pass a path or a URL to the job instead"
     )]
     TooLong(usize),
+    /// A shared value is longer than 1 MiB.
+    #[error("the value is longer than 1 MiB, so nothing was published; publish a path or a URL instead")]
+    ValueTooLong,
+    /// The [`Member`](crate::Member) does not run.
+    #[error("this member does not run; call `join` or `start` first")]
+    Stopped,
     /// The request was redirected too often.
     #[error("{0} also redirects, after {MAX_HOPS} redirects: all these masters are busy; trying again may help")]
     Redirected(Address),
@@ -129,11 +135,11 @@ pub(crate) fn job_line(job: &JobView) -> String {
 /// Whether a request has the same effect if a node gets it twice.
 ///
 /// A SUBMIT without KEY would create two jobs. A CALL may have side effects. A late KICK could kick a job that has been
-/// buried again since.
+/// buried again since. A second PUBLISH could replace a later write.
 pub(crate) fn may_repeat(body: &Body) -> bool {
     match body {
         Body::Submit(submit) => submit.key.is_some(),
-        Body::Call(_) | Body::Broadcast(_) | Body::Kick(_) | Body::Query { .. } => false,
+        Body::Call(_) | Body::Broadcast(_) | Body::Kick(_) | Body::Publish(_) | Body::Query { .. } => false,
         _ => true,
     }
 }

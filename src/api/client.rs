@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::ask::{self, AskError as Error, Conversation, Reply, ask, follow};
 use super::connection::Connection;
-use super::credentials::Login;
+use super::credentials::{Credentials, Login};
 use super::event_stream::{EventStream, StreamEvent};
 use super::lock::Lock;
 use super::question::each_page_of_jobs;
@@ -69,15 +69,22 @@ impl Submit {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Client {
-    node: Connection,
+    pub(super) node: Connection,
     timeout: Duration,
 }
 
 impl Client {
     /// A client of the node at `host:port`, such as `127.0.0.1:9101`. It does not connect yet.
     pub fn new(address: impl Display) -> Result<Client, Error> {
-        let address = address.to_string().parse()?;
-        Ok(Client { node: Connection::new(address, PATIENCE), timeout: DEFAULT_CALL })
+        Ok(Client::showing(address.to_string().parse()?, Credentials::default()))
+    }
+
+    pub(super) fn showing(address: Address, credentials: Credentials) -> Client {
+        Client::over(Connection::new(address, PATIENCE).showing(credentials))
+    }
+
+    pub(crate) fn over(node: Connection) -> Client {
+        Client { node, timeout: DEFAULT_CALL }
     }
 
     /// How long to wait for a connection, and for each answer that is due at once. Default 10 s.
@@ -167,11 +174,8 @@ impl Client {
 
     /// What happens at the node from now on.
     pub fn events(&self) -> Result<Events, Error> {
-        let mut stream = EventStream::new(self.node.address().clone(), self.node.credentials.clone());
-        match stream.next(Duration::ZERO) {
-            StreamEvent::Lost(error) => Err(error),
-            _ => Ok(Events(Some(stream))),
-        }
+        let stream = EventStream::new(self.node.address().clone(), self.node.credentials.clone());
+        Ok(Events(Some(stream.begun()?)))
     }
 
     /// Waits until this program holds the lease `name` of the node's group, as a lock that all programs share which use the

@@ -1,4 +1,4 @@
-//! The event stream of one node. It reconnects after each failure.
+//! A stream of one node: its events, or the changes of its values. It reconnects after each failure.
 
 use std::time::{Duration, Instant};
 
@@ -16,11 +16,11 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Result of waiting for events.
 #[derive(Debug)]
-pub(crate) enum StreamEvent {
+pub(crate) enum StreamEvent<T = Event> {
     /// The stream started, or started again. Earlier events are not reported.
     Begun,
     /// An event.
-    Event(Event),
+    Event(T),
     /// The stream failed or could not start. Reported once for each outage, and whenever the credentials are refused.
     Lost(AskError),
     /// No event within the time.
@@ -28,8 +28,12 @@ pub(crate) enum StreamEvent {
 }
 
 /// An event stream that reconnects indefinitely.
-pub(crate) struct EventStream {
+pub(crate) struct EventStream<T = Event> {
     client: Connection,
+    /// What starts the stream.
+    request: Body,
+    /// Takes the event out of a message.
+    pick: fn(Body) -> Option<T>,
     stands: bool,
     /// Whether the current outage has been reported.
     told: bool,
@@ -40,12 +44,23 @@ pub(crate) struct EventStream {
 impl EventStream {
     /// Creates a stream for this node. It does not connect yet.
     pub(crate) fn new(address: Address, credentials: Credentials) -> EventStream {
-        let client = Connection::new(address, PATIENCE).showing(credentials);
-        EventStream { client, stands: false, told: false, again: Instant::now() }
+        let pick = |body| if let Body::Event(event) = body { Some(*event) } else { None };
+        EventStream::of(Connection::new(address, PATIENCE).showing(credentials), Body::Events, pick)
+    }
+}
+
+impl<T> EventStream<T> {
+    pub(super) fn of(client: Connection, request: Body, pick: fn(Body) -> Option<T>) -> EventStream<T> {
+        EventStream { client, request, pick, stands: false, told: false, again: Instant::now() }
+    }
+
+    /// Makes the first attempt to connect.
+    pub(super) fn begun(mut self) -> Result<EventStream<T>, AskError> {
+        if let StreamEvent::Lost(error) = self.next(Duration::ZERO) { Err(error) } else { Ok(self) }
     }
 
     /// Returns what happens within about `within`. Starting the stream may take up to 5 s longer.
-    pub(crate) fn next(&mut self, within: Duration) -> StreamEvent {
+    pub(crate) fn next(&mut self, within: Duration) -> StreamEvent<T> {
         let deadline = Instant::now() + within;
         if !self.stands {
             pass(self.again.min(deadline).saturating_duration_since(Instant::now()));
@@ -61,8 +76,8 @@ impl EventStream {
             };
         }
         match self.client.next_line(Some(deadline)) {
-            Ok(Some(line)) => match wire::decode(line.as_bytes()).map(|message| message.body) {
-                Ok(Body::Event(event)) => StreamEvent::Event(*event),
+            Ok(Some(line)) => match wire::decode(line.as_bytes()).map(|message| (self.pick)(message.body)) {
+                Ok(Some(event)) => StreamEvent::Event(event),
                 // Ignore unknown messages, which a newer node may send.
                 _ => StreamEvent::Nothing,
             },
@@ -73,20 +88,25 @@ impl EventStream {
     }
 
     fn begin(&mut self) -> Result<(), AskError> {
-        self.client.send_bytes(&line(&Message::plain(Body::Events))?)?;
+        self.client.send_bytes(&line(&Message::plain(self.request.clone()))?)?;
         let address = self.client.address().clone();
-        let answer = self.client.answer(Some(Instant::now() + PATIENCE))?;
+        let answer = self.client.answer(Some(Instant::now() + self.client.patience))?;
         match wire::decode(answer.as_bytes()).map(|message| message.body) {
-            Ok(Body::EventsAnswer { .. }) => Ok(()),
+            Ok(Body::EventsAnswer { .. } | Body::WatchAnswer) => Ok(()),
             Ok(Body::Error(error)) => Err(AskError::Refused(address, *error)),
             _ => Err(AskError::Unexpected(address, answer.chars().take(200).collect())),
         }
     }
 
-    fn lost(&mut self, error: AskError) -> StreamEvent {
+    /// Ends the connection. The next one begins after a pause.
+    pub(super) fn restart(&mut self) {
         self.client.hang_up();
         self.stands = false;
         self.again = Instant::now() + PAUSE;
+    }
+
+    fn lost(&mut self, error: AskError) -> StreamEvent<T> {
+        self.restart();
         let is_known = std::mem::replace(&mut self.told, true) && !error.is_denied();
         if is_known { StreamEvent::Nothing } else { StreamEvent::Lost(error) }
     }

@@ -68,16 +68,7 @@ impl Parts {
         setup.services.services.extend(methods);
         setup.check()?;
         let listener = listen(setup.config.bind)?;
-        let mut dir = setup.find_state(&listener)?;
-        if let Some(dir) = &mut dir {
-            let brake = listener.brake().clone();
-            dir.keep_marked(move |lost| {
-                log::error!("{lost}; this node stops at once");
-                brake.force();
-            })?;
-        }
-        let state = setup.read_state(dir)?;
-        let settings = setup.open(&listener, state)?;
+        let settings = setup.open_all(&listener)?;
         Ok((listener, settings, events))
     }
 }

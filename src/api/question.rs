@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::ask::{AskError, Conversation, Reply, ask, unexpected};
 use crate::wire::doctor::DoctorAnswer;
+use crate::wire::shared::{Entry, KeyPage, Published};
 use crate::wire::{
     Address, AuthAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HistoryAnswer, JobAnswer,
     JobId, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer, MembersDone, NodesAnswer, ServerId,
@@ -28,6 +29,7 @@ macro_rules! answers {
 }
 answers! {
     DoctorAnswer: DoctorAnswer,
+    Published: PublishAnswer, Entry: ReadAnswer, KeyPage: KeysAnswer,
     CallAnswer: CallAnswer, ElectAnswer: ElectAnswer, JobAnswer: JobAnswer, JobsAnswer: JobsAnswer, Lease: LeaseAnswer,
     LeasesAnswer: LeasesAnswer, LoadAnswer: LoadAnswer, LoansAnswer: LoansAnswer, MembersDone: MembersDone, NodesAnswer: NodesAnswer,
     SettingsAnswer: SettingsAnswer, WhyAnswer: WhyAnswer, WorkersAnswer: WorkersAnswer, AuthAnswer: AuthAnswer,
@@ -54,7 +56,7 @@ macro_rules! pages {
 }
 pages! {
     LeasesAnswer: leases by name: String, NodesAnswer: nodes by key: String, WhyAnswer: decisions by seq: u64,
-    WorkersAnswer: workers by worker: ServerId
+    WorkersAnswer: workers by worker: ServerId, KeyPage: keys by key: String
 }
 
 impl Page for JobsAnswer {

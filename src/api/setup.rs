@@ -58,6 +58,9 @@ pub enum StartError {
     /// The operating system has no random bytes.
     #[error("the operating system provides no random bytes, which are needed to create keys")]
     NoEntropy,
+    /// A [`Member`](crate::Member) has reached no peer in time, or still lacks values.
+    #[error("the member has not joined yet ({0}); it keeps trying, and `join` waits again")]
+    NotJoined(String),
     /// The node failed: its settings contradict each other, or the operating system refused something.
     #[error(transparent)]
     Run(#[from] RunError),
@@ -146,6 +149,20 @@ impl Setup {
             return Err(StartError::OpenCommands(bind));
         }
         Ok(())
+    }
+
+    /// Takes all steps that follow the opening of the port.
+    pub(super) fn open_all(self, listener: &Listener) -> Result<Settings, StartError> {
+        let mut dir = self.find_state(listener)?;
+        if let Some(dir) = &mut dir {
+            let brake = listener.brake().clone();
+            dir.keep_marked(move |lost| {
+                log::error!("{lost}; this node stops at once");
+                brake.force();
+            })?;
+        }
+        let state = self.read_state(dir)?;
+        self.open(listener, state)
     }
 
     /// Finds and locks the directory of the node's state, or creates it. `None` if nothing is stored.

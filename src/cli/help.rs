@@ -107,14 +107,14 @@ Jobs   submit, result, call                run jobs or calls, show their results
        cancel, bury, kick                  stop, put aside or requeue a job
 Farm   drain, resume, release              pause a worker, or end its loan
 Show   top, status, jobs, workers, loans   the state of the cluster or a node
-       members, lease, get                 the group, its leases and settings
-       why, history                        why a job waits; what has happened
-       send      send lines to a node and print its answers
-Group  set       change a setting for all masters
+       members, lease, why, history        the group; reasons; what has happened
+       nodes, resolve, doctor              find nodes; check the network
+Values publish, read, watch, keys          share values between all masters
+Group  set, get                            settings that all masters agree on
        join, leave, remove, lead, recover  change the members or the leader
 Access secret, token, cert                 create a secret, tokens, certificates
 Web    proxy, backend, export, webserver   balance HTTP requests over servers
-Other  supervisor, simulate, completions, man
+Other  send, supervisor, simulate, completions, man
 
 Example: {name} --port 9101 --peer 127.0.0.1:9102
 
@@ -362,6 +362,26 @@ are accepted, including short ids.
 = get
   node get
   node get capacity --local --to 127.0.0.1:9102
+
+= publish
+  node publish app/colour green
+  node publish app/logo @logo.png
+  node publish app/notice 'back at noon' --ttl 2h
+  node publish app/colour --delete
+
+= read
+  node read app/colour
+  node read app/logo --to 127.0.0.1:9102 > logo.png
+
+= watch
+  node watch
+  node watch app/ --json                       with long and binary values
+
+If the node restarts, it connects again and prints what has changed meanwhile.
+
+= keys
+  node keys
+  node keys app/ > keys.txt                    only the keys, one on each line
 
 = lease ls
   node lease ls

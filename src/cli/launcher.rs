@@ -26,9 +26,9 @@ const NOT_FOUND: u8 = 127;
 /// The commands of `mutirao`. A test checks that the list is complete.
 const COMMANDS: &str = "\
     backend bury call cancel cert cluster completions demo doctor drain elect export get help history \
-    jobs join kick lead lease leave loans man \
-    members proxy recover release remove result resume secret send set simulate status submit supervisor token top \
-    webserver why worker workers";
+    jobs join keys kick lead lease leave loans man members proxy publish read \
+    recover release remove result resume secret send set simulate status submit supervisor token top \
+    watch webserver why worker workers";
 
 /// The options of a master without their dashes. A test checks that the list is complete.
 const OPTIONS: &str = "\

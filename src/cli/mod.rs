@@ -20,6 +20,8 @@
 //!   node members, leave,     members
 //!     remove, lead, join, recover
 //!   node set, get            settings
+//!   node publish, read,      shared_values
+//!     watch, keys
 //!   node elect               elect         connection
 //!   node send                send          connection, pretty
 //!   node status              status        connection, members
@@ -81,6 +83,7 @@ mod screen;
 mod send;
 mod settings;
 mod shared_options;
+mod shared_values;
 mod simulate;
 mod simulate_gossip;
 mod status;
@@ -150,6 +153,8 @@ enum Command {
     Group(members::GroupCommand),
     #[command(flatten)]
     Settings(settings::SettingsCommand),
+    #[command(flatten)]
+    Values(shared_values::ValuesCommand),
     /// Run a command on one machine of a cluster at a time
     Elect(elect::ElectArgs),
     /// Show the named leases, or reset a timetable
@@ -245,6 +250,7 @@ fn run_command() -> u8 {
         Some(Command::Call(args)) => call::run(&args),
         Some(Command::Group(command)) => members::run(command),
         Some(Command::Settings(command)) => settings::run(command),
+        Some(Command::Values(command)) => shared_values::run(&command),
         Some(Command::Elect(args)) => elect::run(&args),
         Some(Command::Lease(args)) => lease::run(&args),
         Some(Command::Send(args)) => send::run(&args),

@@ -61,7 +61,7 @@ enum Revoke {
     },
 }
 
-fn parse_ttl(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
     match text.strip_suffix('d').map(str::parse::<u32>) {
         Some(Ok(days)) => Ok(Duration::from_secs(86_400) * days),
         _ => text.parse().map(|Span(ttl)| ttl).map_err(|error| format!("{error}, or whole days such as 90d")),

@@ -23,6 +23,8 @@ pub(super) enum Form {
     Broadcast,
     /// Only `status`.
     Done,
+    /// The bytes of a shared value.
+    Value,
 }
 
 impl Form {
@@ -50,7 +52,8 @@ impl Form {
             (_, Body::Error(error)) => (**error).clone().into(),
             (Form::Broadcast, Body::BroadcastAnswer(answer)) => text(&[&broadcast(answer, view.wall.as_secs()), "\n"]),
             (Form::Done, _) => done(),
-            (_, Body::EventsAnswer { .. }) => Response::event_stream(),
+            (Form::Value, Body::ReadAnswer(entry)) => super::values::response(entry),
+            (_, Body::EventsAnswer { .. } | Body::WatchAnswer) => Response::event_stream(),
             (_, Body::Redirect(redirect)) if redirect.task != "REDIRECT" => {
                 let target = target.with("hops", &redirect.hops.to_string());
                 line().status(307).with("Location", &(caller.url_of(&redirect.target) + &target))
@@ -71,8 +74,8 @@ pub(super) fn done() -> Response {
 }
 
 /// One server-sent event.
-pub(super) fn event(seq: u64, message: &Message) -> Vec<u8> {
-    let mut text = format!("id: {seq}\ndata: ").into_bytes();
+pub(super) fn event(seq: Option<u64>, message: &Message) -> Vec<u8> {
+    let mut text = seq.map_or_else(|| "data: ".to_owned(), |seq| format!("id: {seq}\ndata: ")).into_bytes();
     encode(message, &mut text);
     text.push(b'\n');
     text
@@ -82,6 +85,7 @@ pub(super) fn event(seq: u64, message: &Message) -> Vec<u8> {
 fn next_page(body: &Body) -> Option<(&'static str, String)> {
     let (list, key, parameter) = match body {
         Body::NodesAnswer(_) => ("NODES", "KEY", "after"),
+        Body::KeysAnswer(_) => ("KEYS", "KEY", "after"),
         Body::JobsAnswer(_) => ("JOBS", "JOB_ID", "after"),
         Body::WorkersAnswer(_) => ("WORKERS", "WORKER_UUID", "after"),
         Body::LeasesAnswer(_) => ("LEASES", "NAME", "after"),

@@ -9,7 +9,7 @@
 //!   browsers    checks Host and Origin
 //!   routes      the table of all routes;  context: what a handler gets
 //!   response    status codes, validators, compression;  answers: turns answers of the core into responses
-//!   tasks, rpc, status, redirect, tokens, board, documents  the handlers
+//!   tasks, rpc, status, redirect, tokens, values, board, documents  the handlers
 //!   openapi     describes the routes;  probe: caches the response to /health
 //!   class       the few routes of `node supervisor`
 //!   servers     other HTTP servers that have registered here;  followers: the proxies that ask for them
@@ -38,6 +38,7 @@ mod session;
 mod status;
 mod tasks;
 mod tokens;
+mod values;
 
 use std::time::Duration;
 
@@ -62,6 +63,7 @@ pub(crate) struct Api {
     health: status::Health,
     probe: probe::ProbeCache,
     totals: status::Totals,
+    uploads: values::Uploads,
 }
 
 impl Api {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::response::JSON;
+use super::response::{BYTES, JSON};
 use super::routes::{ROUTES, Route};
 use crate::wire::schema::{Form, TaskSchema, any_of, http_tasks};
 use crate::wire::{JobTask, Permission};
@@ -135,7 +135,9 @@ impl Builder<'_> {
             for field in requests.iter().flat_map(|(form, _)| &form.fields).filter(|field| seen.insert(field.key)) {
                 let mut schema = field.json();
                 self.describe(field.key, &mut schema);
-                parameters.push(parameter(&field.key.to_ascii_lowercase(), "query", schema));
+                let mut parameter = parameter(&field.key.to_ascii_lowercase(), "query", schema);
+                parameter["required"] = (field.required && requests.len() == 1).into();
+                parameters.push(parameter);
             }
         }
         let path = route.path.replace("{task}", &task.name.to_ascii_lowercase());
@@ -225,7 +227,8 @@ impl Builder<'_> {
             // No body counts as an empty object.
             let forms = schema["anyOf"].as_array().map_or(std::slice::from_ref(schema), Vec::as_slice);
             let required = forms.iter().all(|form| form["required"].get(0).is_some());
-            let content = json!({JSON: {"schema": schema, "example": forms[0]["examples"][0]}});
+            let media = if schema["format"] == "binary" { BYTES } else { JSON };
+            let content = json!({media: {"schema": schema, "example": forms[0]["examples"][0]}});
             operation["requestBody"] = json!({"required": required, "content": content});
         }
         if self.protected && needs != ["public"] {

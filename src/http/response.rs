@@ -14,6 +14,7 @@ use crate::wire::{ErrorAnswer, ErrorCode, push_number};
 pub(crate) const JSON: &str = "application/json";
 pub(super) const HTML: &str = "text/html; charset=utf-8";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
+pub(super) const BYTES: &str = "application/octet-stream";
 pub(super) const EVENT_STREAM: &str = "text/event-stream";
 
 const DATA_POLICY: &str = "default-src 'none'; frame-ancestors 'none'";
@@ -165,7 +166,8 @@ impl Response {
     }
 
     fn write_body(&mut self, delivery: &Delivery, out: &mut Vec<u8>) {
-        if delivery.gzip && self.body.len() >= COMPRESSED_FROM {
+        // Compressing a long shared value would hold up the event loop.
+        if delivery.gzip && self.content_type != BYTES && self.body.len() >= COMPRESSED_FROM {
             let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
             let compressed = encoder.write_all(&self.body).and_then(|()| encoder.finish());
             self.body = compressed.expect("writing to memory does not fail").into();

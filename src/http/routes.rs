@@ -3,14 +3,14 @@
 use super::context::{Context, Handled};
 use super::framing::Head;
 use super::response::{Response, TEXT};
-use super::{board, documents, redirect, rpc, servers, status, tasks, tokens};
+use super::{board, documents, redirect, rpc, servers, status, tasks, tokens, values};
 use crate::wire::{MAX_QUOTE, Permission, quote};
 
 /// One method on one path.
 pub(super) struct Route {
     /// `GET` includes `HEAD`.
     pub(super) method: &'static str,
-    /// A segment in braces stands for any text. There are at most two.
+    /// A segment in braces stands for any text. There are at most two. `{key}` stands for the rest of the path.
     pub(super) path: &'static str,
     /// What the caller needs at least. A request for the core also needs the permission of its task. `None`: any token.
     pub(super) permission: Option<Permission>,
@@ -44,6 +44,11 @@ routes! {
     GET "/jobs/{id}" Read tasks::result, "Read a job, or wait for its end";
     DELETE "/jobs/{id}" Submit tasks::cancel, "Cancel a job";
     GET "/events" Read tasks::events, "Follow the events of the node";
+    GET "/values/{key}" Read values::get, "Read a shared value";
+    PUT "/values/{key}" Submit values::put, "Set a shared value";
+    DELETE "/values/{key}" Submit values::delete, "Delete a shared value";
+    GET "/values" Read tasks::keys, "List the keys of the shared values";
+    GET "/watch" Read tasks::watch, "Follow the shared values";
     GET "/tasks/{task}" Public tasks::any, "Send a task that changes nothing";
     POST "/tasks/{task}" Public tasks::any, "Send a task";
     GET "/" Read redirect::home, "The dashboard for browsers; for others this node, or a redirect if it is busy";
@@ -78,7 +83,7 @@ impl Route {
     /// The segments of `path` that stand in the places of braces. `None` if the path is another one.
     fn arguments<'p>(&self, path: &'p str) -> Option<[&'p str; 2]> {
         let Some((fixed, open)) = self.path.split_once('{') else { return (self.path == path).then_some(["", ""]) };
-        let mut segments = path.strip_prefix(fixed)?.split('/');
+        let mut segments = path.strip_prefix(fixed)?.split(|letter| letter == '/' && open != "key}");
         let mut next = || segments.next().filter(|segment| !segment.is_empty());
         let arguments = [next()?, if open.contains('{') { next()? } else { "" }];
         let needs_post = (self.method, fixed) == ("GET", "/tasks/") && tasks::is_never_safe(arguments[0]);
@@ -97,7 +102,7 @@ pub(super) fn find<'p>(head: &Head<'p>) -> Option<(usize, [&'p str; 2])> {
 pub(super) fn without_route(head: &Head<'_>, shared: bool) -> Response {
     let has =
         |method| ROUTES.iter().any(|it| it.method == method && (head.path == "*" || it.arguments(head.path).is_some()));
-    let methods = [("GET", "GET, HEAD, "), ("POST", "POST, "), ("DELETE", "DELETE, ")];
+    let methods = [("GET", "GET, HEAD, "), ("POST", "POST, "), ("PUT", "PUT, "), ("DELETE", "DELETE, ")];
     let allowed: String = methods.into_iter().filter(|(method, _)| has(*method)).map(|(_, names)| names).collect();
     let path = quote(head.path, MAX_QUOTE);
     if allowed.is_empty() {

@@ -7,10 +7,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::answers::{self, Form};
-use super::context::{Action, Context, Handled, Target, respond};
-use super::framing::{Head, Reader};
+use super::context::{Action, Context, Handled, Target};
+use super::framing::{Head, Reader, Receiver};
 use super::response::{Delivery, EVENT_STREAM};
-use super::routes::{self, HEALTH, ROUTES};
+use super::routes::{self, HEALTH, ROUTES, Route};
+use super::values::Uploads;
 use super::{Api, Registration, Response, View, tokens};
 use crate::auth::Rights;
 use crate::time::Time;
@@ -86,6 +87,8 @@ struct Exchange {
     route: Option<usize>,
     form: Form,
     target: Target,
+    /// Held while the request may have a long body.
+    upload: Option<Uploads>,
 }
 
 /// One HTTP connection.
@@ -119,8 +122,8 @@ impl Session {
         }
         let (exchange, caller) = (&mut self.exchange, &mut self.caller);
         exchange.delivery.head_only |= is_new && input.starts_with(b"HEAD ");
-        let read = self.reader.read(input, view.now, out, |head, body| exchange.begin(api, view, caller, head, body));
-        let handled = read.transpose()?.unwrap_or_else(|violation| Err(violation.into()));
+        let read = self.reader.read_for(input, view.now, out, Arrival { exchange, api, view, caller });
+        let handled = read.transpose()?.unwrap_or_else(Err);
         self.since = view.now;
         match handled {
             Ok(Action::Respond(response)) | Err(response) => self.respond(api, view, response, out),
@@ -139,7 +142,8 @@ impl Session {
     /// Writes a message of the core: the answer to the current request, or an event of the stream.
     pub(crate) fn answer(&mut self, api: &mut Api, view: View<'_>, message: &Message, out: &mut Vec<u8>) {
         match (self.state, &message.body) {
-            (State::Streaming, Body::Event(event)) => self.stream(view, &answers::event(event.seq, message), out),
+            (State::Streaming, Body::Event(event)) => self.stream(view, &answers::event(Some(event.seq), message), out),
+            (State::Streaming, Body::Change(_)) => self.stream(view, &answers::event(None, message), out),
             (State::Waiting, _) => {
                 let response = self.exchange.form.response(message, &self.exchange.target, &self.caller, view);
                 self.respond(api, view, response, out);
@@ -222,9 +226,50 @@ impl Session {
     }
 }
 
+/// A request that is being read.
+struct Arrival<'a> {
+    exchange: &'a mut Exchange,
+    api: &'a mut Api,
+    view: View<'a>,
+    caller: &'a mut Caller,
+}
+
+impl Receiver for Arrival<'_> {
+    type Output = Handled;
+    type Error = Response;
+
+    /// Only values are long, and only they are sent with PUT. Their sender is checked before the body takes any memory.
+    fn allows_long_body(&mut self, head: &Head<'_>) -> Result<bool, Response> {
+        if head.method != "PUT" || routes::find(head).is_none() {
+            return Ok(false);
+        }
+        let admitted = self.exchange.admit(self.api, self.view, self.caller, head);
+        // Until the body has been read, any response ends the connection.
+        self.exchange.delivery.keep_alive = false;
+        self.exchange.upload = Some(admitted.and_then(|_| self.api.uploads.begin())?);
+        Ok(true)
+    }
+
+    fn handle(self, head: &Head<'_>, body: &[u8]) -> Handled {
+        let Arrival { exchange, api, view, caller } = self;
+        let (route, arguments) = exchange.admit(api, view, caller, head)?;
+        let action = (route.handle)(&mut Context { api, view, caller, head, body, arguments })?;
+        if let Action::Wait(..) = action {
+            exchange.target = Target::of(head);
+        }
+        Ok(action)
+    }
+}
+
 impl Exchange {
-    /// Checks a request and passes it to the handler of its route.
-    fn begin(&mut self, api: &mut Api, view: View<'_>, caller: &mut Caller, head: &Head<'_>, body: &[u8]) -> Handled {
+    /// Checks a request. Returns its route and the arguments in its path, or else the response.
+    fn admit<'p>(
+        &mut self,
+        api: &Api,
+        view: View<'_>,
+        caller: &mut Caller,
+        head: &Head<'p>,
+    ) -> Result<(&'static Route, [&'p str; 2]), Response> {
         self.delivery = Delivery::of(head);
         let found = routes::find(head);
         self.route = found.map(|(number, _)| number);
@@ -235,18 +280,14 @@ impl Exchange {
             api.sites.check_host(head)?;
         }
         let Some((number, arguments)) = found else {
-            return respond(routes::without_route(head, self.delivery.origin.is_some()));
+            return Err(routes::without_route(head, self.delivery.origin.is_some()));
         };
         let route = &ROUTES[number];
         tokens::authorize(caller, head, route.permission)?;
         self.check_conditions(head)?;
         // Probes must never be answered from a cache.
         self.delivery.validates &= route.permission != Some(Permission::Public) || !arguments[0].is_empty();
-        let action = (route.handle)(&mut Context { api, view, caller, head, body, arguments })?;
-        if let Action::Wait(..) = action {
-            self.target = Target::of(head);
-        }
-        Ok(action)
+        Ok((route, arguments))
     }
 
     fn check_conditions(&self, head: &Head<'_>) -> Result<(), Response> {

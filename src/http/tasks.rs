@@ -1,4 +1,4 @@
-//! Routes that send a task of the line protocol: `/tasks/{task}`, `/jobs` and `/events`.
+//! Routes that send a task of the line protocol: `/tasks/{task}`, `/jobs`, `/values`, `/watch` and `/events`.
 //!
 //! The path alone chooses the task. The body is one JSON object with its fields, so lines in a body are never run.
 
@@ -53,9 +53,17 @@ pub(super) fn events(_: &mut Context<'_>) -> Handled {
     ask(Body::Events, Form::Line)
 }
 
-/// Whether every request of this task changes something. The other tasks are questions when they have no fields.
+pub(super) fn keys(context: &mut Context<'_>) -> Handled {
+    send(context, "KEYS", None)
+}
+
+pub(super) fn watch(context: &mut Context<'_>) -> Handled {
+    send(context, "WATCH", None)
+}
+
+/// Whether every request of this task changes something. Except for `READ`, the others are questions when they have no fields.
 pub(super) fn is_never_safe(name: &str) -> bool {
-    http_task(name).is_some_and(|task| read(task, BTreeMap::new()).is_err())
+    http_task(name).is_some_and(|task| task != "READ" && read(task, BTreeMap::new()).is_err())
 }
 
 fn is_safe(context: &Context<'_>) -> bool {

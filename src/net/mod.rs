@@ -19,6 +19,7 @@
 //!   metrics      counts what happens, for Prometheus
 //!   listener, dialer, resolver           accepts and opens connections, looks up names
 //!   mailbox, incoming, background        messages from other threads to the loop
+//!   embedded     lets the program that runs the node use its core
 //!   stores, services                     interfaces to the storing threads and to the service executor
 //!   run_output   queues what jobs print, at the pace of the connections
 //!   udp          discovery of masters
@@ -54,6 +55,7 @@ mod connection;
 mod connections;
 mod core_io;
 mod dialer;
+mod embedded;
 mod gossip;
 mod guard;
 mod history;
@@ -294,15 +296,16 @@ pub fn start(
 ) -> Result<Running, RunError> {
     let address = listener.local_addr();
     let reactor = Reactor::new(listener, settings)?;
-    let stopper = reactor.stopper();
+    let (stopper, post) = (reactor.stopper(), reactor.mailbox.post.clone());
     let thread = thread::Builder::new().name("node".into()).spawn(move || reactor.run(&mut watcher))?;
-    Ok(Running { address, stopper, thread: Some(thread) })
+    Ok(Running { address, stopper, post, thread: Some(thread) })
 }
 
 /// A node on its own thread. Dropping this asks the node to stop and does not wait.
 pub struct Running {
     address: SocketAddr,
     stopper: mailbox::Stopper,
+    post: mailbox::Post,
     thread: Option<JoinHandle<Result<Stop, RunError>>>,
 }
 

@@ -34,4 +34,5 @@ mod tap;
 mod tls;
 mod tokens;
 mod top;
+mod values;
 mod web;

@@ -46,6 +46,13 @@ impl Node {
         self.with_gossip(now, |gossip, now| gossip.datagram(packet, now)).unwrap_or(false)
     }
 
+    /// Like [`Node::handle`]: calls this address from now on, as if it had been configured.
+    pub(crate) fn add_peer(&mut self, address: &Address, now: Time) {
+        let now = self.begin_input(now);
+        self.registry.watch(address, now);
+        self.settle(now);
+    }
+
     /// The next datagram to send.
     pub(crate) fn poll_packet(&mut self) -> Option<(SocketAddr, Packet)> {
         self.packets.as_mut()?.pop_front()

@@ -103,13 +103,14 @@ function commandBox(title, text) {
 }
 
 // The commands name the token as $TOKEN, so that they can be shown to others.
-function curl({ method, url, body }, operation) {
+function curl({ method, url, body, raw }, operation) {
   const words = ["curl"];
   if (isStream(operation)) words.push("-N");
   if (method !== (body ? "POST" : "GET")) words.push("-X", method);
   words.push(quote(location.origin + url));
   if (operation.security) words.push('-H "Authorization: Bearer $TOKEN"');
-  if (body) words.push("-H 'Content-Type: application/json' -d", quote(JSON.stringify(parseOr(body)) ?? body));
+  if (raw) words.push("--data-raw", quote(body));
+  else if (body) words.push("-H 'Content-Type: application/json' -d", quote(JSON.stringify(parseOr(body)) ?? body));
   return words.join(" ");
 }
 
@@ -122,11 +123,11 @@ function netcat({ fields }, operation) {
 }
 
 // Sends a request, and shows the response while it arrives.
-async function send({ method, url, body }, signal, status, view) {
+async function send({ method, url, body, raw }, signal, status, view) {
   const say = (textContent, className) => Object.assign(status, { textContent, className });
   const token = $("#token").value.trim();
   const headers = {};
-  if (body) headers["Content-Type"] = "application/json";
+  if (body && !raw) headers["Content-Type"] = "application/json";
   if (token) headers.Authorization = `Bearer ${token}`;
   view.textContent = "";
   if (/[^!-~]/.test(token)) return say("The token has characters that no token has.", "bad");
@@ -159,7 +160,8 @@ async function send({ method, url, body }, signal, status, view) {
 
 function operationPanels(method, path, operation) {
   const parameters = (operation.parameters ?? []).map((item) => ({ ...item, input: parameterInput(item) }));
-  const schema = operation.requestBody?.content["application/json"].schema;
+  const schema = Object.values(operation.requestBody?.content ?? {})[0]?.schema;
+  const raw = schema?.format === "binary";
   const bodies = schema ? forms(schema) : [];
   const title = ({ title = "", "x-permission": needs }) => (needs ? `${title} (permission: ${needs})` : title);
   const choice = el("select", bodies.map((body) => el("option", title(body))));
@@ -174,8 +176,8 @@ function operationPanels(method, path, operation) {
   ]);
 
   function request() {
-    const body = editor.value.trim() || undefined;
-    const fields = parseOr(body ?? "{}");
+    const body = raw ? editor.value : editor.value.trim() || undefined;
+    const fields = raw ? {} : parseOr(body ?? "{}");
     const query = [];
     let url = path;
     for (const { name, in: place, schema, input: { value } } of parameters.filter(({ input }) => input.value)) {
@@ -183,7 +185,7 @@ function operationPanels(method, path, operation) {
       else query.push(`${name}=${encodeURIComponent(value)}`);
       if (!body) fields[name.toUpperCase()] = schema.type === "string" ? value : parseOr(value, value);
     }
-    return { method, url: query.length ? `${url}?${query.join("&")}` : url, body, fields };
+    return { method, url: query.length ? `${url}?${query.join("&")}` : url, body, raw, fields };
   }
 
   form.oninput = () => {
@@ -199,7 +201,7 @@ function operationPanels(method, path, operation) {
     if (body) {
       bodyRows.replaceChildren(...schemaRows(body));
       const blank = Object.fromEntries((body.required ?? []).map((name) => [name, ""]));
-      editor.value = JSON.stringify({ ...blank, ...body.examples?.[0] }, null, 2);
+      editor.value = raw ? body.examples[0] : JSON.stringify({ ...blank, ...body.examples?.[0] }, null, 2);
     }
     form.oninput();
   };

@@ -5,11 +5,32 @@ use std::time::Duration;
 use super::{BodyDecoder, Head, Length, MAX_BODY_BYTES, MAX_HEAD_BYTES, Violation, field_space};
 use crate::time::Time;
 use crate::wire::HEAD_DEADLINE;
+use crate::wire::shared::MAX_VALUE_BYTES;
 
-/// Time from the first byte of a request to the end of its body. The longest body then needs about 2 KiB/s.
+/// Time from the first byte of a request to the end of its body. The longest value then needs 35 KiB/s.
 const BODY_DEADLINE: Duration = Duration::from_secs(30);
 
-const TOO_LARGE: Violation = Violation { status: 413, detail: "the body is longer than 64 KiB" };
+/// Takes a request from a [`Reader`].
+pub(crate) trait Receiver {
+    type Output;
+    type Error: From<Violation>;
+
+    /// Whether the body may have 1 MiB. Asked before a body that is chunked or longer than [`MAX_BODY_BYTES`].
+    fn allows_long_body(&mut self, _: &Head<'_>) -> Result<bool, Self::Error> {
+        Ok(false)
+    }
+
+    fn handle(self, head: &Head<'_>, body: &[u8]) -> Self::Output;
+}
+
+impl<T, F: FnOnce(&Head<'_>, &[u8]) -> T> Receiver for F {
+    type Output = T;
+    type Error = Violation;
+
+    fn handle(self, head: &Head<'_>, body: &[u8]) -> T {
+        self(head, body)
+    }
+}
 
 /// Reads the requests of one connection. Between requests it holds no memory.
 #[derive(Debug, Default)]
@@ -23,6 +44,7 @@ struct Partial {
     /// `None` until the head is complete.
     decoder: Option<BodyDecoder>,
     body: Vec<u8>,
+    may_be_long: bool,
 }
 
 impl Reader {
@@ -38,6 +60,17 @@ impl Reader {
         out: &mut Vec<u8>,
         handle: impl FnOnce(&Head<'_>, &[u8]) -> T,
     ) -> Result<Option<T>, Violation> {
+        self.read_for(input, now, out, handle)
+    }
+
+    /// Like [`Reader::read`], for a receiver that may allow long bodies.
+    pub(crate) fn read_for<R: Receiver>(
+        &mut self,
+        input: &mut &[u8],
+        now: Time,
+        out: &mut Vec<u8>,
+        mut receiver: R,
+    ) -> Result<Option<R::Output>, R::Error> {
         if self.0.is_none() {
             // Some clients send an empty line after a body. It does not begin a request.
             while let [b'\r' | b'\n', rest @ ..] = *input {
@@ -47,20 +80,21 @@ impl Reader {
                 return Ok(None);
             }
             if let Some(head) = Head::parse(input, &mut field_space())?
-                && let Some(length) = fixed_length(&head)?
+                && let Some(length) = short_length(&head)
                 && let Some((body, rest)) = input[head.bytes..].split_at_checked(length)
             {
                 *input = rest;
-                return Ok(Some(handle(&head, body)));
+                return Ok(Some(receiver.handle(&head, body)));
             }
         }
-        let begin = || Box::new(Partial { begun: now, head: Vec::new(), decoder: None, body: Vec::new() });
+        let begin =
+            || Box::new(Partial { begun: now, head: Vec::new(), decoder: None, body: Vec::new(), may_be_long: false });
         let mut partial = self.0.take().unwrap_or_else(begin);
-        if !partial.extend(input, out)? {
+        if !partial.extend(input, out, &mut receiver)? {
             self.0 = Some(partial);
             return Ok(None);
         }
-        Ok(Head::parse(&partial.head, &mut field_space())?.map(|head| handle(&head, &partial.body)))
+        Ok(Head::parse(&partial.head, &mut field_space())?.map(|head| receiver.handle(&head, &partial.body)))
     }
 
     /// When the request that has begun must be complete. `None` between requests.
@@ -71,28 +105,40 @@ impl Reader {
 
 impl Partial {
     /// Takes what belongs to this request, and returns whether it is complete.
-    fn extend(&mut self, input: &mut &[u8], out: &mut Vec<u8>) -> Result<bool, Violation> {
+    fn extend<R: Receiver>(
+        &mut self,
+        input: &mut &[u8],
+        out: &mut Vec<u8>,
+        receiver: &mut R,
+    ) -> Result<bool, R::Error> {
         if self.decoder.is_none() {
-            self.extend_head(input, out)?;
+            self.extend_head(input, out, receiver)?;
         }
         let Some(decoder) = &mut self.decoder else { return Ok(false) };
         while let Some(content) = decoder.next(input)? {
-            if self.body.len() + content.len() > MAX_BODY_BYTES {
-                return Err(TOO_LARGE);
-            }
+            check_length((self.body.len() + content.len()) as u64, self.may_be_long)?;
             self.body.extend_from_slice(content);
         }
         Ok(decoder.is_done())
     }
 
-    fn extend_head(&mut self, input: &mut &[u8], out: &mut Vec<u8>) -> Result<(), Violation> {
+    fn extend_head<R: Receiver>(
+        &mut self,
+        input: &mut &[u8],
+        out: &mut Vec<u8>,
+        receiver: &mut R,
+    ) -> Result<(), R::Error> {
         let before = self.head.len();
         let new = &input[..input.len().min(MAX_HEAD_BYTES - before)];
         self.head.extend_from_slice(new);
         // Parsing once for each line, not for each byte, bounds the work that a slow client causes.
         let may_end = new.contains(&b'\n') || self.head.len() == MAX_HEAD_BYTES;
         if may_end && let Some(head) = Head::parse(&self.head, &mut field_space())? {
-            if fixed_length(&head)? != Some(0) && head.expects_continue {
+            self.may_be_long = short_length(&head).is_none() && receiver.allows_long_body(&head)?;
+            if let Length::Fixed(length) = head.length {
+                check_length(length, self.may_be_long)?;
+            }
+            if head.length != Length::Fixed(0) && head.expects_continue {
                 out.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
             }
             self.decoder = Some(BodyDecoder::new(head.length));
@@ -104,8 +150,16 @@ impl Partial {
     }
 }
 
-/// The length of the body. `None` if it is chunked.
-fn fixed_length(head: &Head<'_>) -> Result<Option<usize>, Violation> {
-    let Length::Fixed(length) = head.length else { return Ok(None) };
-    length.try_into().ok().filter(|length| *length <= MAX_BODY_BYTES).map(Some).ok_or(TOO_LARGE)
+/// The length of the body. `None` if it is chunked or long.
+fn short_length(head: &Head<'_>) -> Option<usize> {
+    let Length::Fixed(length) = head.length else { return None };
+    length.try_into().ok().filter(|length| *length <= MAX_BODY_BYTES)
+}
+
+fn check_length(length: u64, may_be_long: bool) -> Result<(), Violation> {
+    let (most, detail) = match may_be_long {
+        true => (MAX_VALUE_BYTES, "the body is longer than 1 MiB"),
+        false => (MAX_BODY_BYTES, "the body is longer than 64 KiB"),
+    };
+    if length > most as u64 { Err(Violation { status: 413, detail }) } else { Ok(()) }
 }

@@ -1,0 +1,190 @@
+//! [`Member`]: membership and shared values inside a program.
+
+use std::fmt::Display;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::ask::AskError as Error;
+use super::client::Client;
+use super::credentials::{Credentials, Login};
+use super::setup::{Setup, StartError, StatePlace, listen};
+use super::waiting::pass;
+use crate::auth::{TokenRequest, TokenRole};
+use crate::core::{Config, Node};
+use crate::net::{self, Certificates, Running, Settings};
+use crate::service::ExecutorConfig;
+use crate::wire::shared::Version;
+use crate::wire::{Address, Event, NodeEntry, Status};
+
+/// How long a stopping member waits for a peer to fetch its last writes.
+const HANDOVER: Duration = Duration::from_secs(3);
+
+/// A light node inside this program. It knows the other members and has a copy of all shared values, but does not vote,
+/// lend workers or offer services. Dropping it leaves the cluster.
+///
+/// ```
+/// use mutirao::Member;
+///
+/// let mut first = Member::new(0);
+/// let address = first.join()?;
+/// first.publish("colour", "green")?;
+///
+/// let mut second = Member::new(0);
+/// second.set(address)?;
+/// second.join()?;
+/// assert_eq!(second.read("colour")?, Some(b"green".to_vec()));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[must_use = "it does nothing until it has joined"]
+pub struct Member {
+    config: Config,
+    changes: Vec<Adjust>,
+    /// Where it has listened last. Others still know that port.
+    address: Option<SocketAddr>,
+    running: Option<(Running, Client)>,
+}
+
+type Adjust = Box<dyn Fn(&mut Setup) + Send>;
+
+impl Member {
+    /// A member on this port of 127.0.0.1; 0 selects any free port. It stores nothing and has no secret. Its other
+    /// defaults are those of the command line.
+    pub fn new(port: u16) -> Member {
+        // In the group of the masters, they would expect it to vote.
+        let config = Config { bind: (Ipv4Addr::LOCALHOST, port).into(), group: "members".into(), ..Config::default() };
+        Member { config, changes: Vec::new(), address: None, running: None }
+    }
+
+    /// Changes any setting. `docs/library.md` lists the usual ones. The closure is called for each start.
+    pub fn with(mut self, change: impl Fn(&mut Setup) + Send + 'static) -> Member {
+        self.changes.push(Box::new(change));
+        self
+    }
+
+    /// Adds the `host:port` of a master or member, before or after the start. One is enough to find all others.
+    pub fn set(&mut self, peer: impl Display) -> Result<(), Error> {
+        let peer: Address = peer.to_string().parse()?;
+        if !self.config.peers.contains(&peer) {
+            self.config.peers.push(peer.clone());
+        }
+        if let Some((running, _)) = &self.running {
+            running.with_node(move |node, now| node.add_peer(&peer, now));
+        }
+        Ok(())
+    }
+
+    /// Like [`Member::start`]. If it has peers, it also waits until it has reached one and has all values.
+    ///
+    /// # Errors
+    /// [`StartError::NotJoined`] after twice `config.timeout`, 12 s by default. The member then runs and keeps trying.
+    pub fn join(&mut self) -> Result<SocketAddr, StartError> {
+        let (address, begun, has_peers) = (self.start()?, Instant::now(), !self.config.peers.is_empty());
+        let look = move |node: &mut Node, now| {
+            let peers = node.masters(now).split_off(1);
+            let obstacle = match peers.first() {
+                Some(peer) if peers.iter().all(|peer| peer.status != Status::Alive) => {
+                    format!("{}: {}", peer.address, peer.reason)
+                }
+                _ => format!("the check `{}` fails", node.readiness(now).iter().find(|(_, holds)| !holds)?.0),
+            };
+            (has_peers || !node.config().peers.is_empty()).then(|| (obstacle, node.config().timeout * 2))
+        };
+        while let Some((obstacle, limit)) = self.running.as_ref().and_then(|(running, _)| running.with_node(look)?) {
+            if begun.elapsed() > limit {
+                return Err(StartError::NotJoined(obstacle));
+            }
+            pass(Duration::from_millis(10));
+        }
+        Ok(address)
+    }
+
+    /// Starts the member on its own thread unless it runs, and returns where it listens. It joins in the background.
+    pub fn start(&mut self) -> Result<SocketAddr, StartError> {
+        if let Some((running, _)) = &self.running {
+            return Ok(running.address());
+        }
+        let mut setup =
+            Setup { state: StatePlace::Memory, ..Setup::new(self.config.clone(), ExecutorConfig::default()) };
+        self.changes.iter().for_each(|change| change(&mut setup));
+        setup.check()?;
+        let bind = setup.config.bind;
+        let former = self.address.filter(|former| bind.port() == 0 && former.ip() == bind.ip());
+        let listener = former.and_then(|former| listen(former).ok()).map_or_else(|| listen(bind), Ok)?;
+        let (address, client) = (listener.local_addr(), own_client(&setup, listener.local_addr()));
+        let light =
+            Settings { stored_group: None, group: None, loans: None, services: None, ..setup.open_all(&listener)? };
+        self.running = Some((net::start(listener, light, |_: &Event| ())?, client));
+        Ok(*self.address.insert(address))
+    }
+
+    /// Waits up to 3 s until a peer has the same values, says goodbye and closes the port. A member that stores nothing
+    /// forgets its id and its values.
+    pub fn stop(&mut self) {
+        let members = self.get();
+        let Some((running, mut client)) = self.running.take() else { return };
+        hand_over(&mut client, members.get(1..).unwrap_or_default());
+        running.stop();
+        if let Err(error) = running.join() {
+            log::error!("the member had failed: {error}");
+        }
+    }
+
+    /// The live masters and members, beginning with this one. Empty while it is stopped.
+    pub fn get(&self) -> Vec<NodeEntry> {
+        let all = self.running.as_ref().and_then(|(running, _)| running.with_node(|node, now| node.masters(now)));
+        all.into_iter().flatten().filter(|node| node.status == Status::Alive).collect()
+    }
+
+    /// Sets a value for the whole cluster, like [`Client::publish`].
+    pub fn publish(&mut self, key: &str, value: impl AsRef<[u8]>) -> Result<Version, Error> {
+        self.client()?.publish(key, value)
+    }
+
+    /// This member's copy of a value. `None` if it has none.
+    pub fn read(&mut self, key: &str) -> Result<Option<Vec<u8>>, Error> {
+        self.client()?.read(key)
+    }
+
+    /// A client of this member, which also watches, lists and deletes values. [`Error::Stopped`] unless it runs.
+    pub fn client(&mut self) -> Result<&mut Client, Error> {
+        self.running.as_mut().map(|(_, client)| client).ok_or(Error::Stopped)
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// Others fetch values from the node that has them, so a write just before the end would otherwise reach nobody.
+fn hand_over(own: &mut Client, peers: &[NodeEntry]) {
+    let versions = |client: &mut Client| client.keys("").map(|keys| keys.into_iter().map(|entry| entry.version));
+    let begun = Instant::now();
+    for peer in peers.iter().cycle() {
+        let Some(left) = HANDOVER.checked_sub(begun.elapsed()) else {
+            return log::warn!("no peer has the same values as this member, so its last writes may be missing there");
+        };
+        let mut peer = Client::showing(peer.address.clone(), own.node.credentials.clone()).patience(left);
+        if versions(&mut peer).is_ok_and(|theirs| versions(own).is_ok_and(|ours| ours.eq(theirs))) {
+            return;
+        }
+        pass(Duration::from_millis(50));
+    }
+}
+
+/// A client that a node with these settings admits.
+fn own_client(setup: &Setup, mut bound: SocketAddr) -> Client {
+    if bound.ip().is_unspecified() {
+        bound.set_ip(if bound.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    }
+    let login = setup.security.secret.clone().map(|secret| {
+        let request = TokenRequest::new(TokenRole::Client);
+        Login::Renewed(Arc::new(move || secret.issue(&request).expect("the default request is valid")))
+    });
+    let certificates = setup.security.certificates.clone().filter(Certificates::has_authority);
+    // A certificate is for the name under which others call.
+    let named = setup.config.advertise.clone().filter(|_| certificates.is_some());
+    Client::showing(named.unwrap_or_else(|| Address::of(bound)), Credentials { login, certificates })
+}
