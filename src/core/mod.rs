@@ -46,6 +46,7 @@ pub(crate) mod rng;
 #[cfg(test)]
 mod tests;
 mod timeline;
+pub(crate) mod values;
 mod worker;
 mod worker_timing;
 

@@ -642,6 +642,11 @@ impl Registry {
         self.peers.iter().find(|(_, peer)| wanted(peer)).map(|(key, _)| *key)
     }
 
+    /// Whether the first call to a peer has neither been answered nor failed yet.
+    pub(super) fn has_untried_peer(&self) -> bool {
+        self.find(|peer| peer.status == Status::Unknown && peer.trouble.is_none() && !peer.is_self).is_some()
+    }
+
     fn rearm(&mut self, key: Key) {
         self.on_row(key, |_, _| ());
     }

@@ -61,6 +61,8 @@ pub(super) struct Connection {
     pub(super) slow: bool,
     /// It carries an `EVENTS` stream.
     pub(super) streams: bool,
+    /// It watches shared values. These may never change, so only a probe reveals that the client is gone.
+    pub(super) watches: bool,
     /// Marked to be settled at the end of the turn.
     pub(super) dirty: bool,
     /// Its output is held back for a moment.
@@ -119,6 +121,7 @@ impl Connection {
             prints: false,
             slow: false,
             streams: false,
+watches: false,
             dirty: false,
             held_back: false,
             again: false,
@@ -200,7 +203,7 @@ impl Connection {
     /// When to check whether the other side still exists. It has closed its sending direction and waits for an
     /// answer, perhaps a lease. If its process has ended, only sending something reveals that.
     pub(super) fn probe_deadline(&self) -> Time {
-        let waits = self.ended && self.is_waiting() && self.outbound.is_none() && self.out.pending() == 0;
+        let waits = self.ended && (self.watches || self.is_waiting()) && self.outbound.is_none() && self.out.pending() == 0;
         if waits { self.active + PROBE_INTERVAL } else { Time::FAR }
     }
 

@@ -87,6 +87,7 @@ mod tokens;
 mod traffic;
 pub(crate) mod transport;
 mod udp;
+mod values;
 mod viewers;
 mod web;
 

@@ -39,6 +39,7 @@ use super::supervisor::Reporter;
 use super::timers::{TimerOwner, Timers};
 use super::tokens::{self, Source};
 use super::udp::Udp;
+use super::values::ValueSaver;
 use super::viewers::Board;
 use super::web::Web;
 use super::{RunError, Settings, Stop, Watcher, os};
@@ -113,6 +114,7 @@ pub(super) struct Reactor {
     pub(super) dialer: Dialer,
     pub(super) dialects: DialectMemory,
     history: Option<HistorySaver>,
+    pub(super) values: ValueSaver,
     writer: Option<crate::store::Writer>,
     pub(super) jobs: Option<Box<dyn Jobs>>,
     pub(super) group: Option<Box<dyn GroupLog>>,
@@ -191,6 +193,7 @@ impl Reactor {
 
         let alarm = os::Alarm::new(poll.registry(), tokens::ALARM)?;
         let mailbox = Mailbox::new(poll.registry(), tokens::WAKER)?;
+        let values = ValueSaver::open(listener.security().state_dir.as_deref(), &mut node, now)?;
         listener.brake().set(mailbox.post.stopper());
         let sampler = Sampler::start(mailbox.post.clone())?;
         let dialer = Dialer::new(Resolver::new(mailbox.post.clone()));
@@ -250,6 +253,7 @@ impl Reactor {
             dialer,
             dialects: settings.dialects,
             history,
+values,
             writer: settings.writer,
             jobs,
             group,
@@ -291,14 +295,14 @@ impl Reactor {
         if let Some(saver) = &mut self.history {
             saver.save(self.node.history());
         }
-        let Reactor { mailbox, services, jobs, group, history, writer, .. } = self;
+        let Reactor { mailbox, services, jobs, group, history, values, writer, .. } = self;
         // Drop the mailbox first, so that no thread waits for the loop to receive something.
         drop(mailbox);
         if let Some(services) = services {
             let grace = if matches!(ended, Ok(Stop::Graceful)) { SERVICES_DEADLINE } else { Duration::ZERO };
             services.finish(grace);
         }
-        drop((group, jobs, history, writer));
+        drop((group, jobs, history, values, writer));
         ended
     }
 
@@ -344,6 +348,7 @@ impl Reactor {
         }
         self.settle_all();
         self.flush_stores();
+        self.serve_values();
         if let Some(saver) = &mut self.history {
             saver.turn(self.node.history(), &mut self.timers, self.now);
         }

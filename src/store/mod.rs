@@ -15,6 +15,7 @@
 //!       history/                              the last ended jobs and events; see `history`
 //!       jobs/                                 the jobs that the master accepted
 //!         jobs-00000001.log                   an append log in segments; see `jobs`
+//!       values/                               shared values, if there are any; see `values`
 //! ```
 //!
 //! Every JSON file is written under a temporary name, synced and renamed, so a reader finds either the old or the new
@@ -33,6 +34,7 @@ mod place;
 mod reserve;
 pub(crate) mod revocations;
 mod state_dir;
+pub(crate) mod values;
 mod writer;
 
 pub(crate) use disk::create_dir;

@@ -339,6 +339,10 @@ pub enum Body {
     WatchAnswer,
     /// `WATCH` / `OK` with `EVENT`: one line of the stream. Nobody answers.
     Change(Box<super::shared::Change>),
+    /// `REPLICATE`: a master fetches or compares shared values. The receiver answers [`Body::ReplicateAnswer`].
+    Replicate(Box<super::shared::Replicate>),
+    /// `REPLICATE` / `OK`: values, or the next step of the comparison.
+    ReplicateAnswer(Box<super::shared::Replicated>),
 
     /// `HELLO` with `TOKEN`: give this connection the rights of the token. The receiver answers [`Body::HelloAnswer`],
     /// or an error `UNAUTHORIZED`.
@@ -494,6 +498,10 @@ tasks! {
         ask Watch { prefix: "PREFIX" as Sparse } needs Read;
         tell Change(change) if "EVENT";
         tell WatchAnswer {};
+    }
+    "REPLICATE" Quoted {
+        ask Replicate(request) needs Node;
+        tell ReplicateAnswer(answer);
     }
     "AUTH" Quoted {
         ask Auth(auth) needs Public;

@@ -17,6 +17,8 @@ pub(crate) enum Schema {
     /// Any JSON value, `null` included.
     Any,
     Flag,
+    /// A flag that must be set.
+    True,
     /// A whole number from the first to the second.
     Whole(u64, u64),
     /// A number from 0.
@@ -50,6 +52,7 @@ impl Schema {
     pub(crate) fn json(self) -> Value {
         match self {
             Schema::Unknown | Schema::Any => json!({}),
+            Schema::True => json!({"type": "boolean", "enum": [true]}),
             Schema::Flag => json!({"type": "boolean"}),
             Schema::Whole(least, most) => json!({"type": "integer", "minimum": least, "maximum": most}),
             Schema::Number => json!({"type": "number", "minimum": 0}),
@@ -83,6 +86,7 @@ impl Schema {
     /// A valid value.
     pub(crate) fn example(self) -> Value {
         match self {
+            Schema::True => true.into(),
             Schema::Flag => false.into(),
             Schema::Whole(least, _) => least.into(),
             Schema::Number => 0.into(),

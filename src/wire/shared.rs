@@ -80,15 +80,15 @@ impl Value for Version {
     }
 }
 
-/// The bytes as text, unless they are no UTF-8, or are a piece whose escapes would make the line too long.
+/// The bytes as text, unless they are no UTF-8, or their escapes take too much room.
 fn as_text(bytes: &[u8]) -> Option<&str> {
     let escaped = |byte: &u8| match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 2,
         ..b' ' => 6,
         _ => 1,
     };
-    let fits = || bytes.len() > PIECE_BYTES || bytes.iter().map(escaped).sum::<usize>() <= PIECE_BYTES / 3 * 4;
-    str::from_utf8(bytes).ok().filter(|_| fits())
+    let room = if bytes.len() > PIECE_BYTES { 2 * bytes.len() } else { PIECE_BYTES / 3 * 4 };
+    str::from_utf8(bytes).ok().filter(|_| bytes.iter().map(escaped).sum::<usize>() <= room)
 }
 
 const BINARY: Schema = Schema::Text("^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$", "AAEC");
@@ -121,7 +121,7 @@ codec! {
         schema(Schema::Variants(&[
             field("Text", Schema::Flat(&[field("VALUE", Schema::TEXT, "The value.")]), ""),
             field("Binary", Schema::Flat(&[field("VALUE_BASE64", BINARY, "The value in Base64.")]), ""),
-            field("Delete", Schema::Flat(&[field("DELETE", Schema::Flag, "Must be true.")]), ""),
+            field("Delete", Schema::Flat(&[field("DELETE", Schema::True, "Deletes the value.")]), ""),
         ]))
         read(parts, key) {
             match (Content::read(parts, key)?, parts.mark("DELETE")?) {
@@ -230,5 +230,65 @@ declare! {
         } = "REMOVED",
         /// Sent once: all values that existed at the start have been sent.
         Current = "CURRENT",
+    }
+}
+
+impl Entry {
+    /// Reads an entry from a JSON object of any length.
+    pub(crate) fn decode(json: &str) -> Option<Entry> {
+        Entry::read_json(json)
+    }
+
+    /// Appends the entry as a JSON object.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        self.write_json(out);
+    }
+}
+
+codec! {
+    /// Bytes in Base64.
+    Binary for Vec<u8> {
+        read(parts, key) { parts.text(key, "Base64", |text| BASE64.decode(text.as_bytes()).ok()) }
+        write(bytes, key, object) { object.text(key, &BASE64.encode(bytes)) }
+    }
+}
+
+declare! {
+    /// `REPLICATE`: a master asks another one for what it lacks.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub enum Replicate by "ACTION" of "FETCH or COMPARE" {
+        /// Asks for the latest versions of some keys.
+        Fetch {
+            /// `HASHES`: for each key, the first 16 bytes of its SHA-256.
+            hashes: Vec<u8> = "HASHES" as Binary,
+            /// `OFFSET` in the first value.
+            offset: u64 = "OFFSET" as Offset,
+        } = "FETCH",
+        /// One round of the search for differences.
+        Compare {
+            /// `RANGES`: a message of the Negentropy protocol.
+            ranges: Vec<u8> = "RANGES" as Binary,
+        } = "COMPARE",
+    }
+}
+
+declare! {
+    /// The answer to `REPLICATE`.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub enum Replicated by "ACTION" of "FETCH or COMPARE" {
+        /// As many values as fit into a line, or one piece.
+        Fetch {
+            /// `DONE`: how many of the keys are answered completely, including unknown ones.
+            done: u64 = "DONE",
+            /// `ENTRIES`. One without a value is a tombstone.
+            entries: Vec<Entry> = "ENTRIES",
+        } = "FETCH",
+        /// The other half of the round.
+        Compare {
+            /// `RANGES`.
+            ranges: Vec<u8> = "RANGES" as Binary,
+            /// `READY`: whether the speaker has caught up since its start.
+            ready: bool = "READY",
+        } = "COMPARE",
     }
 }

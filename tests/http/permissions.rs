@@ -23,6 +23,10 @@ const TASKS: &[(&str, &str, &str)] = &[
     ("WORKERS", "", "aclo"),
     ("STATS", "", "aclo"),
     ("HISTORY", "", "aclo"),
+    ("PUBLISH", r#","KEY":"k","VALUE":"v""#, "aclo"),
+    ("READ", r#","KEY":"k""#, "aclo"),
+    ("KEYS", "", "aclo"),
+    ("WATCH", "", "aclo"),
     ("CONTROL", r#","ACTION":"RESUME","WORKER_UUID":"x""#, "ao"),
     ("REDIRECT", "", "aclo"),
     ("WHY", "", "aclo"),
@@ -57,6 +61,7 @@ const TASKS: &[(&str, &str, &str)] = &[
 /// Messages that only lines carry.
 const BETWEEN_NODES: &[(&str, &str)] = &[
     (r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["none"]}"#, "awo"),
+    (r#"{"TASK":"REPLICATE","ACTION":"FETCH","HASHES":""}"#, "o"),
     (r#"{"TASK":"LEAVE","SERVER_ID":"x"}"#, "awo"),
     (r#"{"TASK":"LOANS","ACTION":"RENEW","LOANS":["x"]}"#, "o"),
     (r#"{"type":"request_help","request_id":"1","payload":{"master_id":"x","workers_needed":1}}"#, "o"),

@@ -15,6 +15,7 @@ use crate::wire::{Address, Body, ErrorAnswer, ErrorCode, HeartbeatAnswer, MAX_NA
 #[derive(Debug)]
 pub(super) enum Purpose {
     Gossip(gossip::Purpose),
+    Values,
 }
 
 impl Node {
@@ -130,13 +131,15 @@ impl Node {
             Notice::Describe => self.describe(None, now),
             Notice::Changed { .. } | Notice::Forgotten(_) => {}
 
-            Notice::Values { .. } | Notice::ValuesDigest { .. } => {}
+            Notice::Values { at, notes } => self.values.iter_mut().for_each(|it| it.announced(at.clone(), &notes, now)),
+Notice::ValuesDigest { at, digest } => self.values.iter_mut().for_each(|it| it.compare(at.clone(), digest, now)),
         }
     }
 
     pub(super) fn on_outcome(&mut self, Outcome { to, purpose, answer }: Outcome<Purpose>, now: Time) {
         match purpose {
             _ if self.stopped => {}
+Purpose::Values => { if let Some(values) = &mut self.values { values.answered(to, answer.ok(), now); } }
             Purpose::Gossip(purpose) => {
                 if let Some(gossip) = &mut self.gossip {
                     gossip.answered(&to, purpose, answer, now);

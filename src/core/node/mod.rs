@@ -32,6 +32,7 @@ mod routes;
 mod settings;
 mod speak;
 mod statistics;
+mod values;
 mod waiters;
 mod why;
 mod work;
@@ -53,6 +54,7 @@ use super::queue::Queue;
 use super::registry::Registry;
 use super::report::Reports;
 use super::requests::Requests;
+use super::values::Values;
 use super::worker::Worker;
 use super::worker_timing::lost_after;
 use super::{Command, Config, ConfigError, Identity, Input, JobNumber, LinkId, LoanConfig, Output, StoredJob};
@@ -88,6 +90,8 @@ machines::node! {
         loans: Option<Box<Loans>> = None => Node::on_loans,
         /// `None` on a worker.
         gossip: Option<Box<Gossip>> = None => Node::on_gossip,
+        /// `None` on a worker.
+        values: Option<Box<Values>> = None => Node::on_values,
         requests: Requests<gossip::Purpose> = Requests::new() => Node::on_outcome,
         orphan_check: Timer = Timer::default() => Node::check_orphans,
         ledger_check: Timer = Timer::default() => Node::check_ledger,
@@ -121,6 +125,7 @@ machines::node! {
         protected: bool,
         throughput: statistics::Throughput,
         readers: readers::Readers,
+        value_clients: values::Clients,
         ignored: Ignored,
         /// Attempts whose results are not on disk yet. Each is acknowledged to its worker after the write.
         unacknowledged: BTreeMap<JobNumber, Vec<Attempt>>,
@@ -393,7 +398,7 @@ impl Node {
 
     /// Emits [`Output::Stopped`] once no write is pending.
     fn end(&mut self) {
-        if self.stopped && !self.ended && !self.queue.is_writing() {
+        if self.stopped && !self.ended && !self.queue.is_writing() && !self.values.as_deref().is_some_and(Values::is_writing) {
             self.ended = true;
             self.outputs.push_back(Output::Stopped);
         }
@@ -418,6 +423,7 @@ impl Node {
             self.orphan_check.due.get_or_insert(now);
         }
         self.record_jobs();
+        self.check_value_sources();
         self.release_output();
         self.end();
     }
@@ -444,6 +450,7 @@ impl Node {
         self.calls.link_gone(link, reason, now);
         self.searches.link_gone(link, now);
         self.waiters.link_gone(link);
+        self.values_link_gone(link);
     }
 }
 

@@ -17,10 +17,10 @@ impl Node {
 
     /// The conditions for taking new work, each with its name and whether it holds. A quorum is not among them, because jobs
     /// and calls need none.
-    pub(crate) fn readiness(&self, now: Time) -> [(&'static str, bool); 2] {
+    pub(crate) fn readiness(&self, now: Time) -> Vec<(&'static str, bool)> {
         match self.worker.as_ref().map(|worker| worker.state().phase) {
-            Some(phase) => [("shutdown", phase != Phase::Draining), ("master", phase == Phase::Serving)],
-            None => [("shutdown", !self.stopped), ("disk", self.queue.disk_trouble(now).is_none())],
+            Some(phase) => vec![("shutdown", phase != Phase::Draining), ("master", phase == Phase::Serving)],
+            None => vec![("shutdown", !self.stopped), ("disk", self.queue.disk_trouble(now).is_none()), ("values", self.values.as_ref().is_none_or(|values| values.is_ready()))],
         }
     }
 

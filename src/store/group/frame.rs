@@ -9,7 +9,7 @@ use crate::store::log::{Format, Frame};
 const MAX_HEAD_BYTES: usize = 1 + 20 + 1 + 20 + 1 + 8 + 1;
 
 /// A batch as a frame. `body` is the records, each with its line end.
-pub(super) fn write(batch: u64, body: &[u8]) -> Vec<u8> {
+pub(in crate::store) fn write(batch: u64, body: &[u8]) -> Vec<u8> {
     [head(batch, body).as_bytes(), body].concat()
 }
 
@@ -23,7 +23,7 @@ fn head(batch: u64, body: &[u8]) -> String {
 }
 
 /// The format of the group log.
-pub(super) struct Group;
+pub(in crate::store) struct Group;
 
 impl Format for Group {
     const NAME: &'static str = GROUP;

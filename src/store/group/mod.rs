@@ -29,7 +29,7 @@
 //! obsolete, and when the master changes its group, so that the old group's key is deleted. Only the owner can read
 //! the file, because it contains the key.
 
-mod frame;
+pub(super) mod frame;
 mod log;
 mod record;
 mod recover;
