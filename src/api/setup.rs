@@ -63,7 +63,15 @@ pub enum StartError {
     NotJoined(String),
     /// The node failed: its settings contradict each other, or the operating system refused something.
     #[error(transparent)]
-    Run(#[from] RunError),
+    Run(RunError),
+}
+
+impl From<RunError> for StartError {
+    fn from(error: RunError) -> StartError {
+        // The event loop reads the shared values itself.
+        let RunError::Io(error) = error else { return StartError::Run(error) };
+        error.downcast().map_or_else(|error| StartError::Run(RunError::Io(error)), StartError::State)
+    }
 }
 
 /// Where the state of a node is kept.

@@ -64,5 +64,7 @@ fn report(args: &GossipArgs, seed: u64, seeds: u64) -> Result<(), String> {
     println!("10 nodes split for {} s: healed in {:.1} s", args.partition.0.as_secs(), healed.as_secs_f64());
     (seed..seed.saturating_add(seeds)).try_for_each(|seed| gossip::suspension(seed).map_err(broken(seed)))?;
     println!("1 of 20 nodes suspended for 10 s: no other was marked TIMEOUT in {seeds} runs");
+    (seed..seed.saturating_add(seeds)).try_for_each(|seed| gossip::values(seed).map_err(broken(seed)))?;
+    println!("shared values with churn, partitions, loss and wrong clocks: equal on all nodes in {seeds} runs");
     Ok(())
 }

@@ -121,7 +121,7 @@ impl Connection {
             prints: false,
             slow: false,
             streams: false,
-watches: false,
+            watches: false,
             dirty: false,
             held_back: false,
             again: false,
@@ -203,7 +203,8 @@ watches: false,
     /// When to check whether the other side still exists. It has closed its sending direction and waits for an
     /// answer, perhaps a lease. If its process has ended, only sending something reveals that.
     pub(super) fn probe_deadline(&self) -> Time {
-        let waits = self.ended && (self.watches || self.is_waiting()) && self.outbound.is_none() && self.out.pending() == 0;
+        let waits =
+            self.ended && (self.watches || self.is_waiting()) && self.outbound.is_none() && self.out.pending() == 0;
         if waits { self.active + PROBE_INTERVAL } else { Time::FAR }
     }
 

@@ -160,7 +160,7 @@ impl Reactor {
         match message.map(|message| &message.body) {
             Some(Body::Error(error)) => self.metrics.error(&error.code),
             Some(Body::EventsAnswer { .. }) => connection.streams = true,
-Some(Body::WatchAnswer) => (connection.streams, connection.watches) = (true, true),
+            Some(Body::WatchAnswer) => (connection.streams, connection.watches) = (true, true),
             Some(Body::JobOutput(_)) if !connection.prints => {
                 connection.prints = true;
                 self.printing.push(slot);

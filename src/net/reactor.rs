@@ -253,7 +253,7 @@ impl Reactor {
             dialer,
             dialects: settings.dialects,
             history,
-values,
+            values,
             writer: settings.writer,
             jobs,
             group,

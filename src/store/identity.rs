@@ -46,7 +46,9 @@ impl StateDir {
     /// Deletes all state (`--fresh`), including jobs, group membership and damaged files. The lock and the mark stay.
     pub fn discard(&self) -> Result<(), StateError> {
         // Remove the logs before the id: a node with a new id refuses logs of the old one.
-        for log in [group::GROUP, jobs::JOBS, super::history::HISTORY].map(|name| self.path().join(name)) {
+        for log in [group::GROUP, jobs::JOBS, super::history::HISTORY, super::values::VALUES]
+            .map(|name| self.path().join(name))
+        {
             disk::if_found(fs::remove_dir_all(&log)).map_err(io_error("remove", &log))?;
         }
         for file in FILES.map(|name| self.path().join(name)) {

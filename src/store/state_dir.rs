@@ -261,7 +261,9 @@ impl StateDir {
 
 /// Time since the last write to the state in `dir`; `None` if there is none. Zero if the clock was set back since.
 pub fn age(dir: &Path) -> Option<Duration> {
-    let logs = [super::group::GROUP, super::jobs::JOBS].into_iter().flat_map(|log| fs::read_dir(dir.join(log)));
+    let logs = [super::group::GROUP, super::jobs::JOBS, super::values::VALUES]
+        .into_iter()
+        .flat_map(|log| fs::read_dir(dir.join(log)));
     let logs = logs.flatten().flatten().map(|entry| entry.path());
     let files = super::identity::FILES.iter().map(|name| dir.join(name)).chain(logs);
     let newest = files.filter_map(|file| fs::metadata(file).and_then(|data| data.modified()).ok()).max()?;

@@ -25,6 +25,9 @@ use crate::core::values::Batch;
 use crate::time::Time;
 use crate::wire::shared::Entry;
 
+/// The directory of the log in the state directory.
+pub(super) const VALUES: &str = "values";
+
 const HEADER: &str = "FORMAT 1\n";
 
 /// A file grows by at least this before it is compacted.
@@ -36,7 +39,7 @@ type Stored = Vec<(Duration, Entry)>;
 struct Values;
 
 impl Format for Values {
-    const NAME: &'static str = "values";
+    const NAME: &'static str = VALUES;
     const MAGIC: &'static [u8] = Group::MAGIC;
     const FILL: u8 = Group::FILL;
     const SPARES_SPACE: bool = true;
@@ -83,10 +86,12 @@ impl<D: Disk> Log<D> {
             let damaged = |what: &str| damaged::<Values>(&disk, file, 0, what);
             let first = Values::parse(&bytes).ok_or_else(|| damaged("its first batch is damaged"))?;
             let table = first.records.strip_prefix(HEADER.as_bytes());
-            let table = table.ok_or_else(|| damaged("it does not have format 1; a later release may have written it"))?;
+            let table =
+                table.ok_or_else(|| damaged("it does not have format 1; a later release may have written it"))?;
             read_entries(table, &mut stored).map_err(|what| damaged(&what))?;
             start = Boundary { batch: first.batch, end: first.size() as u64 };
-            newest = read_newest::<Values>(&disk, file, &bytes, start, |frame| read_entries(frame.records, &mut stored))?;
+            newest =
+                read_newest::<Values>(&disk, file, &bytes, start, |frame| read_entries(frame.records, &mut stored))?;
         }
         newest.torn.iter().for_each(|torn| log::warn!("{torn}"));
         let end = Appender::open(disk, &newest, &files, true)?;
@@ -135,7 +140,7 @@ pub(crate) struct ValueStore {
 impl ValueStore {
     /// Reads the values in a locked state directory. A damaged log is an error, and stays as it is.
     pub(crate) fn open(dir: &Path) -> Result<(ValueStore, Stored), StateError> {
-        let found = dir.join(Values::NAME).exists().then(|| Log::open(FileDisk::new(dir, Values::NAME)?));
+        let found = dir.join(VALUES).exists().then(|| Log::open(FileDisk::new(dir, VALUES)?));
         let (log, stored) = found.transpose()?.unzip();
         Ok((ValueStore { dir: dir.to_owned(), log }, stored.unwrap_or_default()))
     }
@@ -146,14 +151,17 @@ impl ValueStore {
     }
 
     /// Starts the thread. After each write it calls `tell` with the result and with [`ValueStore::wants_table`].
-    pub(crate) fn start(self, tell: impl Fn(Result<(), String>, bool) + Send + 'static) -> io::Result<LogWriter<(), Write>> {
-        LogWriter::start(Values::NAME, (self, tell))
+    pub(crate) fn start(
+        self,
+        tell: impl Fn(Result<(), String>, bool) + Send + 'static,
+    ) -> io::Result<LogWriter<(), Write>> {
+        LogWriter::start(VALUES, (self, tell))
     }
 
     fn write(&mut self, write: &Write) -> Result<(), String> {
         let log = match self.log.take() {
             Some(log) => log,
-            None => FileDisk::new(&self.dir, Values::NAME).and_then(Log::open).map_err(|error| error.to_string())?.0,
+            None => FileDisk::new(&self.dir, VALUES).and_then(Log::open).map_err(|error| error.to_string())?.0,
         };
         Ok(self.log.insert(log).store(write)?)
     }
@@ -196,7 +204,8 @@ mod tests {
         for key in 0..12 {
             let (version, value) = (Version::parse("0000000000000001-a").unwrap(), Some([key * 20, b'\n'].into()));
             let batch = vec![Record { key: key.to_string().into(), version, value, expires: None }.into()];
-            let write = Write { batch, table: log.wants_table().then(|| table.clone()), now: Time::ZERO, wall: Duration::ZERO };
+            let write =
+                Write { batch, table: log.wants_table().then(|| table.clone()), now: Time::ZERO, wall: Duration::ZERO };
             if log.store(&write).is_ok() {
                 table.extend(write.batch);
             }
@@ -206,7 +215,8 @@ mod tests {
 
     #[test]
     fn acknowledged_writes_survive_a_fault_at_any_step_and_a_power_cut() {
-        for (step, fault) in (0..60).flat_map(|step| [Fault::Crash, Fault::Fail, Fault::FailAfter].map(|it| (step, it))) {
+        for (step, fault) in (0..60).flat_map(|step| [Fault::Crash, Fault::Fail, Fault::FailAfter].map(|it| (step, it)))
+        {
             let disk = SimDisk::default();
             let (log, _) = Log::open(disk.clone()).unwrap();
             disk.fail(step, 1, fault);
@@ -214,7 +224,10 @@ mod tests {
             assert!(fault == Fault::Crash || table.len() >= 11, "it recovers from step {step}");
             for keep in [Keep::Bytes(0), Keep::Bytes(30), Keep::All] {
                 let (_, stored) = Log::open(disk.power_cut(keep)).unwrap();
-                assert!(table.iter().all(|it| stored.contains(&(Duration::ZERO, it.entry(Time::ZERO)))), "{step} {fault:?}");
+                assert!(
+                    table.iter().all(|it| stored.contains(&(Duration::ZERO, it.entry(Time::ZERO)))),
+                    "{step} {fault:?}"
+                );
             }
         }
     }

@@ -35,4 +35,5 @@ mod tls;
 mod tokens;
 mod top;
 mod values;
+mod values_cluster;
 mod web;

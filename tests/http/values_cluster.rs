@@ -25,7 +25,9 @@ fn upload(master: &Master, key: &str, value: &[u8]) -> Value {
     let (mut client, mut answer) = (master.node.client(), Value::Null);
     for (offset, piece) in (0..).step_by(40_000).zip(value.chunks(40_000)) {
         let (more, piece) = (offset + piece.len() < value.len(), BASE64.encode(piece));
-        answer = client.ask(&format!(r#"{{"TASK":"PUBLISH","KEY":"{key}","VALUE_BASE64":"{piece}","OFFSET":{offset},"MORE":{more}}}"#));
+        answer = client.ask(&format!(
+            r#"{{"TASK":"PUBLISH","KEY":"{key}","VALUE_BASE64":"{piece}","OFFSET":{offset},"MORE":{more}}}"#
+        ));
     }
     answer
 }

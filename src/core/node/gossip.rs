@@ -132,14 +132,20 @@ impl Node {
             Notice::Changed { .. } | Notice::Forgotten(_) => {}
 
             Notice::Values { at, notes } => self.values.iter_mut().for_each(|it| it.announced(at.clone(), &notes, now)),
-Notice::ValuesDigest { at, digest } => self.values.iter_mut().for_each(|it| it.compare(at.clone(), digest, now)),
+            Notice::ValuesDigest { at, digest } => {
+                self.values.iter_mut().for_each(|it| it.compare(at.clone(), digest, now))
+            }
         }
     }
 
     pub(super) fn on_outcome(&mut self, Outcome { to, purpose, answer }: Outcome<Purpose>, now: Time) {
         match purpose {
             _ if self.stopped => {}
-Purpose::Values => { if let Some(values) = &mut self.values { values.answered(to, answer.ok(), now); } }
+            Purpose::Values => {
+                if let Some(values) = &mut self.values {
+                    values.answered(to, answer.ok(), now);
+                }
+            }
             Purpose::Gossip(purpose) => {
                 if let Some(gossip) = &mut self.gossip {
                     gossip.answered(&to, purpose, answer, now);

@@ -398,7 +398,11 @@ impl Node {
 
     /// Emits [`Output::Stopped`] once no write is pending.
     fn end(&mut self) {
-        if self.stopped && !self.ended && !self.queue.is_writing() && !self.values.as_deref().is_some_and(Values::is_writing) {
+        if self.stopped
+            && !self.ended
+            && !self.queue.is_writing()
+            && !self.values.as_deref().is_some_and(Values::is_writing)
+        {
             self.ended = true;
             self.outputs.push_back(Output::Stopped);
         }

@@ -20,7 +20,11 @@ impl Node {
     pub(crate) fn readiness(&self, now: Time) -> Vec<(&'static str, bool)> {
         match self.worker.as_ref().map(|worker| worker.state().phase) {
             Some(phase) => vec![("shutdown", phase != Phase::Draining), ("master", phase == Phase::Serving)],
-            None => vec![("shutdown", !self.stopped), ("disk", self.queue.disk_trouble(now).is_none()), ("values", self.values.as_ref().is_none_or(|values| values.is_ready()))],
+            None => vec![
+                ("shutdown", !self.stopped),
+                ("disk", self.queue.disk_trouble(now).is_none()),
+                ("values", self.values.as_ref().is_none_or(|values| values.is_ready())),
+            ],
         }
     }
 

@@ -127,7 +127,11 @@ impl Node {
             Body::History(query) => self.search(reply, *query, now),
             Body::Control(control) => self.control(&reply, &control, now),
             Body::Gossip(request) => self.gossip_request(&reply, *request, now),
-Body::Publish(_) | Body::Read(_) | Body::Keys(_) | Body::Watch { .. } | Body::Replicate(_) if !link.is_outbound() => self.values_request(reply, body, now),
+            Body::Publish(_) | Body::Read(_) | Body::Keys(_) | Body::Watch { .. } | Body::Replicate(_)
+                if !link.is_outbound() =>
+            {
+                self.values_request(reply, body, now)
+            }
             Body::Why(query) => self.why(&reply, &query, now),
             Body::LoanRequest(_) | Body::Release(_) | Body::Returned(_) | Body::Loans { .. } | Body::LoanAction(_) => {
                 self.loan_request(reply, body, now)

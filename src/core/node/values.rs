@@ -77,7 +77,9 @@ impl Node {
                 gossip.set_values_digest(values.table().digest);
                 note.into_iter().for_each(|note| gossip.spread_value(note, now));
             }
-            Notice::Ask { to, request } => self.requests.ask(to, Body::Replicate(Box::new(request)), Purpose::Values, now),
+            Notice::Ask { to, request } => {
+                self.requests.ask(to, Body::Replicate(Box::new(request)), Purpose::Values, now)
+            }
         }
     }
 
@@ -114,7 +116,10 @@ impl Node {
                 self.reply_error(&reply, ErrorAnswer::new("PUBLISH", ErrorCode::StoreFailed, detail));
             } else {
                 let (key, version) = (record.key.to_string(), Some(record.version.clone()));
-                self.reply(&reply, Body::PublishAnswer(Box::new(Published { key, version, size: record.size() as u64 })));
+                self.reply(
+                    &reply,
+                    Body::PublishAnswer(Box::new(Published { key, version, size: record.size() as u64 })),
+                );
             }
             for (reply, request) in self.value_clients.written(reply.link) {
                 self.values_request(reply, request, now);
@@ -132,7 +137,8 @@ impl Node {
 
     /// The next line of a `WATCH`. Call it while the link has room. After an error, close the link.
     pub(crate) fn poll_change(&mut self, link: LinkId, now: Time) -> Option<Body> {
-        let (table, watcher) = (self.values.as_ref()?.table(), self.value_clients.watchers.get_mut(&link)?);
+        let (values, watcher) = (self.values.as_ref()?, self.value_clients.watchers.get_mut(&link)?);
+        let table = values.table();
         if table.lost > watcher.sent.max(watcher.begun) {
             let detail = "this stream was read too slowly and has missed removals; watch again";
             return Some(Body::Error(Box::new(ErrorAnswer::new("WATCH", ErrorCode::Busy, detail))));
@@ -143,8 +149,10 @@ impl Node {
         watcher.sent = next.map_or(table.latest, |(number, _)| *number);
         Some(Body::Change(Box::new(match next.map(|(_, record)| record.entry(now)) {
             Some(Entry { key, version, value: None, .. }) => Change::Removed { key, version },
-            Some(entry) => Change::Published(Entry { value: entry.value.filter(|it| it.len() <= PIECE_BYTES), ..entry }),
-            None if std::mem::replace(&mut watcher.is_current, true) => return None,
+            Some(entry) => {
+                Change::Published(Entry { value: entry.value.filter(|it| it.len() <= PIECE_BYTES), ..entry })
+            }
+            None if !values.is_ready() || std::mem::replace(&mut watcher.is_current, true) => return None,
             None => Change::Current,
         })))
     }
@@ -178,7 +186,8 @@ impl Clients {
                     false => values.read(reply.link, &read.key, read.offset, now),
                 };
                 let hint = if values.is_ready() { "" } else { " yet; this master is still fetching values" };
-                let missing = || (ErrorCode::NotFound, format!("there is no value `{}`{hint}", quote(&read.key, MAX_QUOTE)));
+                let missing =
+                    || (ErrorCode::NotFound, format!("there is no value `{}`{hint}", quote(&read.key, MAX_QUOTE)));
                 Body::ReadAnswer(Box::new(entry.ok_or_else(missing)?))
             }
             Body::Keys(query) => Body::KeysAnswer(Box::new(page(values.table(), &query, now))),
@@ -187,7 +196,8 @@ impl Clients {
                     return Err((ErrorCode::WrongState, "this connection watches already; open another".to_owned()));
                 }
                 below(self.watchers.len(), MAX_WATCHERS, "clients watch already")?;
-                self.watchers.insert(reply.link, Watcher { prefix, begun: values.table().latest, sent: 0, is_current: false });
+                self.watchers
+                    .insert(reply.link, Watcher { prefix, begun: values.table().latest, sent: 0, is_current: false });
                 Body::WatchAnswer
             }
             Body::Replicate(request) => values.asked(reply.link, &request, now)?,
@@ -195,7 +205,13 @@ impl Clients {
         }))
     }
 
-    fn publish(&mut self, values: &mut Values, reply: &Reply, publish: Publish, now: Time) -> Result<Option<Body>, Refusal> {
+    fn publish(
+        &mut self,
+        values: &mut Values,
+        reply: &Reply,
+        publish: Publish,
+        now: Time,
+    ) -> Result<Option<Body>, Refusal> {
         let Publish { key, mut value, ttl, offset, more } = publish;
         let upload = self.uploads.remove(&reply.link).filter(|(begun, ..)| offset > 0 && *begun == key);
         let mut bytes = upload.map(|(_, bytes, _)| bytes).unwrap_or_default();
@@ -247,7 +263,9 @@ fn below(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
 
 fn page(table: &Table, Keys { prefix, after }: &Keys, now: Time) -> KeyPage {
     let after = after.as_deref().filter(|after| *after >= prefix.as_str());
-    let rest = table.live().range::<str, _>((after.map_or(Bound::Included(prefix.as_str()), Bound::Excluded), Bound::Unbounded));
+    let rest = table
+        .live()
+        .range::<str, _>((after.map_or(Bound::Included(prefix.as_str()), Bound::Excluded), Bound::Unbounded));
     let mut rest = rest.take_while(|(key, _)| key.starts_with(prefix));
     let keys = rest.by_ref().take(KEYS_PAGE).map(|(_, record)| Entry { value: None, ..record.entry(now) }).collect();
     KeyPage { keys, more: rest.next().is_some() }

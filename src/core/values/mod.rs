@@ -132,7 +132,8 @@ impl Values {
         let (old, size) = (self.table.live().get(key), value.as_ref().map_or(0, |value| value.len()));
         let (is_new, growth) = (old.is_none() && value.is_some(), size.saturating_sub(old.map_or(0, |old| old.size())));
         let unstored = |count: fn(&Unstored) -> usize| count(&self.waiting) + count(&self.storing);
-        let full = |limit| Err((ErrorCode::QueueFull, format!("shared values are limited to {limit}; delete some first")));
+        let full =
+            |limit| Err((ErrorCode::QueueFull, format!("shared values are limited to {limit}; delete some first")));
         if is_new && self.table.live().len() + unstored(|it| it.new_keys) >= MAX_KEYS {
             return full(format!("{MAX_KEYS} keys"));
         }
@@ -236,7 +237,8 @@ impl Values {
 
     /// The next notice, for a driver other than the node.
     pub(crate) fn poll_notice(&mut self) -> Option<Notice> {
-        std::iter::from_fn(|| self.poll_effect()).find_map(|it| if let Effect::Notice(it) = it { Some(it) } else { None })
+        std::iter::from_fn(|| self.poll_effect())
+            .find_map(|it| if let Effect::Notice(it) = it { Some(it) } else { None })
     }
 
     /// When [`Values::run_timers`] is due.

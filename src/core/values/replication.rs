@@ -219,7 +219,8 @@ impl Values {
         let bytes = self.table.bytes + record.size() - old.map_or(0, |old| old.size());
         let is_new = record.value.is_some() && old.is_none_or(|old| old.version < record.version);
         if is_new && (keys > EXCESS * MAX_KEYS || bytes > EXCESS * MAX_BYTES) {
-            let text = format!("shared values are at {EXCESS} times their limit; `{}` is deleted everywhere", record.key);
+            let text =
+                format!("shared values are at {EXCESS} times their limit; `{}` is deleted everywhere", record.key);
             self.out.log_limited(LogLevel::Warn, "shared values", text);
             record = record.tombstone();
         }

@@ -84,7 +84,8 @@ fn limits_refuse_clients_but_leave_no_nodes_different() {
     repair(&mut sum, &mut other, START, |body| body);
     assert_eq!(sum.table.bytes, 65 << 20);
     for key in 65..256 {
-        let record = Record { key: key.to_string().into(), version: version.clone(), value: large.clone(), expires: None };
+        let record =
+            Record { key: key.to_string().into(), version: version.clone(), value: large.clone(), expires: None };
         sum.merge_and_store(record, false);
     }
     write(&mut other, "excess", text("v")).unwrap();
@@ -132,7 +133,9 @@ fn damaged_comparisons_and_wrong_pieces_change_nothing() {
         let now = START + seconds(round);
         while values.poll_notice().is_some() {}
         values.compare(address(), Default::default(), now);
-        let Some(Notice::Ask { request: Replicate::Compare { mut ranges }, .. }) = values.poll_notice() else { panic!() };
+        let Some(Notice::Ask { request: Replicate::Compare { mut ranges }, .. }) = values.poll_notice() else {
+            panic!()
+        };
         let (at, byte) = (rng.below(ranges.len() as u64) as usize, [0, 2, 0xff, rng.next() as u8][round as usize % 4]);
         ranges.iter_mut().skip(at).take(1 + rng.below(12) as usize).for_each(|old| *old = byte);
         ranges.truncate(rng.below(600) as usize);

@@ -6,11 +6,13 @@ mod cluster;
 mod plot;
 #[cfg(test)]
 mod tests;
+mod values;
 
 use std::time::Duration;
 
 use cluster::{Cluster, Counts, Life};
 pub(crate) use plot::plot;
+pub(crate) use values::values;
 
 const SECOND: Duration = Duration::from_secs(1);
 

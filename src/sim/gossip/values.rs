@@ -45,7 +45,8 @@ pub(crate) fn values(seed: u64) -> Result<(), String> {
     world.cluster.run(30 * SECOND);
     world.winners.retain(|_, record| record.value.is_some() && record.expires.is_none());
     let digest = world.cluster.act_on_values(0, |values, _| values.table().digest);
-    let is_right = |it: &mut Values, _| *it.table().live() == world.winners && it.table().digest == digest && it.is_ready();
+    let is_right =
+        |it: &mut Values, _| *it.table().live() == world.winners && it.table().digest == digest && it.is_ready();
     let wrong = (0..world.hosts.len()).find(|at| !world.cluster.act_on_values(*at, is_right));
     wrong.map_or(Ok(()), |at| Err(format!("node {at} does not end ready and with the winning values")))
 }
@@ -94,8 +95,10 @@ impl World {
     }
 
     fn write(&mut self, at: usize) -> Result<(), String> {
-        let (key, words) = (format!("key-{}", self.below(KEYS)), if self.below(40) == 0 { 6000 } else { self.below(4) });
-        let value = (self.below(5) > 0).then(|| (0..words).flat_map(|_| self.cluster.rng.next().to_be_bytes()).collect());
+        let (key, words) =
+            (format!("key-{}", self.below(KEYS)), if self.below(40) == 0 { 6000 } else { self.below(4) });
+        let value =
+            (self.below(5) > 0).then(|| (0..words).flat_map(|_| self.cluster.rng.next().to_be_bytes()).collect());
         let ttl = (self.below(4) == 0).then(|| Duration::from_millis(1 + self.below(20_000)));
         let seen = self.cluster.act_on_values(at, |values, _| values.table().all().map(|it| it.version.clone()).max());
         self.cluster.act_on_values(at, |values, now| values.publish(&key, value, ttl, now)).map_err(|(_, why)| why)?;

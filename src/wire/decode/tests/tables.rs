@@ -14,6 +14,7 @@ const LOANS: &str = include_str!("../../../../docs/protocol/loans.md");
 const BROADCAST: &str = include_str!("../../../../docs/protocol/broadcast.md");
 const HISTORY: &str = include_str!("../../../../docs/protocol/history.md");
 const CONTROL: &str = include_str!("../../../../docs/protocol/control.md");
+const VALUES: &str = include_str!("../../../../docs/protocol/values.md");
 const OUTPUT: &str = include_str!("../../../../docs/protocol/output.md");
 
 /// A declared message.
@@ -86,6 +87,12 @@ const OF_HISTORY: &[Table] = &[
 ];
 const OF_CONTROL: &[Table] =
     &[("# CONTROL", 0, &[of::<Control>()], &[]), ("# CONTROL", 1, &[of::<ControlAnswer>()], &[])];
+
+const OF_VALUES: &[Table] = &[
+    ("## PUBLISH", 0, &[of::<shared::Publish>()], &["VALUE"]),
+    ("## READ", 0, &[of::<shared::Entry>()], &[]),
+    ("## KEYS", 0, &[of::<shared::Keys>()], &[]),
+];
 
 const OF_OUTPUT: &[Table] = &[("# What jobs print", 0, &[of::<JobOutput>()], &["TASK", "EVENT", "ID"])];
 
@@ -200,6 +207,7 @@ fn the_tables_of_fields_in_the_manual_are_those_of_the_messages() {
         (LOANS, OF_LOANS),
         (OUTPUT, OF_OUTPUT),
         (BROADCAST, OF_BROADCAST),
+        (VALUES, OF_VALUES),
         (HISTORY, OF_HISTORY),
         (CONTROL, OF_CONTROL),
     ];
