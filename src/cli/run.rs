@@ -83,7 +83,7 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     let mut console =
         Console::start(output, log_level, is_worker, &Address::of(bound).to_string()).map_err(Failure::Console)?;
     let outcome = open_state(setup, open, &listener, &console)
-        .and_then(|settings| Ok(net::run(listener, settings, &mut console).map_err(StartError::Run)?));
+        .and_then(|settings| Ok(net::run(listener, settings, &mut console).map_err(StartError::from)?));
     // Write pending log lines before the final error.
     console.finish();
     outcome

@@ -13,7 +13,7 @@ use base64::prelude::BASE64_STANDARD as BASE64;
 
 use super::ServerId;
 use super::codecs::{Id, UpTo, Within, ms};
-use super::declare::{Codec, More, Page, Sparse, Value, codec, declare, maybe};
+use super::declare::{More, Page, Sparse, Value, codec, declare, maybe};
 use super::encode::push_text;
 use super::parts::{Fault, string};
 use super::schema::{Schema, field};
