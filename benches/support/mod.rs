@@ -8,6 +8,7 @@
 //!   agree      ─┤            ├─ cluster   three nodes, or three etcd
 //!   http       ─┤            ├─ http      checks of responses, and nginx; transport has TLS, slow the slow clients
 //!   proxy      ─┤            ├─ proxies   ours, nginx and HAProxy with equal settings; backends answers them
+//!   gossip     ─┤            ├─ swarm     many nodes or serf agents, observed through their logs
 //!   loans      ─┘            ├─ farms     masters with workers of their own, each a process
 //!                            ├─ crowd     thousands of workers played by one thread
 //!                            ├─ process   children: the node, redis-server, brokers, our yardsticks
@@ -38,6 +39,7 @@ pub(crate) mod repeated;
 pub(crate) mod report;
 pub(crate) mod server;
 pub(crate) mod slow;
+pub(crate) mod swarm;
 pub(crate) mod transport;
 
 /// What ends a bench: one sentence for the person who runs it.

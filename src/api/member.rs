@@ -52,7 +52,11 @@ impl Member {
     /// defaults are those of the command line.
     pub fn new(port: u16) -> Member {
         // In the group of the masters, they would expect it to vote.
-        let config = Config { bind: (Ipv4Addr::LOCALHOST, port).into(), group: "members".into(), ..Config::default() };
+        let config = Config {
+            bind: (Ipv4Addr::LOCALHOST, port).into(),
+            group: crate::core::MEMBERS_GROUP.into(),
+            ..Config::default()
+        };
         Member { config, changes: Vec::new(), address: None, running: None }
     }
 

@@ -7,9 +7,9 @@ use super::ask::{AskError, Conversation, Reply, ask, unexpected};
 use crate::wire::doctor::DoctorAnswer;
 use crate::wire::shared::{Entry, KeyPage, Published};
 use crate::wire::{
-    Address, AuthAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HistoryAnswer, JobAnswer,
-    JobId, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer, MembersDone, NodesAnswer, ServerId,
-    SettingsAnswer, WhyAnswer, WorkersAnswer,
+    Address, AuthAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HelloAnswer, HistoryAnswer,
+    JobAnswer, JobId, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer, MembersDone, NodesAnswer,
+    ServerId, SettingsAnswer, WhyAnswer, WorkersAnswer,
 };
 
 /// A useful answer.
@@ -33,6 +33,7 @@ answers! {
     CallAnswer: CallAnswer, ElectAnswer: ElectAnswer, JobAnswer: JobAnswer, JobsAnswer: JobsAnswer, Lease: LeaseAnswer,
     LeasesAnswer: LeasesAnswer, LoadAnswer: LoadAnswer, LoansAnswer: LoansAnswer, MembersDone: MembersDone, NodesAnswer: NodesAnswer,
     SettingsAnswer: SettingsAnswer, WhyAnswer: WhyAnswer, WorkersAnswer: WorkersAnswer, AuthAnswer: AuthAnswer,
+    HelloAnswer: HelloAnswer,
     BroadcastAnswer: BroadcastAnswer, HistoryAnswer: HistoryAnswer, ControlAnswer: ControlAnswer
 }
 

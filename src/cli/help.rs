@@ -396,6 +396,16 @@ If the node restarts, it connects again and prints what has changed meanwhile.
   node send 127.0.0.1:9101 '{\"TASK\":\"NODES\"}' --pretty
   node send --to 127.0.0.1:9101 --follow EVENTS
 
+= nodes
+  node nodes
+  node nodes 127.0.0.1:9102 --service primes --watch
+
+= resolve
+  node resolve primes
+  node resolve web --to 127.0.0.1:9102
+
+The exit code is 1 if nothing healthy has this name.
+
 = status
   node status 127.0.0.1:9101
   node status --to 127.0.0.1:9101 --json

@@ -25,6 +25,7 @@
 //!   node elect               elect         connection
 //!   node send                send          connection, pretty
 //!   node status              status        connection, members
+//!   node nodes, resolve      nodes         status
 //!   node top                 top           connection
 //!   node cluster, demo       cluster       loans, workers, jobs, exchange
 //!   node proxy               proxy         console
@@ -69,6 +70,7 @@ mod lease;
 mod loans;
 mod members;
 mod node_args;
+mod nodes;
 mod option_source;
 mod options;
 mod path;
@@ -163,6 +165,10 @@ enum Command {
     Send(send::SendArgs),
     /// Show a node and its registry
     Status(status::StatusArgs),
+    /// List the masters of the cluster, or those that offer a service
+    Nodes(nodes::NodesArgs),
+    /// Print the healthy addresses of a service or a master, one on each line
+    Resolve(nodes::ResolveArgs),
     /// Watch the whole cluster in the terminal
     Top(node_args::NodeArgs),
     /// Run a load balancer in front of web servers
@@ -255,6 +261,8 @@ fn run_command() -> u8 {
         Some(Command::Lease(args)) => lease::run(&args),
         Some(Command::Send(args)) => send::run(&args),
         Some(Command::Status(args)) => status::run(&args),
+        Some(Command::Nodes(args)) => nodes::list(&args),
+        Some(Command::Resolve(args)) => nodes::resolve(&args),
         Some(Command::Proxy(args)) => proxy::run(&args),
         Some(Command::Secret { file }) => token::secret(&file),
         Some(Command::Token(args)) => token::run(args),

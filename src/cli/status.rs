@@ -232,7 +232,7 @@ fn further_text(hello: &HelloAnswer) -> String {
 }
 
 /// The table of peers, and the reasons of those that do not answer.
-fn peers(nodes: &[NodeEntry], room: Room) -> Vec<String> {
+pub(super) fn peers(nodes: &[NodeEntry], room: Room) -> Vec<String> {
     if nodes.is_empty() {
         return Vec::new();
     }

@@ -80,6 +80,10 @@ pub(super) struct Heartbeat {
     mute: u32,
     /// Whether heartbeats are paused. An open connection then counts as a sign of life.
     quiet: bool,
+    /// `Some` while gossip watches the peer, with whether it is alive. Only wanted heartbeats are sent then.
+    spared: Option<bool>,
+    /// Whether the next heartbeat has a reason other than the interval.
+    wanted: bool,
 }
 
 impl Heartbeat {
@@ -94,6 +98,8 @@ impl Heartbeat {
             sequence: 0,
             mute: 0,
             quiet: false,
+            spared: None,
+            wanted: false,
         }
     }
 
@@ -116,6 +122,8 @@ impl Heartbeat {
     /// When [`Heartbeat::tick`] is due.
     pub(super) fn deadline(&self) -> Time {
         match self.channel {
+            Channel::Idle { .. } if self.spared == Some(false) && !self.wanted => Time::FAR,
+            Channel::Open { asked: None, answered: true, .. } if self.is_spared() && !self.wanted => Time::FAR,
             Channel::Idle { due } => due,
             Channel::Dialling { .. } => Time::FAR,
             Channel::Open { asked: Some(asked), .. } => asked + self.timeout,
@@ -129,6 +137,7 @@ impl Heartbeat {
         if now < self.deadline() {
             return None;
         }
+        self.wanted = false;
         match self.channel {
             Channel::Idle { .. } => Some(Step::Dial { within: DIAL_WITHIN.min(self.timeout) }),
             Channel::Dialling { .. } => None,
@@ -227,7 +236,9 @@ impl Heartbeat {
     /// The peer was seen elsewhere, because it has called this node. Without a connection, try again soon. Not at once,
     /// so that a peer that calls in a loop cannot make this node do the same.
     pub(super) fn nudge(&mut self, now: Time) {
+        self.skip_missed(now);
         if let Channel::Idle { due } = &mut self.channel {
+            self.wanted = true;
             *due = (now + BACKOFF_FIRST).min(*due);
         }
     }
@@ -235,7 +246,32 @@ impl Heartbeat {
     /// Something new must be told to the peer. With an open connection, the next request is due at once, or after the
     /// pending answer.
     pub(super) fn hurry(&mut self, now: Time) {
-        self.next = self.next.min(now);
+        self.skip_missed(now);
+        (self.next, self.wanted) = (self.next.min(now), true);
+    }
+
+    /// With `Some`, stops the regular heartbeats to a live peer, or the calls to one that is not.
+    pub(super) fn spare(&mut self, is_live: Option<bool>) {
+        self.spared = is_live;
+    }
+
+    pub(super) fn is_spared(&self) -> bool {
+        self.spared.is_some()
+    }
+
+    /// Moves what a spared peer has missed to `now`. A deadline long past would look like a suspension of this process.
+    pub(super) fn skip_missed(&mut self, now: Time) {
+        if self.is_spared() {
+            self.next = self.next.max(now);
+            if let Channel::Idle { due } = &mut self.channel {
+                *due = now.max(*due);
+            }
+        }
+    }
+
+    /// Whether the connection is open and has brought an answer.
+    pub(super) fn has_answered(&self) -> bool {
+        matches!(self.channel, Channel::Open { answered: true, .. })
     }
 
     /// Drops the connection and calls again at once. The caller must close the returned link.
@@ -379,6 +415,26 @@ mod tests {
             calls += 1;
         }
         assert!((15..25).contains(&calls), "{calls} calls in two minutes");
+    }
+
+    #[test]
+    fn a_spared_peer_is_asked_once_on_each_connection_and_when_wanted() {
+        let (mut beat, mut rng) = opened_at(second(0));
+        beat.spare(Some(true));
+        for now in [0, 100] {
+            assert_eq!(beat.deadline(), second(now));
+            assert!(matches!(beat.tick(second(now), &mut rng), Some(Step::Ask { .. })));
+            beat.answered(None, second(now));
+            assert_eq!(beat.deadline(), Time::FAR);
+            beat.hurry(second(now + 100));
+        }
+        beat.closed(second(200), &mut rng);
+        assert!(matches!(beat.tick(second(200), &mut rng), Some(Step::Dial { .. })));
+        beat.refused(second(200), &mut rng);
+        beat.spare(Some(false));
+        assert_eq!(beat.deadline(), Time::FAR, "one that is gone is not called");
+        beat.nudge(second(300));
+        assert_eq!(beat.deadline(), second(300));
     }
 
     #[test]

@@ -72,6 +72,12 @@ pub use record::{GroupWrite, JobEnd, JobNumber, JobSpec, JobWrite, Membership, S
 pub(crate) use worker::AssignmentView;
 pub(crate) use worker_timing::lost_after;
 
+/// Up to this many masters, every peer and every member of a group gets regular heartbeats.
+pub(crate) const FEW_MASTERS: usize = 8;
+
+/// The group that the library's `Member` names without ever founding it. It runs no jobs, so it gets no redirects.
+pub(crate) const MEMBERS_GROUP: &str = "members";
+
 /// The workers of a master, as shown to users.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FarmView {

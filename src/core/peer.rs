@@ -12,10 +12,17 @@ use std::time::Duration;
 
 use super::heartbeat::Heartbeat;
 use crate::time::{Seconds, Time, micros};
-use crate::wire::{Address, Learnt, NodeEntry, Presence, Score, ServerId, Status};
+use crate::wire::{Address, Learnt, LoadReport, NodeEntry, Presence, Score, ServerId, Status};
 
 /// A new round-trip time has a weight of one part in this many (RFC 6298, section 2).
 const RTT_WEIGHT: u64 = 8;
+
+/// What gossip says about a peer in a large cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Hearsay {
+    pub(super) is_live: bool,
+    pub(super) load: LoadReport,
+}
 
 /// A peer in the registry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -43,6 +50,7 @@ pub(super) struct Peer {
     /// Whether it accepted the last connection but did not answer the heartbeat.
     pub(super) mute: bool,
     pub(super) beat: Heartbeat,
+    pub(super) hearsay: Option<Hearsay>,
     /// When the registry checks it next. Always equal to its time in the registry's agenda.
     pub(super) armed: Time,
 }
@@ -63,6 +71,7 @@ impl Peer {
             trouble: None,
             mute: false,
             beat,
+            hearsay: None,
             armed: Time::FAR,
         }
     }
@@ -76,6 +85,16 @@ impl Peer {
         });
         (self.seen, self.silent, self.trouble, self.mute) = (Some(now), now, None, false);
         std::mem::replace(&mut self.status, Status::Alive) != Status::Alive
+    }
+
+    /// Spares it the heartbeats if gossip agrees with its status. The load is then that of gossip, because one from a rare
+    /// heartbeat would stay long after it has changed.
+    pub(super) fn follow_hearsay(&mut self) {
+        let agreed = self.hearsay.filter(|it| !self.is_self && it.is_live == (self.status == Status::Alive));
+        self.beat.spare(agreed.map(|it| it.is_live));
+        if let (Some(hearsay), Some(presence)) = (agreed, &mut self.presence) {
+            presence.load = hearsay.load;
+        }
     }
 
     /// Whether it has not identified itself as a native node.
@@ -98,7 +117,8 @@ impl Peer {
 
     /// When its silence makes it TIMEOUT.
     pub(super) fn timeout_due(&self, timeout: Duration) -> Time {
-        if self.status == Status::Alive && !self.beat.is_quiet() { self.silent + timeout } else { Time::FAR }
+        let is_asked = !self.beat.is_quiet() && !self.beat.is_spared();
+        if self.status == Status::Alive && is_asked { self.silent + timeout } else { Time::FAR }
     }
 
     /// When to forget it. Only discovered peers that are not ALIVE are forgotten.

@@ -4,6 +4,8 @@
 //! show which node is there. If another id answers at an address, it replaces the old one. If a discovered node turns out to
 //! be at a configured address, only the configured row remains. So the table contains no outdated rows.
 
+mod sparing;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -66,6 +68,14 @@ pub(super) struct Neighbour<'a> {
     pub(super) presence: &'a Presence,
 }
 
+impl Neighbour<'_> {
+    /// Whether clients may be redirected to it.
+    pub(super) fn takes_clients(&self) -> bool {
+        let Presence { load, group, group_presence, .. } = self.presence;
+        !load.saturated && (group != super::MEMBERS_GROUP || group_presence.group_id.is_some())
+    }
+}
+
 /// The number of a row. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Key(u64);
@@ -83,6 +93,8 @@ pub(super) struct Registry {
     /// When each row is due. Contains each row once, at its `armed` time.
     agenda: BTreeSet<(Time, Key)>,
     by_link: BTreeMap<LinkId, Key>,
+    /// The row from which [`Registry::call_next`] goes on.
+    turn: Option<Key>,
     next_key: u64,
     next_link: u64,
     rng: Rng,
@@ -102,6 +114,7 @@ impl Registry {
             peers: BTreeMap::new(),
             agenda: BTreeSet::new(),
             by_link: BTreeMap::new(),
+            turn: None,
             next_key: 0,
             next_link: 0,
             rng: Rng::new(seed),
@@ -632,6 +645,7 @@ impl Registry {
     fn on_row<T>(&mut self, key: Key, act: impl FnOnce(&mut Peer, &mut Rng) -> T) -> Option<T> {
         let peer = self.peers.get_mut(&key)?;
         let done = act(peer, &mut self.rng);
+        peer.follow_hearsay();
         self.agenda.remove(&(peer.armed, key));
         peer.armed = peer.due(self.timeout, self.forget);
         self.agenda.insert((peer.armed, key));

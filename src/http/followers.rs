@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::context::Context;
 use super::{Response, Servers};
+use crate::core::Node;
 use crate::time::Time;
 use crate::wire::ServiceName;
 
@@ -24,10 +25,13 @@ pub(crate) struct Followers(BTreeMap<(String, ServiceName), Time>);
 
 impl Followers {
     /// The services of each proxy, with their numbers of healthy servers.
-    pub(crate) fn list(&self, servers: &Servers, now: Time) -> BTreeMap<String, BTreeMap<String, usize>> {
+    pub(crate) fn list(&self, servers: &Servers, node: &Node, now: Time) -> BTreeMap<String, BTreeMap<String, usize>> {
         let mut proxies = BTreeMap::<_, BTreeMap<_, _>>::new();
         for ((url, service), _) in self.0.iter().filter(|(_, until)| now < **until) {
-            proxies.entry(url.clone()).or_default().insert(service.as_str().to_owned(), servers.count(service, now));
+            proxies
+                .entry(url.clone())
+                .or_default()
+                .insert(service.as_str().to_owned(), servers.count(node, service, now));
         }
         proxies
     }

@@ -3,7 +3,7 @@
 //! The event loop polls the servers that [`Servers::due`] names and reports with [`Servers::polled`]. Only an admin may
 //! register another machine than its own, so nobody else can make this node call a third one or send clients there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -14,8 +14,10 @@ use super::context::{Action, Context, Handled, invalid, respond};
 use super::status::{date, percent, points};
 use super::{Need, Response, followers, rpc};
 use crate::auth::TokenRole;
+use crate::core::{MEMBERS_GROUP, Node};
 use crate::time::Time;
-use crate::wire::{Address, ErrorCode, Permille, Role, Score, ServiceName, Status};
+use crate::wire::gossip::WebServer;
+use crate::wire::{Address, ErrorCode, NodeEntry, Permille, Role, Score, ServiceName, Status};
 
 /// A registration lasts this long. DiNC nodes repeat theirs every 5 s.
 const LIFETIME: Duration = Duration::from_secs(15);
@@ -54,6 +56,12 @@ struct Server {
     next_poll: Option<Time>,
     last_poll: Option<Polled>,
     failures: u32,
+}
+
+impl Server {
+    fn is_healthy(&self, now: Time) -> bool {
+        now < self.seen + LIFETIME && self.failures < MAX_FAILURES
+    }
 }
 
 /// The registered servers.
@@ -103,13 +111,20 @@ impl Servers {
         (server.last_poll, server.next_poll) = (polled, Some(now + POLL_INTERVAL));
     }
 
-    /// The number of healthy servers of a service.
-    pub(super) fn count(&self, service: &ServiceName, now: Time) -> usize {
-        self.healthy(now).filter(|server| server.service.as_ref() == Some(service)).count()
+    /// The number of healthy servers of a service in the whole cluster.
+    pub(super) fn count(&self, node: &Node, service: &ServiceName, now: Time) -> usize {
+        let servers = self.healthy(now).chain(remote(node)).filter(|server| server.service.as_ref() == Some(service));
+        servers.map(|server| server.url).collect::<BTreeSet<_>>().len()
+    }
+
+    /// The healthy servers that name a service, for the other masters.
+    pub(crate) fn to_announce(&self, now: Time) -> Vec<WebServer> {
+        let healthy = self.0.values().filter(|server| server.is_healthy(now)).map(|server| server.registration.clone());
+        healthy.filter_map(|it| Some(WebServer { service: it.service?, address: it.address })).collect()
     }
 
     fn healthy(&self, now: Time) -> impl Iterator<Item = Listed> {
-        let healthy = self.0.iter().filter(move |(_, it)| now < it.seen + LIFETIME && it.failures < MAX_FAILURES);
+        let healthy = self.0.iter().filter(move |(_, it)| it.is_healthy(now));
         healthy.map(move |(address, server)| Listed {
             url: format!("http://{address}"),
             ago: now.since(server.seen),
@@ -129,18 +144,30 @@ pub(super) struct Listed {
     pub(super) saturated: bool,
 }
 
+/// The servers that have registered with other masters. Only these poll them, so their load is not known here.
+fn remote(node: &Node) -> impl Iterator<Item = Listed> {
+    node.remote_servers().map(|server| Listed {
+        url: format!("http://{}", server.address),
+        ago: Duration::ZERO,
+        service: Some(server.service.clone()),
+        load: None,
+        saturated: false,
+    })
+}
+
 /// The native masters that are alive, and the healthy servers.
 pub(super) fn others(context: &Context<'_>) -> Vec<Listed> {
     let peers = context.view.node.registry(context.view.now).into_iter();
     let masters = peers.filter(|peer| peer.status == Status::Alive && peer.role == Some(Role::Master));
+    let runs_jobs = |peer: &NodeEntry| peer.group.as_deref() != Some(MEMBERS_GROUP) || peer.group_id.is_some();
     let masters = masters.map(|peer| Listed {
         url: context.caller.url_of(&peer.address),
         ago: peer.last_seen.unwrap_or_default(),
         service: None,
-        load: peer.load.map(|load| load.cpu).zip(peer.score),
+        load: peer.load.map(|load| load.cpu).zip(peer.score).filter(|_| runs_jobs(&peer)),
         saturated: peer.load.is_some_and(|load| load.saturated),
     });
-    masters.chain(context.api.servers.healthy(context.view.now)).collect()
+    masters.chain(context.api.servers.healthy(context.view.now)).chain(remote(context.view.node)).collect()
 }
 
 pub(super) fn list(context: &mut Context<'_>) -> Handled {

@@ -165,6 +165,10 @@ impl Reactor {
                 connection.prints = true;
                 self.printing.push(slot);
             }
+            // Keepalive probes between all pairs of masters would grow with the cluster. The idle limit still applies.
+            Some(Body::HeartbeatAnswer(answer)) if answer.presence.is_some() && self.node.is_in_large_cluster() => {
+                let _: std::io::Result<()> = socket2::SockRef::from(&*connection.stream.socket()).set_keepalive(false);
+            }
             Some(Body::Heartbeat(_)) => {
                 if let Some(outbound) = &mut connection.outbound {
                     outbound.asked = true;

@@ -10,6 +10,7 @@ use crate::core::LinkId;
 use crate::http::framing::{MAX_FIELDS, MAX_HEAD_BYTES};
 use crate::http::{Polled, Registration, Response};
 use crate::time::Time;
+use crate::wire::gossip::WebServer;
 use crate::wire::{Address, ErrorCode, Permille};
 
 /// Polls at a time, and also look-ups at a time. Each has a thread and a descriptor.
@@ -24,6 +25,7 @@ pub(super) struct Polls {
     polls: usize,
     lookups: usize,
     armed: Time,
+    announced: Vec<WebServer>,
 }
 
 impl Reactor {
@@ -55,6 +57,12 @@ impl Reactor {
 
     /// Starts the polls that are due, as far as there is room. The end of a poll or a timer leads here again.
     pub(super) fn start_polls(&mut self) {
+        let servers = self.web.api.servers.to_announce(self.now);
+        if servers != self.polls.announced {
+            self.polls.announced.clone_from(&servers);
+            self.node.announce_servers(servers, self.now);
+            self.carry_out();
+        }
         self.timers.cancel(self.polls.armed, TimerOwner::Polls);
         while self.polls.polls < AT_ONCE {
             let Some((address, socket)) = self.web.api.servers.due(self.now) else {

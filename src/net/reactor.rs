@@ -139,6 +139,8 @@ pub(super) struct Reactor {
     /// When to show the registry to the watcher next.
     registry_at: Time,
     registry_due: bool,
+    /// Intervals in which the registry is not shown if nothing happens.
+    registry_skips: usize,
     pub(super) stopping: Stopping,
     /// The longest time from the first request to stop until the loop ends.
     pub(super) stop_within: Duration,
@@ -271,6 +273,7 @@ impl Reactor {
             interval,
             registry_at,
             registry_due: false,
+            registry_skips: 0,
             stopping: Stopping::No,
             stop_within: grace.map_or(STOP_DEADLINE, |grace| grace + STOP_AFTER_GRACE),
             serves_to_the_end: grace.is_some(),
@@ -526,14 +529,23 @@ impl Reactor {
     fn show(&mut self, watcher: &mut dyn Watcher) {
         for event in self.new_events.drain(..) {
             watcher.event(&event);
+            self.registry_skips = 0;
         }
         if std::mem::take(&mut self.registry_due) {
+            let own = self.node.load().load;
+            let may_skip = self.node.is_in_large_cluster() && own.pending + own.running == 0;
+            if may_skip && self.registry_skips > 0 {
+                self.registry_skips -= 1;
+                return;
+            }
             self.tell_heartbeats();
             if let Some(farm) = self.node.farm_view(self.now) {
                 watcher.farm(farm);
             }
             let (load, group, nodes) = (self.node.load(), self.node.group_standing(), self.node.registry(self.now));
             watcher.registry(self.node.identity(), &load, group, &nodes);
+            // So an idle node shows as many rows a second in a large cluster as in a small one.
+            self.registry_skips = if may_skip { nodes.len() / crate::core::FEW_MASTERS } else { 0 };
         }
     }
 

@@ -135,7 +135,7 @@ impl Reactor {
             return;
         }
         let mut state = board.collector.state(&masters, self.guard.authority.is_protected(), wall_clock());
-        state.proxies = self.web.api.followers.list(&self.web.api.servers, self.now);
+        state.proxies = self.web.api.followers.list(&self.web.api.servers, &self.node, self.now);
         board.patch = board.feed.advance(&state);
         // The first patch is the whole state, and is sent to nobody.
         board.to_skip = if board.version == 0 { 0 } else { (board.patch.len() / BYTES_PER_SECOND).min(MAX_SKIPPED) };
@@ -147,7 +147,7 @@ impl Reactor {
     /// This node, then the masters of its registry.
     fn known_masters(&self) -> Vec<Known> {
         let is_suspect = |entry: &NodeEntry| match (entry.role, &entry.server_id) {
-            (Some(_), Some(native)) => self.link_to(native).is_none(),
+            (Some(_), Some(native)) => self.node.doubts(native),
             // Other programs may close after each answer, so only a missed heartbeat counts.
             _ => entry.last_seen.is_some_and(|ago| ago > self.node.config().interval * 3 / 2 + POLL_INTERVAL),
         };

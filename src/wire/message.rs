@@ -68,6 +68,8 @@ pub enum Body {
     /// `NODES`: the registry, or selected nodes of it. The receiver answers [`Body::NodesAnswer`], or an error
     /// `NOT_FOUND` if the registry does not have the node that was asked for.
     Nodes(Box<NodesQuery>),
+    /// `NODES` with `SERVICE`: like [`Body::Nodes`], for the masters that offer a service.
+    NodesOffering(Box<super::NodesOffering>),
     /// `NODES` / `OK`: a page of the registry.
     NodesAnswer(Box<NodesAnswer>),
     /// `LOAD`: how busy are you? The receiver answers [`Body::LoadAnswer`].
@@ -375,6 +377,7 @@ tasks! {
         tell HelloAnswer(answer) if "VERSION";
     }
     "NODES" Typed {
+        ask NodesOffering(query if "SERVICE") needs Read;
         ask Nodes(query) needs Read;
         tell NodesAnswer(answer);
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::codecs::{AfterEntry, Offers};
 use super::declare::{Flat, More, Name, OrDefault, Page, Sparse, declare, words};
 use super::values::Micros;
-use super::{Address, GroupId, GroupPresence, ServerId, ServiceOffer};
+use super::{Address, GroupId, GroupPresence, ServerId, ServiceName, ServiceOffer};
 
 /// What a node does in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -180,6 +180,17 @@ declare! {
 }
 
 declare! {
+    /// A `NODES` request for the masters that offer a service.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct NodesOffering {
+        /// `SERVICE` that the master or one of its workers offers.
+        pub service: ServiceName = "SERVICE",
+        /// The other filters.
+        pub query: NodesQuery = "" as Flat,
+    }
+}
+
+declare! {
     /// A page of the registry: at most [`super::NODES_PAGE`] entries, sorted by key.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct NodesAnswer {
@@ -213,7 +224,7 @@ words! {
     pub enum Learnt of "configured or heartbeat" {
         /// By the option `--peer`. Such a peer is never forgotten.
         Configured = "configured",
-        /// By its own heartbeat. Such a peer is forgotten some time after it is gone.
+        /// By its own heartbeat, or by gossip. Such a peer is forgotten some time after it is gone.
         Heartbeat = "heartbeat",
     }
 }
@@ -253,6 +264,30 @@ declare! {
         pub learnt: Learnt = "LEARNT",
         /// `REASON`: one sentence on why the peer has this status. For a peer that cannot be reached, the last error.
         pub reason: String = "REASON" as OrDefault,
+    }
+}
+
+impl NodeEntry {
+    /// The entry that a node would have in its own registry.
+    pub(crate) fn own(own: Presence) -> NodeEntry {
+        let leads = own.group_presence.leader.as_ref() == Some(&own.server_id);
+        NodeEntry {
+            key: own.server_id.to_string(),
+            server_id: Some(own.server_id),
+            name: Some(own.name),
+            address: own.address,
+            role: Some(own.role),
+            group: Some(own.group),
+            group_id: own.group_presence.group_id,
+            leads,
+            status: Status::Alive,
+            last_seen: Some(Duration::ZERO),
+            rtt: None,
+            load: Some(own.load),
+            score: None,
+            learnt: Learnt::Configured,
+            reason: String::new(),
+        }
     }
 }
 

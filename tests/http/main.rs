@@ -11,6 +11,7 @@ mod cache;
 mod commands;
 mod control;
 mod doctor;
+mod gossip;
 mod history;
 mod metrics;
 mod openapi;

@@ -62,6 +62,9 @@ pub(crate) struct Engine {
     pub(super) drawn_for: (u64, StateRole, u64),
     /// When this leader sends its next heartbeats.
     pub(super) beat: Time,
+    /// Counts them, for the learners that get them in turn.
+    pub(super) beats: usize,
+    pub(super) leader_heard: Time,
     pub(super) last_ticket: LogTicket,
     pub(super) written: LogTicket,
     pub(super) waiting: VecDeque<Waiting>,
@@ -161,6 +164,8 @@ impl Engine {
             drawn: ELECTION_TICKS,
             drawn_for: (0, StateRole::Leader, 0),
             beat: now,
+            beats: 0,
+            leader_heard: now,
             last_ticket: before,
             written: before,
             waiting: VecDeque::new(),
@@ -205,6 +210,7 @@ impl Engine {
         let owed = self.commit_owed.map(|since| since + COMMIT_OWED);
         let beat = match self.raw.raft.state {
             StateRole::Leader => (self.raw.raft.prs().iter().count() > 1).then_some(self.beat),
+            _ if self.round_of(self.me).is_some() => None,
             // Count silence in steps of one heartbeat, to tell a late loop from a silent leader. Learners count it,
             // too: a candidate may know before them that they have become voters.
             _ if self.raw.raft.promotable()
@@ -235,9 +241,10 @@ impl Engine {
             self.draw(again);
         }
         if self.raw.raft.state == StateRole::Leader && now >= self.beat {
-            self.beat = now + self.pace.heartbeat;
+            (self.beat, self.beats) = (now + self.pace.heartbeat, self.beats.wrapping_add(1));
             self.raw.ping();
         }
+        self.spare_learners();
         if self.commit_owed.is_some_and(|since| now.since(since) >= COMMIT_OWED) {
             self.write_hard(self.raw.raft.hard_state());
         }
@@ -262,6 +269,7 @@ impl Engine {
     /// [`Refused::Invalid`] if the message was ignored.
     pub(crate) fn step(&mut self, peer_message: PeerMessage, now: Time) -> Result<(), Refused> {
         self.observe(now);
+        self.count_silence(now);
         if self.validator().validate(&peer_message)? == Verdict::Drop {
             return Ok(());
         }
@@ -396,6 +404,10 @@ impl Engine {
     pub(crate) fn unreachable(&mut self, id: RaftId) {
         self.end_turn();
         self.raw.report_unreachable(id.0);
+        // It may be restarting, and must then hear of its leader before its turn.
+        if self.round_of(id).is_some() {
+            self.heard.remove(&id);
+        }
         self.settle();
     }
 
@@ -434,7 +446,8 @@ impl Engine {
     }
 
     pub(super) fn is_heard(&self, id: RaftId) -> bool {
-        self.heard.get(&id).is_some_and(|at| self.now.since(*at) <= self.pace.election * 2)
+        let within = (self.pace.election + self.round_of(id).unwrap_or_default()) * 2;
+        self.heard.get(&id).is_some_and(|at| self.now.since(*at) <= within)
     }
 
     pub(super) fn members_now(&self) -> &VoterSets {
@@ -498,6 +511,7 @@ impl Engine {
         if raft.election_elapsed < before || (raft.term, raft.leader_id) == leader {
             // Measure silence from now on, not from the last tick.
             self.clock.restart(self.now);
+            self.leader_heard = self.now;
         }
         self.draw(false);
         if acknowledged && self.sendings.get(&from).is_some_and(|sending| sending.head.index <= index) {
@@ -556,6 +570,7 @@ impl Engine {
             && let Some(context) = self.reads.begin()
         {
             self.raw.read_index(context.into_bytes());
+            self.spare_learners();
             self.take_ready_all();
         }
         let raft = &self.raw.raft;

@@ -20,6 +20,7 @@ mod clock;
 mod convert;
 mod engine;
 mod inspect;
+mod learners;
 mod log;
 mod outbox;
 mod reads;
@@ -145,7 +146,7 @@ pub(crate) struct MemberProgress {
     pub(crate) id: RaftId,
     /// The last index that the member has stored durably. It has caught up if this is close to [`LogView::last`].
     pub(crate) matched: u64,
-    /// Whether the leader has heard from it within two election timeouts.
+    /// Whether the leader has heard from it within two election timeouts, not counting the wait for its turn.
     pub(crate) heard: bool,
 }
 

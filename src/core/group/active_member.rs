@@ -100,6 +100,15 @@ impl ActiveMember {
         self.standing.role == GroupRole::Leader
     }
 
+    /// Whether this is a learner of a large group that knows its leader and its own place.
+    pub(super) fn is_bystander(&self) -> bool {
+        let own = self.membership.raft_id;
+        self.engine.round_of(own).is_some()
+            && self.standing.leader.is_some()
+            && self.twin_until.is_none()
+            && self.ledger.member(own).is_some()
+    }
+
     /// The link on which requests are forwarded.
     pub(super) fn leader_link(&self) -> Option<LinkId> {
         self.proofs.link_to(self.standing.leader?, true)

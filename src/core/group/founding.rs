@@ -51,7 +51,7 @@ impl View {
 
     /// The master with this id.
     pub(super) fn master(&self, server_id: &ServerId) -> Option<&Sight> {
-        self.masters.iter().find(|sight| sight.server_id == *server_id)
+        self.masters.binary_search_by(|sight| sight.server_id.cmp(server_id)).ok().map(|at| &self.masters[at])
     }
 }
 

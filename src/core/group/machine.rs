@@ -15,7 +15,7 @@ use crate::core::ledger::{Applied, Ledger};
 use crate::core::links::Reply;
 use crate::core::machine::{Machine, Outbox};
 use crate::core::rng::Rng;
-use crate::core::{GroupWrite, LinkId, LogLevel, Output, StoredGroup};
+use crate::core::{FEW_MASTERS, GroupWrite, LinkId, LogLevel, Output, StoredGroup};
 use crate::time::{Seconds, Time};
 use crate::wire::{
     Address, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, GroupPresence, GroupRole, LedgerEntry,
@@ -24,6 +24,9 @@ use crate::wire::{
 
 /// The longest time between two checks of the peers.
 const LOOK: Duration = Duration::from_millis(250);
+
+/// The same for a learner of a large group that waits for nothing. Changes still cause a check at once.
+const RARE_LOOK: Duration = Duration::from_secs(10);
 
 /// A write that takes longer than this is reported as the reason for delays.
 const SLOW: Duration = Duration::from_millis(500);
@@ -224,6 +227,9 @@ impl Group {
 
     /// Handles the end of a link.
     pub(in crate::core) fn closed(&mut self, link: LinkId, now: Time) {
+        if self.active.as_ref().is_none_or(|active| !active.is_bystander() || active.proofs.party(link).is_some()) {
+            self.look_soon(now);
+        }
         if let Some(active) = &mut self.active {
             let party = active.proofs.party(link).map(|party| party.raft_id);
             active.proofs.closed(link);
@@ -239,7 +245,6 @@ impl Group {
         for (over, id, pending) in abandoned {
             self.abandon(over, id, pending);
         }
-        self.look_soon(now);
         self.carry_out(now);
     }
 
@@ -250,6 +255,9 @@ impl Group {
         match &self.active {
             Some(_) => self.look_at_members(now),
             None => self.search(now),
+        }
+        if self.look_at > now && self.active.as_ref().is_some_and(|it| it.is_bystander() && !it.proofs.is_waiting()) {
+            self.look_at = now + RARE_LOOK;
         }
         self.carry_out(now);
         self.say();
@@ -269,7 +277,8 @@ impl Group {
         };
         let news = now_said.group_id != self.said.group_id
             || now_said.founder != self.said.founder
-            || now_said.sees != self.said.sees;
+            // Nobody waits for a larger number, and each new member would cost heartbeats between all pairs.
+|| now_said.sees.min(FEW_MASTERS as u64) != self.said.sees.min(FEW_MASTERS as u64);
         if news {
             self.out.notice(Notice::Hurry);
         }
@@ -516,6 +525,7 @@ impl Group {
     fn standing_changed(&mut self, standing: election::Standing, now: Time) {
         let Some(active) = &mut self.active else { return };
         let old = std::mem::replace(&mut active.standing, standing);
+        self.look_at = self.look_at.min(now + LOOK);
         let led = old.role == GroupRole::Leader;
         let leads = active.leads();
         active.leaderless = standing.leader.is_none().then(|| active.leaderless.unwrap_or(now));

@@ -242,6 +242,11 @@ impl Proofs {
         self.links.retain(|link, state| !link.is_outbound() || !matches!(state, State::Proved(_)));
     }
 
+    /// Whether a challenge of this node waits for its answer.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.links.values().any(|state| matches!(state, State::Challenged { .. }))
+    }
+
     /// Forgets a link.
     pub(super) fn closed(&mut self, link: LinkId) {
         if self.links.remove(&link).is_some() && !link.is_outbound() {

@@ -38,7 +38,8 @@ impl Group {
         // A removed learner gets no messages, and sends none that others could refuse. It must ask for its state.
         let heard = active.heard.values().copied().max();
         let is_out = active.ledger.index() > 0 && active.ledger.member(active.membership.raft_id).is_none();
-        let silent = heard.is_none_or(|at| at + DOUBT <= now);
+        let round = active.engine.round_of(active.membership.raft_id).unwrap_or_default();
+        let silent = heard.is_none_or(|at| at + round * 2 + DOUBT <= now);
         if !active.leads() && active.doubts <= now && (is_out || silent) {
             active.doubts = now + if is_out { MAY_GO } else { DOUBT };
             active.proofs.doubt();
@@ -133,12 +134,12 @@ impl Group {
 
     /// If this node leads, takes the next step towards the right set of voters.
     fn update_voters(&mut self, now: Time) {
-        let Some(active) = &mut self.active else { return };
+        let Some(active) = self.active.as_mut().filter(|active| active.leads()) else { return };
         let known = active.known(&self.view);
         active.policy.look(&known, now);
         let (sets, own) = (active.engine.view().members, active.membership.raft_id);
         let joint = !sets.voters_outgoing.is_empty();
-        if !active.leads() || joint || active.change.is_some_and(|index| index > active.ledger.index()) {
+        if joint || active.change.is_some_and(|index| index > active.ledger.index()) {
             return;
         }
         active.change = None;

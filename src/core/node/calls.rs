@@ -84,7 +84,7 @@ impl Node {
         let own = self.load.score();
         let busy = self.load.is_hot() || load.saturated;
         let better = (busy && hops < MAX_HOPS)
-            .then(|| self.registry.masters().into_iter().find(|n| !n.presence.load.saturated && n.score < own))
+            .then(|| self.registry.masters().into_iter().find(|n| n.takes_clients() && n.score < own))
             .flatten();
         let redirect = match better {
             Some(neighbour) => Redirect {

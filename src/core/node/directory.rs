@@ -13,7 +13,7 @@ use crate::core::loans::{Neighbour, Party, of_borrower};
 use crate::core::registry::Registry;
 use crate::core::{Config, Identity, LinkId};
 use crate::time::Time;
-use crate::wire::{Address, Host, Listens, LoanRequest, NodeEntry, ServerId, ServiceName, Status};
+use crate::wire::{Address, Host, Listens, LoanRequest, ServerId, ServiceName, Status};
 
 /// All known masters, including this node, at one moment.
 pub(super) struct Directory<'a> {
@@ -46,16 +46,6 @@ impl Directory<'_> {
     /// The status of a master, how long it has been silent, and its address. `None`: this node does not call it.
     pub(super) fn standing_of(&self, master: &ServerId) -> Option<(Status, Duration, Address)> {
         self.registry.standing_of(master, self.now)
-    }
-
-    /// The row of `NODES` for a peer, by its id, name or address.
-    pub(super) fn entry(&self, peer: &str) -> Option<NodeEntry> {
-        self.registry.view(self.now).into_iter().find(|entry| {
-            entry.key == peer
-                || entry.server_id.as_ref().is_some_and(|id| id.as_str() == peer)
-                || entry.name.as_deref() == Some(peer)
-                || entry.address.to_string() == peer
-        })
     }
 
     /// The address of this node for others, as far as it is known without a link: the advertised one, otherwise the

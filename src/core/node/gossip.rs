@@ -128,8 +128,12 @@ impl Node {
             Notice::Ask { to, request, purpose } => {
                 self.requests.ask(to, Body::Gossip(Box::new(request)), Purpose::Gossip(purpose), now);
             }
-            Notice::Describe => self.describe(None, now),
-            Notice::Changed { .. } | Notice::Forgotten(_) => {}
+            Notice::Describe => {
+                self.describe(None, now);
+                self.call_spared(now);
+            }
+            Notice::Changed { before, after } => self.member_changed(before.as_deref(), &after, now),
+            Notice::Forgotten(member) => self.member_forgotten(&member),
 
             Notice::Values { at, notes } => self.values.iter_mut().for_each(|it| it.announced(at.clone(), &notes, now)),
             Notice::ValuesDigest { at, digest } => {

@@ -8,7 +8,7 @@ use crate::time::Time;
 use crate::wire::{
     Address, AuthAnswer, Body, Dialect, ErrorAnswer, ErrorCode, EventKind, Heartbeat, HelloAnswer, Listens,
     MAX_LINE_BYTES, Message, NODES_PAGE, NodeEntry, NodesAnswer, NodesQuery, Permission, Presence, RequestId, Role,
-    ServerId,
+    ServerId, ServiceName,
 };
 
 impl Node {
@@ -28,7 +28,9 @@ impl Node {
                 {
                     loans.peer_timeout(peer, now);
                 }
-                self.event(kind, server_id, Some(address), detail);
+                if server_id.as_ref().is_none_or(|peer| self.is_news(kind, peer)) {
+                    self.event(kind, server_id, Some(address), detail);
+                }
             }
         }
     }
@@ -47,8 +49,10 @@ impl Node {
         let Some(presence) = heartbeat.presence else { return };
         if !link.is_outbound() && !self.stopped {
             self.links.speaks(link, presence.server_id.clone());
+            if !self.is_in_large_cluster() || (presence.role == Role::Master && !self.registry.is_routine(&presence)) {
+                self.group_may_see(now);
+            }
             self.registry.heard(&presence, remote, now);
-            self.group_may_see(now);
             if presence.role == Role::Worker {
                 self.farm.heard(&presence.server_id, now);
             }
@@ -84,14 +88,15 @@ impl Node {
         }
     }
 
-    pub(super) fn nodes(&self, query: &NodesQuery, now: Time) -> Body {
+    pub(super) fn nodes(&self, query: &NodesQuery, service: Option<&ServiceName>, now: Time) -> Body {
         let asked = |entry: &NodeEntry| {
             query.server_id.as_ref().is_none_or(|id| entry.server_id.as_ref() == Some(id))
                 && query.address.as_ref().is_none_or(|address| entry.address == *address)
                 && query.name.as_ref().is_none_or(|name| entry.name.as_ref() == Some(name))
+                && service.is_none_or(|it| entry.server_id.as_ref().is_some_and(|id| self.is_offered_by(id, it)))
         };
         let after = |entry: &NodeEntry| query.after.as_ref().is_none_or(|after| entry.key > *after);
-        let all = self.registry.view(now);
+        let all = self.registry(now);
         let mut nodes: Vec<NodeEntry> = all.into_iter().filter(|entry| asked(entry) && after(entry)).collect();
         let one = query.server_id.is_some() || query.address.is_some() || query.name.is_some();
         if one && nodes.is_empty() && query.after.is_none() {

@@ -47,7 +47,7 @@ impl Node {
         let long = |since: Time| since + NO_HELP <= now;
         let helpless = self.load.saturated_since().is_some_and(long) && self.helped.is_none_or(long);
         if submit.follow && submit.hops < MAX_HOPS && helpless {
-            let better = self.registry.masters().into_iter().find(|neighbour| !neighbour.presence.load.saturated);
+            let better = self.registry.masters().into_iter().find(|neighbour| neighbour.takes_clients());
             if let Some(neighbour) = better {
                 let reason = format!("saturated and without borrowed workers for more than {} s", NO_HELP.as_secs());
                 let (target, hops) = (neighbour.address.clone(), submit.hops + 1);

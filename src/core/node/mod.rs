@@ -20,6 +20,7 @@ mod info;
 mod jobs;
 mod loans;
 mod machines;
+mod members;
 mod needs;
 mod outgoing;
 mod overview;
@@ -59,7 +60,7 @@ use super::worker::Worker;
 use super::worker_timing::lost_after;
 use super::{Command, Config, ConfigError, Identity, Input, JobNumber, LinkId, LoanConfig, Output, StoredJob};
 use crate::time::Time;
-use crate::wire::{Attempt, Body, EventKind, LoadAnswer, Message, NodeEntry, ServiceOffer, SettingName};
+use crate::wire::{Attempt, Body, EventKind, LoadAnswer, Message, ServiceOffer, SettingName};
 
 use flood::Floods;
 use ignored::Ignored;
@@ -106,6 +107,7 @@ machines::node! {
         config: Config = config.clone(),
         identity: Identity = identity.clone(),
         links: Links,
+        cluster: members::Cluster,
         events: Events,
         history: History,
         outputs: VecDeque<Output>,
@@ -270,6 +272,7 @@ impl Node {
             },
             Input::LinkClosed { link, reason } => {
                 self.forget_link(link, &reason, now);
+                self.doubt_peer_on(link, now);
                 match &mut self.worker {
                     Some(worker) if worker.is_session(link) => worker.closed(link, &reason, now),
                     _ => self.registry.closed(link, reason, now),
@@ -341,11 +344,6 @@ impl Node {
     /// The next output, or `None` if nothing is left to do.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
-    }
-
-    /// The known nodes, as `NODES` reports them, ordered by key.
-    pub fn registry(&self, now: Time) -> Vec<NodeEntry> {
-        self.registry.view(now)
     }
 
     /// The load, as `LOAD` reports it.

@@ -6,9 +6,7 @@ use super::Node;
 use crate::core::LinkId;
 use crate::core::worker::Phase;
 use crate::time::Time;
-use crate::wire::{
-    Address, Body, Heartbeat, HeartbeatAnswer, Learnt, NodeEntry, ServerId, ServiceOffer, Status, WorkerView,
-};
+use crate::wire::{Address, Body, Heartbeat, HeartbeatAnswer, NodeEntry, ServerId, ServiceOffer, WorkerView};
 
 impl Node {
     pub(crate) fn uptime(&self, now: Time) -> Duration {
@@ -41,24 +39,7 @@ impl Node {
 
     /// This node as an entry of the registry, followed by the registry.
     pub(crate) fn masters(&self, now: Time) -> Vec<NodeEntry> {
-        let own = self.presence(LinkId::OWN);
-        let own = NodeEntry {
-            key: own.server_id.to_string(),
-            server_id: Some(own.server_id),
-            name: Some(own.name),
-            address: own.address,
-            role: Some(own.role),
-            group: Some(own.group),
-            group_id: own.group_presence.group_id,
-            leads: false,
-            status: Status::Alive,
-            last_seen: Some(Duration::ZERO),
-            rtt: None,
-            load: Some(own.load),
-            score: None,
-            learnt: Learnt::Configured,
-            reason: String::new(),
-        };
+        let own = NodeEntry::own(self.presence(LinkId::OWN));
         let mut all: Vec<NodeEntry> = [own].into_iter().chain(self.registry(now)).collect();
         // The group knows of a new leader before the next heartbeat tells of it.
         let (group_id, leader) = (all[0].group_id.clone(), self.group_presence().leader);
@@ -70,7 +51,7 @@ impl Node {
 
     /// The open link to a native master that is ALIVE.
     pub(crate) fn link_to(&self, master: &ServerId) -> Option<LinkId> {
-        self.registry.masters().into_iter().find(|peer| peer.presence.server_id == *master).map(|peer| peer.link)
+        self.registry.native_link_to(master)
     }
 
     /// The master of this worker.

@@ -324,7 +324,7 @@ mod tests {
         let jobs = world.jobs();
         assert_eq!((tasks.completed, tasks.failed), (jobs.counts.ok, jobs.counts.nok + jobs.counts.buried));
         assert_eq!(Some(tasks.oldest), jobs.oldest);
-        let Body::NodesAnswer(nodes) = world.node.nodes(&NodesQuery::default(), world.now) else { panic!() };
+        let Body::NodesAnswer(nodes) = world.node.nodes(&NodesQuery::default(), None, world.now) else { panic!() };
         let nodes: Vec<NeighbourReport> = nodes
             .nodes
             .into_iter()

@@ -29,8 +29,12 @@ impl Node {
                     loans.peer_alive(&answer.server_id, now);
                 }
                 self.join_gossip(link, &answer, now);
+                if !answer.presence.as_ref().is_some_and(|said| self.registry.is_routine(said)) {
+                    self.group_may_see(now);
+                }
+                let peer = answer.server_id.clone();
                 self.registry.answered(link, sequence, answer, now);
-                self.group_may_see(now);
+                self.pass_hearsay(&peer, now);
             }
             Body::Leave { server_id } => self.leave(link, id, &server_id, now),
             Body::HistoryAnswer(_) | Body::Error(_) if id.as_ref().is_some_and(Searches::has_sent) => {
@@ -48,7 +52,9 @@ impl Node {
             Body::CallAnswer(_) | Body::BroadcastAnswer(_) | Body::Redirect(_) if link.is_outbound() => {
                 self.call_answered(id.as_ref(), body, now);
             }
-            Body::Hello | Body::Login(_) | Body::Nodes(_) | Body::Load | Body::Events if self.stopped => {
+            Body::Hello | Body::Login(_) | Body::Nodes(_) | Body::NodesOffering(_) | Body::Load | Body::Events
+                if self.stopped =>
+            {
                 let error = Self::stopping(body.task());
                 self.answer(link, id, Body::Error(Box::new(error)));
             }
@@ -56,10 +62,8 @@ impl Node {
                 let hello = self.hello(link, now);
                 self.answer(link, id, Body::HelloAnswer(Box::new(hello)));
             }
-            Body::Nodes(query) => {
-                let answer = self.nodes(&query, now);
-                self.answer(link, id, answer);
-            }
+            Body::Nodes(query) => self.answer(link, id, self.nodes(&query, None, now)),
+            Body::NodesOffering(it) => self.answer(link, id, self.nodes(&it.query, Some(&it.service), now)),
             Body::Load => self.answer(link, id, Body::LoadAnswer(Box::new(self.load()))),
             Body::Events => self.subscribe(link, id),
             Body::AuthQuestion | Body::Auth(_) => self.answer(link, id, super::info::without_secret(&body)),

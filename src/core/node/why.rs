@@ -204,7 +204,9 @@ impl Node {
     }
 
     fn why_peer(&self, peer: &str, now: Time) -> Result<(String, String), String> {
-        let entry = self.directory().entry(peer);
+        let entry = self.registry(now).into_iter().find(|entry| {
+            entry.key == peer || entry.name.as_deref() == Some(peer) || entry.address.to_string() == peer
+        });
         if self.is_this_master(peer, entry.is_some()) {
             return Ok((self.identity.server_id.as_str().to_owned(), self.why_itself(now)));
         }

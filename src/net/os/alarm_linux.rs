@@ -17,6 +17,9 @@ use rustix::time::{
 
 use crate::time::Time;
 
+/// An alarm that is this far from both now and the wanted time is put off, which costs an idle node less than waking.
+const FAR_APART: Duration = Duration::from_millis(100);
+
 /// An alarm for one poll.
 pub(crate) struct Alarm {
     timer: OwnedFd,
@@ -34,7 +37,8 @@ impl Alarm {
 
     /// Ensures that the poll wakes up at `at` or earlier. Returns the timeout that the poll needs for that, if any.
     pub(crate) fn arm(&mut self, at: Time, now: Time) -> Option<Duration> {
-        if at >= self.at {
+        let is_needless = self.at.since(now).min(at.since(self.at)) > FAR_APART && at < Time::FAR;
+        if at >= self.at && !is_needless {
             return None;
         }
         let us = at.as_micros();

@@ -3,6 +3,7 @@
 mod bench;
 mod directed;
 mod hostile;
+mod learners;
 mod random;
 mod search;
 mod snapshots;

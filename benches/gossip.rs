@@ -1,0 +1,189 @@
+//! Gossip among real processes with default settings, beside serf if that is installed. Linux only.
+//!
+//! ```text
+//!   cargo bench --bench gossip                    all, about four minutes
+//!   cargo bench --bench gossip -- --only idle     one of `spread`, `idle`, `memory`, `suspend`
+//!   cargo bench --bench gossip -- --smoke         a few seconds, without serf: does it work?
+//! ```
+//!
+//! - *spread*: among 50 members, the time until the last one knows of a change; median of three. Then the false alarms,
+//!   after 15 s with eight busy threads on each core.
+//! - *idle*: 25 and 100 nodes in one group. Packets are all those on the loopback, so nothing else should run. The memory
+//!   for a member of the own group is the difference of the two, and includes its connections and its part of the ledger.
+//! - *memory*: what a node needs for each member of another group. The bench plays a member that lists 10,000 of them.
+//! - *suspend*: one of 20 nodes is suspended for 10 s, in 20 clusters, ten at a time.
+//!
+//! The last line has the targets as JSON. They never fail a run.
+
+#[path = "support/mod.rs"]
+mod support;
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, UdpSocket};
+use std::path::Path;
+use std::process::{Command, ExitCode};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use support::options::Options;
+use support::process::{Program, Server, exchange, free_port};
+use support::report::{Targets, median};
+use support::swarm::{News, Swarm};
+use support::{Failure, machine};
+
+type Measurement = fn(&Options, &Path, &mut Targets) -> Result<(), Failure>;
+
+fn main() -> ExitCode {
+    let (options, mut targets) = (Options::read(), Targets::default());
+    let node = options.node.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_mutirao")));
+    let all: [(_, Measurement); 4] = [("spread", spread), ("idle", idle), ("memory", memory), ("suspend", suspend)];
+    for (name, measure) in all.into_iter().filter(|(name, _)| options.wants(name)) {
+        if let Err(failure) = machine::raise_open_files().and_then(|_| measure(&options, node, &mut targets)) {
+            eprintln!("gossip: {name}: {failure}");
+            return ExitCode::FAILURE;
+        }
+    }
+    targets.print(options.smoke);
+    println!("{}", json!({ "bench": "gossip", "targets": targets.json() }));
+    ExitCode::SUCCESS
+}
+
+/// This many seconds, and hardly any in a smoke run.
+fn span(options: &Options, seconds: u32) -> Duration {
+    options.round(0.01) * seconds
+}
+
+fn spread(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), Failure> {
+    let ([value, join, _, kill, _], alarms) = spread_of(options, Some(node))?;
+    targets.note("a new node is known within 1 s", join < 1.0, format!("{join:.3} s"));
+    targets.note("a value reaches all within 0.3 s", value < 0.3, format!("{value:.3} s"));
+    if options.smoke || options.no_yardsticks || Command::new("serf").arg("version").output().is_err() {
+        println!("serf is left out");
+        return Ok(());
+    }
+    let ([_, _, _, serf, _], its) = spread_of(options, None)?;
+    targets.note(
+        "kill -9 is known in half of serf's time",
+        kill < serf / 2.0,
+        format!("{kill:.2} s, serf {serf:.2} s"),
+    );
+    targets.note("no more false alarms than serf", alarms <= its, format!("{alarms}, serf {its}"));
+    Ok(())
+}
+
+/// The seconds for a value, a join, a stop, a kill and a suspension, and the false alarms.
+fn spread_of(options: &Options, node: Option<&Path>) -> Result<([f64; 5], usize), Failure> {
+    let (size, rounds, kinds) = if options.smoke { (10, 1, 2) } else { (50, 3, 3) };
+    let (mut swarm, mut times) = (Swarm::start(node, size)?, <[Vec<Duration>; 5]>::default());
+    swarm.watch_values()?;
+    // Until the news of the start is over.
+    sleep(span(options, 5));
+    for nth in 1..=rounds {
+        times[0].push(swarm.change(size - nth)?);
+    }
+    let ends = [(2, Signal::INT, News::Left), (3, Signal::KILL, News::Failed), (4, Signal::STOP, News::Failed)];
+    for (row, signal, news) in ends[..kinds].repeat(rounds) {
+        times[row].push(swarm.remove(signal, news)?);
+        times[1].push(swarm.join()?);
+        sleep(span(options, 1) / 2);
+    }
+    let (until, threads) = (Instant::now() + span(options, 15), 8 * machine::cores()?.len());
+    std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(|| while Instant::now() < until {}))));
+    let alarms = swarm.accusations(&swarm.members);
+    let medians = times.each_ref().map(|all| median(all.iter().map(Duration::as_secs_f64)));
+    println!("{}, {size} members, until known to all", node.map_or("serf", |_| "node"));
+    for (row, name) in ["value", "join", "stop", "kill -9", "SIGSTOP"].into_iter().enumerate() {
+        if let Some(worst) = times[row].iter().max() {
+            println!("  {name:8} {:6.3} s, at worst {:6.3} s", medians[row], worst.as_secs_f64());
+        }
+    }
+    println!("  false alarms: {alarms}");
+    Ok((medians, alarms))
+}
+
+fn idle(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), Failure> {
+    let (few, many) = if options.smoke { (3, 9) } else { (25, 100) };
+    let ([_, before, less], [cpu, packets, more]) = (idle_of(options, node, few)?, idle_of(options, node, many)?);
+    println!("memory for a member of the own group: {:.0} bytes", (more - less) / (many - few) as f64);
+    targets.note(format!("{many} idle nodes use under 10 % of a core"), cpu < 10.0, format!("{cpu:.1} %"));
+    targets.note("packets a node and second do not grow", packets <= before, format!("{before:.1}, then {packets:.1}"));
+    Ok(())
+}
+
+/// Percent of a core in total, packets for each node and second, and the median of the resident bytes.
+fn idle_of(options: &Options, node: &Path, size: usize) -> Result<[f64; 3], Failure> {
+    let swarm = Swarm::start(Some(node), size)?;
+    let pids = || swarm.members.iter().map(|member| member.child.id());
+    let counters = || -> Result<[f64; 2], Failure> {
+        let cpu = pids().map(|pid| Ok(machine::spent_by(pid)?.cpu)).sum::<Result<Duration, Failure>>()?;
+        let devices = std::fs::read_to_string("/proc/net/dev")?;
+        let packets = devices.split_once(" lo:").and_then(|(_, counts)| counts.split_whitespace().nth(1));
+        Ok([cpu.as_secs_f64() * 100.0, packets.ok_or("no loopback device")?.parse::<f64>()? / size as f64])
+    };
+    // The start has raised the load of every node, and its fall is news too.
+    sleep(span(options, 8 + size as u32 / 5));
+    let (begun, before) = (Instant::now(), counters()?);
+    sleep(span(options, 10));
+    let (seconds, after) = (begun.elapsed().as_secs_f64(), counters()?);
+    let [cpu, packets] = [0, 1].map(|at| (after[at] - before[at]) / seconds);
+    let rss = median(pids().map(machine::rss_of).collect::<Result<Vec<_>, _>>()?.into_iter().map(|it| it as f64));
+    println!("{size} idle nodes: {cpu:.1} % of a core in total; each {packets:.1} packets/s and {:.1} MB", rss / 1e6);
+    Ok([cpu, packets, rss])
+}
+
+fn memory(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), Failure> {
+    const PAGE: usize = 100;
+    let (pages, server) = (if options.smoke { 4 } else { 100 }, Server::required(Program::Node(node))?);
+    // All members have this address, so that their probes come here.
+    let address = format!("127.0.0.1:{}", free_port()?);
+    let (listener, _probes) = (TcpListener::bind(&address)?, UdpSocket::bind(&address)?);
+    let id = |nth: usize| format!("{nth:08x}-0000-4000-8000-000000000000");
+    let member = |nth| {
+        let profile = json!({"VERSION": 1, "RUN": format!("{nth:016x}"), "NAME": format!("master-{nth}"),
+            "ADDRESS": address, "GROUP": "elsewhere", "SERVICES": ["primes", "sleep", "text"]});
+        json!({"SERVER_ID": id(nth), "INCARNATION": 0, "STATE": "ALIVE", "PROFILE": profile})
+    };
+    let pull = json!({"TASK": "GOSSIP", "ACTION": "PULL", "SERVER_ID": id(0), "ADDRESS": address});
+    if serde_json::from_slice::<Value>(&exchange(server.address, format!("{pull}\n").as_bytes())?)?["RESPONSE"] != "OK"
+    {
+        return Err("the node takes no part in gossip".into());
+    }
+    let (stream, mut resident) = (listener.accept()?.0, Vec::new());
+    let requests = BufReader::new(&stream).lines().map_while(|line| serde_json::from_str::<Value>(&line.ok()?).ok());
+    for (page, request) in (0..=pages).zip(requests.filter(|request| request["ACTION"] == "PULL")) {
+        resident.push(machine::rss_of(server.pid)? as f64);
+        let answer = json!({"TASK": "GOSSIP", "RESPONSE": "OK", "ID": request["ID"], "SERVER_ID": id(0), "MORE": true,
+            "VALUES_DIGEST": "0".repeat(16), "MEMBERS": Vec::from_iter((page * PAGE..).take(PAGE).map(member))});
+        (&stream).write_all(format!("{answer}\n").as_bytes())?;
+    }
+    // The first half also fills buffers of a fixed size.
+    let growth = resident.get(pages).ok_or("the node did not ask for all pages")? - resident[pages / 2];
+    let bytes = growth / (pages / 2 * PAGE) as f64;
+    println!("memory for a member of another group: {bytes:.0} bytes");
+    targets.note("at most 1 KB for a node known by gossip", bytes <= 1000.0, format!("{bytes:.0} bytes"));
+    Ok(())
+}
+
+fn suspend(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), Failure> {
+    let (size, at_once) = if options.smoke { (2, 2) } else { (20, 10) };
+    let (mut alarms, mut noticed) = (0, 0);
+    for first in (0..size).step_by(at_once) {
+        let mut swarms = (0..at_once).map(|_| Swarm::start(Some(node), size)).collect::<Result<Vec<_>, _>>()?;
+        // Each run suspends another member, so the leader, voters and learners all have their turn.
+        swarms.iter_mut().zip(first..).for_each(|(swarm, nth)| swarm.members.swap(0, nth));
+        for (signal, seconds) in [(Signal::STOP, 10), (Signal::CONT, 7)] {
+            swarms.iter().try_for_each(|swarm| swarm.members[0].signal(signal))?;
+            sleep(span(options, seconds));
+        }
+        for swarm in &swarms {
+            alarms += swarm.accusations(&swarm.members[1..]);
+            noticed += usize::from(swarm.accusations(&swarm.members[..1]) == size - 1);
+        }
+    }
+    println!("one of {size} suspended, {size} runs: noticed by all in {noticed}, {alarms} others marked TIMEOUT");
+    targets.note("a suspended node gets no other marked TIMEOUT", alarms == 0, format!("{alarms} in {size} runs"));
+    Ok(())
+}
