@@ -66,6 +66,8 @@ struct Usage {
     generator_busy: f64,
     rss_mb: f64,
     pss_mb: f64,
+    /// Heap and stacks.
+    anonymous_mb: f64,
     backend_connections: usize,
 }
 
@@ -85,10 +87,11 @@ fn run(options: &Options) -> Result<(), Failure> {
     for case in PLAN.iter().filter(|case| options.wants(case.name)) {
         let (measurement, usage) = measure(options, case, &cores).map_err(|why| format!("{}: {why}", case.name))?;
         measurement.print();
-        for Usage { server, proxy_busy, generator_busy, rss_mb, pss_mb, backend_connections } in &usage {
+        for Usage { server, proxy_busy, generator_busy, rss_mb, pss_mb, anonymous_mb, backend_connections } in &usage {
             println!(
                 "  {server:<7} busy: proxy {proxy_busy:3.0} %, generator and backends {generator_busy:3.0} %   \
-                 RSS {rss_mb:4.1} MB  PSS {pss_mb:4.1} MB   {backend_connections} connections to backends"
+                 RSS {rss_mb:4.1} MB  PSS {pss_mb:4.1} MB  anonymous {anonymous_mb:4.1} MB   \
+                 {backend_connections} connections to backends"
             );
         }
         judge(case, &measurement, &usage, &mut targets);
@@ -169,6 +172,7 @@ fn usage_of(server: &Server, load: &Load, series: &Series) -> Result<Usage, Fail
         generator_busy: median(series.rounds.iter().map(|round| round.share * 100.0 - proxy(round))).round(),
         rss_mb: megabytes(machine::rss_of)?,
         pss_mb: megabytes(machine::pss_of)?,
+        anonymous_mb: megabytes(machine::anonymous_of)?,
         backend_connections: load.backends().map_or(0, |backends| backends.accepted),
     })
 }

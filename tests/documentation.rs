@@ -158,9 +158,9 @@ fn goes_on(command: &str) -> bool {
     let first = arguments.first().copied().unwrap_or_default();
     let starts_node = first.starts_with("--") && !["--help", "--version"].contains(&first);
     starts_node
-        || ["worker", "proxy", "supervisor", "watch"].contains(&first)
+        || ["worker", "proxy", "supervisor", "watch", "webserver"].contains(&first)
         || arguments.contains(&"--follow")
-        || arguments.contains(&"--nodes")
+        || (first == "cluster" && arguments.contains(&"--nodes"))
 }
 
 /// What runs on a page: a directory of its own, and the nodes and workers that the page has started.

@@ -86,6 +86,11 @@ pub(crate) fn pss_of(pid: u32) -> Result<u64, Failure> {
     memory_of(pid, &[("smaps_rollup", "Pss:")])
 }
 
+/// Like [`rss_of`], without the pages of files, such as program text, which the system can drop at any time.
+pub(crate) fn anonymous_of(pid: u32) -> Result<u64, Failure> {
+    memory_of(pid, &[("smaps_rollup", "Pss_Anon:"), ("status", "RssAnon:")])
+}
+
 fn memory_of(pid: u32, sources: &[(&str, &str)]) -> Result<u64, Failure> {
     for (file, field) in sources {
         let text = fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();

@@ -50,7 +50,7 @@ impl Proxy<'_> {
                 let Proxy { backends: [first, second], threads, .. } = self;
                 let line = format!(
                     "proxy --port {port} --backends http://{first},http://{second} --algorithm round_robin \
-                     --threads {threads} --health-path none --data-dir state"
+                     --threads {threads} --health-path none --data-dir state --log-level error"
                 );
                 let mut command = Command::new(path);
                 command.args(line.split(' '));

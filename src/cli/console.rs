@@ -200,16 +200,8 @@ fn ansi_works() -> bool {
 
 /// Sends the log to the console. Libraries log only warnings, unless the level is `trace`.
 fn start_log(level: LogLevel, feed: Feed) {
-    use log::LevelFilter;
-    let filter = match level {
-        LogLevel::Off => LevelFilter::Off,
-        LogLevel::Error => LevelFilter::Error,
-        LogLevel::Warn => LevelFilter::Warn,
-        LogLevel::Info => LevelFilter::Info,
-        LogLevel::Debug => LevelFilter::Debug,
-        LogLevel::Trace => LevelFilter::Trace,
-    };
-    let libraries = if level == LogLevel::Trace { filter } else { filter.min(LevelFilter::Warn) };
+    let filter = filter_of(level);
+    let libraries = if level == LogLevel::Trace { filter } else { filter.min(log::LevelFilter::Warn) };
     // This fails only if a logger is already installed, for example by a test.
     let _: Result<(), log::SetLoggerError> = env_logger::Builder::new()
         .filter_level(libraries)
@@ -235,6 +227,19 @@ impl Write for Feed {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// The level as the logging library names it.
+pub(super) fn filter_of(level: LogLevel) -> log::LevelFilter {
+    use log::LevelFilter;
+    match level {
+        LogLevel::Off => LevelFilter::Off,
+        LogLevel::Error => LevelFilter::Error,
+        LogLevel::Warn => LevelFilter::Warn,
+        LogLevel::Info => LevelFilter::Info,
+        LogLevel::Debug => LevelFilter::Debug,
+        LogLevel::Trace => LevelFilter::Trace,
     }
 }
 

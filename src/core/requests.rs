@@ -171,3 +171,62 @@ impl<P> Machine for Requests<P> {
         Some(&mut self.out)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The links that were opened, the messages that were sent, and the outcomes.
+    type Seen = (Vec<LinkId>, Vec<Message>, Vec<(u8, Result<Body, Unanswered>)>);
+
+    fn take(requests: &mut Requests<u8>) -> Seen {
+        let mut seen = Seen::default();
+        while let Some(effect) = requests.poll_effect() {
+            match effect {
+                Effect::Output(Output::Open { link, .. }) => seen.0.push(link),
+                Effect::Output(Output::Send { message, .. }) => seen.1.push(message),
+                Effect::Notice(outcome) => seen.2.push((outcome.purpose, outcome.answer)),
+                _ => {}
+            }
+        }
+        seen
+    }
+
+    fn asked(count: u8) -> (Requests<u8>, LinkId) {
+        let mut requests = Requests::new();
+        (0..count).for_each(|nth| requests.ask("127.0.0.1:1".parse().unwrap(), Body::Hello, nth, Time::ZERO));
+        let [link] = take(&mut requests).0[..] else { panic!("requests to one address share a connection") };
+        (requests, link)
+    }
+
+    #[test]
+    fn answers_are_matched_by_id_and_silence_ends_the_rest() {
+        let (mut requests, link) = asked(2);
+        requests.opened(link);
+        let id = take(&mut requests).1[1].id.clone();
+        requests.message(link, Message { id, body: Body::Load }, Time::ZERO);
+        requests.tick(Time::ZERO + PATIENCE);
+        assert_eq!(take(&mut requests).2, [(1, Ok(Body::Load)), (0, Err(Unanswered::Failed))]);
+        assert_eq!(requests.deadline(), None);
+    }
+
+    #[test]
+    fn a_request_is_repeated_once_when_its_connection_ends() {
+        let (mut requests, link) = asked(1);
+        requests.closed(link, Time::ZERO);
+        let (again, _, outcomes) = take(&mut requests);
+        assert_eq!(outcomes, []);
+        requests.closed(again[0], Time::ZERO);
+        assert_eq!(take(&mut requests), (vec![], vec![], vec![(0, Err(Unanswered::Failed))]));
+    }
+
+    #[test]
+    fn only_a_closed_port_counts_as_a_refusal() {
+        for (reason, why) in [("a:1: connection refused", Unanswered::Refused), ("a:1: timed out", Unanswered::Failed)]
+        {
+            let (mut requests, link) = asked(1);
+            requests.refused(link, reason);
+            assert_eq!(take(&mut requests).2, [(0, Err(why))]);
+        }
+    }
+}

@@ -17,6 +17,7 @@ const TASKS: &[(&str, &str, &str)] = &[
     ("HELLO", "", "aclwno"),
     ("DOCTOR", "", "aclwno"),
     ("NODES", "", "aclo"),
+    ("GOSSIP", r#","ACTION":"PULL","SERVER_ID":"x","ADDRESS":"127.0.0.1:1","AFTER":"x""#, "o"),
     ("LOAD", "", "aclo"),
     ("EVENTS", "", "aclo"),
     ("JOBS", "", "aclo"),

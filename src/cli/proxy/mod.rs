@@ -12,7 +12,7 @@ use clap::Args;
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded, select};
 
 use super::connection::Connection;
-use super::console::Console;
+use super::console::{Console, filter_of};
 use super::credentials::{self, CredentialArgs, read_secret, read_text};
 use super::options::{LogLevel, OptionError, Output};
 use super::run::Failure;
@@ -68,6 +68,10 @@ pub(super) struct ProxyArgs {
     #[arg(long, value_name = "DIR", value_parser = path::parser())]
     data_dir: Option<PathBuf>,
 
+    /// How much to log
+    #[arg(long, value_name = "LEVEL", default_value = "info")]
+    log_level: LogLevel,
+
     #[command(flatten, next_help_heading = "Backends")]
     route: RouteArgs,
 
@@ -119,7 +123,7 @@ fn serve(args: &ProxyArgs) -> Result<u8, Failure> {
     let address = listener.local_addr();
     // At other levels, lines that differ only in a number count as repeats, such as those of two backends.
     let console = Console::start(Output::None, LogLevel::Debug, false, "").map_err(Failure::Console)?;
-    log::set_max_level(log::LevelFilter::Info);
+    log::set_max_level(filter_of(args.log_level));
     let shared = Shared::new(config).map_err(|error| usage(error.to_string()))?;
     let run = || -> io::Result<u8> {
         let hangup = Arc::new(AtomicBool::new(false));

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 use std::net::IpAddr;
+use std::sync::Once;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
@@ -85,7 +86,7 @@ impl AccessLog {
                 match order {
                     Order::Write(lines) => {
                         if let Err(error) = io::stdout().write_all(&lines) {
-                            log::warn!("lines of the access log are lost: {error}");
+                            warn_of_loss(&error.to_string());
                         }
                     }
                     Order::Confirm(done) => drop(done),
@@ -97,7 +98,7 @@ impl AccessLog {
 
     pub(super) fn write(&self, lines: Vec<u8>) {
         if self.0.try_send(Order::Write(lines)).is_err() {
-            log::warn!("lines of the access log are lost: standard output is not read fast enough");
+            warn_of_loss("standard output is not read fast enough");
         }
     }
 
@@ -108,4 +109,10 @@ impl AccessLog {
             let _ = confirmation.recv_timeout(FLUSH_TIME);
         }
     }
+}
+
+/// Warns once, because the cause would repeat with every request.
+fn warn_of_loss(cause: &str) {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| log::warn!("lines of the access log are lost: {cause}; further losses are not reported"));
 }

@@ -14,11 +14,13 @@ pub(super) struct Failure {
     /// The error type of RFC 9209.
     kind: &'static str,
     pub(super) reason: Cow<'static, str>,
+    /// A better reason for the operator, which may name the backend.
+    pub(super) private_reason: Option<Box<str>>,
 }
 
 impl Failure {
     pub(super) fn new(status: u16, kind: &'static str, reason: impl Into<Cow<'static, str>>) -> Failure {
-        Failure { status, kind, reason: reason.into() }
+        Failure { status, kind, reason: reason.into(), private_reason: None }
     }
 
     /// A request that the proxy does not accept.
@@ -42,22 +44,17 @@ impl Failure {
                 "connection_terminated",
                 "the backend closed the connection before its response was complete",
             ),
-            ErrorKind::InvalidData => {
-                // The details can quote the backend's name.
-                log::warn!("TLS to a backend failed: {}", error.to_string().replace("--tls-ca", "--backend-ca"));
-                Failure::new(
-                    502,
-                    "tls_protocol_error",
-                    "TLS to the backend failed; check its certificate and --backend-ca",
-                )
-            }
+            ErrorKind::InvalidData => Failure {
+                private_reason: Some(error.to_string().replace("--tls-ca", "--backend-ca").into()),
+                ..Failure::new(502, "tls_protocol_error", "TLS to the backend failed; check its certificate")
+            },
             kind => Failure::new(502, "connection_terminated", format!("the connection to the backend failed: {kind}")),
         }
     }
 
     /// Counts the failure, and writes its response. `connection`: the line of that field, or nothing.
     pub(super) fn respond(&self, id: &str, connection: &str, has_body: bool, counters: &Counters, out: &mut Vec<u8>) {
-        let Failure { status, kind, reason } = self;
+        let Failure { status, kind, reason, .. } = self;
         let counter = match status {
             404 => &counters.no_route,
             502 => &counters.bad_gateway,

@@ -181,7 +181,7 @@ impl Transfer {
     }
 
     fn try_another(&mut self, lease: Lease, mut failure: Failure, cx: &mut Context) -> Result<(), Failure> {
-        lease.failed(&failure.reason, cx.now);
+        lease.failed(failure.private_reason.as_deref().unwrap_or(&failure.reason), cx.now);
         self.failed = Some(Arc::clone(lease.backend()));
         if !self.is_safe_to_repeat() {
             *failure.reason.to_mut() += "; the request may have been carried out, and was not repeated";

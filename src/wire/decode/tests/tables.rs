@@ -9,6 +9,7 @@ use crate::wire::*;
 
 const PROTOCOL: &str = include_str!("../../../../protocol.md");
 const DOCTOR: &str = include_str!("../../../../docs/doctor.md");
+const GOSSIP: &str = include_str!("../../../../docs/protocol/gossip.md");
 const AGREEMENT: &str = include_str!("../../../../docs/protocol/agreement.md");
 const LOANS: &str = include_str!("../../../../docs/protocol/loans.md");
 const BROADCAST: &str = include_str!("../../../../docs/protocol/broadcast.md");
@@ -66,6 +67,13 @@ const OF_AGREEMENT: &[Table] = &[
 ];
 
 const OF_DOCTOR: &[Table] = &[("## Messages", 0, &[of::<doctor::DoctorAnswer>()], &[])];
+const OF_GOSSIP: &[Table] = &[
+    ("## Rumors", 0, &[of::<gossip::Rumor>()], &[]),
+    ("## Rumors", 1, &[of::<gossip::Profile>(), of::<LoadReport>()], &[]),
+    ("## Packets", 0, &[of::<gossip::Packet>()], &[]),
+    ("## Pulling the member list", 0, &[of::<gossip::Pull>()], &[]),
+    ("## Pulling the member list", 1, &[of::<gossip::MemberPage>()], &[]),
+];
 
 const OF_LOANS: &[Table] = &[
     ("### The offer and the refusal", 1, &[of::<OfferTerms>()], &["WORKER_UUID"]),
@@ -202,6 +210,7 @@ fn type_of(message: &Message, key: &str) -> Option<&'static str> {
 fn the_tables_of_fields_in_the_manual_are_those_of_the_messages() {
     let pages = [
         (PROTOCOL, OF_PROTOCOL),
+        (GOSSIP, OF_GOSSIP),
         (AGREEMENT, OF_AGREEMENT),
         (DOCTOR, OF_DOCTOR),
         (LOANS, OF_LOANS),
