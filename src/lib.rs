@@ -37,7 +37,8 @@
 // The modules, from the outermost to the innermost. A module imports only from those below it:
 //
 //   cli      one file per subcommand; no node logic
-//   api      what programs use that run a node or ask one   proxy     the load balancer
+//   proxy    the load balancer
+//   api      what programs use that run a node or ask one
 //   net      event loop, connections, clock, threads          sim       simulates network, clock and disks for tests
 //   store    state on disk that survives a restart            service   services that workers run
 //   http     HTTP framing and the routes of the API           auth      secrets, tokens and rights

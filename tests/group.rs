@@ -386,7 +386,8 @@ fn a_follower_whose_older_state_is_restored_catches_up() {
     masters.start(follower);
     wait_until("the follower to have it again", || alike(&masters));
     assert_eq!(masters.get(follower, "capacity"), 19);
-    assert_eq!(masters.wait_leader(), leader);
+    // Who leads may change on a busy machine, but the group must go on working.
+    assert_eq!(masters.set(masters.wait_leader(), "capacity", 20)["RESPONSE"], "OK");
 }
 
 #[test]

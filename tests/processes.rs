@@ -118,7 +118,12 @@ fn a_second_signal_ends_the_node_at_once() {
     let mut deaf = TcpStream::connect((Ipv4Addr::LOCALHOST, node.port)).unwrap();
     deaf.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
     let questions = "{\"TASK\":\"HELLO\"}\n".repeat(4096);
-    while deaf.write(questions.as_bytes()).is_ok() {}
+    // A write also stalls while the node gets no CPU. It has stopped reading only if it answers others meanwhile.
+    let mut other = node.client();
+    while deaf.write(questions.as_bytes()).is_ok() {
+        while deaf.write(questions.as_bytes()).is_ok() {}
+        (0..200).for_each(|_| _ = other.ask(r#"{"TASK":"LOAD"}"#));
+    }
 
     node.process.signal(Signal::INT);
     while stream.json()["EVENT"] != "STOPPING" {}

@@ -11,19 +11,19 @@ const MAX_LINES: usize = 800;
 /// rank do not know each other.
 const RANKS: [(&str, u8); 14] = [
     ("cli", 0),
-    ("api", 1),
     ("proxy", 1),
-    ("net", 2),
-    ("sim", 2),
-    ("store", 3),
-    ("service", 3),
-    ("http", 3),
-    ("auth", 4),
-    ("board", 4),
-    ("core", 4),
-    ("wire", 5),
-    ("text", 6),
-    ("time", 6),
+    ("api", 2),
+    ("net", 3),
+    ("sim", 3),
+    ("store", 4),
+    ("service", 4),
+    ("http", 4),
+    ("auth", 5),
+    ("board", 5),
+    ("core", 5),
+    ("wire", 6),
+    ("text", 7),
+    ("time", 7),
 ];
 
 /// What a pure room may not know: clocks, chance, threads, sockets, collections in the order of a hash.

@@ -17,7 +17,6 @@ const TASKS: &[(&str, &str, &str)] = &[
     ("HELLO", "", "aclwno"),
     ("DOCTOR", "", "aclwno"),
     ("NODES", "", "aclo"),
-    ("GOSSIP", r#","ACTION":"PULL","SERVER_ID":"x","ADDRESS":"127.0.0.1:1","AFTER":"x""#, "o"),
     ("LOAD", "", "aclo"),
     ("EVENTS", "", "aclo"),
     ("JOBS", "", "aclo"),
@@ -64,6 +63,7 @@ const BETWEEN_NODES: &[(&str, &str)] = &[
     (r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["none"]}"#, "awo"),
     (r#"{"TASK":"REPLICATE","ACTION":"FETCH","HASHES":""}"#, "o"),
     (r#"{"TASK":"LEAVE","SERVER_ID":"x"}"#, "awo"),
+    (r#"{"TASK":"GOSSIP","ACTION":"PULL","SERVER_ID":"x","ADDRESS":"127.0.0.1:1","AFTER":"x"}"#, "o"),
     (r#"{"TASK":"LOANS","ACTION":"RENEW","LOANS":["x"]}"#, "o"),
     (r#"{"type":"request_help","request_id":"1","payload":{"master_id":"x","workers_needed":1}}"#, "o"),
     (r#"{"TASK":"AUTH","ACTION":"REVOKED","TOKEN_ID":"x"}"#, ""),
@@ -186,5 +186,5 @@ fn each_credential_allows_the_same_over_every_transport() {
 fn the_matrix_has_every_task() {
     let refusal = NodeProcess::start(&[]).ask(r#"{"TASK":"?"}"#);
     let all: BTreeSet<&str> = refusal["DETAIL"].as_str().unwrap().split_once("are ").unwrap().1.split(", ").collect();
-    assert_eq!(TASKS.iter().map(|row| row.0).chain(["LEAVE"]).collect::<BTreeSet<_>>(), all);
+    assert_eq!(TASKS.iter().map(|row| row.0).chain(["GOSSIP", "LEAVE", "REPLICATE"]).collect::<BTreeSet<_>>(), all);
 }

@@ -48,8 +48,13 @@ impl Output {
     }
 
     pub(super) fn print(&self, label: Option<Label>, text: String) {
-        let patience = Duration::from_millis(if self.lost.load(Relaxed) == 0 { 500 } else { 0 });
-        if self.lines.send_timeout((Instant::now(), label, text), patience).is_err() {
+        let line = (Instant::now(), label, text);
+        // Even a timeout of zero would give up the CPU for each line, which stalls a server on a busy machine.
+        let is_lost = match self.lost.load(Relaxed) {
+            0 => self.lines.send_timeout(line, Duration::from_millis(500)).is_err(),
+            _ => self.lines.try_send(line).is_err(),
+        };
+        if is_lost {
             self.lost.fetch_add(1, Relaxed);
         }
     }
