@@ -13,9 +13,9 @@ RULES = [
     # They depend on the state of the node.
     ("/jobs$", "expected the JOB_ID of a job of this master"),
     ("/tasks/members", "CONFIRM must be the GROUP_ID"),
-    ("/tasks/(publish|read)", "OFFSET"),
+    ("/tasks/publish", "bytes have come on this connection"),
     # They depend on another field.
-    ("/tasks/publish", "is there too|or DELETE true"),
+    ("/tasks/publish", "is there too|`DELETE` takes no"),
     ("POST", "appears twice in the body"),  # In another letter case.
     ("POST", r'`SERVICE` is "[\w-]+\.'),
     ("GET /tasks/result", "`JOB_ID` is missing"),

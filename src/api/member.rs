@@ -1,5 +1,6 @@
 //! [`Member`]: membership and shared values inside a program.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -15,10 +16,12 @@ use crate::core::{Config, Node};
 use crate::net::{self, Certificates, Running, Settings};
 use crate::service::ExecutorConfig;
 use crate::wire::shared::Version;
-use crate::wire::{Address, Event, NodeEntry, Status};
+use crate::wire::{Address, Event, NodeEntry, Role, Status};
 
 /// How long a stopping member waits for a peer to fetch its last writes.
 const HANDOVER: Duration = Duration::from_secs(3);
+
+const POLL: Duration = Duration::from_millis(25);
 
 /// A light node inside this program. It knows the other members and has a copy of all shared values, but does not vote,
 /// lend workers or offer services. Dropping it leaves the cluster.
@@ -45,6 +48,7 @@ pub struct Member {
     running: Option<(Running, Client)>,
 }
 
+type Versions = BTreeMap<String, Version>;
 type Adjust = Box<dyn Fn(&mut Setup) + Send>;
 
 impl Member {
@@ -83,24 +87,39 @@ impl Member {
     /// # Errors
     /// [`StartError::NotJoined`] after twice `config.timeout`, 12 s by default. The member then runs and keeps trying.
     pub fn join(&mut self) -> Result<SocketAddr, StartError> {
-        let (address, begun, has_peers) = (self.start()?, Instant::now(), !self.config.peers.is_empty());
-        let look = move |node: &mut Node, now| {
-            let peers = node.masters(now).split_off(1);
-            let obstacle = match peers.first() {
-                Some(peer) if peers.iter().all(|peer| peer.status != Status::Alive) => {
-                    format!("{}: {}", peer.address, peer.reason)
-                }
-                _ => format!("the check `{}` fails", node.readiness(now).iter().find(|(_, holds)| !holds)?.0),
-            };
-            (has_peers || !node.config().peers.is_empty()).then(|| (obstacle, node.config().timeout * 2))
-        };
-        while let Some((obstacle, limit)) = self.running.as_ref().and_then(|(running, _)| running.with_node(look)?) {
-            if begun.elapsed() > limit {
-                return Err(StartError::NotJoined(obstacle));
+        let (address, begun, config) = (self.start()?, Instant::now(), self.setup().config);
+        let mut wanted = None;
+        while !config.peers.is_empty()
+            && let Err(obstacle) = self.check_joined(&mut wanted)
+        {
+            if begun.elapsed() > config.timeout * 2 {
+                return Err(StartError::NotJoined(obstacle.to_string()));
             }
-            pass(Duration::from_millis(10));
+            pass(POLL);
         }
         Ok(address)
+    }
+
+    /// Readiness is not enough, because a node whose peers were down at its start is ready without their values.
+    /// `wanted`: what a peer had at the first look. Later writes do not count, since they may never end.
+    fn check_joined(&mut self, wanted: &mut Option<Versions>) -> Result<(), Box<dyn std::error::Error>> {
+        let (running, own) = self.running.as_mut().ok_or(Error::Stopped)?;
+        let look = |node: &mut Node, now| (node.masters(now).split_off(1), node.readiness(now).iter().all(|it| it.1));
+        let (peers, is_ready) = running.with_node(look).ok_or(Error::Stopped)?;
+        // Its only peer is itself.
+        let Some(first) = peers.first() else { return Ok(()) };
+        let theirs = clients(own, &peers).iter_mut().find_map(versions);
+        let theirs = theirs.ok_or_else(|| format!("no peer lists its values; {}: {}", first.address, first.reason))?;
+        let (wanted, ours) = (wanted.get_or_insert_with(|| theirs.clone()), versions(own).unwrap_or_default());
+        let has_all = is_ready && theirs.keys().all(|key| ours.get(key) >= wanted.get(key));
+        if has_all { Ok(()) } else { Err("it is still fetching values".into()) }
+    }
+
+    fn setup(&self) -> Setup {
+        let mut setup = Setup::new(self.config.clone(), ExecutorConfig::default());
+        setup.state = StatePlace::Memory;
+        self.changes.iter().for_each(|change| change(&mut setup));
+        setup
     }
 
     /// Starts the member on its own thread unless it runs, and returns where it listens. It joins in the background.
@@ -108,9 +127,7 @@ impl Member {
         if let Some((running, _)) = &self.running {
             return Ok(running.address());
         }
-        let mut setup =
-            Setup { state: StatePlace::Memory, ..Setup::new(self.config.clone(), ExecutorConfig::default()) };
-        self.changes.iter().for_each(|change| change(&mut setup));
+        let setup = self.setup();
         setup.check()?;
         let bind = setup.config.bind;
         let former = self.address.filter(|former| bind.port() == 0 && former.ip() == bind.ip());
@@ -122,7 +139,7 @@ impl Member {
         Ok(*self.address.insert(address))
     }
 
-    /// Waits up to 3 s until a peer has the same values, says goodbye and closes the port. A member that stores nothing
+    /// Gives a peer 3 s to fetch its last writes, says goodbye and closes the port. A member that stores nothing
     /// forgets its id and its values.
     pub fn stop(&mut self) {
         let members = self.get();
@@ -164,18 +181,25 @@ impl Drop for Member {
 
 /// Others fetch values from the node that has them, so a write just before the end would otherwise reach nobody.
 fn hand_over(own: &mut Client, peers: &[NodeEntry]) {
-    let versions = |client: &mut Client| client.keys("").map(|keys| keys.into_iter().map(|entry| entry.version));
-    let begun = Instant::now();
-    for peer in peers.iter().cycle() {
-        let Some(left) = HANDOVER.checked_sub(begun.elapsed()) else {
-            return log::warn!("no peer has the same values as this member, so its last writes may be missing there");
-        };
-        let mut peer = Client::showing(peer.address.clone(), own.node.credentials.clone()).patience(left);
-        if versions(&mut peer).is_ok_and(|theirs| versions(own).is_ok_and(|ours| ours.eq(theirs))) {
+    let (begun, mut peers) = (Instant::now(), clients(own, peers));
+    for nth in (0..peers.len()).cycle() {
+        if versions(&mut peers[nth]) == versions(own) {
             return;
+        } else if begun.elapsed() > HANDOVER {
+            return log::warn!("no peer has the same values as this member, so its last writes may be missing there");
         }
-        pass(Duration::from_millis(50));
+        pass(POLL);
     }
+}
+
+/// Clients of a few live masters among these peers.
+fn clients(own: &Client, peers: &[NodeEntry]) -> Vec<Client> {
+    let live = peers.iter().filter(|peer| peer.status == Status::Alive && peer.role == Some(Role::Master)).take(8);
+    live.map(|peer| Client::showing(peer.address.clone(), own.node.credentials.clone()).patience(HANDOVER)).collect()
+}
+
+fn versions(client: &mut Client) -> Option<Versions> {
+    Some(client.keys("").ok()?.into_iter().map(|entry| (entry.key, entry.version)).collect())
 }
 
 /// A client that a node with these settings admits.

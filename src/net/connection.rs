@@ -220,7 +220,9 @@ impl Connection {
     /// but the reader of an event stream must keep up. What jobs print is held back instead.
     pub(super) fn output_limit(&self) -> usize {
         let stream = (self.streams || self.http.is_some()) && self.outbound.is_none();
-        if stream { OUTPUT_LIMIT } else { ASKED_LIMIT }
+        // The longest shared value needs room for its head, and for short responses before it.
+        let extra = if self.http.is_some() { http::framing::MAX_BODY_BYTES } else { 0 };
+        if stream { OUTPUT_LIMIT + extra } else { ASKED_LIMIT }
     }
 
     /// The amount of pending output above which the connection is not read: a client that does not read answers may

@@ -89,8 +89,9 @@ pub(super) const IDLE_DEADLINE: Duration = Duration::from_secs(600);
 /// answer with a reset.
 pub(super) const LINGER: Duration = Duration::from_secs(1);
 
-/// Bytes of input that are discarded while lingering. A client that sends more does not read answers.
-pub(super) const LINGER_BYTES: u32 = 256 * 1024;
+/// Bytes of input that are discarded while lingering: enough for a refused upload of a value. A client that sends more
+/// does not read answers.
+pub(super) const LINGER_BYTES: u32 = 2 * 1024 * 1024;
 
 /// Refused connections that may linger at once. They use descriptors of [`RESERVED_DESCRIPTORS`].
 pub(super) const LINGERING_REFUSALS: usize = 16;
