@@ -52,8 +52,13 @@ impl Secret {
         if !keys.iter().any(|key| self.accepts(key.fingerprint)) {
             return Err("replacing all secrets at once needs a restart (see `node help secret`)".to_owned());
         }
-        *self.keys() = keys.into();
-        log::info!("secret: uses {:016x} and accepts {} more", keys[0].fingerprint.0, keys.len() - 1);
+        let before = std::mem::replace(&mut *self.keys(), keys.into());
+        // Each step has its own words, because the log leaves out lines that differ only in numbers.
+        match (keys[0].fingerprint.0, keys.len() - 1) {
+            (used, 0) => log::info!("secret: accepts only {used:016x}"),
+            (used, others) if before[0] == keys[0] => log::info!("secret: uses {used:016x}, and accepts {others} more"),
+            (used, others) => log::info!("secret: switched to {used:016x}, and accepts {others} more"),
+        }
         Ok(())
     }
 }

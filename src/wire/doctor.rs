@@ -73,6 +73,8 @@ declare! {
 impl Echo {
     /// Reads a datagram. `None` if it is too long or no echo.
     pub fn decode(bytes: &[u8]) -> Option<Echo> {
+        // Spares a second parse of each malformed packet.
+        memchr::memmem::find(bytes, b"ECHO")?;
         Echo::read_json(str::from_utf8(bytes).ok().filter(|text| text.len() <= MAX_DATAGRAM_BYTES)?.trim_ascii_end())
     }
 

@@ -1,5 +1,6 @@
 //! The findings of `node doctor`.
 
+use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, UdpSocket};
 use std::time::UNIX_EPOCH;
 
@@ -124,5 +125,32 @@ fn silent_peers_are_checked_concurrently() {
         let output = site.command(&format!("doctor {} --patience 2", node.address())).output().unwrap();
         String::from_utf8_lossy(&output.stdout).matches("not suspended or overloaded").count() == 8
     });
-    finds(&site, &format!("{} --patience 1ms", silent[0].local_addr().unwrap()), "time PROBLEM", "--patience");
+}
+
+/// A node whose registry has an entry with a wrong id at the address of `peer`. With `more`, its pages never end.
+fn listing(peer: String, more: bool) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let mut answer =
+        json!({"RESPONSE": "OK", "SERVER_ID": "a", "ADDRESS": address, "CLOCK_MS": 0, "UDP": "OFF", "MORE": more});
+    answer["NODES"] =
+        json!([{"SERVER_ID": "b", "ADDRESS": peer, "ROLE": "master", "STATUS": "ALIVE", "LEARNT": "heartbeat"}]);
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            for (nth, line) in BufReader::new(&stream).lines().map_while(Result::ok).enumerate() {
+                answer["TASK"] = line.parse::<Value>().unwrap()["TASK"].take();
+                answer["NODES"][0]["KEY"] = json!(nth.to_string());
+                let _ = (&stream).write_all(format!("{answer}\n").as_bytes());
+            }
+        }
+    });
+    address
+}
+
+#[test]
+fn a_wrong_registry_is_named_and_an_endless_one_does_not_hold_up_the_report() {
+    let site = Site::new();
+    let peer = site.node("");
+    finds(&site, &listing(peer.address(), false), "tcp PROBLEM", "another node answers");
+    finds(&site, &format!("{} --patience 0.5", listing(peer.address(), true)), "time PROBLEM", "--patience");
 }

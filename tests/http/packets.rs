@@ -4,6 +4,7 @@ use std::fs;
 use std::net::UdpSocket;
 use std::time::Instant;
 
+use base64::prelude::*;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce};
 use ring::{hkdf, hmac};
 use serde_json::{Value, json};
@@ -91,7 +92,7 @@ fn flood(options: &str) {
     let (text, token) = (fs::read_to_string(site.path("secret")).unwrap(), site.token("token", "--role admin"));
     let secret = (options == PROTECTED).then_some(text.as_str());
     let tap = Tap::start(&site, &format!("{options} --timeout 600"));
-    let _peer = site.node(&format!("{options} --timeout 600 --peer {}", tap.address));
+    let peer = site.node(&format!("{options} --timeout 600 --peer {}", tap.address));
     let (node, socket) = (&tap.node, socket_to(&tap.node));
     wait_until("real packets", || received(node, &token, "accepted") >= 10);
     // From here on the peer gets through only over TCP, so all datagrams come from this test.
@@ -107,10 +108,9 @@ fn flood(options: &str) {
     };
     let before = wait_for("a live peer", || Some(state()).filter(|it| it.2[0][1] == "ALIVE"));
 
-    // This lie would add a member whose address is the test's socket.
+    // This lie would add a member.
     let (mut lie, guess) = (decode(secret, &captured[0]).unwrap(), "0123456789abcdef");
-    let profile =
-        json!({"VERSION": 1, "RUN": guess, "NAME": "x", "GROUP": "x", "ADDRESS": socket.local_addr().unwrap()});
+    let profile = json!({"VERSION": 1, "RUN": guess, "NAME": "x", "GROUP": "x", "ADDRESS": peer.address()});
     lie["MEMBERS"] = json!([{"SERVER_ID": guess, "INCARNATION": 1, "STATE": "ALIVE", "PROFILE": profile}]);
     (lie["GOSSIP"], lie["SEQ"]) = (json!("PING"), json!(1_000_000_000));
     let mut forged = vec![encode(Some("another secret"), &lie), vec![b'['; 1300], vec![1; 1500]];
@@ -175,7 +175,6 @@ fn a_master_on_the_port_of_discovery_leaves_it_to_discovery() {
 
 /// A connection that has been challenged, and the line that proves this secret there.
 fn challenged(node: &NodeProcess, secret: &str) -> (Client, String) {
-    use base64::prelude::*;
     let sign = |key: &str, text: &str| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), text.as_bytes());
     let key = format!("node.{}", BASE64_URL_SAFE_NO_PAD.encode(sign(secret.trim(), "node")));
     let hex = |text: &str| sign(&key, text).as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>();
@@ -238,7 +237,7 @@ fn a_running_cluster_replaces_its_secret_and_then_refuses_the_old_one() {
     files.iter().for_each(|file| fs::remove_dir_all(site.path(&format!("{file}.accepted"))).unwrap());
     wait_until("all accept only the new one", || all.iter().all(|node| secrets(node).len() == 1));
     works(&new_token);
-    assert!(!worker.process.stderr.text().contains("replaced"), "its connection has moved to the new secret");
+    assert_eq!(worker.process.stderr.text().matches("WORKER_JOINED").count(), 1, "it has kept its connection");
     assert_eq!([as_node, half_way, as_client].map(|mut it| it.until_closed().len()), [0, 0, 1]);
     says(&late.process, "did not prove");
     let (mut again, proof) = challenged(first, &old);

@@ -111,7 +111,9 @@ pub(super) fn udp_state(state: UdpState) -> Finding {
     let detail = state.explanation();
     match state {
         UdpState::On | UdpState::Off | UdpState::Worker => ok(detail),
-        UdpState::Unanswered => warning(detail, "allow UDP between all masters, in both directions"),
+        UdpState::Unanswered => {
+            warning(detail, "allow UDP between all masters in both directions, and do not mix IPv4 and IPv6")
+        }
         UdpState::Taken => problem(detail, "free that UDP port and restart the node, or choose another --port"),
         UdpState::Discovery => warning(detail, "choose another --port"),
         UdpState::NoSecret => warning(detail, "give all masters a --secret-file, which encrypts packets"),
@@ -188,6 +190,23 @@ mod tests {
         };
         assert_eq!([level("127.0.0.1:1", false), level("192.0.2.1:1", true)], [Level::Ok; 2]);
         assert_eq!([level("127.0.0.1:1", true), level("0.0.0.0:1", false)], [Level::Problem; 2]);
+    }
+
+    #[test]
+    fn the_loopback_peer_of_another_machine_is_not_looked_for_here() {
+        use crate::api::question::Answer;
+        fn read<T: Answer>(task: &str) -> T {
+            let line = serde_json::json!({
+                "TASK": task, "RESPONSE": "OK", "SERVER_ID": "a", "ADDRESS": "192.0.2.1:1", "CLOCK_MS": 0, "UDP": "ON",
+                "NODES": [{"KEY": "b", "ADDRESS": "127.0.0.1:1", "STATUS": "ALIVE", "LEARNT": "configured"}], "MORE": false,
+            });
+            T::of(crate::wire::decode(line.to_string().as_bytes()).unwrap().body).unwrap()
+        }
+        let (answer, (found, told)) = (read::<DoctorAnswer>("DOCTOR"), crossbeam_channel::unbounded());
+        let node = Visit { at: answer.address.clone(), answer, ahead: 0.0, error: 0.0 };
+        let doctor = super::super::Doctor { wait: Default::default(), found };
+        doctor.check_peer(&read::<crate::wire::NodesAnswer>("NODES").nodes[0], &node);
+        assert_eq!(told.try_iter().map(|it| it.solution).collect::<Vec<_>>(), [out_of_reach().solution]);
     }
 
     #[test]
