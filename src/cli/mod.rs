@@ -376,7 +376,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 52);
+        assert_eq!(count, 53);
     }
 
     #[test]
