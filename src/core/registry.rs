@@ -656,9 +656,10 @@ impl Registry {
         self.peers.iter().find(|(_, peer)| wanted(peer)).map(|(key, _)| *key)
     }
 
-    /// Whether the first call to a peer has neither been answered nor failed yet.
+    /// Whether a peer has neither answered nor refused yet. It may only be slow.
     pub(super) fn has_untried_peer(&self) -> bool {
-        self.find(|peer| peer.status == Status::Unknown && peer.trouble.is_none() && !peer.is_self).is_some()
+        self.find(|peer| peer.status == Status::Unknown && (peer.trouble.is_none() || peer.mute) && !peer.is_self)
+            .is_some()
     }
 
     fn rearm(&mut self, key: Key) {

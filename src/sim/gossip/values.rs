@@ -39,10 +39,12 @@ pub(crate) fn values(seed: u64) -> Result<(), String> {
         if world.cluster.nodes[at].life != Life::Running {
             world.start(at);
         }
-        world.cluster.join(at, 0);
     }
-    // Longer than any time to live.
-    world.cluster.run(30 * SECOND);
+    // Longer than any time to live. A join can fail, so real nodes repeat it with each heartbeat.
+    for _ in 0..3 {
+        (1..world.hosts.len()).for_each(|at| world.cluster.join(at, 0));
+        world.cluster.run(10 * SECOND);
+    }
     world.winners.retain(|_, record| record.value.is_some() && record.expires.is_none());
     let digest = world.cluster.act_on_values(0, |values, _| values.table().digest);
     let is_right =
