@@ -37,7 +37,7 @@ impl Node {
         self.farm.view(after, now)
     }
 
-    /// This node as an entry of the registry, followed by the registry.
+    /// An entry for this node, followed by those of all other known nodes.
     pub(crate) fn masters(&self, now: Time) -> Vec<NodeEntry> {
         let own = NodeEntry::own(self.presence(LinkId::OWN));
         let mut all: Vec<NodeEntry> = [own].into_iter().chain(self.registry(now)).collect();

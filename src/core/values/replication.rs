@@ -29,6 +29,9 @@ const MAX_ROUNDS: u32 = 2000;
 /// Between the end of a repair and the next one.
 const REPAIR_PAUSE: Duration = Duration::from_millis(200);
 
+/// The same after a replica had no room, because each repair fetches it again.
+const FULL_PAUSE: Duration = Duration::from_secs(30);
+
 /// A starting node stops waiting after this long without progress. That leaves time to replace a silent source.
 const READY_WITHIN: Duration = Duration::from_secs(10);
 
@@ -146,7 +149,8 @@ impl Values {
             }
             let state = &mut self.replication;
             state.ready_by = state.ready_by.filter(|_| !repair.is_complete).map(|due| due.min(now + READY_TOGETHER));
-            (state.has_repaired, state.next_repair, source.repair) = (true, now + REPAIR_PAUSE, None);
+            state.next_repair = state.next_repair.max(now + REPAIR_PAUSE);
+            (state.has_repaired, source.repair) = (true, None);
         }
         let hashes: Vec<u8> = source.wanted.iter().take(KEYS_PER_FETCH).flat_map(|(key, _)| *key).collect();
         (!hashes.is_empty()).then_some(Replicate::Fetch { hashes, offset: 0 })
@@ -207,22 +211,23 @@ impl Values {
             }
             // What a starting node catches up on is no news to others.
             let is_news = self.is_ready() || source.repair.is_none();
-            self.take_replica(Record::of(entry, now), is_news);
+            self.take_replica(Record::of(entry, now), is_news, now);
         }
         (1..=source.wanted.len() as u64).contains(&done).then(|| drop(source.wanted.drain(..done as usize)))
     }
 
-    /// Refusing a replica would leave the nodes different. So one that has no room expires, which all nodes adopt.
-    fn take_replica(&mut self, mut record: Record, is_news: bool) {
+    /// A replica that has no room stays with its source, until a later repair finds room for it.
+    fn take_replica(&mut self, record: Record, is_news: bool, now: Time) {
         let old = self.table.live().get(&record.key);
         let keys = self.table.live().len() + usize::from(old.is_none());
         let bytes = self.table.bytes + record.size() - old.map_or(0, |old| old.size());
         let is_new = record.value.is_some() && old.is_none_or(|old| old.version < record.version);
         if is_new && (keys > EXCESS * MAX_KEYS || bytes > EXCESS * MAX_BYTES) {
             let text =
-                format!("shared values are at {EXCESS} times their limit; `{}` is deleted everywhere", record.key);
+                format!("shared values are at {EXCESS} times their limit; `{}` is not copied; delete some", record.key);
             self.out.log_limited(LogLevel::Warn, "shared values", text);
-            record = record.tombstone();
+            self.replication.next_repair = now + FULL_PAUSE;
+            return;
         }
         self.merge_and_store(record, is_news);
     }

@@ -90,11 +90,13 @@ fn limits_refuse_clients_but_leave_no_nodes_different() {
     }
     write(&mut other, "excess", text("v")).unwrap();
     repair(&mut sum, &mut other, START + seconds(1), as_line);
-    assert!(other.table.merge(sum.table.find(&table::hash("excess")).unwrap()));
-    assert_eq!((sum.table.bytes, other.table.live().len()), (256 << 20, 1));
-    (1..MAX_KEYS).for_each(|key| write(&mut other, &key.to_string(), text("")).unwrap());
+    assert_eq!((sum.table.bytes, sum.table.find(&table::hash("excess"))), (256 << 20, None));
+    write(&mut sum, "0", None).unwrap();
+    repair(&mut sum, &mut other, START + seconds(60), as_line);
+    assert!(sum.table.live().contains_key("excess"), "it is copied once there is room");
+    (2..MAX_KEYS).for_each(|key| write(&mut other, &key.to_string(), text("")).unwrap());
     assert!(write(&mut other, "more", text("")).unwrap_err().1.contains("50000 keys"));
-    write(&mut other, "1", None).and_then(|()| write(&mut other, "more", text(""))).unwrap();
+    write(&mut other, "2", None).and_then(|()| write(&mut other, "more", text(""))).unwrap();
 }
 
 #[test]
