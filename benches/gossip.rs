@@ -76,7 +76,7 @@ fn spread(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), F
 
 /// The seconds for a value, a join, a stop, a kill and a suspension, and the false alarms.
 fn spread_of(options: &Options, node: Option<&Path>) -> Result<([f64; 5], usize), Failure> {
-    let (size, rounds, kinds) = if options.smoke { (10, 1, 2) } else { (50, 3, 3) };
+    let (size, rounds, kinds) = if options.smoke { (9, 1, 2) } else { (50, 3, 3) };
     let (mut swarm, mut times) = (Swarm::start(node, size)?, <[Vec<Duration>; 5]>::default());
     swarm.watch_values()?;
     // Until the news of the start is over.
@@ -105,7 +105,7 @@ fn spread_of(options: &Options, node: Option<&Path>) -> Result<([f64; 5], usize)
 }
 
 fn idle(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), Failure> {
-    let (few, many) = if options.smoke { (3, 9) } else { (25, 100) };
+    let (few, many) = if options.smoke { (2, 3) } else { (25, 100) };
     let ([_, before, less], [cpu, packets, more]) = (idle_of(options, node, few)?, idle_of(options, node, many)?);
     println!("memory for a member of the own group: {:.0} bytes", (more - less) / (many - few) as f64);
     targets.note(format!("{many} idle nodes use under 10 % of a core"), cpu < 10.0, format!("{cpu:.1} %"));

@@ -79,7 +79,8 @@ impl Peer {
     /// Records an answer that came `rtt` after its request. Returns whether the peer was not ALIVE before.
     pub(super) fn answered(&mut self, rtt: Duration, now: Time) -> bool {
         let sample = micros(rtt);
-        self.rtt_us = Some(match self.rtt_us {
+        // The last sample of a spared peer may be minutes old.
+        self.rtt_us = Some(match self.rtt_us.filter(|_| !self.beat.is_spared()) {
             None => sample,
             Some(old) => (old.saturating_mul(RTT_WEIGHT - 1).saturating_add(sample)) / RTT_WEIGHT,
         });

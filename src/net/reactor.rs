@@ -132,7 +132,7 @@ pub(super) struct Reactor {
     /// All inputs of the node.
     #[cfg(test)]
     pub(super) heard: Vec<Input>,
-    _sampler: Sampler,
+    sampler: Sampler,
     signals: Option<os::Signals>,
 
     interval: Duration,
@@ -268,7 +268,7 @@ impl Reactor {
             packets_more: false,
             #[cfg(test)]
             heard: Vec::new(),
-            _sampler: sampler,
+            sampler,
             signals: None,
             interval,
             registry_at,
@@ -534,6 +534,7 @@ impl Reactor {
         if std::mem::take(&mut self.registry_due) {
             let own = self.node.load().load;
             let may_skip = self.node.is_in_large_cluster() && own.pending + own.running == 0;
+            self.sampler.set_slow(may_skip);
             if may_skip && self.registry_skips > 0 {
                 self.registry_skips -= 1;
                 return;

@@ -1,6 +1,8 @@
 //! The thread that measures the machine, so that no request waits for a measurement.
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
@@ -12,28 +14,42 @@ use crate::wire::Permille;
 use super::limits::SAMPLE_INTERVAL;
 use super::mailbox::{Note, Post};
 
+/// The intervals that one measurement of a slow sampler covers.
+const SLOW_INTERVALS: u32 = 4;
+
 /// Measures once a second until it is dropped.
 pub(super) struct Sampler {
     /// Closing this channel ends the thread.
     _alive: Sender<()>,
+    is_slow: Arc<AtomicBool>,
 }
 
 impl Sampler {
     /// Starts the thread.
     pub(super) fn start(post: Post) -> io::Result<Sampler> {
         let (alive, ended) = bounded::<()>(0);
+        let is_slow = Arc::new(AtomicBool::new(false));
+        let sampler = Sampler { _alive: alive, is_slow: Arc::clone(&is_slow) };
         thread::Builder::new().name("sampler".into()).stack_size(256 * 1024).spawn(move || {
             let mut system = System::new();
             // CPU usage is the difference between two measurements. This is the first.
             measure(&mut system);
             // Take the first sample early, because LOAD may be requested right after the start.
-            let mut wait = MINIMUM_CPU_UPDATE_INTERVAL;
+            let (mut wait, mut intervals) = (MINIMUM_CPU_UPDATE_INTERVAL, 1);
             while ended.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {
-                wait = SAMPLE_INTERVAL;
-                post.offer(Note::Input(Input::LoadSample(measure(&mut system))));
+                // One sample for each interval, so that the average follows as fast as ever.
+                let sample = measure(&mut system);
+                (0..intervals).for_each(|_| post.offer(Note::Input(Input::LoadSample(sample))));
+                intervals = if is_slow.load(Ordering::Relaxed) { SLOW_INTERVALS } else { 1 };
+                wait = SAMPLE_INTERVAL * intervals;
             }
         })?;
-        Ok(Sampler { _alive: alive })
+        Ok(sampler)
+    }
+
+    /// Measures less often, for an idle node of a large cluster, whose load others hear of only now and then.
+    pub(super) fn set_slow(&self, is_slow: bool) {
+        self.is_slow.store(is_slow, Ordering::Relaxed);
     }
 }
 

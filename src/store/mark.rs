@@ -160,7 +160,8 @@ impl Line {
         let written =
             OpenOptions::new().write(true).create(true).truncate(false).open(file).and_then(|mut file: File| {
                 file.write_all(text.as_bytes())?;
-                file.set_len(text.len() as u64)
+                // Truncating costs as much as all the rest, even if it changes nothing.
+                if file.metadata()?.len() == text.len() as u64 { Ok(()) } else { file.set_len(text.len() as u64) }
             });
         match written {
             Ok(()) => self.is_written = true,
