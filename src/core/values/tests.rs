@@ -72,7 +72,7 @@ fn a_repair_brings_everything_and_only_a_ready_source_makes_ready() {
 }
 
 #[test]
-fn limits_refuse_clients_but_leave_no_nodes_different() {
+fn limits_refuse_clients_and_delay_replicas_but_lose_nothing() {
     let (mut sum, large) = (node("sum"), Some(Arc::from(vec![0xff; MAX_VALUE_BYTES])));
     (0..64).for_each(|key| sum.publish(&key.to_string(), large.clone(), None, START).unwrap());
     assert!(write(&mut sum, "more", text("v")).unwrap_err().1.contains("64 MiB"));
