@@ -9,9 +9,9 @@ use super::proof::Proofs;
 use super::twins::Twins;
 use crate::core::election::{Engine, Standing};
 use crate::core::ledger::{LeaseClock, Ledger};
-use crate::core::{LinkId, Membership};
+use crate::core::{FEW_MASTERS, LinkId, Membership};
 use crate::time::Time;
-use crate::wire::{GroupRole, NewMember, RaftId, ServerId, Status, VoterSets};
+use crate::wire::{GroupRole, MAX_VOTERS, NewMember, RaftId, ServerId, Status, VoterSets};
 
 /// A snapshot is taken after this many entries. A restart replays about as many.
 pub(super) const SNAPSHOT_EVERY: u64 = 4096;
@@ -100,13 +100,17 @@ impl ActiveMember {
         self.standing.role == GroupRole::Leader
     }
 
-    /// Whether this is a learner of a large group that knows its leader and its own place.
-    pub(super) fn is_bystander(&self) -> bool {
-        let own = self.membership.raft_id;
-        self.engine.round_of(own).is_some()
+    /// Whether the group is large and has a leader and all its voters, and no member is joining, leaving or doubled.
+    pub(super) fn is_large_and_settled(&self) -> bool {
+        let count = self.ledger.members().count();
+        let is_complete =
+            |sets: VoterSets| sets.voters.len() == MAX_VOTERS && sets.learners.len() + MAX_VOTERS == count;
+        count > FEW_MASTERS
+            && is_complete(self.engine.view().members)
             && self.standing.leader.is_some()
             && self.twin_until.is_none()
-            && self.ledger.member(own).is_some()
+            && !self.twins.exist()
+            && self.ledger.member(self.membership.raft_id).is_some()
     }
 
     /// The link on which requests are forwarded.

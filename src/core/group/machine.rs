@@ -25,8 +25,9 @@ use crate::wire::{
 /// The longest time between two checks of the peers.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// The same for a learner of a large group that waits for nothing. Changes still cause a check at once.
-const RARE_LOOK: Duration = Duration::from_secs(10);
+/// The same for the leader of a large, settled group, and for its other members. Changes still cause a check at once.
+const LEADER_LOOK: Duration = Duration::from_secs(1);
+const RARE_LOOK: Duration = Duration::from_secs(30);
 
 /// A write that takes longer than this is reported as the reason for delays.
 const SLOW: Duration = Duration::from_millis(500);
@@ -227,7 +228,11 @@ impl Group {
 
     /// Handles the end of a link.
     pub(in crate::core) fn closed(&mut self, link: LinkId, now: Time) {
-        if self.active.as_ref().is_none_or(|active| !active.is_bystander() || active.proofs.party(link).is_some()) {
+        if self
+            .active
+            .as_ref()
+            .is_none_or(|active| !active.is_large_and_settled() || active.proofs.party(link).is_some())
+        {
             self.look_soon(now);
         }
         if let Some(active) = &mut self.active {
@@ -256,8 +261,9 @@ impl Group {
             Some(_) => self.look_at_members(now),
             None => self.search(now),
         }
-        if self.look_at > now && self.active.as_ref().is_some_and(|it| it.is_bystander() && !it.proofs.is_waiting()) {
-            self.look_at = now + RARE_LOOK;
+        let settled = self.active.as_ref().filter(|it| it.is_large_and_settled() && !it.proofs.is_waiting());
+        if let Some(active) = settled.filter(|_| self.look_at > now) {
+            self.look_at = now + if active.leads() { LEADER_LOOK } else { RARE_LOOK };
         }
         self.carry_out(now);
         self.say();

@@ -84,6 +84,11 @@ impl Twins {
         self.ids.get(id).is_some_and(|id| id.doubled.is_some())
     }
 
+    /// Whether two live processes use any id.
+    pub(super) fn exist(&self) -> bool {
+        self.ids.values().any(|id| id.doubled.is_some())
+    }
+
     /// Ends the state of ids for which one of the two was silent for a timeout. Only the remaining run is kept.
     pub(super) fn over(&mut self, now: Time, timeout: Duration) -> Vec<ServerId> {
         let mut over = Vec::new();
