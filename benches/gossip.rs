@@ -6,8 +6,8 @@
 //!   cargo bench --bench gossip -- --smoke         a few seconds, without serf: does it work?
 //! ```
 //!
-//! - *spread*: among 50 members, the time until the last one knows of a change; median of three. Then the false alarms,
-//!   after 15 s with eight busy threads on each core.
+//! - *spread*: among 50 members, the time until the last one knows of a change; median of three, but SIGSTOP only once.
+//!   Then the false alarms, after 15 s with eight busy threads on each core.
 //! - *idle*: 25 and 100 nodes in one group. Packets are all those on the loopback, so nothing else should run. The memory
 //!   for a member of the own group is the difference of the two, and includes its connections and its part of the ledger.
 //! - *memory*: what a node needs for each member of another group. The bench plays a member that lists 10,000 of them.
@@ -76,7 +76,7 @@ fn spread(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), F
 
 /// The seconds for a value, a join, a stop, a kill and a suspension, and the false alarms.
 fn spread_of(options: &Options, node: Option<&Path>) -> Result<([f64; 5], usize), Failure> {
-    let (size, rounds, kinds) = if options.smoke { (9, 1, 2) } else { (50, 3, 3) };
+    let (size, rounds) = if options.smoke { (9, 1) } else { (50, 3) };
     let (mut swarm, mut times) = (Swarm::start(node, size)?, <[Vec<Duration>; 5]>::default());
     swarm.watch_values()?;
     // Until the news of the start is over.
@@ -84,8 +84,8 @@ fn spread_of(options: &Options, node: Option<&Path>) -> Result<([f64; 5], usize)
     for nth in 1..=rounds {
         times[0].push(swarm.change(size - nth)?);
     }
-    let ends = [(2, Signal::INT, News::Left), (3, Signal::KILL, News::Failed), (4, Signal::STOP, News::Failed)];
-    for (row, signal, news) in ends[..kinds].repeat(rounds) {
+    let ends = [(2, Signal::INT, News::Left), (3, Signal::KILL, News::Failed)].repeat(rounds);
+    for (row, signal, news) in ends.into_iter().chain((!options.smoke).then_some((4, Signal::STOP, News::Failed))) {
         times[row].push(swarm.remove(signal, news)?);
         times[1].push(swarm.join()?);
         sleep(span(options, 1) / 2);
