@@ -88,9 +88,12 @@ impl<'a> Seat<'a> {
         self.machine.connections().into_iter().filter(to_peer).collect()
     }
 
-    /// The connection of a node that is ALIVE and at rest.
+    /// The connection of a node that is ALIVE and at rest. Gossip has a second one for some seconds after each change.
     fn call(&self) -> Tcp {
-        let calls = self.calls();
+        let (mut calls, begun) = (self.calls(), Instant::now());
+        while calls.len() > 1 && begun.elapsed() < Duration::from_secs(60) {
+            watch(INTERVAL / 5, || calls = self.calls());
+        }
         assert_eq!(calls.len(), 1, "one connection to the peer: {calls:?}");
         calls.into_iter().next().expect("one was counted")
     }
@@ -114,6 +117,7 @@ fn recovered(left: &mut Seat<'_>, right: &mut Seat<'_>) {
 /// Of all connections over the cable only one each way is left.
 fn nothing_lingers<'a>(left: &Seat<'a>, right: &Seat<'a>) {
     for seat in [left, right] {
+        seat.call();
         let what = format!("{} to have one connection each way and no other", seat.machine.ip);
         let mut last = Vec::new();
         let started = Instant::now();
@@ -207,6 +211,7 @@ fn a_peer_that_died_while_unplugged_and_came_back_is_alive_on_a_new_connection()
     let mut right = Seat::start(&two, &one, TIMEOUT, &durable);
     wait_alive(&mut left, &mut right);
     let (old, id) = (left.call(), right.id.clone());
+    right.call();
     two.set_link(false);
     right.node.process.kill();
     assert!(left.calls().contains(&old), "neither FIN nor RST has told the left of the death");
@@ -245,7 +250,8 @@ fn resets_make_no_node_spin() {
     for (cpu, attempts) in busy.into_iter().zip(attempts) {
         assert!(cpu < 0.25 * seconds, "{cpu} s of CPU in {seconds} s");
         assert!(attempts >= 2, "a node tries again, for ever");
-        assert!((attempts as f64) < 4.0 * seconds, "{attempts} attempts in {seconds} s");
+        // Heartbeats and gossip each try by themselves.
+        assert!((attempts as f64) < 6.0 * seconds, "{attempts} attempts in {seconds} s");
     }
     one.heal();
     two.heal();

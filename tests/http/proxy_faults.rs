@@ -128,8 +128,8 @@ fn other_requests_are_never_repeated() {
 #[test]
 fn a_truncated_response_is_neither_repeated_nor_completed() {
     let chunks = format!("{CHUNKED_OK}4\r\nhalf\r\n");
-    type Case = (&'static str, &'static str, fn(Wire));
-    let cases: [Case; 7] = [
+    type Case<'a> = (&'a str, &'a str, fn(Wire));
+    let cases: [Case<'_>; 7] = [
         (GET, HALF_A_RESPONSE, drop),
         (GET, HALF_A_RESPONSE, Wire::reset),
         (GET, &chunks, drop),
