@@ -91,7 +91,7 @@ impl<'a> Seat<'a> {
     /// The connection of a node that is ALIVE and at rest. Gossip has a second one for some seconds after each change.
     fn call(&self) -> Tcp {
         let (mut calls, begun) = (self.calls(), Instant::now());
-        while calls.len() > 1 && begun.elapsed() < Duration::from_secs(60) {
+        while calls.len() != 1 && begun.elapsed() < Duration::from_secs(60) {
             watch(INTERVAL / 5, || calls = self.calls());
         }
         assert_eq!(calls.len(), 1, "one connection to the peer: {calls:?}");

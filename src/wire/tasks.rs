@@ -98,6 +98,10 @@ macro_rules! tasks {
                 )*} )+
                 _ => {}
             }
+            // These have no request without a selector.
+            if matches!(task, "GOSSIP" | "REPLICATE") {
+                return Err(parts.missing("ACTION", "one of the actions in docs/protocol; only masters use this task"));
+            }
             Ok(None)
         }
 
