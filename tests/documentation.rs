@@ -350,7 +350,7 @@ fn misnamed(shown: &str, options: &BTreeMap<String, BTreeSet<String>>) -> Option
             let known = options.values().any(|options| options.contains(&name(option)));
             return (!known).then(|| format!("no command has {option}"));
         }
-        ["node" | "mutirao", command @ ("lease" | "token"), action, ref words @ ..]
+        ["node" | "mutirao", command @ ("backend" | "lease" | "token"), action, ref words @ ..]
             if !action.starts_with(['-', '[', '<']) =>
         {
             (&*format!("{command} {action}"), words)
@@ -376,10 +376,14 @@ fn every_command_and_option_in_a_sentence_exists() {
     let mut count = 0;
     for page in pages() {
         let text = read(&page);
-        let mut in_block = false;
+        let (mut in_block, mut in_console) = (false, false);
         for (line, text) in text.lines().enumerate() {
-            in_block ^= text.starts_with("```");
+            if let Some(language) = text.strip_prefix("```") {
+                (in_block, in_console) = (!in_block, language == "console");
+            }
             let shown: Vec<&str> = match in_block {
+                // Output may begin with the word `node` too.
+                true if in_console && !text.starts_with("$ ") => Vec::new(),
                 true => vec![text.trim_start_matches("$ ").trim()],
                 false => text.split('`').skip(1).step_by(2).collect(),
             };
