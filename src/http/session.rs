@@ -238,7 +238,7 @@ impl Receiver for Arrival<'_> {
     type Output = Handled;
     type Error = Response;
 
-    /// Only values are long, and only they are sent with PUT. Their sender is checked before the body takes any memory.
+    /// Only the PUT of a shared value may have a long body. The sender is authorised before that body is read.
     fn allows_long_body(&mut self, head: &Head<'_>) -> Result<bool, Response> {
         if head.method != "PUT" || routes::find(head).is_none() {
             return Ok(false);

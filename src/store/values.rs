@@ -185,7 +185,7 @@ impl<T: Fn(Result<(), String>, bool)> Storing<(), Write> for (ValueStore, T) {
 
     fn close(&mut self) {
         if let Some(log) = self.0.log.as_mut().filter(|log| !log.end.abandoned) {
-            // Without this batch, damage to the last one only looks like a torn write.
+            // An empty batch marks a clean end, so that damage to the last values is not taken for a torn write.
             let _ = log.append(frame::write(log.end.written.batch + 1, b""));
         }
     }

@@ -13,11 +13,11 @@ words! {
     /// Whether a node gossips over UDP, or why not.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
     pub enum UdpState of "ON, UNANSWERED, OFF, TAKEN, DISCOVERY, NO_SECRET or WORKER" {
-        /// It does.
+        /// The node uses UDP.
         On = "ON",
-        /// It tries, but its last probes were answered only over TCP.
+        /// The node sends datagrams, but its last probes were answered only over TCP.
         Unanswered = "UNANSWERED",
-        /// It has `--no-udp`.
+        /// The node was started with `--no-udp`.
         Off = "OFF",
         /// It could not open its UDP port.
         Taken = "TAKEN",
