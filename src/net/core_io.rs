@@ -245,7 +245,7 @@ impl Reactor {
         let mut context = Context { registry: self.poll.registry(), timers: &mut self.timers, now: self.now };
         match self.dialer.open(link, address, within, &mut context) {
             None => {}
-            Some(Dialled::Refused { link, reason }) => self.later.push(Input::LinkRefused { link, reason }),
+            Some(Dialled::Refused { link, reason, .. }) => self.later.push(Input::LinkRefused { link, reason }),
             // A non-blocking connect reports success by an event, even on this machine.
             Some(Dialled::Connected { link, .. }) => {
                 let reason = "connected unexpectedly early".to_owned();

@@ -33,6 +33,8 @@ pub(super) enum Dialled {
     Refused {
         /// The link id of the request.
         link: LinkId,
+        /// The called address.
+        address: Address,
         /// The reason, for people.
         reason: String,
     },
@@ -97,7 +99,11 @@ impl Dialer {
         let name = dial.address.host.to_string();
         if !self.looked_up.contains(&name) {
             if let Err(error) = self.resolver.resolve(&name, self.looked_up.len()) {
-                return Some(Dialled::Refused { link, reason: format!("cannot look up {name}: {error}") });
+                return Some(Dialled::Refused {
+                    link,
+                    address: dial.address,
+                    reason: format!("cannot look up {name}: {error}"),
+                });
             }
             self.looked_up.insert(name);
         }
@@ -195,7 +201,7 @@ impl Dialer {
         }
         let dial = self.remove(key, context.timers);
         let reason = dial.failure.unwrap_or_else(|| format!("no answer within {:?}", dial.within));
-        Some(Dialled::Refused { link: dial.link, reason })
+        Some(Dialled::Refused { link: dial.link, address: dial.address, reason })
     }
 
     fn remove(&mut self, key: usize, timers: &mut Timers) -> Dial {
@@ -362,7 +368,7 @@ mod tests {
         };
         let mut test_loop = TestLoop::new();
         let result = test_loop.open(7, &format!("127.0.0.1:{port}"), LONG).unwrap_or_else(|| test_loop.result());
-        let Dialled::Refused { link, reason } = result else { panic!("connected") };
+        let Dialled::Refused { link, reason, .. } = result else { panic!("connected") };
         assert_eq!(link, LinkId(7));
         assert_eq!(reason, format!("127.0.0.1:{port}: connection refused; nobody listens there"));
         assert_eq!(test_loop.timers.next(), None);

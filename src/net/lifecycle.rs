@@ -65,7 +65,10 @@ impl Reactor {
         let mut context = Context { registry: self.poll.registry(), timers: &mut self.timers, now: self.now };
         for dialled in step(&mut self.dialer, &mut context) {
             match dialled {
-                Dialled::Refused { link, reason } => self.tell(Input::LinkRefused { link, reason }),
+                Dialled::Refused { link, address, reason } => {
+                    self.dialects.unreachable(&address);
+                    self.tell(Input::LinkRefused { link, reason });
+                }
                 Dialled::Connected { .. } if self.is_flushing() => {}
                 Dialled::Connected { link, address, stream } => {
                     if let Err(error) = self.connected(link, address, stream) {

@@ -440,6 +440,9 @@ impl Edge {
                 {
                     self.spoken = Some(Dialect::Gen2025_2);
                 }
+                if let Body::WorkerWelcome(_) = body {
+                    self.spoken = Some(Dialect::Native);
+                }
                 if let Body::WorkerStatus(status) = body
                     && status.attempt.is_some()
                     && status.worker.as_ref() != self.worker.as_deref()

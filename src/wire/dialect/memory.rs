@@ -102,6 +102,14 @@ impl DialectMemory {
         };
     }
 
+    /// Notes that no connection could be made. The last heartbeat may have been unanswered only because the peer was ending, so
+    /// the search for a form starts again.
+    pub(crate) fn unreachable(&mut self, address: &Address) {
+        if let Some(entry) = self.entries.get_mut(address).filter(|entry| matches!(entry.stage, Stage::Trying(_))) {
+            entry.stage = Stage::Universal;
+        }
+    }
+
     /// The entry of an address, created if necessary. `None` if the operator has told its dialect, or if it is new
     /// and there are already [`MAX_DIALECTS`] others.
     fn entry(&mut self, address: &Address) -> Option<&mut Entry> {
@@ -145,6 +153,15 @@ mod tests {
         assert!(!memory.learn(&address(), Dialect::Gen2026_1));
         assert_eq!(memory.known().next(), Some((&address(), Dialect::Gen2025_2)));
         assert!(memory.learn(&address(), Dialect::Native), "another program is there now");
+    }
+
+    #[test]
+    fn a_peer_that_dies_before_its_first_answer_is_not_taken_for_an_older_program() {
+        let mut memory = DialectMemory::default();
+        memory.unanswered(&address());
+        assert_eq!(memory.get(&address()), Some(Dialect::Seed));
+        memory.unreachable(&address());
+        assert_eq!(memory.get(&address()), None);
     }
 
     #[test]
