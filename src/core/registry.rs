@@ -95,6 +95,7 @@ pub(super) struct Registry {
     by_link: BTreeMap<LinkId, Key>,
     /// The row from which [`Registry::call_next`] goes on.
     turn: Option<Key>,
+    next_turn: Time,
     next_key: u64,
     next_link: u64,
     rng: Rng,
@@ -115,6 +116,7 @@ impl Registry {
             agenda: BTreeSet::new(),
             by_link: BTreeMap::new(),
             turn: None,
+            next_turn: now,
             next_key: 0,
             next_link: 0,
             rng: Rng::new(seed),

@@ -138,7 +138,6 @@ pub(super) struct Reactor {
     interval: Duration,
     /// When to show the registry to the watcher next.
     registry_at: Time,
-    registry_due: bool,
     /// Intervals in which the registry is not shown if nothing happens.
     registry_skips: usize,
     pub(super) stopping: Stopping,
@@ -272,7 +271,6 @@ impl Reactor {
             signals: None,
             interval,
             registry_at,
-            registry_due: false,
             registry_skips: 0,
             stopping: Stopping::No,
             stop_within: grace.map_or(STOP_DEADLINE, |grace| grace + STOP_AFTER_GRACE),
@@ -513,14 +511,8 @@ impl Reactor {
                 TimerOwner::Dial(key) => self.dial(|dialer, context| dialer.expired(key as usize, context)),
                 TimerOwner::Acceptor => self.accept(),
                 TimerOwner::Polls => self.start_polls(),
-                TimerOwner::Registry => {
-                    self.registry_due = true;
-                    // After a suspension, skip the missed ones.
-                    self.registry_at = (self.registry_at + self.interval).max(self.now + Duration::from_micros(1));
-                    self.timers.arm(self.registry_at, TimerOwner::Registry);
-                }
                 // The end of the turn checks the time.
-                TimerOwner::Stop | TimerOwner::History => {}
+                TimerOwner::Stop | TimerOwner::History | TimerOwner::Registry => {}
             }
         }
     }
@@ -531,10 +523,16 @@ impl Reactor {
             watcher.event(&event);
             self.registry_skips = 0;
         }
-        if std::mem::take(&mut self.registry_due) {
+        if self.registry_at <= self.now {
+            // After a suspension, skip the missed ones.
+            self.registry_at = (self.registry_at + self.interval).max(self.now + Duration::from_micros(1));
             let own = self.node.load().load;
             let may_skip = self.node.is_in_large_cluster() && own.pending + own.running == 0;
             self.sampler.set_slow(may_skip);
+            // In a large cluster, probes wake the loop often enough.
+            if !may_skip {
+                self.timers.arm(self.registry_at, TimerOwner::Registry);
+            }
             if may_skip && self.registry_skips > 0 {
                 self.registry_skips -= 1;
                 return;

@@ -1,5 +1,5 @@
 //! Detects failures. In each period one member is pinged: in turn the next in the ring of ids, so that every member is
-//! watched, and a random one.
+//! watched, and a random one. While a large cluster is calm, periods are twice as long.
 //!
 //! Without an answer within half a period, three other members ping it too, and it is pinged over TCP. Without an answer
 //! a period later, it is suspected.
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Gossip, Member, Notice, Purpose};
+use crate::core::FEW_MASTERS;
 use crate::time::{Time, micros};
 use crate::wire::ServerId;
 use crate::wire::gossip::{Kind, Packet, Rumor, State};
@@ -131,8 +132,14 @@ impl Gossip {
         self.members.sample(count, &mut self.rng, |it| it.state == State::Alive && is_other(&it.server_id))
     }
 
+    /// Whether all members of a large cluster are alive, and there is nothing to spread or to repair.
+    fn is_calm(&self) -> bool {
+        let is_idle = self.agenda.is_empty() && self.probes.unverified.is_empty() && self.rumors.deadline().is_none();
+        is_idle && self.members.live() > FEW_MASTERS && !self.is_repairing()
+    }
+
     fn begin_period(&mut self) {
-        self.probes.next_period = Some(self.clock + self.timing.period);
+        self.probes.next_period = Some(self.clock + self.timing.period * if self.is_calm() { 2 } else { 1 });
         self.probes.periods += 1;
         self.out.notice(Notice::Describe);
         let target = match self.probes.periods % 2 {

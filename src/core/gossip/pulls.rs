@@ -38,6 +38,11 @@ impl Gossip {
         !self.pulls.running.is_empty()
     }
 
+    /// Whether the list has differed from that of another member in the last periods.
+    pub(super) fn is_repairing(&self) -> bool {
+        self.clock < self.pulls.next_repair + self.timing.period * 2
+    }
+
     /// Acts on the digests in the answer to a probe.
     pub(super) fn compare(&mut self, at: &Address, ack: &Packet) {
         self.out.notice(Notice::ValuesDigest { at: at.clone(), digest: ack.values_digest });

@@ -3,10 +3,15 @@
 //! A row is spared while it agrees with gossip on whether its peer is alive. A live peer then keeps its connection and never
 //! times out by itself, and one that is gone is not called. While the two disagree, heartbeats run as usual.
 
+use std::time::Duration;
+
 use super::{Key, Notice, Registry};
 use crate::core::peer::{Hearsay, Peer};
 use crate::time::Time;
 use crate::wire::{Address, EventKind, Presence, ServerId, Status};
+
+/// All spared peers are called in about this time at most. Connections are closed after ten idle minutes.
+const ROUND: Duration = Duration::from_secs(400);
 
 impl Registry {
     /// The rows of this node.
@@ -50,9 +55,13 @@ impl Registry {
         }
     }
 
-    /// Sends one heartbeat to the spared peer whose turn it is. That keeps connections from being closed as idle, and finds
-    /// broken ones and new programs at old addresses.
+    /// Sends one heartbeat to the spared peer whose turn it is, usually in every second interval. That keeps connections from
+    /// being closed as idle, and finds broken ones and new programs at old addresses.
     pub(in crate::core) fn call_next(&mut self, now: Time) {
+        if now < self.next_turn {
+            return;
+        }
+        self.next_turn = now + (ROUND / self.peers.len().max(1) as u32).min(self.interval * 2);
         // Nodes have their rows in much the same order, and must not all call the same peer.
         let from = self.turn.unwrap_or_else(|| Key(self.rng.below(self.next_key.max(1))));
         let mut ring = self.peers.range(from..).chain(&self.peers);
