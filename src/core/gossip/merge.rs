@@ -189,6 +189,8 @@ impl Gossip {
 /// Whether CPU or memory has moved by 15 points, the jobs have about doubled or halved, or the workers have changed.
 fn differs_much(new: LoadReport, old: LoadReport) -> bool {
     let counts = |load: LoadReport| (load.pending.checked_ilog2(), load.running.checked_ilog2(), load.workers);
-    let shares = [(new.cpu, old.cpu), (new.memory, old.memory)];
-    counts(new) != counts(old) || shares.iter().any(|(new, old)| new.get().abs_diff(old.get()) >= 150)
+    // A CPU below 15 % is idle, and its noise is no news. Otherwise masters that last announced 20 % would cause pulls for minutes.
+    let (cpu, cpu_before) = (new.cpu.get().max(150), old.cpu.get().max(150));
+    let step = if cpu == 150 { 50 } else { 150 };
+    counts(new) != counts(old) || cpu.abs_diff(cpu_before) >= step || new.memory.get().abs_diff(old.memory.get()) >= 150
 }
