@@ -21,6 +21,7 @@
 
 mod calls;
 mod config;
+pub(crate) mod course;
 mod election;
 mod events;
 mod farm;

@@ -49,6 +49,10 @@ pub(super) struct Peer {
     pub(super) trouble: Option<String>,
     /// Whether it accepted the last connection but did not answer the heartbeat.
     pub(super) mute: bool,
+    /// The label of a master of generation 2026/2.
+    pub(super) label: Option<String>,
+    /// Why loans with such a master will fail, although it answers.
+    pub(super) remark: Option<String>,
     pub(super) beat: Heartbeat,
     pub(super) hearsay: Option<Hearsay>,
     /// When the registry checks it next. Always equal to its time in the registry's agenda.
@@ -70,6 +74,8 @@ impl Peer {
             rtt_us: None,
             trouble: None,
             mute: false,
+            label: None,
+            remark: None,
             beat,
             hearsay: None,
             armed: Time::FAR,
@@ -85,6 +91,7 @@ impl Peer {
             Some(old) => (old.saturating_mul(RTT_WEIGHT - 1).saturating_add(sample)) / RTT_WEIGHT,
         });
         (self.seen, self.silent, self.trouble, self.mute) = (Some(now), now, None, false);
+        (self.label, self.remark) = (None, None);
         std::mem::replace(&mut self.status, Status::Alive) != Status::Alive
     }
 
@@ -145,7 +152,7 @@ impl Peer {
         NodeEntry {
             key: self.key(),
             server_id: self.server_id.clone(),
-            name: presence.map(|presence| presence.name.clone()),
+            name: presence.map(|presence| presence.name.clone()).or_else(|| self.label.clone()),
             address: self.address.clone(),
             role: presence.map(|presence| presence.role),
             group: presence.map(|presence| presence.group.clone()),
@@ -178,7 +185,10 @@ impl Peer {
             (Status::Alive, Some(since)) if self.is_stranger() && self.trouble.is_some() => {
                 format!("answered {since} s ago; {trouble}")
             }
-            (Status::Alive, Some(since)) => format!("answered {since} s ago"),
+            (Status::Alive, Some(since)) => match &self.remark {
+                Some(remark) => format!("answered {since} s ago; {remark}"),
+                None => format!("answered {since} s ago"),
+            },
             (Status::Timeout, Some(since)) => {
                 format!("no answer for {since} s, the timeout is {} s; {trouble}", Seconds(timeout))
             }

@@ -402,6 +402,16 @@ impl Registry {
         Some(&self.peers.get(self.by_link.get(&link)?)?.address)
     }
 
+    /// The row for which the registry has opened this link.
+    pub(super) fn row_on(&self, link: LinkId) -> Option<&Peer> {
+        self.peers.get(self.by_link.get(&link)?)
+    }
+
+    /// Sets what users see about a master of generation 2026/2, until its next answer.
+    pub(super) fn describe(&mut self, link: LinkId, label: String, remark: Option<String>) {
+        self.on_link(link, |peer, _| (peer.label, peer.remark) = (Some(label), remark));
+    }
+
     /// Whether the registry opened this link.
     pub(super) fn peer_of_link(&self, link: LinkId) -> bool {
         self.by_link.contains_key(&link)

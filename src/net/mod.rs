@@ -54,6 +54,7 @@ mod clock;
 mod connection;
 mod connections;
 mod core_io;
+mod course;
 mod dialer;
 mod embedded;
 mod gossip;

@@ -42,7 +42,7 @@ use super::udp::Udp;
 use super::values::ValueSaver;
 use super::viewers::Board;
 use super::web::Web;
-use super::{RunError, Settings, Stop, Watcher, os};
+use super::{RunError, Security, Settings, Stop, Watcher, os};
 
 /// A node and everything around it.
 ///
@@ -113,6 +113,7 @@ pub(super) struct Reactor {
     pub(super) accept_at: Time,
     pub(super) dialer: Dialer,
     pub(super) dialects: DialectMemory,
+    pub(super) state_dir: Option<std::path::PathBuf>,
     history: Option<HistorySaver>,
     pub(super) values: ValueSaver,
     writer: Option<crate::store::Writer>,
@@ -184,6 +185,9 @@ impl Reactor {
         if let Some(loans) = settings.loans {
             node.lend(loans, boot, seed.rotate_left(16), now).map_err(RunError::Group)?;
         }
+        let Security { course, state_dir, .. } = listener.security();
+        let book = state_dir.as_deref().map(crate::store::course::load).transpose()?;
+        node.start_course(course, book, uuid::Uuid::new_v4().as_u64_pair().1, wall_clock(), now);
         let poll = Poll::new()?;
         let gossip = GossipSocket::open(node.config().role, &listener, discovery.as_ref(), poll.registry());
         node.start_gossip(uuid::Uuid::new_v4().as_u64_pair().1, gossip.is_ok(), seed.rotate_left(48), now);
@@ -253,6 +257,7 @@ impl Reactor {
             accept_at: now,
             dialer,
             dialects: settings.dialects,
+            state_dir,
             history,
             values,
             writer: settings.writer,
@@ -350,6 +355,7 @@ impl Reactor {
         self.settle_all();
         self.flush_stores();
         self.serve_values();
+        self.store_book();
         if let Some(saver) = &mut self.history {
             saver.turn(self.node.history(), &mut self.timers, self.now);
         }

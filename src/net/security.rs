@@ -25,6 +25,8 @@ pub struct Security {
     pub origins: Vec<String>,
     /// A master opens no UDP port for gossip, which then uses only TCP and is slower.
     pub no_udp: bool,
+    /// Who is who in generation 2026/2.
+    pub(crate) course: crate::core::course::Settings,
     /// Where revoked tokens are stored. `None`: in memory.
     pub(crate) state_dir: Option<PathBuf>,
 }

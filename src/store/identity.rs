@@ -51,7 +51,7 @@ impl StateDir {
         {
             disk::if_found(fs::remove_dir_all(&log)).map_err(io_error("remove", &log))?;
         }
-        for file in FILES.map(|name| self.path().join(name)) {
+        for file in [super::course::FILE].iter().chain(&FILES).map(|name| self.path().join(name)) {
             disk::if_found(fs::remove_file(&file)).map_err(io_error("remove", &file))?;
         }
         disk::sync_dir(self.path()).map_err(io_error("sync", self.path()))

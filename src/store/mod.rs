@@ -21,6 +21,7 @@
 //! Every JSON file is written under a temporary name, synced and renamed, so a reader finds either the old or the new
 //! file, complete.
 
+pub(crate) mod course;
 mod dialects;
 pub(crate) mod disk;
 mod error;

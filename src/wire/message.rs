@@ -363,6 +363,9 @@ pub enum Body {
     /// `BROADCAST` / `OK`: the result or the error of each node. Nobody answers.
     BroadcastAnswer(Box<BroadcastAnswer>),
 
+    /// Any message of generation 2026/2 of the course.
+    Course(Box<super::course::Envelope>),
+
     /// `RESPONSE` `ERROR`: the answer to any request that failed. [`ErrorAnswer::retry`] tells the asker whether to try
     /// again. Nobody answers.
     Error(Box<ErrorAnswer>),

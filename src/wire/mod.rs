@@ -19,6 +19,7 @@ mod access;
 mod address;
 mod codecs;
 mod control;
+pub mod course;
 mod datagram;
 mod declare;
 mod decode;

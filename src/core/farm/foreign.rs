@@ -89,7 +89,7 @@ impl Farm {
         owner: Option<String>,
     ) -> Option<WorkerKey> {
         let key = match self.key_of(&id) {
-            Some(key) if self.workers.get(&key).is_some_and(|worker| worker.foreign().is_some()) => key,
+            Some(key) if self.workers.get(&key).and_then(Worker::foreign).is_some_and(|it| !it.is_enrolled) => key,
             Some(_) => {
                 let text = format!("a program at {host} uses the id {id}, which belongs to a native worker: NO_TASK");
                 self.out.log_limited(LogLevel::Warn, "foreign programs that use the id of a native worker", text);
@@ -118,7 +118,7 @@ impl Farm {
         Some(key)
     }
 
-    fn asks(&mut self, key: WorkerKey, reply: Reply, requested: bool) {
+    pub(super) fn asks(&mut self, key: WorkerKey, reply: Reply, requested: bool) {
         // Answer its last question first, if it asked before within this input or was not answered yet.
         self.decline(key);
         let now = self.now;

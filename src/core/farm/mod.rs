@@ -18,6 +18,7 @@
 //! Each reply that the farm takes comes back in exactly one [`Effect::Answer`] or [`Effect::Unanswered`].
 
 mod drain;
+mod enrolled;
 mod foreign;
 mod index;
 mod machine;

@@ -86,6 +86,7 @@ use crate::wire::{
 pub(super) use address::of_borrower;
 pub use config::{Lend, LoanConfig};
 pub(super) use machine::{Counts, Loans};
+pub(super) use owner::Offer;
 
 /// How long an owner waits for its group to agree on a loan. After that it lends on its own authority.
 const AGREE_WITHIN: Duration = Duration::from_secs(1);
@@ -231,7 +232,7 @@ pub(super) struct Neighbour {
     pub(super) score: u64,
     /// It is a member of the same group. The ids of the groups are equal, not only the names.
     pub(super) member: bool,
-    /// What its workers can run. Empty: unknown. Not used for strangers, which offer only [`FOREIGN_SERVICE`].
+    /// What its workers can run. Empty: unknown, or only [`FOREIGN_SERVICE`] for a stranger.
     pub(super) services: Vec<ServiceName>,
     /// It expects a `COMMAND_RELEASE` before its workers go home (protocol 2025/2).
     pub(super) asks_back: bool,

@@ -185,7 +185,9 @@ impl Node {
     /// worker.
     fn is_impostor(&mut self, host: IpAddr, alive: &WorkerAlive) -> bool {
         let lent = self.loans.as_ref().is_some_and(|loans| loans.has_lent_native(&alive.worker));
-        if alive.native.is_some() || !(lent || self.farm.is_native(&alive.worker)) {
+        if alive.native.is_some()
+            || !(lent || self.farm.is_native(&alive.worker) || self.farm.is_enrolled(&alive.worker))
+        {
             return false;
         }
         let (worker, is) = (&alive.worker, if lent { "is lent" } else { "is here" });

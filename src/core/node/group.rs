@@ -43,6 +43,7 @@ impl Node {
     /// Passes the wall-clock time since 1970, as read at `now`. A master needs it for fencing numbers and timetables.
     /// It may jump.
     pub fn wall_clock(&mut self, unix: Duration, now: Time) {
+        self.course.stamper.wall = (unix, now);
         self.values.iter_mut().for_each(|values| values.wall_clock(unix, now));
         if let Some(group) = &mut self.group {
             group.wall_clock(unix, now);

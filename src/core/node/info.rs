@@ -14,6 +14,7 @@ use crate::wire::{
 impl Node {
     pub(super) fn on_registry(&mut self, notice: Notice, now: Time) {
         match notice {
+            Notice::Ask { link, .. } if self.beat_in_course(link, now) => {}
             Notice::Ask { link, sequence } => {
                 let presence = Some(Box::new(self.presence(link)));
                 let sender = Some(self.identity.server_id.clone());

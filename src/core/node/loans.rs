@@ -83,7 +83,12 @@ impl Node {
         if !wanted(self) {
             return;
         }
-        let known = self.directory().neighbours();
+        let mut known = self.directory().neighbours();
+        for neighbour in &mut known {
+            if let Some(it) = self.course.neighbours.get(&neighbour.address) {
+                (neighbour.name, neighbour.services) = (it.party.node_label.clone(), vec![super::course::sum_range()]);
+            }
+        }
         let own = self.loan_own();
         if let Some(loans) = &mut self.loans {
             loans.rename(own);
@@ -209,6 +214,12 @@ impl Node {
 
     pub(super) fn on_loans(&mut self, notice: Notice, now: Time) {
         match notice {
+            Notice::Ask { token, to: Party { address: Some(to), .. }, request, .. }
+                if self.ask_for_help(token, &to, request.load) => {}
+            Notice::Order { worker, order } if self.lend_enrolled(&worker, &order) => {}
+            Notice::Release { worker, .. } if self.release_enrolled(&worker, now) => {}
+            Notice::Notify { returned, .. }
+                if returned.loan_id.is_none() && self.was_enrolled_guest(&returned.worker) => {}
             Notice::Ask { token, to, link, request_id, request } => {
                 let message = Message { id: Some(request_id), body: Body::LoanRequest(Box::new(request)) };
                 // If this fails, the state machine learns it by the token.

@@ -4,6 +4,7 @@ use super::Node;
 use crate::core::Output;
 use crate::core::machine::{Effect, Machine};
 use crate::time::Time;
+use crate::wire::Body;
 
 /// The most rounds in which the state machines may react to each other's effects after one input.
 pub(super) const ROUNDS: u32 = 1000;
@@ -91,6 +92,9 @@ impl Node {
         match effect {
             Effect::Notice(notice) => handler(self, notice, now),
             Effect::Output(Output::Send { link, mut message }) => {
+                if let Body::Move(order) = &message.body {
+                    self.precede_order(link, order);
+                }
                 self.mark_order(&mut message.id, &message.body);
                 self.send(link, message);
             }

@@ -8,6 +8,7 @@ mod arrivals;
 mod calls;
 mod commands;
 mod control;
+mod course;
 mod directory;
 mod dispatch;
 mod farm;
@@ -41,6 +42,7 @@ mod work;
 use std::collections::{BTreeMap, VecDeque};
 
 use super::calls::{CallKey, Calls};
+use super::course::Course;
 use super::events::Events;
 use super::farm::Farm;
 use super::gossip::Gossip;
@@ -93,6 +95,7 @@ machines::node! {
         gossip: Option<Box<Gossip>> = None => Node::on_gossip,
         /// `None` on a worker.
         values: Option<Box<Values>> = None => Node::on_values,
+        course: Course = Course::new(Default::default(), Default::default(), seed.rotate_left(8)) => Node::on_course,
         requests: Requests<gossip::Purpose> = Requests::new() => Node::on_outcome,
         orphan_check: Timer = Timer::default() => Node::check_orphans,
         ledger_check: Timer = Timer::default() => Node::check_ledger,
@@ -245,6 +248,14 @@ impl Node {
     fn take(&mut self, input: Input, now: Time) {
         let now = self.begin_input(now);
         match input {
+            Input::LinkOpened { link, .. }
+            | Input::LinkRefused { link, .. }
+            | Input::LinkClosed { link, .. }
+            | Input::Message { link, .. }
+                if Course::owns(link) =>
+            {
+                self.course.exchange_input(link, input, now)
+            }
             Input::LinkOpened { link, .. } if self.requests.owns(link) => self.requests.opened(link),
             Input::LinkRefused { link, reason } if self.requests.owns(link) => self.requests.refused(link, &reason),
             Input::LinkClosed { link, .. } if self.requests.owns(link) => self.requests.closed(link, now),
@@ -390,6 +401,7 @@ impl Node {
             self.outputs.push_back(Output::Send { link, message: Message::plain(body) });
         }
         self.gossip.iter_mut().for_each(|gossip| gossip.leave());
+        self.release_for_shutdown();
         self.stopped = true;
         self.release_waiters();
     }
@@ -432,6 +444,8 @@ impl Node {
 
     fn forget_link(&mut self, link: LinkId, reason: &str, now: Time) {
         self.links.closed(link);
+        self.end_session(link, "its connection has ended", now);
+        self.course.link_gone(link);
         self.outgoing_closed(link, reason, now);
         if let Some(worker) = self.farm.native_on(link).cloned()
             && self.farm.is_borrowed(&worker) == Some(false)

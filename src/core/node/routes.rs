@@ -9,6 +9,9 @@ use crate::wire::{Body, Heartbeat, JobTask, LoanAction, MAX_QUOTE, Message, Requ
 impl Node {
     pub(super) fn message(&mut self, link: LinkId, message: Message, now: Time) {
         let Message { id, body } = message;
+        if let Body::Course(envelope) = body {
+            return self.course_message(link, *envelope, now);
+        }
         if self.is_session(link) && !matches!(body, Body::Heartbeat(_)) {
             return self.master_says(link, id, body, now);
         }

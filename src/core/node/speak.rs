@@ -15,11 +15,12 @@ impl Node {
     /// Answers a request.
     #[inline]
     pub(super) fn reply(&mut self, reply: &Reply, body: Body) {
-        let (link, message) = (reply.link, Message { id: reply.id.clone(), body });
-        self.outputs.push_back(match reply.turn {
-            Some(turn) => Output::Answer { link, turn, message: Some(message) },
-            None => Output::Send { link, message },
-        });
+        let (link, id) = (reply.link, reply.id.clone());
+        if let Some(turn) = reply.turn {
+            self.outputs.push_back(Output::Answer { link, turn, message: Some(Message { id, body }) });
+        } else if let Some(body) = self.course.resume(reply, Some(body)) {
+            self.send(link, Message { id, body });
+        }
     }
 
     /// Answers a request with an error.
@@ -38,6 +39,8 @@ impl Node {
     pub(super) fn unanswered(&mut self, reply: &Reply) {
         if let Some(turn) = reply.turn {
             self.outputs.push_back(Output::Answer { link: reply.link, turn, message: None });
+        } else {
+            self.course.resume(reply, None);
         }
     }
 

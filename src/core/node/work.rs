@@ -1,6 +1,7 @@
 //! A node that is a worker: connects the worker's state machine with the node.
 
 use super::Node;
+use crate::core::course::Purpose;
 use crate::core::links::Reply;
 use crate::core::worker::{AssignmentView, Notice, Worker};
 use crate::core::{Config, Identity, LinkId, LogLevel, Output};
@@ -110,6 +111,8 @@ impl Node {
             Notice::Start(run) => self.run_for_master(run, now),
             Notice::Watch(address) => self.registry.watch(&address, now),
             Notice::Unwatch(address) => self.registry.unwatch(&address),
+            Notice::Stands(standing) => self.course.edit().standing = standing,
+            Notice::Deliver(to, result) => self.course.ask(to, *result, Purpose::Tell, now),
             Notice::Drained => self.stop_now(),
             Notice::TaskReported(link) => self.registry.go_on(link, now),
         }

@@ -119,6 +119,16 @@ impl Queue {
         self.table.get(number).is_some_and(|job| job.key.is_some())
     }
 
+    pub(in crate::core) fn key_of(&self, number: JobNumber) -> Option<&str> {
+        self.table.get(number)?.key.as_deref()
+    }
+
+    /// The job with the first key that begins with this text.
+    pub(in crate::core) fn with_key_prefix(&self, prefix: &str) -> Option<JobNumber> {
+        let (key, number) = self.keys.range(std::sync::Arc::from(prefix)..).next()?;
+        key.starts_with(prefix).then_some(*number)
+    }
+
     /// When the disk will count as slow if it does not write before. `None`: nothing is on its way to it.
     pub(in crate::core) fn slow_at(&self) -> Option<Time> {
         self.disk.slow_at()

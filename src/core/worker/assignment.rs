@@ -423,6 +423,21 @@ impl Worker {
         }
     }
 
+    /// Follows the order of an owner of generation 2026/2 to go to a borrower.
+    pub(super) fn go_on_loan(&mut self, id: LoanId, at: Address, now: Time) {
+        self.assignment.home = self.tied().map(|tie| tie.address.clone());
+        let (id, until, last) = (Some(id), Time::FAR, Time::FAR);
+        let loan = Loan { id, lease: None, until, last, stranger: true, at: at.clone(), registers: true };
+        self.begin_move(at, Some(loan), Time::FAR, "its master lends it", now);
+    }
+
+    /// Follows the order of a borrower of that generation to go home.
+    pub(super) fn go_home(&mut self, now: Time) {
+        if let Some(home) = self.assignment.home.clone().filter(|_| self.assignment.moving.is_none()) {
+            self.begin_move(home, None, Time::FAR, "it is sent home", now);
+        }
+    }
+
     /// Logs why an order is ignored, and records it for `WHY`.
     fn disobeys(&mut self, text: String) {
         self.out.log(LogLevel::Warn, text.clone());

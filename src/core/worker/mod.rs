@@ -20,6 +20,7 @@ use super::{LinkId, Run};
 use crate::wire::Address;
 
 mod assignment;
+mod course;
 mod discovery;
 mod jobs;
 mod masters;
@@ -50,6 +51,10 @@ pub(super) enum Notice {
     Unwatch(Address),
     /// The worker has drained: nothing runs, it has said goodbye, and nothing more is due. The node stops.
     Drained,
+    /// Store what the worker must tell an owner of generation 2026/2.
+    Stands(super::course::Standing),
+    /// Send this unanswered `task_result` on a connection of its own.
+    Deliver(Address, Box<crate::wire::course::Envelope>),
 }
 
 /// The worker's state, for display.

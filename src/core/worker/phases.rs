@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::assignment::Assignment;
+use super::course::Enrolment;
 use super::discovery::{Discovery, Step};
 use super::jobs::{Ended, Held, Jobs};
 use super::masters::{Masters, Next, ROUND_FIRST, backoff};
@@ -145,6 +146,7 @@ pub(in crate::core) struct Worker {
     pub(super) owner: Option<Owner>,
     /// The master that the worker belongs to. This need not be the one that it works for.
     pub(super) assignment: Assignment,
+    pub(super) course: Box<Enrolment>,
     pub(super) source: Source,
     pub(super) place: Place,
     /// Where masters can connect to this worker, as far as it knows.
@@ -184,6 +186,7 @@ impl Worker {
             services: Vec::new(),
             owner: None,
             assignment: Assignment::default(),
+            course: Box::new(Enrolment::new(seed.rotate_left(24))),
             source,
             place: Place::Nowhere { due: now },
             listens: None,

@@ -80,6 +80,8 @@ pub(super) enum Stage {
     /// The master does not answer ALIVE, but answers heartbeats or pushes tasks. It may be one that only pushes. The
     /// worker sends ALIVE again at `until`.
     Listening { until: Time },
+    /// The master speaks generation 2026/2, and `course` has the state.
+    Course { until: Time },
 }
 
 impl Stage {
@@ -94,6 +96,7 @@ impl Stage {
             | Stage::Requested { until, .. }
             | Stage::Resting { until }
             | Stage::Listening { until }
+            | Stage::Course { until }
             | Stage::Reported { until } => *until,
         }
     }
@@ -114,6 +117,9 @@ impl Worker {
     /// session link.
     pub(in crate::core) fn message(&mut self, link: LinkId, id: Option<RequestId>, body: Body, now: Time) -> bool {
         if self.session().is_none_or(|(session, _)| session != link) {
+            return false;
+        }
+        if let Some((_, Stage::Course { .. })) = self.session() {
             return false;
         }
         let native = self.native_link().is_some();
@@ -190,6 +196,9 @@ impl Worker {
 
     /// The link is open: reports the election, or starts to ask for work.
     pub(super) fn open_session(&mut self, link: LinkId, now: Time) {
+        if self.open_course(now) {
+            return;
+        }
         let election =
             self.tie().and_then(|tie| tie.elected.clone().filter(|_| std::mem::take(&mut tie.tell_election)));
         let Some(selected) = election else { return self.begin_cycle(link, now) };
@@ -336,6 +345,7 @@ impl Worker {
         let Some((link, stage)) = self.session() else { return };
         match stage {
             Stage::Fresh | Stage::Working => {}
+            Stage::Course { .. } => self.course_tick(now),
             Stage::Electing { .. } => self.begin_cycle(link, now),
             Stage::Registering { .. } => self.registered(link, now),
             Stage::Asked { .. } => match self.may_only_push(now) {
@@ -383,6 +393,7 @@ impl Worker {
             | Stage::Registering { .. }
             | Stage::Asked { .. }
             | Stage::Native { .. }
+            | Stage::Course { .. }
             | Stage::Listening { .. } => {
                 self.redial_later(now, now);
                 self.reason = format!("the link to its master dropped: {reason}");
@@ -397,6 +408,8 @@ impl Worker {
         }
         if let Some((link, Stage::Working)) = self.session() {
             self.report(link, now);
+        } else if let Some((_, Stage::Course { .. })) = self.session() {
+            self.course_task_done(now);
         } else if self.tie().is_some_and(|tie| tie.joined && tie.away.is_none() && tie.link().is_none()) {
             self.set_due(now);
         }
@@ -615,7 +628,7 @@ impl Worker {
         true
     }
 
-    fn join_foreign(&mut self) {
+    pub(super) fn join_foreign(&mut self) {
         if let Some(address) = self.tie().map(|tie| tie.address.clone()) {
             let elected = self.tie().and_then(|tie| tie.elected.as_ref()).map(|name| quote(name, MAX_NAME_BYTES));
             self.join(Owner::Foreign(address), elected.as_deref(), None);
@@ -657,7 +670,7 @@ impl Worker {
         }
     }
 
-    fn heard(&mut self, now: Time) {
+    pub(super) fn heard(&mut self, now: Time) {
         let Some(tie) = self.tie() else { return };
         tie.contact = now;
         if let Line::Up { stage: Stage::Native { asked, .. }, .. } = &mut tie.line {
@@ -681,7 +694,7 @@ impl Worker {
         if let Line::Up { link, stage, .. } = self.tied()?.line { Some((link, stage)) } else { None }
     }
 
-    fn turn(&mut self, next: Stage) {
+    pub(super) fn turn(&mut self, next: Stage) {
         if let Some(Line::Up { stage, .. }) = self.tie().map(|tie| &mut tie.line) {
             *stage = next;
         }

@@ -18,6 +18,7 @@ use super::{Certificates, Security};
 use crate::auth::{Authority, Key, Rights, unauthorized};
 use crate::core::{LinkId, Node, Output};
 use crate::store::revocations;
+use crate::wire::course::{Payload, SUM_RANGE};
 use crate::wire::gossip::Bits;
 use crate::wire::{
     Auth, AuthAnswer, Body, ErrorAnswer, JobRef, JobsAnswer, Message, Permission, RequestId, ServiceName, Turn,
@@ -208,6 +209,7 @@ fn permits(rights: &Rights, body: &Body, node: &Node) -> Result<(), ErrorAnswer>
         Body::Call(call) => method(&call.service, &call.method),
         Body::Broadcast(call) => method(&call.service, &call.method),
         Body::Query { .. } => rights.require_method("query", "run"),
+        Body::Course(it) if matches!(it.payload, Payload::Submit { .. }) => rights.require_method(SUM_RANGE, "run"),
         Body::Result(query) => job(&query.job),
         Body::Cancel(named) | Body::Bury(named) | Body::Kick(named) => job(named),
         _ => Ok(()),

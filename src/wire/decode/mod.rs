@@ -20,6 +20,7 @@ mod request;
 #[cfg(test)]
 mod tests;
 
+use super::course::Envelope;
 use super::declare::Declared;
 use super::dialect::gen2026_1::is_answer_type;
 use super::fields::{Fields, NoFields};
@@ -108,6 +109,9 @@ fn read_generally(text: &str, worker: Option<&ServerId>) -> Result<(Message, Sha
             return Err(refuse("", None, ErrorCode::NotAnObject, detail));
         }
     };
+    if Envelope::is_meant(&fields) {
+        return Ok((Envelope::decode(text.as_bytes()).into(), Shape::Plain));
+    }
     if !is_answer(&fields) {
         return request::read(text, &fields, worker);
     }

@@ -1,6 +1,7 @@
 //! The state machine of one link.
 
 use crate::time::Time;
+use crate::wire::course::{Envelope, VERSION};
 use crate::wire::decode::{Shape, Undecoded, jobs, read_from, refusal, why_ignored, wrong_answer};
 use crate::wire::encode::encode;
 use crate::wire::line::{Framed, Lines, is_blank};
@@ -37,6 +38,8 @@ pub struct Edge {
     phase: Phase,
     /// Whether the connection may still turn out to be HTTP with an unknown method, because it has shown no message.
     may_be_http: bool,
+    /// Whether the last message was of generation 2026/2, so that errors must have its form.
+    is_course: bool,
     /// Which side opened the connection, and whether this node speaks on it as a worker.
     side: Side,
     /// The form of the last heartbeat received. Its answer has the same form.
@@ -98,6 +101,7 @@ impl Edge {
             errors: None,
             phase,
             may_be_http: false,
+            is_course: false,
             side,
             asked: Shape::Native,
             ours,
@@ -361,6 +365,7 @@ impl Edge {
             Ok((mut message, shape)) => match self.meaning(&message.body) {
                 Meaning::Message => {
                     self.may_be_http = false;
+                    self.is_course = matches!(message.body, Body::Course(_));
                     self.note(&message, shape);
                     loans::name_form(&mut message.body, shape);
                     return Ok(Some(Decoded::Message(message)));
@@ -373,6 +378,9 @@ impl Edge {
                 // Otherwise the lines in the body of this request would be run.
                 opening::refuse_http(line, out);
                 return Ok(Some(self.close(CloseReason::Http)));
+            }
+            Err(_) if !self.is_outbound() && self.is_broken_envelope(line) => {
+                return Ok(Some(Decoded::Message(Envelope::decode(line).into())));
             }
             Err(Undecoded::Refused(answer)) => Some(answer),
             Err(Undecoded::Ignored) if !self.is_outbound() => {
@@ -405,6 +413,12 @@ impl Edge {
                 None
             }
         })
+    }
+
+    /// Whether an invalid line seems to be of generation 2026/2.
+    fn is_broken_envelope(&self, line: &[u8]) -> bool {
+        let has = |text: &str| memchr::memmem::find(line, text.as_bytes()).is_some();
+        (self.is_course || has(VERSION)) && !has("TASK")
     }
 
     /// Whether this node opened the connection.
@@ -510,7 +524,9 @@ impl Edge {
 
     fn refuse(&mut self, code: ErrorCode, detail: String, reason: CloseReason, out: &mut Vec<u8>) -> Decoded {
         self.errors.get_or_insert_default().add(&code, 1);
-        encode(&Message::plain(Body::Error(Box::new(ErrorAnswer::new("", code, detail)))), out);
+        if !self.is_course {
+            encode(&Message::plain(Body::Error(Box::new(ErrorAnswer::new("", code, detail)))), out);
+        }
         self.close(reason)
     }
 

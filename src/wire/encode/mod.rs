@@ -85,6 +85,7 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
         | Body::Release(_)
         | Body::ReleaseAnswer(_)
         | Body::Returned(_) => loans::encode(&message.body, id, out),
+        Body::Course(envelope) => out.extend((envelope.line() + "\n").bytes()),
         body => write_declared(body, id, out),
     }
 }

@@ -134,6 +134,11 @@ impl Loans {
     /// Reports that a worker of another master has registered, for the first time or again. The node calls this before
     /// it welcomes the worker.
     pub(in crate::core) fn came(&mut self, guest: Guest, now: Time) {
+        self.came_on(guest, None, now);
+    }
+
+    /// Like [`Loans::came`]. `shown`: the id of a loan that has no lease.
+    pub(in crate::core) fn came_on(&mut self, guest: Guest, shown: Option<LoanId>, now: Time) {
         let worker = guest.worker.clone();
         // A foreign worker does not know its loan, so any promise for this worker fits.
         let silent = !guest.native && guest.loan_id.is_none();
@@ -166,7 +171,7 @@ impl Loans {
         let owner = guest.lender.clone().unwrap_or_else(stranger);
         let asks_back = self.borrower.older.contains(&owner.peer);
         let name = quote(owner.peer.as_str(), MAX_NAME_BYTES);
-        let shown = loan_id.clone().unwrap_or_else(|| {
+        let shown = loan_id.clone().or(shown).unwrap_or_else(|| {
             self.borrower.next_guest += 1;
             LoanId::new(format!("guest-{}", self.borrower.next_guest)).expect("short and without blanks")
         });

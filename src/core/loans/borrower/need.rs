@@ -19,7 +19,7 @@ impl Neighbour {
     /// The services that its workers offer.
     pub(super) fn offers(&self) -> Offers<'_> {
         match self.services.as_slice() {
-            _ if !self.native => Offers::Foreign,
+            [] if !self.native => Offers::Foreign,
             [] => Offers::Anything,
             services => Offers::These(services),
         }

@@ -23,7 +23,7 @@ impl Owner {
     pub(in crate::core::loans) fn force_stage(&mut self, worker: &ServerId, now: Time) -> bool {
         let Some(loan) = self.lent.get_mut(worker) else { return false };
         match &mut loan.stage {
-            Stage::Proposed { .. } | Stage::Active => return false,
+            Stage::Proposed { .. } | Stage::Offered | Stage::Active => return false,
             Stage::Moving { until: due } | Stage::Recalled { again: due } | Stage::Returning { until: due } => {
                 *due = now
             }

@@ -169,7 +169,7 @@ impl Loans {
             let unread = loan.native && seen.is_none_or(|seen| seen < loan.ordered);
             let asks_again = loan.unread.is_some_and(|since| now.since(since) < self.ctx.config.match_timeout);
             match loan.stage {
-                Stage::Proposed { .. } => {}
+                Stage::Proposed { .. } | Stage::Offered => {}
                 Stage::Moving { .. } | Stage::Active if asks_again && loan.told < MAX_TOLD => {
                     return self.tell_again(worker, now);
                 }
@@ -399,6 +399,9 @@ impl Loans {
             let reason = format!("{} does not answer any more", loan.name);
             match loan.stage {
                 Stage::Proposed { deal } => self.cancel(deal, None, &reason, now),
+                // An offer keeps its time. A foreign worker on a confirmed loan is lent until it is home.
+                Stage::Offered => {}
+                _ if loan.record == super::Record::Unneeded && !loan.native => {}
                 Stage::Moving { .. } => self.take_back(&worker, &reason, now),
                 _ => self.end(&worker, EventKind::LoanEnded, &reason, now),
             }

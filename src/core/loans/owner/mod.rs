@@ -13,6 +13,7 @@ mod fairness;
 #[cfg(test)]
 mod force;
 mod lifecycle;
+mod offers;
 mod recall;
 mod record;
 mod request;
@@ -35,6 +36,7 @@ use record::Proposed;
 use request::Deal;
 
 pub(in crate::core::loans) use decide::{Borrows, obstacle, well};
+pub(in crate::core) use offers::Offer;
 
 /// The shortest time that a loan lasts after a stranger's heartbeat. Strangers send one about every ten seconds.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
@@ -87,6 +89,8 @@ struct Lent {
 enum Stage {
     /// The group is asked to agree, and the borrower has no answer yet.
     Proposed { deal: u64 },
+    /// The borrower has an offer that it must confirm.
+    Offered,
     /// The worker was ordered to go, and must arrive at the borrower before `until`.
     Moving { until: Time },
     /// The worker is at the borrower.
@@ -117,6 +121,8 @@ enum Record {
     Agreed,
     /// The group has not agreed, and will be asked again.
     Due,
+    /// The node stores this loan itself.
+    Unneeded,
 }
 
 /// The last order about a worker that was lent since the start.
@@ -185,7 +191,7 @@ impl Owner {
         for (worker, loan) in &mut self.lent {
             longer(&mut loan.lease);
             match &mut loan.stage {
-                Stage::Proposed { .. } | Stage::Active => {}
+                Stage::Proposed { .. } | Stage::Offered | Stage::Active => {}
                 Stage::Moving { until: due } | Stage::Recalled { again: due } | Stage::Returning { until: due } => {
                     longer(due);
                 }
@@ -239,6 +245,7 @@ impl Owner {
                     assert!(offered, "the request would never be answered");
                     assert_eq!(self.agenda.of(worker), None);
                 }
+                Stage::Offered => {}
                 _ => {
                     assert!(self.agenda.of(worker).is_some(), "the loan would never end: {loan:?}");
                     assert!(self.last_orders.get(worker).is_some_and(|last| last.epoch == loan.epoch));
@@ -305,8 +312,8 @@ impl Loans {
         self.owner.agenda.set(worker, None);
         self.owner.lends_due.remove(worker);
         self.drop_recalls(worker);
-        // A borrower that was never offered the worker needs no cool-down.
-        if !matches!(loan.stage, Stage::Proposed { .. }) {
+        // A borrower that was never sent the worker needs no cool-down.
+        if !matches!(loan.stage, Stage::Proposed { .. } | Stage::Offered) {
             self.cool(borrower, now);
         }
         if loan.record == Record::Agreed || loan.unsure {
@@ -389,7 +396,7 @@ impl Lent {
     fn due(&self) -> Option<Time> {
         let over = self.lease + margin(self.term);
         match self.stage {
-            Stage::Proposed { .. } => None,
+            Stage::Proposed { .. } | Stage::Offered => None,
             Stage::Active => Some(over),
             Stage::Moving { until } | Stage::Returning { until } => Some(until.min(over)),
             Stage::Recalled { again } => Some(again.min(over)),

@@ -58,6 +58,8 @@ impl Loans {
         Some(if let Stage::Proposed { deal } = loan.stage {
             self.cancel(deal, Some("no_workers_available"), why, now);
             Ok("is released: it stays at home")
+        } else if loan.stage == Stage::Offered {
+            Err("is offered to another master, which has 15 s to confirm that")
         } else if !loan.is_running() {
             Ok("is already on its way home")
         } else if (loan.renewal == Renewal::Lease || loan.here) && self.want_back(worker, why, now) {

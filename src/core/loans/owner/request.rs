@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::decide::{Facts, Verdict, decide, needed_services};
+use super::fairness::Rival;
 use super::{Lent, Record, Renewal, Stage};
 use crate::core::LinkId;
 use crate::core::links::Reply;
@@ -54,20 +55,11 @@ impl Loans {
         candidates.retain(|one| !self.owner.lent.contains_key(&one.worker));
         let rivals = self.owner.rivals(&peer, now);
         let own = &self.ctx.own;
-        let (room, full) = self.owner.room(&self.ctx);
         let facts = Facts {
-            config: &self.ctx.config,
-            borrower: &name,
             itself: said.as_ref() == Some(&own.server_id) || target.as_ref() == Some(&own.address),
             member: known.as_ref().is_some_and(|peer| peer.member),
             reachable: target.is_some(),
-            saturated: self.borrower.load.saturated,
-            borrows: self.rests_on(),
-            has: self.owner.lent_to(&peer),
-            rivals,
-            cooling: self.owner.cooling(&peer, now),
-            room,
-            full,
+            ..self.facts(&peer, &name, rivals, now)
         };
         match decide(&facts, &request, candidates) {
             Verdict::Refuse { reason, policy, why } => {
@@ -106,6 +98,25 @@ impl Loans {
         }
     }
 
+    /// The facts about a borrower outside the group whose address is known.
+    pub(super) fn facts<'a>(&'a self, peer: &ServerId, name: &'a str, rivals: Vec<Rival>, now: Time) -> Facts<'a> {
+        let (room, full) = self.owner.room(&self.ctx);
+        Facts {
+            config: &self.ctx.config,
+            borrower: name,
+            itself: *peer == self.ctx.own.server_id,
+            member: false,
+            reachable: true,
+            saturated: self.borrower.load.saturated,
+            borrows: self.rests_on(),
+            has: self.owner.lent_to(peer),
+            rivals,
+            cooling: self.owner.cooling(peer, now),
+            room,
+            full,
+        }
+    }
+
     /// Reserves workers, and asks the group to agree.
     fn promise(&mut self, reply: Reply, terms: Terms, chosen: Vec<Candidate>, now: Time) {
         let deal = self.owner.next_deal;
@@ -115,32 +126,9 @@ impl Loans {
         for Candidate { worker, native, services, generation, address, .. } in chosen {
             let Some(counter) = self.ctx.counter() else { break };
             let epoch = Epoch { generation, counter };
-            let Terms { borrower, name, said, renewal, dialect } = terms.clone();
             let learned = self.owner.order_forms.get(&worker).filter(|_| !native).map(|order| order.form);
-            let loan = Lent {
-                loan_id: self.ctx.loan_id(counter),
-                native,
-                services,
-                said,
-                borrower,
-                name,
-                dialect: learned.or(dialect),
-                ordered: epoch,
-                epoch,
-                since: now,
-                stage: Stage::Proposed { deal },
-                lease: now + self.ctx.config.lease,
-                term: self.ctx.config.lease,
-                renewal,
-                here: true,
-                record: Record::Asked,
-                unsure: false,
-                unread: None,
-                went: None,
-                told: 1,
-                remembered: false,
-                reason: "the group is asked to agree".to_owned(),
-            };
+            let loan = terms.clone().loan(&self.ctx, epoch, Stage::Proposed { deal }, now);
+            let loan = Lent { native, services, dialect: learned.or(terms.dialect), ..loan };
             self.ctx.out.notice(Notice::Reserve { worker: worker.clone() });
             self.owner.begin(&worker, loan);
             self.record_lend(&worker);
@@ -251,12 +239,43 @@ impl Loans {
 
 /// The borrower, and how the loan is to be handled.
 #[derive(Clone, Debug)]
-struct Terms {
-    borrower: Party,
-    name: String,
-    said: Option<ServerId>,
-    renewal: Renewal,
-    dialect: Option<LoanForm>,
+pub(super) struct Terms {
+    pub(super) borrower: Party,
+    pub(super) name: String,
+    pub(super) said: Option<ServerId>,
+    pub(super) renewal: Renewal,
+    pub(super) dialect: Option<LoanForm>,
+}
+
+impl Terms {
+    /// A new loan of a foreign worker without services.
+    pub(super) fn loan(self, ctx: &Context, epoch: Epoch, stage: Stage, now: Time) -> Lent {
+        let Terms { borrower, name, said, renewal, dialect } = self;
+        Lent {
+            loan_id: ctx.loan_id(epoch.counter),
+            native: false,
+            services: Vec::new(),
+            said,
+            borrower,
+            name,
+            dialect,
+            ordered: epoch,
+            epoch,
+            since: now,
+            stage,
+            lease: now + ctx.config.lease,
+            term: ctx.config.lease,
+            renewal,
+            here: true,
+            record: Record::Asked,
+            unsure: false,
+            unread: None,
+            went: None,
+            told: 1,
+            remembered: false,
+            reason: "the group is asked to agree".to_owned(),
+        }
+    }
 }
 
 impl Renewal {

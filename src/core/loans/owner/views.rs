@@ -64,7 +64,7 @@ impl Loans {
 impl Lent {
     fn state(&self) -> LoanState {
         match self.stage {
-            Stage::Proposed { .. } => LoanState::Proposed,
+            Stage::Proposed { .. } | Stage::Offered => LoanState::Proposed,
             Stage::Moving { .. } => LoanState::Moving,
             Stage::Active => LoanState::Active,
             Stage::Recalled { .. } => LoanState::Recalled,
