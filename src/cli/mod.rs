@@ -54,6 +54,7 @@ mod command_output;
 mod commands_page;
 mod console;
 mod control;
+mod course;
 mod credentials;
 mod doctor;
 mod elect;
@@ -376,7 +377,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 53);
+        assert_eq!(count, 57);
     }
 
     #[test]

@@ -165,7 +165,8 @@ fn parse<T: DeserializeOwned + AsMut<SharedArgs>>(text: &str) -> Result<T, Strin
             own.get_mut().remove(key);
         }
         let mut args = T::deserialize(Deserializer::from(own))?;
-        *args.as_mut() = SharedArgs::deserialize(Deserializer::from(all))?;
+        *args.as_mut() = SharedArgs::deserialize(Deserializer::from(all.clone()))?;
+        args.as_mut().team = Deserialize::deserialize(Deserializer::from(all))?;
         Ok(args)
     });
     read.map_err(|error| explain_toml(error, text))
@@ -239,11 +240,11 @@ mod tests {
 
     const SHARED: &str = "secret-file = 's'\nallow-open = ['::1', '10.0.0.0/8']\ntls-cert = 'c'\ntls-key = 'k'\n\
         tls-ca = 'a'\ntls-client-auth = 'optional'\nhttp-host = 'h'\nhttp-origin = 'http://h'\n\
-        redis-url = 'redis://h'\nredis-password-file = 'p'\n";
+        redis-url = 'redis://h'\nredis-password-file = 'p'\ngroup-label = 7\nlabel = 'l'\nmanifest = 'm'\n";
 
     #[test]
     fn every_option_of_a_worker_has_its_key() {
-        let args: WorkerArgs = super::parse(&format!("{SHARED}token-file = 't'\nmaster = ['a:1', 'b:2,dialect=2025-2']\nslots = 4\nservices = 's'\nallow-exec = true\nallow-exec-from-anybody = true\ngrace = '1m'\n\
+        let args: WorkerArgs = super::parse(&format!("{SHARED}token-file = 't'\nmaster = ['a:1', 'b:2,dialect=2025-2']\nslots = 4\nwork = 1\nservices = 's'\nallow-exec = true\nallow-exec-from-anybody = true\ngrace = '1m'\n\
              name = 'w'\nport = 0\nhost = '::1'\ninsecure = false\ninterval = 1\ntimeout = '3s'\ndata-dir = 'd'\n\
              fresh = false\nephemeral = false\ndiscovery = 6000\nlog-level = 'warn'\noutput = 'text'\n"),
         )
@@ -266,7 +267,7 @@ mod tests {
              log-level = 'debug'\noutput = 'json'\ndurability = 'os'\nmax-jobs = 5\nmax-bytes = '2G'\n\
              attempts = 2\njob-timeout = 60\nretry-pause = 0.5\nkeep-results = 7\nkeep-for = '1h'\nservices = 's'\n\
              allow-exec = true\ndiscovery = true\nexpect = 3\nelection = '1s'\nsupervisor = 'tls://lab:443'\n\
-             supervisor-ca = 'ca.pem'\n"),
+             supervisor-ca = 'ca.pem'\ncollector = 'lab:9100'\n"),
         )
         .unwrap();
         assert_eq!((args.port, args.insecure, args.ephemeral), (Some(9102), Some(true), Some(true)));

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::course::team::Team;
 use super::run_args::LendTo;
 pub(super) use super::run_args::{LogLevel, Output, RunArgs, complete};
 use super::values::{Peer, Peers, Span, Supervisor};
@@ -37,6 +38,8 @@ pub(super) struct Options {
     pub(super) supervisor: Option<Supervisor>,
     /// File with CA certificates for the supervisor, in addition to those of the system.
     pub(super) supervisor_ca: Option<PathBuf>,
+    /// The manifests of teams that were read.
+    pub(super) manifests: Vec<PathBuf>,
     /// How much to log.
     pub(super) log_level: LogLevel,
     /// Form of the output.
@@ -45,7 +48,8 @@ pub(super) struct Options {
 
 impl Options {
     /// Fills in the defaults of a master, or of this worker, and checks all options, each alone and in combination.
-    pub(super) fn resolve(args: RunArgs, worker: Option<WorkerConfig>) -> Result<Options, OptionError> {
+    pub(super) fn resolve(mut args: RunArgs, worker: Option<WorkerConfig>) -> Result<Options, OptionError> {
+        let team = if worker.is_none() { Team::of_master(&mut args)? } else { Team::default() };
         let default = Config::default();
         let host = args.host.map_or(default.bind.ip(), |host| host.0);
         let bind = SocketAddr::new(host, args.port.unwrap_or(default.bind.port()));
@@ -175,7 +179,6 @@ impl Options {
             name: args.name.map(|label| label.0),
             state,
             fresh,
-            dialects: dialects(&peers),
             agreement,
             loans,
             discovery: args.discovery.and_then(|discovery| discovery.0),
@@ -184,7 +187,17 @@ impl Options {
             ..Setup::new(config, services)
         };
         setup.check().map_err(|error| OptionError(error.to_string()))?;
-        Ok(Options { setup, open, supervisor: args.supervisor, supervisor_ca: args.supervisor_ca, log_level, output })
+        let RunArgs { supervisor, supervisor_ca, .. } = args;
+        let options = Options { setup, open, supervisor, supervisor_ca, manifests: Vec::new(), log_level, output };
+        Ok(options.knowing(&peers, team))
+    }
+
+    /// Adds what the operator has said about other nodes: their protocols, and the manifests.
+    pub(super) fn knowing(mut self, peers: &[Peer], team: Team) -> Options {
+        self.setup.dialects = peers.iter().filter_map(|peer| Some((peer.address.clone(), peer.dialect?))).collect();
+        let speakers = peers.iter().filter(|peer| peer.speaks_course).map(|peer| peer.address.clone()).collect();
+        self.setup.security.course = crate::core::course::Settings { speakers, ..team.settings };
+        Options { manifests: team.files, ..self }
     }
 
     /// Completes an advertised address without port by that on which the node listens.
@@ -192,11 +205,6 @@ impl Options {
         let advertised = self.setup.config.advertise.as_mut().filter(|address| address.port == 0);
         advertised.into_iter().for_each(|address| address.port = port);
     }
-}
-
-/// The protocols of peers that the operator has named.
-pub(super) fn dialects(peers: &[Peer]) -> Vec<(Address, Dialect)> {
-    peers.iter().filter_map(|peer| Some((peer.address.clone(), peer.dialect?))).collect()
 }
 
 /// Options for lending and borrowing. The core checks their ranges.
@@ -246,10 +254,12 @@ pub(super) fn peers(option: &str, values: Vec<Peers>) -> Result<Vec<Peer>, Optio
         match peers.iter_mut().find(|known| known.address == peer.address) {
             None => peers.push(peer),
             Some(known) => {
-                check(known.dialect.is_none() || peer.dialect.is_none() || known.dialect == peer.dialect, || {
+                known.dialect = known.dialect.or(peer.dialect);
+                known.speaks_course |= peer.speaks_course;
+                let agree = peer.dialect.is_none() || known.dialect == peer.dialect;
+                check(agree && !(known.speaks_course && known.dialect.is_some()), || {
                     format!("{option} {}: given twice with different dialects; expected one", peer.address)
                 })?;
-                known.dialect = known.dialect.or(peer.dialect);
                 check(known.workers.is_none() || peer.workers.is_none() || known.workers == peer.workers, || {
                     format!("{option} {}: given twice with different ports for workers; expected one", peer.address)
                 })?;

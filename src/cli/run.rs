@@ -77,11 +77,14 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     let listener = listen(options.setup.config.bind)?;
     let bound = listener.local_addr();
     options.listens_on(bound.port());
-    let Options { setup, open, log_level, output, .. } = options;
+    let Options { setup, open, log_level, output, manifests, .. } = options;
     let setup = Setup { tls, ..setup };
     let is_worker = setup.config.worker.is_some();
     let mut console =
         Console::start(output, log_level, is_worker, &Address::of(bound).to_string()).map_err(Failure::Console)?;
+    if !manifests.is_empty() {
+        log::info!("manifests: {}", manifests.iter().map(|it| it.to_string_lossy()).collect::<Vec<_>>().join(", "));
+    }
     let outcome = open_state(setup, open, &listener, &console)
         .and_then(|settings| Ok(net::run(listener, settings, &mut console).map_err(StartError::from)?));
     // Write pending log lines before the final error.

@@ -48,7 +48,7 @@ pub(super) struct RunArgs {
     pub(super) host: Option<BindHost>,
 
     /// A peer to call for as long as this node runs; can be repeated. The node detects the peer's protocol unless
-    /// dialect names it (native, seed, 2025-2, 2026-1). workers is the port for workers, if the peer has a separate
+    /// dialect names it (native, seed, 2025-2, 2026-1, 2026-2). workers is the port for workers, if the peer has a separate
     /// one. NODE_PEER separates peers by spaces or commas
     #[serde(deserialize_with = "values::peers")]
     #[arg(long, value_name = "HOST:PORT[,dialect=NAME][,workers=PORT]", help_heading = "Network")]
@@ -216,6 +216,10 @@ pub(super) struct RunArgs {
     #[serde(skip)]
     pub(super) shared: SharedArgs,
 
+    /// Collector that gets a report of this master every 10 s, or none [default: that of the manifests]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Class of 2026/2")]
+    pub(super) collector: Option<values::Collector>,
+
     /// How much to log [default: info]
     #[arg(long, value_name = "LEVEL", help_heading = "Output")]
     pub(super) log_level: Option<LogLevel>,
@@ -292,7 +296,8 @@ impl RunArgs {
             port, host, peer, advertise, insecure, interval, timeout, forget, forget_owner, lend, keep, cap, cooldown,
             lease, grace, name, group, expect, election, data_dir, fresh, ephemeral, capacity, release, hold,
             cpu_threshold, durability, max_jobs, max_bytes, attempts, job_timeout, retry_pause, keep_results,
-            keep_for, services, allow_exec, discovery, supervisor, supervisor_ca, log_level, output, config, no_udp
+            keep_for, services, allow_exec, discovery, supervisor, supervisor_ca, log_level, output, config, no_udp,
+            collector
         }
     }
 }

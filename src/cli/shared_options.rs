@@ -1,4 +1,4 @@
-//! The options that masters and workers have in common for authentication, TLS, HTTP and Redis.
+//! The options that masters and workers have in common for authentication, TLS, HTTP, Redis and the class.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -8,6 +8,7 @@ use clap::{Args, ValueEnum};
 use ipnet::IpNet;
 use serde::{Deserialize, Deserializer};
 
+use super::course::team::TeamArgs;
 use super::credentials::{BOTH, certificates, read_secret, read_text, read_token};
 use super::options::{OptionError, check};
 use super::{option_source, path};
@@ -71,6 +72,10 @@ pub(super) struct SharedArgs {
     #[arg(long, value_name = "FILE", help_heading = "Cache", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     redis_password_file: Option<PathBuf>,
+
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(super) team: TeamArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum, Deserialize)]
@@ -104,7 +109,7 @@ impl SharedArgs {
         }
         each! {
             secret_file, token_file, allow_open, tls_cert, tls_key, tls_ca, tls_client_auth, http_host, http_origin,
-            redis_url, redis_password_file
+            redis_url, redis_password_file, team
         }
     }
 

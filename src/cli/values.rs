@@ -92,7 +92,7 @@ impl Percent {
 }
 
 /// Parses an address that this node is to call.
-fn callable(text: &str) -> Result<Address, String> {
+pub(super) fn callable(text: &str) -> Result<Address, String> {
     let address = text.parse::<Address>().map_err(|error| error.to_string())?;
     if address.is_wildcard() {
         return Err(format!("`{address}` is only for listening and cannot be called; expected the address of a host"));
@@ -107,8 +107,17 @@ pub(super) struct Peer {
     pub(super) address: Address,
     /// Protocol of the peer, if the operator named it.
     pub(super) dialect: Option<Dialect>,
+    /// Whether the operator named generation 2026/2, which is not translated like the dialects.
+    pub(super) speaks_course: bool,
     /// Port on which the peer serves workers, if it is a separate one. 1 to 65535.
     pub(super) workers: Option<u16>,
+}
+
+impl Peer {
+    /// A peer of which only the address is known.
+    pub(super) fn at(address: Address) -> Peer {
+        Peer { address, dialect: None, speaks_course: false, workers: None }
+    }
 }
 
 impl FromStr for Peer {
@@ -118,12 +127,13 @@ impl FromStr for Peer {
         let mut parts = text.split(',');
         let address = callable(parts.next().unwrap_or_default())?;
         let names = || Dialect::ALL.map(Dialect::as_str).join(", ");
-        let mut peer = Peer { address, dialect: None, workers: None };
+        let mut peer = Peer::at(address);
         for hint in parts {
             let twice = match hint.split_once('=') {
+                Some(("dialect", "2026-2")) => std::mem::replace(&mut peer.speaks_course, true),
                 Some(("dialect", name)) => {
                     let dialect = Dialect::parse(name)
-                        .ok_or_else(|| format!("unknown dialect `{name}`; expected one of {}", names()))?;
+                        .ok_or_else(|| format!("unknown dialect `{name}`; expected one of {}, 2026-2", names()))?;
                     peer.dialect.replace(dialect).is_some()
                 }
                 Some(("workers", port)) => {
@@ -133,7 +143,7 @@ impl FromStr for Peer {
                 }
                 _ => return Err(format!("`,{hint}` is unknown; expected ,dialect=NAME or ,workers=PORT")),
             };
-            if twice {
+            if twice || peer.speaks_course && peer.dialect.is_some() {
                 return Err(format!("`,{hint}`: given twice; expected once"));
             }
         }
@@ -235,6 +245,32 @@ impl FromStr for Supervisor {
         let address = callable(address)?;
         let tls = said.unwrap_or(address.port == 443);
         Ok(Supervisor { address, tls })
+    }
+}
+
+/// `--collector`: `HOST:PORT`, or `none`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Collector(pub(super) Option<Address>);
+
+impl FromStr for Collector {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Collector, String> {
+        (text != "none").then(|| callable(text)).transpose().map(Collector)
+    }
+}
+
+/// A team of the course, such as `grupo_07`. Its number alone is read, too.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct GroupLabel(pub(super) String);
+
+impl FromStr for GroupLabel {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<GroupLabel, &'static str> {
+        let number = text.strip_prefix("grupo_").unwrap_or(text);
+        let is_valid = (1..=4).contains(&number.len()) && number.bytes().all(|byte| byte.is_ascii_digit());
+        is_valid.then(|| GroupLabel(format!("grupo_{number:0>2}"))).ok_or("expected a group such as grupo_07 or 7")
     }
 }
 
@@ -376,7 +412,7 @@ macro_rules! from_toml_string {
         }
     )*};
 }
-from_toml_string!(BindHost, Advertise, Label, Peers, Durable, Supervisor);
+from_toml_string!(BindHost, Advertise, Label, Peers, Durable, Supervisor, Collector);
 
 /// A plain value in TOML.
 #[derive(Deserialize)]
@@ -404,6 +440,7 @@ macro_rules! from_toml_value {
     };
 }
 from_toml_value!(Span, "seconds, or a string such as \"500ms\"", Span::from_seconds, |_| None);
+from_toml_value!(GroupLabel, "a group", |number: f64| number.to_string().parse::<GroupLabel>(), |_| None);
 from_toml_value!(Bytes, "bytes, or a string such as \"512M\"", Bytes::from_number, |_| None);
 from_toml_value!(Percent, "a percentage from 0 to 100", Percent::from_number, |_| None);
 from_toml_value!(

@@ -6,14 +6,16 @@ use clap::Args;
 use serde::Deserialize;
 
 use super::option_source::read_file;
-use super::options::{LogLevel, OptionError, Options, Output, RunArgs, check, complete, dialects, peers};
+use super::options::{LogLevel, OptionError, Options, Output, RunArgs, check, complete, peers};
 use super::path;
 use super::run::{self, Failure};
 use super::shared_options::SharedArgs;
-use super::values::{self, BindHost, Discovery, Label, Peers, Span};
+use super::values::{self, BindHost, Discovery, Label, Peer, Peers, Span};
 use crate::api::worker_defaults;
 use crate::core::WorkerConfig;
 use crate::net::DISCOVERY_PORT;
+use crate::service::SumRange;
+use crate::wire::course;
 
 /// Options of a worker from one source, like [`RunArgs`] for a master.
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
@@ -103,6 +105,10 @@ pub(super) struct WorkerArgs {
     #[serde(skip)]
     shared: SharedArgs,
 
+    /// Time that each job of the built-in service sum_range takes [default: 0]
+    #[arg(long, value_name = "SECONDS", help_heading = "Class of 2026/2")]
+    work: Option<Span>,
+
     /// How much to log [default: info]
     #[arg(long, value_name = "LEVEL", help_heading = "Output")]
     log_level: Option<LogLevel>,
@@ -144,13 +150,17 @@ impl WorkerArgs {
         }
         each! {
             master, slots, services, allow_exec, allow_exec_from_anybody, grace, name, port, host, insecure,
-            discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file
+            discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file, work
         }
     }
 
     /// Fills in the defaults and checks all options, each alone and in combination.
     fn resolve(self) -> Result<Options, OptionError> {
-        let masters = peers("--master", self.master.unwrap_or_default())?;
+        let mut masters = peers("--master", self.master.unwrap_or_default())?;
+        let team = self.shared.team.team(course::Role::Worker, self.name, &masters)?;
+        if masters.is_empty() {
+            masters.extend(team.home.as_ref().map(|home| Peer::at(home.address())));
+        }
         for master in &masters {
             check(master.workers.is_none(), || {
                 format!(
@@ -162,7 +172,7 @@ impl WorkerArgs {
         let defaults = worker_defaults();
         let worker = WorkerConfig {
             masters: masters.iter().map(|master| master.address.clone()).collect(),
-            slots: self.slots.unwrap_or(defaults.slots),
+            slots: self.slots.unwrap_or(if team.is_enrolled { 1 } else { defaults.slots }),
             grace: self.grace.map_or(defaults.grace, |span| span.0),
         };
         worker.check().map_err(|error| OptionError(format!("--{error}")))?;
@@ -184,7 +194,7 @@ impl WorkerArgs {
             insecure: self.insecure,
             interval: self.interval,
             timeout: self.timeout,
-            name: self.name,
+            name: team.name.clone(),
             data_dir: self.data_dir,
             fresh: self.fresh,
             ephemeral: self.ephemeral,
@@ -197,8 +207,10 @@ impl WorkerArgs {
         };
         let mut options = Options::resolve(args, Some(worker))?;
         options.setup.config.commands_for_anybody = exec_from_anybody;
-        options.setup.dialects = dialects(&masters);
-        Ok(options)
+        if let Some(Span(work)) = self.work {
+            options.setup.services.services.push(Box::new(SumRange(work)));
+        }
+        Ok(options.knowing(&masters, team))
     }
 }
 
@@ -242,7 +254,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 30);
+        assert_eq!(count, 34);
     }
 
     #[test]

@@ -54,11 +54,12 @@ impl Executor {
         }
         let mut services = BTreeMap::new();
         let shell: Option<Box<dyn Service>> = if config.allow_exec { Some(Box::new(Shell)) } else { None };
-        for service in config.services.into_iter().chain(shell) {
+        let (fallbacks, others): (Vec<_>, Vec<_>) = config.services.into_iter().partition(|it| it.is_fallback());
+        for service in fallbacks.into_iter().chain(others).chain(shell) {
             let offer = service.offer();
             let name = offer.name.clone();
             let entry = RustService { offer, service: Arc::from(service) };
-            if services.insert(name.clone(), entry).is_some() {
+            if services.insert(name.clone(), entry).is_some_and(|replaced| !replaced.service.is_fallback()) {
                 return invalid(format!("two services are named {name}"));
             }
         }
@@ -67,12 +68,12 @@ impl Executor {
         }
         let runs = Arc::new(Runs::new(report, config.threads, Arc::new(Cache::start(redis)?)));
         let watch = runs.watch()?;
-        let own: Vec<ServiceOffer> = services.values().map(|service| service.offer.clone()).collect();
+        let own: Vec<_> = services.values().map(|it| (it.offer.clone(), it.service.is_fallback())).collect();
         let mut executor = Executor { services, runs: Arc::clone(&runs), programs: None, watch: Some(watch) };
         match config.directory {
             // An error drops the executor, which also ends the watch thread.
             Some(path) => executor.programs = Some(Programs::start(path, config.rescan, own, runs)?),
-            None => runs.report.offers(own),
+            None => runs.report.offers(own.into_iter().map(|(offer, _)| offer).collect()),
         }
         Ok(executor)
     }
@@ -84,7 +85,10 @@ impl Executor {
         let id = run.run;
         let refuse = |failure: Failure| self.runs.tell(id, failure.into());
         let is_call = run.attempt.is_none();
-        if let Some(RustService { offer, service }) = self.services.get(&run.service) {
+        let program = || self.programs.as_ref().and_then(|programs| programs.find(&run.service));
+        if let Some(RustService { offer, service }) = self.services.get(&run.service)
+            && !(service.is_fallback() && program().is_some())
+        {
             if !offer.has(&run.method) {
                 return refuse(no_method(offer, &run.method));
             }
@@ -104,7 +108,7 @@ impl Executor {
             let service = Arc::clone(service);
             return self.begin(running, ticket, move |runs, running| hand_to_pool(runs, running, service));
         }
-        let Some(program) = self.programs.as_ref().and_then(|programs| programs.find(&run.service)) else {
+        let Some(program) = program() else {
             return refuse(Failure::broken(format!("this node has no service {}", run.service)));
         };
         if !program.offer.has(&run.method) {

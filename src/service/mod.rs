@@ -49,6 +49,7 @@ use crate::wire::{Json, MAX_JSON_BYTES, ServiceOffer, Stream, json_mistake};
 #[cfg(doc)]
 use crate::core::Run;
 
+pub(crate) use builtin::SumRange;
 pub use builtin::{Primes, Query, Sleep, System, builtins};
 pub use cache::{CacheCounts, Redis};
 pub use context::Context;
@@ -84,6 +85,11 @@ pub trait Service: Send + Sync + 'static {
     /// methods only in memory. Asked before each call, on the event loop.
     fn cache_time(&self, _method: &str) -> Option<Duration> {
         None
+    }
+
+    /// Whether a program or another Rust service of the same name replaces this one. By default, a name can be used only once.
+    fn is_fallback(&self) -> bool {
+        false
     }
 }
 

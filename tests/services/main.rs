@@ -26,7 +26,7 @@ use support::{DEADLINE, wait_until};
 #[test]
 fn the_built_in_services_answer() {
     let bench = Bench::builtin();
-    assert_eq!(bench.offers(), ["primes", "query", "sleep", "system"]);
+    assert_eq!(bench.offers(), ["primes", "query", "sleep", "sum_range", "system"]);
     for value in [json!(null), json!({"a": [1, "é"]}), json!("x")] {
         assert_eq!(bench.ok("system.echo", value.clone()), value);
     }

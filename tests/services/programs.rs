@@ -15,7 +15,7 @@ use crate::support::{DEADLINE, wait_until, watch};
 fn a_program_is_asked_by_lines_and_answers_by_lines() {
     let echo = program("answer \"$line\"");
     let bench = Bench::programs(&[("e.toml", &manifest("e", "")), ("run.sh", &echo)]);
-    assert_eq!(bench.offers(), ["e", "primes", "query", "sleep", "system"]);
+    assert_eq!(bench.offers(), ["e", "primes", "query", "sleep", "sum_range", "system"]);
     let run = bench.begin("e.run", json!({"a": "é\n"}), Duration::from_secs(60));
     let Outcome::Ok(request) = bench.end_of(run) else { panic!("{:?}", bench.ended(run)) };
     let mut request = request.value();
@@ -174,7 +174,7 @@ fn a_crash_fails_what_is_in_flight_with_the_end_of_stderr_and_the_program_comes_
 fn a_program_that_crashes_again_and_again_is_started_less_and_less_and_not_offered() {
     let bench =
         Bench::programs(&[("c.toml", &manifest("c", "")), ("run.sh", "date +%s%N >> starts; echo x >&2; exit 1")]);
-    wait_until("it to be withdrawn", || bench.offers() == ["primes", "query", "sleep", "system"]);
+    wait_until("it to be withdrawn", || bench.offers() == ["primes", "query", "sleep", "sum_range", "system"]);
     let (detail, _, retry) = failed(bench.call("c.run", json!(1)));
     assert_eq!((detail.as_str(), retry), ("c is down: exit status 1; stderr ends: x", true));
     // Withdrawn at the pause of 1.6 s: after those of 0.1, 0.2, 0.4 and 0.8 s.
@@ -295,12 +295,16 @@ fn a_flood_of_strays_holds_nothing_up() {
 #[test]
 fn services_come_change_and_go_with_their_manifests() {
     let bench = Bench::programs(&[("bad.toml", "name = \"bad\"\n"), ("system.toml", &manifest("system", ""))]);
-    assert_eq!(bench.offers(), ["primes", "query", "sleep", "system"], "a bad one and a taken name change nothing");
+    assert_eq!(
+        bench.offers(),
+        ["primes", "query", "sleep", "sum_range", "system"],
+        "a bad one and a taken name change nothing"
+    );
     assert_eq!(bench.ok("system.echo", json!(1)), json!(1));
 
     bench.put("run.sh", &program("while [ -e hold ]; do sleep 0.01; done; answer 1"));
     bench.put("a.toml", &manifest("a", ""));
-    wait_until("a", || bench.offers() == ["a", "primes", "query", "sleep", "system"]);
+    wait_until("a", || bench.offers() == ["a", "primes", "query", "sleep", "sum_range", "system"]);
     assert_eq!(bench.ok("a.run", json!(1)), json!(1));
 
     // A change takes effect when nothing is in flight.
@@ -322,7 +326,7 @@ fn services_come_change_and_go_with_their_manifests() {
     assert_eq!(bench.ok("a.run", json!(1)), json!(2), "a manifest that went bad changes nothing");
 
     fs::remove_file(bench.file("a.toml")).unwrap();
-    wait_until("a to go", || bench.offers() == ["b", "primes", "query", "sleep", "system"]);
+    wait_until("a to go", || bench.offers() == ["b", "primes", "query", "sleep", "sum_range", "system"]);
     assert_eq!(failed(bench.call("a.run", json!(1))).0, "this node has no service a");
     wait_until("its process to end", || bench.lines("ends").len() == 2);
     assert_eq!(bench.ok("b.run", json!(1)), json!(2));

@@ -15,7 +15,7 @@ use crate::support::{DEADLINE, wait_until};
 #[test]
 fn commands_run_and_their_ends_are_told() {
     let bench = Bench::shell();
-    assert_eq!(bench.offers(), ["primes", "query", "shell", "sleep", "system"]);
+    assert_eq!(bench.offers(), ["primes", "query", "shell", "sleep", "sum_range", "system"]);
     let all = json!({"EXIT": 0, "STDOUT": "out\n", "STDERR": "err\n"});
     assert_eq!(bench.ok("shell.run", json!({"line": "echo out; echo err >&2"})), all);
     let command = json!({

@@ -3,7 +3,10 @@
 mod primes;
 mod query;
 mod sleep;
+mod sum_range;
 mod system;
+
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -14,12 +17,19 @@ use super::{Failure, Service};
 pub use primes::Primes;
 pub use query::Query;
 pub use sleep::Sleep;
+pub(crate) use sum_range::SumRange;
 pub use system::System;
 
 /// All built-in services. `system` describes the machine; `sleep`, `query` and `primes` are sample work for trying out
-/// a cluster.
+/// a cluster; `sum_range` is the task of the course.
 pub fn builtins() -> Vec<Box<dyn Service>> {
-    vec![Box::new(System::new()), Box::new(Sleep), Box::new(Query), Box::new(Primes)]
+    vec![
+        Box::new(System::new()),
+        Box::new(Sleep),
+        Box::new(Query),
+        Box::new(Primes),
+        Box::new(SumRange(Duration::ZERO)),
+    ]
 }
 
 /// Creates an offer. The names are constants of this program.

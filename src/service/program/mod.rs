@@ -56,8 +56,8 @@ pub(super) struct Programs {
 
 struct Shared {
     programs: Mutex<Table>,
-    /// The Rust services.
-    own: Vec<ServiceOffer>,
+    /// The Rust services, and whether a program may replace each.
+    own: Vec<(ServiceOffer, bool)>,
     /// The services that were last reported as available.
     told: Mutex<Option<Vec<ServiceOffer>>>,
     runs: Arc<Runs>,
@@ -112,7 +112,7 @@ impl Programs {
     pub(super) fn start(
         path: PathBuf,
         rescan: Duration,
-        own: Vec<ServiceOffer>,
+        own: Vec<(ServiceOffer, bool)>,
         runs: Arc<Runs>,
     ) -> io::Result<Programs> {
         let shelf = Arc::new(Shared { programs: Mutex::default(), own, told: Mutex::default(), runs });
@@ -171,7 +171,7 @@ impl Shared {
         let mut wanted = BTreeSet::new();
         for (manifest, is_new) in changes.manifests {
             let name = manifest.offer.name.clone();
-            let problem = if self.own.iter().any(|offer| offer.name == name) {
+            let problem = if self.own.iter().any(|(offer, is_fallback)| offer.name == name && !is_fallback) {
                 Some("is the name of a built-in service")
             } else if wanted.len() + self.own.len() >= MAX_SERVICES {
                 Some("exceeds the number of services that a node may have")
@@ -237,8 +237,11 @@ impl Shared {
         // Collect them under this lock, so that the last report is always the newest.
         let mut told = self.told.lock().expect("no holder of this lock panics");
         let offered = |one: &Supervised| one.is_up.load(Ordering::SeqCst).then(|| one.program.offer.clone());
-        let mut offers = self.own.clone();
-        offers.extend(self.programs().active.values().filter_map(offered));
+        let mut offers: Vec<ServiceOffer> = {
+            let active = &self.programs().active;
+            let own = self.own.iter().map(|(offer, _)| offer.clone()).filter(|it| !active.contains_key(&it.name));
+            own.chain(active.values().filter_map(offered)).collect()
+        };
         offers.sort();
         if told.as_ref() != Some(&offers) {
             self.runs.report.offers(offers.clone());

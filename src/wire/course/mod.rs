@@ -6,6 +6,7 @@
 //! Reading is lenient: extra keys, any label and any version of UUID are accepted. Writing produces exactly the keys of the
 //! course's catalogue. A line that cannot be read becomes [`Payload::Unreadable`].
 
+mod manifest;
 mod party;
 mod payload;
 
@@ -16,6 +17,7 @@ use uuid::Uuid;
 use super::fields::Fields;
 use super::{Body, Message, quote};
 
+pub(crate) use manifest::Manifest;
 pub(crate) use party::derived_id;
 pub use party::{Master, Party, Role};
 pub use payload::{Assignment, Loan, LoanState, Payload, Range, SUM_RANGE, TaskResult};
