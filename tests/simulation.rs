@@ -17,7 +17,12 @@ fn simulate(kind: Kind) -> Option<Tally> {
         return None;
     }
     let within = Duration::from_secs(from_env("MUTIRAO_SIM_SECONDS").unwrap_or(12));
-    let tally = sim::run_many(&[kind], 0, u64::MAX, Some(within)).unwrap_or_else(|failure| panic!("{failure}"));
+    let run = |first, seeds, within| {
+        sim::run_many(&[kind], first, seeds, within).unwrap_or_else(|failure| panic!("{failure}"))
+    };
+    // The first seeds run however slow the machine is, so that the tally does not depend on a single world.
+    let mut tally = run(0, 16, None);
+    tally += run(16, u64::MAX, Some(within / 2));
     println!("{} worlds, seeds 0 to {}: {tally:?}", kind.as_str(), tally.runs - 1);
     Some(tally)
 }
@@ -58,6 +63,15 @@ fn loans_keep_the_laws_of_jobs_and_all_workers_come_home() {
     assert!(tally.loans > tally.runs, "worlds without loans prove little: {tally:?}");
     assert!(tally.crashes > tally.runs / 2 && tally.cuts > tally.runs, "{tally:?}");
     assert!(tally.strange > 0 && tally.leaders > 0, "nobody met a stranger, or agreed on anything: {tally:?}");
+}
+
+#[test]
+fn loans_of_2026_2_keep_the_laws_when_messages_are_lost_and_repeated() {
+    let mut tally = Tally::default();
+    for seed in (3..).step_by(4).take(24) {
+        tally += sim::run(Kind::Loans, seed).unwrap_or_else(|failure| panic!("{failure}")).tally;
+    }
+    assert!(tally.loans > tally.runs && tally.crashes > tally.runs / 2, "{tally:?}");
 }
 
 #[test]

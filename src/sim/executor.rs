@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::dice::Dice;
 use super::jobs::JobPlan;
 use crate::core::{Outcome, Run, RunId};
+use crate::wire::course::Range;
 use crate::wire::{Attempt, Json};
 
 /// The longest time until a stopped run ends. A real one is asked to end, and killed after two seconds.
@@ -41,7 +42,10 @@ pub(super) struct Executor {
 impl Executor {
     /// Starts a run that will compute `made`. Returns how long it takes.
     pub(super) fn start(&mut self, run: &Run, made: Made, plan: &JobPlan, dice: &mut Dice) -> Duration {
-        let result = Json::of(&serde_json::json!({ "SERIAL": made.serial, "KEY": &made.key }));
+        let result = Json::of(&match Range::of(&run.params.value()) {
+            Ok(range) => serde_json::json!({ "sum": range.sum() }),
+            Err(_) => serde_json::json!({ "SERIAL": made.serial, "KEY": &made.key }),
+        });
         let takes = dice.duration(plan.run_least, plan.run_most);
         let outcome = if takes > run.timeout {
             Outcome::Failed { detail: "its time is up".to_owned(), result: None, retry: true }

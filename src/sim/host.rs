@@ -129,6 +129,11 @@ impl NativeHost {
         self.carry_out(context);
     }
 
+    pub(super) fn book_stored(&mut self, result: Result<(), String>, context: &mut Context) {
+        self.node.book_stored(result, self.clock.at(context.now));
+        self.carry_out(context);
+    }
+
     /// Finishes the processing of the input.
     fn settle(&mut self, context: &mut Context) {
         self.node.settle(self.clock.at(context.now));
@@ -219,6 +224,12 @@ impl NativeHost {
             }
             match decoded {
                 None => break,
+                Some(Decoded::Message(message @ Message { body: Body::Course(_), .. }))
+                    if context.calm.is_none() && context.dice.chance(10) =>
+                {
+                    // It is lost, or comes twice.
+                    (0..context.dice.one_of(&[0, 2])).for_each(|_| self.message(link, message.clone(), context));
+                }
                 Some(Decoded::Message(message)) => self.message(link, message, context),
                 Some(Decoded::Refused(_)) => unreachable!("the session writes refusals"),
                 Some(Decoded::Stray { line, wrong }) => {

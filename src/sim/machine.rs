@@ -15,8 +15,10 @@ use super::jobs::JobClient;
 use super::network::{Arrival, Host};
 use super::plan::{Plan, Program};
 use super::{Planted, dice::Dice};
+use crate::core::course::Book;
 use crate::core::{Config, Identity, Input, LoanConfig, Node, QueueConfig, WorkerConfig};
 use crate::time::Time;
+use crate::wire::course::SUM_RANGE;
 use crate::wire::{Address, Role, ServerId, ServiceName, ServiceOffer};
 
 /// An event for the program on a machine.
@@ -26,6 +28,8 @@ pub(super) enum Event {
     Arrival(Arrival),
     /// The disk or the executor reports something to a node.
     Told(Input),
+    /// A write of the book has ended.
+    BookStored(Result<(), String>),
     /// The deadline of the program has come.
     Tick,
 }
@@ -49,6 +53,9 @@ pub(super) struct Machine {
     /// The next scheduled wake-up.
     pub(super) armed: Time,
     pub(super) disk: Disk,
+    /// The stored book of generation 2026/2, and the one that is being written.
+    pub(super) book: Book,
+    pub(super) next_book: Option<Book>,
     pub(super) executor: Executor,
     /// Whether it is never started again.
     pub(super) gone: bool,
@@ -64,6 +71,8 @@ impl Machine {
             life: 0,
             armed: Time::FAR,
             disk: Disk::new(plan.planted == Planted::EndsLost, dice),
+            book: Book::default(),
+            next_book: None,
             executor: Executor::default(),
             gone: false,
         }
@@ -84,12 +93,16 @@ impl Machine {
 
     /// Starts the program of this machine. Returns the first event for it.
     pub(super) fn start(&mut self, host: Host, context: &mut Context) -> Result<Event, String> {
+        // A write that a crash has interrupted may have been completed.
+        if let Some(book) = self.next_book.take().filter(|_| context.dice.chance(50)) {
+            self.book = book;
+        }
         let actor: Box<dyn Actor> = match context.plan.programs[host].clone() {
             Program::Master { .. } | Program::Worker { .. } => {
                 let it = Box::new(NativeHost::new(host, self.clock, self.node_from_disk(host, context)?));
                 self.process = Process::Node { it, paused: None, inbox: VecDeque::new() };
                 let works = matches!(context.plan.programs[host], Program::Worker { .. });
-                return Ok(Event::Told(if works { offers() } else { Input::Tick }));
+                return Ok(Event::Told(if works { offers(&context.plan) } else { Input::Tick }));
             }
             Program::ForeignMaster(behaviour) => Box::new(ForeignMaster::new(host, self.life, behaviour, context)),
             Program::ForeignWorker { home } => {
@@ -155,18 +168,23 @@ impl Machine {
                 .map_err(|why| format!("master {host} cannot use its stored state: {why}"))?;
             node.snapshot_every(agreement.snapshot_every);
         }
+        if plan.is_course {
+            let (settings, wall) =
+                (super::loans::course::settings(host, plan), super::world::BEGIN + now.since(Time::ZERO));
+            node.start_course(settings, Some(self.book.clone()), dice.next(), wall, local);
+        }
         Ok(node)
     }
 }
 
 /// The services that a worker offers.
-fn offers() -> Input {
+fn offers(plan: &Plan) -> Input {
     let offer = |name| ServiceOffer {
         name: ServiceName::new(name).expect("a name of letters"),
         methods: vec![ServiceName::run()],
         idempotent: Vec::new(),
     };
-    Input::Offers(vec![offer("query"), offer("work")])
+    Input::Offers(vec![offer("query"), offer(if plan.is_course { SUM_RANGE } else { "work" })])
 }
 
 /// The native master with this id, `master-N`, or with this job, `master-N-<boot>-<count>`.

@@ -7,7 +7,7 @@ use super::context::Check;
 use super::foreign::Flood;
 use super::host::Observation;
 use super::jobs::Jobs;
-use super::loans::{Fairness, Loans};
+use super::loans::{Fairness, Loans, course};
 use super::machine::Machine;
 use super::network::Host;
 use super::plan::Plan;
@@ -78,6 +78,9 @@ impl Oracles {
             if loans.fairness {
                 others.push(Box::new(Fairness::new(loans.config.lease)));
             }
+        }
+        if plan.is_course {
+            others.push(Box::new(course::Course::default()));
         }
         Oracles { jobs: Jobs::default(), agreement: Agreement::default(), flood: Flood::default(), others }
     }

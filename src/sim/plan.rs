@@ -85,6 +85,8 @@ pub struct Plan {
     pub(super) agreement: Option<AgreementPlan>,
     /// How masters lend workers to each other. `None` if they do not.
     pub(super) loans: Option<LoanPlan>,
+    /// Whether the nodes speak generation 2026/2.
+    pub(super) is_course: bool,
 }
 
 impl Plan {
@@ -118,6 +120,7 @@ impl Plan {
             jobs: JobPlan::default(),
             agreement: None,
             loans: None,
+            is_course: false,
         }
     }
 

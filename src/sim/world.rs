@@ -13,7 +13,7 @@ use crate::core::{Input, Output, Run, RunId};
 use crate::time::Time;
 
 /// What the wall clocks show when a world begins.
-const BEGIN: Duration = Duration::from_secs(1_800_000_000);
+pub(super) const BEGIN: Duration = Duration::from_secs(1_800_000_000);
 
 /// The highest number of steps at the same time. More means that a process always has something due.
 const MOST_AT_ONCE: u64 = 100_000;
@@ -31,6 +31,8 @@ pub(super) enum Step {
     Start { host: Host },
     /// A disk has finished a batch.
     Synced { host: Host, life: u64, log: Log },
+    /// A write of the book ends.
+    BookStored { host: Host, life: u64 },
     /// A run ends.
     Ran { host: Host, life: u64, run: RunId },
     /// A random fault happens.
@@ -108,6 +110,7 @@ impl World {
             Step::Resume { host } => self.resume(host),
             Step::Start { host } => self.start(host),
             Step::Synced { host, life, log } => self.synced(host, life, log),
+            Step::BookStored { host, life } => self.book_stored(host, life),
             Step::Ran { host, life, run } => self.ran(host, life, run),
             Step::Fault => self.fault(),
             Step::Heal { length } => {
@@ -138,6 +141,7 @@ impl World {
                 match event {
                     Event::Arrival(arrival) => it.arrival(arrival, context),
                     Event::Told(input) => it.give(input, context),
+                    Event::BookStored(result) => it.book_stored(result, context),
                     Event::Tick => it.tick(context),
                 }
                 let forgets = calls && context.plan.planted == Planted::WorkerForgets;
@@ -151,7 +155,7 @@ impl World {
             }
             (Process::Actor(it), Event::Arrival(arrival)) => it.arrival(arrival, context)?,
             (Process::Actor(it), Event::Tick) => it.tick(context)?,
-            (Process::Actor(_), Event::Told(_)) => {}
+            (Process::Actor(_), Event::Told(_) | Event::BookStored(_)) => {}
         }
         self.settle(host)
     }
@@ -170,6 +174,11 @@ impl World {
         }
         let Process::Node { it, .. } = &mut machine.process else { return Ok(()) };
         it.check()?;
+        if let Some(book) = it.node.poll_book() {
+            machine.next_book = Some(book);
+            let done = self.context.soon(0, 300);
+            self.context.at(done, Step::BookStored { host, life: machine.life });
+        }
         let (requests, observations) = (std::mem::take(&mut it.requests), std::mem::take(&mut it.observations));
         let stopped = it.stopped;
         self.context.note(&requests);
@@ -256,6 +265,17 @@ impl World {
         // A disk that lies has already reported this.
         let lies = self.context.plan.planted.lies(log);
         told.into_iter().filter(|_| !lies).try_for_each(|told| self.tell(host, Event::Told(told)))
+    }
+
+    fn book_stored(&mut self, host: Host, life: u64) -> Check {
+        let machine = &mut self.machines[host];
+        let Some(book) = machine.next_book.take_if(|_| machine.life == life) else { return Ok(()) };
+        if self.context.calm.is_none() && self.context.dice.chance(5) {
+            self.context.tally.failed_writes += 1;
+            return self.tell(host, Event::BookStored(Err("the disk is full".to_owned())));
+        }
+        machine.book = book;
+        self.tell(host, Event::BookStored(Ok(())))
     }
 
     fn start(&mut self, host: Host) -> Check {

@@ -7,8 +7,10 @@ use serde_json::{Value, json};
 
 use crate::sim::client::{Asked, Client, Next, Request};
 use crate::sim::context::Context;
+use crate::sim::loans::course::range_of;
 use crate::sim::network::Host;
 use crate::sim::plan::Program;
+use crate::wire::course::{Range, SUM_RANGE};
 
 /// How long to wait for an answer, in addition to the wait that the request itself asks for.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -54,11 +56,16 @@ impl JobClient {
             let key = format!("job-{host}-{nth}");
             let foreign = foreigners && dice.chance(50);
             let delay = if dice.chance(20) { dice.between(1, 3000) } else { 0 };
-            let submit = json!({
+            let mut submit = json!({
                 "TASK": "SUBMIT", "SERVICE": if foreign { "query" } else { "work" }, "PARAMS": { "USER": &key },
                 "KEY": &key, "ATTEMPTS": dice.between(1, 4), "PRIORITY": dice.between(0, 9), "DELAY_MS": delay,
                 "TIMEOUT_MS": plan.jobs.timeout.as_millis() as u64,
             });
+            if plan.is_course {
+                let Range { start, end } = range_of(&key);
+                (submit["SERVICE"], submit["PARAMS"]) =
+                    (json!(SUM_RANGE), json!({ "USER": &key, "start": start, "end": end }));
+            }
             Job { key, submit, ..Job::default() }
         });
         JobClient { home, jobs: jobs.collect(), asked: 0, meddle: plan.jobs.meddle, calm: context.calm.is_some() }

@@ -7,7 +7,10 @@
 //!
 //! Some worlds check fairness instead. They have no faults, one owner without jobs, and several borrowers that are
 //! saturated for long. The borrowers must get fair shares of the owner's workers.
+//!
+//! Every fourth world, from seed 3 on, speaks generation 2026/2.
 
+pub(super) mod course;
 mod disputes;
 mod fairness;
 mod oracle;
@@ -52,6 +55,9 @@ pub(super) struct LoanPlan {
 /// Draws the world of a seed.
 pub(super) fn plan(seed: u64, planted: Planted) -> Plan {
     let mut dice = Dice::new(seed ^ 0x10a9_10a9_10a9_10a9);
+    if planted == Planted::Nothing && seed % 4 == 3 {
+        return course::convert(faulty(seed, planted, &mut dice));
+    }
     let fairness = match planted {
         Planted::Nothing => dice.chance(FAIRNESS_PERCENT),
         other => other == Planted::OneIsNotHeard,

@@ -80,7 +80,7 @@ impl Lent {
             out: true,
             peer,
             status: self.state(),
-            epoch: Some(self.epoch),
+            epoch: (self.stage != Stage::Offered).then_some(self.epoch),
             lease: (self.renewal != Renewal::Unheard).then(|| self.lease.since(now)),
             agreed: self.record == Record::Agreed,
             age: now.since(self.since),
