@@ -33,6 +33,9 @@ pub(crate) struct Book {
 pub(crate) struct Seat {
     pub(crate) party: Party,
     pub(crate) epoch: u64,
+    /// It speaks the native protocol with its owner.
+    #[serde(default)]
+    pub(crate) is_native: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,7 +97,8 @@ impl Book {
 
     /// Sets the epoch of a worker. A worker that was forgotten tells its epoch when it registers again.
     pub(crate) fn seat(&mut self, seat: Seat) {
-        self.workers.retain(|it| it.party.node_id != seat.party.node_id);
+        self.workers
+            .retain(|it| it.party.node_id != seat.party.node_id && it.party.node_label != seat.party.node_label);
         self.workers.drain(..usize::from(self.workers.len() >= MAX_SEATS));
         self.workers.push(seat);
     }

@@ -23,8 +23,9 @@ const MAX_RUNNING: usize = 256;
 pub(in crate::core) enum Purpose {
     /// `request_help` to the master at this address.
     Help(Token, Address),
-    /// To confirm or to ask about a borrowed loan. The token is that of the request for help, if the loans still wait for it.
-    Loan(Uuid, Option<Token>),
+    /// To confirm or to ask about a borrowed loan. The token is that of the request for help, if the loans may still wait for it.
+    /// The number counts these requests in a row.
+    Loan(Uuid, Option<Token>, u32),
     /// To ask about the loan of a guest that waits for the answer to its registration.
     Admit(Box<Asker>, Box<Loan>),
     /// `notify_worker_returned`.

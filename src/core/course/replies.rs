@@ -11,7 +11,7 @@ use crate::time::Time;
 use crate::wire::Body;
 use crate::wire::course::{Envelope, Party, Payload};
 
-/// Requests that are remembered. A request is repeated within 15 s.
+/// Routine requests that are remembered, and as many others. A request is repeated within 15 s.
 const MAX_CACHED: usize = 8192;
 
 /// Answers that are also kept in the book.
@@ -44,7 +44,8 @@ pub(in crate::core) enum Seen {
 pub(super) struct Replies {
     /// The digest of each request, and its answer.
     known: BTreeMap<Key, (Uuid, Option<Box<Envelope>>)>,
-    order: VecDeque<Key>,
+    /// The keys by age. Routine requests have their own queue, so that a flood of tasks does not push out an offer.
+    order: [VecDeque<Key>; 2],
 }
 
 impl Asker {
@@ -68,13 +69,15 @@ impl Replies {
     }
 
     fn entry(&mut self, key: Key, digest: Uuid) -> &mut (Uuid, Option<Box<Envelope>>) {
-        if self.order.len() > MAX_CACHED
-            && let Some(oldest) = self.order.pop_front()
+        let is_routine = key.2.starts_with("task_") || matches!(key.2, "heartbeat" | "get_loan_status");
+        let order = &mut self.order[usize::from(is_routine)];
+        if order.len() > MAX_CACHED
+            && let Some(oldest) = order.pop_front()
         {
             self.known.remove(&oldest);
         }
         self.known.entry(key).or_insert_with(|| {
-            self.order.push_back(key);
+            order.push_back(key);
             (digest, None)
         })
     }

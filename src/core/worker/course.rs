@@ -81,7 +81,7 @@ impl Worker {
     }
 
     /// The loan on which the worker is at its current master.
-    fn visit(&self) -> Option<&Loan> {
+    pub(super) fn visit(&self) -> Option<&Loan> {
         let here = self.assignment.loan_at(&self.tied()?.address)?;
         self.course.loan.as_deref().filter(|loan| loan.id() == here)
     }

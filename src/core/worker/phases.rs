@@ -243,7 +243,8 @@ impl Worker {
         let line = std::mem::replace(&mut tie.line, Line::Down { due: Time::FAR });
         let joined = tie.joined;
         let reason = quote(reason, MAX_QUOTE);
-        if joined {
+        // The course expects a worker to go home at once when its borrower has died.
+        if joined && self.visit().is_none() {
             let since = if let Line::Dialling { since, .. } = line { since } else { now };
             self.redial_later(since, now);
             self.reason = format!("its master cannot be reached: {reason}");

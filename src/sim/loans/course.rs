@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
+use crate::core::Config;
 use crate::core::course::Settings;
 use crate::sim::context::Check;
 use crate::sim::host::{Observation, address};
@@ -29,7 +30,10 @@ pub(super) fn convert(mut plan: Plan) -> Plan {
             _ => {}
         }
     }
-    Plan { agreement: None, is_course: true, ..plan }
+    // The protocol has fixed times, so those of the nodes are their defaults.
+    let Config { interval, timeout, .. } = Config::default();
+    plan.loans.iter_mut().for_each(|loans| loans.forget_owner += timeout);
+    Plan { interval, timeout, agreement: None, is_course: true, ..plan }
 }
 
 pub(in crate::sim) fn settings(host: Host, plan: &Plan) -> Settings {

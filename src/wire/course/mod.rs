@@ -11,7 +11,7 @@ mod party;
 mod payload;
 
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use uuid::Uuid;
 
 use super::fields::Fields;
@@ -88,7 +88,7 @@ impl Envelope {
         if !Payload::KINDS.contains(&kind.as_str()) {
             return Err(("unsupported_type", format!("unknown type `{kind}`")));
         }
-        let tagged = json!({ kind: payload });
+        let tagged = Value::from_iter([(kind, payload)]);
         Ok(Envelope {
             message_id: field(object, "message_id")?,
             request_id: field(object, "request_id")?,
@@ -106,11 +106,12 @@ impl Envelope {
             return Envelope { payload: Payload::error(code, detail), ..self.clone() }.line();
         }
         let Envelope { message_id, request_id, timestamp_ms, source, destination, payload, .. } = self;
+        let text = |party| serde_json::to_string(party).expect("all keys are strings");
         format!(
             r#"{{"version":"{VERSION}","type":"{}","message_id":"{message_id}","request_id":"{request_id}","timestamp_ms":{timestamp_ms},"source":{},"destination":{},"payload":{}}}"#,
             payload.kind(),
-            json!(source),
-            json!(destination),
+            text(source),
+            text(destination),
             payload.json(),
         )
     }
@@ -131,11 +132,15 @@ fn invalid(detail: String) -> Fault {
 
 fn field<T: DeserializeOwned>(object: &Map<String, Value>, key: &str) -> Result<T, Fault> {
     let value = object.get(key).ok_or_else(|| invalid(format!("`{key}` is missing")))?;
-    serde_path_to_error::deserialize(value).map_err(|error| invalid(format!("`{key}`: {error}")))
+    T::deserialize(value)
+        .or_else(|_| serde_path_to_error::deserialize(value))
+        .map_err(|error| invalid(format!("`{key}`: {error}")))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn heartbeat(change: impl FnOnce(&mut Value)) -> Envelope {

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::sessions::registered;
 use super::{Node, sum_range};
-use crate::core::course::{ANSWER_WITHIN, Asker, Purpose, Record};
+use crate::core::course::{ANSWER_WITHIN, Asker, Purpose, Record, SENDS};
 use crate::core::loans::{self, Guest, Token};
 use crate::time::Time;
 use crate::wire::course::{Loan, LoanState, Party, Payload};
@@ -59,7 +59,7 @@ impl Node {
                     "its loan_id is not new, or too many loans are open"
                 } else {
                     self.record_borrowed((*loan).clone(), LoanState::Offered);
-                    return self.confirm_offer(&loan, Some(token));
+                    return self.confirm_offer(&loan, Some(token), 1);
                 };
                 self.ask_master(&loan.home_master, Payload::Cancel { loan_id }, Purpose::Tell);
                 why.to_owned()
@@ -78,9 +78,9 @@ impl Node {
         target.node_id == own.node_id || target.node_label == own.node_label
     }
 
-    fn confirm_offer(&mut self, loan: &Loan, token: Option<Token>) {
+    fn confirm_offer(&mut self, loan: &Loan, token: Option<Token>, count: u32) {
         let request = Payload::Confirm { loan_id: loan.loan_id, assignment_epoch: loan.assignment_epoch };
-        self.ask_master(&loan.home_master, request, Purpose::Loan(loan.loan_id, token));
+        self.ask_master(&loan.home_master, request, Purpose::Loan(loan.loan_id, token, count));
     }
 
     fn record_borrowed(&mut self, loan: Loan, state: LoanState) {
@@ -103,26 +103,30 @@ impl Node {
     }
 
     /// Handles the answer to `confirm_loan` or `get_loan_status`, if there was one.
-    pub(super) fn owner_answered(&mut self, loan_id: Uuid, token: Option<Token>, answer: Option<Payload>, now: Time) {
+    pub(super) fn owner_answered(
+        &mut self,
+        loan_id: Uuid,
+        token: Option<Token>,
+        count: u32,
+        answer: Option<Payload>,
+        now: Time,
+    ) {
         let Some(record) = self.course.book().borrowed(loan_id).filter(|it| it.state.is_open()).cloned() else {
             return;
         };
         let is_offer = record.state == LoanState::Offered;
         let state = match answer {
             Some(Payload::Committed { .. }) => LoanState::Committed,
+            Some(Payload::Status { loan_state: LoanState::Offered, .. }) if count >= SENDS => return,
             Some(Payload::Status { loan_state: LoanState::Offered, .. }) => {
-                return self.confirm_offer(&record.loan, None);
+                return self.confirm_offer(&record.loan, token, count + 1);
             }
             Some(Payload::Status { loan_state, .. }) => loan_state,
             Some(error) if is_offer && error.is_error("reservation_expired") => LoanState::Expired,
             _ if record.since_ms.saturating_add(GIVE_UP_MS) <= self.course.stamper.unix_ms(now) => LoanState::Unknown,
-            // The first confirmation has no clear answer.
-            _ if token.is_some() && self.course.loans_due.insert(loan_id, now + ANSWER_WITHIN).is_none() => {
-                return self.ask_master(
-                    &record.loan.home_master,
-                    Payload::GetStatus { loan_id },
-                    Purpose::Loan(loan_id, token),
-                );
+            _ if is_offer && count == 1 => {
+                let purpose = Purpose::Loan(loan_id, token, count + 1);
+                return self.ask_master(&record.loan.home_master, Payload::GetStatus { loan_id }, purpose);
             }
             _ if is_offer => return,
             _ => record.state,
@@ -256,10 +260,10 @@ impl Node {
         let open = self.course.book().borrowed.iter().filter(|it| it.state.is_open());
         for (loan_id, owner) in open.map(|it| (it.loan.loan_id, it.loan.home_master.clone())).collect::<Vec<_>>() {
             let is_here = self.course.sessions.values().any(|session| session.loan_id == Some(loan_id));
-            let is_asked = self.course.purposes().any(|it| matches!(it, Purpose::Loan(id, _) if *id == loan_id));
+            let is_asked = self.course.purposes().any(|it| matches!(it, Purpose::Loan(id, ..) if *id == loan_id));
             let is_due = !is_here && !is_asked && self.course.loans_due.get(&loan_id).is_none_or(|due| *due <= now);
             if is_due {
-                self.ask_master(&owner, Payload::GetStatus { loan_id }, Purpose::Loan(loan_id, None));
+                self.ask_master(&owner, Payload::GetStatus { loan_id }, Purpose::Loan(loan_id, None, 1));
             }
             if is_due || is_here {
                 self.course.loans_due.insert(loan_id, now + ANSWER_WITHIN);

@@ -79,7 +79,7 @@ impl Node {
         let (loan_id, since_ms) = (self.course.stamper.id(), self.course.stamper.unix_ms(self.now));
         let book = self.course.edit();
         book.offers += 1;
-        book.seat(Seat { party: worker.clone(), epoch });
+        book.seat(Seat { party: worker.clone(), epoch, is_native: native.is_some() });
         let loan_label = format!("{}_loan_{:06}", home_master.party, book.offers);
         let loan =
             Loan { loan_id, loan_label, worker, home_master, target_master, assignment_epoch: epoch.saturating_add(1) };
@@ -219,9 +219,13 @@ impl Node {
         Payload::Status { loan_id, loan_state: record.map_or(LoanState::Unknown, |it| it.state), loan }
     }
 
-    pub(super) fn close_lent(&mut self, loan: &Loan) {
+    pub(super) fn close_lent(&mut self, loan: &Loan, is_native: bool) {
         self.set_lent(loan.loan_id, LoanState::Closed);
-        self.course.edit().seat(Seat { party: loan.worker.clone(), epoch: loan.assignment_epoch.saturating_add(1) });
+        self.course.edit().seat(Seat {
+            party: loan.worker.clone(),
+            epoch: loan.assignment_epoch.saturating_add(1),
+            is_native,
+        });
     }
 
     /// Lets offers expire, follows the loans where they have ended one, and tells borrowers of returns.
@@ -240,7 +244,7 @@ impl Node {
                 // The worker may have connected anew.
                 LoanState::Offered => self.farm.reserve(&worker, true, now),
                 LoanState::Committed if is_over && native.is_some() => {
-                    self.close_lent(&loan);
+                    self.close_lent(&loan, true);
                     self.course.check_later(now);
                 }
                 LoanState::Closed if !self.course.purposes().any(is_told) => {

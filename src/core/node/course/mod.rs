@@ -161,7 +161,9 @@ impl Node {
             Notice::Committed(loan_id) => self.send_lent_worker(loan_id, now),
             Notice::Outcome(purpose, answer) => match (*purpose, answer.map(|answer| *answer)) {
                 (Purpose::Help(token, address), answer) => self.help_answered(token, &address, answer, now),
-                (Purpose::Loan(loan_id, token), answer) => self.owner_answered(loan_id, token, answer.ok(), now),
+                (Purpose::Loan(loan_id, token, count), answer) => {
+                    self.owner_answered(loan_id, token, count, answer.ok(), now)
+                }
                 (Purpose::Admit(asker, loan), answer) => self.guest_checked(*asker, *loan, answer.ok(), now),
                 (Purpose::Notify(loan_id), _) => self.edit_lent(loan_id, |record| record.owes_notice = false),
                 (Purpose::Report, outcome) => self.collector_told(outcome.err()),

@@ -1,12 +1,14 @@
 //! `performance_report`, which a master sends to the collector every 10 s.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use super::Node;
 use crate::core::course::{BEAT, Purpose, Record};
 use crate::time::{Time, micros};
 use crate::wire::course::{Master, Party, Payload};
-use crate::wire::{EventKind, Status};
+use crate::wire::{EventKind, ServerId, Status};
 
 /// The most loans in a report, and the most neighbours, so that it fits on a line.
 const MAX_LISTED: usize = 48;
@@ -38,9 +40,11 @@ impl Node {
         let (here, is_open) = (self.farm.attendance(), |it: &&Record| it.state.is_open());
         let in_loans = self.loans.iter().flat_map(|loans| loans.lent()).map(|(worker, _)| worker.clone());
         let away = in_loans.chain(book.lent.iter().filter(is_open).map(Record::worker));
-        let lent =
-            away.filter(|it| self.farm.is_borrowed(it).is_none()).collect::<std::collections::BTreeSet<_>>().len()
-                as u64;
+        let is_absent = |worker: &ServerId| self.farm.is_borrowed(worker).is_none();
+        let lent: BTreeSet<ServerId> = away.filter(is_absent).collect();
+        let registered = book.workers.iter().filter(|seat| !seat.is_native).map(|seat| seat.party.server_id());
+        let (lost, lent) =
+            (registered.filter(|it| is_absent(it) && !lent.contains(it)).count() as u64, lent.len() as u64);
         let loans = book.lent.iter().chain(&book.borrowed).filter(is_open).take(MAX_LISTED).map(|Record { loan, state, .. }| {
             json!({"loan_id": loan.loan_id, "loan_label": loan.loan_label, "worker": loan.worker, "home_master": loan.home_master,
                 "target_master": loan.target_master, "loan_state": state})
@@ -52,14 +56,14 @@ impl Node {
             "tasks_running": self.queue.running(),
             "tasks_completed": completed,
             "tasks_failed": failed,
-            "workers_owned": self.farm.own_and_borrowed().0 + lent,
+            "workers_owned": self.farm.own_and_borrowed().0 + lent + lost,
             "workers_active_here": here.busy + here.idle,
             "workers_busy": here.busy,
             "workers_idle": here.idle,
             "workers_reserved": here.reserved,
             "workers_lent": lent,
             "workers_received": here.guests,
-            "workers_unavailable": here.away,
+            "workers_unavailable": here.away + lost,
             "thresholds": {
                 "saturation_threshold": saturation,
                 // The course releases at the threshold, this node below `--release`.

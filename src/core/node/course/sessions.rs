@@ -41,7 +41,7 @@ impl Node {
                     format!("expected the loan_id {} and assignment_epoch {}", loan.loan_id, loan.assignment_epoch);
                 return self.course.answer(asker, Payload::error("invalid_state", &detail), now);
             }
-            Some((LoanState::Committed, loan)) => self.close_lent(&loan),
+            Some((LoanState::Committed, loan)) => self.close_lent(&loan, false),
             _ if at_home < known => {
                 return self.course.answer(
                     asker,
@@ -54,7 +54,7 @@ impl Node {
             }
             _ => {}
         }
-        let seat = Seat { party, epoch: at_home };
+        let seat = Seat { party, epoch: at_home, is_native: false };
         if !self.course.book().workers.contains(&seat) {
             self.course.edit().seat(seat);
         }

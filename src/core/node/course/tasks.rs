@@ -19,8 +19,7 @@ use crate::wire::{
 
 const ATTEMPTS: u32 = 3;
 
-/// Workers read their orders only between two requests, so a short pause also makes loans start sooner.
-const NO_TASK: Payload = Payload::NoTask { retry_after_ms: 250 };
+const NO_TASK: Payload = Payload::NoTask { retry_after_ms: 1000 };
 
 fn key_prefix(task_id: &str) -> String {
     format!("task {} ", Json::string(task_id))
