@@ -4,8 +4,8 @@
 //! Nodes are known by their `node_id`, and loans by their `loan_id`. The handlers are in `node/course`, because each of them
 //! also involves the farm, the queue or the loans. A worker's side is in `worker/course.rs`.
 //!
-//! After a change of the [`Book`], everything that this machine sends is held back until the book is stored. So no other node
-//! hears of a state that a crash could undo. If storing fails, it is tried again every second.
+//! After a change of the [`Book`], everything that this machine sends is held back until the book is stored. So no master
+//! tells of a state that a crash could undo. If storing fails, it is tried again every second.
 
 mod book;
 mod exchanges;

@@ -120,6 +120,7 @@ impl Reactor {
             // Everybody gets an answer, but the core must not take a stranger for a peer.
             (Err(_), Body::Heartbeat(heartbeat)) => Ok(Some(self.node.heartbeat_answer(link, heartbeat))),
             (Err(_), Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_)) => Ok(None),
+            (Err(error), Body::Course(request)) => Ok(self.node.refuse_envelope(request, &error)),
             (Err(error), _) => Err(error),
             (Ok(()), Body::Login(token)) if is_protected => match self.guard.authority.check(token, now) {
                 Ok(rights) => return self.grant(slot, rights, None),

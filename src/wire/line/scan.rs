@@ -41,10 +41,20 @@ pub(super) struct Scan {
     /// Where the next byte stands: on the same line as `last`, or on a later one.
     place: Place,
     extent: Extent,
-    /// More brackets have been open than `arrays` has bits, so `arrays` can no longer be used.
-    deep: bool,
+    kind: Kind,
     /// One bit for each open bracket, set if it is that of an array. The lowest bit is for the innermost bracket.
     arrays: u16,
+}
+
+/// What is special about the current object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Plain,
+    /// Its first key is in lower case, as in the envelopes that programs write. If it breaks off after a colon, an object at the
+    /// beginning of the next line is the next message.
+    Envelope,
+    /// More brackets have been open than `arrays` has bits, so `arrays` can no longer be used.
+    Deep,
 }
 
 /// What is known about the newlines in the current line.
@@ -113,7 +123,7 @@ impl Scan {
         last: 0,
         place: Place::Line,
         extent: Extent::Usual,
-        deep: false,
+        kind: Kind::Plain,
         arrays: 0,
     };
 
@@ -186,8 +196,11 @@ impl Scan {
             State::Inside => self.inside(byte),
             State::Text | State::Escape if byte == b'\n' => self.broken(byte),
             State::Text => {
+                if std::mem::replace(&mut self.last, b'"') == b'{' && self.depth == 1 && byte.is_ascii_lowercase() {
+                    self.kind = Kind::Envelope;
+                }
                 match byte {
-                    b'"' => (self.state, self.last) = (State::Inside, byte),
+                    b'"' => self.state = State::Inside,
                     b'\\' => self.state = State::Escape,
                     _ => {}
                 }
@@ -269,7 +282,9 @@ impl Scan {
 
     fn open(&mut self, bracket: u8) {
         self.depth += 1;
-        self.deep |= u32::from(self.depth) > u16::BITS;
+        if u32::from(self.depth) > u16::BITS {
+            self.kind = Kind::Deep;
+        }
         self.arrays = self.arrays << 1 | u16::from(bracket == b'[');
         self.last = bracket;
     }
@@ -299,7 +314,8 @@ impl Scan {
             return Step::Take;
         }
         let place = std::mem::replace(&mut self.place, Place::Line);
-        if place != Place::Line && !self.goes_on_with(byte) {
+        let breaks_off = (self.kind, self.last, place, byte) == (Kind::Envelope, b':', Place::Begin, b'{');
+        if breaks_off || (place != Place::Line && !self.goes_on_with(byte)) {
             // The brackets before were never closed, and this byte begins the next message.
             if place == Place::Begin && matches!(byte, b'{' | b'[') {
                 return self.restart(Step::EndBefore);
@@ -309,7 +325,7 @@ impl Scan {
         match byte {
             b'"' => self.state = State::Text,
             b'{' | b'[' if self.depth < MAX_DEPTH => self.open(byte),
-            b'}' | b']' if self.deep || (self.arrays & 1 == 1) == (byte == b']') => {
+            b'}' | b']' if self.kind == Kind::Deep || (self.arrays & 1 == 1) == (byte == b']') => {
                 (self.depth, self.arrays, self.last) = (self.depth - 1, self.arrays >> 1, byte);
                 if self.depth == 0 {
                     self.state = State::Complete;
@@ -327,7 +343,7 @@ impl Scan {
         match self.last {
             b'{' => matches!(byte, b'"' | b'}'),
             b'[' => is_value || byte == b']',
-            b',' if !self.deep && self.arrays & 1 == 0 => byte == b'"',
+            b',' if self.kind != Kind::Deep && self.arrays & 1 == 0 => byte == b'"',
             b',' | b':' => is_value,
             _ => matches!(byte, b',' | b':' | b'}' | b']'),
         }

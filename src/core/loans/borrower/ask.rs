@@ -34,6 +34,9 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// free.
 const PAUSE_MOST: Duration = Duration::from_secs(10);
 
+/// A master of generation 2026/2 refuses an asker for 5 s after its last request, even a refused one.
+const COURSE_PAUSE: Duration = Duration::from_secs(6);
+
 /// Maximum number of services that one sentence names.
 const MAX_SAID: usize = 3;
 
@@ -286,6 +289,10 @@ impl Loans {
             dialect: self.borrower.request_forms.get(&whom.peer).and_then(|form| form.form()),
         };
         self.ctx.trace_sent("request_help", Some(&request_id), whom.peer.as_str());
+        // Only strangers of that generation have services.
+        if !whom.native && !whom.services.is_empty() {
+            self.borrower.again = self.borrower.again.max(now + COURSE_PAUSE);
+        }
         let to = whom.party();
         self.ctx.out.notice(Notice::Ask { token, to, link: whom.link, request_id: request_id.clone(), request });
         let ask = Ask { token, request_id, whom, needed, sent: now, until: now + self.ctx.config.answer };

@@ -20,7 +20,7 @@ use crate::core::LinkId;
 use crate::core::course::{Asker, Book, Course, Notice, Purpose, Seen, Settings, trace};
 use crate::time::Time;
 use crate::wire::course::{Envelope, LoanState, Master, Party, Payload, SUM_RANGE};
-use crate::wire::{Address, ServiceName};
+use crate::wire::{Address, Body, ErrorAnswer, ServiceName};
 
 pub(super) fn sum_range() -> ServiceName {
     ServiceName::new(SUM_RANGE).expect("a valid name")
@@ -59,6 +59,16 @@ impl Node {
         let now = self.begin_input(now);
         self.course.stored(result, now);
         self.settle(now);
+    }
+
+    /// The answer to a message that its sender has no right to send, in a form that it can read. Errors get none.
+    pub(crate) fn refuse_envelope(&mut self, request: &Envelope, error: &ErrorAnswer) -> Option<Body> {
+        if matches!(request.payload, Payload::Error { .. } | Payload::Unreadable { is_error: true, .. }) {
+            return None;
+        }
+        let detail = format!("{}: {}; --allow-open admits programs without tokens", error.code.as_str(), error.detail);
+        let refusal = self.envelope(request.source.clone(), Payload::error("invalid_state", &detail));
+        Some(Body::Course(Box::new(Envelope { request_id: request.request_id, ..refusal })))
     }
 
     /// A native master as this generation knows it: as a manifest lists it, or else at this address.

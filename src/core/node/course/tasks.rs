@@ -26,7 +26,7 @@ fn key_prefix(task_id: &str) -> String {
 }
 
 fn label(number: JobNumber) -> String {
-    format!("task-{:04}", number.count())
+    format!("task-{:04}", number.count() + 1)
 }
 
 fn attempt_id(Attempt { job_id, attempt }: &Attempt) -> String {
