@@ -158,7 +158,7 @@ fn goes_on(command: &str) -> bool {
     let first = arguments.first().copied().unwrap_or_default();
     let starts_node = first.starts_with("--") && !["--help", "--version"].contains(&first);
     starts_node
-        || ["worker", "proxy", "supervisor", "watch", "webserver"].contains(&first)
+        || ["worker", "proxy", "supervisor", "collector", "watch", "webserver"].contains(&first)
         || arguments.contains(&"--follow")
         || (first == "cluster" && arguments.contains(&"--nodes"))
 }
@@ -350,7 +350,7 @@ fn misnamed(shown: &str, options: &BTreeMap<String, BTreeSet<String>>) -> Option
             let known = options.values().any(|options| options.contains(&name(option)));
             return (!known).then(|| format!("no command has {option}"));
         }
-        ["node" | "mutirao", command @ ("backend" | "lease" | "token"), action, ref words @ ..]
+        ["node" | "mutirao", command @ ("backend" | "lease" | "manifest" | "token"), action, ref words @ ..]
             if !action.starts_with(['-', '[', '<']) =>
         {
             (&*format!("{command} {action}"), words)

@@ -114,10 +114,10 @@ Group  set, get                            settings that all masters agree on
        join, leave, remove, lead, recover  change the members or the leader
 Access secret, token, cert                 create a secret, tokens, certificates
 Web    proxy, backend, export, webserver   balance HTTP requests over servers
-Other  send, supervisor, simulate, completions, man
+Class  manifest, generate, compare, collector, supervisor
+Other  send, simulate, completions, man
 
 Example: {name} --port 9101 --peer 127.0.0.1:9102
-
 {name} help COMMAND   arguments, options and examples of a command
 {name} help options   options of a master
 {name} --help         all of this, with more examples

@@ -34,7 +34,10 @@
 //!   node backend, export     backend, export
 //!   node doctor              doctor        connection
 //!   node cert                cert
-//!   node supervisor          supervisor    console
+//!   node supervisor,         supervisor    console
+//!     collector
+//!   node manifest,           course        connection
+//!     generate, compare
 //!   node simulate            simulate      values
 //!   node help,               help
 //!     completions, man
@@ -198,6 +201,17 @@ enum Command {
     Webserver(cluster::web::DemoServer),
     /// Show the farms of a class on one page, from the reports of their masters
     Supervisor(supervisor::SupervisorArgs),
+    /// Receive, check and show the reports of a class of 2026/2
+    #[command(mut_arg("port", |port| port.default_value("9100")))]
+    #[command(after_long_help = "Examples:\n  node collector --host 0.0.0.0 --insecure --out reports")]
+    Collector(supervisor::SupervisorArgs),
+    /// Create, check or import the files that teams of 2026/2 exchange
+    #[command(subcommand, after_long_help = "Examples:\n  node manifest create --group-label 7")]
+    Manifest(course::manifest::ManifestCommand),
+    /// Send tasks at a fixed rate to any master of 2026/2
+    Generate(course::generate::GenerateArgs),
+    /// Run the same tasks on this machine with and without a borrowed worker, and compare the times
+    Compare(course::generate::CompareArgs),
     /// List, add, drain or remove the backends of a running proxy
     #[command(subcommand)]
     Backend(backend::BackendCommand),
@@ -273,7 +287,10 @@ fn run_command() -> u8 {
         Some(Command::Demo { page }) => cluster::demo(page),
         Some(Command::Cluster(args)) => cluster::run(&args),
         Some(Command::Webserver(server)) => server.run(),
-        Some(Command::Supervisor(args)) => supervisor::run(args),
+        Some(Command::Supervisor(args) | Command::Collector(args)) => supervisor::run(args),
+        Some(Command::Manifest(command)) => course::finish(course::manifest::run(command)),
+        Some(Command::Generate(args)) => course::finish(course::generate::generate(args)),
+        Some(Command::Compare(args)) => course::finish(course::generate::compare(args)),
         Some(Command::Backend(command)) => backend::run(command),
         Some(Command::Export(args)) => export::run(&args),
         Some(Command::Simulate(args)) => simulate::run(&args),

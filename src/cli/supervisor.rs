@@ -1,11 +1,11 @@
-//! `node supervisor`: shows the farms that report to it on the dashboard, until Ctrl-C.
+//! `node supervisor` and `node collector`, which differ in their port: show the farms that report on the dashboard, until Ctrl-C.
 
 use std::path::PathBuf;
 
 use clap::Args;
 
 use super::console::Console;
-use super::options::{LogLevel, Output, check};
+use super::options::{LogLevel, OptionError, Output, check};
 use super::run::Failure;
 use super::values::{BindHost, parse_port};
 use super::{credentials, exit, interrupts::interrupts, path};
@@ -34,6 +34,10 @@ pub(super) struct SupervisorArgs {
     #[arg(long)]
     insecure: bool,
 
+    /// Append the reports to reports.jsonl and reports.csv in this directory
+    #[arg(long, value_name = "DIR", value_parser = path::parser())]
+    out: Option<PathBuf>,
+
     /// Further host name under which browsers may open the page; can be repeated
     #[arg(long, value_name = "NAME")]
     http_host: Vec<String>,
@@ -59,6 +63,8 @@ fn serve(args: SupervisorArgs) -> Result<u8, Failure> {
     let certificates = credentials::certificates(args.tls_cert, args.tls_key, None, false).map_err(Failure::Options)?;
     let stop = interrupts(false).map_err(Failure::Console)?;
     let listener = listen((host, args.port).into())?;
+    let unusable = |error| Failure::Options(OptionError(format!("--out: cannot write the reports there: {error}")));
+    let files = args.out.as_deref().map(net::class::open_files).transpose().map_err(unusable)?;
     let address = listener.local_addr().to_string();
     // At other levels, lines that differ only in a number count as repeats, such as those of two addresses.
     let console = Console::start(Output::None, LogLevel::Debug, false, &address).map_err(Failure::Console)?;
@@ -68,7 +74,8 @@ fn serve(args: SupervisorArgs) -> Result<u8, Failure> {
         log::warn!("--insecure: {risk}");
     }
     let hosts = args.http_host.into_iter().chain(sysinfo::System::host_name()).collect();
-    let ended = net::class::run(listener, Sites { hosts, origins: Vec::new(), local_names: open }, certificates, &stop);
+    let sites = Sites { hosts, origins: Vec::new(), local_names: open };
+    let ended = net::class::run(listener, sites, certificates, files, &stop);
     console.finish();
     Ok(ended.map_or_else(|error| exit::error(exit::FAILURE, format!("cannot serve {address}: {error}")), |()| exit::OK))
 }

@@ -92,7 +92,7 @@ impl Percent {
 }
 
 /// Parses an address that this node is to call.
-pub(super) fn callable(text: &str) -> Result<Address, String> {
+fn callable(text: &str) -> Result<Address, String> {
     let address = text.parse::<Address>().map_err(|error| error.to_string())?;
     if address.is_wildcard() {
         return Err(format!("`{address}` is only for listening and cannot be called; expected the address of a host"));

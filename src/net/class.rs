@@ -4,8 +4,10 @@
 //! with the most connections loses its oldest one, so a report always gets in.
 
 use std::collections::BTreeMap;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 use std::time::Duration;
@@ -15,7 +17,8 @@ use serde_json::Value;
 
 use super::clock::{Clock, wall_clock};
 use super::{Certificates, Listener};
-use crate::board::{Feed, class::Class};
+use crate::board::Feed;
+use crate::board::class::{Class, counters};
 use crate::http::Sites;
 use crate::http::class::{Backend, Exchange};
 use crate::time::Time;
@@ -43,12 +46,30 @@ struct Board {
     clock: Clock,
     /// What turns a reading of `clock` into a time since 1970.
     offset: Duration,
+    files: Option<[File; 2]>,
+}
+
+/// Opens `reports.jsonl` and `reports.csv` for appending. Creates what is missing.
+pub(crate) fn open_files(dir: &Path) -> io::Result<[File; 2]> {
+    fs::create_dir_all(dir)?;
+    let open = |name| File::options().create(true).append(true).open(dir.join(name));
+    let mut table = open("reports.csv")?;
+    if table.metadata()?.len() == 0 {
+        table.write_all(counters::csv_header().as_bytes())?;
+    }
+    Ok([open("reports.jsonl")?, table])
 }
 
 /// Serves until `stop` gets a message. The other threads end with the process.
-pub(crate) fn run(listener: Listener, sites: Sites, tls: Option<Certificates>, stop: &Receiver<()>) -> io::Result<()> {
+pub(crate) fn run(
+    listener: Listener,
+    sites: Sites,
+    tls: Option<Certificates>,
+    files: Option<[File; 2]>,
+    stop: &Receiver<()>,
+) -> io::Result<()> {
     super::os::raise_descriptor_limit();
-    let mut board = Board::default();
+    let mut board = Board { files, ..Board::default() };
     board.offset = wall_clock().saturating_sub(board.now().since(Time::ZERO));
     board.tick();
     let server = Arc::new(Server { board: Mutex::new(board), sites, certificates: tls });
@@ -195,7 +216,12 @@ impl Visit<'_> {
     fn receive(&mut self, json: Result<Value, String>) -> Result<(), String> {
         let mut board = self.server.board();
         let now = board.now();
+        let kept = json.as_ref().ok().filter(|_| board.files.is_some());
+        let lines = kept.map(|it| [format!("{it}\n"), counters::csv_row(it, wall_clock().as_millis())]);
         board.class.receive(self.ip, json, now.since(Time::ZERO).as_secs())?;
+        for (mut file, line) in board.files.iter().flatten().zip(lines.iter().flatten()) {
+            file.write_all(line.as_bytes()).unwrap_or_else(|error| log::error!("--out: a report is lost: {error}"));
+        }
         self.deadline = now + LINE_DEADLINE;
         Ok(())
     }

@@ -10,6 +10,7 @@ mod browser_driver;
 mod cache;
 mod commands;
 mod control;
+mod course_commands;
 mod doctor;
 mod gossip;
 mod history;

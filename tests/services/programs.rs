@@ -12,6 +12,14 @@ use crate::bench::*;
 use crate::support::{DEADLINE, wait_until, watch};
 
 #[test]
+fn a_program_replaces_the_built_in_sum_range() {
+    let bench = Bench::programs(&[("s.toml", &manifest("sum_range", "")), ("run.sh", &program("answer 7"))]);
+    assert_eq!(bench.offers(), ["primes", "query", "sleep", "sum_range", "system"]);
+    let run = bench.begin("sum_range.run", json!({}), DEADLINE);
+    assert_eq!(bench.end_of(run), Outcome::Ok(Json::of(&json!(7))));
+}
+
+#[test]
 fn a_program_is_asked_by_lines_and_answers_by_lines() {
     let echo = program("answer \"$line\"");
     let bench = Bench::programs(&[("e.toml", &manifest("e", "")), ("run.sh", &echo)]);

@@ -3,6 +3,7 @@
 //! Times are the supervisor's, in seconds since 1970, and must not go backwards. The clocks of the senders are ignored.
 //! A farm is an id on one machine, so that teams with the same name stay apart.
 
+pub(crate) mod counters;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -113,6 +114,8 @@ impl Class {
             "SATURATED",
             format!("is saturated: {} jobs wait", new.waiting.unwrap_or(0)),
         );
+        let is_wrong = !new.mistakes.is_empty() && new.mistakes != old.mistakes;
+        note(is_wrong, "REPORT_INCONSISTENT", format!("reports counters that do not add up: {}", new.mistakes));
         note(old.saturated && !new.saturated, "RELEASED", "is no longer saturated".into());
         note(new.hot && !old.hot, "HOT", format!("is hot: CPU at {} %", new.cpu.unwrap_or(0)));
         note(old.hot && !new.hot, "COOL", "is no longer hot".into());

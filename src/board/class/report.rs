@@ -29,6 +29,8 @@ pub(super) struct Report {
     /// Workers that are there, including borrowed ones.
     pub(super) workers: Option<u64>,
     pub(super) loans: Vec<Loan>,
+    /// Which counters do not add up. Empty if all do.
+    pub(super) mistakes: String,
 }
 
 /// A worker that is not with its owner.
@@ -82,6 +84,7 @@ impl Report {
                 .or_else(|| Some(figure(&["workers_home"])? + received)),
             loans: loans.filter_map(|loan| Loan::read(loan, &id)).take(MAX_LOANS).collect(),
             cpu: cpu.map(|percent| percent.min(100)),
+            mistakes: super::counters::mistakes(json),
             id,
             name,
             hostname,
@@ -93,11 +96,15 @@ impl Report {
         Ok(report)
     }
 
-    /// Names the main figures that are missing. Empty if none is.
+    /// Names the main figures that are missing, or else the mistakes. Empty if all is well.
     pub(super) fn gaps(&self) -> String {
         let figures = [("tasks_pending", self.waiting), ("tasks_running", self.running), ("its workers", self.workers)];
         let missing: Vec<_> = figures.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| *name).collect();
-        if missing.is_empty() { String::new() } else { format!("it reports no number for {}", missing.join(", ")) }
+        if missing.is_empty() {
+            self.mistakes.clone()
+        } else {
+            format!("it reports no number for {}", missing.join(", "))
+        }
     }
 
     pub(super) fn is_called(&self, name: &str) -> bool {
@@ -124,7 +131,7 @@ impl Loan {
 
 /// The value of the first of `keys` that exists, or `null`. Teams nest their blocks differently, so it may be at any depth.
 /// Lists are not searched: they describe other nodes.
-fn find<'a>(json: &'a Value, keys: &[&str]) -> &'a Value {
+pub(super) fn find<'a>(json: &'a Value, keys: &[&str]) -> &'a Value {
     fn below<'a>(json: &'a Value, key: &str) -> Option<&'a Value> {
         let fields = json.as_object()?;
         let own = fields.iter().find(|(name, value)| name.eq_ignore_ascii_case(key) && !value.is_null());
@@ -133,7 +140,7 @@ fn find<'a>(json: &'a Value, keys: &[&str]) -> &'a Value {
     keys.iter().find_map(|key| below(json, key)).unwrap_or(&Value::Null)
 }
 
-fn text(json: &Value) -> String {
+pub(super) fn text(json: &Value) -> String {
     match json {
         Value::String(text) => quote(text.trim(), MAX_NAME_BYTES),
         Value::Number(number) => number.to_string(),

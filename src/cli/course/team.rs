@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use crate::cli::options::{OptionError, RunArgs, check};
 use crate::cli::path;
-use crate::cli::values::{Advertise, BindHost, Collector, GroupLabel, Label, Peer, Peers};
+use crate::cli::values::{Advertise, BindHost, Collector, GroupLabel, Label, Peer, Peers, Span};
 use crate::core::course::Settings;
 use crate::wire::Host;
 use crate::wire::course::{Manifest, Master, Party, Role};
@@ -18,7 +18,7 @@ use crate::wire::course::{Manifest, Master, Party, Role};
 #[serde(default, rename_all = "kebab-case")]
 pub(in crate::cli) struct TeamArgs {
     /// Your team, such as grupo_07 or 7. The node reads the imported manifests and takes the defaults of the course:
-    /// --capacity 10 --release 4, and one slot for a worker
+    /// --capacity 10 --release 4 --retry-pause 0, and one slot for a worker
     #[arg(long, value_name = "GROUP", help_heading = "Class of 2026/2")]
     group_label: Option<GroupLabel>,
 
@@ -125,6 +125,7 @@ impl Team {
         if team.is_enrolled && args.capacity.is_none() {
             (args.capacity, args.release) = (Some(10), args.release.or(Some(4)));
         }
+        args.retry_pause = args.retry_pause.or(team.is_enrolled.then_some(Span(Default::default())));
         if let Some(Collector(address)) = &args.collector {
             team.settings.collector = address.as_ref().map(|address| Party::collector().at(address));
         }
