@@ -121,6 +121,11 @@ impl Farm {
         }
     }
 
+    /// Keeps only these peers as places to which workers go when this master is gone.
+    pub(in crate::core) fn limit_failover(&mut self, keep: impl FnMut(&Address) -> bool) {
+        self.failover.retain(keep);
+    }
+
     /// Stops telling workers that anybody may submit jobs here.
     pub(in crate::core) fn protect(&mut self) {
         self.open = false;

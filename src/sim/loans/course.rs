@@ -33,7 +33,7 @@ pub(super) fn convert(mut plan: Plan) -> Plan {
     // The protocol has fixed times, so those of the nodes are their defaults.
     let Config { interval, timeout, .. } = Config::default();
     plan.loans.iter_mut().for_each(|loans| loans.forget_owner += timeout);
-    Plan { interval, timeout, agreement: None, is_course: true, ..plan }
+    Plan { interval, timeout, agreement: None, is_course: true, recovery: std::time::Duration::from_secs(900), ..plan }
 }
 
 pub(in crate::sim) fn settings(host: Host, plan: &Plan) -> Settings {

@@ -41,6 +41,8 @@ impl Node {
         if let Some(worker) = &mut self.worker {
             worker.enrol(settings.clone(), book.standing.clone(), (wall, now));
         }
+        // The masters of this generation neither take orphans nor send them home.
+        self.farm.limit_failover(|peer| !settings.speaks(peer));
         self.course = Course::new(settings, book, seed);
         (self.course.is_durable, self.course.stamper.wall) = (is_durable, (wall, now));
         self.course.probes = Some(Default::default());
