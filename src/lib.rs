@@ -37,7 +37,7 @@
 // The modules, from the outermost to the innermost. A module imports only from those below it:
 //
 //   cli      one file per subcommand; no node logic
-//   proxy    the load balancer
+//   proxy    the load balancer                                kit       checker, partner, recorder, load tester
 //   api      what programs use that run a node or ask one
 //   net      event loop, connections, clock, threads          sim       simulates network, clock and disks for tests
 //   store    state on disk that survives a restart            service   services that workers run
@@ -65,6 +65,8 @@ pub mod cli;
 pub mod core;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod http;
+#[cfg(feature = "cli")]
+mod kit;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod net;
 #[cfg(feature = "cli")]

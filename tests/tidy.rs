@@ -9,9 +9,10 @@ const MAX_LINES: usize = 800;
 
 /// The rooms of the house from the street inwards: a room knows its own rank and those behind it. Rooms of one
 /// rank do not know each other.
-const RANKS: [(&str, u8); 14] = [
+const RANKS: [(&str, u8); 15] = [
     ("cli", 0),
     ("proxy", 1),
+    ("kit", 1),
     ("api", 2),
     ("net", 3),
     ("sim", 3),
