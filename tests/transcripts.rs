@@ -24,6 +24,7 @@ const PAGES: &[&str] = &[
     "docs/protocol/control.md",
     "docs/protocol/loans.md",
     "docs/protocol/agreement.md",
+    "docs/protocol/variants.md",
 ];
 
 /// A manual that lost its transcripts must not pass.

@@ -36,7 +36,7 @@ const OPTIONS: &str = "\
     durability election ephemeral expect forget forget-owner fresh grace group group-label hold host http-host \
     http-origin insecure interval job-timeout keep keep-for keep-results label lease lend log-level manifest \
     max-bytes max-jobs name no-udp output peer port redis-password-file redis-url release retry-pause secret-file \
-    services supervisor supervisor-ca timeout tls-ca tls-cert tls-client-auth tls-key";
+    services supervisor supervisor-ca supervisor-name timeout tls-ca tls-cert tls-client-auth tls-key";
 
 /// The program that a command line is meant for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -394,7 +394,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 57);
+        assert_eq!(count, 58);
     }
 
     #[test]

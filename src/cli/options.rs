@@ -10,7 +10,7 @@ pub(super) use super::run_args::{LogLevel, Output, RunArgs, complete};
 use super::values::{Peer, Peers, Span, Supervisor};
 use crate::api::{Setup, StatePlace};
 use crate::core::{AgreementConfig, Config, Lend, LoadConfig, LoanConfig, PeerHint, QueueConfig, WorkerConfig};
-use crate::net::{Certificates, Security};
+use crate::net::{Certificates, Reporting, Security};
 use crate::service::{ExecutorConfig, System};
 use crate::wire::{Address, Dialect, Durability, Permille, Role};
 
@@ -141,6 +141,13 @@ impl Options {
             queue.durability = Durability::Memory;
         }
 
+        let reporting = Reporting {
+            path: args.supervisor.as_ref().and_then(|supervisor| supervisor.path.clone()),
+            name: args.supervisor_name.as_ref().and_then(|name| crate::wire::ServerId::new(name.0.as_str())),
+        };
+        check(reporting.name.is_none() || args.supervisor.is_some(), || {
+            "--supervisor-name needs --supervisor".to_owned()
+        })?;
         if let Some(path) = &args.supervisor_ca {
             let needs = "is only for a supervisor over TLS; expected also --supervisor tls://HOST:PORT";
             let tls = args.supervisor.as_ref().is_some_and(|supervisor| supervisor.tls);
@@ -182,7 +189,7 @@ impl Options {
             agreement,
             loans,
             discovery: args.discovery.and_then(|discovery| discovery.0),
-            security: Security { no_udp: args.no_udp == Some(true), ..security },
+            security: Security { no_udp: args.no_udp == Some(true), reporting, ..security },
             redis,
             ..Setup::new(config, services)
         };
@@ -439,7 +446,7 @@ mod tests {
             (["--durability", "often"], "expected fsync, os or memory"),
             (["--max-bytes", "2X"], "expected bytes"),
             (["--attempts", "few"], "expected a whole number"),
-            (["--supervisor", "http://a:80"], "tls://HOST:PORT"),
+            (["--supervisor", "ftp://a:80"], "tls://HOST:PORT"),
             (["--discovery", "0"], "expected a UDP port from 1 to 65535"),
             (["--intervall", "2"], "--interval"),
         ] {

@@ -203,9 +203,13 @@ pub(super) struct RunArgs {
     #[arg(long, value_name = "PORT", help_heading = "Network", num_args = 0..=1, default_missing_value = "true")]
     pub(super) discovery: Option<Discovery>,
 
-    /// Supervisor that gets a report of this master every 10 s. tls:// or port 443 means TLS, tcp:// plain TCP
-    #[arg(long, value_name = "[tcp://|tls://]HOST:PORT", help_heading = "Supervisor")]
+    /// Supervisor that gets a report of this master every 10 s. tls:// or port 443 means TLS, tcp:// plain TCP, http:// a POST
+    #[arg(long, value_name = "[SCHEME://]HOST:PORT", help_heading = "Supervisor")]
     pub(super) supervisor: Option<Supervisor>,
+
+    /// Name under which the supervisor lists this master [default: its id]
+    #[arg(long, value_name = "NAME", help_heading = "Supervisor")]
+    pub(super) supervisor_name: Option<Label>,
 
     /// CA certificates (PEM) to trust for the supervisor, in addition to those of this system
     #[arg(long, value_name = "FILE", help_heading = "Supervisor", value_parser = path::parser())]
@@ -296,7 +300,7 @@ impl RunArgs {
             port, host, peer, advertise, insecure, interval, timeout, forget, forget_owner, lend, keep, cap, cooldown,
             lease, grace, name, group, expect, election, data_dir, fresh, ephemeral, capacity, release, hold,
             cpu_threshold, durability, max_jobs, max_bytes, attempts, job_timeout, retry_pause, keep_results,
-            keep_for, services, allow_exec, discovery, supervisor, supervisor_ca, log_level, output, config, no_udp,
+            keep_for, services, allow_exec, discovery, supervisor, supervisor_ca, supervisor_name, log_level, output, config, no_udp,
             collector
         }
     }

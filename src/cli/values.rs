@@ -218,14 +218,16 @@ impl FromStr for Advertise {
     }
 }
 
-/// `--supervisor`: `HOST:PORT`, `tcp://HOST:PORT` or `tls://HOST:PORT`. Port 443 means TLS unless the scheme is
-/// `tcp://`.
+/// `--supervisor`: `HOST:PORT`, `tcp://HOST:PORT`, `tls://HOST:PORT` or `http://HOST:PORT[/PATH]`. Port 443 without a
+/// scheme means TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Supervisor {
     /// Address to call.
     pub(super) address: Address,
     /// Whether to use TLS.
     pub(super) tls: bool,
+    /// The path for HTTP.
+    pub(super) path: Option<String>,
 }
 
 impl FromStr for Supervisor {
@@ -234,17 +236,24 @@ impl FromStr for Supervisor {
     fn from_str(text: &str) -> Result<Supervisor, String> {
         let (said, address) = match text.split_once("://") {
             None => (None, text),
+            Some(("http", rest)) => {
+                let (address, path) = rest.split_once('/').unwrap_or((rest, ""));
+                if !path.bytes().all(|byte| byte.is_ascii_graphic()) {
+                    return Err("the path has blanks or special characters; write them as %XX".to_owned());
+                }
+                return Ok(Supervisor { address: callable(address)?, tls: false, path: Some(format!("/{path}")) });
+            }
             Some(("tcp", address)) => (Some(false), address),
             Some(("tls", address)) => (Some(true), address),
             Some((scheme, _)) => {
                 return Err(format!(
-                    "`{scheme}://` is unknown; expected HOST:PORT, tcp://HOST:PORT or tls://HOST:PORT"
+                    "`{scheme}://` is unknown; expected HOST:PORT, tcp://HOST:PORT, tls://HOST:PORT or http://HOST:PORT"
                 ));
             }
         };
         let address = callable(address)?;
         let tls = said.unwrap_or(address.port == 443);
-        Ok(Supervisor { address, tls })
+        Ok(Supervisor { address, tls, path: None })
     }
 }
 

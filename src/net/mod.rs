@@ -102,6 +102,7 @@ pub(crate) use os::Alarm;
 pub use security::Security;
 pub use services::{Services, ServicesAtRest};
 pub use stores::{GroupAtRest, GroupLog, GroupNote, Jobs, JobsAtRest, StoreNote, TellGroup, TellStored};
+pub(crate) use supervisor::Reporting;
 pub use supervisor::{Supervisor, Tls, TlsError};
 pub use tls::{CertificateError, CertificateFiles, Certificates};
 pub use udp::{DISCOVERY_PORT, Discovery};

@@ -185,7 +185,7 @@ impl Reactor {
         if let Some(loans) = settings.loans {
             node.lend(loans, boot, seed.rotate_left(16), now).map_err(RunError::Group)?;
         }
-        let Security { course, state_dir, .. } = listener.security();
+        let Security { course, reporting, state_dir, .. } = listener.security();
         let book = state_dir.as_deref().map(crate::store::course::load).transpose()?;
         node.start_course(course, book, uuid::Uuid::new_v4().as_u64_pair().1, wall_clock(), now);
         let poll = Poll::new()?;
@@ -203,7 +203,7 @@ impl Reactor {
         let sampler = Sampler::start(mailbox.post.clone())?;
         let dialer = Dialer::new(Resolver::new(mailbox.post.clone()));
         let udp = discovery.map(|discovery| Udp::new(discovery, listener.local_addr(), poll.registry())).transpose()?;
-        let reporter = supervisor.map(|it| Reporter::start(it, mailbox.post.clone())).transpose()?;
+        let reporter = supervisor.map(|it| Reporter::start(it, reporting, mailbox.post.clone())).transpose()?;
         let acceptor = Acceptor::new(listener, poll.registry(), tokens::LISTENER)?;
         let post = mailbox.post.clone();
         let jobs =

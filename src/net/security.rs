@@ -27,6 +27,8 @@ pub struct Security {
     pub no_udp: bool,
     /// Who is who in generation 2026/2.
     pub(crate) course: crate::core::course::Settings,
+    /// The form of reports to the supervisor.
+    pub(crate) reporting: super::Reporting,
     /// Where revoked tokens are stored. `None`: in memory.
     pub(crate) state_dir: Option<PathBuf>,
 }

@@ -59,6 +59,8 @@ impl Body {
             | Body::Pong { .. }
             | Body::ElectionAck { .. }
             | Body::Register(_)
+            | Body::Version1(_)
+            | Body::Piggyback(_)
             | Body::StatusAck(_)
             | Body::Error(_) => Permission::Work,
             declared => declared.declared_permission().unwrap_or(Permission::Node),

@@ -365,6 +365,10 @@ pub enum Body {
 
     /// Any message of generation 2026/2 of the course.
     Course(Box<super::course::Envelope>),
+    /// Any line of the dialect whose `version` is "1.0".
+    Version1(super::version1::Line),
+    /// Any line of the variant in which tasks come with the answers to heartbeats.
+    Piggyback(Box<super::Piggyback>),
 
     /// `RESPONSE` `ERROR`: the answer to any request that failed. [`ErrorAnswer::retry`] tells the asker whether to try
     /// again. Nobody answers.

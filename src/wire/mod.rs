@@ -47,6 +47,7 @@ mod message;
 mod mistake;
 mod nodes;
 mod parts;
+mod piggyback;
 mod report;
 mod scan;
 pub(crate) mod schema;
@@ -57,6 +58,7 @@ pub mod shared;
 mod stats;
 mod tasks;
 mod values;
+pub mod version1;
 mod why;
 
 pub use access::*;
@@ -83,6 +85,7 @@ pub use loan::*;
 pub use message::*;
 pub(crate) use mistake::json_mistake;
 pub use nodes::*;
+pub use piggyback::Piggyback;
 pub(crate) use report::Iso8601;
 pub use report::{
     BorrowedWorker, MachineReport, MasterReport, NeighbourReport, Report, TasksReport, ThresholdsReport, WorkersReport,

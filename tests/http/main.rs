@@ -11,6 +11,7 @@ mod cache;
 mod commands;
 mod control;
 mod course_commands;
+mod course_variants;
 mod doctor;
 mod gossip;
 mod history;

@@ -29,6 +29,9 @@ use crate::wire::{
 /// The service that QUERY stands for.
 const QUERY: &str = "query";
 
+/// How long a worker that asks by heartbeats may have a job before it is sent the job again.
+const REPEAT_AFTER: Duration = Duration::from_secs(30);
+
 impl Farm {
     /// Handles an ALIVE from a foreign worker that asks for work.
     pub(super) fn foreign_alive(
@@ -77,6 +80,31 @@ impl Farm {
             foreign.requests = true;
         }
         self.asks(key, reply, true);
+    }
+
+    /// Handles a heartbeat that asks for a task. It is answered QUERY or NO_TASK.
+    pub(in crate::core) fn polls(&mut self, reply: Reply, host: IpAddr, id: ServerId, now: Time) {
+        self.advance(now);
+        let Some(key) = self.stranger(reply.link, host, id.clone(), None) else {
+            return self.out.answer(reply, Body::NoTask);
+        };
+        self.only_answer(&id);
+        // Heartbeats may go on during a job. If that were repeated, its second result would be taken for that of the next job.
+        let job = self.workers.get(&key).and_then(|worker| worker.running.values().next());
+        if job.is_some_and(|job| now < job.begun + REPEAT_AFTER) {
+            return self.out.answer(reply, Body::NoTask);
+        }
+        self.asks(key, reply, true);
+    }
+
+    /// Notes that a foreign worker understands only answers, so that it is neither pushed a job nor lent.
+    pub(in crate::core) fn only_answer(&mut self, id: &ServerId) {
+        if let Some(key) = self.key_of(id)
+            && let Some(foreign) = self.workers.get_mut(&key).and_then(Worker::foreign_mut)
+        {
+            foreign.only_asks = true;
+            self.settle(key);
+        }
     }
 
     /// Finds or adds the foreign worker with this id, and assigns the link to it. `None`: the farm is full, or the id

@@ -248,6 +248,7 @@ impl Farm {
     /// The workers here that belong to this master.
     pub(in crate::core) fn own(&self, links: &Links) -> impl Iterator<Item = Candidate> {
         let own = self.workers.values().filter(|worker| worker.owner.is_none());
+        let own = own.filter(|worker| worker.foreign().is_none_or(|it| !it.only_asks));
         own.map(|worker| {
             // A worker that answers unknown lines with an error would not understand an order to go.
             let quiet = worker.running.is_empty()

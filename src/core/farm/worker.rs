@@ -104,6 +104,8 @@ pub(super) struct Foreign {
     pub(super) stage: Stage,
     /// It has registered, and is never pushed anything.
     pub(super) is_enrolled: bool,
+    /// It understands only answers, so it is neither pushed a job nor lent.
+    pub(super) only_asks: bool,
     /// It sends TASK REQUEST, so its ALIVE is answered with ACK.
     pub(super) requests: bool,
     /// It has finished a pushed job and has not asked for work since, so it waits for the next push.
@@ -136,6 +138,7 @@ impl Foreign {
         Foreign {
             stage: Stage::Quiet { since: now },
             is_enrolled: false,
+            only_asks: false,
             requests: false,
             waits: false,
             listens: None,
@@ -149,7 +152,7 @@ impl Foreign {
     /// From when on it may be pushed a job if it stays silent.
     pub(super) fn pushable(&self) -> Option<Time> {
         match self.stage {
-            _ if self.is_enrolled => None,
+            _ if self.is_enrolled || self.only_asks => None,
             Stage::Quiet { since } if self.waits || self.objects => Some(since + PAUSE_BEFORE_PUSH),
             Stage::Quiet { since } => Some(since + WAITS_FOR_PUSH),
             _ => None,

@@ -35,6 +35,7 @@ mod settings;
 mod speak;
 mod statistics;
 mod values;
+mod variants;
 mod waiters;
 mod why;
 mod work;
@@ -96,6 +97,8 @@ machines::node! {
         /// `None` on a worker.
         values: Option<Box<Values>> = None => Node::on_values,
         course: Course = Course::new(Default::default(), Default::default(), seed.rotate_left(8)) => Node::on_course,
+        /// `None` until a worker of version 1.0 registers.
+        version1: Option<Box<variants::Registrations>> = None => Node::on_offline,
         requests: Requests<gossip::Purpose> = Requests::new() => Node::on_outcome,
         orphan_check: Timer = Timer::default() => Node::check_orphans,
         ledger_check: Timer = Timer::default() => Node::check_ledger,
@@ -446,6 +449,7 @@ impl Node {
         self.links.closed(link);
         self.end_session(link, "its connection has ended", now);
         self.course.link_gone(link);
+        self.unregister(link, "its connection has ended", now);
         self.outgoing_closed(link, reason, now);
         if let Some(worker) = self.farm.native_on(link).cloned()
             && self.farm.is_borrowed(&worker) == Some(false)

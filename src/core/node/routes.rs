@@ -86,6 +86,8 @@ impl Node {
             Body::LoanAction(ref action) if matches!(**action, LoanAction::Record(_) | LoanAction::Adopt { .. }) => {
                 self.group_says(link, id, body, now);
             }
+            Body::Version1(line) => self.version1_says(link, &line, now),
+            Body::Piggyback(line) => self.piggyback_says(link, *line, now),
             Body::JobOutput(output) => self.farm.printed(link, *output, now),
             Body::Pong { worker } => self.farm.pong(link, worker, now),
             Body::ReleaseAnswer(answer) => self.release_told(link, id.as_ref(), &answer, now),

@@ -33,7 +33,7 @@ const MAX_GUESSES: u32 = 64;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Enrolment {
     settings: Settings,
-    stamper: Stamper,
+    pub(super) stamper: Stamper,
     /// Masters that have said who they are.
     met: BTreeMap<Address, Master>,
     standing: Standing,

@@ -31,6 +31,7 @@ mod session;
 #[cfg(test)]
 mod tests;
 mod unread;
+mod variants;
 
 pub(crate) use assignment::AssignmentView;
 pub(super) use phases::Worker;

@@ -110,6 +110,7 @@ pub(super) struct Tie {
     pub(super) watched: bool,
     /// Whether it answers heartbeats. `None`: it has not answered any yet.
     pub(super) beats: Option<bool>,
+    pub(super) variant: Option<super::variants::Variant>,
 }
 
 /// The link to the chosen master.
@@ -511,6 +512,7 @@ impl Worker {
             rtt: None,
             watched: false,
             beats: None,
+            variant: None,
         }));
         self.dial(now);
     }
@@ -644,6 +646,10 @@ impl Worker {
         if matches!(&body, Body::WorkerStatus(status) if status.attempt.is_none()) {
             self.out.notice(Notice::TaskReported(link));
         }
+        let body = match body {
+            Body::WorkerStatus(status) if status.attempt.is_none() && self.piggybacks() => self.as_result(*status),
+            body => body,
+        };
         self.out.send(link, Message::plain(body));
     }
 }

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use super::jobs::{Held, Taken};
 use super::phases::{Line, Owner, Place, Source, Worker};
+use super::variants::{Beat, Variant};
 use super::{Effect, Notice};
 use crate::core::machine::Machine;
 use crate::core::worker_timing::refresh_within;
@@ -28,7 +29,8 @@ use crate::core::{LinkId, LogLevel, Output};
 use crate::time::Time;
 use crate::wire::{
     Address, Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, Json, MAX_METHODS, MAX_NAME_BYTES, MAX_QUOTE,
-    MAX_SERVICES, Message, NativeWorker, Registration, RequestId, ServiceOffer, WorkerAlive, WorkerWelcome, quote,
+    MAX_SERVICES, Message, NativeWorker, Piggyback, Registration, RequestId, ServiceOffer, WorkerAlive, WorkerWelcome,
+    quote,
 };
 
 /// How long the worker waits for an answer. The course's protocol requires 5 s.
@@ -82,6 +84,8 @@ pub(super) enum Stage {
     Listening { until: Time },
     /// The master speaks generation 2026/2, and `course` has the state.
     Course { until: Time },
+    /// The master speaks version 1.0.
+    Version1(Beat),
 }
 
 impl Stage {
@@ -89,6 +93,7 @@ impl Stage {
     pub(super) fn deadline(&self) -> Time {
         match self {
             Stage::Fresh | Stage::Working => Time::FAR,
+            Stage::Version1(beat) => beat.deadline(),
             Stage::Native { refresh, asked } => asked.unwrap_or(Time::FAR).min(*refresh),
             Stage::Electing { until }
             | Stage::Registering { until }
@@ -167,6 +172,13 @@ impl Worker {
                 self.heard(now);
                 self.foreign(link, Said::NoTask, now);
             }
+            Body::Version1(line) => self.version1_says(link, &line, now),
+            Body::Piggyback(line) if !native => {
+                let Piggyback::Ack(task) = *line else { return false };
+                self.heard(now);
+                self.adopt_variant(Variant::Piggyback);
+                self.foreign(link, task.map_or(Said::NoTask, Said::Query), now);
+            }
             Body::KeepAlive => {
                 self.heard(now);
                 let pong = Body::Pong { worker: Some(self.me.clone()) };
@@ -211,7 +223,7 @@ impl Worker {
         let here = self.is_foreign_owner();
         let Some(tie) = self.tie() else { return };
         let (ask_task, address) = (std::mem::take(&mut tie.ask_task), tie.address.clone());
-        if !std::mem::replace(&mut tie.watched, true) {
+        if tie.variant != Some(Variant::Piggyback) && !std::mem::replace(&mut tie.watched, true) {
             self.out.notice(Notice::Watch(address));
         }
         if self.register(link, now) {
@@ -290,7 +302,7 @@ impl Worker {
         let Some(Held::Done(status)) = self.jobs.task() else { return };
         let status = status.clone();
         self.send(link, Body::WorkerStatus(status));
-        let more = self.tie().is_some_and(|tie| !tie.pushed.is_empty());
+        let more = self.piggybacks() || self.tie().is_some_and(|tie| !tie.pushed.is_empty());
         self.turn(Stage::Reported { until: now + if more { BETWEEN } else { ANSWER } });
     }
 
@@ -315,6 +327,9 @@ impl Worker {
 
     /// Sends ALIVE. Without `services`, it has none of the fields for native masters.
     fn send_alive(&mut self, link: LinkId, services: Option<Vec<ServiceOffer>>, now: Time) {
+        if self.piggybacks() {
+            return self.send(link, Piggyback::Heartbeat(self.me.clone()).into());
+        }
         // With an `ID`, the answer of a native master need not wait for results that are still being recorded.
         let id = if self.is_native_owner() { RequestId::new("alive") } else { None };
         if let Some(tie) = self.tie() {
@@ -346,6 +361,7 @@ impl Worker {
         match stage {
             Stage::Fresh | Stage::Working => {}
             Stage::Course { .. } => self.course_tick(now),
+            Stage::Version1(beat) => self.version1_tick(link, beat, now),
             Stage::Electing { .. } => self.begin_cycle(link, now),
             Stage::Registering { .. } => self.registered(link, now),
             Stage::Asked { .. } => match self.may_only_push(now) {
@@ -362,7 +378,7 @@ impl Worker {
             Stage::Resting { .. } | Stage::Listening { .. } => self.say_alive(link, now),
             Stage::Reported { .. } => {
                 if let Some(tie) = self.tie() {
-                    tie.pushes = true;
+                    tie.pushes = tie.variant != Some(Variant::Piggyback);
                 }
                 self.go_on(false, link, now);
             }
@@ -394,6 +410,7 @@ impl Worker {
             | Stage::Asked { .. }
             | Stage::Native { .. }
             | Stage::Course { .. }
+            | Stage::Version1(_)
             | Stage::Listening { .. } => {
                 self.redial_later(now, now);
                 self.reason = format!("the link to its master dropped: {reason}");

@@ -35,11 +35,33 @@ impl Courier {
         self.deliver_within(line, REPORT_WITHIN)
     }
 
-    fn deliver_within(&mut self, line: &[u8], within: Duration) -> Result<(), String> {
+    /// Sends a report as an HTTP POST. `Ok` means that the answer has a status of 2xx.
+    pub(super) fn post(&mut self, path: &str, body: &[u8]) -> Result<(), String> {
+        let (mut stream, host, length) = (self.open(REPORT_WITHIN)?, &self.address, body.len());
+        let head = format!(
+            "POST {path} HTTP/1.1\r\nHost: {host}\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\
+             Connection: close\r\n\r\n"
+        );
+        stream.write_all(&[head.as_bytes(), body].concat()).map_err(|error| unsent(&error))?;
+        let mut start = [0; "HTTP/1.1 200".len()];
+        let is_http = stream.read_exact(&mut start).is_ok() && start.starts_with(b"HTTP/");
+        stream.finish();
+        match &start["HTTP/1.1 ".len()..] {
+            _ if !is_http => Err("it sent no HTTP answer in time; for plain TCP, leave out http://".to_owned()),
+            [b'2', ..] => Ok(()),
+            status => Err(format!("it answered POST {path} with the status {}", status.escape_ascii())),
+        }
+    }
+
+    fn open(&mut self, within: Duration) -> Result<DeadlineStream, String> {
         let until = Instant::now() + within;
         let addresses = self.addresses(until)?;
         let stream = connect(&addresses, self.address.port, until)?;
-        let mut stream = DeadlineStream { stream, until };
+        Ok(DeadlineStream { stream, until })
+    }
+
+    fn deliver_within(&mut self, line: &[u8], within: Duration) -> Result<(), String> {
+        let mut stream = self.open(within)?;
         match &self.tls {
             None => stream.write_all(line).map_err(|error| unsent(&error))?,
             Some(tls) => tls.send(&mut stream, &self.address.host, line)?,

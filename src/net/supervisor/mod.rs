@@ -21,7 +21,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use uuid::Uuid;
 
 use crate::core::Input;
-use crate::wire::{Address, MasterReport, Report, encode_report};
+use crate::wire::{Address, MasterReport, Report, ServerId, encode_report};
 
 use super::clock::wall_clock;
 use super::mailbox::{Note, Post};
@@ -41,6 +41,15 @@ pub struct Supervisor {
     pub directory: PathBuf,
 }
 
+/// What some supervisors expect of a report.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Reporting {
+    /// Send it as an HTTP POST to this path, without TLS.
+    pub(crate) path: Option<String>,
+    /// Its `server_uuid`, in place of the master's id.
+    pub(crate) name: Option<ServerId>,
+}
+
 /// The sending end, in the event loop. Never blocks.
 pub(super) struct Reporter {
     outbox: Sender<Dated>,
@@ -53,7 +62,7 @@ type Dated = (Box<MasterReport>, Duration);
 
 impl Reporter {
     /// Starts the thread. It ends when this is dropped, after the report that it is sending.
-    pub(super) fn start(supervisor: Supervisor, post: Post) -> io::Result<Reporter> {
+    pub(super) fn start(supervisor: Supervisor, reporting: Reporting, post: Post) -> io::Result<Reporter> {
         let (outbox, inbox) = bounded::<Dated>(1);
         let stale = inbox.clone();
         let stack = 512 * 1024;
@@ -61,11 +70,15 @@ impl Reporter {
             let mut machine = Machine::new(supervisor.directory);
             let mut courier = Courier::new(supervisor.address, supervisor.tls);
             let mut line = Vec::new();
-            while let Ok((master, taken)) = inbox.recv() {
+            while let Ok((mut master, taken)) = inbox.recv() {
+                master.server_id = reporting.name.clone().unwrap_or(master.server_id);
                 let report = Report { master: *master, machine: machine.measure(), taken, message_id: Uuid::new_v4() };
                 line.clear();
                 encode_report(&report, &mut line);
-                let outcome = courier.deliver(&line);
+                let outcome = match &reporting.path {
+                    Some(path) => courier.post(path, &line),
+                    None => courier.deliver(&line),
+                };
                 if let Err(reason) = &outcome {
                     log::debug!(target: super::LOG, "report {}: {reason}", report.message_id);
                 } else {
@@ -95,7 +108,7 @@ mod tests {
 
     use super::*;
     use crate::net::mailbox::Mailbox;
-    use crate::wire::{Permille, ServerId, TasksReport, ThresholdsReport, WorkersReport};
+    use crate::wire::{Permille, TasksReport, ThresholdsReport, WorkersReport};
 
     const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -143,7 +156,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = Address::of(listener.local_addr().unwrap());
         let supervisor = Supervisor { address, tls: None, directory: ".".into() };
-        let reporter = Reporter::start(supervisor, mailbox.post.clone()).unwrap();
+        let reporter = Reporter::start(supervisor, Reporting::default(), mailbox.post.clone()).unwrap();
         let mut ids = Vec::new();
         for pending in [7, 8] {
             reporter.offer(report(pending));

@@ -25,9 +25,9 @@ use super::declare::Declared;
 use super::dialect::gen2026_1::is_answer_type;
 use super::fields::{Fields, NoFields};
 use super::message::read_answer;
-use super::mistake;
 use super::parts::{Fault, Manner, Parts};
 use super::{Body, ErrorAnswer, ErrorCode, HeartbeatAnswer, JobTask, Message, Presence, Proof, RequestId, ServerId};
+use super::{Piggyback, mistake, version1};
 
 pub(super) use ignored::{refusal, why_ignored, wrong_answer};
 
@@ -112,16 +112,31 @@ fn read_generally(text: &str, worker: Option<&ServerId>) -> Result<(Message, Sha
     if Envelope::is_meant(&fields) {
         return Ok((Envelope::decode(text.as_bytes()).into(), Shape::Plain));
     }
-    if !is_answer(&fields) {
-        return request::read(text, &fields, worker);
+    let found = read_fields(text, &fields, worker);
+    // The variants come last, so that they cost other lines no time and cannot change their meaning.
+    if let Err(_) | Ok((Message { body: Body::Heartbeat(_), .. }, Shape::Plain)) = found {
+        if let Some(line) = Piggyback::read(&fields) {
+            return Ok((Message::plain(line.into()), Shape::Plain));
+        }
+        if version1::Line::is_meant(&fields) {
+            return Ok((version1::Line::message(text), Shape::Plain));
+        }
     }
-    if let Some(kind) = envelope::kind(&fields) {
-        return envelope::read(kind, text, &fields).map_err(|_| Undecoded::Ignored);
+    found
+}
+
+#[inline]
+fn read_fields(text: &str, fields: &Fields, worker: Option<&ServerId>) -> Result<(Message, Shape), Undecoded> {
+    if !is_answer(fields) {
+        return request::read(text, fields, worker);
     }
-    let found = if fields.duplicate().is_some() { None } else { answer(text, &fields) };
+    if let Some(kind) = envelope::kind(fields) {
+        return envelope::read(kind, text, fields).map_err(|_| Undecoded::Ignored);
+    }
+    let found = if fields.duplicate().is_some() { None } else { answer(text, fields) };
     let (body, shape) = found.ok_or(Undecoded::Ignored)?;
     let id = fields.text("ID").and_then(RequestId::new);
-    Ok((Message { id: id.or_else(|| mark(&fields, &body)), body }, shape))
+    Ok((Message { id: id.or_else(|| mark(fields, &body)), body }, shape))
 }
 
 /// What is wrong with a line that is not JSON: the known cause, or else the parser's message.

@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use crate::wire::decode::Shape;
 use crate::wire::encode::{Object, encode};
 use crate::wire::fields::is_known;
-use crate::wire::{Body, Json, MAX_LINE_BYTES, Message, WorkerAlive, WorkerStatus};
+use crate::wire::{Body, Json, MAX_LINE_BYTES, Message, Piggyback, WorkerAlive, WorkerStatus};
 
 use super::Dialect;
 
@@ -26,6 +26,10 @@ pub(super) enum Form {
     Upper,
     /// Only the official fields, with lower-case keys.
     Lower,
+    /// Tasks come with the answers to heartbeats, and results get no ACK.
+    Piggyback,
+    /// Version 1.0, which has no tasks, but errors of its own.
+    Version1,
 }
 
 /// How to treat a received message, given which side opened the link.
@@ -102,6 +106,8 @@ pub(super) fn shown(form: Option<Form>, body: &Body, shape: Shape) -> Option<For
         Shape::Native => Form::Native,
         Shape::Upper => Form::Upper,
         Shape::Lower => Form::Lower,
+        Shape::Plain if matches!(body, Body::Piggyback(_)) => Form::Piggyback,
+        Shape::Plain if matches!(body, Body::Version1(_)) => Form::Version1,
         Shape::Plain | Shape::Id | Shape::Uuid => return form,
         Shape::Envelope | Shape::UpperEnvelope => return form,
         Shape::Older | Shape::Draft | Shape::LowerOlder | Shape::LowerDraft => return form,
@@ -128,6 +134,9 @@ pub(super) fn render(message: &Message, form: Option<Form>, out: &mut Vec<u8>) {
         (Body::StatusAck(ack), Some(Form::Upper)) => {
             Object::begin(out).text("STATUS", "ACK").id(message.id.as_ref()).worker_uuid(ack.worker.as_ref()).end();
         }
+        (Body::Query { user }, Some(Form::Piggyback)) => Piggyback::Ack(Some(user.clone())).write(out),
+        (Body::NoTask, Some(Form::Piggyback)) => Piggyback::Ack(None).write(out),
+        (Body::StatusAck(_), Some(Form::Piggyback)) => {}
         (_, Some(Form::Lower)) => lower(message, out),
         _ => encode(message, out),
     }

@@ -7,7 +7,7 @@ use crate::wire::encode::encode;
 use crate::wire::line::{Framed, Lines, is_blank};
 use crate::wire::{
     Body, ErrorAnswer, ErrorCode, HEAD_DEADLINE, Heartbeat, HeartbeatAnswer, LINE_DEADLINE, LoanForm, MAX_LINE_BYTES,
-    MAX_QUOTE, Message, RequestId, ServerId, quote,
+    MAX_QUOTE, Message, RequestId, ServerId, quote, version1,
 };
 
 use super::cycle::{self, Form, Meaning};
@@ -382,6 +382,9 @@ impl Edge {
             Err(_) if !self.is_outbound() && self.is_broken_envelope(line) => {
                 return Ok(Some(Decoded::Message(Envelope::decode(line).into())));
             }
+            Err(_) if !self.is_outbound() && self.form == Some(Form::Version1) => {
+                return Ok(Some(Decoded::Message(version1::Line::message(str::from_utf8(line).unwrap_or_default()))));
+            }
             Err(Undecoded::Refused(answer)) => Some(answer),
             Err(Undecoded::Ignored) if !self.is_outbound() => {
                 self.ignored = self.ignored.saturating_add(1);
@@ -524,7 +527,10 @@ impl Edge {
 
     fn refuse(&mut self, code: ErrorCode, detail: String, reason: CloseReason, out: &mut Vec<u8>) -> Decoded {
         self.errors.get_or_insert_default().add(&code, 1);
-        if !self.is_course {
+        if self.form == Some(Form::Version1) {
+            let code = if code == ErrorCode::LineTooLong { "frame_too_large" } else { "invalid_json" };
+            encode(&version1::last_error(code, &detail), out);
+        } else if !self.is_course {
             encode(&Message::plain(Body::Error(Box::new(ErrorAnswer::new("", code, detail)))), out);
         }
         self.close(reason)

@@ -86,6 +86,8 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
         | Body::ReleaseAnswer(_)
         | Body::Returned(_) => loans::encode(&message.body, id, out),
         Body::Course(envelope) => out.extend((envelope.line() + "\n").bytes()),
+        Body::Version1(line) => out.extend(line.as_str().bytes().chain(*b"\n")),
+        Body::Piggyback(line) => line.write(out),
         body => write_declared(body, id, out),
     }
 }
