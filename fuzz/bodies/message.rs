@@ -1,6 +1,7 @@
 //! Any line: decoding never panics, and what was decoded is the same after it was encoded and decoded again. So is
 //! every error answer. The same bytes are also read as a datagram on the port of gossip.
 
+use mutirao::wire::course::Payload;
 use mutirao::wire::doctor::Echo;
 use mutirao::wire::gossip::{MAX_PACKET_BYTES, Packet};
 use mutirao::wire::{Body, MAX_LINE_BYTES, ServerId, Undecoded, decode, encode};
@@ -26,7 +27,16 @@ pub(crate) fn run(line: &[u8]) {
     assert_eq!((*newline, rendered.contains(&b'\n')), (b'\n', false), "one line");
     // Encoding may lengthen a line, and a page or a sentence beyond the limit is cut.
     if rendered.len() <= MAX_LINE_BYTES {
-        assert_eq!(decode(rendered).as_ref(), Ok(&message), "{}", String::from_utf8_lossy(rendered));
+        let again = decode(rendered);
+        if let (Body::Course(first), Ok(Body::Course(second))) = (&mut message.body, again.as_ref().map(|it| &it.body))
+        {
+            // The digest covers keys that are never sent, and an unreadable line is sent as its error.
+            first.digest = second.digest;
+            if let Payload::Unreadable { code, detail, .. } = &first.payload {
+                first.payload = Payload::error(code, detail);
+            }
+        }
+        assert_eq!(again.as_ref(), Ok(&message), "{}", String::from_utf8_lossy(rendered));
     }
 }
 

@@ -198,3 +198,6 @@ impl Node {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
