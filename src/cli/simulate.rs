@@ -29,6 +29,17 @@ enum Worlds {
     All,
 }
 
+/// A fault for a lesson.
+#[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+enum Scenario {
+    /// Two candidates stand for election at the same time
+    SplitVote,
+    /// The leader is cut off from the majority
+    Partition,
+    /// The order that sends a borrowed worker home is lost
+    LostRelease,
+}
+
 /// Options of `node simulate`.
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
 pub(super) struct SimulateArgs {
@@ -52,6 +63,10 @@ pub(super) struct SimulateArgs {
     #[arg(long)]
     log: bool,
 
+    /// Show one fault and the recovery from it as a timeline
+    #[arg(long, value_enum, conflicts_with_all = ["world", "within", "seeds", "gossip"])]
+    scenario: Option<Scenario>,
+
     #[command(flatten)]
     gossip: simulate_gossip::GossipArgs,
 }
@@ -69,6 +84,16 @@ pub(super) fn run(args: &SimulateArgs) -> u8 {
             .filter_module(sim::LOG_TARGET, log::LevelFilter::Debug)
             .format(|out, record| writeln!(out, "{}", record.args()))
             .try_init();
+    }
+    if let Some(scenario) = args.scenario {
+        let told = match scenario {
+            Scenario::SplitVote => sim::scenario::split_vote(args.seed),
+            Scenario::Partition => sim::scenario::partition(args.seed),
+            Scenario::LostRelease => sim::scenario::lost_release(args.seed),
+        };
+        return told
+            .map(|lines| println!("{}", lines.join("\n")))
+            .map_or_else(|why| exit::error(exit::FAILURE, why), |()| exit::OK);
     }
     let within = args.within.map(|within| within.0);
     let kinds: &[sim::Kind] = match args.world {

@@ -120,7 +120,7 @@ impl World {
     }
 
     /// Whether the group can lose this member for good: all masters run, vote and agree on the members.
-    fn can_lose(&self, host: Host) -> bool {
+    pub(super) fn can_lose(&self, host: Host) -> bool {
         let masters = self.context.plan.masters;
         let view = |host: Host| self.machines[host].node().and_then(|node| node.group_view());
         let Some(lost) = view(host) else { return false };
@@ -134,7 +134,7 @@ impl World {
         whole && masters >= 3 && (0..masters).all(alike)
     }
 
-    fn cut_between(&mut self, a: Host, b: Host, both: bool) {
+    pub(super) fn cut_between(&mut self, a: Host, b: Host, both: bool) {
         self.context.tally.cuts += u64::from(a != b);
         self.context.network.cut(a, b);
         if both {
@@ -152,7 +152,7 @@ impl World {
 
     /// Crashes a machine, and starts it again after this time. Clients never crash, because the invariants depend on
     /// what they know.
-    fn crash(&mut self, host: Host, down: Duration) -> Check {
+    pub(super) fn crash(&mut self, host: Host, down: Duration) -> Check {
         if self.context.plan.is_client(host) || self.machines[host].is_down() {
             return Ok(());
         }

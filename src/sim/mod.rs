@@ -41,6 +41,7 @@ mod oracle;
 mod plan;
 mod planted;
 mod registry;
+pub(crate) mod scenario;
 mod world;
 
 use std::ops::AddAssign;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::context::{Check, Context};
 use super::disk::{Log, Write};
+use super::host::Observation;
 use super::machine::{Event, Machine, Process};
 use super::network::{Arrival, Host, Transit};
 use super::oracle::{Oracle, View};
@@ -51,6 +52,8 @@ pub(super) enum Step {
 pub(super) struct World {
     pub(super) context: Context,
     pub(super) machines: Vec<Machine>,
+    /// Collects the observations for a scenario.
+    pub(super) watched: Option<Vec<(Host, Observation)>>,
     done: bool,
 }
 
@@ -59,12 +62,11 @@ impl World {
         let mut context = Context::new(plan);
         let Context { plan, dice, .. } = &mut context;
         let machines = (0..plan.programs.len()).map(|host| Machine::new(host, plan, dice)).collect();
-        World { context, machines, done: false }
+        World { context, machines, watched: None, done: false }
     }
 
-    /// Runs the world to its end.
-    pub(super) fn run(mut self) -> Result<Report, Failure> {
-        let (kind, seed) = (self.context.plan.kind, self.context.plan.seed);
+    /// Schedules the first steps.
+    pub(super) fn begin(&mut self) {
         let latest = self.context.plan.interval * 3;
         for host in 0..self.machines.len() {
             let at = self.context.dice.duration(Duration::ZERO, latest);
@@ -72,6 +74,12 @@ impl World {
         }
         self.schedule_faults();
         self.context.at(Time::ZERO, Step::Survey);
+    }
+
+    /// Runs the world to its end.
+    pub(super) fn run(mut self) -> Result<Report, Failure> {
+        let (kind, seed) = (self.context.plan.kind, self.context.plan.seed);
+        self.begin();
         let (mut before, mut at_once) = (Time::ZERO, 0);
         while !self.done
             && let Some(step) = self.context.next_step()
@@ -93,7 +101,7 @@ impl World {
         Ok(Report { kind, seed, tally, trace: self.context.trace() })
     }
 
-    fn execute(&mut self, step: Step) -> Check {
+    pub(super) fn execute(&mut self, step: Step) -> Check {
         let Context { now, network, .. } = &mut self.context;
         match step {
             Step::Transit(transit) => match network.step(transit, *now) {
@@ -185,6 +193,9 @@ impl World {
         let (mut oracles, see) = self.oracles();
         oracles.try_for_each(|oracle| oracle.acted(host, &observations, &see))?;
         drop(oracles);
+        if let Some(watched) = &mut self.watched {
+            watched.extend(observations.into_iter().map(|it| (host, it)));
+        }
         requests.into_iter().try_for_each(|request| self.perform(host, request))?;
         if stopped { self.leave(host) } else { Ok(()) }
     }
