@@ -34,6 +34,7 @@
 //!   node backend, export     backend, export
 //!   node doctor              doctor        connection
 //!   node cert                cert
+//!   node check               check         values
 //!   node supervisor,         supervisor    console
 //!     collector
 //!   node manifest,           course        connection
@@ -50,6 +51,7 @@ mod batch_record;
 mod batch_results;
 mod call;
 mod cert;
+mod check;
 mod change;
 mod cluster;
 mod command_output;
@@ -212,6 +214,8 @@ enum Command {
     Generate(course::generate::GenerateArgs),
     /// Run the same tasks on this machine with and without a borrowed worker, and compare the times
     Compare(course::generate::CompareArgs),
+    /// Run the test cases of the course against a master or worker, and explain each failure
+    Check(check::CheckArgs),
     /// List, add, drain or remove the backends of a running proxy
     #[command(subcommand)]
     Backend(backend::BackendCommand),
@@ -291,6 +295,7 @@ fn run_command() -> u8 {
         Some(Command::Manifest(command)) => course::finish(course::manifest::run(command)),
         Some(Command::Generate(args)) => course::finish(course::generate::generate(args)),
         Some(Command::Compare(args)) => course::finish(course::generate::compare(args)),
+        Some(Command::Check(args)) => check::run(args),
         Some(Command::Backend(command)) => backend::run(command),
         Some(Command::Export(args)) => export::run(&args),
         Some(Command::Simulate(args)) => simulate::run(&args),

@@ -2,3 +2,6 @@
 //!
 //! They speak plain JSON over sockets of their own, and use none of the node's decoders. These are lenient on purpose, and would
 //! hide the mistakes that the tools must show.
+
+pub(crate) mod check;
+pub(crate) mod socket;

@@ -1,0 +1,280 @@
+//! The conformance checker: plays the other side of a classroom program, runs cases against it, and explains the results.
+//!
+//! A case is a function that talks through a [`Run`] and returns the [`Finding`] that ended it. Cases run one at a time, in
+//! the order of their tables, and each also works alone. A known dialect never fails. Nor does a case whose precondition the
+//! checker cannot create: it is not reached.
+
+mod detect;
+mod netcat;
+pub(crate) mod report;
+
+use std::any::Any;
+use std::cell::{Cell, RefCell};
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use clap::ValueEnum;
+use serde::Serialize;
+use serde_json::Value;
+use uuid::Uuid;
+
+use super::socket::{Heard, Link, Log, Server, Step};
+
+/// The tables of cases.
+const TABLES: &[&[Case]] = &[];
+
+/// The titles of the cases and the explanations of the findings.
+const TEXTS: &[&str] = &[include_str!("texts.toml")];
+
+/// A generation of the classroom protocol.
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+pub(crate) enum Generation {
+    Auto,
+    Seed,
+    #[value(name = "2025-2")]
+    G2025_2,
+    #[value(name = "2026-1")]
+    G2026_1,
+    #[value(name = "2026-2")]
+    G2026_2,
+}
+
+/// The role of the checked program.
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+pub(crate) enum Role {
+    Master,
+    Worker,
+    Peer,
+}
+
+/// The word for a value on the command line.
+pub(crate) fn word(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
+/// The result of a case. The greatest verdict among its findings counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Verdict {
+    Passed,
+    Differs,
+    NotApplicable,
+    NotReached,
+    Failed,
+}
+
+/// An observation. `key` is stable, and names its texts. `detail` replaces `{}` in them, so it must need no translation.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Finding {
+    verdict: Verdict,
+    key: &'static str,
+    detail: String,
+}
+
+impl Finding {
+    fn with(self, detail: impl ToString) -> Finding {
+        Finding { detail: detail.to_string(), ..self }
+    }
+
+    /// The same finding, as the reason why a case could not begin.
+    fn blocks(self) -> Finding {
+        Finding { verdict: Verdict::NotReached, ..self }
+    }
+}
+
+fn failed(key: &'static str) -> Finding {
+    Finding { verdict: Verdict::Failed, key, detail: String::new() }
+}
+
+fn differs(key: &'static str) -> Finding {
+    Finding { verdict: Verdict::Differs, ..failed(key) }
+}
+
+fn not_reached(key: &'static str) -> Finding {
+    failed(key).blocks()
+}
+
+fn not_applicable(key: &'static str) -> Finding {
+    Finding { verdict: Verdict::NotApplicable, ..failed(key) }
+}
+
+type Outcome<T = ()> = Result<T, Finding>;
+
+fn require(holds: bool, otherwise: Finding) -> Outcome {
+    if holds { Ok(()) } else { Err(otherwise) }
+}
+
+/// A row of a table of cases. Id and role together are unique.
+pub(crate) struct Case {
+    pub(crate) id: &'static str,
+    pub(crate) generations: &'static [Generation],
+    pub(crate) role: Role,
+    play: fn(&Run) -> Outcome,
+}
+
+const fn case(id: &'static str, generations: &'static [Generation], role: Role, play: fn(&Run) -> Outcome) -> Case {
+    Case { id, generations, role, play }
+}
+
+impl Case {
+    /// Whether `name` is this case's id or its group, such as `S3`. Letter case and `_` for `-` do not matter.
+    pub(crate) fn is_named(&self, name: &str) -> bool {
+        let plain = |text: &str| text.to_uppercase().replace('_', "-") + "-";
+        plain(self.id).starts_with(&plain(name))
+    }
+}
+
+/// All cases.
+pub(crate) fn cases() -> impl Iterator<Item = &'static Case> {
+    TABLES.iter().copied().flatten()
+}
+
+/// What to check. `node check --help` describes the fields.
+pub(crate) struct Options {
+    pub(crate) target: SocketAddr,
+    pub(crate) role: Option<Role>,
+    pub(crate) generation: Generation,
+    pub(crate) neighbours: Vec<SocketAddr>,
+    pub(crate) supervisor: Option<SocketAddr>,
+    pub(crate) discovery: Option<u16>,
+    pub(crate) seed: u64,
+    pub(crate) timeout: Duration,
+    pub(crate) wait: Duration,
+}
+
+/// What the cases of one check share.
+pub(crate) struct Run {
+    options: Options,
+    log: Log,
+    /// The address of this machine that the program reaches.
+    ip: Cell<IpAddr>,
+    /// The running case, and how many ids it has drawn.
+    drawn: Cell<(&'static str, u32)>,
+    notes: RefCell<Vec<Finding>>,
+    kept: RefCell<Vec<Rc<dyn Any>>>,
+    /// Why no further case can run.
+    blocked: RefCell<Option<Finding>>,
+}
+
+/// A case that has run.
+pub(crate) struct Checked {
+    case: &'static Case,
+    pub(crate) verdict: Verdict,
+    findings: Vec<Finding>,
+    steps: Vec<Step>,
+    took: Duration,
+}
+
+impl Run {
+    /// Contacts the program, and detects its generation if that is `Auto`. The error is why nothing can be checked.
+    pub(crate) fn start(options: Options) -> Outcome<Run> {
+        let (log, drawn, notes, kept, blocked) = Default::default();
+        let mut run = Run { ip: Cell::new(options.target.ip()), options, log, drawn, notes, kept, blocked };
+        run.options.generation = detect::generation(&run)?;
+        Ok(run)
+    }
+
+    /// Never `Auto`.
+    pub(crate) fn generation(&self) -> Generation {
+        self.options.generation
+    }
+
+    /// Runs one case.
+    pub(crate) fn check(&self, case: &'static Case) -> Checked {
+        let (start, blocked) = (Instant::now(), self.blocked.borrow().clone());
+        self.drawn.set((case.id, 0));
+        self.notes.take();
+        self.log.take();
+        let outcome = match blocked {
+            _ if !case.generations.contains(&self.generation()) => Err(not_applicable("other-generation")),
+            Some(cause) => Err(cause.blocks()),
+            None => (case.play)(self),
+        };
+        let steps = self.log.take();
+        outcome.unwrap_or_else(|finding| self.note(finding));
+        let mut findings = self.notes.take();
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
+        let verdict = findings.first().map_or(Verdict::Passed, |finding| finding.verdict);
+        Checked { case, verdict, findings, steps, took: start.elapsed() }
+    }
+
+    /// Records a finding, once for each key. The case goes on.
+    fn note(&self, finding: Finding) {
+        let mut notes = self.notes.borrow_mut();
+        if !notes.iter().any(|known| known.key == finding.key && known.verdict >= finding.verdict) {
+            notes.retain(|known| known.key != finding.key);
+            notes.push(finding);
+        }
+    }
+
+    /// Makes `finding` the reason why all later cases are not reached.
+    fn give_up(&self, finding: Finding) -> Finding {
+        self.blocked.borrow_mut().get_or_insert(finding).clone()
+    }
+
+    /// A UUID4 that depends only on the seed, the case and the number of earlier calls in it.
+    fn uuid(&self) -> String {
+        let (case, count) = self.drawn.get();
+        self.drawn.set((case, count + 1));
+        let hash = Uuid::new_v5(&Uuid::nil(), format!("{} {case} {count}", self.options.seed).as_bytes());
+        uuid::Builder::from_random_bytes(hash.into_bytes()).into_uuid().to_string()
+    }
+
+    /// The one value of this type that lives from case to case. `make` creates it at the first use.
+    fn keep<T: Any>(&self, make: impl FnOnce() -> Outcome<T>) -> Outcome<Rc<T>> {
+        if let Some(kept) = self.kept.borrow().iter().find_map(|kept| kept.clone().downcast().ok()) {
+            return Ok(kept);
+        }
+        let made = Rc::new(make()?);
+        self.kept.borrow_mut().push(made.clone());
+        Ok(made)
+    }
+
+    /// Connects to the checked master.
+    fn connect(&self) -> Outcome<Link> {
+        let target = self.options.target;
+        Link::connect(target, self.options.timeout, &self.log)
+            .map_err(|error| self.give_up(failed("unreachable").with(format!("{target}: {error}"))))
+    }
+
+    /// Listens at `address`, or on a free port that the program can reach. See [`Server::bind`] for `reflex`.
+    fn listen(
+        &self,
+        address: Option<SocketAddr>,
+        reflex: impl Fn(&Link, &Value) -> bool + Send + Sync + 'static,
+    ) -> Outcome<Server> {
+        let address = address.unwrap_or((self.ip.get(), 0).into());
+        Server::bind(address, &self.log, reflex).map_err(|error| cannot_listen(address, &error))
+    }
+
+    /// The next object, within `--timeout`.
+    fn answer(&self, link: &Link) -> Outcome<Value> {
+        object(link.receive(self.options.timeout))
+    }
+}
+
+fn cannot_listen(address: SocketAddr, error: &std::io::Error) -> Finding {
+    not_reached("cannot-listen").with(format!("{address}: {error}"))
+}
+
+fn object(heard: Heard) -> Outcome<Value> {
+    match heard {
+        Heard::Object(object) => Ok(object),
+        Heard::Garbage(_) => Err(failed("not-json")),
+        Heard::Silence => Err(failed("no-answer")),
+        Heard::Closed => Err(failed("closed")),
+    }
+}
+
+/// Repeats `attempt`, which must wait a little itself, until it finds something or `limit` is over.
+fn within<T>(limit: Duration, mut attempt: impl FnMut() -> Outcome<Option<T>>) -> Outcome<Option<T>> {
+    let start = Instant::now();
+    loop {
+        // One attempt begins after the limit, so that a stall of this process is not blamed on the program.
+        let (last, found) = (start.elapsed() >= limit, attempt()?);
+        if last || found.is_some() {
+            return Ok(found);
+        }
+    }
+}
