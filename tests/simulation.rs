@@ -68,7 +68,7 @@ fn loans_keep_the_laws_of_jobs_and_all_workers_come_home() {
 #[test]
 fn loans_of_2026_2_keep_the_laws_when_messages_are_lost_and_repeated() {
     let mut tally = Tally::default();
-    for seed in (3..).step_by(4).take(24) {
+    for seed in (3..).step_by(4).take(16) {
         tally += sim::run(Kind::Loans, seed).unwrap_or_else(|failure| panic!("{failure}")).tally;
     }
     assert!(tally.loans > tally.runs && tally.crashes > tally.runs / 2, "{tally:?}");

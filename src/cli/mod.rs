@@ -51,8 +51,8 @@ mod batch_record;
 mod batch_results;
 mod call;
 mod cert;
-mod check;
 mod change;
+mod check;
 mod cluster;
 mod command_output;
 #[cfg(test)]

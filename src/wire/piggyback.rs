@@ -31,15 +31,17 @@ impl Piggyback {
         }
     }
 
-    /// Appends the line, newline included.
-    pub(super) fn write(&self, out: &mut Vec<u8>) {
+    /// Appends the line, newline included. Like every answer to a heartbeat, that of this node has its id, `own`.
+    pub(super) fn write(&self, own: Option<&ServerId>, out: &mut Vec<u8>) {
         let line = Object::begin(out);
         match self {
             Piggyback::Heartbeat(worker) => line.text("WORKER_ID", worker.as_str()).text("TASK", "HEARTBEAT").end(),
             Piggyback::Ack(task) => {
                 let line =
                     line.text("TASK", "HEARTBEAT_ACK").text("RESPONSE", "ALIVE").flag("HAS_TASK", task.is_some());
-                line.json("DATA", task.as_ref().unwrap_or(&Json::null())).end()
+                line.json("DATA", task.as_ref().unwrap_or(&Json::null()))
+                    .maybe("SERVER_ID", own.map(ServerId::as_str))
+                    .end()
             }
             Piggyback::Result(worker, result) => {
                 line.text("WORKER_ID", worker.as_str()).text("TASK", "RESULT").json("RESULT", result).end()

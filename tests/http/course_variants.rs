@@ -166,6 +166,12 @@ fn lines_of_the_variants_survive_encoding_and_need_permission() {
     let mut worker = Student::connect(node.port);
     worker.ask(&login);
     assert_eq!(worker.ask(&register("a"))["payload"]["status"], "registered");
+    let id = master.ask(&json!({"TASK": "HELLO"}))["SERVER_ID"].take();
+    let ack = |task| {
+        let mut line = ack(task);
+        line["SERVER_ID"] = id.clone();
+        line
+    };
     assert_eq!(worker.ask(&poll()), ack(None));
 }
 

@@ -368,6 +368,9 @@ impl Worker {
                 Stage::Quiet { .. } if self.link.is_none() => {
                     (WorkerState::Idle, "it asks again on a new connection".to_owned())
                 }
+                Stage::Quiet { .. } if foreign.pushable().is_none() => {
+                    (WorkerState::Idle, "it gets work when it asks".to_owned())
+                }
                 Stage::Quiet { .. } => (WorkerState::Idle, "it asks again, or waits to be pushed".to_owned()),
             },
         }

@@ -119,6 +119,9 @@ impl Reactor {
         let answer = match (permits(&rights, &message.body, &self.node), &mut message.body) {
             // Everybody gets an answer, but the core must not take a stranger for a peer.
             (Err(_), Body::Heartbeat(heartbeat)) => Ok(Some(self.node.heartbeat_answer(link, heartbeat))),
+            (Err(_), Body::Piggyback(line)) if matches!(**line, crate::wire::Piggyback::Heartbeat(_)) => {
+                Ok(Some(Body::NoTask))
+            }
             (Err(_), Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_)) => Ok(None),
             (Err(error), Body::Course(request)) => Ok(self.node.refuse_envelope(request, &error)),
             (Err(error), _) => Err(error),

@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use crate::wire::decode::Shape;
 use crate::wire::encode::{Object, encode};
 use crate::wire::fields::is_known;
-use crate::wire::{Body, Json, MAX_LINE_BYTES, Message, Piggyback, WorkerAlive, WorkerStatus};
+use crate::wire::{Body, Json, MAX_LINE_BYTES, Message, WorkerAlive, WorkerStatus};
 
 use super::Dialect;
 
@@ -134,8 +134,6 @@ pub(super) fn render(message: &Message, form: Option<Form>, out: &mut Vec<u8>) {
         (Body::StatusAck(ack), Some(Form::Upper)) => {
             Object::begin(out).text("STATUS", "ACK").id(message.id.as_ref()).worker_uuid(ack.worker.as_ref()).end();
         }
-        (Body::Query { user }, Some(Form::Piggyback)) => Piggyback::Ack(Some(user.clone())).write(out),
-        (Body::NoTask, Some(Form::Piggyback)) => Piggyback::Ack(None).write(out),
         (Body::StatusAck(_), Some(Form::Piggyback)) => {}
         (_, Some(Form::Lower)) => lower(message, out),
         _ => encode(message, out),

@@ -7,7 +7,7 @@ use crate::wire::encode::encode;
 use crate::wire::line::{Framed, Lines, is_blank};
 use crate::wire::{
     Body, ErrorAnswer, ErrorCode, HEAD_DEADLINE, Heartbeat, HeartbeatAnswer, LINE_DEADLINE, LoanForm, MAX_LINE_BYTES,
-    MAX_QUOTE, Message, RequestId, ServerId, quote, version1,
+    MAX_QUOTE, Message, Piggyback, RequestId, ServerId, quote, version1,
 };
 
 use super::cycle::{self, Form, Meaning};
@@ -52,8 +52,9 @@ pub struct Edge {
     form: Option<Form>,
     /// The form of messages about loans on this link, once it is known.
     loan_form: Option<LoanForm>,
-    /// The worker that last reported here. Most workers send their ID in each report, so it is kept for reuse.
-    worker: Option<Box<ServerId>>,
+    /// The ID that recurs on this link: that of the worker that last reported here, which is kept for reuse. In the form
+    /// `Piggyback` it is that of this node, for the answers.
+    usual_id: Option<Box<ServerId>>,
     /// A registration that is held back, because an ALIVE may follow it.
     held: Option<Box<Held>>,
 }
@@ -108,7 +109,7 @@ impl Edge {
             spoken: None,
             form: cycle::of_dialect(ours),
             loan_form: None,
-            worker: None,
+            usual_id: None,
             held: None,
         }
     }
@@ -169,7 +170,7 @@ impl Edge {
         if !is_calm || self.is_outbound() || input.len() > MAX_LINE_BYTES {
             return None;
         }
-        let known = self.worker.as_deref().filter(|_| self.form == Some(Form::Native));
+        let known = self.usual_id.as_deref().filter(|_| self.form == Some(Form::Native));
         jobs::read(input, "\n", |id| known.filter(|known| known.as_str() == id).cloned())
     }
 
@@ -250,6 +251,12 @@ impl Edge {
     fn render_in_form(&mut self, message: &Message, out: &mut Vec<u8>) {
         match &message.body {
             Body::Heartbeat(heartbeat) => self.render_heartbeat(heartbeat, message.id.as_ref(), out),
+            Body::Query { user } if self.form == Some(Form::Piggyback) => {
+                Piggyback::Ack(Some(user.clone())).write(self.usual_id.as_deref(), out)
+            }
+            Body::NoTask if self.form == Some(Form::Piggyback) => {
+                Piggyback::Ack(None).write(self.usual_id.as_deref(), out)
+            }
             Body::HeartbeatAnswer(answer) => self.render_alive(answer, message, out),
             body => {
                 if self.side == Side::Opened && cycle::is_of_worker(body) {
@@ -361,12 +368,15 @@ impl Edge {
             self.answer_bare(prepared, 1, out);
             return Ok(None);
         }
-        let refused = match read_from(line, self.worker.as_deref()) {
+        let refused = match read_from(line, self.usual_id.as_deref()) {
             Ok((mut message, shape)) => match self.meaning(&message.body) {
                 Meaning::Message => {
                     self.may_be_http = false;
                     self.is_course = matches!(message.body, Body::Course(_));
                     self.note(&message, shape);
+                    if let (Body::Piggyback(_), None) = (&message.body, &self.usual_id) {
+                        self.usual_id = prepared.server_id().map(Box::new);
+                    }
                     loans::name_form(&mut message.body, shape);
                     return Ok(Some(Decoded::Message(message)));
                 }
@@ -462,9 +472,9 @@ impl Edge {
                 }
                 if let Body::WorkerStatus(status) = body
                     && status.attempt.is_some()
-                    && status.worker.as_ref() != self.worker.as_deref()
+                    && status.worker.as_ref() != self.usual_id.as_deref()
                 {
-                    self.worker = status.worker.clone().map(Box::new);
+                    self.usual_id = status.worker.clone().map(Box::new);
                 }
                 return;
             }

@@ -15,7 +15,7 @@ pub(super) mod opening;
 mod seed;
 
 use super::declare::words;
-use super::{Message, ServerId};
+use super::{Body, Message, ServerId};
 
 pub use edge::Edge;
 pub(crate) use error_counts::ErrorCounts;
@@ -94,5 +94,12 @@ impl Prepared {
         let mut bare_heartbeat = Vec::new();
         seed::alive(server_id, None, &mut bare_heartbeat);
         Prepared { bare_heartbeat }
+    }
+
+    fn server_id(&self) -> Option<ServerId> {
+        let Body::HeartbeatAnswer(answer) = super::decode(self.bare_heartbeat.trim_ascii_end()).ok()?.body else {
+            return None;
+        };
+        Some(answer.server_id)
     }
 }

@@ -87,7 +87,7 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
         | Body::Returned(_) => loans::encode(&message.body, id, out),
         Body::Course(envelope) => out.extend((envelope.line() + "\n").bytes()),
         Body::Version1(line) => out.extend(line.as_str().bytes().chain(*b"\n")),
-        Body::Piggyback(line) => line.write(out),
+        Body::Piggyback(line) => line.write(None, out),
         body => write_declared(body, id, out),
     }
 }
