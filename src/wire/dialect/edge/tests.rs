@@ -650,10 +650,10 @@ fn the_shortcut_reads_jobs_as_polling_does() {
                 for Link { mut edge, mut out, .. } in links_of_workers() {
                     let (mut rest, mut bytes) = (text.as_str(), text.as_bytes());
                     if let Some(message) = edge.poll_job(&mut rest) {
-                        let before = (edge.form, edge.worker.clone(), out.len());
+                        let before = (edge.form, edge.usual_id.clone(), out.len());
                         let polled = edge.poll(&Prepared::new(&me()), &mut bytes, Time::ZERO, &mut out);
                         assert_eq!(polled, Some(Decoded::Message(message)), "{text}");
-                        assert_eq!((edge.form, edge.worker, out.len()), before, "{text}");
+                        assert_eq!((edge.form, edge.usual_id, out.len()), before, "{text}");
                     }
                     assert_eq!(rest.as_bytes(), bytes, "{text}");
                 }
