@@ -25,10 +25,10 @@ const NOT_FOUND: u8 = 127;
 
 /// The commands of `mutirao`. A test checks that the list is complete.
 const COMMANDS: &str = "\
-    backend bury call cancel cert check cluster collector compare completions demo doctor drain elect export generate get \
-    help history jobs join keys kick lead lease leave loans man manifest members nodes proxy publish read recover \
-    release remove resolve result resume secret send set simulate status submit supervisor token top watch webserver \
-    why worker workers";
+    backend bury call cancel cert check cluster collector compare completions demo doctor drain elect export generate \
+    get help history jobs join keys kick lead lease leave listen loans man manifest members nodes proxy publish read \
+    recover release remove replay resolve result resume secret send set simulate status submit supervisor token top \
+    watch webserver why worker workers";
 
 /// The options of a master without their dashes. A test checks that the list is complete.
 const OPTIONS: &str = "\

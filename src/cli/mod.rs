@@ -39,6 +39,7 @@
 //!     collector
 //!   node manifest,           course        connection
 //!     generate, compare
+//!   node listen, replay      listen, replay
 //!   node simulate            simulate      values
 //!   node help,               help
 //!     completions, man
@@ -73,6 +74,7 @@ mod job_output;
 mod jobs;
 pub mod launcher;
 mod lease;
+mod listen;
 mod loans;
 mod members;
 mod node_args;
@@ -84,6 +86,7 @@ mod pipeline;
 mod pretty;
 mod proxy;
 mod repeats;
+mod replay;
 mod result;
 mod run;
 mod run_args;
@@ -201,6 +204,10 @@ enum Command {
     Cluster(Box<cluster::ClusterArgs>),
     /// Start a demo web server that says who has answered
     Webserver(cluster::web::DemoServer),
+    /// Record the conversation of two programs, and draw it as a sequence diagram
+    Listen(listen::ListenArgs),
+    /// Play one side of a recording against a running program, and report the differences
+    Replay(replay::ReplayArgs),
     /// Show the farms of a class on one page, from the reports of their masters
     Supervisor(supervisor::SupervisorArgs),
     /// Receive, check and show the reports of a class of 2026/2
@@ -291,6 +298,8 @@ fn run_command() -> u8 {
         Some(Command::Demo { page }) => cluster::demo(page),
         Some(Command::Cluster(args)) => cluster::run(&args),
         Some(Command::Webserver(server)) => server.run(),
+        Some(Command::Listen(args)) => listen::run(&args).err().unwrap_or(exit::OK),
+        Some(Command::Replay(args)) => replay::run(args).err().unwrap_or(exit::OK),
         Some(Command::Supervisor(args) | Command::Collector(args)) => supervisor::run(args),
         Some(Command::Manifest(command)) => course::finish(course::manifest::run(command)),
         Some(Command::Generate(args)) => course::finish(course::generate::generate(args)),

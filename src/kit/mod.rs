@@ -4,4 +4,5 @@
 //! hide the mistakes that the tools must show.
 
 pub(crate) mod check;
+pub(crate) mod recording;
 pub(crate) mod socket;

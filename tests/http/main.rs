@@ -15,6 +15,8 @@ mod course_variants;
 mod doctor;
 mod gossip;
 mod history;
+#[cfg(unix)]
+mod kit_recorder;
 mod metrics;
 mod openapi;
 mod packets;
