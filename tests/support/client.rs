@@ -21,8 +21,8 @@ pub(crate) enum Line {
 
 /// A connection to a node.
 pub(crate) struct Client {
-    stream: TcpStream,
-    unread: Vec<u8>,
+    pub(crate) stream: TcpStream,
+    pub(crate) unread: Vec<u8>,
 }
 
 impl Client {

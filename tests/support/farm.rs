@@ -15,8 +15,8 @@ use super::wait::{DEADLINE, wait_for, wait_until};
 pub(crate) struct Master {
     /// Its process.
     pub(crate) node: NodeProcess,
-    options: Vec<String>,
-    directory: TempDir,
+    pub(crate) options: Vec<String>,
+    pub(crate) directory: TempDir,
 }
 
 impl Master {
@@ -28,7 +28,7 @@ impl Master {
         Master { node, options, directory }
     }
 
-    fn run(port: u16, directory: &Path, options: &[String]) -> NodeProcess {
+    pub(crate) fn run(port: u16, directory: &Path, options: &[String]) -> NodeProcess {
         let directory = directory.to_str().expect("temporary directories have plain names");
         let mut all = vec!["--data-dir", directory, "--cpu-threshold", "0"];
         if !options.iter().any(|option| option == "--name") {
