@@ -158,7 +158,7 @@ fn goes_on(command: &str) -> bool {
     let first = arguments.first().copied().unwrap_or_default();
     let starts_node = first.starts_with("--") && !["--help", "--version"].contains(&first);
     starts_node
-        || ["worker", "proxy", "supervisor", "collector", "watch", "webserver"].contains(&first)
+        || ["worker", "partner", "proxy", "supervisor", "collector", "watch", "webserver"].contains(&first)
         || arguments.contains(&"--follow")
         || (first == "cluster" && arguments.contains(&"--nodes"))
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::exit;
 use super::values::Span;
+use crate::kit::check::course::catalogue::manifest;
 use crate::kit::check::report::{Format, Language};
 use crate::kit::check::{Case, Generation, Options, Role, Run, Verdict, cases, word};
 use crate::wire::Address;
@@ -24,7 +25,7 @@ const EXAMPLES: &str = "Examples:
 #[command(after_help = WARNING, after_long_help = format!("{WARNING}\n\n{EXAMPLES}"))]
 pub(super) struct CheckArgs {
     /// Where the checked master listens. With --as worker: where the checker listens for the worker
-    #[arg(value_name = "HOST:PORT", required_unless_present = "list", value_parser = socket)]
+    #[arg(value_name = "HOST:PORT", required_unless_present_any = ["list", "print_manifest"], value_parser = socket)]
     target: Option<SocketAddr>,
     /// Cases such as S2-CT01, or groups such as S2 and R [default: all of the role and generation]
     #[arg(value_name = "CASE")]
@@ -39,6 +40,9 @@ pub(super) struct CheckArgs {
     /// List the cases instead of running them
     #[arg(long)]
     list: bool,
+    /// Print the manifest of 2026/2 by which a master knows the checker as its --neighbour
+    #[arg(long, requires = "neighbour")]
+    print_manifest: bool,
     /// Listen here as a neighbour that the checked master is configured with; can be repeated
     #[arg(long, alias = "neighbor", value_name = "HOST:PORT", value_parser = socket)]
     neighbour: Vec<SocketAddr>,
@@ -89,6 +93,11 @@ fn print(text: &str) {
 
 pub(super) fn run(args: CheckArgs) -> u8 {
     let CheckArgs { role, generation, supervisor, discovery, timeout, wait, format, lang, verbose, .. } = args;
+    if args.print_manifest {
+        let masters: Vec<Address> = args.neighbour.into_iter().take(2).map(Address::of).collect();
+        print(&format!("{:#}\n", manifest(&masters, supervisor.map(Address::of))));
+        return exit::OK;
+    }
     let has_role = |case: &&Case| role.map_or(args.list || case.role != Role::Worker, |role| role == case.role);
     let mut chosen: Vec<&Case> = cases().filter(has_role).collect();
     if let Some(name) = args.cases.iter().find(|name| !chosen.iter().any(|case| case.is_named(name))) {

@@ -114,7 +114,7 @@ Group  set, get                            settings that all masters agree on
        join, leave, remove, lead, recover  change the members or the leader
 Access secret, token, cert                 create a secret, tokens, certificates
 Web    proxy, backend, export, webserver   balance HTTP requests over servers
-Class  check, manifest, generate, compare, collector, supervisor
+Class  check, partner, manifest, generate, compare, collector, supervisor
 Other  send, listen, replay, simulate, completions, man
 
 Example: {name} --port 9101 --peer 127.0.0.1:9102

@@ -34,6 +34,7 @@
 //!   node backend, export     backend, export
 //!   node doctor              doctor        connection
 //!   node cert                cert
+//!   node partner             partner       values
 //!   node check               check         values
 //!   node supervisor,         supervisor    console
 //!     collector
@@ -81,6 +82,7 @@ mod node_args;
 mod nodes;
 mod option_source;
 mod options;
+mod partner;
 mod path;
 mod pipeline;
 mod pretty;
@@ -223,6 +225,8 @@ enum Command {
     Compare(course::generate::CompareArgs),
     /// Run the test cases of the course against a master or worker, and explain each failure
     Check(check::CheckArgs),
+    /// Play a master or worker to develop your own program against
+    Partner(partner::PartnerArgs),
     /// List, add, drain or remove the backends of a running proxy
     #[command(subcommand)]
     Backend(backend::BackendCommand),
@@ -305,6 +309,7 @@ fn run_command() -> u8 {
         Some(Command::Generate(args)) => course::finish(course::generate::generate(args)),
         Some(Command::Compare(args)) => course::finish(course::generate::compare(args)),
         Some(Command::Check(args)) => check::run(args),
+        Some(Command::Partner(args)) => partner::run(args),
         Some(Command::Backend(command)) => backend::run(command),
         Some(Command::Export(args)) => export::run(&args),
         Some(Command::Simulate(args)) => simulate::run(&args),

@@ -5,4 +5,5 @@
 
 pub(crate) mod check;
 pub(crate) mod recording;
+pub(crate) mod partner;
 pub(crate) mod socket;

@@ -26,7 +26,7 @@ pub(crate) fn pause(time: Duration) {
     let _ = never::<()>().recv_timeout(time);
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

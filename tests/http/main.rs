@@ -20,6 +20,8 @@ mod gossip;
 mod history;
 #[cfg(unix)]
 mod kit_recorder;
+mod kit_course;
+mod kit_partner;
 mod metrics;
 mod openapi;
 mod packets;

@@ -4,6 +4,7 @@
 //! the order of their tables, and each also works alone. A known dialect never fails. Nor does a case whose precondition the
 //! checker cannot create: it is not reached.
 
+pub(crate) mod course;
 mod detect;
 mod netcat;
 pub(crate) mod report;
@@ -22,10 +23,10 @@ use uuid::Uuid;
 use super::socket::{Heard, Link, Log, Server, Step};
 
 /// The tables of cases.
-const TABLES: &[&[Case]] = &[];
+const TABLES: &[&[Case]] = &[course::CASES];
 
 /// The titles of the cases and the explanations of the findings.
-const TEXTS: &[&str] = &[include_str!("texts.toml")];
+const TEXTS: &[&str] = &[include_str!("texts.toml"), include_str!("course/texts.toml")];
 
 /// A generation of the classroom protocol.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
