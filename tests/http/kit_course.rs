@@ -3,6 +3,7 @@
 //! The cases mostly wait, so each test runs several checks at once, each with a program of its own.
 
 use std::process::Command;
+use std::sync::Mutex;
 use std::{fs, thread};
 
 use serde_json::Value;
@@ -27,6 +28,9 @@ const GROUPS: [&str; 9] = [
 
 /// Checks `node` or a Python fixture. Returns `ID VERDICT KEY` for each finding, and their explanations.
 fn check(program: &str, arguments: &str, peers: &str) -> (Vec<String>, String) {
+    // Dozens of programs that start together would starve each other, and other tests.
+    static STARTING: Mutex<()> = Mutex::new(());
+    let turn = STARTING.lock();
     let (dir, [port, first, second, collector]) = (TempDir::new().unwrap(), [(); 4].map(|()| free_port()));
     let node = |line: String| {
         let mut node = command(line.split(' '));
@@ -51,6 +55,7 @@ fn check(program: &str, arguments: &str, peers: &str) -> (Vec<String>, String) {
         }
     };
     wait_until("the master", || is_worker || Client::connect(port).is_ok());
+    drop(turn);
     let report =
         output(format!("check {port} {arguments} {places} --generation 2026-2 --timeout 20 --wait 60 --format json"));
     let report: Value = serde_json::from_slice(&report).unwrap();

@@ -18,10 +18,10 @@ mod course_variants;
 mod doctor;
 mod gossip;
 mod history;
-#[cfg(unix)]
-mod kit_recorder;
 mod kit_course;
 mod kit_partner;
+#[cfg(unix)]
+mod kit_recorder;
 mod metrics;
 mod openapi;
 mod packets;
