@@ -52,6 +52,9 @@ pub(super) struct CheckArgs {
     /// UDP port on which the checked master answers searches, or the checked worker searches
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     discovery: Option<u16>,
+    /// Port on which the checked master serves workers, if that is not the port of HOST:PORT
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    worker_port: Option<u16>,
     /// Time limit for an answer
     #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = limit)]
     timeout: Duration,
@@ -122,8 +125,9 @@ pub(super) fn run(args: CheckArgs) -> u8 {
         _ => eprintln!("{}", lang.say("warning")),
     }
     let seed = args.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_fields().0.into());
-    let neighbours = args.neighbour;
-    let options = Options { target, role, generation, neighbours, supervisor, discovery, seed, timeout, wait };
+    let (neighbours, worker_port) = (args.neighbour, args.worker_port);
+    let options =
+        Options { target, worker_port, role, generation, neighbours, supervisor, discovery, seed, timeout, wait };
     let run = match Run::start(options) {
         Ok(run) => run,
         Err(cause) => return exit::error(exit::FAILURE, lang.explain(&cause).join(" ")),

@@ -3,7 +3,7 @@
 //! Every wait has a time limit, and every buffer a size limit. A failed write is not reported: the next read shows it.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -252,5 +252,43 @@ impl Drop for Server {
             drop(stop);
             let _ = thread.join();
         }
+    }
+}
+
+/// A UDP socket. It asks if it is bound to port 0, and answers otherwise.
+pub(crate) struct Udp(UdpSocket, Channel, Log);
+
+impl Udp {
+    pub(crate) fn bind(address: SocketAddr, log: &Log) -> io::Result<Udp> {
+        let way = if address.port() == 0 { Way::UdpAsked } else { Way::UdpAnswered };
+        Ok(Udp(UdpSocket::bind(address)?, Channel::new(way, address), log.clone()))
+    }
+
+    fn record(&self, other: SocketAddr, event: Event, text: &str) {
+        self.2.add(
+            if self.1.way == Way::UdpAsked { Channel { address: other, ..self.1 } } else { self.1 },
+            event,
+            text,
+        );
+    }
+
+    pub(crate) fn send(&self, message: &Value, to: SocketAddr) {
+        let line = format!("{message}\n");
+        self.record(to, Event::Sent, &line);
+        let _ = self.0.send_to(line.as_bytes(), to);
+    }
+
+    /// The next datagram, or null for one that is no JSON, and its sender.
+    pub(crate) fn receive(&self, limit: Duration) -> Option<(Value, SocketAddr)> {
+        let mut bytes = [0; 8192];
+        let (count, from) = self.0.set_read_timeout(Some(limit)).and_then(|()| self.0.recv_from(&mut bytes)).ok()?;
+        self.record(from, Event::Received, &String::from_utf8_lossy(&bytes[..count]));
+        Some((serde_json::from_slice(&bytes[..count]).unwrap_or_default(), from))
+    }
+
+    /// The address at which `other` reaches this socket. Sends nothing.
+    pub(crate) fn ip_towards(&self, other: SocketAddr) -> Option<IpAddr> {
+        let route = UdpSocket::bind((self.1.address.ip(), 0)).ok()?;
+        Some(route.connect(other).and_then(|()| route.local_addr()).ok()?.ip())
     }
 }

@@ -4,10 +4,16 @@
 //! the order of their tables, and each also works alone. A known dialect never fails. Nor does a case whose precondition the
 //! checker cannot create: it is not reached.
 
+mod caller;
 pub(crate) mod course;
 mod detect;
+mod dialect;
+mod master;
 mod netcat;
+mod peer;
 pub(crate) mod report;
+mod stage;
+mod worker;
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -20,13 +26,22 @@ use serde::Serialize;
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::socket::{Heard, Link, Log, Server, Step};
+use super::socket::{Event, Heard, Link, Log, Server, Step, Way};
 
 /// The tables of cases.
-const TABLES: &[&[Case]] = &[course::CASES];
+const TABLES: &[&[Case]] = &[master::CASES, worker::CASES, course::CASES];
 
 /// The titles of the cases and the explanations of the findings.
 const TEXTS: &[&str] = &[include_str!("texts.toml"), include_str!("course/texts.toml")];
+
+const SINCE_SEED: &[Generation] = &[Generation::Seed, Generation::G2025_2, Generation::G2026_1];
+const SINCE_2025_2: &[Generation] = &[Generation::G2025_2, Generation::G2026_1];
+const ONLY_2026_1: &[Generation] = &[Generation::G2026_1];
+
+/// The pause between two writes or attempts. No correct program fails because it is too short.
+const MOMENT: Duration = Duration::from_millis(250);
+/// How long the course lets a program wait for an answer.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A generation of the classroom protocol.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
@@ -134,6 +149,7 @@ pub(crate) fn cases() -> impl Iterator<Item = &'static Case> {
 /// What to check. `node check --help` describes the fields.
 pub(crate) struct Options {
     pub(crate) target: SocketAddr,
+    pub(crate) worker_port: Option<u16>,
     pub(crate) role: Option<Role>,
     pub(crate) generation: Generation,
     pub(crate) neighbours: Vec<SocketAddr>,
@@ -144,6 +160,12 @@ pub(crate) struct Options {
     pub(crate) wait: Duration,
 }
 
+impl Options {
+    fn for_workers(&self) -> SocketAddr {
+        SocketAddr::new(self.target.ip(), self.worker_port.unwrap_or(self.target.port()))
+    }
+}
+
 /// What the cases of one check share.
 pub(crate) struct Run {
     options: Options,
@@ -152,6 +174,9 @@ pub(crate) struct Run {
     ip: Cell<IpAddr>,
     /// The running case, and how many ids it has drawn.
     drawn: Cell<(&'static str, u32)>,
+    style: Cell<dialect::Style>,
+    /// Whether nothing has told 2026/1 from 2025/2, which only loans do.
+    guessed: Cell<bool>,
     notes: RefCell<Vec<Finding>>,
     kept: RefCell<Vec<Rc<dyn Any>>>,
     /// Why no further case can run.
@@ -170,8 +195,9 @@ pub(crate) struct Checked {
 impl Run {
     /// Contacts the program, and detects its generation if that is `Auto`. The error is why nothing can be checked.
     pub(crate) fn start(options: Options) -> Outcome<Run> {
-        let (log, drawn, notes, kept, blocked) = Default::default();
-        let mut run = Run { ip: Cell::new(options.target.ip()), options, log, drawn, notes, kept, blocked };
+        let (log, style, guessed, drawn, notes, kept, blocked) = Default::default();
+        let ip = Cell::new(options.target.ip());
+        let mut run = Run { ip, options, log, style, guessed, drawn, notes, kept, blocked };
         run.options.generation = detect::generation(&run)?;
         Ok(run)
     }
@@ -186,13 +212,22 @@ impl Run {
         let (start, blocked) = (Instant::now(), self.blocked.borrow().clone());
         self.drawn.set((case.id, 0));
         self.notes.take();
-        self.log.take();
+        // What a worker has said meanwhile is answered in this case.
+        if case.role != Role::Worker {
+            self.log.take();
+        }
         let outcome = match blocked {
             _ if !case.generations.contains(&self.generation()) => Err(not_applicable("other-generation")),
             Some(cause) => Err(cause.blocks()),
             None => (case.play)(self),
         };
         let steps = self.log.take();
+        let is_line =
+            |step: &&Step| step.event == Event::Received && matches!(step.channel.way, Way::Dialled | Way::Accepted);
+        // A report to the supervisor ends with its connection.
+        if case.id != "S4" && steps.iter().filter(is_line).any(|step| step.text.ends_with('}')) {
+            self.note(differs("no-newline"));
+        }
         outcome.unwrap_or_else(|finding| self.note(finding));
         let mut findings = self.notes.take();
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
@@ -207,6 +242,26 @@ impl Run {
             notes.retain(|known| known.key != finding.key);
             notes.push(finding);
         }
+    }
+
+    /// Whether the program may be of 2025/2, which has fewer rules.
+    fn is_lenient(&self) -> bool {
+        self.guessed.get() || self.generation() == Generation::G2025_2
+    }
+
+    /// A failure in 2026/1, but a dialect in 2025/2.
+    fn mistake_of_2026(&self, key: &'static str) -> Outcome {
+        require(self.is_lenient(), failed(key)).map(|()| self.note(differs(key)))
+    }
+
+    /// A program without loans is still in an early sprint, and does not fail the later ones.
+    fn unless_guessed(&self, finding: Finding) -> Finding {
+        if self.guessed.get() { finding.blocks() } else { finding }
+    }
+
+    /// A listening address as the program must dial it.
+    fn reachable(&self, address: SocketAddr) -> SocketAddr {
+        if address.ip().is_unspecified() { (self.ip.get(), address.port()).into() } else { address }
     }
 
     /// Makes `finding` the reason why all later cases are not reached.
@@ -234,7 +289,10 @@ impl Run {
 
     /// Connects to the checked master.
     fn connect(&self) -> Outcome<Link> {
-        let target = self.options.target;
+        self.connect_to(self.options.target)
+    }
+
+    fn connect_to(&self, target: SocketAddr) -> Outcome<Link> {
         Link::connect(target, self.options.timeout, &self.log)
             .map_err(|error| self.give_up(failed("unreachable").with(format!("{target}: {error}"))))
     }

@@ -23,11 +23,33 @@ fn printf(text: &str) -> String {
     format!("printf '{format}'{arguments}")
 }
 
+/// Defines `n`, which waits for the next line and shows it. It answers heartbeats, since they come at any time.
+const NEXT: &str = r#"n() { while read -r l; do printf '%s\n' "$l" | cat -v >&2; case $l in *HEARTBEAT*) echo '{"SERVER_UUID":"CHECKER","TASK":"HEARTBEAT","RESPONSE":"ALIVE"}';; *) return;; esac; done; }"#;
+
+/// Plays a listening port for 15 s. It goes by the lines that arrive, because the program decides when it calls.
+fn listener(steps: &[&Step], port: Channel) -> String {
+    let own = steps.iter().filter(|step| step.channel.address == port.address && step.channel.way == port.way);
+    let turns = own.take(2 * MAX_WRITES).map(|step| match step.event {
+        Event::Sent => format!("{}; sleep 0.3; ", printf(&step.text)),
+        _ => "n; ".to_owned(),
+    });
+    let (turns, flags) = (turns.collect::<String>(), if port.way == Way::Accepted { "-lk" } else { "-lu" });
+    let netcat = format!("timeout 15 nc {flags} {} {}", port.address.ip(), port.address.port());
+    let turns = turns.strip_prefix("n; ").unwrap_or(&turns);
+    format!("{NEXT}; d=$(mktemp -d); mkfifo $d/f; {netcat} <$d/f | (n; {turns}n) >$d/f; rm -r $d")
+}
+
 /// `None` if nothing was exchanged.
 pub(super) fn line(steps: &[Step]) -> Option<String> {
+    let listens = |step: &&Step| matches!(step.channel.way, Way::Accepted | Way::UdpAnswered);
+    let matters = |step: &&Step| !step.text.is_empty() && !step.text.contains("HEARTBEAT");
+    let heard: Vec<&Step> = steps.iter().filter(listens).filter(matters).collect();
+    let mut jobs: Vec<String> = heard.iter().map(|step| listener(&heard, step.channel)).collect();
+    jobs.sort();
+    jobs.dedup();
     // The writes of each connection, with their times in tenths of a second.
     let mut talks: Vec<(Channel, Vec<(u128, &str)>)> = Vec::new();
-    let mut writes: Vec<&Step> = steps.iter().filter(|step| step.event == Event::Sent).collect();
+    let mut writes: Vec<&Step> = steps.iter().filter(|step| step.event == Event::Sent && !listens(step)).collect();
     // Polling is shortened to its first two rounds and its last.
     let same = |a: &Step, b: &Step| a.text == b.text && a.channel.address == b.channel.address;
     for at in (2..writes.len().saturating_sub(1)).rev() {
@@ -43,11 +65,10 @@ pub(super) fn line(steps: &[Step]) -> Option<String> {
             None => talks.push((step.channel, vec![(clock, &step.text)])),
         }
     }
-    if talks.is_empty() {
-        talks.push((steps.first()?.channel, Vec::new()));
+    if talks.is_empty() && jobs.is_empty() {
+        return steps.iter().find(listens).map(|step| listener(&[], step.channel));
     }
     let sleep = |tenths| if tenths == 0 { String::new() } else { format!("sleep {}.{}; ", tenths / 10, tenths % 10) };
-    let mut jobs: Vec<(Channel, String)> = Vec::new();
     for (channel, writes) in talks {
         let start = writes.first().map_or(0, |write| write.0);
         let (mut input, mut now) = (String::new(), start);
@@ -57,22 +78,12 @@ pub(super) fn line(steps: &[Step]) -> Option<String> {
         }
         let hung_up = steps.iter().any(|step| step.channel == channel && step.event == Event::HungUp);
         let idle = if hung_up { (now - start) / 10 + 1 } else { (clock - start) / 10 + 2 };
-        let (delay, flags) = match channel.way {
-            Way::Dialled => (start, ""),
-            Way::UdpAsked => (start, " -u"),
-            Way::Accepted => (0, " -l"),
-            Way::UdpAnswered => (0, " -u -l"),
-        };
+        let flags = if channel.way == Way::UdpAsked { " -u" } else { "" };
         let (ip, port) = (channel.address.ip(), channel.address.port());
-        let command = format!("{}({input}sleep 1) | nc{flags} -w {idle} {ip} {port}", sleep(delay));
-        // Only one netcat at a time can listen on a port.
-        match jobs.iter_mut().find(|(other, _)| flags.ends_with('l') && other.address == channel.address) {
-            Some((_, job)) => *job += &format!("; {command}"),
-            None => jobs.push((channel, command)),
-        }
+        jobs.push(format!("{}({input}sleep 1) | nc{flags} -w {idle} {ip} {port}", sleep(start)));
     }
     Some(match jobs.as_slice() {
-        [(_, only)] => only.clone(),
-        _ => format!("( {}wait )", jobs.iter().map(|(_, job)| format!("{{ {job}; }} & ")).collect::<String>()),
+        [only] => only.clone(),
+        _ => format!("( {}wait )", jobs.iter().map(|job| format!("{{ {job}; }} & ")).collect::<String>()),
     })
 }
