@@ -115,7 +115,7 @@ Group  set, get                            settings that all masters agree on
 Access secret, token, cert                 create a secret, tokens, certificates
 Web    proxy, backend, export, webserver   balance HTTP requests over servers
 Class  check, partner, manifest, generate, compare, collector, supervisor
-Other  send, listen, replay, simulate, completions, man
+Other  send, listen, replay, load, simulate, completions, man
 
 Example: {name} --port 9101 --peer 127.0.0.1:9102
 {name} help COMMAND   arguments, options and examples of a command

@@ -40,6 +40,7 @@
 //!     collector
 //!   node manifest,           course        connection
 //!     generate, compare
+//!   node load                load          values
 //!   node listen, replay      listen, replay
 //!   node simulate            simulate      values
 //!   node help,               help
@@ -76,6 +77,7 @@ mod jobs;
 pub mod launcher;
 mod lease;
 mod listen;
+mod load;
 mod loans;
 mod members;
 mod node_args;
@@ -223,6 +225,8 @@ enum Command {
     Generate(course::generate::GenerateArgs),
     /// Run the same tasks on this machine with and without a borrowed worker, and compare the times
     Compare(course::generate::CompareArgs),
+    /// Measure the rate and latency of any server, over lines or HTTP
+    Load(Box<load::LoadArgs>),
     /// Run the test cases of the course against a master or worker, and explain each failure
     Check(check::CheckArgs),
     /// Play a master or worker to develop your own program against
@@ -308,6 +312,7 @@ fn run_command() -> u8 {
         Some(Command::Manifest(command)) => course::finish(course::manifest::run(command)),
         Some(Command::Generate(args)) => course::finish(course::generate::generate(args)),
         Some(Command::Compare(args)) => course::finish(course::generate::compare(args)),
+        Some(Command::Load(args)) => load::run(&args),
         Some(Command::Check(args)) => check::run(args),
         Some(Command::Partner(args)) => partner::run(args),
         Some(Command::Backend(command)) => backend::run(command),

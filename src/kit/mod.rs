@@ -4,6 +4,7 @@
 //! hide the mistakes that the tools must show.
 
 pub(crate) mod check;
+pub(crate) mod load;
 pub(crate) mod partner;
 pub(crate) mod recording;
 pub(crate) mod socket;

@@ -19,6 +19,7 @@ mod doctor;
 mod gossip;
 mod history;
 mod kit_course;
+mod kit_load;
 mod kit_partner;
 #[cfg(unix)]
 mod kit_recorder;

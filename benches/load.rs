@@ -1,0 +1,256 @@
+//! `node load` itself: whether its figures are true, and its speed next to wrk. Linux only.
+//!
+//! ```text
+//!   cargo bench --bench load                    all, under a minute
+//!   cargo bench --bench load -- --only truth    names are like `truth delays`, `truth nginx`, `speed node 64x16`
+//!   cargo bench --bench load -- --smoke         a few seconds: does it work?
+//! ```
+//!
+//! `truth delays` uses a server that waits 50, 100 or 200 ms and times itself. `truth nginx` uses nginx's own count of
+//! requests, and its rate limit, from which the length of the queue follows. In `speed`, generator and server have a
+//! core each, and the figures are medians of interleaved rounds.
+//!
+//! The last line is the same as JSON. Targets are listed and never fail a run.
+
+#[path = "support/mod.rs"]
+mod support;
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::PathBuf;
+use std::process::{Command, ExitCode};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use serde_json::{Value, json};
+
+use support::http::{Expected, nginx_temp_paths};
+use support::options::Options;
+use support::process::{Program, Server, free_port};
+use support::report::{Targets, count, median};
+use support::{Failure, machine};
+
+const PERCENTILES: [f64; 5] = [50.0, 90.0, 99.0, 99.9, 99.99];
+
+struct Bench {
+    options: Options,
+    node: PathBuf,
+    targets: Targets,
+}
+
+fn main() -> ExitCode {
+    match run(Options::read()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            eprintln!("load: {failure}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(options: Options) -> Result<(), Failure> {
+    let node = options.node.clone().unwrap_or_else(|| env!("CARGO_BIN_EXE_mutirao").into()).canonicalize()?;
+    let mut bench = Bench { options, node, targets: Targets::default() };
+    if bench.options.wants("truth delays") {
+        bench.delays()?;
+    }
+    let (has_nginx, has_wrk) = (bench.has("nginx"), bench.has("wrk"));
+    if has_nginx && bench.options.wants("truth nginx") {
+        bench.nginx()?;
+    }
+    let mut servers = vec![Server::required(Program::Node(&bench.node))?];
+    if has_nginx {
+        servers.push(Server::required(Program::Nginx("HTTP/1.1 200 OK\r\n\r\nhello", None))?);
+    }
+    let cores = machine::cores()?;
+    machine::pin_self(&cores[..1])?;
+    for server in &servers {
+        server.pin(&cores[cores.len() - 1..])?;
+        for depth in [1, 16] {
+            // wrk runs for at least a second, so a smoke run has it once.
+            bench.speed(server, depth, has_wrk && (!bench.options.smoke || (server.name, depth) == ("node", 16)))?;
+        }
+    }
+    bench.targets.print(bench.options.smoke);
+    println!("{}", json!({"bench": "load", "smoke": bench.options.smoke, "targets": bench.targets.json()}));
+    Ok(())
+}
+
+impl Bench {
+    fn has(&self, program: &str) -> bool {
+        let missing = |_: &_| println!("{program}: skipped, not installed");
+        !self.options.no_yardsticks && Command::new(program).arg("-v").output().inspect_err(missing).is_ok()
+    }
+
+    /// The report of a run that lasts this many rounds.
+    fn load(&self, rounds: u32, line: &str) -> Result<Value, Failure> {
+        let line =
+            format!("load --json --timeout 60 --duration {} {line}", (self.options.round(0.05) * rounds).as_secs_f64());
+        Ok(serde_json::from_str(&output(Command::new(&self.node).args(line.split(' ')))?)?)
+    }
+
+    fn judge(&mut self, what: &str, reported: &Value, truth: f64) {
+        let (reported, error) = (number(reported), (number(reported) / truth - 1.0) * 100.0);
+        let figure = format!("{reported:.1} for {truth:.1}, {error:+.2} %");
+        self.targets.note(format!("{what} within 2 %"), error.abs() <= 2.0, figure);
+    }
+
+    /// `truth` gives the milliseconds at a quantile.
+    fn judge_times(&mut self, what: &str, reported: &Value, truth: impl Fn(f64) -> f64) {
+        for percent in PERCENTILES {
+            self.judge(&format!("{what} p{percent}"), &reported[format!("p{percent}")], truth(percent / 100.0));
+        }
+    }
+
+    fn delays(&mut self) -> Result<(), Failure> {
+        static SERVED: AtomicUsize = AtomicUsize::new(0);
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let (address, (note, notes)) = (listener.local_addr()?, mpsc::channel());
+        thread::spawn(move || {
+            for (stream, note) in listener.incoming().flatten().zip(std::iter::repeat(note)) {
+                thread::spawn(move || {
+                    for _ in BufReader::new(&stream).lines().map_while(Result::ok) {
+                        let arrived = Instant::now();
+                        thread::sleep(Duration::from_millis(match SERVED.fetch_add(1, Ordering::Relaxed) % 50 {
+                            0..40 => 50,
+                            40..49 => 100,
+                            _ => 200,
+                        }));
+                        let _ = note.send((arrived, arrived.elapsed()));
+                        let _ = (&stream).write_all(b"{}\n");
+                    }
+                });
+            }
+        });
+        for mode in ["async", "thread"] {
+            let report = self.load(4, &format!("{address} --mode {mode} --concurrent 120 --rate 500"))?;
+            let (mut arrivals, mut delays): (Vec<_>, Vec<_>) = notes.try_iter().unzip();
+            arrivals.sort();
+            delays.sort();
+            let span = *arrivals.last().ok_or("no request arrived")? - arrivals[0];
+            let rate = (arrivals.len() - 1) as f64 / span.as_secs_f64();
+            self.judge(&format!("delays, {mode}: rate"), &report["achieved_rate"], rate);
+            let truth =
+                |quantile: f64| delays[(quantile * delays.len() as f64).ceil() as usize - 1].as_secs_f64() * 1e3;
+            self.judge_times(&format!("delays, {mode}: service"), &report["service_ms"], truth);
+        }
+        Ok(())
+    }
+
+    fn nginx(&mut self) -> Result<(), Failure> {
+        let (directory, address) = (tempfile::tempdir()?, SocketAddr::from(([127, 0, 0, 1], free_port()?)));
+        let conf = format!(
+            "daemon off; master_process off; pid nginx.pid; events {{}}
+             http {{
+                 access_log off; {} limit_req_zone $server_port zone=all:1m rate=500r/s;
+                 server {{
+                     listen {address};
+                     location / {{ stub_status; }}
+                     location /limited {{ limit_req zone=all burst=10000; empty_gif; }}
+                 }}
+             }}",
+            nginx_temp_paths()
+        );
+        fs::write(directory.path().join("nginx.conf"), conf)?;
+        let mut nginx =
+            Command::new("nginx").args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(directory.path()).spawn()?;
+        let _ = (0..2000)
+            .find_map(|_| TcpStream::connect(address).map_err(|_| thread::sleep(Duration::from_millis(10))).ok());
+        let measured = self.against_nginx(address);
+        nginx.kill()?;
+        nginx.wait()?;
+        measured
+    }
+
+    fn against_nginx(&mut self, address: SocketAddr) -> Result<(), Failure> {
+        let report = self.load(2, &format!("http://{address}/"))?;
+        let status = Expected::new("requests").fetch(address, None, "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
+        let mut numbers = status.split_whitespace().skip_while(|word| *word != "requests");
+        let served = numbers.nth(3).ok_or("nginx shows no count")?.parse::<f64>()? - 1.0;
+        self.judge("nginx, closed loop: rate", &report["achieved_rate"], served / number(&report["seconds"]));
+
+        // At twice the limit, the request that is due at time t is answered at 2 t.
+        let report = self.load(3, &format!("http://{address}/limited --rate 1000 --concurrent 50"))?;
+        self.judge("nginx, overloaded: rate", &report["achieved_rate"], 500.0);
+        self.judge("nginx, overloaded: service p50", &report["service_ms"]["p50"], 50.0 / 500.0 * 1e3);
+        let longest = number(&report["seconds"]) * 1e3;
+        self.judge_times("nginx, overloaded: latency", &report["latency_ms"], |quantile| quantile * longest);
+        Ok(())
+    }
+
+    fn speed(&mut self, server: &Server, depth: usize, with_wrk: bool) -> Result<(), Failure> {
+        let name = format!("speed {} 64x{depth}", server.name);
+        if !self.options.wants(&name) {
+            return Ok(());
+        }
+        let (url, settings) =
+            (format!("http://{}/health", server.address), format!("--concurrent 64 --pipeline {depth}"));
+        let ours = |target: &str| {
+            let report = self.load(1, &format!("{target} {settings}"))?;
+            Ok([number(&report["achieved_rate"]), number(&report["good"])])
+        };
+        let mut rounds = [Vec::new(), Vec::new(), Vec::new()];
+        for _ in 0..if self.options.smoke { 1 } else { 3 } {
+            rounds[0].push(with_cpu(|| ours(&url))?);
+            if server.name == "node" {
+                rounds[1].push(with_cpu(|| ours(&server.address.to_string()))?);
+            }
+            if with_wrk {
+                rounds[2].push(with_cpu(|| wrk(&url, depth, self.options.round(1.0)))?);
+            }
+        }
+        for (kind, rounds) in ["HTTP", "lines", "wrk"].iter().zip(&rounds).filter(|(_, rounds)| !rounds.is_empty()) {
+            let [rate, cpu] = [0, 1].map(|at| median(rounds.iter().map(|round| round[at])));
+            let figure = format!("{}/s, {cpu:.2} us of generator CPU per request", count(rate));
+            println!("{name:18} {kind:6} {figure}");
+            if *kind != "wrk" {
+                self.targets.note(format!("{name}, {kind}: 200k/s"), rate >= 200_000.0, figure);
+            }
+        }
+        if with_wrk {
+            let [rate, cpu] = [0, 1].map(|at| median(rounds[0].iter().zip(&rounds[2]).map(|(a, b)| a[at] / b[at])));
+            let figure = format!("{cpu:.2} of its CPU at {rate:.2} of its rate");
+            self.targets.note(format!("{name}: no more CPU per request than wrk"), cpu <= 1.0, figure);
+        }
+        Ok(())
+    }
+}
+
+/// The rate and the number of requests.
+fn wrk(url: &str, depth: usize, duration: Duration) -> Result<[f64; 2], Failure> {
+    let (mut command, script) = (Command::new("wrk"), tempfile::NamedTempFile::new()?);
+    if depth > 1 {
+        fs::write(
+            &script,
+            format!("function init() all = wrk.format():rep({depth}) end function request() return all end"),
+        )?;
+        command.arg("-s").arg(script.path());
+    }
+    let text = output(command.args(["-t1", "-c64", &format!("-d{}", duration.as_secs().max(1)), url]))?;
+    let rate = text.lines().find_map(|line| line.strip_prefix("Requests/sec:")).filter(|_| !text.contains("Non-2xx"));
+    let requests = text.lines().find_map(|line| line.split_once(" requests in"));
+    let (rate, (requests, _)) = rate.zip(requests).ok_or_else(|| format!("wrk: {text}"))?;
+    Ok([rate.trim().parse()?, requests.trim().parse()?])
+}
+
+/// Runs a generator, and replaces its number of requests by the microseconds of CPU for each.
+fn with_cpu(generate: impl FnOnce() -> Result<[f64; 2], Failure>) -> Result<[f64; 2], Failure> {
+    // cutime and cstime: the children that have ended, in ticks of 10 ms.
+    let ticks = || -> Result<f64, Failure> {
+        let stat = fs::read_to_string("/proc/self/stat")?;
+        Ok(stat.rsplit_once(") ").unwrap_or_default().1.split(' ').skip(13).take(2).flat_map(str::parse::<f64>).sum())
+    };
+    let (before, [rate, requests]) = (ticks()?, generate()?);
+    Ok([rate, (ticks()? - before) * 1e4 / requests.max(1.0)])
+}
+
+fn output(command: &mut Command) -> Result<String, Failure> {
+    let output = command.output()?;
+    if output.status.success() { Ok(String::from_utf8(output.stdout)?) } else { Err(format!("{output:?}").into()) }
+}
+
+fn number(value: &Value) -> f64 {
+    value.as_f64().unwrap_or(f64::NAN)
+}
