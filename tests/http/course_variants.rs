@@ -161,18 +161,13 @@ fn lines_of_the_variants_survive_encoding_and_need_permission() {
         let (message, mut bytes) = (decode(format!("{line:#}").as_bytes()).unwrap(), Vec::new());
         encode(&message, &mut bytes);
         assert_eq!((bytes.pop(), bytes.contains(&b'\n'), decode(&bytes)), (Some(b'\n'), false, Ok(message)));
-        assert_eq!(one_shot(node.port, &line)["RESPONSE"], "ERROR");
+        // Heartbeats are always answered.
+        assert_eq!(one_shot(node.port, &line)["RESPONSE"], if line == poll() { "ALIVE" } else { "ERROR" });
     }
     let mut worker = Student::connect(node.port);
     worker.ask(&login);
     assert_eq!(worker.ask(&register("a"))["payload"]["status"], "registered");
-    let id = master.ask(&json!({"TASK": "HELLO"}))["SERVER_ID"].take();
-    let ack = |task| {
-        let mut line = ack(task);
-        line["SERVER_ID"] = id.clone();
-        line
-    };
-    assert_eq!(worker.ask(&poll()), ack(None));
+    assert_eq!(worker.ask(&poll())["HAS_TASK"], false);
 }
 
 #[test]
@@ -180,6 +175,12 @@ fn a_worker_that_asks_by_heartbeats_gets_each_job_once_and_is_not_lent() {
     let master = Master::start(&["--keep", "0"]);
     let [mut worker, mut registered] = [master.node.port; 2].map(Student::connect);
     registered.ask(&register("a"));
+    let id = master.ask(&json!({"TASK": "HELLO"}))["SERVER_ID"].take();
+    let ack = |task| {
+        let mut line = ack(task);
+        line["SERVER_ID"] = id.clone();
+        line
+    };
     assert_eq!(worker.ask(&poll()), ack(None));
     assert_eq!(ask_for_help(&master, &format!("127.0.0.1:{}", free_port())), "response_rejected");
     for user in ["ana", "bia"] {
