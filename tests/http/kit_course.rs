@@ -112,7 +112,7 @@ fn each_planted_mistake_is_named() {
         ("worker_notifies", "CT_08 --as worker", "failed ct-worker-notifies"),
         ("own_group_only", "CT_08-BORROW", "failed ct-guest-refused"),
         ("invented_collector", "CT_14-REPORT", "failed ct-collector"),
-        ("fractions", "CT_14-REPORT", "failed ct-not-whole"),
+        ("fractional_count", "CT_14-REPORT", "failed ct-not-whole"),
         ("owns_guests", "CT_14-BORROW", "failed ct-counts"),
         ("lent_for_received", "CT_14-LEND", "failed ct-counts"),
         ("own_envelope", "R-ENVELOPE", "failed ct-envelope"),
