@@ -14,8 +14,9 @@ use crate::support::process::{Process, command};
 use crate::support::{Client, wait_until};
 
 /// All cases, in groups that take about equally long.
-const GROUPS: [&str; 9] = [
-    "R CT_01 CT_02 CT_03 CT_04 CT_05 CT_06",
+const GROUPS: [&str; 10] = [
+    "R",
+    "CT_01 CT_02 CT_03 CT_04 CT_05 CT_06",
     "CT_07 CT_08 CT_09",
     "CT_10",
     "CT_11 CT_12",
@@ -28,9 +29,9 @@ const GROUPS: [&str; 9] = [
 
 /// Checks `node` or a Python fixture. Returns `ID VERDICT KEY` for each finding, and their explanations.
 fn check(program: &str, arguments: &str, peers: &str) -> (Vec<String>, String) {
-    // Dozens of programs that start together would starve each other, and other tests.
+    // Dozens of interpreters that start together would starve each other, and other tests.
     static STARTING: Mutex<()> = Mutex::new(());
-    let turn = STARTING.lock();
+    let turn = (program != "node").then(|| STARTING.lock());
     let (dir, [port, first, second, collector]) = (TempDir::new().unwrap(), [(); 4].map(|()| free_port()));
     let node = |line: String| {
         let mut node = command(line.split(' '));
@@ -43,6 +44,7 @@ fn check(program: &str, arguments: &str, peers: &str) -> (Vec<String>, String) {
     fs::write(dir.path().join("checker.json"), output(format!("check --print-manifest {places}"))).unwrap();
     let is_worker = arguments.ends_with("worker");
     let _program = match program {
+        "plain worker" => Process::spawn(&mut node(format!("worker --ephemeral --master 127.0.0.1:{port}"))),
         "node" if is_worker => Process::spawn(&mut node("worker --group-label 7 --label worker_01 --ephemeral".into())),
         "node" => Process::spawn(&mut node(format!(
             "--group-label 7 --ephemeral --cpu-threshold 0 --cooldown 0.1 --manifest {peers}"
@@ -87,6 +89,11 @@ fn our_master_and_worker_pass() {
 }
 
 #[test]
+fn our_worker_needs_no_manifest() {
+    assert_eq!(check("plain worker", "CT_08 --as worker", "").1, "");
+}
+
+#[test]
 #[ignore = "needs python3"]
 fn a_strict_master_and_worker_pass() {
     // It is hasty because it runs at ten times its pace.
@@ -105,6 +112,7 @@ fn loans_are_not_reached_if_the_master_does_not_know_the_checker() {
 #[ignore = "needs python3"]
 fn each_planted_mistake_is_named() {
     let mistakes = [
+        ("askers_load", "CT_08-LEND", "failed ct-askers-load"),
         ("own_target", "CT_08-LEND", "failed ct-target"),
         ("same_epoch", "CT_08-LEND", "failed ct-epoch"),
         ("epoch_twice", "CT_13", "failed ct-epoch"),
@@ -122,7 +130,6 @@ fn each_planted_mistake_is_named() {
         ("null_epoch", "R-HEARTBEAT --as worker", "failed ct-null-epoch"),
         ("address_as_text", "CT_08-LEND", "not_reached ct-spelling"),
         ("twins", "CT_02 --as worker", "failed ct-twins"),
-        ("askers_load", "CT_08-LEND", "failed ct-askers-load"),
         ("short_sum", "CT_04 --as worker", "failed ct-sum"),
         ("no_reservation", "CT_09", "failed ct-offered-twice"),
     ];

@@ -24,7 +24,7 @@ use crate::wire::Address;
 
 /// The course's time limit for an answer.
 const PATIENCE: Duration = Duration::from_secs(5);
-const MAX_LINE: u64 = 1 << 20;
+const MAX_LINE: u64 = 1 << 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, clap::ValueEnum)]
 pub(crate) enum Rudeness {
@@ -105,7 +105,9 @@ impl Partner {
         let text = String::from_utf8_lossy(&line);
         match read {
             _ if line.ends_with(b"\n") => self.print("<-", who, &text),
-            _ if !line.is_empty() => self.print("--", who, &format!("ignored, because no newline follows: {text}")),
+            _ if !line.is_empty() => {
+                self.print("--", who, &format!("ignored, because no newline follows within 64 KiB: {text}"))
+            }
             Err(_) => self.print("--", who, "no answer"),
             Ok(_) => {}
         }

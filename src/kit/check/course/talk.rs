@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::catalogue::{envelope, number, pick, reply, text, validate};
+use super::catalogue::{envelope, number, own_master, pick, reply, text, validate};
 use crate::kit::check::{Outcome, Run, failed, not_reached, object, require, within};
 use crate::kit::socket::{Heard, Link, Server, TICK};
 
@@ -36,7 +36,10 @@ pub(super) fn answer_plainly(link: &Link, got: &Value) {
 /// Listens, and answers everything but tasks at once.
 pub(super) fn desk(run: &Run, at: Option<SocketAddr>) -> Outcome<Server> {
     run.listen(at, |link, got| {
-        if !is_about_tasks(got) && got["source"].is_object() {
+        if got["type"] == "get_loan_status" {
+            // A worker without a manifest asks this to learn who its master is.
+            answer_plainly(link, &pick(got, "type request_id source payload", json!({"destination": own_master(0)})));
+        } else if !is_about_tasks(got) && got["source"].is_object() {
             answer_plainly(link, got);
         }
         // A program that speaks several generations may try another one first.
