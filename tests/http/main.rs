@@ -18,6 +18,7 @@ mod course_variants;
 mod doctor;
 mod gossip;
 mod history;
+mod kit_check;
 mod kit_course;
 mod kit_load;
 mod kit_partner;

@@ -185,7 +185,11 @@ fn register(run: &Run, worker: &mut Caller) -> Outcome {
 
 pub(super) fn registered(run: &Run) -> Outcome<Caller<'_>> {
     let mut worker = detect::loans(run).map_err(Finding::blocks).and_then(|_| guest(run))?;
-    register(run, &mut worker).map(|()| worker)
+    register(run, &mut worker).map(|()| worker).map_err(|finding| {
+        // The registration is not the cause if a local worker fares no better.
+        let local = Caller::worker(run, 1).and_then(|mut local| local.work(|_| true));
+        if local.is_ok_and(|answer| answer.is_object()) { finding } else { not_reached("no-workers") }
+    })
 }
 
 pub(super) fn employs(run: &Run) -> Outcome {
@@ -231,7 +235,7 @@ fn borrow<'a>(run: &'a Run, crew: &mut [Caller], count: usize) -> Outcome<(Calle
     let (mut reason, mut busy) = (String::new(), 0);
     let accepted = within(run.options.wait, || {
         for worker in crew.iter_mut() {
-            busy += usize::from(kind(&worker.work(|_| true)?) == "task" && !reason.is_empty());
+            busy += usize::from(kind(&worker.work(|_| true).map_err(Finding::blocks)?) == "task" && !reason.is_empty());
             worker.work(|_| false)?;
         }
         pause(MOMENT);

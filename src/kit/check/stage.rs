@@ -1,5 +1,8 @@
 //! The checker as the masters of one checked worker: its owner and, during a loan, its borrower.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
 use serde_json::json;
 
 use super::dialect::{Style, ack, compare, field, kind, routine, text};
@@ -17,6 +20,8 @@ pub(super) struct Stage {
     pub(super) unread: RefCell<Option<(usize, Link, Value)>>,
     /// The latest request for work at each master, while its connection is open.
     requests: [RefCell<Option<(Link, Value)>>; 2],
+    /// Whether even heartbeats go unanswered.
+    mute: Arc<AtomicBool>,
     udp: Option<Udp>,
     /// The replies to a search: a name, and the master whose port it has.
     pub(super) replies: Cell<&'static [(&'static str, Option<usize>)]>,
@@ -44,8 +49,11 @@ pub(super) fn stage(run: &Run) -> Outcome<Rc<Stage>> {
 impl Stage {
     /// Starts a master. The one that had its place dies.
     pub(super) fn open(&self, run: &Run, master: usize, at: Option<SocketAddr>) -> Outcome {
-        let server = run.listen(at, |link, message| {
-            routine(link, message);
+        let mute = self.mute.clone();
+        let server = run.listen(at, move |link, message| {
+            if !mute.load(SeqCst) {
+                routine(link, message);
+            }
             false
         })?;
         self.masters[master].replace(Some(server));
@@ -81,6 +89,8 @@ impl Stage {
         compare(run, &search);
         self.searches.set(self.searches.get() + 1);
         for (name, master) in self.replies.get() {
+            // A worker may avoid the name of a master that has died in an earlier case.
+            let name = format!("{name}{}", run.drawn.get().0.replace("S21-", "_"));
             let mut reply = json!({"TYPE": "DISCOVERY_REPLY", "MASTER_NAME": name, "MASTER_IP": udp.ip_towards(from), "STATUS": "AVAILABLE"});
             master.inspect(|master| reply["MASTER_PORT"] = self.address(run, *master).port().into());
             if text(&search, "task") == "find_master" {
@@ -152,6 +162,18 @@ impl Stage {
     pub(super) fn comes(&self, run: &Run, master: usize, limit: Duration) -> Outcome<bool> {
         let found = self.until(run, master, &["alive", "register"], limit)?;
         Ok(found.map(|(link, message)| self.unread.replace(Some((master, link, message)))).is_some())
+    }
+
+    /// Answers nothing, until the worker closes its connection or asks again.
+    pub(super) fn falls_silent(&self, run: &Run) -> Outcome {
+        let (link, _) = self.turn(run, HOME)?;
+        require(!self.passive.get(), differs("asks-once"))?;
+        self.mute.store(true, SeqCst);
+        let reacted = within(run.options.wait + PLAN_TIMEOUT, || {
+            Ok((self.comes(run, HOME, Duration::ZERO)? || self.requests[HOME].borrow().is_none()).then_some(()))
+        });
+        self.mute.store(false, SeqCst);
+        reacted?.ok_or(differs("waits-for-ever")).inspect_err(|_| self.reply(run, &link, json!({"TASK": "NO_TASK"})))
     }
 
     /// A connection on which the worker waits for work, and its request.

@@ -33,7 +33,7 @@ pub(super) const CASES: &[Case] = &[
     // These may end a fragile program, or lose it.
     case("S3-CT09", ONLY_2026_1, Worker, |run| goes_on(run, master::unknown_type(run), "unknown-type")),
     case("R-SPLIT", SINCE_2025_2, Worker, |run| shaped(run, &TASK.replace(',', ",\0"), "split-line")),
-    case("R-SILENCE", ONLY_2026_1, Worker, silence),
+    case("R-SILENCE", ONLY_2026_1, Worker, |run| stage(run)?.falls_silent(run)),
     case("S2-CT05", SINCE_2025_2, Worker, fails_task),
     case("S3-CT08", SINCE_2025_2, Worker, dead_borrower),
     case("R-RECONNECT", SINCE_2025_2, Worker, reconnects),
@@ -97,12 +97,6 @@ fn fails_task(run: &Run) -> Outcome {
     let (link, result) = result.ok_or(not_reached("no-failure"))?;
     stage(run)?.reply(run, &link, ack(&result));
     require(text(&result, "status") == "nok", not_reached("no-failure"))
-}
-
-fn silence(run: &Run) -> Outcome {
-    let stage = stage(run)?;
-    stage.turn(run, HOME)?;
-    require(!stage.passive.get() && stage.comes(run, HOME, run.options.wait + PLAN_TIMEOUT)?, differs("waits-for-ever"))
 }
 
 fn reconnects(run: &Run) -> Outcome {

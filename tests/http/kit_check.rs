@@ -1,0 +1,248 @@
+//! `node check` against our own node, and against the programs in tests/fixtures/mistakes.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::process::{Command, Output};
+use std::sync::Mutex;
+use std::{fs, thread};
+
+use serde_json::{Value, json};
+
+use crate::support::ports::free_port;
+use crate::support::process::{Process, command};
+use crate::support::{NodeProcess, wait_until};
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+fn check(args: &str) -> Output {
+    command(["check"]).args(args.split_whitespace()).output().unwrap()
+}
+
+fn printed(args: &str) -> String {
+    String::from_utf8(check(args).stdout).unwrap()
+}
+
+fn cases(output: &Output) -> Vec<Value> {
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    report["cases"].as_array().cloned().unwrap_or_default()
+}
+
+/// `ID VERDICT KEY` for each finding.
+fn findings(output: &Output) -> Vec<String> {
+    let mut found = Vec::new();
+    for case in cases(output) {
+        for finding in case["findings"].as_array().unwrap() {
+            found.push(format!("{} {} {}", case["id"], finding["verdict"], finding["key"]).replace('"', ""));
+        }
+    }
+    found
+}
+
+/// Runs all trials at once, since they mostly wait. A stalled machine can spoil one, so it is repeated with longer limits.
+fn try_all<T: Sync + std::fmt::Debug>(trials: &[T], trial: impl Fn(&T, &str) -> Result<(), String> + Sync) {
+    let patiently = |one| {
+        let attempt = |limits| {
+            let (start, result) = (std::time::Instant::now(), trial(one, limits));
+            println!("{:.0?} {one:?} {limits}: {result:?}", start.elapsed());
+            result.is_ok()
+        };
+        ["--timeout 3 --wait 7", "--timeout 6 --wait 20", "--timeout 10 --wait 40"].into_iter().any(attempt)
+    };
+    thread::scope(|scope| {
+        for one in trials {
+            scope.spawn(move || assert!(patiently(one), "{one:?}"));
+        }
+    });
+}
+
+/// Starts one program at a time, to spare the other tests. `python3` may be a slow wrapper, so it is asked once for the real one.
+fn python(file: &str, class: &str, ports: &[String; 4]) -> Process {
+    static PYTHON: Mutex<Option<String>> = Mutex::new(None);
+    let mut path = PYTHON.lock().unwrap();
+    let find = || Command::new("python3").args(["-c", "import sys; print(sys.executable)"]).output().unwrap().stdout;
+    let path = path.get_or_insert_with(|| String::from_utf8(find()).unwrap());
+    let program = Process::spawn(Command::new(path.trim()).args(["-BS", file, class]).args(ports));
+    wait_until(file, || !(program.stdout.text() + &program.stderr.text()).is_empty());
+    program
+}
+
+fn planted((file, line): &(String, String), limits: &str) -> Result<(), String> {
+    let ((class, args), expected) =
+        line.split_once(" =>").map(|(run, end)| (run.split_once(' ').unwrap_or((run, "")), end)).unwrap();
+    let ports = [(); 4].map(|()| free_port().to_string());
+    let program = python(file, class, &ports);
+    let role = if class.ends_with("Worker") || class == "Searcher" { "--as worker" } else { "" };
+    let names = ["PORT", "NEIGHBOUR", "SUPERVISOR", "SPARE"].iter().zip(&ports);
+    let output = check(
+        &names
+            .fold(format!("PORT {args} {role} {limits} --format json"), |args, (name, port)| args.replace(name, port)),
+    );
+    let (found, errors) = (findings(&output), String::from_utf8_lossy(&output.stderr));
+    let reached =
+        found.iter().all(|one| !one.contains("not_reached") || one.contains("needs-") || one.ends_with("no-failure"));
+    let (right, code) = match expected.trim().split_once(' ') {
+        None => (found.is_empty() && !cases(&output).is_empty(), 0),
+        Some(("error", word)) => (errors.contains(word), 1),
+        Some((verdict, _)) => (
+            found.iter().any(|one| one.ends_with(expected)) && (reached || verdict == "not_reached"),
+            i32::from(verdict == "failed"),
+        ),
+    };
+    if right && output.status.code() == Some(code) {
+        Ok(())
+    } else {
+        Err(format!("{found:?} {errors}{}", program.stderr.text()))
+    }
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn each_mistake_is_found_and_no_dialect_fails() {
+    let mut trials = Vec::new();
+    for path in fs::read_dir(format!("{ROOT}/tests/fixtures/mistakes")).unwrap().map(|entry| entry.unwrap().path()) {
+        let text = fs::read_to_string(&path).unwrap_or_default();
+        let lines = text.lines().filter_map(|line| line.strip_prefix("# check: "));
+        trials.extend(lines.map(|line| (path.display().to_string(), line.to_owned())));
+    }
+    // The long ones start first.
+    trials.sort_by_key(|(file, _)| !file.ends_with("dialects.py") && !file.ends_with("base.py"));
+    assert!(trials.len() > 60);
+    try_all(&trials, planted);
+}
+
+/// A server that answers one line on each connection.
+fn answering(answer: fn(&str) -> &str) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let line = BufReader::new(&stream).lines().next().and_then(Result::ok).unwrap_or_default() + "\n";
+            let _ = stream.write_all(answer(&line).as_bytes());
+        }
+    });
+    address
+}
+
+fn loaded_master(args: &str) -> NodeProcess {
+    let node = NodeProcess::start(&args.split_whitespace().collect::<Vec<_>>());
+    for user in 0..30 {
+        node.ask(&json!({"TASK": "QUERY", "USER": format!("u{user}")}).to_string());
+    }
+    node
+}
+
+#[test]
+fn our_master_and_worker_pass_in_each_generation() {
+    let mut trials = vec![("seed", "master"), ("seed", "peer"), ("seed", "worker"), ("2026-1", "peer S3-CT03 S3-CT09")];
+    // In one run, these would wait for the master's pauses between its requests for help.
+    let parts = ["master", "worker", "peer S3-CT06", "peer S3-CT07", "peer S3-CT01 S3-CT02 S3-CT04 S3-CT05 S3-CT08 R"];
+    trials.extend(parts.iter().flat_map(|part| [("2025-2", *part), ("2026-1", *part)]));
+    try_all(&trials, |(generation, role), _| {
+        let limits = "--timeout 8";
+        let [other, supervisor, udp] = [(); 3].map(|()| free_port());
+        let args = format!("--as {role} --generation {generation} {limits} --format json");
+        let output = if *role == "worker" {
+            let _worker =
+                Process::spawn(&mut command(["worker", "--ephemeral", "--master", &format!("127.0.0.1:{other}")]));
+            check(&format!("{other} {args}"))
+        } else {
+            let both = format!("--supervisor 127.0.0.1:{supervisor} --discovery {udp}");
+            let node = loaded_master(&format!(
+                "{both} --peer 127.0.0.1:{other} --capacity 10 --hold 0.2 --cooldown 0.2 --retry-pause 0"
+            ));
+            check(&format!("{} {args} {both} --neighbour {other}", node.port))
+        };
+        let mut found = findings(&output);
+        found.retain(|one| !one.ends_with("needs-discovery") && !one.ends_with("no-failure"));
+        if output.status.success() && found.is_empty() && !cases(&output).is_empty() {
+            Ok(())
+        } else {
+            Err(format!("{found:?}"))
+        }
+    });
+}
+
+#[test]
+fn a_missing_precondition_is_no_failure_and_a_seed_repeats_the_ids() {
+    let node = NodeProcess::start(&[]);
+    let run = |seed| check(&format!("{} s2_ct01 S4 S3-CT09 --seed {seed} --timeout 20 --format json", node.port));
+    let [first, again, other] = [1, 1, 2].map(run);
+    assert!(first.status.success() && String::from_utf8_lossy(&first.stderr).contains("real jobs"));
+    assert_eq!(findings(&first), ["S4 not_reached needs-supervisor", "S2-CT01 not_reached no-tasks"]);
+    let sent = |output| cases(output)[2]["steps"][0].clone();
+    assert!(sent(&first) == sent(&again) && sent(&first) != sent(&other));
+    assert!(printed(&format!("{} S4 --generation seed", node.port)).contains("not applicable: 1"));
+    assert_eq!(check(&format!("{} S9", node.port)).status.code(), Some(2));
+}
+
+#[test]
+fn a_program_that_answers_only_envelopes_is_of_2026_2() {
+    try_all(&[()], |(), limits| {
+        let address = answering(|line| if line.contains("sd_2026_2_v1") { line } else { "" });
+        let report = printed(&format!("{address} S1 {limits}"));
+        if report.contains("--generation 2026-2") { Ok(()) } else { Err(report) }
+    });
+}
+
+#[test]
+fn each_form_escapes_what_the_program_says() {
+    let address = answering(|_| "<b>&\x1b[2J\r\u{9b}```\n");
+    for (form, part) in [
+        ("text --lang pt-BR", "não é um objeto JSON"),
+        ("json", "\"key\": \"not-json\""),
+        ("junit", "&lt;b&gt;&amp;"),
+        ("markdown", "\n    received   #1 <b>"),
+    ] {
+        let report = printed(&format!("{address} S1 --generation seed --timeout 20 --format {form}"));
+        assert!(report.contains(part) && !report.contains(['\x1b', '\r', '\u{9b}']), "{report}");
+    }
+}
+
+#[test]
+#[ignore = "needs nc"]
+fn netcat_lines_get_the_same_answers() {
+    try_all(&["R-SPLIT", "R-JOINED", "R-LONG", "R-EXTRA", "S3-CT03", "S2-CT04"], |id, limits| {
+        let node = loaded_master("");
+        let case = cases(&check(&format!("{} {id} {limits} --format json", node.port))).pop().ok_or("no case")?;
+        let output = Command::new("sh").args(["-c", case["netcat"].as_str().unwrap_or_default()]).output().unwrap();
+        let gist =
+            |line: &str| line.parse::<Value>().ok().map(|line| ["TASK", "STATUS", "type"].map(|key| line[key].clone()));
+        let received = case["steps"].as_array().unwrap().iter().filter(|step| step["event"] == "received");
+        let before: Vec<_> = received.map(|step| gist(step["text"].as_str().unwrap())).collect();
+        let after: Vec<_> = String::from_utf8_lossy(&output.stdout).lines().map(gist).collect();
+        if !before.is_empty() && after.starts_with(&before) { Ok(()) } else { Err(format!("{case} {output:?}")) }
+    });
+}
+
+#[test]
+#[ignore = "needs python3 and nc"]
+fn a_netcat_line_plays_the_master_of_a_worker() {
+    try_all(&[("base", true), ("worker_reads_once", false)], |(name, works), limits| {
+        let ports = [(); 4].map(|()| free_port().to_string());
+        let _worker = python(&format!("{ROOT}/tests/fixtures/mistakes/{name}.py"), "Worker", &ports);
+        let case = cases(&check(&format!("{} R-SPLIT --as worker {limits} --format json", ports[0])))
+            .pop()
+            .ok_or("no case")?;
+        let output = Command::new("sh").args(["-c", case["netcat"].as_str().unwrap_or_default()]).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        if said.contains("ALIVE") && said.contains("STATUS") == *works { Ok(()) } else { Err(said.into()) }
+    });
+}
+
+#[test]
+fn cases_and_findings_have_texts_in_both_languages() {
+    let (english, portuguese) = (printed("--list"), printed("--list --lang pt"));
+    assert!(english.lines().count() > 50);
+    english.lines().zip(portuguese.lines()).for_each(|(a, b)| assert_ne!(a, b));
+    let read = |name: &str| fs::read_to_string(format!("{ROOT}/src/kit/check/{name}")).unwrap();
+    let texts: Value = toml::from_str(&read("texts.toml")).unwrap();
+    let code = "mod caller detect dialect master peer stage worker"
+        .split(' ')
+        .map(|name| read(&format!("{name}.rs")))
+        .collect::<String>();
+    for call in ["failed(\"", "differs(\"", "not_reached(\"", "not_applicable(\"", "2026(\"", "blame(\""] {
+        for key in code.split(call).skip(1).filter_map(|rest| rest.split('"').next()) {
+            assert!(["en", "pt"].iter().all(|language| texts["findings"][key][language][1].is_string()), "{key}");
+        }
+    }
+}
