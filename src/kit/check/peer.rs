@@ -225,7 +225,8 @@ pub(super) fn releases(run: &Run) -> Outcome {
         let _ = worker.finish(&task, "OK");
     }
     worker.link.close();
-    let (_, notice) = desk.next("returned", &worker.id, wait).ok_or(blame("no-notice"))?;
+    let limit = if asked { wait } else { run.options.timeout };
+    let (_, notice) = desk.next("returned", &worker.id, limit).ok_or(blame("no-notice"))?;
     compare(run, &notice);
     Ok(())
 }

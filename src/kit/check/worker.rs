@@ -23,7 +23,7 @@ pub(super) const CASES: &[Case] = &[
     case("S3-CT04", SINCE_2025_2, Worker, |run| lend(run).map(|dial| drop(release(run, dial)))),
     case("S2-CT02", SINCE_2025_2, Worker, |run| on_loan(run, names_owner)),
     case("S3-CT05", SINCE_2025_2, Worker, |run| on_loan(run, |run| does_task(run, AWAY))),
-    case("S3-CT06", SINCE_2025_2, Worker, |run| release(run, lend(run).map_err(Finding::blocks)?)),
+    case("S3-CT06", SINCE_2025_2, Worker, |run| release(run, lent(run)?)),
     case("R-BUSY", SINCE_2025_2, Worker, busy),
     case("S21-CT01", ONLY_2026_1, Worker, |run| searching(run).and_then(|()| confirms_choice(run))),
     case("S21-CT04", ONLY_2026_1, Worker, |run| elects(run, ONE_MASTER)),
@@ -135,12 +135,16 @@ fn lend(run: &Run) -> Outcome<bool> {
         if moves(run, HOME, dial, &style.redirect(run.uuid(), stage.address(run, AWAY)), run.options.timeout * 2)? {
             ways.0.replace(vec![(style, dial)]);
             run.style.set(style);
-            run.guessed.set(run.guessed.get() && style == Style::Older);
             dial.then(|| run.note(differs("dialled")));
             return welcome(run).map(|()| dial);
         }
     }
     Err(run.unless_guessed(failed("stays-home")))
+}
+
+/// [`lend`] as a precondition. What is wrong with the registration has a case of its own.
+fn lent(run: &Run) -> Outcome<bool> {
+    lend(run).map_err(Finding::blocks).inspect(|_| run.notes.borrow_mut().clear())
 }
 
 /// Answers the registration of a worker that has come, in the way that the most workers understand.
@@ -154,9 +158,13 @@ fn welcome(run: &Run) -> Outcome {
     if kind(&first) != "register" {
         stage.reply(run, &link, idle);
         let late = stage.until(run, AWAY, &["register"], run.options.timeout)?;
-        late.map_or_else(|| run.note(failed("no-register")), |(link, register)| link.send(&ack(&register)));
+        match late {
+            Some((link, register)) => link.send(&ack(&register)),
+            None => run.note(if run.is_lenient() { differs("no-register") } else { failed("no-register") }),
+        }
         return Ok(());
     }
+    run.guessed.set(false);
     if address(&first, "original_master").is_some_and(|owner| owner.port != stage.address(run, HOME).port()) {
         run.note(failed("wrong-way-home").with(stage.address(run, HOME)));
     }
@@ -184,9 +192,7 @@ fn release(run: &Run, dial: bool) -> Outcome {
 }
 
 fn on_loan(run: &Run, play: fn(&Run) -> Outcome) -> Outcome {
-    let dial = lend(run).map_err(Finding::blocks)?;
-    // The registration and the release have cases of their own.
-    run.notes.take();
+    let dial = lent(run)?;
     (play(run), release(run, dial)).0
 }
 
@@ -198,7 +204,7 @@ fn names_owner(run: &Run) -> Outcome {
 }
 
 fn busy(run: &Run) -> Outcome {
-    let (stage, dial) = (stage(run)?, lend(run).map_err(Finding::blocks)?);
+    let (stage, dial) = (stage(run)?, lent(run)?);
     release(run, dial).map_err(Finding::blocks)?;
     require(!dial, not_applicable("dialled"))?;
     stage.open(run, AWAY, None)?;
@@ -207,12 +213,14 @@ fn busy(run: &Run) -> Outcome {
     pause(MOMENT);
     stage.reply(run, &link, ack(&result));
     require(stage.comes(run, AWAY, run.options.timeout * 2)?, differs("missed-redirect"))?;
-    welcome(run).and_then(|()| release(run, dial))
+    welcome(run)?;
+    run.notes.take();
+    release(run, dial)
 }
 
 fn dead_borrower(run: &Run) -> Outcome {
     let stage = stage(run)?;
-    lend(run).and_then(|_| stage.turn(run, AWAY)).map_err(Finding::blocks)?;
+    lent(run).and_then(|_| stage.turn(run, AWAY)).map_err(Finding::blocks)?;
     stage.masters[AWAY].take();
     if stage.comes(run, HOME, run.options.wait + PLAN_TIMEOUT)? {
         return Ok(());
