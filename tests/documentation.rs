@@ -28,7 +28,10 @@ use support::{Client, wait_until};
 /// Pages that lost their commands must not pass.
 const AT_LEAST: usize = 30;
 
-/// When a command that did not print what the page shows is run again.
+/// The English lessons. Their translations are in a directory below, and are compared instead of run.
+const LESSONS: &str = "docs/lessons";
+
+/// How long after its end a command that did not print what the page shows is run again. Its output may still be on the way.
 const AGAIN: Duration = Duration::from_millis(200);
 
 /// Takes the place of Cargo: runs this program, and leaves out what would build anything.
@@ -153,6 +156,7 @@ fn goes_on(command: &str) -> bool {
     let arguments = match words[..] {
         ["node" | "mutirao", ref arguments @ ..] => arguments,
         ["cargo", "run", ..] => words.split(|word| *word == "--").nth(1).unwrap_or_default(),
+        ["python3", program, ..] => return program.ends_with("/master.py") || program.ends_with("/worker.py"),
         _ => return false,
     };
     let first = arguments.first().copied().unwrap_or_default();
@@ -160,6 +164,7 @@ fn goes_on(command: &str) -> bool {
     starts_node
         || ["worker", "partner", "proxy", "supervisor", "collector", "watch", "webserver"].contains(&first)
         || arguments.contains(&"--follow")
+        || (first == "listen" && arguments.contains(&"--to"))
         || (first == "cluster" && arguments.contains(&"--nodes"))
 }
 
@@ -211,17 +216,17 @@ impl Session {
             expected.is_empty() || lines_match(&expected, &printed) || sorted(&expected) == sorted(&printed)
         };
         let what = format!("{what} to succeed and to print {expected:#?}");
-        let (mut process, mut started) = (Process::spawn(&mut self.shell(&shown.command)), Instant::now());
-        // Netcats differ in when they end; what they print does not.
-        let ends = !shown.command.contains("| nc ");
+        let (mut process, mut ended_at) = (Process::spawn(&mut self.shell(&shown.command)), None);
+        // Netcats differ in when they end; what they print does not. One that only sends is given a time limit.
+        let ends = !shown.command.contains("| nc ") || (expected.is_empty() && shown.command.contains("| nc -w "));
         wait_until(&what, || {
             let ended = process.ended();
             if (!ends || ended.is_some_and(|status| status.success())) && prints(&process) {
                 return true;
             }
             // Readers are slower than this test: a group, say, takes a moment to form. So the command is run again.
-            if ended.is_some() && started.elapsed() > AGAIN {
-                (process, started) = (Process::spawn(&mut self.shell(&shown.command)), Instant::now());
+            if ended.is_some() && ended_at.get_or_insert_with(Instant::now).elapsed() > AGAIN {
+                (process, ended_at) = (Process::spawn(&mut self.shell(&shown.command)), None);
             }
             false
         });
@@ -250,24 +255,63 @@ fn stop(process: &mut Process) -> bool {
     false
 }
 
+fn is_installed(program: &str) -> bool {
+    Command::new("sh").args(["-c", &format!("command -v {program}")]).output().is_ok_and(|found| found.status.success())
+}
+
+/// A page with free ports. An added first line says what has become of the usual port.
+fn prepared(page: &Path) -> String {
+    with_free_ports(&format!("127.0.0.1:9101\n{}", read(page)))
+}
+
+/// Runs the commands of a prepared page, and counts them.
+fn run_page(page: &Path, text: &str) -> usize {
+    let has_netcat = is_installed("nc");
+    let (usual, text) = text.split_once('\n').expect("it was put there");
+    let (mut session, commands) = (Session::new(usual), commands(text));
+    for shown in commands.iter().filter(|shown| has_netcat || !shown.command.contains("| nc ")) {
+        session.run(page, shown);
+    }
+    commands.len()
+}
+
 #[test]
 fn every_command_runs_as_written() {
-    let has_netcat =
-        Command::new("sh").args(["-c", "command -v nc"]).output().is_ok_and(|found| found.status.success());
-    let mut count = 0;
-    for page in pages() {
-        // The first line finds out what has become of the port that is usual.
-        let text = with_free_ports(&format!("127.0.0.1:9101\n{}", read(&page)));
-        let (usual, text) = text.split_once('\n').expect("it was put there");
-        let mut session = Session::new(usual);
-        for shown in commands(text) {
-            count += 1;
-            if has_netcat || !shown.command.contains("| nc ") {
-                session.run(&page, &shown);
-            }
-        }
-    }
+    let count: usize =
+        pages().iter().filter(|page| !page.starts_with(LESSONS)).map(|page| run_page(page, &prepared(page))).sum();
     assert!(count >= AT_LEAST, "the pages have {count} commands");
+    run_lessons();
+}
+
+fn pages_in(directory: &Path) -> Vec<PathBuf> {
+    pages().into_iter().filter(|page| page.parent() == Some(directory)).collect()
+}
+
+/// Runs the lessons side by side, because they mostly wait.
+fn run_lessons() {
+    if !is_installed("nc") || !is_installed("python3") {
+        return eprintln!("not run: the lessons need netcat and python3");
+    }
+    // All ports are chosen first: a process that starts meanwhile holds the socket that probes a port until its `exec`.
+    let lessons: Vec<_> = pages_in(Path::new(LESSONS)).into_iter().map(|page| (prepared(&page), page)).collect();
+    std::thread::scope(|scope| {
+        for (text, page) in lessons {
+            scope.spawn(move || assert!(run_page(&page, &text) > 0, "{} has no commands", page.display()));
+        }
+    });
+}
+
+#[test]
+fn portuguese_lessons_have_the_commands_and_output_of_the_english_ones() {
+    let blocks = |page: &PathBuf| {
+        let blocks: Vec<String> = read(page).split("```").skip(1).step_by(2).map(str::to_owned).collect();
+        (page.file_name().map(ToOwned::to_owned), blocks)
+    };
+    let (english, portuguese) = (pages_in(Path::new(LESSONS)), pages_in(&Path::new(LESSONS).join("pt-BR")));
+    assert!(english.len() >= 8 && english.len() == portuguese.len(), "{english:?} and {portuguese:?}");
+    for (english, portuguese) in english.iter().zip(&portuguese) {
+        assert_eq!(blocks(english), blocks(portuguese));
+    }
 }
 
 /// The anchors of a page, as GitHub makes them of its headings.

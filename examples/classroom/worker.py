@@ -15,7 +15,7 @@ ME = str(uuid.uuid4())
 def work(user):
     """Your computation goes here. Returns whether it succeeded."""
     logging.info("working on %r", user)
-    return user is not None
+    return bool(user)
 
 
 def ask(stream, request, key, *values):

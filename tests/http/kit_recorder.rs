@@ -172,3 +172,17 @@ fn the_starters_work_with_each_other_and_with_a_node() {
     let _ours = Process::spawn(&mut command(["worker", "--ephemeral", "--master", &python.address()]));
     wait_until("the result of our worker", || done("caio"));
 }
+
+#[test]
+#[ignore = "needs python3"]
+fn the_starters_pass_sprints_1_and_2() {
+    let (master, checker) = (listening(&mut starter("master.py", &["0"])), format!("127.0.0.1:{}", free_port()));
+    let _worker = Process::spawn(&mut starter("worker.py", &[&checker]));
+    // A worker reaches S2-CT02 only through a redirect, which belongs to sprint 3.
+    let cases = ["S1", "S2-CT01", "S2-CT03", "S2-CT04", "S2-CT05", "S2-CT02"];
+    for (address, role, cases) in [(checker, "worker", &cases[..5]), (master.address(), "master", &cases[..])] {
+        let report = printed(0, &[&["check", &address, "--as", role, "--timeout=20"], cases].concat());
+        let passed = report.lines().filter(|line| line.split_whitespace().nth(1) == Some("passed"));
+        assert_eq!(passed.count(), cases.len(), "{report}");
+    }
+}
