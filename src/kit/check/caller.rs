@@ -20,6 +20,8 @@ pub(super) struct Caller<'a> {
     pub(super) borrowed: bool,
     /// Messages that nobody has asked for yet.
     pub(super) inbox: Vec<Value>,
+    /// Whether the master has called at `port`.
+    pub(super) dialled: bool,
     used: bool,
 }
 
@@ -29,7 +31,16 @@ impl<'a> Caller<'a> {
     }
 
     fn on(run: &'a Run, link: Link) -> Caller<'a> {
-        Caller { run, id: NAME.into(), link, port: None, borrowed: false, inbox: Vec::new(), used: false }
+        Caller {
+            run,
+            id: NAME.into(),
+            link,
+            port: None,
+            borrowed: false,
+            inbox: Vec::new(),
+            dialled: false,
+            used: false,
+        }
     }
 
     /// The ids are the same in every check, because many masters never forget a worker and would lend a former one.
@@ -54,6 +65,7 @@ impl<'a> Caller<'a> {
         let found = within(limit, || {
             if let Some((_, Heard::Object(order))) = self.port.as_ref().and_then(|port| port.next(Duration::ZERO)) {
                 self.inbox.push(order);
+                self.dialled = true;
             }
             if let Some(at) = self.inbox.iter().position(|message| kinds.contains(&kind(message))) {
                 return Ok(Some(self.inbox.remove(at)));

@@ -220,8 +220,10 @@ pub(super) fn releases(run: &Run) -> Outcome {
     let ports = [0, u16::from(run.is_lenient())].map(|step| desk.address(run).port().wrapping_add(step));
     require(to.is_some_and(|to| ports.contains(&to.port)), blame("wrong-way-home").with(desk.address(run)))?;
     if let Ok(task) = worker.hear(&["task"], MOMENT) {
-        // If the order was pushed, it may have crossed a request for work.
-        run.note(differs("task-after-release"));
+        // Only on one connection is it known which came first.
+        if !worker.dialled {
+            run.note(differs("task-after-release"));
+        }
         let _ = worker.finish(&task, "OK");
     }
     worker.link.close();
