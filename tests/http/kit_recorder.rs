@@ -181,7 +181,8 @@ fn the_starters_pass_sprints_1_and_2() {
     // A worker reaches S2-CT02 only through a redirect, which belongs to sprint 3.
     let cases = ["S1", "S2-CT01", "S2-CT03", "S2-CT04", "S2-CT05", "S2-CT02"];
     for (address, role, cases) in [(checker, "worker", &cases[..5]), (master.address(), "master", &cases[..])] {
-        let report = printed(0, &[&["check", &address, "--as", role, "--timeout=20"], cases].concat());
+        let report =
+            printed(0, &[&["check", &address, "--as", role, "--generation=2026-1", "--timeout=20"], cases].concat());
         let passed = report.lines().filter(|line| line.split_whitespace().nth(1) == Some("passed"));
         assert_eq!(passed.count(), cases.len(), "{report}");
     }
