@@ -95,10 +95,11 @@ impl Book {
         self.workers.iter().find(|it| it.party.node_id == worker.node_id).map_or(0, |it| it.epoch)
     }
 
-    /// Sets the epoch of a worker. A worker that was forgotten tells its epoch when it registers again.
+    /// Sets the epoch of a worker. A worker that was forgotten tells its epoch when it registers again. A native one
+    /// cannot, so it keeps its seat when another worker takes its label.
     pub(crate) fn seat(&mut self, seat: Seat) {
-        self.workers
-            .retain(|it| it.party.node_id != seat.party.node_id && it.party.node_label != seat.party.node_label);
+        self.workers.retain(|it| it.party.node_id != seat.party.node_id);
+        self.workers.retain(|it| it.is_native || it.party.node_label != seat.party.node_label);
         self.workers.drain(..usize::from(self.workers.len() >= MAX_SEATS));
         self.workers.push(seat);
     }
