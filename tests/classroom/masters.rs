@@ -363,6 +363,10 @@ fn a_master_that_answers_no_heartbeats_is_served_all_the_same() {
     master.wait_count("STATUS OK", 10, is_ok);
     // Much longer than the timeout: silence of heartbeats alone says nothing of such a master.
     watch(Duration::from_secs(3), || {});
+    assert!(
+        master.count(|line| line["type"] == "get_loan_status") <= 1,
+        "its generation is known once it has answered"
+    );
     queue.push(json!("late"));
     master.wait_count("STATUS OK", 11, is_ok);
     assert!(!worker.stderr.text().contains("FALLBACK"), "{}", worker.stderr.text());

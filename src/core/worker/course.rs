@@ -101,6 +101,11 @@ impl Worker {
         (self.course.settings.worker(&master, &self.me, &self.name, self.course.choice), master)
     }
 
+    /// Whether the master at this address has accepted the worker, so that its generation is known.
+    pub(in crate::core) fn has_joined(&self, address: &Address) -> bool {
+        self.tied().is_some_and(|tie| tie.joined && tie.address == *address)
+    }
+
     /// The current master has shown that it speaks this generation, and who it is. The worker starts anew with it.
     pub(in crate::core) fn meets_course_master(&mut self, master: Master, now: Time) {
         let address = master.address();

@@ -37,6 +37,7 @@ impl Node {
     pub(super) fn probe_peers(&mut self, now: Time) {
         for (link, due) in self.course.probes.as_mut().map(std::mem::take).unwrap_or_default() {
             match self.registry.row_on(link).filter(|row| row.status != Status::Alive) {
+                Some(row) if self.worker.as_ref().is_some_and(|it| it.has_joined(&row.address)) => {}
                 Some(row) if due <= now => self.send_probe(link, &row.address.clone()),
                 Some(_) => _ = self.course.probes.get_or_insert_default().insert(link, due),
                 None => {}
