@@ -48,9 +48,9 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// README.md, protocol.md and every page below docs/, from the root.
+/// The READMEs, protocol.md and every page below docs/, from the root.
 fn pages() -> Vec<PathBuf> {
-    let mut found = vec![PathBuf::from("README.md"), PathBuf::from("protocol.md")];
+    let mut found = vec![PathBuf::from("README.md"), PathBuf::from("README.pt-BR.md"), PathBuf::from("protocol.md")];
     let mut waiting = vec![PathBuf::from("docs")];
     while let Some(directory) = waiting.pop() {
         for entry in fs::read_dir(root().join(&directory)).expect("docs/ can be read") {

@@ -297,7 +297,7 @@ fn what_cannot_be_trusted_or_understood_is_refused_at_the_start() {
         (vec!["--supervisor", "tls://lab:443", "--supervisor-ca", file], "it contains no certificate"),
         (vec!["--supervisor", "lab:443", "--supervisor-ca", "/nowhere/ca.pem"], "--supervisor-ca /nowhere/ca.pem"),
         (vec!["--supervisor", "lab:8000", "--supervisor-ca", file], "is only for a supervisor over TLS"),
-        (vec!["--supervisor", "https://lab:443"], "expected HOST:PORT, tcp://HOST:PORT or tls://HOST:PORT"),
+        (vec!["--supervisor", "https://lab:443"], "expected HOST:PORT, tcp://HOST:PORT, tls://HOST:PORT"),
         (vec!["--supervisor", "lab"], "has no port"),
         (vec!["worker", "--supervisor", "lab:8000"], "unexpected argument"),
     ] {

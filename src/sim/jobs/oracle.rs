@@ -46,6 +46,8 @@ struct Record {
     kicked: u32,
     /// Attempts that do not count, according to the master, because their workers were taken away.
     spared: u32,
+    /// Those from before a restart of the master, which does not store them for a job that has ended.
+    spared_earlier: u32,
 }
 
 /// What is known about a key.
@@ -175,6 +177,13 @@ impl Jobs {
 impl Oracle for Jobs {
     /// Records which attempts a restarted master reserves for the workers that had begun them.
     fn started(&mut self, host: Host, see: &View<'_>) {
+        for job in see.machines[host].disk.stored_jobs(see.now) {
+            let has_ended = !matches!(job.state, StoredState::Open { .. } | StoredState::Begun { .. });
+            let id = format!("master-{host}-{}-{}", job.number.boot(), job.number.count());
+            if let Some(record) = self.jobs.get_mut(&id).filter(|_| has_ended) {
+                record.spared_earlier += std::mem::take(&mut record.spared);
+            }
+        }
         if see.plan.masters > 1 || see.plan.jobs.meddle {
             return;
         }
@@ -247,7 +256,7 @@ impl Oracle for Jobs {
 impl Record {
     /// The highest allowed attempt number of a job that was submitted with this limit.
     fn most(&self, attempts: u64) -> u64 {
-        attempts * u64::from(1 + self.kicks) + u64::from(self.spared)
+        attempts * u64::from(1 + self.kicks) + u64::from(self.spared + self.spared_earlier)
     }
 
     /// Whether a reported end may change to another state. Uses up the requests that explain it.

@@ -141,13 +141,15 @@ mod tests {
     }
 
     #[test]
-    fn strangers_run_query_whatever_they_say_and_who_says_nothing_may_run_anything() {
+    fn without_known_services_a_stranger_runs_query_and_a_native_master_anything() {
         let mut one = crate::core::loans::tests::neighbour("B", 9102);
         assert_eq!(one.offers(), Offers::Anything);
         one.services = vec![name("sleep")];
         assert_eq!(one.offers(), Offers::These(&[name("sleep")]));
         assert!(one.offers().include(&name("sleep")) && !one.offers().include(&name("query")));
         one.native = false;
+        assert_eq!(one.offers(), Offers::These(&[name("sleep")]));
+        one.services.clear();
         assert_eq!(one.offers(), Offers::Foreign);
         assert!(one.offers().include(&name("query")) && !one.offers().include(&name("sleep")));
     }
