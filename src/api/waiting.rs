@@ -116,6 +116,10 @@ impl Waiting<'_> {
             connected = true;
             lost_since = None;
             let Body::JobAnswer(answer) = &reply.message.body else { return Ok(reply) };
+            // A short job may end before the query beside the SUBMIT is answered.
+            if let Some(told) = self.told.take() {
+                told(&answer.job.job_id);
+            }
             if answer.job.status.is_ended() || self.is_over() {
                 return Ok(reply);
             }
@@ -205,6 +209,23 @@ mod tests {
 
     fn answer(status: JobStatus) -> Act {
         Act::Say(Body::JobAnswer(Box::new(JobAnswer { task: JobTask::Submit, duplicate: false, job: job(status) })))
+    }
+
+    #[test]
+    fn the_id_is_reported_even_if_the_end_of_the_job_is_the_first_answer() {
+        let mut ids = Vec::new();
+        let mut told = |id: &JobId| ids.push(id.clone());
+        let mut waiting = Waiting {
+            until: None,
+            output: Watch::No,
+            print: &mut |_| {},
+            told: Some(&mut told),
+            pause: &mut |_| {},
+            tell: |_| {},
+        };
+        let mut script = Script::new("a:1", [answer(JobStatus::Ok)]);
+        waiting.run(&mut script, Body::Submit(Box::new(submit(Some("k"))))).unwrap();
+        assert_eq!(ids, [job(JobStatus::Ok).job_id]);
     }
 
     fn printed(data: &str) -> Act {
