@@ -204,7 +204,7 @@ pub(super) struct RunArgs {
     pub(super) discovery: Option<Discovery>,
 
     /// Supervisor that gets a report of this master every 10 s. tls:// or port 443 means TLS, tcp:// plain TCP, http:// a POST
-    #[arg(long, value_name = "[SCHEME://]HOST:PORT", help_heading = "Supervisor")]
+    #[arg(long, value_name = "[tcp://|tls://]HOST:PORT", help_heading = "Supervisor")]
     pub(super) supervisor: Option<Supervisor>,
 
     /// Name under which the supervisor lists this master [default: its id]
