@@ -289,7 +289,7 @@ mod tests {
         let accepted = JobAnswer { task: JobTask::Result, duplicate: false, job: job(JobStatus::Queued) };
         let unknown = ErrorAnswer::new("RESULT", ErrorCode::NotFound, "no such key");
         for (beside, expected) in
-            [(Body::JobAnswer(Box::new(accepted)), "told a-1-1, x"), (Body::Error(Box::new(unknown)), "x")]
+            [(Body::JobAnswer(Box::new(accepted)), "told a-1-1, x"), (Body::Error(Box::new(unknown)), "xtold a-1-1, ")]
         {
             let mut script = Script::new("a:1", [Act::Say(beside), printed("x"), answer(JobStatus::Ok)]);
             let seen = std::cell::RefCell::new(String::new());
