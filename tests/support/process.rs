@@ -230,12 +230,7 @@ impl NodeProcess {
     /// Waits until the peer at this address has this STATUS.
     pub(crate) fn wait_status(&self, address: &str, status: &str) {
         let what = format!("{} to show {address} {status}", self.address());
-        super::wait_until(&what, || {
-            let rows: Vec<_> = self.nodes().into_iter().filter(|row| row["ADDRESS"] == *address).collect();
-            // A peer that has called, but not yet answered, has two rows. If it died now, it would stay UNKNOWN.
-            let is_half_known = status == "ALIVE" && rows.iter().any(|row| row["STATUS"] == "UNKNOWN");
-            rows.first().is_some_and(|row| row["STATUS"] == status) && !is_half_known
-        });
+        super::wait_until(&what, || self.status_of(address).as_deref() == Some(status));
     }
 
     /// Waits until it answers a heartbeat on a new connection.

@@ -51,8 +51,17 @@ impl Node {
                 entry.reason = self.reason_for(member, now);
             }
         }
-        // A row counts once its first call has an outcome. Of the nodes that have had an address, only the last is shown.
-        let rows = || self.registry.rows().filter(|row| row.status != Status::Unknown || row.trouble.is_some());
+        // A row counts once its first call has an outcome, unless that is a failure which gossip explains. Of the nodes that have
+        // had an address, only the last is shown.
+        let is_gone = |address: &Address| {
+            self.other_members().filter(|it| it.profile.address == *address).map(|it| it.state.is_live()).max()
+                == Some(false)
+        };
+        let rows = || {
+            self.registry
+                .rows()
+                .filter(|row| row.status != Status::Unknown || (row.trouble.is_some() && !is_gone(&row.address)))
+        };
         let called: BTreeSet<&ServerId> = rows().flat_map(|row| &row.server_id).collect();
         let mut taken: BTreeSet<&Address> = rows().map(|row| &row.address).collect();
         taken.insert(&gossip.own().profile.address);
