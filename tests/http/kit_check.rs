@@ -150,6 +150,8 @@ fn our_master_and_worker_pass_in_each_generation() {
             let node = loaded_master(&format!(
                 "{both} --peer 127.0.0.1:{other} --capacity 10 --hold 0.2 --cooldown 0.2 --retry-pause 0"
             ));
+            // Until `--hold` has passed, it refuses to lend for another reason than its load.
+            wait_until("the master to be saturated", || node.process.stderr.text().contains("SATURATED"));
             check(&format!("{} {args} {both} --neighbour {other}", node.port))
         };
         let mut found = findings(&output);
