@@ -1,4 +1,4 @@
-//! Finds out which peers speak this generation, and watches them.
+//! Finds out which peers speak generation 2026/2, and watches them.
 //!
 //! Its masters ignore lines of other generations, and have no heartbeat among themselves. So a peer that leaves its first
 //! heartbeat unanswered is asked for the status of a random loan on the same connection. Any answer shows who it is. From then on
