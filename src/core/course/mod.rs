@@ -150,7 +150,7 @@ pub(super) struct Neighbour {
 /// What [`Course`] tells the rest of the node.
 #[derive(Debug)]
 pub(super) enum Notice {
-    /// Do what is due, and call [`Course::check_later`] if anything will be.
+    /// The node must run its timers, and call [`Course::check_later`] if any remain.
     Check,
     /// The farm or the queue has answered, or never will.
     Resumed(Box<Pending>, Option<Body>),

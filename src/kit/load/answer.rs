@@ -44,7 +44,7 @@ pub(super) struct Reader {
     answer: Answer,
     /// Whether the last response announced the end of the connection.
     pub(super) closes: bool,
-    /// The last good line. Most servers repeat it, which saves parsing.
+    /// The last valid answer. An answer that equals it is not parsed again.
     known: Vec<u8>,
 }
 

@@ -27,7 +27,7 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
-    /// The first address of the host that accepts a connection. A single address is tried only with `probe`.
+    /// Returns the first address that accepts a connection. If the host has only one, it is tested only if `probe` is set.
     pub(super) fn resolve(&self, timeout: Duration, probe: bool) -> io::Result<SocketAddr> {
         let addresses: Vec<_> = self.address.to_string().to_socket_addrs()?.collect();
         let mut found =

@@ -129,7 +129,7 @@ impl Master {
         farm.names.get(name.as_str()?).cloned().or(address(name)).or((peers.len() == 1).then(|| peers[0].clone()))
     }
 
-    /// `None` if the message is not understood, null if it has no answer.
+    /// Returns the answer: JSON null if the message needs none, and `None` if it is not understood.
     fn answer(&self, got: &Value) -> Option<Value> {
         use Generation::{G2025_2, G2026_1, Seed};
         let (farm, payload, name) = (&mut *self.farm(), &got["payload"], &self.name);
