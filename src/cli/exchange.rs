@@ -5,9 +5,9 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use super::ask::{AskError, decode, refusal};
-use super::batch_file::Jobs;
 use super::connection::{Connection, ConnectionError};
 use super::credentials;
+use super::job_file::Jobs;
 use super::pipeline::{Fate, Pipeline, WINDOW};
 use super::waiting::pass;
 use crate::wire::{Address, Body, ErrorCode, JobId, RequestId};
@@ -176,9 +176,9 @@ fn fate(address: &Address, body: Body) -> Fate {
 #[cfg(test)]
 mod tests {
     use super::super::ask::tests::submit as job;
-    use super::super::batch_file;
     use super::super::command_output::tests::job as view;
     use super::super::connection::tests::peer;
+    use super::super::job_file;
     use super::*;
     use crate::wire::{self, ErrorAnswer, JobAnswer, JobStatus, JobTask, Message};
     use std::collections::BTreeSet;
@@ -244,7 +244,7 @@ mod tests {
 
     fn drive(total: usize, address: &Address, give_up: Duration) -> (Result<(), AskError>, Pipeline) {
         let text = "{\"SERVICE\":\"sleep\"}\n".repeat(total);
-        let (jobs, _) = batch_file::read(text.as_bytes(), "run", &|_| false, &|_| job(None));
+        let (jobs, _) = job_file::read(text.as_bytes(), "run", &|_| false, &|_| job(None));
         let mut exchange = Exchange::new(total, address, Duration::from_millis(500), false);
         let mut noted = 0;
         let outcome = submit(&mut exchange, &jobs, give_up, |_, accepted| noted += accepted.len());

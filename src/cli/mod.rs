@@ -8,7 +8,7 @@
 //!   node                     run           run_args, options, shared_options, option_source, values;  console, screen, view
 //!   node worker              worker        run
 //!   node submit              submit        waiting, job_output
-//!   node submit --file       batch         batch_file, batch_record, batch_results, exchange, pipeline
+//!   node submit --file       job_file      job_file_submit, job_file_record, job_file_results, exchange, pipeline
 //!   node result              result        waiting, job_output
 //!   node cancel, bury, kick  change
 //!   node jobs, workers       jobs, workers
@@ -48,10 +48,6 @@
 //! ```
 
 mod backend;
-mod batch;
-mod batch_file;
-mod batch_record;
-mod batch_results;
 mod call;
 mod cert;
 mod change;
@@ -72,6 +68,10 @@ mod export;
 mod help;
 mod history;
 mod interrupts;
+mod job_file;
+mod job_file_record;
+mod job_file_results;
+mod job_file_submit;
 mod job_output;
 mod jobs;
 pub mod launcher;

@@ -15,7 +15,7 @@ use super::option_source::{time_after_wait, typed};
 use super::values::Span;
 use super::waiting::{Waiting, nobody_offers, pass};
 use super::work::{Target, WaitLimit, command_params, parse_json, parse_key};
-use super::{batch, exit};
+use super::{exit, job_file_submit};
 use crate::wire::{
     Address, Body, DEFAULT_PRIORITY, JobAnswer, JobId, JobOutput, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_PRIORITY,
     MAX_WAIT, Submit, Watch,
@@ -120,7 +120,7 @@ missing, standard error says so and the exit code is not 0.";
 /// Submits the job and prints its status or result.
 pub(super) fn run(args: &SubmitArgs) -> u8 {
     if let Some(file) = &args.file {
-        return batch::submit(args, file).unwrap_or_else(|error| exit::error(exit::FAILURE, error));
+        return job_file_submit::submit(args, file).unwrap_or_else(|error| exit::error(exit::FAILURE, error));
     }
     let submit = match args.submit() {
         Ok(submit) => submit,

@@ -14,12 +14,12 @@ use indicatif::style::TemplateError;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 
 use super::ask::ask;
-use super::batch_file::{self, Place};
-use super::batch_record::Record;
-use super::batch_results::{Awaited, ResultsError, Tally, results, row};
 use super::exchange::{self, Exchange};
 use super::exit;
 use super::interrupts::interrupts;
+use super::job_file::{self, Place};
+use super::job_file_record::Record;
+use super::job_file_results::{Awaited, ResultsError, Tally, results, row};
 use super::pipeline::Pipeline;
 use super::pretty::printable;
 use super::submit::SubmitArgs;
@@ -55,7 +55,7 @@ pub(super) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, String> {
     let text = to_utf8(read.map_err(|error| format!("--file {}: {error}", file.display()))?);
     let mut record = record(args, &text);
     let defaults = |target: &_| args.defaults(target);
-    let (jobs, bad) = batch_file::read(&text, &record.run, &|place| record.accepted.contains_key(place), &defaults);
+    let (jobs, bad) = job_file::read(&text, &record.run, &|place| record.accepted.contains_key(place), &defaults);
     drop(text);
     name(bad.iter().map(|(line, what)| (line.to_string(), what.as_str())));
     if !bad.is_empty() && !args.skip_bad {

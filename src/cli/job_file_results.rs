@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Receiver;
 
 use super::ask::{AskError, line, refusal};
-use super::batch_file::Place;
 use super::exchange::Exchange;
+use super::job_file::Place;
 use super::pipeline::Fate;
 use super::waiting::{pass, status_query};
 use crate::wire::{Body, ErrorCode, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
