@@ -42,6 +42,11 @@ impl Clock {
         Clock { pace, tick, counted: now, seen: now, lag: Duration::ZERO, lag_since: now }
     }
 
+    /// Sets the time between two heartbeats, which depends on the size of the group.
+    pub(super) fn set_heartbeat(&mut self, heartbeat: Duration) {
+        self.pace.heartbeat = heartbeat;
+    }
+
     /// Must be called whenever the loop runs.
     pub(super) fn observe(&mut self, now: Time) {
         let gap = now.since(self.seen);

@@ -217,7 +217,7 @@ impl Engine {
                 || (self.raw.raft.leader_id != 0 && self.raw.raft.election_elapsed < ELECTION_TICKS as usize) =>
             {
                 let left = (self.timeout() as u64).saturating_sub(self.raw.raft.election_elapsed as u64).max(1);
-                Some(self.clock.after(left).min(self.ticked + self.pace.heartbeat))
+                Some(self.clock.after(left).min(self.next_count()))
             }
             _ => None,
         };
@@ -241,7 +241,7 @@ impl Engine {
             self.draw(again);
         }
         if self.raw.raft.state == StateRole::Leader && now >= self.beat {
-            (self.beat, self.beats) = (now + self.pace.heartbeat, self.beats.wrapping_add(1));
+            (self.beat, self.beats) = (now + self.beat_every(), self.beats.wrapping_add(1));
             self.raw.ping();
         }
         self.spare_learners();
@@ -418,6 +418,7 @@ impl Engine {
 
     fn look_at_clock(&mut self, now: Time) {
         self.now = self.now.max(now);
+        self.clock.set_heartbeat(self.beat_every());
         self.clock.observe(self.now);
     }
 

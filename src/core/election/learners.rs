@@ -1,7 +1,8 @@
 //! Keeps the cost of an idle group independent of its size.
 //!
 //! In a group of more than [`FEW_MASTERS`], learners that have all entries get heartbeats in turn, and need no timer. Voters
-//! get all heartbeats, and entries go to everybody at once, so elections and commits are as fast as in a small group.
+//! get them half as often. Election timeouts are the same and entries go to everybody at once, so
+//! elections and commits are as fast as in a small group.
 
 use std::time::Duration;
 
@@ -19,7 +20,23 @@ const PER_BEAT: usize = 2;
 impl Engine {
     /// The time between two heartbeats for a member that gets them in turn. `None` if it gets all.
     pub(crate) fn round_of(&self, id: RaftId) -> Option<Duration> {
-        self.turn_of(id).map(|_| self.pace.heartbeat * self.turns() as u32)
+        self.turn_of(id).map(|_| self.beat_every() * self.turns() as u32)
+    }
+
+    /// The time between two heartbeats. At least two of them still arrive within an election timeout.
+    pub(super) fn beat_every(&self) -> Duration {
+        let is_sparse = self.is_large() && self.pace.heartbeat * 5 <= self.pace.election;
+        self.pace.heartbeat * if is_sparse { 2 } else { 1 }
+    }
+
+    /// When a follower counts silence next. In a large group it sleeps until a heartbeat is overdue.
+    pub(super) fn next_count(&self) -> Time {
+        let step = self.ticked + self.pace.heartbeat;
+        if self.is_large() { step.max(self.leader_heard + self.beat_every() + self.pace.heartbeat / 2) } else { step }
+    }
+
+    fn is_large(&self) -> bool {
+        self.members_now().voters.len() + self.members_now().learners.len() > FEW_MASTERS
     }
 
     /// Drops the queued heartbeats that learners do not need.
@@ -47,7 +64,7 @@ impl Engine {
     }
 
     fn turn_of(&self, id: RaftId) -> Option<usize> {
-        let sets = Some(self.members_now()).filter(|sets| sets.voters.len() + sets.learners.len() > FEW_MASTERS)?;
+        let sets = Some(self.members_now()).filter(|_| self.is_large())?;
         sets.learners.binary_search(&id).ok().map(|at| at / PER_BEAT)
     }
 

@@ -1,5 +1,5 @@
 //! Detects failures. In each period one member is pinged: in turn the next in the ring of ids, so that every member is
-//! watched, and a random one. While a large cluster is calm, periods are three times as long.
+//! watched, and a random one. While a large cluster is calm, periods are four times as long.
 //!
 //! Without an answer within half a period, three other members ping it too, and it is pinged over TCP. Without an answer
 //! a period later, it is suspected.
@@ -139,7 +139,7 @@ impl Gossip {
     }
 
     fn begin_period(&mut self) {
-        self.probes.next_period = Some(self.clock + self.timing.period * if self.is_calm() { 3 } else { 1 });
+        self.probes.next_period = Some(self.clock + self.timing.period * if self.is_calm() { 4 } else { 1 });
         self.probes.periods += 1;
         self.out.notice(Notice::Describe);
         let target = match self.probes.periods % 2 {

@@ -1,5 +1,7 @@
 //! Groups in which learners get their heartbeats in turn.
 
+use std::time::Duration;
+
 use super::bench::*;
 use crate::wire::RaftId;
 
@@ -39,6 +41,19 @@ fn a_learner_that_has_missed_its_promotion_still_votes() {
     bench.crash(leader, 0);
     bench.run(20);
     bench.heal();
+    bench.run(THREE_TIMEOUTS);
+    assert!(bench.leader().is_some_and(|new| new != leader));
+}
+
+#[test]
+fn voters_sleep_until_a_heartbeat_is_overdue_and_still_replace_a_dead_leader() {
+    let (mut bench, leader) = large();
+    for _ in 0..100 {
+        bench.run(10);
+        assert_eq!(bench.leader(), Some(leader));
+    }
+    assert!((1..4).filter(|id| *id != leader).all(|id| bench.engine(id).ticked + Duration::from_secs(1) < bench.now));
+    bench.crash(leader, 0);
     bench.run(THREE_TIMEOUTS);
     assert!(bench.leader().is_some_and(|new| new != leader));
 }
