@@ -139,6 +139,7 @@ pub(crate) fn job_line(job: &JobView) -> String {
 pub(crate) fn may_repeat(body: &Body) -> bool {
     match body {
         Body::Submit(submit) => submit.key.is_some(),
+        Body::SubmitWith(with) => with.submit.key.is_some(),
         Body::Call(_) | Body::Broadcast(_) | Body::Kick(_) | Body::Publish(_) | Body::Query { .. } => false,
         _ => true,
     }

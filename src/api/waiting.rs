@@ -142,6 +142,7 @@ impl Waiting<'_> {
     /// Updates the question with the remaining time.
     fn renew(&self, question: &mut Body) {
         match question {
+            Body::SubmitWith(with) => with.submit.wait = with.submit.wait.map(|_| self.wait()),
             Body::Submit(submit) => submit.wait = submit.wait.map(|_| self.wait()),
             Body::Result(query) => query.wait = query.wait.map(|_| self.wait()),
             _ => {}
@@ -151,17 +152,17 @@ impl Waiting<'_> {
     /// Sends one query, passes on the output that arrives, and returns the answer.
     fn ask(&mut self, talk: &mut dyn Conversation, question: &Body) -> Result<Reply, AskError> {
         talk.send(&Message::plain(question.clone()))?;
-        let beside = match question {
-            Body::Submit(submit) if self.told.is_some() => submit.key.clone(),
+        let beside = match question.as_submit() {
+            Some(submit) if self.told.is_some() => submit.key.clone(),
             _ => None,
         };
         // The SUBMIT is answered when the job ends. This query is answered as soon as the job is accepted.
         if let Some(key) = &beside {
             talk.send(&Message::plain(status_query(JobRef::Key(key.clone()), None)))?;
         }
-        let (wait, job) = match question {
-            Body::Submit(submit) => (submit.wait, submit.key.clone().map(JobRef::Key)),
-            Body::Result(query) => (query.wait, Some(query.job.clone())),
+        let (wait, job) = match (question.as_submit(), question) {
+            (Some(submit), _) => (submit.wait, submit.key.clone().map(JobRef::Key)),
+            (_, Body::Result(query)) => (query.wait, Some(query.job.clone())),
             _ => (None, None),
         };
         if let Some(job) = job.filter(|_| wait.is_some_and(|wait| wait > TOLD_AFTER)) {

@@ -57,7 +57,7 @@ pub struct JobSpec {
     pub timeout: Duration,
     /// The most attempts.
     pub attempts: u32,
-    /// The client's key for the job, if any.
+    /// The client's key for the job, if any. A line break and the job's options as JSON may follow.
     pub key: Option<Box<str>>,
 }
 
@@ -91,7 +91,8 @@ pub struct JobEnd {
     pub status: crate::wire::JobStatus,
     /// Started attempts.
     pub attempt: u32,
-    /// The worker that finished it.
+    /// The worker that finished it. Lines about the last attempt may follow: its milliseconds, a code for why it had
+    /// waited, and why the attempt before it failed.
     pub worker: Option<Box<str>>,
     /// The result.
     pub result: Option<Json>,

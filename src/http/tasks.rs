@@ -90,7 +90,7 @@ fn send(context: &Context<'_>, task: &str, fixed: Option<(&str, Json)>) -> Handl
             let needed = if task == "SUBMIT" { "SERVICE" } else { "JOB_ID" };
             Err(Response::error(ErrorCode::MissingField, format!("`{needed}` is missing in the body")))
         }
-        (_, Body::Submit(submit)) if submit.output.is_wanted() => Err(no_output()),
+        (_, request) if request.as_submit().is_some_and(|submit| submit.output.is_wanted()) => Err(no_output()),
         (_, Body::Result(query)) if query.output.is_wanted() => Err(no_output()),
         (_, request) => {
             Ok(Action::Wait(receiver(context, task, request)?, if is_safe { Form::Page } else { Form::Line }))
@@ -106,6 +106,7 @@ fn receiver(context: &Context<'_>, task: &str, request: Body) -> Result<Need, Re
     };
     let wait = match &request {
         Body::Submit(submit) => submit.wait,
+        Body::SubmitWith(with) => with.submit.wait,
         Body::Result(query) => query.wait,
         _ => None,
     };

@@ -85,7 +85,8 @@ impl Reactor {
                 self.send(link, &message);
             }
             Output::Answer { link, turn, mut message } => {
-                if let Some(Message { body: Body::JobsAnswer(page), .. }) = &mut message {
+                if let Some(Message { body: page @ (Body::JobsAnswer(_) | Body::RecordsAnswer(_)), .. }) = &mut message
+                {
                     self.hide_results_from(link, page);
                 }
                 self.write_to(link, message.as_ref(), |session, out| session.answer(turn, message.as_ref(), out));

@@ -110,7 +110,7 @@ impl Reactor {
             match ended {
                 (Purpose::Board(master), answer) => self.board_answered(master, answer),
                 (Purpose::Relay(client), mut answer) => {
-                    if let Some(Body::JobsAnswer(page)) = &mut answer {
+                    if let Some(page) = &mut answer {
                         // What commands have printed is not passed on in lists, whoever asks.
                         hide_results(page, &Rights::Open);
                         self.hide_results_from(client, page);
@@ -137,6 +137,7 @@ impl Reactor {
         let link = self.node.link_to(master).ok_or_else(unknown)?;
         // The other master trusts this node, which cannot see whether a job there is a command.
         let may_touch_commands = match request {
+            Body::SubmitWith(_) => true,
             Body::Submit(submit) => submit.key.is_some() || submit.service.as_str() == "shell",
             other => matches!(other, Body::Result(_) | Body::Kick(_) | Body::Cancel(_) | Body::Bury(_)),
         };

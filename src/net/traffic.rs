@@ -157,9 +157,13 @@ impl Reactor {
                     };
                     jobs = match (jobs, &decoded) {
                         (Some(text), _) => text.get(text.len() - rest.len()..),
-                        (None, Decoded::Message(Message { body: Body::Submit(_) | Body::WorkerStatus(_), .. })) => {
-                            str::from_utf8(rest).ok()
-                        }
+                        (
+                            None,
+                            Decoded::Message(Message {
+                                body: Body::Submit(_) | Body::SubmitWith(_) | Body::WorkerStatus(_),
+                                ..
+                            }),
+                        ) => str::from_utf8(rest).ok(),
                         _ => None,
                     };
                     self.decoded(slot, decoded);

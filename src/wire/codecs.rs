@@ -427,14 +427,17 @@ codec! {
 const NAMED: (usize, usize) = (4, 32);
 
 /// One sentence that names the fields of a request which `T` does not have. Otherwise a misspelt `PARAMS` would go
-/// unnoticed, and the wrong work be done. Never written.
-pub(super) struct Ignored<T>(std::marker::PhantomData<T>);
+/// unnoticed, and the wrong work be done. Never written. The fields of `Also` are known too.
+pub(super) struct Ignored<T, Also = T>(std::marker::PhantomData<(T, Also)>);
 
-impl<T: Declared> Codec<Option<String>> for Ignored<T> {
+impl<T: Declared, Also: Declared> Codec<Option<String>> for Ignored<T, Also> {
     const SCHEMA: Schema = Schema::Flat(&[]);
 
     fn read(parts: &Parts<'_>, _: &str) -> Result<Option<String>, Fault> {
-        let is_known = |word: &str| matches!(word, "TASK" | "ID") || (!word.is_empty() && T::KEYS.contains(&word));
+        let is_known = |word: &str| {
+            matches!(word, "TASK" | "ID")
+                || (!word.is_empty() && (T::KEYS.contains(&word) || Also::KEYS.contains(&word)))
+        };
         if parts.all().iter().all(|(word, _)| is_known(word)) {
             return Ok(None);
         }
@@ -445,7 +448,8 @@ impl<T: Declared> Codec<Option<String>> for Ignored<T> {
         };
         let ignored = parts.all().iter().filter(|(word, _)| !is_read(word)).take(NAMED.0);
         let ignored: Vec<String> = ignored.map(|(word, _)| format!("`{}`", quote(word, NAMED.1))).collect();
-        let known: Vec<&str> = T::KEYS.iter().copied().filter(|key| !key.is_empty()).collect();
+        let also = Also::KEYS.iter().filter(|key| !T::KEYS.contains(key));
+        let known: Vec<&str> = T::KEYS.iter().chain(also).copied().filter(|key| !key.is_empty()).collect();
         let task = parts.text("TASK", "a task", |task| Some(task.to_ascii_uppercase()))?;
         let (ignored, known) = (ignored.join(", "), known.join(", "));
         Ok((!ignored.is_empty()).then(|| format!("ignored: {ignored}; the fields of {task} are {known}")))

@@ -75,7 +75,7 @@ declare! {
         /// `HOPS`: redirects that the asker has already followed.
         pub hops: u32 = "HOPS" as UpTo<{ u32::MAX as u64 }>,
         /// One sentence for the answer that names unknown fields of the request. Never sent in a request.
-        pub ignored: Option<String> = "" as Ignored<Submit>,
+        pub ignored: Option<String> = "" as Ignored<Submit, super::JobOptions>,
     }
 }
 

@@ -96,6 +96,8 @@ pub enum Body {
     /// `--durability` demands. With `WAIT_MS` it answers once the job has ended. An error means that the job was not
     /// accepted. An asker that says `FOLLOW` may get [`Body::Redirect`].
     Submit(Box<Submit>),
+    /// `SUBMIT` with a batch, a queue or other options: like [`Body::Submit`].
+    SubmitWith(Box<super::SubmitWith>),
     /// `RESULT` with a job: what became of it? The receiver answers [`Body::JobAnswer`]. With `WAIT_MS` it answers when
     /// the job has ended or the time is over. Until then it sends [`Body::JobOutput`] if `OUTPUT` was asked for.
     Result(Box<ResultQuery>),
@@ -124,6 +126,18 @@ pub enum Body {
     Jobs(Box<JobsQuery>),
     /// `JOBS` / `OK`: the number of jobs of each status, and a page of jobs if one was asked for.
     JobsAnswer(Box<JobsAnswer>),
+    /// `RECORDS`: what have these jobs run, and when? A master answers [`Body::RecordsAnswer`].
+    Records(Box<super::RecordsQuery>),
+    /// `RECORDS` / `OK`: a page of the jobs.
+    RecordsAnswer(Box<super::RecordsAnswer>),
+    /// `BATCHES`: how far have the batches come? A master answers [`Body::BatchesAnswer`].
+    Batches(Box<super::NamesQuery>),
+    /// `BATCHES` / `OK`: a page of the batches.
+    BatchesAnswer(Box<super::BatchesAnswer>),
+    /// `QUEUES`: how are the workers shared? A master answers [`Body::QueuesAnswer`].
+    Queues(Box<super::NamesQuery>),
+    /// `QUEUES` / `OK`: a page of the queues.
+    QueuesAnswer(Box<super::QueuesAnswer>),
     /// `STATS`: jobs by service, and the throughput. The receiver answers [`Body::StatsAnswer`].
     Stats,
     /// `STATS` / `OK`: these figures.
@@ -400,6 +414,7 @@ tasks! {
         ask Leave { server_id: "SERVER_ID" } needs Work;
     }
     "SUBMIT" Typed {
+        ask SubmitWith(submit if "BATCH" | "QUEUE" | "RETRY_ON_EXIT" | "COPIES" | "FILES") needs Submit;
         ask Submit(submit) needs Submit;
     }
     "RESULT" Typed {
@@ -417,6 +432,18 @@ tasks! {
     "JOBS" Typed {
         ask Jobs(query) needs Read;
         tell JobsAnswer(answer);
+    }
+    "RECORDS" Typed {
+        ask Records(query) needs Read;
+        tell RecordsAnswer(answer);
+    }
+    "BATCHES" Typed {
+        ask Batches(query) needs Read;
+        tell BatchesAnswer(answer);
+    }
+    "QUEUES" Typed {
+        ask Queues(query) needs Read;
+        tell QueuesAnswer(answer);
     }
     "STATS" Typed {
         ask Stats {} needs Read;

@@ -15,7 +15,7 @@
 //! - Each request (`ask`) and each answer with `RESPONSE` `OK` (`tell`) is a variant of [`Body`]. Its content
 //!   is a declared struct or enum, or fields with their keys, as in [`declare`](super::declare).
 //! - The first request that fits is the one. A request of an enum fits if it has the selector of the enum, and one of
-//!   fields always does. With `if` after its content, it must also have that field.
+//!   fields always does. With `if` after its content, it must also have one of those fields.
 //! - On a protected node, the sender of a request needs the [`Permission`] after `needs`.
 //! - An answer fits if it has the field after `if`.
 //! - The [`Manner`] says how requests are read. After `upper` the name of the task must be in upper case.
@@ -61,7 +61,7 @@ macro_rules! tasks {
     }};
     ($(
         $task:literal $manner:ident $($case:ident)? {
-            $( ask $ask:ident $(($asked:ident $(if $given:literal)?))?
+            $( ask $ask:ident $(($asked:ident $(if $($given:literal)|+)?))?
                 $({ $( $ask_field:ident: $ask_key:literal $(as $ask_codec:ty)? ),* })? needs $permission:ident; )*
             $( tell $tell:ident $(($told:ident))?
                 $({ $( $tell_field:ident: $tell_key:literal $(as $tell_codec:ty)? ),* })? $(if $only:literal)?; )*
@@ -89,7 +89,7 @@ macro_rules! tasks {
             use $crate::wire::declare::{Codec, Declared, declare};
             match task {
                 $( $task => {$(
-                    $( if $(parts.has_any(&[$given]) &&)? let Some($asked) = Declared::maybe(parts)? {
+                    $( if $(parts.has_any(&[$($given),+]) &&)? let Some($asked) = Declared::maybe(parts)? {
                         return Ok(Some(Body::$ask($asked)));
                     } )?
                     $( return Ok(Some(Body::$ask {

@@ -172,6 +172,11 @@ impl History {
         self.names.insert(node.clone(), name.into());
     }
 
+    /// The name of a worker or node, also of one that has gone.
+    pub(in crate::core) fn known_name(&self, node: &ServerId) -> Option<&str> {
+        self.names.get(node).map(|name| &**name)
+    }
+
     fn name(&self, record: &Record) -> Option<&Arc<str>> {
         self.names.get(record.node.as_ref()?)
     }

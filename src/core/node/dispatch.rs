@@ -6,7 +6,7 @@ use super::Node;
 use crate::core::JobNumber;
 use crate::core::farm::{Ended, WorkerKey};
 use crate::core::links::Reply;
-use crate::core::queue::{self, Finish};
+use crate::core::queue::{self, Cause, Finish};
 use crate::time::Time;
 use crate::wire::{Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
 
@@ -27,6 +27,12 @@ impl Node {
             });
             let (number, worker) = match again {
                 Some(found) => found,
+                None if self.queue.is_shared() => {
+                    self.farm.settle_loose();
+                    let ready: Vec<_> = self.ready().collect();
+                    let Some(found) = self.queue.fairest(&ready) else { break };
+                    found
+                }
                 None => {
                     self.farm.settle_loose();
                     let Some((number, worker)) = self.next_assignment() else { break };
@@ -45,6 +51,12 @@ impl Node {
                 self.send(link, Message::plain(Body::Job(order)));
             }
         }
+        let cause_of = |service: &_, method: &_| match self.farm.census(service, method) {
+            census if census.offering == 0 => Cause::NoWorker,
+            census if census.quarantined + census.draining + census.promised >= census.alive => Cause::Unavailable,
+            _ => Cause::Busy,
+        };
+        self.queue.note_stalls(cause_of, now);
     }
 
     /// The most urgent job for which a worker has room, and that worker. Searches either the services with waiting jobs
@@ -62,12 +74,16 @@ impl Node {
     }
 
     pub(super) fn next_by_room(&self) -> Option<(JobNumber, WorkerKey)> {
-        let heads = self.farm.services_with_room().flat_map(|service| {
+        self.ready().min_by_key(|(urgency, _)| *urgency).map(|(_, found)| found)
+    }
+
+    /// The first job of each lane for which a worker has room, with its urgency and that worker.
+    fn ready(&self) -> impl Iterator<Item = (queue::Urgency, (JobNumber, WorkerKey))> {
+        self.farm.services_with_room().flat_map(move |service| {
             let heads = self.queue.heads_of(service);
             heads
                 .filter_map(move |(method, urgency, number)| Some((urgency, self.assignment(service, method, number)?)))
-        });
-        heads.min_by_key(|(urgency, _)| *urgency).map(|(_, found)| found)
+        })
     }
 
     fn assignment(
@@ -107,7 +123,7 @@ impl Node {
     pub(super) fn why_queued(&self, number: JobNumber) -> Option<String> {
         let ahead = self.queue.ahead_of(number)?;
         let (_, service, method) = self.queue.pair_of(number)?;
-        Some(self.why_waits(service, method, ahead))
+        Some(self.queue.explain_share(number, self.why_waits(service, method, ahead)))
     }
 
     /// Why a job of this method waits, with `ahead` jobs before it.

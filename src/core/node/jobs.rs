@@ -9,8 +9,8 @@ use crate::core::queue::{Notice, Submitted};
 use crate::core::{JobNumber, LogLevel};
 use crate::time::Time;
 use crate::wire::{
-    Body, ErrorAnswer, ErrorCode, JobAnswer, JobRef, JobStatus, JobTask, JobsAnswer, JobsQuery, Json, MAX_HOPS,
-    MAX_WAIT, Redirect, ResultQuery, ServiceName, Submit, Watch,
+    Body, ErrorAnswer, ErrorCode, JobAnswer, JobOptions, JobRef, JobStatus, JobTask, JobsAnswer, JobsQuery, Json,
+    MAX_HOPS, MAX_WAIT, Redirect, ResultQuery, ServiceName, Submit, Watch,
 };
 
 /// How long a client without a timeout of its own waits until its change is on disk. A busy disk needs less, and
@@ -37,7 +37,7 @@ impl Node {
     }
 
     #[inline]
-    pub(super) fn submit(&mut self, reply: Reply, mut submit: Submit, now: Time) {
+    pub(super) fn submit(&mut self, reply: Reply, mut submit: Submit, options: Option<&JobOptions>, now: Time) {
         if let Some(error) = self.not_a_master("SUBMIT") {
             return self.reply_error(&reply, error);
         }
@@ -46,7 +46,9 @@ impl Node {
         }
         let long = |since: Time| since + NO_HELP <= now;
         let helpless = self.load.saturated_since().is_some_and(long) && self.helped.is_none_or(long);
-        if submit.follow && submit.hops < MAX_HOPS && helpless {
+        // The jobs of a batch stay together, and files are here already.
+        let stays = options.is_some_and(|it| it.batch.is_some() || it.files.is_some());
+        if submit.follow && !stays && submit.hops < MAX_HOPS && helpless {
             let better = self.registry.masters().into_iter().find(|neighbour| neighbour.takes_clients());
             if let Some(neighbour) = better {
                 let reason = format!("saturated and without borrowed workers for more than {} s", NO_HELP.as_secs());
@@ -59,7 +61,7 @@ impl Node {
             return self.reply_error(&reply, too_many_wait("SUBMIT"));
         }
         let (wait, output, ignored) = (submit.wait, submit.output, submit.ignored.take());
-        match self.queue.submit(submit, now) {
+        match self.queue.submit_with(submit, options, now) {
             Err(error) => self.reply_error(&reply, error),
             Ok(submitted) => {
                 self.may_assign = true;
@@ -77,7 +79,7 @@ impl Node {
     pub(super) fn query(&mut self, reply: Reply, user: &Json, now: Time) {
         let service = ServiceName::new("query").expect("a valid name");
         let params = Json::trusted(format!("{{\"USER\":{user}}}"));
-        self.submit(reply, Submit::new(service, ServiceName::run(), params), now);
+        self.submit(reply, Submit::new(service, ServiceName::run(), params), None, now);
     }
 
     pub(super) fn result(&mut self, reply: Reply, query: &ResultQuery, now: Time) {
@@ -103,13 +105,8 @@ impl Node {
     }
 
     pub(super) fn jobs(&mut self, reply: &Reply, query: &JobsQuery, now: Time) {
-        if let Some(error) = self.not_a_master("JOBS") {
+        if let Some(error) = self.cannot_list("JOBS", query.after.as_ref()) {
             return self.reply_error(reply, error);
-        }
-        if let Some(after) = query.after.as_ref().filter(|after| !self.queue.is_id(after)) {
-            let after = crate::wire::quote(after.as_str(), 80);
-            let detail = format!("`AFTER` is `{after}`; expected the JOB_ID of a job of this master");
-            return self.reply_error(reply, ErrorAnswer::new("JOBS", ErrorCode::BadField, detail));
         }
         let config = &self.config.queue;
         let (jobs, more) = if query.list {
@@ -275,6 +272,7 @@ impl Node {
 
     pub(super) fn on_queue(&mut self, notice: Notice, now: Time) {
         match notice {
+            Notice::FilesUnused(_) => {}
             Notice::Accepted(number) => {
                 self.may_assign = true;
                 self.answer_ready_waiters(number, now);

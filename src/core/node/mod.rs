@@ -28,6 +28,7 @@ mod overview;
 mod ownership;
 mod progress;
 mod readers;
+mod records;
 mod report;
 mod roster;
 mod routes;
@@ -209,7 +210,8 @@ impl Node {
         }
         let (now, reply) = (self.begin_input(now), Reply { link, id, turn });
         match body {
-            Body::Submit(submit) => self.submit(reply, *submit, now),
+            Body::Submit(submit) => self.submit(reply, *submit, None, now),
+            Body::SubmitWith(with) => self.submit(reply, with.submit, Some(&with.options), now),
             Body::WorkerStatus(status) => self.status(reply, *status, now),
             _ => self.unanswered(&reply),
         }
@@ -477,5 +479,5 @@ impl Node {
 /// Whether this is a new job or the result of one, after which the node need not settle at once.
 fn is_batched(link: LinkId, message: &Message) -> bool {
     let is_result = matches!(&message.body, Body::WorkerStatus(status) if status.attempt.is_some());
-    !link.is_outbound() && (is_result || matches!(message.body, Body::Submit(_)))
+    !link.is_outbound() && (is_result || matches!(message.body, Body::Submit(_) | Body::SubmitWith(_)))
 }

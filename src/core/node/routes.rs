@@ -95,7 +95,7 @@ impl Node {
                 self.late_answer(link, id.as_ref(), &body, now)
             }
             Body::Query { user } if link.is_outbound() => self.task_after_heartbeat(link, &user, now),
-            Body::Submit(_) | Body::Call(_) | Body::Broadcast(_) if link.is_outbound() => {
+            Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_) | Body::Broadcast(_) if link.is_outbound() => {
                 self.refuse_work(link, id, &body)
             }
             request => self.request(link, id, request, now),
@@ -118,13 +118,15 @@ impl Node {
     fn request(&mut self, link: LinkId, id: Option<RequestId>, body: Body, now: Time) {
         let reply = self.links.take(link, id);
         match body {
-            Body::Submit(submit) => self.submit(reply, *submit, now),
+            Body::Submit(submit) => self.submit(reply, *submit, None, now),
+            Body::SubmitWith(with) => self.submit(reply, with.submit, Some(&with.options), now),
             Body::WorkerStatus(status) => self.status(reply, *status, now),
             Body::Result(query) => self.result(reply, &query, now),
             Body::Cancel(job) => self.change_job(reply, JobTask::Cancel, &job, now),
             Body::Bury(job) => self.change_job(reply, JobTask::Bury, &job, now),
             Body::Kick(job) => self.change_job(reply, JobTask::Kick, &job, now),
             Body::Jobs(query) => self.jobs(&reply, &query, now),
+            Body::Records(_) | Body::Batches(_) | Body::Queues(_) => self.records_request(&reply, &body, now),
             Body::Doctor => self.doctor(&reply),
             Body::Stats => self.stats(&reply, now),
             Body::Call(call) => self.call(reply, *call, now),

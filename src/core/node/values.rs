@@ -57,6 +57,7 @@ impl Node {
         let values = Values::new(self.identity.server_id.clone(), stored, wall, now);
         self.gossip.iter_mut().for_each(|gossip| gossip.set_values_digest(values.table().digest));
         self.values = Some(Box::new(values));
+        self.read_shares();
         self.check_value_sources();
     }
 
@@ -76,6 +77,7 @@ impl Node {
             Notice::Changed(note) => {
                 gossip.set_values_digest(values.table().digest);
                 note.into_iter().for_each(|note| gossip.spread_value(note, now));
+                self.read_shares();
             }
             Notice::Ask { to, request } => {
                 self.requests.ask(to, Body::Replicate(Box::new(request)), Purpose::Values, now)

@@ -169,11 +169,12 @@ impl Node {
         let reason = self.why_queued(number).or(view.reason).unwrap_or_default();
         let worker = view.worker.as_ref().map(|worker| format!(" on worker {worker}")).unwrap_or_default();
         let attempt = view.attempt;
+        let past = self.queue.past(number, now).map(|past| format!("; {past}")).unwrap_or_default();
         Ok(match view.status {
             JobStatus::Queued | JobStatus::Delayed => reason,
-            JobStatus::Running => format!("attempt {attempt} runs{worker}"),
-            JobStatus::Ok => format!("it ended OK at attempt {attempt}{worker}"),
-            status => format!("{} at attempt {attempt}{worker}: {reason}", status.as_str()),
+            JobStatus::Running => format!("attempt {attempt} runs{worker}{past}"),
+            JobStatus::Ok => format!("it ended OK at attempt {attempt}{worker}{past}"),
+            status => format!("{} at attempt {attempt}{worker}: {reason}{past}", status.as_str()),
         })
     }
 

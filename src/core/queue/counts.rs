@@ -61,8 +61,8 @@ impl ByService {
 impl Queue {
     /// The pair of these names, for a job that is about to enter the table.
     #[inline]
-    pub(super) fn take_pair(&mut self, service: ServiceName, method: ServiceName) -> Pair {
-        let pair = self.names.take(service, method);
+    pub(super) fn take_pair(&mut self, service: ServiceName, method: ServiceName, queue: Option<&ServiceName>) -> Pair {
+        let pair = self.names.take(service, method, queue);
         if self.names.is_used_once(pair) {
             self.table.by_service.assign(pair, self.names.service(pair));
         }

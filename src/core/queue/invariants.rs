@@ -3,7 +3,6 @@
 use super::job::{Job, State};
 use super::machine::Queue;
 use crate::core::JobNumber;
-use crate::wire::JobStatus;
 
 impl Queue {
     /// Panics if the tables contradict each other. With more than a thousand jobs, only some of them are checked.
@@ -46,8 +45,7 @@ impl Queue {
                 assert!(job.attempt >= 1 && job.attempt <= job.limit(), "{number:?}");
             }
             State::Ended(end) => {
-                let buried = end.status == JobStatus::Buried;
-                assert!(end.status.is_ended() && self.retention.contains(buried, job.since, number), "{number:?}");
+                assert!(end.status.is_ended() && self.retention.contains(job.shelf(), job.since, number), "{number:?}");
             }
         }
         assert_eq!(job.postponed, self.disk.is_state_postponed(number), "{number:?}");

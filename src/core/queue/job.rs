@@ -6,8 +6,12 @@ use std::time::Duration;
 use super::super::{JobEnd, StoredState};
 use super::moment::Moment;
 use super::names::Pair;
+use super::past::Cause;
+use super::retention::Shelf;
 use crate::time::{Seconds, Time, micros};
-use crate::wire::{JobId, JobStatus, JobView, Json, ServerId, ServiceName};
+use crate::wire::{
+    JobId, JobOptions, JobStatus, JobView, Json, MAX_QUOTE, ServerId, ServiceName, StoredOptions, quote,
+};
 
 /// Extra time that the master waits after the timeout of a job. The worker enforces the timeout itself, and its report
 /// takes a moment.
@@ -22,6 +26,11 @@ const MAX_REASON: usize = 4096;
 /// The size of a job without its texts, in bytes. This is about what it needs in memory, with its places in the
 /// indexes.
 const JOB_BYTES: u64 = 200;
+
+/// Longer parameters are not kept once nobody can run the job again, in bytes.
+const KEPT_PARAMS: usize = 4096;
+/// The duration of a job that did not end in a known attempt.
+const UNTIMED: u32 = u32::MAX;
 
 /// The state of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -53,6 +62,28 @@ pub(super) struct End {
     /// The worker that finished it.
     pub(super) worker: Option<ServerId>,
     pub(super) result: Option<Json>,
+    /// How long the last attempt took, or [`UNTIMED`]. An `Option` would make every job larger.
+    took_ms: u32,
+}
+
+impl End {
+    pub(super) fn new(status: JobStatus, worker: Option<ServerId>, result: Option<Json>) -> End {
+        End { status, worker, result, took_ms: UNTIMED }
+    }
+}
+
+/// Data that few jobs have.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Rare {
+    pub(super) stored: StoredOptions,
+    /// Of an ended job: why the attempt before the last one failed.
+    earlier: Option<Box<str>>,
+}
+
+impl Rare {
+    pub(super) fn new(stored: StoredOptions) -> Box<Rare> {
+        Box::new(Rare { stored, earlier: None })
+    }
 }
 
 /// A job. There may be a million in memory, so its size matters: rare data share a field, and names are stored only
@@ -60,9 +91,11 @@ pub(super) struct End {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Job {
     pub(super) pair: Pair,
-    /// The parameters. `None` stands for `null`, and is also used after the job is OK or CANCELLED, because nobody
-    /// needs them any more.
-    params: Option<Json>,
+    /// The parameters. `None`: they were longer than [`KEPT_PARAMS`], and the job is OK or CANCELLED.
+    pub(super) params: Option<Json>,
+    pub(super) rare: Option<Box<Rare>>,
+    /// Why it waited.
+    pub(super) cause: Cause,
     pub(super) key: Option<Arc<str>>,
     pub(super) accepted: Moment,
     /// DELAYED: until when. QUEUED and RUNNING: since when it has waited, or had waited. Ended: when it ended.
@@ -75,7 +108,7 @@ pub(super) struct Job {
     /// How many attempts were begun.
     pub(super) attempt: u32,
     /// How many attempts one round has. A job that is kicked after it has used them up gets another round.
-    attempts: u32,
+    pub(super) attempts: u32,
     /// How many of the attempts do not count, because their worker was taken away. Only the first 255 are exempt.
     pub(super) spared: u8,
     /// The number of writes whose result is not known yet.
@@ -119,6 +152,8 @@ impl Job {
             pair,
             names,
             params: Some(params),
+            rare: None,
+            cause: if since > accepted { Cause::Delay } else { Cause::Unknown },
             key,
             accepted,
             since,
@@ -165,13 +200,50 @@ impl Job {
             }
             _ => 0,
         };
+        let rare = self.rare.as_ref().map_or(0, |rare| size_of::<Rare>() + text(&rare.earlier));
         let key = self.key.as_ref().map_or(0, |key| key.len());
         let params = self.params.as_ref().map_or("null", Json::as_str).len();
-        cost_of(self.names, params, key) + (text(&self.why) + state) as u64
+        cost_of(self.names, params, key) + (text(&self.why) + state + rare) as u64
     }
 
     pub(super) fn params(&self) -> Json {
         self.params.clone().unwrap_or_else(Json::null)
+    }
+
+    #[inline]
+    pub(super) fn options(&self) -> Option<&JobOptions> {
+        self.rare.as_ref().map(|rare| &rare.stored.options)
+    }
+
+    /// Which rule keeps it after its end.
+    pub(super) fn shelf(&self) -> Shelf {
+        match self.status() {
+            Some(JobStatus::Buried) => Shelf::Buried,
+            _ if self.options().is_some_and(|options| options.batch.is_some()) => Shelf::Batch,
+            _ => Shelf::Ended,
+        }
+    }
+
+    /// How long the attempt took in which it ended.
+    pub(super) fn took_ms(&self) -> Option<u32> {
+        match &self.state {
+            State::Ended(end) if end.took_ms != UNTIMED => Some(end.took_ms),
+            _ => None,
+        }
+    }
+
+    /// When the attempt began that runs or has ended the job, and how long it has taken.
+    pub(super) fn last_run(&self, now: Moment) -> Option<(Moment, Duration)> {
+        if let State::Running(run) = &self.state {
+            return Some((run.begun, now.since(run.begun)));
+        }
+        let took = Duration::from_millis(self.took_ms()?.into());
+        Some((self.since.before(took), took))
+    }
+
+    /// Why the attempt before that one failed.
+    pub(super) fn earlier_failure(&self) -> Option<&str> {
+        if self.running().is_some() { self.why.as_deref() } else { self.rare.as_ref()?.earlier.as_deref() }
     }
 
     /// The timeout of an attempt.
@@ -246,9 +318,15 @@ impl Job {
 
     /// Ends the job. `attempt`: how many attempts were begun. `why`: the reason if it is not OK.
     #[inline]
-    pub(super) fn end(&mut self, end: End, attempt: u32, why: Option<Box<str>>, now: Moment) {
+    pub(super) fn end(&mut self, mut end: End, attempt: u32, why: Option<Box<str>>, now: Moment) {
         if matches!(end.status, JobStatus::Ok | JobStatus::Cancelled) {
-            self.params = None;
+            self.params.take_if(|params| params.as_str().len() > KEPT_PARAMS);
+        }
+        if let State::Running(run) = &self.state {
+            end.took_ms = u32::try_from(now.since(run.begun).as_millis()).unwrap_or(UNTIMED);
+            if let Some(why) = &self.why {
+                self.rare.get_or_insert_default().earlier = Some(quote(why, MAX_QUOTE).into());
+            }
         }
         self.why = why;
         self.attempt = attempt;
@@ -258,13 +336,36 @@ impl Job {
         self.state = State::Ended(end);
     }
 
+    /// Ends the job as it was stored.
+    pub(super) fn restore_end(&mut self, stored: JobEnd, at: Moment) {
+        let JobEnd { status, attempt, worker, result, reason } = stored;
+        let mut lines = worker.as_deref().unwrap_or_default().lines();
+        let mut end = End::new(status, lines.next().and_then(ServerId::new), result);
+        end.took_ms = lines.next().and_then(|ms| ms.parse().ok()).unwrap_or(UNTIMED);
+        self.cause =
+            lines.next().and_then(|code| Cause::ALL.get(code.parse::<usize>().ok()?).copied()).unwrap_or_default();
+        if let Some(earlier) = lines.next() {
+            self.rare.get_or_insert_default().earlier = Some(earlier.into());
+        }
+        self.state = State::Queued;
+        self.end(end, attempt, reason, at);
+    }
+
+    /// The text of [`JobEnd::worker`].
+    fn stored_run(&self, end: &End) -> Option<Box<str>> {
+        let worker = end.worker.as_ref().map(ServerId::as_str);
+        let Some(took) = self.took_ms() else { return worker.map(Box::from) };
+        let (worker, earlier) = (worker.unwrap_or_default(), self.earlier_failure().unwrap_or_default());
+        Some(format!("{worker}\n{took}\n{}\n{earlier}", self.cause as u8).into())
+    }
+
     /// The state to write to the disk.
     pub(super) fn stored(&self) -> StoredState {
         match &self.state {
             State::Ended(end) => StoredState::Ended(Box::new(JobEnd {
                 status: end.status,
                 attempt: self.attempt,
-                worker: end.worker.as_ref().map(|worker| worker.as_str().into()),
+                worker: self.stored_run(end),
                 result: end.result.clone(),
                 reason: self.why.clone(),
             })),
@@ -371,7 +472,7 @@ mod tests {
     #[test]
     fn a_million_of_them_fit_in_what_the_manual_says() {
         // The allocator gives 144 bytes for this, of which it uses 8 itself.
-        assert!(size_of::<Job>() <= 136, "{}", size_of::<Job>());
+        assert!(size_of::<Job>() <= 152, "{}", size_of::<Job>());
     }
 
     #[test]

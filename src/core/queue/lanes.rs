@@ -24,7 +24,7 @@ pub(super) const MAX_LANES: usize = 10_000;
 const STEPS: usize = MAX_PRIORITY as usize + 1;
 
 /// The key and the number of a job. The smallest is the most urgent.
-pub(super) type Urgency = (Moment, JobNumber);
+pub(in crate::core) type Urgency = (Moment, JobNumber);
 
 /// The jobs of one method.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -57,8 +57,8 @@ impl Lane {
 pub(super) struct Lanes {
     /// The lanes by pair. `None`: the pair has no open jobs.
     lanes: Vec<Option<Box<Lane>>>,
-    /// The pairs that have a lane, by service and then by method.
-    services: BTreeMap<ServiceName, BTreeMap<ServiceName, Pair>>,
+    /// The pairs that have a lane, by service, each with its method.
+    services: BTreeMap<ServiceName, BTreeMap<Pair, ServiceName>>,
     heads: RingMap<Urgency, Pair>,
     /// The lane that was closed last. A queue that runs empty between two batches keeps its memory in this way.
     spare: Option<Box<Lane>>,
@@ -81,27 +81,34 @@ impl Lanes {
         self.lanes.get_mut(pair.index())?.as_deref_mut()
     }
 
-    /// The services with waiting jobs, each with their number.
-    pub(super) fn waiting_services(&self) -> Vec<(ServiceName, u64)> {
-        let waiting = self.services.keys().map(|service| (service.clone(), self.ready_of(service) as u64));
+    /// The services with waiting jobs, each with their number in the lanes that count.
+    pub(super) fn waiting_services(&self, counts: impl Fn(Pair) -> bool) -> Vec<(ServiceName, u64)> {
+        let waiting = self.services.keys().map(|service| (service.clone(), self.ready_of(service, &counts) as u64));
         waiting.filter(|(_, count)| *count > 0).collect()
     }
 
-    /// The lanes of a service, by method.
-    fn of(&self, service: &ServiceName) -> impl Iterator<Item = (&ServiceName, &Lane)> {
+    /// The lanes of a service that count, each with its method.
+    fn of(&self, service: &ServiceName, counts: impl Fn(Pair) -> bool) -> impl Iterator<Item = (&ServiceName, &Lane)> {
         let methods = self.services.get(service).into_iter().flatten();
-        methods.filter_map(|(method, pair)| Some((method, self.lane(*pair)?)))
+        methods.filter(move |(pair, _)| counts(**pair)).filter_map(|(pair, method)| Some((method, self.lane(*pair)?)))
     }
 
     /// How many jobs of a service wait.
-    pub(super) fn ready_of(&self, service: &ServiceName) -> usize {
-        self.of(service).flat_map(|(_, lane)| &lane.waiting).map(Timeline::len).sum()
+    pub(super) fn ready_of(&self, service: &ServiceName, counts: impl Fn(Pair) -> bool) -> usize {
+        self.of(service, counts).flat_map(|(_, lane)| &lane.waiting).map(Timeline::len).sum()
     }
 
     /// How many waiting jobs of a service are more urgent than this one.
-    pub(super) fn ahead_of(&self, service: &ServiceName, priority: u8, since: Moment, number: JobNumber) -> usize {
+    pub(super) fn ahead_of(
+        &self,
+        service: &ServiceName,
+        counts: impl Fn(Pair) -> bool,
+        priority: u8,
+        since: Moment,
+        number: JobNumber,
+    ) -> usize {
         let own = key(usize::from(priority), since);
-        let lanes = self.of(service).flat_map(|(_, lane)| lane.waiting.iter().enumerate());
+        let lanes = self.of(service, counts).flat_map(|(_, lane)| lane.waiting.iter().enumerate());
         // Converts the key back into a moment for this priority.
         lanes.map(|(priority, waiting)| waiting.rank(&(own.after(STEP * priority as u32), number))).sum()
     }
@@ -121,12 +128,12 @@ impl Lanes {
             self.lanes.resize(pair.index() + 1, None);
         }
         self.lanes[pair.index()].insert(self.spare.take().unwrap_or_default()).open = 1;
-        self.services.entry(service.clone()).or_default().insert(method.clone(), pair);
+        self.services.entry(service.clone()).or_default().insert(pair, method.clone());
         self.count += 1;
     }
 
     /// Counts one open job less. It must not be waiting. The last job takes the lane with it.
-    pub(super) fn close(&mut self, pair: Pair, service: &ServiceName, method: &ServiceName) {
+    pub(super) fn close(&mut self, pair: Pair, service: &ServiceName) {
         let Some(lane) = self.lane_mut(pair) else { return };
         lane.open -= 1;
         if lane.open > 0 {
@@ -136,7 +143,7 @@ impl Lanes {
         self.spare = self.lanes[pair.index()].take();
         self.count -= 1;
         if let Some(methods) = self.services.get_mut(service) {
-            methods.remove(method);
+            methods.remove(&pair);
             if methods.is_empty() {
                 self.services.remove(service);
             }
@@ -195,7 +202,7 @@ impl Lanes {
 
     /// The most urgent job of each method of a service.
     pub(super) fn heads_of(&self, service: &ServiceName) -> impl Iterator<Item = (&ServiceName, Urgency)> {
-        self.of(service).filter_map(|(method, lane)| Some((method, lane.head?)))
+        self.of(service, |_| true).filter_map(|(method, lane)| Some((method, lane.head?)))
     }
 
     /// Since when the oldest job has waited.
@@ -230,7 +237,7 @@ impl Lanes {
         );
         assert_eq!(lanes().count(), self.count);
         assert!(self.services.values().all(|methods| !methods.is_empty()), "empty services are dropped");
-        let pairs = || self.services.values().flat_map(BTreeMap::values);
+        let pairs = || self.services.values().flat_map(BTreeMap::keys);
         assert_eq!(pairs().count(), self.count);
         assert!(pairs().all(|pair| self.lane(*pair).is_some()), "each listed pair has its lane");
         for lane in lanes() {
@@ -266,7 +273,7 @@ mod tests {
     }
 
     fn close(lanes: &mut Lanes, pair: Pair) {
-        lanes.close(pair, &name(NAMES[pair.index()]), &name("run"));
+        lanes.close(pair, &name(NAMES[pair.index()]));
     }
 
     fn next(lanes: &Lanes) -> Vec<(usize, u64)> {
@@ -298,7 +305,11 @@ mod tests {
         let mut order = jobs;
         order.sort_by_key(|(priority, since, number)| (key(usize::from(*priority), at(*since)), *number));
         for (before, (priority, since, number)) in order.into_iter().enumerate() {
-            assert_eq!(lanes.ahead_of(&name("a"), priority, at(since), JobNumber(number)), before, "job {number}");
+            assert_eq!(
+                lanes.ahead_of(&name("a"), |_| true, priority, at(since), JobNumber(number)),
+                before,
+                "job {number}"
+            );
         }
     }
 
@@ -312,7 +323,7 @@ mod tests {
         assert_eq!(next(&lanes), [(5, 1), (9, 3)]);
         let heads: Vec<_> = lanes.heads_of(&files).map(|(method, (_, number))| (method.as_str(), number.0)).collect();
         assert_eq!(heads, [("read", 3), ("write", 1)], "by method");
-        assert_eq!((lanes.ready_of(&files), lanes.waiting()), (3, 2));
+        assert_eq!((lanes.ready_of(&files, |_| true), lanes.waiting()), (3, 2));
         lanes.check_invariants();
     }
 
@@ -347,7 +358,7 @@ mod tests {
         assert!(!lanes.has_room(None));
         assert!(!lanes.has_room(Some(Pair::new(MAX_LANES as u32))), "only ended jobs have this method");
         assert!(lanes.has_room(Some(A)), "a method with open jobs needs no new lane");
-        lanes.close(Pair::new(1), &service(1), &name("run"));
+        lanes.close(Pair::new(1), &service(1));
         assert!(lanes.has_room(None));
     }
 

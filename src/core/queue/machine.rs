@@ -5,25 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::super::timeline::{Timeline, earlier};
-use super::super::{
-    JobEnd, JobNumber, JobSpec, JobWrite, LogLevel, Outcome, QueueConfig, StoredJob, StoredState, Ticket,
-};
-use super::disk::{Disk, Kind};
+use super::super::{JobNumber, LogLevel, Outcome, QueueConfig};
+use super::disk::Disk;
 use super::holds::Holds;
 use super::ids::Ids;
-use super::job::{End, Job, Making, State, clipped, cost_of, names_of};
+use super::job::{End, Job, State, clipped};
 use super::lanes::{Lanes, MAX_LANES};
 use super::moment::Moment;
 use super::names::{Names, Pair};
+use super::past::NO_WAIT;
 use super::retention::Retention;
 use super::table::Table;
-use super::{Finish, Notice, Submitted};
-use crate::core::Output;
+use super::{Finish, Notice};
 use crate::core::machine::{Machine, Outbox};
 use crate::time::{Seconds, Time};
 use crate::wire::{
     Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JobId, JobOrder, JobRef, JobStatus, JobTask, JobView,
-    MAX_QUOTE, ServerId, ServiceName, Submit, Watch, quote,
+    MAX_QUOTE, ServerId, ServiceName, Watch, quote,
 };
 
 /// Maximum number of due jobs that one tick handles. The next tick is then due at once, so other inputs need not wait
@@ -59,12 +57,13 @@ pub(in crate::core) struct Queue {
     pub(super) retention: Retention,
     pub(super) disk: Disk,
     pub(super) holds: Holds,
+    pub(super) shares: super::shares::Shares,
     pub(super) ends: super::ends::Ends,
     pub(super) out: Outbox<Notice>,
     /// How many jobs were removed since the start: those that were OK, and those that were NOK or BURIED.
     pub(super) forgotten: (u64, u64),
     /// Nobody listens to the ends of jobs, so no text is made for them.
-    mute: bool,
+    pub(super) mute: bool,
 }
 
 impl Queue {
@@ -83,6 +82,7 @@ impl Queue {
             retention: Retention::default(),
             disk: Disk::default(),
             holds: Holds::default(),
+            shares: Default::default(),
             ends: Default::default(),
             out: Outbox::default(),
             forgotten: (0, 0),
@@ -94,126 +94,6 @@ impl Queue {
     /// longer than the rest of a job's way through the queue.
     pub(in crate::core) fn mute(&mut self, mute: bool) {
         self.mute = mute;
-    }
-
-    /// Restores a job from the store. Must be called in ascending order, before the first input. A job that was running
-    /// waits again. For a while it can only be claimed by its worker, then any worker can get it. The job keeps its
-    /// age.
-    pub(in crate::core) fn restore(&mut self, stored: StoredJob, now: Time) {
-        let StoredJob { number, spec, state, age, state_age } = stored;
-        let JobSpec { service, method, params, priority, delay, timeout, attempts, key } = spec;
-        let key: Option<Arc<str>> = key.map(Arc::from);
-        if self.table.get(number).is_some() {
-            return;
-        }
-        self.next = self.next.max(JobNumber(number.0.saturating_add(1)));
-        let (now, accepted) = (Moment::at(now), Moment::at(now).before(age));
-        let names = names_of(&service, &method);
-        let pair = self.take_pair(service, method);
-        let since = accepted.after(delay);
-        let making =
-            Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state: State::Queued };
-        let mut job = Job::new(making);
-        job.restored = true;
-        match state {
-            StoredState::Open { attempt, spared } => {
-                (job.attempt, job.spared) = (attempt, spared);
-                job.resumable = attempt > 0;
-                if attempt > 0 {
-                    let until = now.before(state_age).after(job.pause(self.config.retry_pause, attempt));
-                    job.since = if until > now { until } else { job.since };
-                }
-                job.state = if job.since > now { State::Delayed } else { State::Queued };
-            }
-            StoredState::Begun { attempt, spared, worker } => {
-                job.spared = spared;
-                self.hold(number, &mut job, attempt, &worker, now);
-            }
-            StoredState::Ended(end) => {
-                let JobEnd { status, attempt, worker, result, reason } = *end;
-                let worker = worker.and_then(ServerId::new);
-                job.end(End { status, worker, result }, attempt, reason, now.before(state_age));
-                job.untold = false;
-            }
-        }
-        if let Some(key) = &job.key {
-            self.keys.insert(key.clone(), number);
-        }
-        if !matches!(job.state, State::Ended(_)) {
-            self.open_lane(pair);
-        }
-        self.table.insert(number, job);
-        self.admit(number);
-    }
-
-    /// Submits a job. After an error, nothing has changed.
-    #[inline]
-    pub(in crate::core) fn submit(&mut self, submit: Submit, now: Time) -> Result<Submitted, ErrorAnswer> {
-        if let Some(number) = submit.key.as_deref().and_then(|key| self.keys.get(key)) {
-            return Ok(Submitted::Known(*number));
-        }
-        self.check_room(&submit)?;
-        let number = self.next;
-        if number.boot() != self.ids.boot() {
-            let detail = "this master has used up the job numbers of this start; restart it";
-            return Err(refusal(JobTask::Submit, ErrorCode::QueueFull, detail));
-        }
-        if !self.disk.admits(now) {
-            let reason = self.disk.failure().unwrap_or_default();
-            return Err(refusal(JobTask::Submit, ErrorCode::StoreFailed, unstored(reason)));
-        }
-        let Submit { service, method, params, priority, delay, timeout, attempts, key, .. } = submit;
-        let timeout = timeout.unwrap_or(self.config.job_timeout);
-        let attempts = attempts.unwrap_or(self.config.attempts);
-        let durable = self.is_durable();
-        if durable {
-            let (service, method, params) = (service.clone(), method.clone(), params.clone());
-            let key = key.as_deref().map(Box::from);
-            let spec = JobSpec { service, method, params, priority, delay, timeout, attempts, key };
-            let ticket = self.disk.send(number, Kind::Put, now);
-            self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Put { number, spec }) });
-        }
-        let names = names_of(&service, &method);
-        let pair = self.take_pair(service, method);
-        let key: Option<Arc<str>> = key.map(Arc::from);
-        if let Some(key) = &key {
-            self.keys.insert(key.clone(), number);
-        }
-        self.open_lane(pair);
-        let accepted = Moment::at(now);
-        let since = accepted.after(delay);
-        let state = if durable { State::Accepting } else { waits(since, now) };
-        let making = Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state };
-        let mut job = Job::new(making);
-        job.writes = u32::from(durable);
-        if !durable {
-            enter(&mut self.lanes, &mut self.agenda, &mut self.retention, number, &job);
-        }
-        self.table.insert(number, job);
-        self.next = JobNumber(number.0 + 1);
-        Ok(Submitted::New(number))
-    }
-
-    #[inline]
-    fn check_room(&self, submit: &Submit) -> Result<(), ErrorAnswer> {
-        let QueueConfig { max_jobs, max_bytes, .. } = self.config;
-        let full = |detail: String| Err(refusal(JobTask::Submit, ErrorCode::QueueFull, detail));
-        let open = self.table.open();
-        if open >= max_jobs {
-            return full(format!("the queue is full: {open} jobs wait or run, and --max-jobs is {max_jobs}"));
-        }
-        let key = submit.key.as_ref().map_or(0, String::len);
-        let names = names_of(&submit.service, &submit.method);
-        let (bytes, cost) = (self.bytes(), cost_of(names, submit.params.as_str().len(), key));
-        if bytes + cost > max_bytes {
-            return full(format!(
-                "the queue is full: jobs and results take {bytes} bytes, this job {cost}, and --max-bytes is {max_bytes}"
-            ));
-        }
-        if !self.lanes.has_room(None) && !self.lanes.has_room(self.names.find(&submit.service, &submit.method)) {
-            return full(format!("the queue is full: jobs of {MAX_LANES} methods wait or run, which is the limit"));
-        }
-        Ok(())
     }
 
     /// Finds a job by id or key.
@@ -258,7 +138,7 @@ impl Queue {
         }
         let (attempt, status) = (job.attempt, JobStatus::Cancelled);
         let why = Some("somebody cancelled it".into());
-        self.end(number, End { status, worker: None, result: None }, attempt, why, Some("it is cancelled"), now);
+        self.end(number, End::new(status, None, None), attempt, why, Some("it is cancelled"), now);
         Ok(())
     }
 
@@ -277,7 +157,7 @@ impl Queue {
             Some(before) => clipped(format!("somebody buried it; before that: {before}")),
             None => "somebody buried it".into(),
         };
-        self.end(number, End { status, worker, result }, attempt, Some(reason), None, now);
+        self.end(number, End::new(status, worker, result), attempt, Some(reason), None, now);
         Ok(())
     }
 
@@ -332,6 +212,10 @@ impl Queue {
         let job = self.table.get(number).filter(|job| matches!(job.state, State::Queued))?;
         self.lanes.remove(job.pair, job.priority, job.since, number);
         let (due, pair, attempt, params, timeout) = self.table.change(number, |job| {
+            let cause = self.names.stall(job.pair).end(job.since, Moment::at(now));
+            if Moment::at(now).since(job.since) >= NO_WAIT {
+                job.cause = cause;
+            }
             let due = job.run(job.attempt.saturating_add(1), worker, Moment::at(now));
             (due, job.pair, job.attempt, job.params(), job.timeout())
         })?;
@@ -383,9 +267,13 @@ impl Queue {
         if matches!(job.state, State::Accepting | State::Ended(_)) || !job.may_have_begun(nth) {
             return Finish::Late;
         }
+        // The last attempt ends the job as NOK, which keeps its output.
+        let tries_again = job.options().is_some_and(|options| options.retry_on_exit) && nth < job.limit();
         let (status, result, reason) = match outcome {
             Outcome::Ok(result) => (JobStatus::Ok, Some(result), None),
-            Outcome::Failed { detail, result, retry: false } => (JobStatus::Nok, result, Some(clipped(detail))),
+            Outcome::Failed { detail, result, retry: false } if !tries_again => {
+                (JobStatus::Nok, result, Some(clipped(detail)))
+            }
             Outcome::Failed { detail, .. } => {
                 let counts = match &job.state {
                     State::Running(_) => job.is_run_by(nth, worker),
@@ -399,7 +287,7 @@ impl Queue {
                 return Finish::Recorded(number);
             }
         };
-        let end = End { status, worker: Some(worker.clone()), result };
+        let end = End::new(status, Some(worker.clone()), result);
         let unwanted = (!job.is_run_by(nth, worker)).then_some("another attempt has finished the job");
         let begun = job.attempt.max(nth);
         self.ids.remember(number, attempt.job_id.clone());
@@ -433,68 +321,6 @@ impl Queue {
         }
     }
 
-    /// Reports that all writes up to this ticket are durable, except those that were reported as failed.
-    pub(in crate::core) fn written(&mut self, through: Ticket, now: Time) {
-        let mut any = false;
-        while let Some(flight) = self.disk.landed(through) {
-            any = true;
-            match flight.kind {
-                Kind::Put => {
-                    self.table.change_writes(flight.number, |job| job.writes = 0);
-                    self.accept(flight.number, now);
-                }
-                Kind::State => {
-                    self.table.change_writes(flight.number, |job| job.writes = job.writes.saturating_sub(1));
-                    self.settle(flight.number);
-                }
-                Kind::Remove | Kind::Note => {}
-            }
-        }
-        if any && self.disk.recovers(through) {
-            self.out.event(EventKind::StoreWell, None, "the disk writes again".to_owned());
-        } else if let Some(took) = self.disk.catches_up(now) {
-            self.out.event(
-                EventKind::StoreWell,
-                None,
-                format!("the disk keeps up again; it was slow for {} s", Seconds(took)),
-            );
-        }
-        self.flush(now);
-    }
-
-    /// Reports that these writes have failed. New jobs among them are refused; other writes are repeated later.
-    pub(in crate::core) fn write_failed(&mut self, from: Ticket, through: Ticket, reason: &str, now: Time) {
-        let (failed, begins) = self.disk.failed(from, through, reason, now);
-        if begins {
-            let reason = quote(reason, MAX_QUOTE);
-            let detail = format!("the disk refuses to write: {reason}; new jobs are refused until it works");
-            self.out.event(EventKind::StoreFailed, None, detail);
-        }
-        for flight in failed {
-            match flight.kind {
-                Kind::Put => {
-                    let error = refusal(JobTask::Submit, ErrorCode::StoreFailed, unstored(reason));
-                    if let Some(job) = self.drop_job(flight.number) {
-                        self.close_lane(job.pair);
-                        self.names.give_back(job.pair);
-                    }
-                    self.out.notice(Notice::Refused { number: flight.number, error });
-                }
-                Kind::State => {
-                    let kept = self.table.change_writes(flight.number, |job| {
-                        job.writes = job.writes.saturating_sub(1);
-                        job.postponed = true;
-                    });
-                    if kept.is_some() {
-                        self.disk.postpone(flight.number, Kind::State);
-                    }
-                }
-                Kind::Remove => self.disk.postpone(flight.number, Kind::Remove),
-                Kind::Note => {}
-            }
-        }
-    }
-
     pub(super) fn is_durable(&self) -> bool {
         self.config.durability != Durability::Memory
     }
@@ -505,7 +331,7 @@ impl Queue {
     }
 
     /// A new job is durable, so it can be started.
-    fn accept(&mut self, number: JobNumber, now: Time) {
+    pub(super) fn accept(&mut self, number: JobNumber, now: Time) {
         let accepted = self.table.change(number, |job| job.state = waits(job.since, now));
         if accepted.is_some() {
             self.admit(number);
@@ -530,24 +356,24 @@ impl Queue {
                 self.holds.remove(number);
             }
             State::Running(run) => _ = self.agenda.remove(&(run.due, number)),
-            State::Ended(end) => self.retention.remove(end.status == JobStatus::Buried, job.since, number),
+            State::Ended(_) => self.retention.remove(job.shelf(), job.since, number),
             State::Accepting => {}
         }
     }
 
     #[inline]
-    fn open_lane(&mut self, pair: Pair) {
+    pub(super) fn open_lane(&mut self, pair: Pair) {
         self.lanes.open(pair, self.names.service(pair), self.names.method(pair));
     }
 
     #[inline]
-    fn close_lane(&mut self, pair: Pair) {
-        self.lanes.close(pair, self.names.service(pair), self.names.method(pair));
+    pub(super) fn close_lane(&mut self, pair: Pair) {
+        self.lanes.close(pair, self.names.service(pair));
     }
 
     /// Ends a job. `attempt`: how many attempts were begun. `why`: the reason if it is not OK. `unwanted`: why a
     /// running attempt is to be stopped; `None` if its worker knows.
-    fn end(
+    pub(super) fn end(
         &mut self,
         number: JobNumber,
         end: End,
@@ -563,17 +389,17 @@ impl Queue {
             let (attempt, worker) = (Attempt { job_id: self.id(number), attempt }, worker.clone());
             self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
         }
-        let buried = end.status == JobStatus::Buried;
+
         let change = |job: &mut Job| {
             let was_open = !matches!(job.state, State::Ended(_));
             job.end(end, attempt, why, Moment::at(now));
-            (was_open, job.pair)
+            (was_open, job.pair, job.shelf())
         };
-        let Some((was_open, pair)) = self.table.change(number, change) else { return };
+        let Some((was_open, pair, shelf)) = self.table.change(number, change) else { return };
         if was_open {
             self.close_lane(pair);
         }
-        self.retention.insert(buried, Moment::at(now), number);
+        self.retention.insert(shelf, Moment::at(now), number);
         self.save(number, now);
     }
 
@@ -606,7 +432,7 @@ impl Queue {
             let counted = job.counted(nth);
             let attempts = if counted == 1 { "1 attempt".to_owned() } else { format!("{counted} attempts") };
             let reason = Some(clipped(format!("{attempts} failed; the last: {why}")));
-            let end = End { status: JobStatus::Buried, worker, result: None };
+            let end = End::new(JobStatus::Buried, worker, None);
             return self.end(number, end, nth, reason, None, now);
         }
         self.withdraw(number);
@@ -629,66 +455,6 @@ impl Queue {
         self.save(number, now);
     }
 
-    /// Makes the state of a job durable.
-    fn save(&mut self, number: JobNumber, now: Time) {
-        if !self.is_durable() {
-            return self.settle(number);
-        }
-        if self.disk.failure().is_some() {
-            self.table.change_writes(number, |job| job.postponed = true);
-            return self.disk.postpone(number, Kind::State);
-        }
-        self.send_state(number, now);
-    }
-
-    fn send_state(&mut self, number: JobNumber, now: Time) {
-        let state = self.table.change_writes(number, |job| {
-            job.postponed = false;
-            job.writes += 1;
-            job.stored()
-        });
-        if let Some(state) = state {
-            let ticket = self.disk.send(number, Kind::State, now);
-            self.out.output(Output::Write { ticket, write: Box::new(JobWrite::State { number, state }) });
-        }
-    }
-
-    pub(super) fn send_remove(&mut self, number: JobNumber, now: Time) {
-        let ticket = self.disk.send(number, Kind::Remove, now);
-        self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Remove { number }) });
-    }
-
-    /// Sends the postponed writes that the disk can take now.
-    fn flush(&mut self, now: Time) {
-        for (number, kind) in self.disk.due(now) {
-            match kind {
-                Kind::State => self.send_state(number, now),
-                _ => self.send_remove(number, now),
-            }
-        }
-    }
-
-    /// If all writes of a job are done, reports that, and how the job has ended.
-    fn settle(&mut self, number: JobNumber) {
-        let told = self.table.change_writes(number, |job| {
-            job.is_settled().then(|| {
-                self.ends.note(number, job, &self.names);
-                let unheard = self.mute && job.status() == Some(JobStatus::Ok);
-                std::mem::take(&mut job.untold) && !unheard
-            })
-        });
-        let Some(tells) = told.flatten() else { return };
-        if let Some(job) = self.table.get(number).filter(|_| tells) {
-            let (kind, detail) = self.describe_end(number, job);
-            let worker = match &job.state {
-                State::Ended(end) => end.worker.clone(),
-                _ => None,
-            };
-            self.out.notice(Notice::Ended { kind, detail, worker });
-        }
-        self.out.notice(Notice::Settled(number));
-    }
-
     /// Removes a job from the table and the keys. It must be in no other index. The caller gives back its names.
     #[inline]
     pub(super) fn drop_job(&mut self, number: JobNumber) -> Option<Box<Job>> {
@@ -703,18 +469,21 @@ impl Queue {
         {
             self.keys.remove(key);
         }
+        if let Some(files) = job.options().and_then(|options| options.files.clone()) {
+            self.out.notice(Notice::FilesUnused(files));
+        }
         Some(job)
     }
 }
 
 /// The state of an accepted job.
-fn waits(since: Moment, now: Time) -> State {
+pub(super) fn waits(since: Moment, now: Time) -> State {
     if since > Moment::at(now) { State::Delayed } else { State::Queued }
 }
 
 /// Adds a job to the index for its state.
 #[inline]
-fn enter(
+pub(super) fn enter(
     lanes: &mut Lanes,
     agenda: &mut Timeline<(Moment, JobNumber)>,
     retention: &mut Retention,
@@ -724,16 +493,16 @@ fn enter(
     match &job.state {
         State::Queued => lanes.insert(job.pair, job.priority, job.since, number),
         State::Delayed => _ = agenda.insert((job.since, number)),
-        State::Ended(end) => retention.insert(end.status == JobStatus::Buried, job.since, number),
+        State::Ended(_) => retention.insert(job.shelf(), job.since, number),
         State::Accepting | State::Running(_) => {}
     }
 }
 
-fn refusal(task: JobTask, code: ErrorCode, detail: impl Into<String>) -> ErrorAnswer {
+pub(super) fn refusal(task: JobTask, code: ErrorCode, detail: impl Into<String>) -> ErrorAnswer {
     ErrorAnswer::new(task.as_str(), code, detail)
 }
 
-fn unstored(reason: &str) -> String {
+pub(super) fn unstored(reason: &str) -> String {
     format!("the disk refuses to write: {}; nothing was accepted", quote(reason, MAX_QUOTE))
 }
 

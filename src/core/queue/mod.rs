@@ -24,8 +24,10 @@ mod counts;
 mod disk;
 mod ends;
 mod forget;
+mod groups;
 mod holds;
 mod ids;
+mod intake;
 mod invariants;
 mod job;
 mod lanes;
@@ -35,18 +37,23 @@ mod machine;
 mod model;
 mod moment;
 mod names;
+mod past;
 mod retention;
+mod shares;
 mod table;
 #[cfg(test)]
 mod tests;
 mod views;
+mod writes;
 
 use super::{JobNumber, LogLevel};
-use crate::wire::{Attempt, ErrorAnswer, EventKind, ServerId};
+use crate::wire::{Attempt, ErrorAnswer, EventKind, ServerId, ServiceName};
 
 pub(crate) use counts::ServiceCounts;
+pub(super) use lanes::Urgency;
 pub(super) use machine::Queue;
 pub(super) use names::Pair;
+pub(super) use past::Cause;
 
 /// The result of a submission that was not refused at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -81,6 +88,8 @@ pub(super) enum Notice {
     /// Everything about this job is durable: its end, a failed attempt, or that it was buried or kicked. The node
     /// answers the clients that wait for it, and lets the farm send the ACK to the worker.
     Settled(JobNumber),
+    /// The job with this set of files is removed.
+    FilesUnused(ServiceName),
     /// Stop this attempt, because nobody needs it any more.
     Unwanted {
         attempt: Attempt,

@@ -7,7 +7,7 @@ use crate::time::{Time, micros};
 /// A point in time that may lie before [`Time::ZERO`]. Restored jobs are older than the clock, and priorities move jobs
 /// further back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct Moment(i64);
+pub(in crate::core) struct Moment(i64);
 
 impl Moment {
     /// Converts a time. The far future saturates.

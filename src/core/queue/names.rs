@@ -1,7 +1,9 @@
 //! The services and methods of jobs. Each pair of names is stored only once, under a small number.
+//! Each named queue has pairs of its own, and so lanes of its own.
 
 use std::collections::BTreeMap;
 
+use super::past::Stall;
 use crate::wire::ServiceName;
 
 /// The number of a service and method. It is reused when no job has this pair any more.
@@ -26,8 +28,8 @@ pub(super) struct Names {
     /// The entries by pair. An entry without uses is free.
     entries: Vec<Entry>,
     free: Vec<Pair>,
-    /// The pairs by service and then by method.
-    pairs: BTreeMap<ServiceName, BTreeMap<ServiceName, Pair>>,
+    /// The pairs by service and then by method and queue.
+    pairs: BTreeMap<ServiceName, BTreeMap<(ServiceName, Option<ServiceName>), Pair>>,
     /// The pair that was taken last.
     last: Pair,
 }
@@ -36,39 +38,53 @@ pub(super) struct Names {
 struct Entry {
     service: ServiceName,
     method: ServiceName,
+    queue: Option<ServiceName>,
+    stall: Stall,
     /// How many jobs have it.
     uses: u64,
 }
 
 impl Names {
     /// The pair of these names, if any job has it.
-    pub(super) fn find(&self, service: &ServiceName, method: &ServiceName) -> Option<Pair> {
-        self.pairs.get(service)?.get(method).copied()
+    pub(super) fn find(
+        &self,
+        service: &ServiceName,
+        method: &ServiceName,
+        queue: Option<&ServiceName>,
+    ) -> Option<Pair> {
+        self.pairs.get(service)?.get(&(method.clone(), queue.cloned())).copied()
     }
 
     /// The pair of these names, for another job.
     #[inline]
-    pub(super) fn take(&mut self, service: ServiceName, method: ServiceName) -> Pair {
+    pub(super) fn take(&mut self, service: ServiceName, method: ServiceName, queue: Option<&ServiceName>) -> Pair {
         // Jobs of one kind often come in rows.
         if let Some(entry) = self.entries.get_mut(self.last.index())
             && entry.uses > 0
             && entry.service == service
             && entry.method == method
+            && entry.queue.as_ref() == queue
         {
             entry.uses += 1;
             return self.last;
         }
-        let pair = self.take_other(service, method);
+        let pair = self.take_other(service, method, queue);
         self.last = pair;
         pair
     }
 
-    fn take_other(&mut self, service: ServiceName, method: ServiceName) -> Pair {
-        if let Some(pair) = self.find(&service, &method) {
+    fn take_other(&mut self, service: ServiceName, method: ServiceName, queue: Option<&ServiceName>) -> Pair {
+        if let Some(pair) = self.find(&service, &method, queue) {
             self.entries[pair.index()].uses += 1;
             return pair;
         }
-        let entry = Entry { service: service.clone(), method: method.clone(), uses: 1 };
+        let entry = Entry {
+            service: service.clone(),
+            method: method.clone(),
+            queue: queue.cloned(),
+            stall: Stall::default(),
+            uses: 1,
+        };
         let pair = match self.free.pop() {
             Some(pair) => {
                 self.entries[pair.index()] = entry;
@@ -82,7 +98,7 @@ impl Names {
                 )
             }
         };
-        self.pairs.entry(service).or_default().insert(method, pair);
+        self.pairs.entry(service).or_default().insert((method, queue.cloned()), pair);
         pair
     }
 
@@ -94,7 +110,7 @@ impl Names {
             return;
         }
         if let Some(methods) = self.pairs.get_mut(&entry.service) {
-            methods.remove(&entry.method);
+            methods.remove(&(entry.method.clone(), entry.queue.take()));
             if methods.is_empty() {
                 self.pairs.remove(&entry.service);
             }
@@ -126,6 +142,16 @@ impl Names {
         &self.entries[pair.index()].method
     }
 
+    /// The named queue of a pair that is in use.
+    pub(super) fn queue(&self, pair: Pair) -> Option<&ServiceName> {
+        self.entries[pair.index()].queue.as_ref()
+    }
+
+    /// What has held up the jobs of a pair that is in use.
+    pub(super) fn stall(&mut self, pair: Pair) -> &mut Stall {
+        &mut self.entries[pair.index()].stall
+    }
+
     /// The names for display: `service.method`.
     pub(super) fn task(&self, pair: Pair) -> String {
         format!("{}.{}", self.service(pair), self.method(pair))
@@ -142,7 +168,7 @@ impl Names {
         assert_eq!(listed + self.free.len(), self.entries.len(), "each pair is in use or free");
         for (service, methods) in &self.pairs {
             assert!(!methods.is_empty(), "empty services are dropped");
-            for (method, pair) in methods {
+            for ((method, _), pair) in methods {
                 let entry = &self.entries[pair.index()];
                 assert!((&entry.service, &entry.method) == (service, method) && entry.uses > 0);
             }
@@ -158,14 +184,14 @@ mod tests {
     fn a_pair_is_kept_once_and_dropped_with_its_last_use() {
         let name = |text| ServiceName::new(text).unwrap();
         let mut names = Names::default();
-        let take = |names: &mut Names, method| names.take(name("query"), name(method));
+        let take = |names: &mut Names, method| names.take(name("query"), name(method), None);
         let (one, two, other) = (take(&mut names, "a"), take(&mut names, "a"), take(&mut names, "b"));
         assert!(one == two && one != other);
         assert_eq!((names.uses(), names.task(other)), (3, "query.b".to_owned()));
         names.give_back(one);
-        assert_eq!(names.find(&name("query"), &name("a")), Some(one));
+        assert_eq!(names.find(&name("query"), &name("a"), None), Some(one));
         names.give_back(one);
-        assert_eq!(names.find(&name("query"), &name("a")), None);
+        assert_eq!(names.find(&name("query"), &name("a"), None), None);
         assert!(names.has_service(&name("query")) && !names.has_service(&name("a")));
         names.check_invariants();
         assert_eq!(take(&mut names, "c"), one, "its number is used again");

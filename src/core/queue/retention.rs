@@ -3,7 +3,8 @@
 //! - Ended jobs: at most `keep_results`, for at most `keep_for`.
 //! - Buried jobs, which somebody may want to kick: as many as may wait or run, or `keep_results` if that is more, for
 //!   ten times `keep_for`.
-//! - Both together: at most half of `max_bytes`, so that old results never block new jobs.
+//! - Ended jobs of batches: likewise, so that a batch is still complete when its last job ends.
+//! - All together: at most half of `max_bytes`, so that old results never block new jobs.
 //!
 //! The oldest go first. Each job is kept for at least [`GRACE`] after its end, so that clients that wait for it get the
 //! result.
@@ -32,38 +33,41 @@ pub(super) enum Why {
     Bytes,
 }
 
+/// The rule by which an ended job is kept. If room is needed, the shelves are emptied in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Shelf {
+    Ended,
+    Batch,
+    Buried,
+}
+
 /// The ended jobs, sorted by the time of their end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Retention {
-    ended: Timeline<(Moment, JobNumber)>,
-    buried: Timeline<(Moment, JobNumber)>,
+    shelves: [Timeline<(Moment, JobNumber)>; 3],
     /// No job is removed before this time, because the disk must recover first.
     rests: Time,
 }
 
 impl Retention {
     /// Adds a job that ended at `since`.
-    pub(super) fn insert(&mut self, buried: bool, since: Moment, number: JobNumber) {
-        self.set(buried).insert((since, number));
+    pub(super) fn insert(&mut self, shelf: Shelf, since: Moment, number: JobNumber) {
+        self.shelves[shelf as usize].insert((since, number));
     }
 
     /// Removes a job that was kicked or is forgotten.
-    pub(super) fn remove(&mut self, buried: bool, since: Moment, number: JobNumber) {
-        self.set(buried).remove(&(since, number));
-    }
-
-    fn set(&mut self, buried: bool) -> &mut Timeline<(Moment, JobNumber)> {
-        if buried { &mut self.buried } else { &mut self.ended }
+    pub(super) fn remove(&mut self, shelf: Shelf, since: Moment, number: JobNumber) {
+        self.shelves[shelf as usize].remove(&(since, number));
     }
 
     /// The number of kept jobs.
     pub(super) fn len(&self) -> u64 {
-        (self.ended.len() + self.buried.len()) as u64
+        self.shelves.iter().map(|shelf| shelf.len() as u64).sum()
     }
 
     /// Whether this job is kept.
-    pub(super) fn contains(&self, buried: bool, since: Moment, number: JobNumber) -> bool {
-        if buried { self.buried.contains(&(since, number)) } else { self.ended.contains(&(since, number)) }
+    pub(super) fn contains(&self, shelf: Shelf, since: Moment, number: JobNumber) -> bool {
+        self.shelves[shelf as usize].contains(&(since, number))
     }
 
     /// Stops removals until `until`.
@@ -82,14 +86,16 @@ impl Retention {
                 _ => (since.after(keep), number, Why::Age),
             })
         };
-        let ended = of(&self.ended, config.keep_results, config.keep_for, half);
-        if self.buried.is_empty() {
+        let [plain, batches, buried] = &self.shelves;
+        let ended = of(plain, config.keep_results, config.keep_for, half);
+        if batches.is_empty() && buried.is_empty() {
             return ended;
         }
         let keep = config.keep_for.saturating_mul(BURIED_TIMES);
         // Results are removed before buried jobs, which somebody may still want to run.
-        let buried = of(&self.buried, config.max_jobs.max(config.keep_results), keep, half && self.ended.is_empty());
-        [ended, buried].into_iter().flatten().min_by_key(|(due, number, _)| (*due, *number))
+        let (most, half) = (config.max_jobs.max(config.keep_results), half && plain.is_empty());
+        let (batch, buried) = (of(batches, most, keep, half), of(buried, most, keep, half && batches.is_empty()));
+        [ended, batch, buried].into_iter().flatten().min_by_key(|(due, number, _)| (*due, *number))
     }
 
     /// A job that must be removed now, and why.
@@ -121,11 +127,11 @@ mod tests {
     #[test]
     fn the_oldest_go_when_there_are_too_many_but_not_at_once() {
         let mut kept = Retention::default();
-        (1..=3).for_each(|n| kept.insert(false, Moment::at(at(n)), JobNumber(n)));
+        (1..=3).for_each(|n| kept.insert(Shelf::Ended, Moment::at(at(n)), JobNumber(n)));
         assert_eq!(kept.deadline(&config(), 0), Some(at(103)), "with those of the two milliseconds after it");
         assert_eq!(kept.due(&config(), 0, at(100)), None);
         assert_eq!(kept.due(&config(), 0, at(101)), Some((JobNumber(1), Why::Count)));
-        kept.remove(false, Moment::at(at(1)), JobNumber(1));
+        kept.remove(Shelf::Ended, Moment::at(at(1)), JobNumber(1));
         assert_eq!(kept.deadline(&config(), 0), Some(at(10_002)), "then by age");
         assert_eq!(kept.due(&config(), 0, at(10_002)), Some((JobNumber(2), Why::Age)));
     }
@@ -133,22 +139,22 @@ mod tests {
     #[test]
     fn buried_jobs_are_kept_ten_times_as_long() {
         let mut kept = Retention::default();
-        kept.insert(true, Moment::at(at(0)), JobNumber(1));
+        kept.insert(Shelf::Buried, Moment::at(at(0)), JobNumber(1));
         assert_eq!(kept.deadline(&config(), 0), Some(at(100_000)));
-        kept.insert(true, Moment::at(at(50)), JobNumber(2));
+        kept.insert(Shelf::Buried, Moment::at(at(50)), JobNumber(2));
         assert_eq!(kept.deadline(&config(), 0), Some(at(100_000)));
-        kept.insert(true, Moment::at(at(60)), JobNumber(3));
+        kept.insert(Shelf::Buried, Moment::at(at(60)), JobNumber(3));
         assert_eq!(kept.deadline(&config(), 0), Some(at(102)), "one too many");
     }
 
     #[test]
     fn results_make_room_before_buried_jobs_when_half_of_the_bytes_are_used() {
         let (mut kept, config) = (Retention::default(), config());
-        kept.insert(true, Moment::at(at(0)), JobNumber(1));
-        kept.insert(false, Moment::at(at(5)), JobNumber(2));
+        kept.insert(Shelf::Buried, Moment::at(at(0)), JobNumber(1));
+        kept.insert(Shelf::Ended, Moment::at(at(5)), JobNumber(2));
         let bytes = config.max_bytes / 2 + 1;
         assert_eq!(kept.due(&config, bytes, at(1000)), Some((JobNumber(2), Why::Bytes)));
-        kept.remove(false, Moment::at(at(5)), JobNumber(2));
+        kept.remove(Shelf::Ended, Moment::at(at(5)), JobNumber(2));
         assert_eq!(kept.due(&config, bytes, at(1000)), Some((JobNumber(1), Why::Bytes)));
         kept.rest(at(3000));
         assert_eq!(kept.due(&config, bytes, at(1000)), None);

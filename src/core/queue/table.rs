@@ -7,6 +7,7 @@
 
 use super::super::JobNumber;
 use super::counts::ByService;
+use super::groups::Groups;
 use super::job::{Job, State};
 use crate::core::ring_map::RingMap;
 use crate::wire::JobStatus;
@@ -56,6 +57,7 @@ pub(super) struct Table {
     books: RingMap<u64, Box<Book>>,
     tallies: [Tally; STATUSES],
     pub(super) by_service: ByService,
+    pub(super) groups: Groups,
 }
 
 const fn place(number: JobNumber) -> (u64, usize) {
@@ -63,7 +65,7 @@ const fn place(number: JobNumber) -> (u64, usize) {
 }
 
 /// The index of a status in `tallies` and `with`.
-const fn column(status: Option<JobStatus>) -> usize {
+pub(super) const fn column(status: Option<JobStatus>) -> usize {
     match status {
         Some(status) => status as usize,
         None => STATUSES - 1,
@@ -102,6 +104,7 @@ impl Table {
         let (at, slot) = place(number);
         let column = column(job.status());
         self.by_service.of(job.pair).current[column] += 1;
+        self.groups.count(&job, 1);
         self.tallies[column].jobs += 1;
         self.tallies[column].bytes += job.cost();
         let new = || Box::new(Book { pages: [const { None }; BOOK as usize], count: 0 });
@@ -123,7 +126,9 @@ impl Table {
         let page = books.get_mut(&(page / BOOK))?.pages[(page % BOOK) as usize].as_deref_mut()?;
         let job = page.jobs[slot].as_deref_mut()?;
         let (from, cost) = (column(job.status()), job.cost());
+        self.groups.count(job, -1);
         let answer = change(job);
+        self.groups.count(job, 1);
         let to = column(job.status());
         self.tallies[from].bytes -= cost;
         self.tallies[to].bytes += job.cost();
@@ -164,6 +169,7 @@ impl Table {
             }
         }
         self.by_service.of(job.pair).current[column] -= 1;
+        self.groups.count(&job, -1);
         self.tallies[column].jobs -= 1;
         self.tallies[column].bytes -= job.cost();
         Some(job)

@@ -8,7 +8,7 @@ use super::moment::Moment;
 use super::names::Pair;
 use crate::core::JobNumber;
 use crate::time::{Seconds, Time};
-use crate::wire::{EventKind, JobCounts, JobId, JobStatus, MAX_QUOTE, ServiceName, quote};
+use crate::wire::{EventKind, JobCounts, JobId, JobOptions, JobStatus, MAX_QUOTE, ServiceName, quote};
 
 impl Queue {
     /// Whether a job has ended (OK, NOK, CANCELLED or BURIED) or is unknown. `None`: its state is not durable yet and
@@ -19,15 +19,16 @@ impl Queue {
         job.is_settled().then(|| job.status().is_some_and(JobStatus::is_ended))
     }
 
-    /// How many jobs of the same service will start before this one. `None`: it is not waiting for a worker.
+    /// How many jobs of the same service and queue will start before this one. `None`: it is not waiting for a worker.
     pub(in crate::core) fn ahead_of(&self, number: JobNumber) -> Option<usize> {
         let job = self.table.get(number).filter(|job| matches!(job.state, State::Queued))?;
-        Some(self.lanes.ahead_of(self.names.service(job.pair), job.priority, job.since, number))
+        let same_queue = |pair| self.names.queue(pair) == self.names.queue(job.pair);
+        Some(self.lanes.ahead_of(self.names.service(job.pair), same_queue, job.priority, job.since, number))
     }
 
     /// The services with jobs that wait for a worker, each with their number.
     pub(in crate::core) fn waiting_services(&self) -> Vec<(ServiceName, u64)> {
-        self.lanes.waiting_services()
+        self.lanes.waiting_services(|pair| !self.is_at_limit(self.names.queue(pair)))
     }
 
     /// The most urgent waiting job, with its service and method as a pair.
@@ -50,7 +51,7 @@ impl Queue {
     pub(in crate::core) fn heads_of(
         &self,
         service: &ServiceName,
-    ) -> impl Iterator<Item = (&ServiceName, impl Ord + Copy + use<>, JobNumber)> {
+    ) -> impl Iterator<Item = (&ServiceName, super::Urgency, JobNumber)> {
         self.lanes.heads_of(service).map(|(method, urgency)| (method, urgency, urgency.1))
     }
 
@@ -61,16 +62,7 @@ impl Queue {
 
     /// The number of jobs for each status.
     pub(in crate::core) fn counts(&self) -> JobCounts {
-        let count = |status| self.table.tally(status).jobs;
-        JobCounts {
-            delayed: count(JobStatus::Delayed),
-            queued: count(JobStatus::Queued),
-            running: count(JobStatus::Running),
-            ok: count(JobStatus::Ok),
-            nok: count(JobStatus::Nok),
-            cancelled: count(JobStatus::Cancelled),
-            buried: count(JobStatus::Buried),
-        }
+        super::groups::counts_by(|status| self.table.tally(status).jobs)
     }
 
     /// The number of jobs that are OK, and of those that are NOK or BURIED. Both include jobs that were removed since
@@ -80,9 +72,10 @@ impl Queue {
         (ok + self.forgotten.0, nok + buried + self.forgotten.1)
     }
 
-    /// The number of jobs that wait for a worker. Delayed jobs do not count, because no worker could start them.
+    /// The number of jobs that wait for a worker. Delayed jobs and those of a queue at its limit do not count, because
+    /// no worker could start them.
     pub(in crate::core) fn pending(&self) -> u64 {
-        self.table.tally(JobStatus::Queued).jobs
+        self.table.tally(JobStatus::Queued).jobs - self.over_limits()
     }
 
     pub(in crate::core) fn running(&self) -> u64 {
@@ -121,6 +114,16 @@ impl Queue {
 
     pub(in crate::core) fn key_of(&self, number: JobNumber) -> Option<&str> {
         self.table.get(number)?.key.as_deref()
+    }
+
+    /// The options of a job, if it has any.
+    pub(in crate::core) fn options_of(&self, number: JobNumber) -> Option<&JobOptions> {
+        self.table.get(number)?.options()
+    }
+
+    /// The sets of files of all accepted jobs. Visits every job.
+    pub(in crate::core) fn file_sets(&self) -> impl Iterator<Item = &ServiceName> {
+        self.table.after(None, None).filter_map(|(_, job)| job.options()?.files.as_ref())
     }
 
     /// The job with the first key that begins with this text.

@@ -21,7 +21,7 @@ use crate::store::revocations;
 use crate::wire::course::{Payload, SUM_RANGE};
 use crate::wire::gossip::Bits;
 use crate::wire::{
-    Auth, AuthAnswer, Body, ErrorAnswer, JobRef, JobsAnswer, Message, Permission, RequestId, ServiceName, Turn,
+    Auth, AuthAnswer, Body, ErrorAnswer, JobRef, JobView, Message, Permission, RequestId, ServiceName, Turn,
 };
 
 pub(super) use handshake::Handshake;
@@ -173,7 +173,7 @@ impl Reactor {
     }
 
     /// Removes the results from a list of jobs that the client on this link could not ask for.
-    pub(super) fn hide_results_from(&mut self, link: LinkId, page: &mut JobsAnswer) {
+    pub(super) fn hide_results_from(&mut self, link: LinkId, page: &mut Body) {
         if let Some(slot) = self.connections.find(link).filter(|_| self.guard.is_active) {
             hide_results(page, &self.rights(slot));
         }
@@ -205,11 +205,11 @@ fn permits(rights: &Rights, body: &Body, node: &Node) -> Result<(), ErrorAnswer>
         Body::Auth(_) if *rights == Rights::Open && body.permission() != Permission::Public => {
             Err(unauthorized("revoking needs an admin token, even with --allow-open"))
         }
-        Body::Submit(submit) => {
+        Body::Submit(_) | Body::SubmitWith(_) => body.as_submit().map_or(Ok(()), |submit| {
             method(&submit.service, &submit.method)?;
             // A key that is in use gives the result of its job.
             submit.key.clone().map_or(Ok(()), |key| job(&JobRef::Key(key)))
-        }
+        }),
         Body::Call(call) => method(&call.service, &call.method),
         Body::Broadcast(call) => method(&call.service, &call.method),
         Body::Query { .. } => rights.require_method("query", "run"),
@@ -220,13 +220,22 @@ fn permits(rights: &Rights, body: &Body, node: &Node) -> Result<(), ErrorAnswer>
     }
 }
 
-/// Removes the results of the methods that these rights do not allow.
-pub(super) fn hide_results(page: &mut JobsAnswer, rights: &Rights) {
-    for job in page.jobs.iter_mut().flatten() {
+/// Removes the results and parameters of the methods that these rights do not allow.
+pub(super) fn hide_results(page: &mut Body, rights: &Rights) {
+    let is_hidden = |job: &JobView| {
         let names = job.service.as_ref().zip(job.method.as_ref());
-        if names.is_none_or(|(service, method)| rights.require_method(service.as_str(), method.as_str()).is_err()) {
-            job.result = None;
+        names.is_none_or(|(service, method)| rights.require_method(service.as_str(), method.as_str()).is_err())
+    };
+    match page {
+        Body::JobsAnswer(page) => {
+            page.jobs.iter_mut().flatten().filter(|job| is_hidden(job)).for_each(|job| job.result = None)
         }
+        Body::RecordsAnswer(page) => {
+            for job in page.jobs.iter_mut().filter(|job| is_hidden(&job.view)) {
+                (job.view.result, job.params, job.key, job.exit) = (None, None, None, None);
+            }
+        }
+        _ => {}
     }
 }
 

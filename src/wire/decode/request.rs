@@ -70,7 +70,11 @@ fn declared(fields: &Fields, task: &Task, manner: Manner) -> Result<Option<Body>
     {
         return Ok(Some(Body::Login(Token::new(token))));
     }
-    read_request(task.name, parts)
+    Ok(match read_request(task.name, parts)? {
+        // Options that all have their defaults are none.
+        Some(Body::SubmitWith(with)) => Some(Body::submit(with.submit, with.options)),
+        body => body,
+    })
 }
 
 /// A message, or the error answer to send.

@@ -61,7 +61,7 @@ impl Node {
                 let job = Submit::new(sum_range(), ServiceName::run(), Json::of(&json!(range)));
                 let job = Submit { key: Some(key), timeout: Some(TASK_TIME), attempts: Some(ATTEMPTS), ..job };
                 let reply = self.course.suspend(asker.reply.link, Pending::Submit(asker, task_id));
-                return self.submit(reply, job, now);
+                return self.submit(reply, job, None, now);
             }
         };
         self.course.answer(asker, refusal, now);
