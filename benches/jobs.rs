@@ -15,6 +15,8 @@
 //! | `workers 16x64 one core` | the same with server and generator on one core | gearmand, beanstalkd |
 //! | `durable Cx1` | SUBMIT until it is on disk, C clients | redis-server with appendfsync always, SET of the same bytes |
 //! | `call CxD` | CALL system.echo until its result | redis PING |
+//! | `files large` | 1 GiB to a worker and back: the memory of the master, and the latency of durable small jobs meanwhile | |
+//! | `files photo` | 4 MiB to a worker and back, from the start of the command to its end | gearman |
 //! | `memory` | resident memory a job of 1,000,000 queued ones of 64 bytes | |
 //!
 //! Workers of gearmand and beanstalkd run one job at a time, so many in flight are compared with many workers. The node keeps
@@ -129,11 +131,12 @@ fn run(options: &Options) -> Result<(), Failure> {
         judge(measurement, &mut targets);
     }
     let memory = if options.wants("memory") { Some(memory(options, &node)?) } else { None };
+    let files = support::files::measure(options, &node, &cores, &mut targets)?;
     targets.print(options.smoke);
     let measurements: Vec<_> = measured.iter().map(Measurement::json).collect();
     println!(
         "{}",
-        json!({"bench": "jobs", "smoke": options.smoke, "measurements": measurements, "memory": memory, "targets": targets.json()})
+        json!({"bench": "jobs", "smoke": options.smoke, "measurements": measurements, "memory": memory, "files": files, "targets": targets.json()})
     );
     Ok(())
 }

@@ -93,7 +93,7 @@ pub use auth::{Claims, Secret, TokenRequest, TokenRole, inspect};
 #[doc(inline)]
 pub use net::{Certificates, Running, Stop};
 #[doc(inline)]
-pub use service::{Context, Failure, Service};
+pub use service::{Context, Failure, JobFiles, Service};
 #[doc(inline)]
 pub use wire::shared::{Change, Entry, Version};
 #[doc(inline)]

@@ -27,6 +27,7 @@ pub(crate) mod commits;
 pub(crate) mod crowd;
 pub(crate) mod failover;
 pub(crate) mod farms;
+pub(crate) mod files;
 pub(crate) mod grpc;
 pub(crate) mod http;
 pub(crate) mod load;

@@ -15,8 +15,8 @@ use socket2::{SockRef, TcpKeepalive};
 
 use super::ask::{is_denial, refusal};
 use super::credentials::{Credentials, Login};
-use crate::net::Certificates;
 use crate::net::tls::TlsStream;
+pub(crate) use crate::net::tls::handshake;
 use crate::wire::{self, Address, Body, ErrorAnswer, ErrorCode, Host, Message};
 
 /// Longest answer that is accepted. A page of the registry is far shorter, so a peer that sends more is not a node.
@@ -324,26 +324,6 @@ impl Connection {
             _ => Ok(()),
         }
     }
-}
-
-/// Completes the TLS handshake within `wait`.
-pub(crate) fn handshake(
-    own: &Certificates,
-    stream: &TcpStream,
-    host: &Host,
-    wait: Duration,
-) -> io::Result<Box<TlsStream<TcpStream>>> {
-    let (mut tls, deadline) = (own.client(stream.try_clone()?, host)?, Instant::now() + wait);
-    stream.set_write_timeout(Some(wait))?;
-    while tls.is_handshaking() {
-        let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
-        stream.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
-        match tls.flush().and_then(|()| tls.receive(&mut [0; 4096])) {
-            Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
-            _ => {}
-        }
-    }
-    Ok(Box::new(tls))
 }
 
 fn error_in(line: &str) -> Option<Box<ErrorAnswer>> {

@@ -21,7 +21,7 @@ pub(crate) enum Login {
 }
 
 impl Login {
-    pub(super) fn token(&self) -> Token {
+    pub(crate) fn token(&self) -> Token {
         match self {
             Login::Fixed(token) => token.clone(),
             Login::Renewed(next) => next(),

@@ -7,6 +7,7 @@
 //!   secret       reads and creates the file;  rotation: follows its changes
 //!   seal         encrypts datagrams
 //!   token        issues and verifies tokens;  hs256: their signatures
+//!   ticket       lets a node transfer the files of one job
 //!   authority    whether a token is accepted at this moment
 //!   rights       what a caller may do
 //!   challenge    two nodes prove to each other that they know a key, without sending it
@@ -21,6 +22,7 @@ mod rights;
 mod rotation;
 mod seal;
 mod secret;
+mod ticket;
 mod token;
 
 use crate::wire::{ErrorAnswer, ErrorCode};

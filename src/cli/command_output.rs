@@ -10,7 +10,7 @@ use super::exit;
 use super::pretty::{pretty, printable};
 use super::question::Told;
 use super::table::{Room, terminal_size};
-use crate::wire::{JobAnswer, JobStatus, Json};
+use crate::wire::{JobAnswer, JobStatus, Json, Stream};
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,6 +166,13 @@ impl CommandResult {
 pub(super) fn printed(result: &Json) -> Option<u64> {
     let ran = CommandResult::of(result)?;
     Some(ran.left_out.saturating_add((ran.out.len() + ran.err.len()) as u64))
+}
+
+/// The end of what a command printed on a stream, and whether there was more. `None` for the RESULT of another service.
+pub(super) fn stream(result: &Json, stream: Stream) -> Option<(Vec<u8>, bool)> {
+    let ran = CommandResult::of(result)?;
+    let is_cut = ran.left_out > 0 && result.value().get(stream.as_str().to_uppercase() + "_LEFT_OUT").is_some();
+    Some((if stream == Stream::Out { ran.out } else { ran.err }, is_cut))
 }
 
 /// Reports output that is missing in the RESULT of a command.

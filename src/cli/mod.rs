@@ -65,6 +65,7 @@ mod elect;
 mod exchange;
 pub mod exit;
 mod export;
+mod files;
 mod help;
 mod history;
 mod interrupts;

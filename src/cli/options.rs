@@ -189,7 +189,12 @@ impl Options {
             agreement,
             loans,
             discovery: args.discovery.and_then(|discovery| discovery.0),
-            security: Security { no_udp: args.no_udp == Some(true), reporting, ..security },
+            security: Security {
+                no_udp: args.no_udp == Some(true),
+                max_file_bytes: args.max_file_bytes.map(|bytes| bytes.0),
+                reporting,
+                ..security
+            },
             redis,
             ..Setup::new(config, services)
         };

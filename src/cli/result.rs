@@ -1,11 +1,13 @@
 //! `node result`: shows the status or result of a job.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 
 use super::ask::{AskError, Conversation, Reply, ask};
 use super::command_output::{self, CommandOutput, Form};
+use super::files::Saving;
 use super::job_output::OutputWriter;
 use super::node_args::ToArgs;
 use super::waiting::{Waiting, pass, status_query};
@@ -30,6 +32,14 @@ pub(super) struct ResultArgs {
     #[arg(long, requires = "wait")]
     output: bool,
 
+    /// Save the job's file of this name, or else its only output; - for standard output; can be repeated
+    #[arg(long, value_name = "FILE", value_parser = super::path::parser())]
+    save: Vec<PathBuf>,
+
+    /// Save all files that the job has written in this directory
+    #[arg(long, value_name = "DIR", value_parser = super::path::parser())]
+    save_dir: Option<PathBuf>,
+
     /// Print the node's answer unchanged
     #[arg(long)]
     json: bool,
@@ -40,7 +50,9 @@ pub(super) fn run(args: &ResultArgs) -> u8 {
     let mut printed = OutputWriter::from_now_on();
     let outcome = ask_for(args, &mut args.to.open(), &mut |output| printed.write(output), &mut pass);
     let faults = printed.faults(outcome.as_ref().ok());
-    conclude(args, outcome, printed.any()).with_faults(faults).print()
+    let saving = Saving { files: &args.save, dir: args.save_dir.as_deref() };
+    let rest = |outcome, streamed| conclude(args, outcome, streamed);
+    saving.conclude(&args.to, outcome, args.json, printed.any(), rest).with_faults(faults).print()
 }
 
 fn ask_for(

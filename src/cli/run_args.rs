@@ -170,6 +170,10 @@ pub(super) struct RunArgs {
     #[arg(long, value_name = "BYTES", help_heading = "Jobs")]
     pub(super) max_bytes: Option<Bytes>,
 
+    /// Maximum size of one input or output file of a job; files do not count for --max-bytes [default: 1G]
+    #[arg(long, value_name = "BYTES", help_heading = "Jobs")]
+    pub(super) max_file_bytes: Option<Bytes>,
+
     /// Maximum number of attempts for a job that does not set its own limit [default: 3]
     #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = values::parse_count)]
     pub(super) attempts: Option<u32>,
@@ -299,7 +303,7 @@ impl RunArgs {
         each! {
             port, host, peer, advertise, insecure, interval, timeout, forget, forget_owner, lend, keep, cap, cooldown,
             lease, grace, name, group, expect, election, data_dir, fresh, ephemeral, capacity, release, hold,
-            cpu_threshold, durability, max_jobs, max_bytes, attempts, job_timeout, retry_pause, keep_results,
+            cpu_threshold, durability, max_jobs, max_bytes, max_file_bytes, attempts, job_timeout, retry_pause, keep_results,
             keep_for, services, allow_exec, discovery, supervisor, supervisor_ca, supervisor_name, log_level, output, config, no_udp,
             collector
         }

@@ -9,7 +9,7 @@
 //!   browsers    checks Host and Origin
 //!   routes      the table of all routes;  context: what a handler gets
 //!   response    status codes, validators, compression;  answers: turns answers of the core into responses
-//!   tasks, rpc, status, redirect, tokens, values, board, documents  the handlers
+//!   tasks, rpc, status, redirect, tokens, values, files, board, documents  the handlers
 //!   openapi     describes the routes;  probe: caches the response to /health
 //!   class       the few routes of `node supervisor`
 //!   servers     other HTTP servers that have registered here;  followers: the proxies that ask for them
@@ -23,6 +23,7 @@ mod browsers;
 pub(crate) mod class;
 mod context;
 mod documents;
+mod files;
 mod followers;
 pub mod framing;
 #[cfg(feature = "cli")]
@@ -48,6 +49,7 @@ use crate::time::Time;
 
 pub(crate) use browsers::Sites;
 pub(crate) use documents::{asset, dashboard, proxy_page};
+pub(crate) use files::{Operation, Transfer};
 pub(crate) use response::{Delivery, JSON, Response, reason};
 pub(crate) use servers::{Polled, Registration, Servers};
 pub(crate) use session::{Caller, Need, Session};

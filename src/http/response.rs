@@ -30,6 +30,8 @@ pub(crate) struct Response {
     pub(super) status: u16,
     pub(super) content_type: &'static str,
     body: Cow<'static, [u8]>,
+    /// Bytes of a file that the caller sends as the body.
+    file_bytes: u64,
     /// Further fields, each with its CR LF.
     fields: Vec<u8>,
     /// The code of an error, for the metrics.
@@ -37,7 +39,7 @@ pub(crate) struct Response {
 }
 
 /// What a request says about the form of its response.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Delivery {
     pub(super) head_only: bool,
     pub(crate) keep_alive: bool,
@@ -90,11 +92,16 @@ impl DateField {
 impl Response {
     /// A response with status 200.
     pub(crate) fn new(content_type: &'static str, body: impl Into<Cow<'static, [u8]>>) -> Response {
-        Response { status: 200, content_type, body: body.into(), fields: Vec::new(), code: None }
+        Response { status: 200, content_type, body: body.into(), file_bytes: 0, fields: Vec::new(), code: None }
     }
 
     pub(crate) fn json(value: &Value) -> Response {
         Response::new(JSON, format!("{value}\n").into_bytes())
+    }
+
+    /// The head for this many bytes of a file.
+    pub(crate) fn file(file_bytes: u64) -> Response {
+        Response { file_bytes, ..Response::new(BYTES, &[]) }.with("Accept-Ranges", "bytes")
     }
 
     /// The head of a stream of server-sent events. nginx is asked not to hold them back.
@@ -174,7 +181,7 @@ impl Response {
             push_field(out, "Content-Encoding", "gzip");
         }
         out.extend_from_slice(b"Content-Length: ");
-        push_number(out, self.body.len() as u64);
+        push_number(out, self.body.len() as u64 + self.file_bytes);
         out.extend_from_slice(b"\r\n\r\n");
         if !delivery.head_only {
             out.extend_from_slice(&self.body);
@@ -230,6 +237,7 @@ pub(crate) fn reason(status: u16) -> &'static str {
         200 => "OK",
         202 => "Accepted",
         204 => "No Content",
+        206 => "Partial Content",
         304 => "Not Modified",
         307 => "Temporary Redirect",
         400 => "Bad Request",
@@ -243,6 +251,7 @@ pub(crate) fn reason(status: u16) -> &'static str {
         413 => "Content Too Large",
         414 => "URI Too Long",
         415 => "Unsupported Media Type",
+        416 => "Range Not Satisfiable",
         417 => "Expectation Failed",
         422 => "Unprocessable Content",
         431 => "Request Header Fields Too Large",
@@ -250,6 +259,7 @@ pub(crate) fn reason(status: u16) -> &'static str {
         503 => "Service Unavailable",
         504 => "Gateway Timeout",
         505 => "HTTP Version Not Supported",
+        507 => "Insufficient Storage",
         _ => "",
     }
 }

@@ -3,7 +3,7 @@
 use super::context::{Context, Handled};
 use super::framing::Head;
 use super::response::{Response, TEXT};
-use super::{board, documents, redirect, rpc, servers, status, tasks, tokens, values};
+use super::{board, documents, files, redirect, rpc, servers, status, tasks, tokens, values};
 use crate::wire::{MAX_QUOTE, Permission, quote};
 
 /// One method on one path.
@@ -49,6 +49,12 @@ routes! {
     DELETE "/values/{key}" Submit values::delete, "Delete a shared value";
     GET "/values" Read tasks::keys, "List the keys of the shared values";
     GET "/watch" Read tasks::watch, "Follow the shared values";
+    PUT "/files/{set}/{name}" Submit files::of_set, "Upload an input for a job";
+    GET "/files/{set}/{name}" Submit files::of_set, "Download an input";
+    GET "/files/{set}" Submit files::of_set, "List the inputs in a set";
+    DELETE "/files/{set}" Submit files::of_set, "Delete a set that no job uses";
+    GET "/results/{id}/{name}" Read files::of_job, "Download a file that a job has written";
+    GET "/results/{id}" Read files::of_job, "List the files that a job has written";
     GET "/tasks/{task}" Public tasks::any, "Send a task that changes nothing";
     POST "/tasks/{task}" Public tasks::any, "Send a task";
     GET "/" Read redirect::home, "The dashboard for browsers; for others this node, or a redirect if it is busy";

@@ -12,7 +12,7 @@ use super::framing::{Head, Reader, Receiver};
 use super::response::{Delivery, EVENT_STREAM};
 use super::routes::{self, HEALTH, ROUTES, Route};
 use super::values::Uploads;
-use super::{Api, Registration, Response, View, tokens};
+use super::{Api, Registration, Response, Transfer, View, files, tokens};
 use crate::auth::Rights;
 use crate::time::Time;
 use crate::wire::{Address, Body, ErrorCode, Message, Permission, ServerId, Token};
@@ -60,6 +60,8 @@ pub(crate) enum Need {
     Metrics,
     /// Look up the host of this server, and respond with [`Servers::resolved`](super::Servers::resolved).
     Resolve(Box<Registration>),
+    /// Take the connection over, with the input that remains.
+    Transfer(Box<Transfer>),
 }
 
 /// A response that was written, for the metrics.
@@ -127,7 +129,12 @@ impl Session {
         self.since = view.now;
         match handled {
             Ok(Action::Respond(response)) | Err(response) => self.respond(api, view, response, out),
-            Ok(Action::Wait(need, form)) => {
+            Ok(Action::Wait(mut need, form)) => {
+                if let Need::Transfer(transfer) = &mut need {
+                    let delivery = &mut self.exchange.delivery;
+                    (delivery.keep_alive, delivery.validates) = (false, false);
+                    transfer.delivery = delivery.clone();
+                }
                 (self.state, self.exchange.form) = (State::Waiting, form);
                 return Some(need);
             }
@@ -250,6 +257,10 @@ impl Receiver for Arrival<'_> {
         Ok(true)
     }
 
+    fn streams_body(&self, head: &Head<'_>) -> bool {
+        files::is_upload(head)
+    }
+
     fn handle(self, head: &Head<'_>, body: &[u8]) -> Handled {
         let Arrival { exchange, api, view, caller } = self;
         let (route, arguments) = exchange.admit(api, view, caller, head)?;
@@ -271,6 +282,8 @@ impl Exchange {
         head: &Head<'p>,
     ) -> Result<(&'static Route, [&'p str; 2]), Response> {
         self.delivery = Delivery::of(head);
+        // The body of a refused upload is not read.
+        self.delivery.keep_alive &= !files::is_upload(head);
         let found = routes::find(head);
         self.route = found.map(|(number, _)| number);
         self.delivery.origin = api.sites.check_origin(head)?;
@@ -283,7 +296,9 @@ impl Exchange {
             return Err(routes::without_route(head, self.delivery.origin.is_some()));
         };
         let route = &ROUTES[number];
-        tokens::authorize(caller, head, route.permission)?;
+        if !files::has_ticket(head, arguments[0], caller, view) {
+            tokens::authorize(caller, head, route.permission)?;
+        }
         self.check_conditions(head)?;
         // Probes must never be answered from a cache.
         self.delivery.validates &= route.permission != Some(Permission::Public) || !arguments[0].is_empty();

@@ -78,7 +78,10 @@ impl Reactor {
         }
         match output {
             Output::Send { link: OWN_LINK, message } => _ = self.questions.take_answer(OWN_LINK, &message),
-            Output::Send { link, message } => {
+            Output::Send { link, mut message } => {
+                if let Body::Job(order) = &mut message.body {
+                    self.add_files(order);
+                }
                 if self.guard.is_active {
                     self.expel_if_invalid(link);
                 }
@@ -110,6 +113,7 @@ impl Reactor {
             Output::WriteGroup { ticket, write } => self.write_group(ticket, write),
             Output::Start(run) => self.start(*run),
             Output::StopRun { run } => {
+                self.stop_transfers(run);
                 if let Some(services) = &self.services {
                     services.stop(run);
                 }
@@ -218,6 +222,7 @@ impl Reactor {
     }
 
     fn start(&mut self, run: Run) {
+        let Some(run) = self.start_with_files(run) else { return };
         match &self.services {
             Some(services) => services.run(run),
             None => {

@@ -20,7 +20,7 @@ impl Reactor {
             let Some(note) = self.mailbox.take() else { break };
             match note {
                 Note::Input(input) => {
-                    if let Some(input) = self.run_output.admit(input) {
+                    if let Some(input) = self.keep_outputs(input).and_then(|input| self.run_output.admit(input)) {
                         self.tell(input);
                     }
                 }

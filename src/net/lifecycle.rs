@@ -287,7 +287,12 @@ impl Reactor {
 
     /// Closes a connection immediately. Tells the core, if it knows the connection and did not close it itself.
     pub(super) fn close(&mut self, slot: usize, reason: &str) {
-        let Some(mut connection) = self.connections.remove(slot) else { return };
+        self.detach(slot, reason);
+    }
+
+    /// Like [`Reactor::close`], but the socket stays open until the returned connection is dropped.
+    pub(super) fn detach(&mut self, slot: usize, reason: &str) -> Option<Connection> {
+        let mut connection = self.connections.remove(slot)?;
         self.cancel_timer(slot, connection.armed);
         self.metrics.edge_errors(&mut connection.session);
         if connection.link.is_outbound() {
@@ -313,6 +318,7 @@ impl Reactor {
             log::debug!(target: super::LOG, "link {} ended: {reason}", connection.link.0);
             self.tell(ended);
         }
+        Some(connection)
     }
 }
 

@@ -22,6 +22,7 @@
 //!   embedded     lets the program that runs the node use its core
 //!   stores, services                     interfaces to the storing threads and to the service executor
 //!   run_output   queues what jobs print, at the pace of the connections
+//!   files        moves the files of jobs, on threads of their own
 //!   udp          discovery of masters
 //!   gossip       the UDP socket of gossip
 //!   supervisor   sends a master's reports, on a thread of its own
@@ -57,6 +58,7 @@ mod core_io;
 mod course;
 mod dialer;
 mod embedded;
+pub(crate) mod files;
 mod gossip;
 mod guard;
 mod history;

@@ -15,6 +15,7 @@ use super::busy_poll::BusyPoll;
 use super::clock::{Clock, wall_clock};
 use super::connections::Connections;
 use super::dialer::Dialer;
+use super::files::Files;
 use super::gossip::GossipSocket;
 use super::guard::Guard;
 use super::history::HistorySaver;
@@ -96,6 +97,7 @@ pub(super) struct Reactor {
 
     pub(super) guard: Guard,
     pub(super) web: Web,
+    pub(super) files: Files,
     pub(super) polls: Polls,
     pub(super) questions: Questions,
     pub(super) board: Option<Box<Board>>,
@@ -171,6 +173,7 @@ impl Reactor {
         let now = clock.now();
         let prepared = Prepared::new(&identity.server_id);
         let (web, guard) = (Web::new(&listener.security(), &config), Guard::new(listener.security())?);
+        let files = Files::new(&listener.security(), &config);
         let mut node = Node::restored(config, identity, boot, settings.stored, seed, now)?;
         let dir = listener.security().state_dir.filter(|_| node.config().role == Role::Master);
         let history = dir.map(|dir| HistorySaver::open(&dir, &mut node, boot, now)).transpose()?;
@@ -245,6 +248,7 @@ impl Reactor {
             again: Vec::new(),
             guard,
             web,
+            files,
             polls: Polls::default(),
             questions: Questions::default(),
             board: None,
@@ -301,14 +305,14 @@ impl Reactor {
         if let Some(saver) = &mut self.history {
             saver.save(self.node.history());
         }
-        let Reactor { mailbox, services, jobs, group, history, values, writer, .. } = self;
+        let Reactor { mailbox, services, jobs, group, history, values, files, writer, .. } = self;
         // Drop the mailbox first, so that no thread waits for the loop to receive something.
         drop(mailbox);
         if let Some(services) = services {
             let grace = if matches!(ended, Ok(Stop::Graceful)) { SERVICES_DEADLINE } else { Duration::ZERO };
             services.finish(grace);
         }
-        drop((group, jobs, history, values, writer));
+        drop((group, jobs, history, values, files, writer));
         ended
     }
 
@@ -355,6 +359,7 @@ impl Reactor {
         self.settle_all();
         self.flush_stores();
         self.serve_values();
+        self.serve_files();
         self.store_book();
         if let Some(saver) = &mut self.history {
             saver.turn(self.node.history(), &mut self.timers, self.now);

@@ -29,6 +29,8 @@ pub struct Security {
     pub(crate) course: crate::core::course::Settings,
     /// The form of reports to the supervisor.
     pub(crate) reporting: super::Reporting,
+    /// The size of the largest file of a job that a master takes. `None`: 1 GiB.
+    pub max_file_bytes: Option<u64>,
     /// Where revoked tokens are stored. `None`: in memory.
     pub(crate) state_dir: Option<PathBuf>,
 }

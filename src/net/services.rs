@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::core::{Input, Outcome, Run, RunId};
-use crate::service::{CacheCounts, Executor, ExecutorConfig, Redis, Report};
+use crate::service::{CacheCounts, Executor, ExecutorConfig, Redis, Report, Workspace};
 use crate::wire::{ServiceOffer, Stream};
 
 use super::mailbox::{Note, Post};
@@ -23,6 +23,11 @@ pub trait ServicesAtRest: Send {
 pub trait Services: Send {
     /// Begins a run. Blocks only for cheap built-in methods. May report the end of the run before it returns.
     fn run(&self, run: Run);
+    /// Like [`Services::run`], for a job with files. Returns false, and begins nothing, if this executor knows no files.
+    fn run_in(&self, _run: Run, _workspace: Arc<Workspace>) -> bool {
+        false
+    }
+
     /// Stops a run: asks it to end, and kills it after two seconds. Its end is reported as usual. Never blocks.
     fn stop(&self, run: RunId);
     /// Confirms the run's output up to this byte, so that it may print more. Never blocks.
@@ -73,6 +78,11 @@ impl ServicesAtRest for WithRedis {
 }
 
 impl Services for Executor {
+    fn run_in(&self, run: Run, workspace: Arc<Workspace>) -> bool {
+        self.run_with(run, Some(workspace));
+        true
+    }
+
     fn run(&self, run: Run) {
         Executor::run(self, run);
     }

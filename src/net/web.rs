@@ -154,6 +154,7 @@ impl Reactor {
                 Some(Need::Peer(master, request)) => self.ask_core(slot, link, Some(&master), request),
                 Some(Need::Board { streams }) => self.add_viewer(slot, link, streams),
                 Some(Need::Resolve(registration)) => self.register(link, *registration),
+                Some(Need::Transfer(transfer)) => return self.hand_over(slot, link, transfer, input),
                 Some(Need::Metrics) => {
                     let text = self.render_metrics();
                     self.respond(link, Response::new(Metrics::CONTENT_TYPE, text.into_bytes()));

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::wire::{Attempt, Stream};
 
+use super::JobFiles;
 use super::running::Running;
 
 /// A run, as its service sees it. It is cheap to clone and can be passed to other threads.
@@ -16,6 +17,11 @@ impl Context {
     /// A service whose work must not be repeated has to remember the ids of finished jobs.
     pub fn attempt(&self) -> Option<&Attempt> {
         self.0.run.attempt.as_ref()
+    }
+
+    /// The files of the job. `None` if it was submitted without any.
+    pub fn files(&self) -> Option<&JobFiles> {
+        self.0.files()
     }
 
     /// Time after which nobody waits for the result.

@@ -17,7 +17,7 @@ use super::program::Programs;
 use super::running::{Running, Why};
 use super::runs::Runs;
 use super::shell::Shell;
-use super::{Context, ExecutorConfig, Failure, Report, STOP_GRACE, Service};
+use super::{Context, ExecutorConfig, Failure, Report, STOP_GRACE, Service, Workspace};
 
 /// Executes runs for the core. Dropping it ends all runs immediately.
 pub struct Executor {
@@ -81,6 +81,11 @@ impl Executor {
     /// Starts a run and returns immediately. The outcome is sent to the [`Report`]; for a cheap method or a result in
     /// memory this happens before the function returns. The time limit includes waiting for a thread or a program.
     pub fn run(&self, run: Run) {
+        self.run_with(run, None);
+    }
+
+    /// Like [`Executor::run`], with a place for files.
+    pub(crate) fn run_with(&self, run: Run, workspace: Option<Arc<Workspace>>) {
         self.runs.counts.begun.fetch_add(1, Ordering::Relaxed);
         let id = run.run;
         let refuse = |failure: Failure| self.runs.tell(id, failure.into());
@@ -94,8 +99,9 @@ impl Executor {
             }
             let time = is_call.then(|| service.cache_time(run.method.as_str())).flatten();
             let Continue(ticket) = self.try_memory(&run, time, "") else { return };
-            let running = Arc::new(Running::new(run, None, &self.runs));
-            if service.is_cheap(running.run.method.as_str()) {
+            let running = Arc::new(Running::new(run, workspace, None, &self.runs));
+            // With files, the parameters may be long.
+            if running.workspace.is_none() && service.is_cheap(running.run.method.as_str()) {
                 if let Some(ticket) = ticket {
                     running.missed_cache(ticket);
                 }
@@ -116,11 +122,15 @@ impl Executor {
         }
         let time = program.cache.get(&run.method).copied().filter(|_| is_call);
         let Continue(ticket) = self.try_memory(&run, time, &program.version) else { return };
-        self.begin(Arc::new(Running::new(run, program.timeout, &self.runs)), ticket, move |runs, running| {
-            if let Err(failure) = program.request(running) {
-                runs.finish(id, failure.into());
-            }
-        });
+        self.begin(
+            Arc::new(Running::new(run, workspace, program.timeout, &self.runs)),
+            ticket,
+            move |runs, running| {
+                if let Err(failure) = program.request(running) {
+                    runs.finish(id, failure.into());
+                }
+            },
+        );
     }
 
     /// Ends a run whose result is in memory. Any other continues, with a ticket if it has a cache time.

@@ -27,12 +27,14 @@ mod builtin;
 mod cache;
 mod context;
 mod executor;
+mod files;
 mod output;
 mod pool;
 mod program;
 mod running;
 mod runs;
 mod shell;
+mod spill;
 pub(crate) mod start_error;
 pub(crate) mod tree;
 
@@ -54,6 +56,7 @@ pub use builtin::{Primes, Query, Sleep, System, builtins};
 pub use cache::{CacheCounts, Redis};
 pub use context::Context;
 pub use executor::Executor;
+pub use files::{JobFiles, Workspace};
 pub use program::manifest_help;
 pub(crate) use running::READER_GONE;
 

@@ -15,7 +15,7 @@ use crate::wire::{MAX_OUTPUT_BYTES, Stream, Watch};
 use super::cache::{Cache, Ticket};
 use super::output::pieces;
 use super::runs::Runs;
-use super::{Failure, Report, spoken, within_limits};
+use super::{Failure, JobFiles, Report, Workspace, spoken, within_limits};
 
 /// Maximum number of unacknowledged bytes before a run pauses. This equals the capacity of a link and four times the acknowledgement
 /// interval.
@@ -77,6 +77,7 @@ enum ThreadState {
 pub(super) struct Running {
     /// What to run.
     pub(super) run: Run,
+    pub(super) workspace: Option<Arc<Workspace>>,
     /// Time at which the run must stop.
     pub(super) deadline: Instant,
     /// Time limit of the run.
@@ -123,12 +124,13 @@ impl State {
 
 impl Running {
     /// Creates a run whose time starts immediately. `most` is the time limit of its service.
-    pub(super) fn new(run: Run, most: Option<Duration>, runs: &Runs) -> Running {
+    pub(super) fn new(run: Run, workspace: Option<Arc<Workspace>>, most: Option<Duration>, runs: &Runs) -> Running {
         let timeout = most.map_or(run.timeout, |most| most.min(run.timeout));
         let (counts, report) = (Arc::clone(&runs.counts), Arc::clone(&runs.report));
         let deadline = Instant::now() + timeout;
         Running {
             run,
+            workspace,
             deadline,
             timeout,
             counts,
@@ -137,6 +139,10 @@ impl Running {
             state: Mutex::default(),
             changed: Condvar::new(),
         }
+    }
+
+    pub(super) fn files(&self) -> Option<&JobFiles> {
+        self.workspace.as_ref()?.files()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

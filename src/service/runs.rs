@@ -87,12 +87,16 @@ impl Runs {
         drop(state);
         entry.running.end();
         entry.running.fill_cache(&outcome);
-        self.tell(run, outcome);
+        // A long result of a job with files becomes one of them.
+        if entry.running.files().is_some() { self.count_and_report(run, outcome) } else { self.tell(run, outcome) }
     }
 
     /// Reports the end of a run that is not in the table.
     pub(super) fn tell(&self, run: RunId, outcome: Outcome) {
-        let outcome = within_limits(outcome);
+        self.count_and_report(run, within_limits(outcome));
+    }
+
+    fn count_and_report(&self, run: RunId, outcome: Outcome) {
         let ended = if matches!(outcome, Outcome::Ok(_)) { &self.counts.ok } else { &self.counts.failed };
         ended.fetch_add(1, Ordering::Relaxed);
         self.report.finished(run, outcome);

@@ -1,6 +1,7 @@
 //! `shell`: runs any command of the operating system, if the owner of this node allows it.
 
 use std::borrow::Cow;
+use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
@@ -14,7 +15,8 @@ use serde_json::{Map, Value, json};
 
 use crate::wire::{MAX_JSON_BYTES, ServiceOffer, Stream};
 
-use super::output::{Joiner, Tail};
+use super::output::Joiner;
+use super::spill::Printed;
 use super::start_error::explain_start_error;
 use super::tree::{Stop, Tree, small_thread};
 use super::{Context, Failure, Service};
@@ -25,6 +27,9 @@ const KEPT: usize = 16 * 1024;
 
 /// How long the outputs are read after all processes that wrote to them were killed.
 const LAST_WORDS: Duration = Duration::from_secs(1);
+
+/// How much longer they are read if they go to files.
+const SLOW_DISK: Duration = Duration::from_secs(30);
 
 /// `shell.run {"command":["prog","arg",..]}` or `{"line":"a line for the shell"}`. Optional fields: `env` (an object of
 /// strings, added to this node's environment), `dir` (working directory) and `stdin` (a string; default: empty input).
@@ -46,6 +51,12 @@ impl Service for Shell {
         let (mut command, input) = read(params).map_err(Failure::refused)?;
         if let Some(attempt) = context.attempt() {
             command.env("JOB_ID", attempt.job_id.as_str()).env("ATTEMPT", attempt.attempt.to_string());
+        }
+        if let Some(files) = context.files() {
+            command.envs(files.named());
+            if command.get_current_dir().is_none() {
+                command.current_dir(&files.dir);
+            }
         }
         run(command, input, context)
     }
@@ -136,7 +147,13 @@ enum Note {
 }
 
 fn run(mut command: Command, input: Option<String>, context: &Context) -> Result<Value, Failure> {
-    let stdin = if input.is_some() { Stdio::piped() } else { Stdio::null() };
+    let stdin = match context.files().and_then(|files| files.input.as_ref()) {
+        _ if input.is_some() => Stdio::piped(),
+        Some(path) => {
+            File::open(path).map_err(|error| Failure::broken(format!("cannot read the input: {error}")))?.into()
+        }
+        None => Stdio::null(),
+    };
     command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
     let program = command.get_program().to_string_lossy().into_owned();
     let mut tree = Tree::spawn(&mut command).map_err(|error| cannot_start(&program, &error))?;
@@ -150,8 +167,8 @@ fn run(mut command: Command, input: Option<String>, context: &Context) -> Result
         started(small_thread("shell-in", move || drop(stdin.write_all(input.as_bytes()))))?;
     }
     let kept = if context.attempt().is_some() { KEPT } else { MAX_JSON_BYTES };
-    let out = Arc::new(Mutex::new(Tail::new(kept)));
-    let err = Arc::new(Mutex::new(Tail::new(kept)));
+    let [out, err] = [Stream::Out, Stream::Err]
+        .map(|stream| Arc::new(Mutex::new(Printed::new(stream, kept, context.0.workspace.clone()))));
     if let Some(stdout) = stdout {
         started(follow(stdout, Stream::Out, Arc::clone(&out), context.clone(), notes.clone()))?;
     }
@@ -179,20 +196,30 @@ fn run(mut command: Command, input: Option<String>, context: &Context) -> Result
     // All processes that could write are gone, so the outputs end as soon as the readers have caught up. Do not wait
     // for processes that escaped.
     let mut until = Instant::now() + LAST_WORDS;
+    let mut may_wait_for_disk = context.0.workspace.as_ref();
     while open > 0 {
         match told.recv_deadline(until) {
             Ok(Note::Closed) => open -= 1,
             Ok(_) => {}
             Err(_) if context.0.has_waited() => until = Instant::now() + LAST_WORDS,
+            Err(_) if may_wait_for_disk.take().is_some_and(|it| it.is_used()) => until += SLOW_DISK,
             Err(_) => break,
         }
     }
     if let (true, Some(why)) = (kill_at.is_some(), context.0.why()) {
         return Err(context.0.stopped(why));
     }
-    let tail = |tail: &Mutex<Tail>, most| tail.lock().expect("no holder of this lock panics").end(most);
+    let [out, err] = [&out, &err].map(|printed| printed.lock().expect("no holder of this lock panics"));
     let Some(status) = status else { return Err(Failure::broken("the command was killed but has not ended")) };
-    let result = fitting(kept, |most| result_of(status, tail(&out, most), tail(&err, most)));
+    let result = fitting(kept, |most| result_of(status, out.tail.end(most), err.tail.end(most)));
+    for (mut printed, field) in [(out, "STDOUT_LEFT_OUT"), (err, "STDERR_LEFT_OUT")] {
+        if result.get(field).is_some() {
+            printed.spill(&[]);
+        }
+        if let Some(error) = printed.lost.as_ref().filter(|_| context.files().is_some()) {
+            return Err(Failure::refused(format!("cannot keep what the command printed: {error}")));
+        }
+    }
     match status.success() {
         true => Ok(result),
         false => Err(Failure::refused(said(status)).with(result)),
@@ -213,7 +240,7 @@ fn cannot_start(program: &str, error: &io::Error) -> Failure {
 fn follow(
     mut from: impl Read + Send + 'static,
     stream: Stream,
-    tail: Arc<Mutex<Tail>>,
+    tail: Arc<Mutex<Printed>>,
     context: Context,
     notes: Sender<Note>,
 ) -> io::Result<()> {

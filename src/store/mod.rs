@@ -10,6 +10,8 @@
 //!       boot.json                             how often this master was started; part of its job numbers
 //!       revoked.json                          tokens that are no longer accepted
 //!       reserve                               disk space kept for a start on a full disk
+//!       files/                                inputs and outputs of jobs; see `files`
+//!       work/                                 the files of the jobs that a worker is running
 //!       group/                                the master's group: log, votes and snapshot
 //!         group-00000001.log                  text, one file at a time; see `group`
 //!       history/                              the last ended jobs and events; see `history`
@@ -25,6 +27,7 @@ pub(crate) mod course;
 mod dialects;
 pub(crate) mod disk;
 mod error;
+pub(crate) mod files;
 pub mod group;
 pub(crate) mod history;
 mod identity;

@@ -32,6 +32,7 @@ mod error;
 mod event;
 mod farm;
 mod fields;
+pub(crate) mod files;
 pub mod gossip;
 mod group;
 mod history;

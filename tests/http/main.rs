@@ -16,6 +16,8 @@ mod course_faults;
 mod course_support;
 mod course_variants;
 mod doctor;
+#[cfg(unix)]
+mod files;
 mod gossip;
 mod history;
 mod kit_check;

@@ -9,6 +9,7 @@
 use super::Node;
 use crate::core::{LinkId, LogLevel, Outcome, Output, Run};
 use crate::time::Time;
+use crate::wire::files::FileOrder;
 use crate::wire::{Body, Call, ErrorAnswer, ErrorCode, JobRef, RequestId, ServiceName, WorkerWelcome};
 
 /// The service that runs commands.
@@ -48,7 +49,10 @@ impl Node {
 
     /// Runs what the master of this worker has ordered, unless it is a command that anybody may have submitted.
     pub(super) fn run_for_master(&mut self, run: Box<Run>, now: Time) {
-        let refused = run.service.as_str() == SHELL && self.master_is_open && !self.config.commands_for_anybody;
+        let has_command = || FileOrder::of(&run.service, &run.params).is_some_and(|(order, _)| order.service == SHELL);
+        let refused = self.master_is_open
+            && !self.config.commands_for_anybody
+            && (run.service.as_str() == SHELL || has_command());
         let Some(worker) = self.worker.as_mut().filter(|_| refused) else {
             return self.outputs.push_back(Output::Start(run));
         };

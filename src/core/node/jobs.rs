@@ -44,6 +44,9 @@ impl Node {
         if self.stopped {
             return self.reply_error(&reply, Self::stopping("SUBMIT"));
         }
+        if let Some(error) = options.and_then(|options| super::files::refusal(&submit, options)) {
+            return self.reply_error(&reply, error);
+        }
         let long = |since: Time| since + NO_HELP <= now;
         let helpless = self.load.saturated_since().is_some_and(long) && self.helped.is_none_or(long);
         // The jobs of a batch stay together, and files are here already.
@@ -272,7 +275,7 @@ impl Node {
 
     pub(super) fn on_queue(&mut self, notice: Notice, now: Time) {
         match notice {
-            Notice::FilesUnused(_) => {}
+            Notice::FilesUnused(set) => self.release_files(set),
             Notice::Accepted(number) => {
                 self.may_assign = true;
                 self.answer_ready_waiters(number, now);

@@ -12,6 +12,7 @@ mod course;
 mod directory;
 mod dispatch;
 mod farm;
+mod files;
 mod flood;
 mod gossip;
 mod group;
@@ -130,6 +131,7 @@ machines::node! {
         ended: bool,
         /// Whether the master of this worker is reachable from other machines.
         master_is_open: bool,
+        files: files::FileWork,
         /// Whether the event loop authenticates connections. See [`Node::protect`].
         protected: bool,
         throughput: statistics::Throughput,

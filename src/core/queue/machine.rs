@@ -267,6 +267,10 @@ impl Queue {
         if matches!(job.state, State::Accepting | State::Ended(_)) || !job.may_have_begun(nth) {
             return Finish::Late;
         }
+        // Clients get the files of the last attempt, so the result must be from that one too.
+        if nth < job.attempt && job.options().is_some_and(|options| options.files.is_some()) {
+            return Finish::Late;
+        }
         // The last attempt ends the job as NOK, which keeps its output.
         let tries_again = job.options().is_some_and(|options| options.retry_on_exit) && nth < job.limit();
         let (status, result, reason) = match outcome {

@@ -20,6 +20,11 @@ pub(crate) trait Receiver {
         Ok(false)
     }
 
+    /// Whether the receiver reads the body itself. It then gets the head at once, and the reader must not be used again.
+    fn streams_body(&self, _: &Head<'_>) -> bool {
+        false
+    }
+
     fn handle(self, head: &Head<'_>, body: &[u8]) -> Self::Output;
 }
 
@@ -80,6 +85,7 @@ impl Reader {
                 return Ok(None);
             }
             if let Some(head) = Head::parse(input, &mut field_space())?
+                && !receiver.streams_body(&head)
                 && let Some(length) = short_length(&head)
                 && let Some((body, rest)) = input[head.bytes..].split_at_checked(length)
             {
@@ -134,6 +140,11 @@ impl Partial {
         // Parsing once for each line, not for each byte, bounds the work that a slow client causes.
         let may_end = new.contains(&b'\n') || self.head.len() == MAX_HEAD_BYTES;
         if may_end && let Some(head) = Head::parse(&self.head, &mut field_space())? {
+            *input = &input[head.bytes - before..];
+            if receiver.streams_body(&head) {
+                self.decoder = Some(BodyDecoder::new(Length::Fixed(0)));
+                return Ok(());
+            }
             self.may_be_long = short_length(&head).is_none() && receiver.allows_long_body(&head)?;
             if let Length::Fixed(length) = head.length {
                 check_length(length, self.may_be_long)?;
@@ -142,7 +153,6 @@ impl Partial {
                 out.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
             }
             self.decoder = Some(BodyDecoder::new(head.length));
-            *input = &input[head.bytes - before..];
         } else {
             *input = &input[new.len()..];
         }

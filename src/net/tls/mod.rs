@@ -14,7 +14,7 @@ mod stream;
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
@@ -182,6 +182,26 @@ pub(crate) fn server_name(host: &Host) -> Result<ServerName<'static>, String> {
 /// A failure of TLS itself, which another attempt would repeat.
 fn invalid(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
+/// Completes the TLS handshake within `wait`.
+pub(crate) fn handshake(
+    own: &Certificates,
+    stream: &std::net::TcpStream,
+    host: &Host,
+    wait: Duration,
+) -> io::Result<Box<TlsStream<std::net::TcpStream>>> {
+    let (mut tls, deadline) = (own.client(stream.try_clone()?, host)?, Instant::now() + wait);
+    stream.set_write_timeout(Some(wait))?;
+    while tls.is_handshaking() {
+        let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
+        stream.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
+        match tls.flush().and_then(|()| tls.receive(&mut [0; 4096])) {
+            Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(Box::new(tls))
 }
 
 #[cfg(test)]

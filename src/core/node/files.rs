@@ -1,0 +1,72 @@
+//! What the core knows about the files of jobs: which sets are in use. The event loop stores and moves them.
+
+use super::Node;
+use crate::core::{LinkId, LogLevel};
+use crate::time::Time;
+use crate::wire::course::SUM_RANGE;
+use crate::wire::files::is_optional;
+use crate::wire::{Address, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, JobView, ServiceName, Submit};
+
+/// Work that the event loop has not taken yet.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FileWork {
+    released: Vec<ServiceName>,
+    pushes: Vec<(ServiceName, Address)>,
+}
+
+/// Refuses files for the services of foreign workers, which would run the job without them.
+pub(super) fn refusal(submit: &Submit, options: &JobOptions) -> Option<ErrorAnswer> {
+    options
+        .files
+        .as_ref()
+        .filter(|set| !is_optional(set.as_str()) && matches!(submit.service.as_str(), "query" | SUM_RANGE))?;
+    Some(ErrorAnswer::new("SUBMIT", ErrorCode::BadField, format!("the service `{}` takes no FILES", submit.service)))
+}
+
+impl Node {
+    /// The sets that must be kept. A set may appear several times.
+    pub(crate) fn file_sets_in_use(&self) -> impl Iterator<Item = &ServiceName> {
+        self.queue.file_sets()
+    }
+
+    /// Has a set deleted, unless it is still in use then.
+    pub(super) fn release_files(&mut self, set: ServiceName) {
+        self.files.released.push(set);
+    }
+
+    pub(crate) fn take_released_files(&mut self) -> Vec<ServiceName> {
+        std::mem::take(&mut self.files.released)
+    }
+
+    /// Has the complete files of a set copied to another master. [`Node::files_pushed`] follows.
+    pub(super) fn push_files(&mut self, set: ServiceName, to: Address) {
+        self.files.pushes.push((set, to));
+    }
+
+    pub(crate) fn take_file_pushes(&mut self) -> Vec<(ServiceName, Address)> {
+        std::mem::take(&mut self.files.pushes)
+    }
+
+    /// The files are durable on the other master, or the push has failed and may be repeated.
+    pub(crate) fn files_pushed(&mut self, _set: ServiceName, to: Address, result: Result<(), String>, now: Time) {
+        if let Err(why) = result {
+            self.log_limited(
+                LogLevel::Warn,
+                "failed copies of files",
+                format!("cannot copy files to {to}: {why}"),
+                now,
+            );
+        }
+    }
+
+    /// The set and the state of a job that has files.
+    pub(crate) fn files_of(&self, job: &JobId, now: Time) -> Option<(&ServiceName, JobView)> {
+        let number = self.queue.find(&JobRef::Id(job.clone()))?;
+        Some((self.queue.options_of(number)?.files.as_ref()?, self.queue.view(number, now, false)?))
+    }
+
+    /// The master for which this worker runs jobs now, and the link to it.
+    pub(crate) fn current_master(&self) -> Option<(&Address, Option<LinkId>)> {
+        self.worker.as_ref()?.master()
+    }
+}
