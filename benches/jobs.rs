@@ -1,7 +1,7 @@
 //! Jobs and calls, beside their yardsticks, in the same minutes. Linux only.
 //!
 //! ```text
-//!   cargo bench --bench jobs                        all, about three minutes
+//!   cargo bench --bench jobs                        all, about eight minutes
 //!   cargo bench --bench jobs -- --only durable      what has `durable` in its name
 //!   cargo bench --bench jobs -- --smoke             some seconds: does it work?
 //! ```
@@ -17,6 +17,7 @@
 //! | `call CxD` | CALL system.echo until its result | redis PING |
 //! | `files large` | 1 GiB to a worker and back: the memory of the master, and the latency of durable small jobs meanwhile | |
 //! | `files photo` | 4 MiB to a worker and back, from the start of the command to its end | gearman |
+//! | `everyday` | retries, lists, results, TERM, a lock and a timetable, from the command line; about five minutes | GNU parallel, pueue, rq, flock, crond of BusyBox |
 //! | `memory` | resident memory a job of 1,000,000 queued ones of 64 bytes | |
 //!
 //! Workers of gearmand and beanstalkd run one job at a time, so many in flight are compared with many workers. The node keeps
@@ -132,11 +133,12 @@ fn run(options: &Options) -> Result<(), Failure> {
     }
     let memory = if options.wants("memory") { Some(memory(options, &node)?) } else { None };
     let files = support::files::measure(options, &node, &cores, &mut targets)?;
+    let everyday = support::everyday::run(options, &node, &mut targets)?;
     targets.print(options.smoke);
     let measurements: Vec<_> = measured.iter().map(Measurement::json).collect();
     println!(
         "{}",
-        json!({"bench": "jobs", "smoke": options.smoke, "measurements": measurements, "memory": memory, "files": files, "targets": targets.json()})
+        json!({"bench": "jobs", "smoke": options.smoke, "measurements": measurements, "memory": memory, "everyday": everyday, "files": files, "targets": targets.json()})
     );
     Ok(())
 }

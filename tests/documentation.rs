@@ -399,6 +399,9 @@ fn misnamed(shown: &str, options: &BTreeMap<String, BTreeSet<String>>) -> Option
         {
             (&*format!("{command} {action}"), words)
         }
+        ["node" | "mutirao", "batch", action @ ("ls" | "retry" | "cancel" | "results"), ref words @ ..] => {
+            (&*format!("batch {action}"), words)
+        }
         ["node" | "mutirao", command, ref words @ ..] if !command.starts_with(['-', '[']) => (command, words),
         ["node" | "mutirao", ref words @ ..] => ("node", words),
         _ => return None,

@@ -8,7 +8,8 @@ use super::client::TargetError;
 use super::connection::{Connection, ConnectionError};
 use crate::text::printable;
 use crate::wire::{
-    self, Address, AddressError, Body, ErrorAnswer, ErrorCode, JobView, MAX_HOPS, MAX_LINE_BYTES, Message, Submit,
+    self, Address, AddressError, Body, ErrorAnswer, ErrorCode, JobOptions, JobView, MAX_HOPS, MAX_LINE_BYTES, Message,
+    Submit,
 };
 
 /// How often a job is submitted at most when the answer is lost.
@@ -223,11 +224,12 @@ pub(crate) fn ask(talk: &mut dyn Conversation, body: Body, more: Duration) -> Re
 pub(crate) fn submit(
     talk: &mut dyn Conversation,
     submit: &Submit,
+    options: &JobOptions,
     pause: &mut dyn FnMut(Duration),
 ) -> Result<Reply, AskError> {
     let mut tries = 1;
     loop {
-        match ask(talk, Body::Submit(Box::new(submit.clone())), Duration::ZERO) {
+        match ask(talk, Body::submit(submit.clone(), options.clone()), Duration::ZERO) {
             Err(error)
                 if tries < TRIES
                     && submit.key.is_some()

@@ -16,8 +16,8 @@ use super::question::each_page_of_jobs;
 use super::waiting::{Waiting, pass};
 use crate::net::Certificates;
 use crate::wire::{
-    Address, Body, Call, CallAnswer, DEFAULT_CALL, Event, JobAnswer, JobId, JobOutput, JobRef, JobStatus, JobView,
-    JobsQuery, Json, ServiceName, Submit, Token, Watch,
+    Address, Body, Call, CallAnswer, DEFAULT_CALL, Event, JobAnswer, JobId, JobOptions, JobOutput, JobRef, JobStatus,
+    JobView, JobsQuery, Json, ServiceName, Submit, Token, Watch,
 };
 
 /// Time limit for a connection, and for each answer that is due at once.
@@ -122,7 +122,12 @@ impl Client {
     /// can be submitted again when the answer is lost, without a second job.
     pub fn submit_job(&mut self, mut job: Submit) -> Result<JobView, Error> {
         job.key.get_or_insert_with(|| Uuid::new_v4().to_string());
-        let reply = ask::submit(&mut self.node, &Submit { wait: None, follow: false, ..job }, &mut pass)?;
+        let reply = ask::submit(
+            &mut self.node,
+            &Submit { wait: None, follow: false, ..job },
+            &JobOptions::default(),
+            &mut pass,
+        )?;
         self.job(reply)
     }
 

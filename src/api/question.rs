@@ -7,9 +7,9 @@ use super::ask::{AskError, Conversation, Reply, ask, unexpected};
 use crate::wire::doctor::DoctorAnswer;
 use crate::wire::shared::{Entry, KeyPage, Published};
 use crate::wire::{
-    Address, AuthAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HelloAnswer, HistoryAnswer,
-    JobAnswer, JobId, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer, MembersDone, NodesAnswer,
-    ServerId, SettingsAnswer, WhyAnswer, WorkersAnswer,
+    Address, AuthAnswer, BatchesAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HelloAnswer,
+    HistoryAnswer, JobAnswer, JobId, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer, MembersDone,
+    NodesAnswer, QueuesAnswer, RecordsAnswer, ServerId, ServiceName, SettingsAnswer, WhyAnswer, WorkersAnswer,
 };
 
 /// A useful answer.
@@ -33,7 +33,7 @@ answers! {
     CallAnswer: CallAnswer, ElectAnswer: ElectAnswer, JobAnswer: JobAnswer, JobsAnswer: JobsAnswer, Lease: LeaseAnswer,
     LeasesAnswer: LeasesAnswer, LoadAnswer: LoadAnswer, LoansAnswer: LoansAnswer, MembersDone: MembersDone, NodesAnswer: NodesAnswer,
     SettingsAnswer: SettingsAnswer, WhyAnswer: WhyAnswer, WorkersAnswer: WorkersAnswer, AuthAnswer: AuthAnswer,
-    HelloAnswer: HelloAnswer,
+    HelloAnswer: HelloAnswer, RecordsAnswer: RecordsAnswer, BatchesAnswer: BatchesAnswer, QueuesAnswer: QueuesAnswer,
     BroadcastAnswer: BroadcastAnswer, HistoryAnswer: HistoryAnswer, ControlAnswer: ControlAnswer
 }
 
@@ -57,7 +57,16 @@ macro_rules! pages {
 }
 pages! {
     LeasesAnswer: leases by name: String, NodesAnswer: nodes by key: String, WhyAnswer: decisions by seq: u64,
-    WorkersAnswer: workers by worker: ServerId, KeyPage: keys by key: String
+    WorkersAnswer: workers by worker: ServerId, KeyPage: keys by key: String,
+    BatchesAnswer: batches by name: ServiceName, QueuesAnswer: queues by name: ServiceName
+}
+
+impl Page for RecordsAnswer {
+    type Key = JobId;
+
+    fn next(&self) -> Option<JobId> {
+        self.jobs.last().filter(|_| self.more).map(|last| last.view.job_id.clone())
+    }
 }
 
 impl Page for JobsAnswer {

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use super::ask::{AskError, Conversation, ask};
+use super::ask::{AskError, Conversation, ask, line, refusal};
 use super::command_output::{CommandOutput, Form, status_line};
-use super::node_args::RequestArgs;
+use super::exchange::Exchange;
+use super::node_args::{RequestArgs, ToArgs};
+use super::pipeline::Fate;
 use super::question::{each_page_of_jobs, question};
 use super::work::{JobArgs, parse_job_id, parse_key};
-use crate::wire::{Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, JobsQuery};
+use crate::wire::{Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, JobsQuery, Message, RequestId};
 
 /// Options of `node cancel` and `node bury`.
 #[derive(Args, Debug)]
@@ -79,6 +81,38 @@ fn all(talk: &mut dyn Conversation) -> CommandOutput {
         Ok(())
     });
     CommandOutput::from(format!("{kicked} kicked")).with_faults(outcome.err().map(|error| error.to_string()))
+}
+
+/// Kicks or cancels many jobs without waiting for each answer, and says how many are `done`. Jobs that have changed in the
+/// meantime are skipped. No request is sent twice, since a second KICK could run a job once more.
+pub(super) fn change_many(
+    to: &ToArgs,
+    jobs: impl Iterator<Item = JobId>,
+    change: fn(JobRef) -> Body,
+    done: &str,
+) -> CommandOutput {
+    let changes: Vec<Body> = jobs.map(JobRef::Id).map(change).collect();
+    let request = |job: usize| line(&Message { id: RequestId::new(job.to_string()), body: changes[job].clone() });
+    let find = |id: &RequestId| id.as_str().parse().ok().filter(|job| *job < changes.len());
+    let (mut exchange, mut changed, mut fault) = (Exchange::new(changes.len(), &to.to, to.patience.0, false), 0, None);
+    while !exchange.jobs.is_done() {
+        let answers = exchange.turn(&request, &find);
+        if answers.is_err() || exchange.jobs.pause().is_some() {
+            fault = Some(answers.map_or_else(|error| error.to_string(), |_| exchange.jobs.last_trouble));
+            break;
+        }
+        for (job, answer) in answers.into_iter().flatten() {
+            match (&changes[job], answer) {
+                (_, Body::Error(error)) if matches!(error.code, ErrorCode::NotFound | ErrorCode::WrongState) => {}
+                (_, Body::Error(error)) => fault = Some(refusal(&to.to, &error)),
+                (Body::Cancel(_), Body::JobAnswer(answer)) if answer.job.status != JobStatus::Cancelled => {}
+                _ => changed += 1,
+            }
+            exchange.jobs.settle(job, Fate::Accepted { known: false });
+        }
+    }
+    let fault = fault.map(|fault| format!("{fault}; the other jobs may be unchanged"));
+    CommandOutput::from(format!("{changed} {done}")).with_faults(fault)
 }
 
 #[cfg(test)]

@@ -162,6 +162,11 @@ impl CommandResult {
     }
 }
 
+/// Exit code of a command, according to its RESULT.
+pub(super) fn exit_code(result: &Json) -> Option<u8> {
+    CommandResult::of(result).map(|ran| ran.code)
+}
+
 /// Number of bytes that a command printed, according to its RESULT.
 pub(super) fn printed(result: &Json) -> Option<u64> {
     let ran = CommandResult::of(result)?;

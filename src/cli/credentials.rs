@@ -57,8 +57,9 @@ pub(super) struct CredentialArgs {
 impl CredentialArgs {
     /// Adds these options to all commands that ask a node, which are those with `--to`.
     pub(super) fn add_to(command: Command) -> Command {
+        let command = command.mut_subcommands(CredentialArgs::add_to);
         if command.get_arguments().all(|arg| arg.get_long() != Some("to")) {
-            return command.mut_subcommands(CredentialArgs::add_to);
+            return command;
         }
         command.args(CredentialArgs::augment_args(Command::new(HEADING)).get_arguments())
     }

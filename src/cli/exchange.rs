@@ -244,7 +244,8 @@ mod tests {
 
     fn drive(total: usize, address: &Address, give_up: Duration) -> (Result<(), AskError>, Pipeline) {
         let text = "{\"SERVICE\":\"sleep\"}\n".repeat(total);
-        let (jobs, _) = job_file::read(text.as_bytes(), "run", &|_| false, &|_| job(None));
+        let (jobs, _) =
+            job_file::read(text.as_bytes(), "run", &|_| false, &|_| job(None), &crate::wire::JobOptions::default());
         let mut exchange = Exchange::new(total, address, Duration::from_millis(500), false);
         let mut noted = 0;
         let outcome = submit(&mut exchange, &jobs, give_up, |_, accepted| noted += accepted.len());

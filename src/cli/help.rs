@@ -103,8 +103,8 @@ Start  demo      guided tour with a cluster on this machine
        cluster   run a whole cluster on this machine, for jobs or for the web
        worker    start a worker, which runs the jobs of a master
        elect     run a command on one machine of a cluster at a time
-Jobs   submit, result, call                run jobs or calls, show their results
-       cancel, bury, kick                  stop, put aside or requeue a job
+Jobs   submit, each, result, call          run jobs or calls, show their results
+       batch, queue, cancel, bury, kick    follow, limit, stop or retry jobs
 Farm   drain, resume, release              pause a worker, or end its loan
 Show   top, status, jobs, workers, loans   the state of the cluster or a node
        members, lease, why, history        the group; reasons; what has happened
@@ -300,6 +300,29 @@ const OTHER_EXAMPLES: &str = "
   node jobs
   node jobs 127.0.0.1:9102 --list
   node jobs --status nok --service primes
+  node jobs --batch photos --worker w1 --since 10m
+= batch
+  node batch photos                            progress and remaining time
+  node batch photos --wait
+  node batch retry photos --failed
+  node batch results photos --dir out
+
+A batch is created by node each, or by node submit --batch NAME.
+= batch ls
+  node batch ls
+= batch retry
+  node batch retry photos --failed --wait
+= batch cancel
+  node batch cancel photos
+= batch results
+  node batch results photos
+  node batch results photos --dir out --wait
+
+The exit code is 1 if a job has failed, or else 6 if one has not ended yet.
+= queue
+  node queue
+  node queue reports --weight 3 --limit 10
+  node queue reports --limit none
 
 = workers
   node workers

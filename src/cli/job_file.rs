@@ -10,11 +10,12 @@ use serde::de::{Deserialize, DeserializeOwned, Deserializer, MapAccess, Visitor}
 use serde_json::value::RawValue;
 
 use super::ask::line;
+use super::job_args::{keeping_output, parse_batch, parse_name};
 use super::work::{Target, json_fault, parse_key};
 use crate::text::not_utf8;
 use crate::wire::{
-    Body, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, MAX_WAIT, Message, RequestId, ServiceName,
-    Submit, quote,
+    Body, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, MAX_WAIT, Message, RequestId,
+    ServiceName, Submit, quote,
 };
 
 /// Position of a job in its file: the line where it begins, and its number among the jobs that begin there, both from
@@ -103,13 +104,16 @@ pub(super) fn read(
     run: &str,
     is_done: &dyn Fn(&str) -> bool,
     defaults: &dyn Fn(&Target) -> Submit,
+    options: &JobOptions,
 ) -> (Jobs, Faults) {
     let (mut jobs, mut bad) = (Jobs::default(), Vec::new());
     let mut reader = Reader { text, at: 0, line: 1, last: Place { line: 0, nth: 0 } };
     while let Some(next) = reader.next() {
         for (place, entries) in next {
             let added = entries.and_then(|entries| {
-                let mut submit = job(entries, defaults)?;
+                let fields = Fields::new(entries)?;
+                let mut submit = job(&fields, defaults)?;
+                let options = keeping_output(&submit, job_options(&fields, options)?);
                 let id = place.to_string();
                 if let Some(key) = &submit.key {
                     jobs.keys.insert(place, key.clone());
@@ -122,7 +126,7 @@ pub(super) fn read(
                 if jobs.services.insert(submit.service.clone()) {
                     jobs.firsts.insert(jobs.len(), submit.service.clone());
                 }
-                let message = Message { id: RequestId::new(id), body: Body::Submit(Box::new(submit)) };
+                let message = Message { id: RequestId::new(id), body: Body::submit(submit, options) };
                 line(&message).map(|line| jobs.push(place, &line)).map_err(|error| error.to_string())
             });
             bad.extend(added.err().map(|what| (place.line, what)));
@@ -290,8 +294,7 @@ impl<'de> Deserialize<'de> for Entries {
 }
 
 /// Builds the job of an object.
-fn job(entries: Entries, defaults: &dyn Fn(&Target) -> Submit) -> Result<Submit, String> {
-    let fields = Fields::new(entries)?;
+fn job(fields: &Fields, defaults: &dyn Fn(&Target) -> Submit) -> Result<Submit, String> {
     if fields.text("TASK")?.is_some_and(|task| task != "SUBMIT") {
         return Err("unexpected `TASK`; expected \"SUBMIT\", or no `TASK`".to_owned());
     }
@@ -327,9 +330,35 @@ fn job(entries: Entries, defaults: &dyn Fn(&Target) -> Submit) -> Result<Submit,
     Ok(submit)
 }
 
+/// The options of the job of an object.
+fn job_options(fields: &Fields, defaults: &JobOptions) -> Result<JobOptions, String> {
+    let name = |field: &str, parse: fn(&str) -> Result<ServiceName, &'static str>| {
+        fields.text(field)?.map(|text| parse(&text).map_err(|expected| format!("`{field}`: {expected}"))).transpose()
+    };
+    let mut options = defaults.clone();
+    options.batch = name("BATCH", parse_batch)?.or(options.batch);
+    options.queue = name("QUEUE", parse_name)?.or(options.queue);
+    options.retry_on_exit = fields.read("RETRY_ON_EXIT", "true or false")?.unwrap_or(options.retry_on_exit);
+    options.copies = fields.number("COPIES", 1, 2)?.or(options.copies);
+    Ok(options)
+}
+
 /// The fields that a job may have. Unknown ones are refused, because a misspelt `PARAMS` would start the wrong work.
-const FIELDS: [&str; 9] =
-    ["SERVICE", "METHOD", "PARAMS", "PRIORITY", "DELAY_MS", "TIMEOUT_MS", "ATTEMPTS", "KEY", "TASK"];
+const FIELDS: [&str; 13] = [
+    "SERVICE",
+    "METHOD",
+    "PARAMS",
+    "PRIORITY",
+    "DELAY_MS",
+    "TIMEOUT_MS",
+    "ATTEMPTS",
+    "BATCH",
+    "QUEUE",
+    "RETRY_ON_EXIT",
+    "COPIES",
+    "KEY",
+    "TASK",
+];
 
 /// The fields of a job by name. In the file, names may have any letter case.
 struct Fields(BTreeMap<String, Box<RawValue>>);
@@ -340,7 +369,7 @@ impl Fields {
         for (key, value) in entries {
             let name = key.to_ascii_uppercase();
             if !FIELDS.contains(&name.as_str()) {
-                let expected = FIELDS[..7].join(", ");
+                let expected = FIELDS[..11].join(", ");
                 return Err(format!("`{key}` is not a field of a job; expected {expected} and KEY"));
             }
             if fields.insert(name, value).is_some() {
@@ -386,7 +415,7 @@ mod tests {
 
     fn job(text: &str) -> Result<Submit, String> {
         let entries = serde_json::from_str(text).map_err(|error| json_fault(text, &error))?;
-        super::job(entries, &defaults)
+        super::job(&Fields::new(entries)?, &defaults)
     }
 
     fn good(text: &str) -> Submit {
@@ -395,7 +424,7 @@ mod tests {
 
     /// Returns the positions and services of the jobs in a file, and its errors.
     fn found(text: &[u8]) -> (Vec<String>, Faults) {
-        let (jobs, bad) = read(text, "run", &|_| false, &defaults);
+        let (jobs, bad) = read(text, "run", &|_| false, &defaults, &JobOptions::default());
         let shown = (0..jobs.len()).map(|job| {
             let line: serde_json::Value = serde_json::from_slice(jobs.line(job)).unwrap();
             assert_eq!(jobs.find(&RequestId::new(line["ID"].as_str().unwrap()).unwrap()), Some(job));
@@ -487,7 +516,7 @@ mod tests {
     #[test]
     fn jobs_of_an_interrupted_run_are_left_out_and_the_others_keep_their_keys() {
         let text = b"{\"SERVICE\":\"a\"}\n{\"SERVICE\":\"a\"}\n{\"SERVICE\":\"a\",\"KEY\":\"own\"}";
-        let (jobs, _) = read(text, "run", &|place| place == "1", &defaults);
+        let (jobs, _) = read(text, "run", &|place| place == "1", &defaults, &JobOptions::default());
         let key = |job| serde_json::from_slice::<serde_json::Value>(jobs.line(job)).unwrap()["KEY"].clone();
         assert_eq!((jobs.len(), key(0), key(1)), (2, "run-2".into(), "own".into()));
         assert_eq!((jobs.key(jobs.place(0)), jobs.key(jobs.place(1))), (None, Some("own")));

@@ -10,21 +10,21 @@ use crossbeam_channel::Receiver;
 
 use super::ask::{AskError, line, refusal};
 use super::exchange::Exchange;
+use super::exit;
 use super::job_file::Place;
 use super::pipeline::Fate;
 use super::waiting::{pass, status_query};
+use super::work::runs_command;
 use crate::wire::{Body, ErrorCode, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
 
 /// How long a node may be unreachable.
-const AWAY: Duration = Duration::from_secs(60);
+pub(super) const AWAY: Duration = Duration::from_secs(60);
 
-/// An accepted job whose end is awaited.
+/// What the file says about an accepted job.
 #[derive(Clone, Debug)]
 pub(super) struct Awaited {
     /// Position in the file.
     pub(super) place: Place,
-    /// Id of the job.
-    pub(super) job_id: JobId,
     /// `KEY` of the job, if the file has one.
     pub(super) key: Option<String>,
 }
@@ -40,6 +40,37 @@ pub(super) struct Tally {
     pub(super) unfinished: usize,
 }
 
+impl Tally {
+    /// Prints the numbers on standard error, and returns the exit code.
+    pub(super) fn report(self) -> u8 {
+        let Tally { ok, failed, unfinished } = self;
+        let rest = if unfinished > 0 { format!(", {unfinished} have not ended yet") } else { String::new() };
+        eprintln!("{ok} OK, {failed} failed{rest}");
+        match (failed, unfinished) {
+            (0, 0) => exit::OK,
+            (0, _) => exit::UNFINISHED,
+            _ => exit::FAILURE,
+        }
+    }
+}
+
+/// What became of a job.
+pub(super) struct Outcome<'a, T> {
+    pub(super) id: &'a JobId,
+    /// What the caller has said about it.
+    pub(super) about: &'a T,
+    /// Its status, or FORGOTTEN or UNKNOWN if the master gave none.
+    pub(super) status: &'a str,
+    /// False if it still waits or runs.
+    pub(super) ended: bool,
+    pub(super) is_shell: bool,
+    pub(super) result: Option<&'a Json>,
+    pub(super) reason: Option<&'a str>,
+}
+
+/// Takes the latest outcomes, and the progress.
+type Print<'a, T> = dyn FnMut(&[Outcome<'_, T>], Tally) -> io::Result<()> + 'a;
+
 /// Why results are missing.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ResultsError {
@@ -54,15 +85,14 @@ pub(super) enum ResultsError {
     Output(#[from] io::Error),
 }
 
-/// Requests the results of these jobs, until all have ended and no more can follow, or until the time limit. `print` gets
-/// complete lines for standard output, and the progress.
-pub(super) fn results(
-    jobs: &Receiver<Awaited>,
+/// Requests the results of these jobs, until all have ended and no more can follow, or until the time limit.
+pub(super) fn results<T>(
+    jobs: &Receiver<(JobId, T)>,
     mut exchange: Exchange,
     until: Option<Instant>,
-    print: &mut dyn FnMut(&[u8], Tally) -> io::Result<()>,
+    print: &mut Print<'_, T>,
 ) -> Result<Tally, ResultsError> {
-    let (mut asked, mut tally, mut lost_since) = (Vec::<Awaited>::new(), Tally::default(), None);
+    let (mut asked, mut tally, mut lost_since) = (Vec::<(JobId, T)>::new(), Tally::default(), None);
     loop {
         let next = if exchange.jobs.is_done() { jobs.recv().ok() } else { None };
         if exchange.jobs.is_done() && next.is_none() {
@@ -76,22 +106,22 @@ pub(super) fn results(
             let left = until.map_or(MAX_WAIT, |until| until.saturating_duration_since(Instant::now()));
             // Nodes count whole milliseconds. An answer just before the time is over would be too early.
             let wait = Some((left + Duration::from_millis(1)).min(MAX_WAIT));
-            let body = status_query(JobRef::Id(asked[job].job_id.clone()), wait);
+            let body = status_query(JobRef::Id(asked[job].0.clone()), wait);
             line(&Message { id: RequestId::new(job.to_string()), body })
         };
         let answers = exchange.turn(&request, &|id| id.as_str().parse().ok().filter(|job| *job < asked.len()))?;
         let is_over = until.is_some_and(|until| until <= Instant::now());
-        let mut lines = Vec::new();
-        for (job, body) in answers {
+        let mut outcomes = Vec::new();
+        for (job, body) in &answers {
             lost_since = None;
-            let (status, result, reason) = match &body {
+            let (status, view, reason) = match body {
                 Body::JobAnswer(answer) if answer.job.status.is_ended() || is_over => {
                     match answer.job.status {
                         JobStatus::Ok => tally.ok += 1,
                         status if status.is_ended() => tally.failed += 1,
                         _ => tally.unfinished += 1,
                     }
-                    (answer.job.status.as_str(), answer.job.result.as_ref(), answer.job.reason.as_deref())
+                    (answer.job.status.as_str(), Some(&answer.job), answer.job.reason.as_deref())
                 }
                 Body::Error(error) if !error.retry || is_over => {
                     tally.failed += 1;
@@ -108,12 +138,14 @@ pub(super) fn results(
                     break;
                 }
             };
-            let Awaited { place, job_id, key } = &asked[job];
-            lines.extend(row(*place, Some(job_id), key.as_deref(), status, result, reason));
-            exchange.jobs.settle(job, Fate::Accepted { known: false });
+            let (id, about) = &asked[*job];
+            let ended = view.is_none_or(|view| view.status.is_ended());
+            let (is_shell, result) = (view.is_some_and(runs_command), view.and_then(|view| view.result.as_ref()));
+            outcomes.push(Outcome { id, about, status, ended, is_shell, result, reason });
+            exchange.jobs.settle(*job, Fate::Accepted { known: false });
         }
-        if !lines.is_empty() {
-            print(&lines, tally)?;
+        if !outcomes.is_empty() {
+            print(&outcomes, tally)?;
         }
         if let Some(pause) = exchange.jobs.pause() {
             if lost_since.get_or_insert_with(Instant::now).elapsed() >= AWAY || is_over {
@@ -122,6 +154,15 @@ pub(super) fn results(
             pass(pause);
         }
     }
+}
+
+/// The output lines for jobs of a file.
+pub(super) fn rows(jobs: &[Outcome<'_, Awaited>]) -> Vec<u8> {
+    jobs.iter()
+        .flat_map(|job| {
+            row(job.about.place, Some(job.id), job.about.key.as_deref(), job.status, job.result, job.reason)
+        })
+        .collect()
 }
 
 /// The output line for a job: a JSON object with the unchanged `RESULT`.
@@ -196,11 +237,11 @@ mod tests {
         let (accepted, jobs) = unbounded();
         for nth in 1..=5 {
             let job_id = JobId::new(format!("a-1-{nth}")).unwrap();
-            accepted.send(Awaited { place: place(&nth.to_string()), job_id, key: None }).unwrap();
+            accepted.send((job_id, Awaited { place: place(&nth.to_string()), key: None })).unwrap();
         }
         drop(accepted);
         let mut out = Vec::new();
-        let mut print = |lines: &[u8], _| out.write_all(lines);
+        let mut print = |jobs: &[Outcome<'_, Awaited>], _| out.write_all(&rows(jobs));
         let exchange = Exchange::patient(&master, Duration::from_secs(20));
         let tally = results(&jobs, exchange, None, &mut print).unwrap();
         assert_eq!(tally, Tally { ok: 4, failed: 1, unfinished: 0 });

@@ -19,7 +19,7 @@ use super::exit;
 use super::interrupts::interrupts;
 use super::job_file::{self, Place};
 use super::job_file_record::Record;
-use super::job_file_results::{Awaited, ResultsError, Tally, results, row};
+use super::job_file_results::{Awaited, ResultsError, Tally, results, row, rows};
 use super::pipeline::Pipeline;
 use super::pretty::printable;
 use super::submit::SubmitArgs;
@@ -34,7 +34,7 @@ use crate::wire::{ErrorCode, JobId, JobRef};
 const NAMED: usize = 20;
 
 /// The remaining jobs are given up if no job is accepted for this long.
-const GIVE_UP: Duration = Duration::from_secs(60);
+pub(super) const GIVE_UP: Duration = Duration::from_secs(60);
 
 /// How to continue after an interruption.
 const REST: &str = "submit the same file again within 20 h to send only the others";
@@ -54,8 +54,14 @@ pub(super) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, String> {
     };
     let text = to_utf8(read.map_err(|error| format!("--file {}: {error}", file.display()))?);
     let mut record = record(args, &text);
-    let defaults = |target: &_| args.defaults(target);
-    let (jobs, bad) = job_file::read(&text, &record.run, &|place| record.accepted.contains_key(place), &defaults);
+    let defaults = |target: &_| args.job.defaults(target);
+    let (jobs, bad) = job_file::read(
+        &text,
+        &record.run,
+        &|place| record.accepted.contains_key(place),
+        &defaults,
+        &args.job.options(),
+    );
     drop(text);
     name(bad.iter().map(|(line, what)| (line.to_string(), what.as_str())));
     if !bad.is_empty() && !args.skip_bad {
@@ -113,7 +119,7 @@ pub(super) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, String> {
         let await_job = |place: Place, job_id: &JobId| {
             // Without `--wait`, or if the results cannot be printed any more, nobody receives this.
             let key = jobs.key(place).map(str::to_owned);
-            let _: Result<(), _> = accept.send(Awaited { place, job_id: job_id.clone(), key });
+            let _: Result<(), _> = accept.send((job_id.clone(), Awaited { place, key }));
         };
         let known = record.accepted.iter().filter_map(|(place, id)| Some((Place::parse(place)?, id)));
         known.for_each(|(place, id)| await_job(place, id));
@@ -177,34 +183,25 @@ fn wait_for(
     wait: WaitLimit,
     total: usize,
     bar: &ProgressBar,
-    accepted: &Receiver<Awaited>,
+    accepted: &Receiver<(JobId, Awaited)>,
 ) -> Result<Tally, ResultsError> {
     let until = wait.0.map(|wait| Instant::now() + wait);
     let mut told = Instant::now();
-    results(accepted, Exchange::patient(&args.to.to, args.to.patience.0), until, &mut |lines, tally| {
+    results(accepted, Exchange::patient(&args.to.to, args.to.patience.0), until, &mut |jobs, tally| {
         let Tally { ok, failed, .. } = tally;
         if bar.is_hidden() && told.elapsed() >= TOLD_EVERY {
             told = Instant::now();
             eprintln!("{} of {total} jobs have ended, {failed} of them failed", ok + failed);
         }
         bar.set_position((ok + failed) as u64);
-        bar.suspend(|| io::stdout().write_all(lines).and_then(|()| io::stdout().flush()))
+        bar.suspend(|| io::stdout().write_all(&rows(jobs)).and_then(|()| io::stdout().flush()))
     })
 }
 
 /// Prints how the jobs ended. Returns the exit code, and whether all have ended.
 fn told(results: Result<Tally, ResultsError>) -> (u8, bool) {
     match results {
-        Ok(Tally { ok, failed, unfinished }) => {
-            let rest = if unfinished > 0 { format!(", {unfinished} have not ended yet") } else { String::new() };
-            eprintln!("{ok} OK, {failed} failed{rest}");
-            let code = match (failed, unfinished) {
-                (0, 0) => exit::OK,
-                (0, _) => exit::UNFINISHED,
-                _ => exit::FAILURE,
-            };
-            (code, unfinished == 0)
-        }
+        Ok(tally) => (tally.report(), tally.unfinished == 0),
         Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => (exit::OK, true),
         Err(error) => {
             eprintln!("error: results are missing: {error}; {REST_AND_WAIT}");
@@ -236,7 +233,7 @@ fn record(args: &SubmitArgs, text: &[u8]) -> Record {
 }
 
 /// Prints the first problems with their places in the file. Consecutive places with the same problem are combined.
-fn name<'a>(places: impl Iterator<Item = (String, &'a str)>) {
+pub(super) fn name<'a>(places: impl Iterator<Item = (String, &'a str)>) {
     let mut groups: Vec<(String, String, &str)> = Vec::new();
     for (place, what) in places {
         match groups.last_mut() {
@@ -273,7 +270,7 @@ fn summary(jobs: &Pipeline, before: usize, bad: usize, took: Duration) -> String
     text
 }
 
-fn progress(total: usize) -> ProgressBar {
+pub(super) fn progress(total: usize) -> ProgressBar {
     if !io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }

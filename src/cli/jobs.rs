@@ -1,19 +1,29 @@
 //! `node jobs`: shows the number of jobs by status, or lists the jobs.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::Args;
+use serde_json::Value;
+use serde_json::value::RawValue;
 
 use super::ask::{AskError, Conversation};
+use super::batch::grouped;
 use super::command_output::{CommandOutput, Form};
-use super::exit;
+use super::job_args::parse_name;
 use super::node_args::NodeArgs;
 use super::pretty::{one_line, printable};
-use super::question::{each_page_of_jobs, question};
+use super::question::{each_page, each_page_of_jobs, question};
 use super::table::{age_text, bytes_text, fit};
-use super::work::parse_service;
-use crate::wire::{Body, JobCounts, JobStatus, JobView, JobsAnswer, JobsQuery, ServiceName};
+use super::template::quoted;
+use super::token::parse_ttl;
+use super::work::{parse_key, parse_service, runs_command};
+use super::{exit, queue};
+use crate::wire::{
+    Body, DEFAULT_QUEUE, ErrorCode, JobCounts, JobRecord, JobStatus, JobView, JobsAnswer, JobsQuery, RecordsAnswer,
+    RecordsQuery, ServiceName, Share, quote,
+};
 
 /// Options of `node jobs`.
 #[derive(Args, Debug)]
@@ -26,14 +36,34 @@ pub(super) struct JobsArgs {
     list: bool,
 
     /// List only jobs with this status
-    #[arg(long, value_name = "STATUS", value_parser = parse_status)]
+    #[arg(long, alias = "state", value_name = "STATUS", value_parser = parse_status)]
     status: Option<JobStatus>,
 
     /// List only jobs of this service
     #[arg(long, value_name = "NAME", value_parser = parse_service)]
     service: Option<ServiceName>,
 
-    /// Print the node's answers unchanged, one line for each page
+    /// List only jobs of this batch
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    batch: Option<ServiceName>,
+
+    /// List only jobs of this queue
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    queue: Option<ServiceName>,
+
+    /// List only jobs that this worker runs or has finished, by name or id
+    #[arg(long, value_name = "NAME", value_parser = parse_key)]
+    worker: Option<String>,
+
+    /// List only jobs that were accepted at most this long ago, such as 10m or 2d
+    #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
+    since: Option<Duration>,
+
+    /// List only jobs that were accepted at least this long ago
+    #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
+    before: Option<Duration>,
+
+    /// Print JSON with all fields, one line for each page
     #[arg(long)]
     json: bool,
 }
@@ -59,30 +89,87 @@ enum Failure {
     Ask(#[from] AskError),
     #[error("standard output: {0}")]
     Output(#[from] io::Error),
+    #[error("this master has an older version, which filters only by --status and --service")]
+    Older,
 }
 
 fn show(args: &JobsArgs, talk: &mut dyn Conversation, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
-    let list = args.list || args.status.is_some() || args.service.is_some();
-    if !list {
-        let answer = question(talk, Body::Jobs(Box::default()), Duration::ZERO)?;
-        return Ok(write!(out, "{}", CommandOutput::answer(Ok(answer), form, |answer| summary(&answer)).out)?);
+    let simple = RecordsQuery { status: args.status, service: args.service.clone(), ..RecordsQuery::default() };
+    let (batch, queue, worker) = (args.batch.clone(), args.queue.clone(), args.worker.clone());
+    let query = RecordsQuery { batch, queue, worker, max_age: args.since, min_age: args.before, ..simple.clone() };
+    if !args.list && query == RecordsQuery::default() {
+        return overview(talk, form, out);
     }
-    let width = form.room().width;
-    let query = JobsQuery { list, status: args.status, service: args.service.clone(), after: None };
-    let mut titled = false;
-    each_page_of_jobs(talk, query, |_, line, answer| {
-        if args.json {
-            return Ok(writeln!(out, "{}", form.value(&line))?);
-        }
-        if !titled {
-            writeln!(out, "{}", fit(&row(&TITLES.map(str::to_owned)), width))?;
-            titled = true;
-        }
-        for job in answer.jobs.iter().flatten() {
-            writeln!(out, "{}", fit(&row(&cells(job)), width))?;
-        }
-        Ok(())
+    let counts =
+        args.json.then(|| question::<JobsAnswer>(talk, Body::Jobs(Box::default()), Duration::ZERO)).transpose()?;
+    let (width, mut titles) = (form.room().width, Some(TITLES.map(str::to_owned)));
+    let mut print = |line: String, jobs: &mut dyn Iterator<Item = Cells>| {
+        let text: String = match args.json {
+            true => form.value(&line) + "\n",
+            false => titles.take().into_iter().chain(jobs).map(|cells| row(&cells, width) + "\n").collect(),
+        };
+        Ok(out.write_all(text.as_bytes())?)
+    };
+    let listed = each_page_of_records(talk, &query, |_, line, page| {
+        let line = counts.as_ref().and_then(|(counts, _)| joined(&counts.concat(), &line, page.more)).unwrap_or(line);
+        print(line, &mut page.jobs.iter().map(|job| cells(&job.view, Some(job))))
+    });
+    match listed {
+        Err(Failure::Ask(error)) if error.is_code(&ErrorCode::UnknownTask) => {}
+        listed => return listed,
+    }
+    if query != simple {
+        return Err(Failure::Older);
+    }
+    let query = JobsQuery { list: true, status: query.status, service: query.service, after: None };
+    each_page_of_jobs(talk, query, |_, line, page| {
+        print(line, &mut page.jobs.iter().flatten().map(|job| cells(job, None)))
     })
+}
+
+/// Requests all pages of the records that match.
+pub(super) fn each_page_of_records<E: From<AskError>>(
+    talk: &mut dyn Conversation,
+    query: &RecordsQuery,
+    take: impl FnMut(&mut dyn Conversation, String, RecordsAnswer) -> Result<(), E>,
+) -> Result<(), E> {
+    each_page(talk, Duration::ZERO, |after| Body::Records(Box::new(RecordsQuery { after, ..query.clone() })), take)
+}
+
+/// The answer to JOBS with a page of records as its list, so that scripts find the same keys at any master.
+fn joined(counts: &str, records: &str, more: bool) -> Option<String> {
+    let records: BTreeMap<&str, &RawValue> = serde_json::from_str(records).ok()?;
+    Some(format!("{},\"JOBS\":{},\"MORE\":{more}}}", counts.trim_end().strip_suffix('}')?, records.get("JOBS")?))
+}
+
+/// Prints the number of jobs by status, and the queues if any are in use.
+fn overview(talk: &mut dyn Conversation, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
+    let answer = question(talk, Body::Jobs(Box::default()), Duration::ZERO)?;
+    write!(out, "{}", CommandOutput::answer(Ok(answer), form, |answer| summary(&answer)).out)?;
+    if form.json {
+        return Ok(());
+    }
+    let (_, mut queues) = match queue::queues(talk, None) {
+        Err(error) if error.is_code(&ErrorCode::UnknownTask) => return Ok(()),
+        queues => queues?,
+    };
+    queues.retain(|queue| queue.share != Share::default() || grouped(&queue.counts)[..2] != [0, 0]);
+    if queues.iter().any(|queue| queue.share != Share::default() || queue.name.as_str() != DEFAULT_QUEUE) {
+        writeln!(out, "\n{}", queue::table(&queues, form))?;
+    }
+    Ok(())
+}
+
+/// The command of a job as it would be typed, or else its parameters. Empty if the master has not kept them.
+pub(super) fn work_text(job: &JobRecord) -> String {
+    let Some(params) = &job.params else { return String::new() };
+    let value = if runs_command(&job.view) { params.value() } else { Value::Null };
+    let words: Vec<&str> = value["command"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    match words[..] {
+        [] => value["line"].as_str().unwrap_or(params.as_str()).to_owned(),
+        ["sh", "-c", line] => line.to_owned(),
+        _ => words.iter().map(|word| quoted(word.as_bytes())).collect::<Vec<_>>().join(" "),
+    }
 }
 
 /// Formats the number of jobs by status.
@@ -110,13 +197,31 @@ fn summary(answer: &JobsAnswer) -> String {
     lines.join("\n")
 }
 
-const TITLES: [&str; 7] = ["JOB_ID", "STATUS", "SERVICE.METHOD", "ATTEMPT", "AGE", "WORKER", "REASON"];
+type Cells = [String; 11];
+
+const TITLES: [&str; 11] = [
+    "JOB_ID",
+    "STATUS",
+    "SERVICE.METHOD",
+    "ATTEMPT",
+    "AGE",
+    "WORKER",
+    "STARTED",
+    "DURATION",
+    "EXIT",
+    "COMMAND",
+    "REASON",
+];
 
 /// Widths of all columns but the last. They are fixed because each page is printed as it arrives. A longer cell shifts
 /// the rest of its line.
-const WIDTHS: [usize; 6] = [20, 9, 20, 7, 7, 12];
+const WIDTHS: [usize; 10] = [16, 9, 14, 7, 6, 8, 10, 8, 4, 24];
 
-fn cells(job: &JobView) -> [String; 7] {
+/// The columns that a narrow terminal omits, in this order, to leave room for the command.
+const DISPENSABLE: [usize; 4] = [4, 3, 2, 6];
+
+/// The row of a job. An older master has no records.
+fn cells(job: &JobView, record: Option<&JobRecord>) -> Cells {
     let target = match (&job.service, &job.method) {
         (Some(service), Some(method)) => format!("{service}.{method}"),
         (Some(service), None) => service.to_string(),
@@ -128,14 +233,27 @@ fn cells(job: &JobView) -> [String; 7] {
         target,
         job.attempt.to_string(),
         job.age.map(age_text).unwrap_or_default(),
-        job.worker.as_ref().map(|worker| worker.tag().to_owned()).unwrap_or_default(),
+        record
+            .and_then(|it| it.worker_name.clone())
+            .or_else(|| Some(job.worker.as_ref()?.tag().to_owned()))
+            .unwrap_or_default(),
+        record.and_then(|it| it.started).map(|ago| age_text(ago) + " ago").unwrap_or_default(),
+        record.and_then(|it| it.duration).map(age_text).unwrap_or_default(),
+        record.and_then(|it| it.exit).map(|code| code.to_string()).unwrap_or_default(),
+        record.map(|it| quote(&work_text(it), 200)).unwrap_or_default(),
         job.reason.clone().unwrap_or_default(),
     ]
 }
 
-fn row(cells: &[String; 7]) -> String {
-    let padded: String = cells.iter().zip(WIDTHS).map(|(cell, width)| format!("{cell:<width$}  ")).collect();
-    one_line((padded + &cells[6]).trim_end())
+fn row(cells: &Cells, width: u16) -> String {
+    let mut shown: Vec<(usize, usize)> = WIDTHS.into_iter().enumerate().collect();
+    for column in DISPENSABLE {
+        if shown.iter().map(|(_, width)| width + 2).sum::<usize>() > width.into() {
+            shown.retain(|(at, _)| *at != column);
+        }
+    }
+    let padded: String = shown.into_iter().map(|(at, width)| format!("{:<width$}  ", cells[at])).collect();
+    fit(&one_line((padded + &cells[WIDTHS.len()]).trim_end()), width)
 }
 
 #[cfg(test)]
@@ -143,7 +261,7 @@ pub(super) mod tests {
     use super::super::ask::tests::{Act, Script};
     use super::super::command_output::tests::job;
     use super::*;
-    use crate::wire::{Durability, JobId, ServerId};
+    use crate::wire::{Durability, ErrorAnswer, JobId, ServerId};
     use clap::Parser;
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
@@ -183,11 +301,16 @@ pub(super) mod tests {
 
     fn run(words: &[&str], acts: impl IntoIterator<Item = Act>) -> (String, Vec<JobsQuery>) {
         let args = Line::try_parse_from(["jobs"].iter().chain(words)).unwrap_or_else(|error| panic!("{error}")).jobs;
+        // The master has an older version. Tests with processes cover the present one.
+        let unknown = Body::Error(Box::new(ErrorAnswer::new("", ErrorCode::UnknownTask, "unknown")));
+        let mut acts = Vec::from_iter(acts);
+        acts.insert(usize::from(words.is_empty()), Act::Say(unknown));
         let mut script = Script::new("a:1", acts);
         let mut out = Vec::new();
         show(&args, &mut script, PLAIN, &mut out).unwrap();
-        let asked = script.told().into_iter().map(|body| match body {
-            Body::Jobs(query) => *query,
+        let asked = script.told().into_iter().filter_map(|body| match body {
+            Body::Jobs(query) => Some(*query),
+            Body::Records(_) | Body::Queues(_) => None,
             other => panic!("{other:?}"),
         });
         (String::from_utf8(out).unwrap(), asked.collect())

@@ -9,6 +9,8 @@
 //!   node worker              worker        run
 //!   node submit              submit        waiting, job_output
 //!   node submit --file       job_file      job_file_submit, job_file_record, job_file_results, exchange, pipeline
+//!   node each                each          template, job_args, job_file, collect
+//!   node batch, queue        batch, queue  change, collect, jobs
 //!   node result              result        waiting, job_output
 //!   node cancel, bury, kick  change
 //!   node jobs, workers       jobs, workers
@@ -48,11 +50,13 @@
 //! ```
 
 mod backend;
+mod batch;
 mod call;
 mod cert;
 mod change;
 mod check;
 mod cluster;
+mod collect;
 mod command_output;
 #[cfg(test)]
 mod commands_page;
@@ -61,6 +65,7 @@ mod control;
 mod course;
 mod credentials;
 mod doctor;
+mod each;
 mod elect;
 mod exchange;
 pub mod exit;
@@ -69,6 +74,7 @@ mod files;
 mod help;
 mod history;
 mod interrupts;
+mod job_args;
 mod job_file;
 mod job_file_record;
 mod job_file_results;
@@ -90,6 +96,7 @@ mod path;
 mod pipeline;
 mod pretty;
 mod proxy;
+mod queue;
 mod repeats;
 mod replay;
 mod result;
@@ -106,6 +113,7 @@ mod status;
 mod submit;
 mod supervisor;
 mod table;
+mod template;
 mod token;
 mod top;
 mod values;
@@ -147,11 +155,17 @@ enum Command {
     Worker(Box<worker::WorkerArgs>),
     /// Submit a job, or a file of jobs
     Submit(submit::SubmitArgs),
+    /// Run a command for each line of standard input, on the workers
+    Each(each::EachArgs),
+    /// Show the progress of a batch of jobs, retry the failed ones, cancel it or collect its results
+    Batch(batch::BatchArgs),
+    /// Show how queues share the workers, or set the weight and limit of one
+    Queue(queue::QueueArgs),
     /// Show the status or result of a job
     Result(result::ResultArgs),
     #[command(flatten)]
     Change(change::ChangeCommand),
-    /// Show the queue of a master
+    /// Show the queue of a master, or list its jobs with their commands, times and exit codes
     Jobs(jobs::JobsArgs),
     /// Show the workers of a master
     Workers(workers::WorkersArgs),
@@ -276,10 +290,14 @@ fn run_command() -> u8 {
     if !matches!(cli.command, Some(Command::Export(_))) {
         crate::service::tree::adopt_orphans();
     }
+    let failed = |error| exit::error(exit::FAILURE, error);
     match cli.command {
         None => run::run(cli.run),
         Some(Command::Worker(args)) => worker::run(*args),
         Some(Command::Submit(args)) => submit::run(&args),
+        Some(Command::Each(args)) => each::run(&args).unwrap_or_else(failed),
+        Some(Command::Batch(args)) => batch::run(args).unwrap_or_else(failed),
+        Some(Command::Queue(args)) => queue::run(&args).unwrap_or_else(failed),
         Some(Command::Result(args)) => result::run(&args),
         Some(Command::Change(command)) => change::run(command),
         Some(Command::Jobs(args)) => jobs::run(&args),

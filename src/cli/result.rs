@@ -11,7 +11,7 @@ use super::files::Saving;
 use super::job_output::OutputWriter;
 use super::node_args::ToArgs;
 use super::waiting::{Waiting, pass, status_query};
-use super::work::{JobArgs, WaitLimit, is_shell};
+use super::work::{JobArgs, WaitLimit, runs_command};
 use crate::wire::{JobAnswer, JobOutput, Watch};
 
 /// Options of `node result`.
@@ -74,9 +74,7 @@ fn conclude(args: &ResultArgs, outcome: Result<Reply, AskError>, streamed: bool)
         Ok(read) => read,
         Err(error) => return CommandOutput::error(error),
     };
-    let target = answer.job.service.as_ref().zip(answer.job.method.as_ref());
-    let shell = target.is_some_and(|(service, method)| is_shell(service, method));
-    command_output::job(&answer, &line, Form::here(args.json), shell, streamed)
+    command_output::job(&answer, &line, Form::here(args.json), runs_command(&answer.job), streamed)
 }
 
 #[cfg(test)]

@@ -9,17 +9,14 @@ use uuid::Uuid;
 use super::ask::{self, AskError, Conversation, Reply, follow};
 use super::command_output::{self, CommandOutput, Form};
 use super::credentials;
+use super::job_args::{JobSettings, keeping_output};
 use super::job_output::OutputWriter;
 use super::node_args::ToArgs;
 use super::option_source::{time_after_wait, typed};
-use super::values::Span;
 use super::waiting::{Waiting, nobody_offers, pass};
 use super::work::{Target, WaitLimit, command_params, parse_json, parse_key};
 use super::{exit, job_file_submit};
-use crate::wire::{
-    Address, Body, DEFAULT_PRIORITY, JobAnswer, JobId, JobOutput, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_PRIORITY,
-    MAX_WAIT, Submit, Watch,
-};
+use crate::wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch};
 
 /// Options of `node submit`.
 #[derive(Args, Debug)]
@@ -41,8 +38,8 @@ pub(super) struct SubmitArgs {
     pub(super) to: ToArgs,
 
     /// Submit one job for each line of this file, - for standard input: {"SERVICE":..,"METHOD":..,"PARAMS":..}, and
-    /// PRIORITY, DELAY_MS, TIMEOUT_MS, ATTEMPTS and KEY to override the options. All lines are checked before the first
-    /// job is sent
+    /// PRIORITY, DELAY_MS, TIMEOUT_MS, ATTEMPTS, KEY, BATCH, QUEUE, RETRY_ON_EXIT and COPIES to override the options.
+    /// All lines are checked before the first job is sent
     #[arg(long, value_name = "FILE", value_parser = super::path::parser(), conflicts_with_all = ["target", "key", "follow"])]
     pub(super) file: Option<PathBuf>,
 
@@ -54,21 +51,8 @@ pub(super) struct SubmitArgs {
     #[arg(long, conflicts_with = "target")]
     pub(super) skip_bad: bool,
 
-    /// 0 to 9, higher first; each step counts as much as ten seconds of waiting [default: 4]
-    #[arg(long, value_name = "0-9", value_parser = clap::value_parser!(u8).range(..=i64::from(MAX_PRIORITY)))]
-    pub(super) priority: Option<u8>,
-
-    /// Start the job after this delay at the earliest
-    #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::ZERO, MAX_DELAY, "0 to 30 days"))]
-    pub(super) delay: Option<Span>,
-
-    /// Time limit of one attempt [default: the master's --job-timeout]
-    #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::from_millis(1), MAX_WAIT, "1 ms to 24 h"))]
-    pub(super) timeout: Option<Span>,
-
-    /// Maximum number of attempts [default: the master's --attempts]
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ATTEMPTS)))]
-    pub(super) attempts: Option<u32>,
+    #[command(flatten)]
+    pub(super) job: JobSettings,
 
     /// Idempotency key: jobs with the same key are submitted only once [default: a new key]
     #[arg(long, value_name = "KEY", value_parser = parse_key)]
@@ -97,6 +81,7 @@ Examples:
   node submit --key report-7 --attempts 5 reports.build '{\"month\":7}'
   node submit --file jobs.ndjson
   node submit --file jobs.ndjson --wait > results.ndjson
+  node submit --file jobs.ndjson --batch july  then: node batch july
 
 If submitting a file is interrupted (Ctrl-C, kill -9, a full queue, a lost
 connection), run the same command again within 20 hours, with the same master.
@@ -131,22 +116,24 @@ pub(super) fn run(args: &SubmitArgs) -> u8 {
     {
         eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one: --wait={time}");
     }
+    let options = keeping_output(&submit, args.job.options());
     let patience = args.to.patience.0;
     let mut open = |address: &Address| Box::new(credentials::connection(address, patience)) as Box<dyn Conversation>;
     let mut printed = OutputWriter::default();
     let mut print = |output: &JobOutput| printed.write(output);
     // Standard output is reserved for the result.
     let mut told = |id: &JobId| eprintln!("job {id}");
-    let outcome = send(args, &submit, &mut open, &mut print, Some(&mut told), &mut pass).map(|(mut talk, reply)| {
-        // With `--wait`, this is reported while waiting.
-        if args.wait.is_none()
-            && let Body::JobAnswer(answer) = &reply.message.body
-            && let Some(note) = nobody_offers(talk.as_mut(), &answer.job.job_id)
-        {
-            eprintln!("note: {note}");
-        }
-        reply
-    });
+    let outcome =
+        send(args, &submit, &options, &mut open, &mut print, Some(&mut told), &mut pass).map(|(mut talk, reply)| {
+            // With `--wait`, this is reported while waiting.
+            if args.wait.is_none()
+                && let Body::JobAnswer(answer) = &reply.message.body
+                && let Some(note) = nobody_offers(talk.as_mut(), &answer.job.job_id)
+            {
+                eprintln!("note: {note}");
+            }
+            reply
+        });
     let faults = printed.faults(outcome.as_ref().ok());
     conclude(args, outcome, printed.any()).with_faults(faults).print()
 }
@@ -168,19 +155,8 @@ impl SubmitArgs {
             // The key makes it safe to submit the job again after a lost connection.
             key: Some(self.key.clone().unwrap_or_else(new_key)),
             follow: self.follow,
-            ..self.defaults(target)
+            ..self.job.defaults(target)
         })
-    }
-
-    /// The job settings that the options give, for any target.
-    pub(super) fn defaults(&self, target: &Target) -> Submit {
-        Submit {
-            priority: self.priority.unwrap_or(DEFAULT_PRIORITY),
-            delay: self.delay.map_or(Duration::ZERO, |span| span.0),
-            timeout: self.timeout.map(|span| span.0),
-            attempts: self.attempts,
-            ..Submit::new(target.service.clone(), target.method.clone(), Json::null())
-        }
     }
 
     fn is_shell(&self) -> bool {
@@ -198,6 +174,7 @@ pub(super) fn new_key() -> String {
 fn send(
     args: &SubmitArgs,
     submit: &Submit,
+    options: &JobOptions,
     open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
     print: &mut dyn FnMut(&JobOutput),
     mut told: Option<&mut dyn FnMut(&JobId)>,
@@ -206,13 +183,13 @@ fn send(
     let until = args.wait.map(|wait| wait.0.map(|wait| Instant::now() + wait));
     let mut one = |talk: &mut dyn Conversation, hops: u32| {
         let Some(until) = until else {
-            return ask::submit(talk, &Submit { hops, ..submit.clone() }, pause);
+            return ask::submit(talk, &Submit { hops, ..submit.clone() }, options, pause);
         };
         let output = if args.is_shell() { Watch::Bytes } else { Watch::No };
         let told = told.as_mut().map(|told| &mut **told as &mut dyn FnMut(&JobId));
         let mut waiting = Waiting { until, output, print, told, pause, tell: |text| eprintln!("{text}") };
         let wait = Some(waiting.wait());
-        waiting.run(talk, Body::Submit(Box::new(Submit { hops, wait, output, ..submit.clone() })))
+        waiting.run(talk, Body::submit(Submit { hops, wait, output, ..submit.clone() }, options.clone()))
     };
     let mut talk = open(&args.to.to);
     follow(talk.as_mut(), open, &mut one).map(|(other, reply)| (other.unwrap_or(talk), reply))
@@ -266,7 +243,8 @@ mod tests {
         let script = Script::new("127.0.0.1:9101", acts);
         let submit = args.submit().unwrap();
         let mut open = |address: &Address| Box::new(script.at(address)) as Box<dyn Conversation>;
-        let outcome = send(&args, &submit, &mut open, &mut |_| {}, None, &mut |_| {}).map(|(_, reply)| reply);
+        let outcome = send(&args, &submit, &args.job.options(), &mut open, &mut |_| {}, None, &mut |_| {})
+            .map(|(_, reply)| reply);
         let sent = script.told().into_iter().filter_map(|body| match body {
             Body::Submit(submit) => Some(*submit),
             _ => None,

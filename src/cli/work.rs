@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::values::Span;
 use crate::text::typographic_quote;
-use crate::wire::{JobId, JobRef, Json, MAX_JSON_BYTES, ServiceName};
+use crate::wire::{JobId, JobRef, JobView, Json, MAX_JSON_BYTES, ServiceName};
 
 pub(super) use crate::api::Target;
 
@@ -116,6 +116,11 @@ pub(super) fn json_fault(text: &str, error: &serde_json::Error) -> String {
 /// `PARAMS` of `shell.run` for a command.
 pub(super) fn command_params(command: &[String]) -> Json {
     Json::of(&serde_json::json!({ "command": command }))
+}
+
+/// Whether a job is one of `shell.run`.
+pub(super) fn runs_command(job: &JobView) -> bool {
+    job.service.as_ref().zip(job.method.as_ref()).is_some_and(|(service, method)| is_shell(service, method))
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! HTTP, tokens, TLS, metrics and the cache, with nodes as real processes. Ignored tests need other programs.
 
 mod api;
+#[cfg(unix)]
+mod batches;
 mod board;
 mod broadcast;
 #[cfg(unix)]

@@ -11,7 +11,7 @@ use crate::cli::question::each_page_of_jobs;
 use crate::cli::submit::new_key;
 use crate::cli::waiting::pass;
 use crate::cli::work::Target;
-use crate::wire::{Address, JobStatus, JobsQuery, Json, Submit};
+use crate::wire::{Address, JobOptions, JobStatus, JobsQuery, Json, Submit};
 
 /// Time limit for a connection and for each answer.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -27,7 +27,7 @@ const GIVE_UP: Duration = Duration::from_secs(30);
 pub(super) fn submit_all(address: &Address, count: u32, job: Duration) -> Result<u32, String> {
     let text = format!("{{\"SERVICE\":\"sleep\",\"PARAMS\":{{\"ms\":{}}}}}\n", job.as_millis()).repeat(count as usize);
     let plain = |target: &Target| Submit::new(target.service.clone(), target.method.clone(), Json::null());
-    let (jobs, _) = job_file::read(text.as_bytes(), &new_key(), &|_| false, &plain);
+    let (jobs, _) = job_file::read(text.as_bytes(), &new_key(), &|_| false, &plain, &JobOptions::default());
     let mut exchange = Exchange::new(jobs.len(), address, PATIENCE, false);
     exchange.jobs.begin_slowly();
     exchange::submit(&mut exchange, &jobs, GIVE_UP, |_, _| {}).map_err(|error| error.to_string())?;

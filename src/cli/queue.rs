@@ -1,0 +1,88 @@
+//! `node queue`: shows how the queues of a master share its workers, and sets their weights and limits.
+
+use std::error::Error;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+
+use super::ask::{AskError, Conversation};
+use super::batch::grouped;
+use super::command_output::{CommandOutput, Form};
+use super::job_args::parse_name;
+use super::node_args::RequestArgs;
+use super::question::{Told, all_pages};
+use super::table::{Columns, grid};
+use crate::api::Client;
+use crate::wire::{Body, NamesQuery, QueueView, QueuesAnswer, SHARE_PREFIX, ServiceName, Share};
+
+/// Options of `node queue`.
+#[derive(Args, Debug)]
+pub(super) struct QueueArgs {
+    /// A queue, or a batch that was submitted without --queue [default: all]
+    #[arg(value_parser = parse_name)]
+    name: Option<ServiceName>,
+
+    /// Set its share of the workers, relative to other queues with waiting jobs; at first it is 1
+    #[arg(long, value_name = "1-100", requires = "name", value_parser = clap::value_parser!(u8).range(1..=100))]
+    weight: Option<u8>,
+
+    /// Set how many of its jobs may run at a time at each master; 0 pauses it, none removes the limit
+    #[arg(long, value_name = "COUNT", requires = "name", value_parser = parse_limit)]
+    limit: Option<Limit>,
+
+    #[command(flatten)]
+    request: RequestArgs,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Limit(Option<u32>);
+
+fn parse_limit(text: &str) -> Result<Limit, &'static str> {
+    (text != "none").then(|| text.parse()).transpose().map(Limit).map_err(|_| "expected a number of jobs, or none")
+}
+
+/// Makes the changes, if any, and prints the queues.
+pub(super) fn run(args: &QueueArgs) -> Result<u8, Box<dyn Error>> {
+    let (to, form) = (&args.request.to, Form::here(args.request.json));
+    if let Some(name) = args.name.as_ref().filter(|_| args.weight.is_some() || args.limit.is_some()) {
+        let (mut client, key) = (Client::over(to.open()), format!("{SHARE_PREFIX}{name}"));
+        let old = client.read(&key)?.and_then(|value| Share::parse(&value)).unwrap_or_default();
+        match (args.weight.unwrap_or(old.weight), args.limit.map_or(old.limit, |limit| limit.0.map(u64::from))) {
+            (1, None) => client.delete(&key),
+            (weight, None) => client.publish(&key, json!({"WEIGHT": weight}).to_string()),
+            (weight, Some(limit)) => client.publish(&key, json!({"WEIGHT": weight, "LIMIT": limit}).to_string()),
+        }?;
+    }
+    let text = |queues: Vec<QueueView>| match &args.name {
+        Some(name) if queues.is_empty() => format!("{name} has no jobs, weight 1 and no limit"),
+        _ => table(&queues, form),
+    };
+    Ok(CommandOutput::answer(queues(&mut to.open(), args.name.as_ref()), form, text).print())
+}
+
+/// Asks for one queue, or for all.
+pub(super) fn queues(
+    talk: &mut dyn Conversation,
+    name: Option<&ServiceName>,
+) -> Result<Told<Vec<QueueView>>, AskError> {
+    let page = |after| Body::Queues(Box::new(NamesQuery { name: name.cloned(), after }));
+    let (lines, pages) = all_pages::<QueuesAnswer>(talk, Duration::ZERO, page)?;
+    Ok((lines, pages.into_iter().flat_map(|page| page.queues).collect()))
+}
+
+const QUEUES: Columns = Columns {
+    titles: &["QUEUE", "WEIGHT", "LIMIT", "WAITING", "RUNNING"],
+    numbers: &[1, 2, 3, 4],
+    dispensable: &[],
+    coloured: None,
+};
+
+/// Formats the queues.
+pub(super) fn table(queues: &[QueueView], form: Form) -> String {
+    let row = |QueueView { name, share, counts }: &QueueView| {
+        let limit = share.limit.map_or_else(|| "-".to_owned(), |limit| limit.to_string());
+        [name.to_string(), share.weight.to_string(), limit, grouped(counts)[0].to_string(), counts.running.to_string()]
+    };
+    grid(&QUEUES, &queues.iter().map(row).collect::<Vec<_>>(), form.room()).join("\n")
+}
