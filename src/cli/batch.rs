@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 
-use super::ask::{AskError, Conversation};
+use super::ask::AskError;
 use super::change::change_many;
-use super::collect::Collector;
+use super::collect::{Collector, Work};
 use super::command_output::{CommandOutput, Form};
 use super::exit;
 use super::job_args::parse_name;
@@ -19,10 +19,8 @@ use super::node_args::{RequestArgs, ToArgs};
 use super::question::{Told, all_pages, question};
 use super::table::{Columns, age_text, grid};
 use super::waiting::pass;
-use super::work::WaitLimit;
-use crate::wire::{
-    BatchView, BatchesAnswer, Body, JobCounts, JobId, JobStatus, NamesQuery, RecordsAnswer, RecordsQuery, ServiceName,
-};
+use super::work::{WaitLimit, runs_command};
+use crate::wire::{BatchView, BatchesAnswer, Body, JobCounts, JobId, JobStatus, NamesQuery, RecordsQuery, ServiceName};
 
 /// Options of `node batch`.
 #[derive(Args, Debug)]
@@ -126,13 +124,14 @@ impl Batch {
     }
 
     /// The id and the command of each job with a wanted status, oldest first.
-    fn jobs(&self, wanted: fn(JobStatus) -> bool) -> Outcome<Vec<(JobId, String)>> {
+    fn jobs(&self, wanted: fn(JobStatus) -> bool) -> Outcome<Vec<(JobId, Work)>> {
         let (mut jobs, mut exists) = (Vec::new(), false);
         let query = RecordsQuery { batch: Some(self.name.clone()), ..RecordsQuery::default() };
-        each_page_of_records(&mut self.to.open(), &query, |_: &mut dyn Conversation, _, page: RecordsAnswer| {
+        each_page_of_records(&mut self.to.open(), &query, |_, _, page| {
             exists |= !page.jobs.is_empty();
             let found = page.jobs.iter().filter(|job| wanted(job.view.status));
-            jobs.extend(found.map(|job| (job.view.job_id.clone(), work_text(job))));
+            let work = |job| Work { text: work_text(job), is_shell: runs_command(&job.view) };
+            jobs.extend(found.map(|job| (job.view.job_id.clone(), work(job))));
             Ok::<(), AskError>(())
         })?;
         if exists { Ok(jobs) } else { Err(self.unknown()) }

@@ -18,6 +18,13 @@ use super::node_args::ToArgs;
 use super::pretty::one_line;
 use crate::wire::{JobId, ServiceName, Stream};
 
+/// What a job runs.
+pub(super) struct Work {
+    /// Its command, or else its parameters.
+    pub(super) text: String,
+    pub(super) is_shell: bool,
+}
+
 /// Where the outputs of a batch come from, and where they go.
 pub(super) struct Collector<'a> {
     to: &'a ToArgs,
@@ -32,8 +39,8 @@ impl<'a> Collector<'a> {
         Ok(Collector { to, batch, dir })
     }
 
-    /// Waits for `total` jobs, each with its command, at most `until` then. Returns the exit code.
-    pub(super) fn run(&self, jobs: &Receiver<(JobId, String)>, total: usize, until: Option<Instant>) -> u8 {
+    /// Waits for `total` jobs, at most `until` then. Returns the exit code.
+    pub(super) fn run(&self, jobs: &Receiver<(JobId, Work)>, total: usize, until: Option<Instant>) -> u8 {
         let (bar, batch) = (progress(total), self.batch);
         let (mut incomplete, mut lacks_dir, mut can_retry) = (false, false, false);
         let outcome = results(jobs, Exchange::patient(&self.to.to, self.to.patience.0), until, &mut |jobs, tally| {
@@ -51,7 +58,7 @@ impl<'a> Collector<'a> {
                         incomplete = true;
                     }
                     if job.status != "OK" {
-                        eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.about)));
+                        eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.about.text)));
                         lacks_dir |= job.reason.is_some_and(|reason| reason.contains("PARAMS `dir`"));
                         can_retry |= matches!(job.status, "NOK" | "BURIED");
                     }
@@ -76,9 +83,9 @@ impl<'a> Collector<'a> {
     }
 
     /// Writes both streams of a command. Any other result goes to `out` as a line of JSON.
-    fn write(&self, job: &Outcome<'_, String>, out: &mut dyn Write, err: &mut dyn Write) -> Result<(), String> {
+    fn write(&self, job: &Outcome<'_, Work>, out: &mut dyn Write, err: &mut dyn Write) -> Result<(), String> {
         let Some(result) = job.result else { return Ok(()) };
-        if !job.is_shell || exit_code(result).is_none() {
+        if !job.about.is_shell || exit_code(result).is_none() {
             return writeln!(out, "{}", result.as_str()).map_err(|error| error.to_string());
         }
         let write =
@@ -86,14 +93,16 @@ impl<'a> Collector<'a> {
         write(Stream::Out, out).and(write(Stream::Err, err))
     }
 
-    fn save(&self, job: &Outcome<'_, String>, dir: &Path) -> Result<(), String> {
+    fn save(&self, job: &Outcome<'_, Work>, dir: &Path) -> Result<(), String> {
         // The id comes from the network and must not lead out of the directory.
         let folder = dir.join(job.id.as_str().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-"));
-        let code = job.result.filter(|_| job.is_shell).and_then(exit_code).filter(|code| *code != 0);
+        let code = job.result.filter(|_| job.about.is_shell).and_then(exit_code).filter(|code| *code != 0);
         let code = code.unwrap_or(u8::from(job.status != "OK"));
         let create = || {
             fs::create_dir_all(&folder)?;
-            for (name, text) in [("command", job.about.clone()), ("status", status(job)), ("exit", code.to_string())] {
+            for (name, text) in
+                [("command", job.about.text.clone()), ("status", status(job)), ("exit", code.to_string())]
+            {
                 fs::write(folder.join(name), text + "\n")?;
             }
             Ok((File::create(folder.join("stdout"))?, File::create(folder.join("stderr"))?))
@@ -103,7 +112,7 @@ impl<'a> Collector<'a> {
     }
 }
 
-fn status(job: &Outcome<'_, String>) -> String {
+fn status(job: &Outcome<'_, Work>) -> String {
     job.reason.map_or_else(|| job.status.to_owned(), |reason| format!("{}: {reason}", job.status))
 }
 

@@ -9,7 +9,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use serde_json::json;
 
-use super::collect::Collector;
+use super::collect::{Collector, Work};
 use super::exchange::{self, Exchange};
 use super::interrupts::interrupts;
 use super::job_args::{JobSettings, parse_name};
@@ -111,7 +111,8 @@ pub(super) fn run(args: &EachArgs) -> Result<u8, Box<dyn Error>> {
                 eprintln!("waiting: {}", done.last_trouble);
             }
             for (job, id) in new {
-                accept.send((id.clone(), commands[*job].clone())).expect("the receiver outlives this scope");
+                let work = Work { text: commands[*job].clone(), is_shell: true };
+                accept.send((id.clone(), work)).expect("the receiver outlives this scope");
                 collecting.get_or_insert_with(|| {
                     eprintln!("batch {batch}");
                     nobody_offers(&mut args.to.open(), id).inspect(|note| eprintln!("note: {note}"));

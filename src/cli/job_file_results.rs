@@ -14,7 +14,6 @@ use super::exit;
 use super::job_file::Place;
 use super::pipeline::Fate;
 use super::waiting::{pass, status_query};
-use super::work::runs_command;
 use crate::wire::{Body, ErrorCode, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
 
 /// How long a node may be unreachable.
@@ -63,7 +62,6 @@ pub(super) struct Outcome<'a, T> {
     pub(super) status: &'a str,
     /// False if it still waits or runs.
     pub(super) ended: bool,
-    pub(super) is_shell: bool,
     pub(super) result: Option<&'a Json>,
     pub(super) reason: Option<&'a str>,
 }
@@ -140,8 +138,8 @@ pub(super) fn results<T>(
             };
             let (id, about) = &asked[*job];
             let ended = view.is_none_or(|view| view.status.is_ended());
-            let (is_shell, result) = (view.is_some_and(runs_command), view.and_then(|view| view.result.as_ref()));
-            outcomes.push(Outcome { id, about, status, ended, is_shell, result, reason });
+            let result = view.and_then(|view| view.result.as_ref());
+            outcomes.push(Outcome { id, about, status, ended, result, reason });
             exchange.jobs.settle(*job, Fate::Accepted { known: false });
         }
         if !outcomes.is_empty() {

@@ -13,6 +13,7 @@ const GOSSIP: &str = include_str!("../../../../docs/protocol/gossip.md");
 const AGREEMENT: &str = include_str!("../../../../docs/protocol/agreement.md");
 const LOANS: &str = include_str!("../../../../docs/protocol/loans.md");
 const BROADCAST: &str = include_str!("../../../../docs/protocol/broadcast.md");
+const BATCHES: &str = include_str!("../../../../docs/protocol/batches.md");
 const HISTORY: &str = include_str!("../../../../docs/protocol/history.md");
 const CONTROL: &str = include_str!("../../../../docs/protocol/control.md");
 const VALUES: &str = include_str!("../../../../docs/protocol/values.md");
@@ -66,6 +67,12 @@ const OF_AGREEMENT: &[Table] = &[
     ("## LEASE", 1, &[of::<LeaseAction>()], &["ACTION", "NAME"]),
 ];
 
+const OF_BATCHES: &[Table] = &[
+    ("## More fields of SUBMIT", 0, &[of::<JobOptions>()], &[]),
+    ("## RECORDS", 0, &[of::<RecordsQuery>()], &[]),
+    ("## RECORDS", 1, &[of::<JobRecord>(), of::<JobOptions>()], &["RESULT", "FILES"]),
+    ("## BATCHES and QUEUES", 0, &[of::<NamesQuery>()], &[]),
+];
 const OF_DOCTOR: &[Table] = &[("## Messages", 0, &[of::<doctor::DoctorAnswer>()], &[])];
 const OF_GOSSIP: &[Table] = &[
     ("## Rumors", 0, &[of::<gossip::Rumor>()], &[]),
@@ -212,6 +219,7 @@ fn the_tables_of_fields_in_the_manual_are_those_of_the_messages() {
         (PROTOCOL, OF_PROTOCOL),
         (GOSSIP, OF_GOSSIP),
         (AGREEMENT, OF_AGREEMENT),
+        (BATCHES, OF_BATCHES),
         (DOCTOR, OF_DOCTOR),
         (LOANS, OF_LOANS),
         (OUTPUT, OF_OUTPUT),
