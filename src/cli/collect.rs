@@ -11,7 +11,7 @@ use crossbeam_channel::Receiver;
 use super::command_output::exit_code;
 use super::exchange::Exchange;
 use super::exit;
-use super::files::write_stream;
+use super::files::{self, write_stream};
 use super::job_file_results::{Outcome, ResultsError, results};
 use super::job_file_submit::progress;
 use super::node_args::ToArgs;
@@ -85,7 +85,11 @@ impl<'a> Collector<'a> {
     /// Writes both streams of a command. Any other result goes to `out` as a line of JSON.
     fn write(&self, job: &Outcome<'_, Work>, out: &mut dyn Write, err: &mut dyn Write) -> Result<(), String> {
         let Some(result) = job.result else { return Ok(()) };
-        if !job.about.is_shell || exit_code(result).is_none() {
+        if exit_code(result).is_none() {
+            // A long result is in a file.
+            let remote = files::results(&self.to.to, self.to.patience.0, job.id);
+            return files::copy_result(&remote, result, out).map_err(|error| error.to_string());
+        } else if !job.about.is_shell {
             return writeln!(out, "{}", result.as_str()).map_err(|error| error.to_string());
         }
         let write =

@@ -276,7 +276,7 @@ fn copy_stream(remote: &Remote, result: &Json, stream: Stream, out: &mut dyn Wri
 }
 
 /// Writes the standard output of a command, or the whole result of another service.
-fn copy_result(remote: &Remote, result: &Json, out: &mut dyn Write) -> io::Result<()> {
+pub(super) fn copy_result(remote: &Remote, result: &Json, out: &mut dyn Write) -> io::Result<()> {
     match command_output::stream(result, Stream::Out) {
         Some(_) => copy_stream(remote, result, Stream::Out, out),
         None if result.as_str() == RESULT_IN_FILE => remote.download(RESULT_FILE, 0, out),
@@ -294,7 +294,7 @@ fn remote(to: &Address, patience: Duration, path: String) -> Remote {
 }
 
 /// The outputs of a job, about which this master has just answered.
-fn results(to: &Address, patience: Duration, job: &JobId) -> Remote {
+pub(super) fn results(to: &Address, patience: Duration, job: &JobId) -> Remote {
     let remote = remote(to, patience, format!("/results/{job}"));
     remote.is_known.set(true);
     remote

@@ -9,7 +9,6 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::ask::{AskError, Conversation};
-use super::batch::grouped;
 use super::command_output::{CommandOutput, Form};
 use super::job_args::parse_name;
 use super::node_args::NodeArgs;
@@ -149,11 +148,10 @@ fn overview(talk: &mut dyn Conversation, form: Form, out: &mut dyn Write) -> Res
     if form.json {
         return Ok(());
     }
-    let (_, mut queues) = match queue::queues(talk, None) {
+    let (_, queues) = match queue::queues(talk, None) {
         Err(error) if error.is_code(&ErrorCode::UnknownTask) => return Ok(()),
         queues => queues?,
     };
-    queues.retain(|queue| queue.share != Share::default() || grouped(&queue.counts)[..2] != [0, 0]);
     if queues.iter().any(|queue| queue.share != Share::default() || queue.name.as_str() != DEFAULT_QUEUE) {
         writeln!(out, "\n{}", queue::table(&queues, form))?;
     }

@@ -19,7 +19,7 @@ use crate::wire::{Body, NamesQuery, QueueView, QueuesAnswer, SHARE_PREFIX, Servi
 /// Options of `node queue`.
 #[derive(Args, Debug)]
 pub(super) struct QueueArgs {
-    /// A queue, or a batch that was submitted without --queue [default: all]
+    /// A queue, or a batch that was submitted without --queue [default: all that are in use]
     #[arg(value_parser = parse_name)]
     name: Option<ServiceName>,
 
@@ -55,20 +55,21 @@ pub(super) fn run(args: &QueueArgs) -> Result<u8, Box<dyn Error>> {
         }?;
     }
     let text = |queues: Vec<QueueView>| match &args.name {
-        Some(name) if queues.is_empty() => format!("{name} has no jobs, weight 1 and no limit"),
+        Some(name) if queues.is_empty() => format!("{name} has no open jobs, weight 1 and no limit"),
         _ => table(&queues, form),
     };
     Ok(CommandOutput::answer(queues(&mut to.open(), args.name.as_ref()), form, text).print())
 }
 
-/// Asks for one queue, or for all.
+/// Asks for one queue, or for all. Those without open jobs, weight or limit are left out: every past batch has one.
 pub(super) fn queues(
     talk: &mut dyn Conversation,
     name: Option<&ServiceName>,
 ) -> Result<Told<Vec<QueueView>>, AskError> {
     let page = |after| Body::Queues(Box::new(NamesQuery { name: name.cloned(), after }));
     let (lines, pages) = all_pages::<QueuesAnswer>(talk, Duration::ZERO, page)?;
-    Ok((lines, pages.into_iter().flat_map(|page| page.queues).collect()))
+    let is_used = |queue: &QueueView| queue.share != Share::default() || grouped(&queue.counts)[..2] != [0, 0];
+    Ok((lines, pages.into_iter().flat_map(|page| page.queues).filter(is_used).collect()))
 }
 
 const QUEUES: Columns = Columns {
