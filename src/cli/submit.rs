@@ -81,7 +81,7 @@ Examples:
   node submit --key report-7 --attempts 5 reports.build '{\"month\":7}'
   node submit --file jobs.ndjson
   node submit --file jobs.ndjson --wait > results.ndjson
-  node submit --file jobs.ndjson --batch july  then: node batch july
+  node submit --file jobs.ndjson --batch july
 
 If submitting a file is interrupted (Ctrl-C, kill -9, a full queue, a lost
 connection), run the same command again within 20 hours, with the same master.
