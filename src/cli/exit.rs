@@ -17,11 +17,13 @@ pub const STATE_IN_USE: u8 = 4;
 pub const STATE_UNUSABLE: u8 = 5;
 /// The job has not ended yet, or not within the time of `--wait`. It continues.
 pub const UNFINISHED: u8 = 6;
+/// `node elect --wait` did not obtain the lease in time, and did not start the command. This is `EX_TEMPFAIL`.
+pub const NOT_OBTAINED: u8 = 75;
 /// Stopped at once by Ctrl-C (a node: by the second one). This is the shell's code for SIGINT.
 pub const INTERRUPTED: u8 = 130;
 
 /// All codes with their meaning, for `--help` and the man page.
-pub const TABLE: [(u8, &str); 8] = [
+pub const TABLE: [(u8, &str); 9] = [
     (OK, "all went well"),
     (FAILURE, "failed at run time: no answer, an error answer or an error of the system"),
     (USAGE, "wrong command line, environment or configuration file"),
@@ -29,6 +31,7 @@ pub const TABLE: [(u8, &str); 8] = [
     (STATE_IN_USE, "state in use by another process"),
     (STATE_UNUSABLE, "state unreadable, damaged or ambiguous (see --fresh)"),
     (UNFINISHED, "the job has not ended yet; it continues"),
+    (NOT_OBTAINED, "elect --wait: another process holds the lease; nothing was run"),
     (INTERRUPTED, "stopped at once by Ctrl-C (a node: by the second one)"),
 ];
 

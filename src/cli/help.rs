@@ -102,7 +102,7 @@ Usage: {name} [OPTIONS] starts a master; {name} COMMAND does one of these:
 Start  demo      guided tour with a cluster on this machine
        cluster   run a whole cluster on this machine, for jobs or for the web
        worker    start a worker, which runs the jobs of a master
-       elect     run a command on one machine of a cluster at a time
+       elect     run a command on one machine at a time: locks and schedules
 Jobs   submit, each, result, call          run jobs or calls, show their results
        batch, queue, cancel, bury, kick    follow, limit, stop or retry jobs
 Farm   drain, resume, release              pause a worker, or end its loan
@@ -211,6 +211,11 @@ Examples:
   A command that runs on only one machine of the cluster at a time:
     {name} elect backup -- ./backup.sh
     {name} lease ls
+
+  Wait for a lock, but not for ever; run something at 02:30, or as cron would:
+    {name} elect deploy --wait 10s -- ./deploy.sh
+    {name} elect backup --at 02:30 --zone Europe/Berlin -- ./backup.sh
+    {name} elect report --cron '0 9 * * mon-fri' -- ./report.sh
 
   A peer that is known to speak an older protocol:
     {name} --peer lab-7:9101,dialect=2025-2

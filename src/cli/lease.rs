@@ -3,15 +3,18 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use jiff::tz::TimeZone;
 
 use super::ask::{AskError, Conversation};
 use super::command_output::{CommandOutput, Form};
+use super::lease_timetables::{self, Timetables};
 use super::node_args::{NodeArgs, ToArgs};
 use super::pretty::printable;
 use super::question::{AGREEMENT, Told, all_pages, question};
 use super::table::{self, Columns};
 use super::values::Span;
 use super::view::unix_now;
+use crate::api::Client;
 use crate::wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest, LeasesAnswer};
 
 /// `node lease`.
@@ -34,7 +37,7 @@ described in docs/protocol/agreement.md.";
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List the leases with their holders, and the last tick of each timetable
+    /// List the leases with their holders, and the next run, last run and result of each timetable
     Ls {
         /// Read this node's own copy, which may be out of date, instead of asking the majority
         #[arg(long)]
@@ -43,7 +46,7 @@ enum Action {
         #[command(flatten)]
         node: NodeArgs,
 
-        /// Print the node's answers unchanged
+        /// Print the node's answers, with SCHEDULE, NEXT_RUN and LAST_RUN added to each timetable
         #[arg(long)]
         json: bool,
     },
@@ -60,14 +63,26 @@ enum Action {
 /// Does what is asked for.
 pub(super) fn run(args: &LeaseArgs) -> u8 {
     match &args.action {
-        Action::Ls { local, node, json } => {
-            let form = Form::here(*json);
-            CommandOutput::answer(leases(&mut node.to().open(), *local), form, |leases| listing(&leases, form)).print()
-        }
+        Action::Ls { local, node, json } => list(&node.to(), *local, Form::here(*json)).print(),
         Action::Reset { name, to } => reset(&mut to.open(), name, unix_now() as u64)
             .map_or_else(CommandOutput::error, CommandOutput::from)
             .print(),
     }
+}
+
+fn list(to: &ToArgs, local: bool, form: Form) -> CommandOutput {
+    let (mut talk, mut timetables) = (to.open(), Timetables::new());
+    let mut outcome = leases(&mut talk, local);
+    if let Ok((lines, leases)) = &mut outcome {
+        match lease_timetables::read(&mut Client::over(talk), leases) {
+            Ok(found) => timetables = found,
+            // Older masters have no shared values.
+            Err(error) if error.is_code(&ErrorCode::UnknownTask) => {}
+            Err(error) => eprintln!("warning: schedules and results are not shown: {error}"),
+        }
+        lines.iter_mut().for_each(|line| *line = lease_timetables::add_to(line, &timetables));
+    }
+    CommandOutput::answer(outcome, form, |leases| listing(&leases, &timetables, form))
 }
 
 /// Why a timetable was not reset.
@@ -135,12 +150,20 @@ const LEASES: Columns = Columns {
     coloured: None,
 };
 
-fn listing(leases: &[Lease], form: Form) -> String {
+const TIMETABLES: Columns = Columns {
+    titles: &["NAME", "HOLDER", "FENCE", "TTL", "TICK", "SCHEDULE", "NEXT RUN", "LAST RUN", "RESULT"],
+    dispensable: &[3, 4, 2, 5, 1],
+    ..LEASES
+};
+
+fn listing(leases: &[Lease], timetables: &Timetables, form: Form) -> String {
     if leases.is_empty() {
         return "no leases: node elect NAME -- COMMAND takes one".to_owned();
     }
-    let rows: Vec<[String; 5]> = leases.iter().map(row).collect();
-    table::grid(&LEASES, &rows, form.room()).join("\n")
+    let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
+    let cells = |lease: &Lease| timetables.get(&lease.name).map(|it| it.cells(&zone)).unwrap_or_default();
+    let rows: Vec<_> = leases.iter().map(|lease| [&row(lease)[..], &cells(lease)].concat()).collect();
+    table::grid(if timetables.is_empty() { &LEASES } else { &TIMETABLES }, &rows, form.room()).join("\n")
 }
 
 fn row(lease: &Lease) -> [String; 5] {
@@ -216,10 +239,10 @@ mod tests {
     #[test]
     fn the_listing_tells_who_holds_what() {
         let form = Form { json: false, terminal: false, colour: false };
-        let text = listing(&[lease("backup", Some("me"), 0), lease("report", None, 60)], form);
+        let text = listing(&[lease("backup", Some("me"), 0), lease("report", None, 60)], &Timetables::new(), form);
         let lines: Vec<String> =
             text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         assert_eq!(lines, ["NAME HOLDER FENCE TTL TICK", "backup me 7 1.5 s", "report (free) 7 1.5 s 60"]);
-        assert!(listing(&[], form).contains("no leases"));
+        assert!(listing(&[], &Timetables::new(), form).contains("no leases"));
     }
 }

@@ -83,6 +83,7 @@ mod job_output;
 mod jobs;
 pub mod launcher;
 mod lease;
+mod lease_timetables;
 mod listen;
 mod load;
 mod loans;
@@ -185,9 +186,9 @@ enum Command {
     Settings(settings::SettingsCommand),
     #[command(flatten)]
     Values(shared_values::ValuesCommand),
-    /// Run a command on one machine of a cluster at a time
+    /// Run a command on one machine of a cluster at a time: under a lock, or on a schedule
     Elect(elect::ElectArgs),
-    /// Show the named leases, or reset a timetable
+    /// Show the locks and timetables with their next and last runs, or reset a timetable
     Lease(lease::LeaseArgs),
     /// Send lines to a node and print its answers
     Send(send::SendArgs),

@@ -42,6 +42,8 @@ mod proxy_export;
 mod proxy_faults;
 mod proxy_semantics;
 mod proxy_support;
+#[cfg(target_os = "linux")]
+mod schedules;
 mod semantics;
 mod supervisor;
 #[path = "../support/mod.rs"]

@@ -1,5 +1,6 @@
 //! `node elect`: runs a command on one machine of a cluster at a time, under a named lease.
 
+pub(super) mod record;
 #[cfg(unix)]
 mod unix;
 
@@ -7,7 +8,7 @@ use std::ffi::OsString;
 use std::str::FromStr;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 
 use super::exit;
 use super::values::{Label, Span};
@@ -21,6 +22,8 @@ const LONGEST_EVERY: Duration = Duration::from_secs(366 * 86_400);
 /// Options of `node elect`.
 #[derive(Args, Debug)]
 #[command(after_long_help = HELP)]
+#[command(group = ArgGroup::new("timetable").args(["every", "at", "cron"]).multiple(true))]
+#[command(group = ArgGroup::new("calendar").args(["at", "cron"]).multiple(true).conflicts_with("every"))]
 pub(super) struct ElectArgs {
     /// Name of the lease, 1 to 64 bytes. Only one of all processes that use the same name runs its command
     #[arg(value_name = "NAME")]
@@ -44,12 +47,28 @@ pub(super) struct ElectArgs {
     #[arg(long, value_name = "SECONDS")]
     grace: Option<Span>,
 
+    /// Give up with exit code 75 if the lease is not free within this time; 0 tries once [default: no limit]
+    #[arg(long, value_name = "SECONDS", conflicts_with_all = ["every", "at", "cron"])]
+    wait: Option<Span>,
+
     /// Run the command at this interval on one of the machines; whole seconds, from 1 s to a year
     #[arg(long, value_name = "SECONDS", value_parser = parse_every)]
     every: Option<Span>,
 
-    /// With --every: how to treat runs that were not started in time; several missed runs count as one
-    #[arg(long, value_name = "WHAT", default_value = "run", requires = "every")]
+    /// Run the command each day at this time on one of the machines; repeat it for several times
+    #[arg(long, value_name = "HH:MM[:SS]", value_delimiter = ',')]
+    at: Vec<String>,
+
+    /// Run the command whenever this cron expression matches, such as '30 2 * * mon-fri' or @daily; may be repeated
+    #[arg(long, value_name = "EXPRESSION")]
+    cron: Vec<String>,
+
+    /// Time zone of --at and --cron, such as Europe/Berlin or UTC [default: that of this machine]
+    #[arg(long, value_name = "ZONE", requires = "calendar")]
+    zone: Option<String>,
+
+    /// With a timetable: how to treat runs that were not started in time; several missed runs count as one
+    #[arg(long, value_name = "WHAT", default_value = "run", requires = "timetable")]
     missed: Missed,
 
     /// How long to wait for a connection
@@ -62,7 +81,11 @@ Examples:
   node elect backup -- ./backup.sh             start this on several machines: one
                                                runs the command, the others wait
   node elect web --to a:9101,b:9101 --ttl 5s -- ./server
+  node elect deploy --wait 10s -- ./deploy.sh  a lock: give up after 10 s
   node elect report --every 1h -- ./report.sh  a timetable for the whole cluster
+  node elect backup --at 02:30 --zone Europe/Berlin -- ./backup.sh
+  node elect report --cron '0 9 * * mon-fri' -- ./report.sh
+  node lease ls                                next run, last run and its result
 
 The command inherits the environment and the standard streams of this process,
 and gets its signals (INT, TERM, HUP, QUIT, USR1, USR2). The exit code is that
@@ -73,7 +96,7 @@ next waiting process then runs its command.
   MUTIRAO_LEASE    name of the lease
   MUTIRAO_FENCE    fencing number of this grant, larger with each grant
   MUTIRAO_HOLDER   name of the holder: host, process and a random word
-  MUTIRAO_TICK     with --every: when this run was due, in seconds since 1970
+  MUTIRAO_TICK     in a timetable: when this run was due, in seconds since 1970
 
 If the lease cannot be renewed (this machine is cut off, or the masters have no
 majority), the command and its child processes get TERM when 65 % of the TTL
@@ -95,14 +118,23 @@ lease. Only the fencing number protects against this. Pass it to whatever the
 command changes, and refuse numbers smaller than the largest one seen:
   UPDATE state SET fence = :fence, value = :value WHERE fence <= :fence
 
-With --every, a run is recorded in the masters' ledger before it starts. It
-therefore starts once or not at all, whatever fails. Runs are due at multiples
-of the interval since 1970, by the clock of the lease holder. If that clock is
-ahead, runs start early, and the next holder waits until its own clock has
-caught up. The leading master refuses runs that are more than an hour ahead of
-its own clock, and drops such runs if they were recorded before. If a command
-fails, this is reported and the timetable continues. TERM or INT ends it after
-the running command.";
+With --wait, the exit code is 75 if another process still holds the lease at the
+limit, and 1 if no master has answered. The first answer may always take 2 s.
+
+In a timetable, a run is recorded in the masters' ledger before it starts. It
+therefore starts once or not at all, whatever fails. If a command fails, this is
+reported and the timetable continues. TERM or INT ends it after the running
+command. --every counts multiples of the interval since 1970.
+
+When daylight saving time skips a time of --at or --cron, it runs once at the
+end of the gap. A repeated time runs only the first time. Expressions whose
+minute or hour begins with * follow real time instead. Give --zone if the
+machines are in different zones, since each holder would use its own.
+
+Runs are due by the clock of the lease holder. If that clock is ahead, runs
+start early, and the next holder waits until its own clock has caught up. The
+leading master refuses runs that are more than an hour ahead of its own clock,
+and drops such runs if they were recorded before.";
 
 /// `--to`: masters, separated by commas or spaces.
 #[derive(Clone, Debug, PartialEq, Eq)]

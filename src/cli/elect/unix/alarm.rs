@@ -20,6 +20,15 @@ pub(super) fn now() -> Moment {
     Moment { at: net::now(), unix }
 }
 
+/// When this process started, if called early. Until then it has only computed, so its CPU time is its age.
+pub(super) fn process_start() -> Moment {
+    // CPU time is inherited over `exec`, so more than loading takes belongs to an earlier program.
+    const LOADING: Duration = Duration::from_millis(10);
+    let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    let (age, now) = (Duration::try_from(used).unwrap_or_default().min(LOADING), now());
+    Moment { at: now.at - age, unix: now.unix.saturating_sub(age) }
+}
+
 /// Shortest time until an alarm rings. It limits the CPU load if something is always due.
 const SOON: Duration = Duration::from_millis(1);
 

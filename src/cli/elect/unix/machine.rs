@@ -6,6 +6,9 @@
 //!      ^                                                 │ no renewal in time, OVER
 //!      └── new name ──── Stopping (until all are gone) <─┘
 //! ```
+//!
+//! A candidate with a time limit lets the master end its wait at that limit. The answer is then either a grant or a refusal,
+//! and no grant is left behind. Only if no answer comes does it exit on its own, which withdraws the request.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,6 +18,7 @@ use super::requests::{Ask, Goal, Requests, request};
 use super::timetable::Timetable;
 use super::{Answer, End, Exit, Input, Moment, Output, Plan};
 use crate::cli::exit;
+use crate::cli::values::Span;
 use crate::core::HeldLease;
 use crate::time::Time;
 use crate::wire::{Address, Body, ErrorCode, Lease, LeaseAction};
@@ -30,6 +34,12 @@ const SILENCE: Duration = Duration::from_secs(2);
 
 /// Time limit for releasing the lease before the process exits.
 const RELEASE: Duration = Duration::from_secs(3);
+
+/// How long after the time limit the master's last answer may come.
+const LAST_ANSWER: Duration = Duration::from_millis(100);
+
+/// The unit of `WAIT_MS`: a master cannot wait for less.
+const SHORTEST_WAIT: Duration = Duration::from_millis(1);
 
 /// Age at which the list of members is requested again.
 const MEMBERS_AGE: Duration = Duration::from_secs(30);
@@ -62,7 +72,25 @@ pub(super) struct Candidate {
     learnt_at: Option<Time>,
     /// How long the last ACQUIRE asked the node to wait for the lease.
     wait: Duration,
+    /// The time limit, while the command has not started under this grant.
+    limit: Option<Limit>,
     outputs: VecDeque<Output>,
+}
+
+/// The time limit of a wait for the lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Limit {
+    until: Time,
+    /// Even a short limit leaves time for one answer.
+    first_answer_by: Time,
+    /// Who holds the lease, as a master has said last.
+    held: Option<String>,
+}
+
+impl Limit {
+    fn new(wait: Duration, now: Time) -> Limit {
+        Limit { until: now + wait, first_answer_by: now + SILENCE, held: None }
+    }
 }
 
 /// Phase of a candidate.
@@ -97,9 +125,11 @@ struct Held {
 }
 
 impl Candidate {
-    /// Creates a candidate that asks these nodes, at least one. It starts with the first [`Input::Wake`].
+    /// Creates a candidate that asks these nodes, at least one. It starts with the first [`Input::Wake`]. Its time
+    /// limit counts from `now`.
     pub(super) fn new(plan: Plan, nodes: Vec<Address>, now: Moment) -> Candidate {
         let mut candidate = Candidate {
+            limit: plan.wait.map(|wait| Limit::new(wait, now.at)),
             plan,
             asks: Requests::new(nodes),
             phase: Phase::Waiting,
@@ -147,9 +177,45 @@ impl Candidate {
             }
             Phase::Stopping { backstop_at, .. } => *backstop_at,
             Phase::Releasing { until, .. } => Some(*until),
-            Phase::Waiting | Phase::Confirming { .. } | Phase::Over => None,
+            Phase::Waiting | Phase::Confirming { .. } => self.give_up_at(),
+            Phase::Over => None,
         };
         own.into_iter().chain(self.asks.deadline()).min()
+    }
+
+    /// The fence and the next tick, while this process holds the lease of a timetable.
+    pub(super) fn next_run(&self) -> Option<(u64, u64)> {
+        let Phase::Holding(held) = &self.phase else { return None };
+        Some((held.fence, held.table.as_ref()?.next()))
+    }
+
+    /// The known masters, beginning with the last one that answered.
+    pub(super) fn nodes(&self) -> Vec<Address> {
+        self.asks.in_turn()
+    }
+
+    /// When to give up without an answer.
+    fn give_up_at(&self) -> Option<Time> {
+        let limit = self.limit.as_ref()?;
+        Some(match (&self.phase, &limit.held) {
+            (Phase::Confirming { .. }, _) => limit.until.max(limit.first_answer_by) + SILENCE,
+            (_, Some(_)) => limit.until + LAST_ANSWER,
+            (_, None) => limit.until.max(limit.first_answer_by),
+        })
+    }
+
+    fn give_up(&mut self, now: Moment) {
+        let confirming = if let Phase::Confirming { fence } = self.phase { Some(fence) } else { None };
+        let held = self.limit.take().and_then(|limit| limit.held).filter(|_| confirming.is_none());
+        // A command that was stopped may have done part of its work, which scripts must be able to tell.
+        let code = if held.is_some() && self.runs == 0 { exit::NOT_OBTAINED } else { exit::FAILURE };
+        let why = held.or(self.trouble.take()).unwrap_or_else(|| "no master has answered".to_owned());
+        let (wait, again) = (Span(self.plan.wait.unwrap_or_default()), if self.runs == 0 { "" } else { " again" });
+        self.say(format!("lease not obtained within {wait}: {why}; the command was not started{again}"));
+        match confirming {
+            Some(fence) => self.release(fence, code, now),
+            None => self.exit(code),
+        }
     }
 
     /// Name for the next request. It changes after each grant, because a delayed request with an old name could still
@@ -159,7 +225,9 @@ impl Candidate {
     }
 
     fn pass_time(&mut self, now: Moment) {
+        let is_late = self.give_up_at().is_some_and(|at| at <= now.at);
         match &mut self.phase {
+            Phase::Waiting | Phase::Confirming { .. } if is_late => self.give_up(now),
             Phase::Holding(held) => {
                 let (fence, lease) = (held.fence, held.lease);
                 if now.at >= Limits::of(&lease, self.plan.grace).term_at {
@@ -194,9 +262,12 @@ impl Candidate {
     }
 
     fn acquire(&mut self, wait: Duration, now: Time) {
+        let wait = self.limit.as_ref().map_or(wait, |limit| wait.min(limit.until.since(now)));
+        // With a time limit, a silent master must leave time for the others.
+        let silence = if self.limit.is_some() { SILENCE / 4 } else { SILENCE };
         self.wait = wait;
         let action = LeaseAction::Acquire { holder: self.holder(), ttl: self.plan.ttl, wait };
-        self.asks.pursue(Goal::Acquire, request(&self.plan.name, action), wait + SILENCE, wait + ANSWER, now);
+        self.asks.pursue(Goal::Acquire, request(&self.plan.name, action), wait + silence, wait + ANSWER, now);
     }
 
     fn renew(&mut self, fence: u64, now: Time) {
@@ -294,7 +365,7 @@ impl Candidate {
     fn served(&mut self, node: &Address, now: Moment) {
         self.asks.prefer(node);
         self.trouble = None;
-        if self.learnt_at.is_none_or(|at| now.at.since(at) >= MEMBERS_AGE) {
+        if self.phase != Phase::Over && self.learnt_at.is_none_or(|at| now.at.since(at) >= MEMBERS_AGE) {
             self.learnt_at = Some(now.at);
             let question = self.asks.once(Goal::Members, Body::MembersQuestion, ANSWER, now.at);
             self.outputs.push_back(Output::Ask(question));
@@ -306,6 +377,13 @@ impl Candidate {
         let goal = ask.goal;
         match (goal, code) {
             (Goal::Acquire, ErrorCode::Held) if self.phase == Phase::Waiting => {
+                if let Some(limit) = &mut self.limit {
+                    limit.held = Some(text.to_owned());
+                    if limit.until.since(now.at) < SHORTEST_WAIT {
+                        self.give_up(now);
+                        return true;
+                    }
+                }
                 self.say_once(format!("waiting: {text}"));
                 // If the node did not wait as requested, pause before asking again.
                 if !self.wait.is_zero() && now.at.since(ask.sent) < self.wait / 4 {
@@ -393,11 +471,10 @@ impl Candidate {
             self.say(format!("holds `{}` with fence {}", self.plan.name, lease.fence));
         }
         let unix = now.unix.as_secs();
-        let table = self.plan.every.map(|(every, missed)| Timetable::new(every, missed, lease.tick, unix));
-        if let (Some(table), Some((every, _))) = (&table, self.plan.every)
-            && table.ahead(unix) > every
-        {
-            let ahead = table.ahead(unix);
+        self.limit = None;
+        let timetable = self.plan.timetable.clone();
+        let table = timetable.map(|(schedule, missed)| Timetable::new(schedule, missed, lease.tick, unix));
+        if let Some(ahead) = table.as_ref().and_then(|table| table.ahead(unix)) {
             self.say(format!(
                 "the last tick was claimed by a clock that is {ahead} s ahead of this one; waiting until then"
             ));
@@ -451,6 +528,7 @@ impl Candidate {
             return self.exit(code);
         }
         self.phase = Phase::Waiting;
+        self.limit = self.limit.take().or(self.plan.wait.map(|wait| Limit::new(wait, now.at)));
         self.acquire(Duration::ZERO, now.at);
     }
 

@@ -5,6 +5,8 @@
 //!       │   │ machine     decides: (input, now) -> outputs                    requests   chooses the nodes to ask
 //!       │   │ runner      executes the outputs: threads, clock, signals       limits     when a command must stop
 //!       │                                                                     timetable  which tick is due
+//!       │                                                                     schedule   intervals, cron and zones
+//!       │                                                                     recorder   results for `lease ls`
 //!       │ socket: new deadline, pass this signal, stop
 //!       v
 //!   guard ── stops the process tree in time if it gets no new deadline       guard      decides; guard_process executes
@@ -27,8 +29,10 @@ mod guard_process;
 mod limits;
 mod machine;
 mod program;
+mod recorder;
 mod requests;
 mod runner;
+mod schedule;
 #[cfg(test)]
 mod tests;
 mod timetable;
@@ -55,7 +59,7 @@ pub(in crate::cli) fn inner(mut args: impl Iterator<Item = OsString>) -> Option<
 }
 
 /// What a candidate shall do.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Plan {
     /// Name of the lease.
     name: String,
@@ -65,8 +69,10 @@ struct Plan {
     grace: Duration,
     /// Unique prefix of the holder names of this process.
     holder: String,
-    /// Timetable: the interval in seconds, and how to treat missed ticks.
-    every: Option<(u64, Missed)>,
+    /// Timetable: when it is due, and how to treat missed ticks.
+    timetable: Option<(schedule::Schedule, Missed)>,
+    /// How long to wait for the lease; `None` for ever.
+    wait: Option<Duration>,
 }
 
 /// The current time on two clocks.

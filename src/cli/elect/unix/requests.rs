@@ -180,6 +180,11 @@ impl Requests {
         self.pursuits.iter().map(|pursuit| pursuit.next_at).min()
     }
 
+    /// All nodes, beginning with the last one that answered.
+    pub(super) fn in_turn(&self) -> Vec<Address> {
+        (0..self.nodes().count()).map(|turn| self.node(turn)).collect()
+    }
+
     fn nodes(&self) -> impl Iterator<Item = &Address> {
         self.told.iter().chain(&self.learnt)
     }

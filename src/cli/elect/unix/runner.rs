@@ -16,11 +16,13 @@ use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithOrigin;
 use signal_hook::low_level::siginfo::Cause;
 
-use super::alarm::{Alarm, now};
+use super::alarm::{Alarm, now, process_start};
 use super::guard::{self, Order, Report};
 use super::machine::Candidate;
+use super::recorder::Recorder;
 use super::requests::Request;
-use super::{Answer, ElectArgs, End, Input, Output, Plan, guard_process, program};
+use super::schedule::Schedule;
+use super::{Answer, ElectArgs, End, Input, Moment, Output, Plan, guard_process, program};
 use crate::cli::ask::{line, refusal};
 use crate::cli::connection::{Connection, ConnectionError};
 use crate::cli::credentials;
@@ -39,6 +41,15 @@ const GUARD_PATIENCE: Duration = Duration::from_millis(100);
 
 /// Runs the command whenever the lease is held, until the command ends.
 pub(in crate::cli::elect) fn run(args: &ElectArgs, grace: Duration) -> u8 {
+    let started = process_start();
+    let schedule = if args.at.is_empty() && args.cron.is_empty() {
+        args.every.map(|every| Schedule::Every(every.0.as_secs()))
+    } else {
+        match Schedule::calendar(&args.at, &args.cron, args.zone.as_deref(), started.unix.as_secs()) {
+            Ok(schedule) => Some(schedule),
+            Err(error) => return exit::error(exit::USAGE, error),
+        }
+    };
     let Some(command) = args.command.first() else { return exit::USAGE };
     if let Err((code, why)) = program::check(command) {
         say(&why);
@@ -65,9 +76,10 @@ pub(in crate::cli::elect) fn run(args: &ElectArgs, grace: Duration) -> u8 {
         ttl: args.ttl.0,
         grace,
         holder: holder(),
-        every: args.every.map(|every| (every.0.as_secs(), args.missed)),
+        timetable: schedule.map(|schedule| (schedule, args.missed)),
+        wait: args.wait.map(|wait| wait.0),
     };
-    match Runner::start(args, plan, nodes) {
+    match Runner::start(args, plan, nodes, started) {
         Ok((runner, events)) => runner.run(&events),
         Err(error) => {
             say(&format!("error: {error}"));
@@ -76,7 +88,8 @@ pub(in crate::cli::elect) fn run(args: &ElectArgs, grace: Duration) -> u8 {
     }
 }
 
-fn say(text: &str) {
+/// Shows a message to the user.
+pub(super) fn say(text: &str) {
     // If standard error is closed, the command continues.
     let _: io::Result<()> = writeln!(io::stderr(), "{} elect: {}", ProgramName::called().as_str(), one_line(text));
 }
@@ -111,19 +124,28 @@ struct Runner<'a> {
     /// Open connections that are not in use.
     idle: Arc<Mutex<Vec<Connection>>>,
     running: Option<Running>,
+    /// Only for a timetable.
+    recorder: Option<Recorder>,
 }
 
 impl<'a> Runner<'a> {
-    fn start(args: &'a ElectArgs, plan: Plan, nodes: Vec<Address>) -> io::Result<(Self, Receiver<Input>)> {
+    fn start(
+        args: &'a ElectArgs,
+        plan: Plan,
+        nodes: Vec<Address>,
+        started: Moment,
+    ) -> io::Result<(Self, Receiver<Input>)> {
         let (events, told) = unbounded();
         // On other systems, only a process group identifies the process tree, so the command needs its own.
         let shares = cfg!(target_os = "linux") && io::stdin().is_terminal();
         watch_signals(events.clone(), shares)?;
         let rings = events.clone();
         let alarm = Alarm::new(move || drop(rings.send(Input::Wake)))?;
-        let candidate = Candidate::new(plan, nodes, now());
+        let schedule = plan.timetable.as_ref().map(|(schedule, _)| schedule.text());
+        let recorder = schedule.map(|text| Recorder::start(&plan.name, plan.ttl, text)).transpose()?;
+        let candidate = Candidate::new(plan, nodes, started);
         let group = shares.then(|| rustix::process::getpgrp().as_raw_nonzero().get());
-        Ok((Runner { candidate, args, group, events, alarm, idle: Arc::default(), running: None }, told))
+        Ok((Runner { candidate, args, group, events, alarm, idle: Arc::default(), running: None, recorder }, told))
     }
 
     /// Runs until the candidate exits. Returns the exit code.
@@ -133,8 +155,14 @@ impl<'a> Runner<'a> {
             self.candidate.handle(input, now());
             while let Some(output) = self.candidate.poll_output() {
                 if let Some(code) = self.carry_out(output) {
+                    if let Some(recorder) = self.recorder {
+                        recorder.finish();
+                    }
                     return code;
                 }
+            }
+            if let (Some(recorder), Some((fence, next))) = (&mut self.recorder, self.candidate.next_run()) {
+                recorder.planned(fence, next, self.candidate.nodes());
             }
             self.alarm.set(self.candidate.deadline(now()));
             input = match told.recv() {
@@ -150,7 +178,14 @@ impl<'a> Runner<'a> {
     fn ended(&mut self, run: u64, end: End) -> Input {
         let Some(running) = self.running.take_if(|running| running.run == run) else { return Input::Wake };
         running.tree.end();
-        Input::Ended { run, end: if running.killed { End::Stopped } else { end } }
+        self.record_end(run, if running.killed { End::Stopped } else { end })
+    }
+
+    fn record_end(&mut self, run: u64, end: End) -> Input {
+        if let Some(recorder) = &mut self.recorder {
+            recorder.ended(&end, self.candidate.nodes());
+        }
+        Input::Ended { run, end }
     }
 
     fn carry_out(&mut self, output: Output) -> Option<u8> {
@@ -158,9 +193,14 @@ impl<'a> Runner<'a> {
             Output::Ask(question) => self.ask(question),
             Output::Start { run, fence, holder, tick, limits } => {
                 let order = Order::Good { term_at: limits.term_at, kill_at: limits.kill_at };
-                if let Err(error) = self.start_command(run, fence, &holder, tick, order) {
+                let outcome = self.start_command(run, fence, &holder, tick, order);
+                if let (Some(recorder), Some(tick)) = (&mut self.recorder, tick) {
+                    recorder.started(tick, fence, holder, self.candidate.nodes());
+                }
+                if let Err(error) = outcome {
                     self.running = None;
-                    self.candidate.handle(Input::Ended { run, end: End::NotStarted(error.to_string()) }, now());
+                    let ended = self.record_end(run, End::NotStarted(error.to_string()));
+                    self.candidate.handle(ended, now());
                 }
             }
             Output::Extend(limits) => self.tell(Order::Good { term_at: limits.term_at, kill_at: limits.kill_at }),

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use super::limits::{Limits, default_grace};
 use super::machine::Candidate;
 use super::requests::Request;
+use super::schedule::Schedule;
 use super::{Answer, End, Exit, Input, Missed, Moment, Output, Plan};
 use crate::time::Time;
 use crate::wire::{Address, Body, ErrorCode, Lease, LeaseAction};
@@ -25,7 +26,8 @@ fn plan(holder: &str, every: Option<u64>) -> Plan {
         ttl: TTL,
         grace: default_grace(TTL),
         holder: holder.to_owned(),
-        every: every.map(|every| (every, Missed::Run)),
+        timetable: every.map(|every| (Schedule::Every(every), Missed::Run)),
+        wait: None,
     }
 }
 
@@ -38,8 +40,17 @@ struct Bench {
 
 impl Bench {
     fn new(every: Option<u64>, nodes: &[&str]) -> Bench {
+        Bench::of(plan("me", every), nodes)
+    }
+
+    /// A candidate with a time limit.
+    fn limited(ms: u64, nodes: &[&str]) -> Bench {
+        Bench::of(Plan { wait: Some(Duration::from_millis(ms)), ..plan("me", None) }, nodes)
+    }
+
+    fn of(plan: Plan, nodes: &[&str]) -> Bench {
         let nodes = nodes.iter().map(|node| node.parse().unwrap()).collect();
-        let candidate = Candidate::new(plan("me", every), nodes, at(0));
+        let candidate = Candidate::new(plan, nodes, at(0));
         let mut bench = Bench { candidate, questions: Vec::new(), others: Vec::new() };
         bench.tell(Input::Wake, 0);
         bench
@@ -111,6 +122,52 @@ fn refused(code: ErrorCode) -> Answer {
 
 fn nothing() -> Answer {
     Answer::Nothing("nobody listens".to_owned())
+}
+
+#[test]
+fn a_limited_wait_ends_with_the_answer_of_the_master_or_shortly_after_the_limit() {
+    for is_answered in [true, false] {
+        let mut bench = Bench::limited(5000, &["a:1"]);
+        for (now, expected) in [(5, 4000), (4005, 995)] {
+            let (ask, _) = bench.asked_one();
+            bench.answer(ask, refused(ErrorCode::Held), now);
+            let Body::Lease(request) = &bench.questions.last().unwrap().body else { panic!("it does not ask") };
+            assert!(matches!(request.action, LeaseAction::Acquire { wait, .. } if wait.as_millis() == expected));
+        }
+        let (ask, _) = bench.asked_one();
+        assert_eq!((bench.others(), bench.deadline(4005)), (vec![], 5100));
+        if is_answered {
+            bench.answer(ask, refused(ErrorCode::Held), 5000)
+        } else {
+            bench.tell(Input::Wake, 5100)
+        }
+        assert_eq!((bench.others(), bench.asked()), (vec![Output::Exit(75)], vec![]));
+    }
+}
+
+#[test]
+fn one_try_gets_past_a_silent_master_and_silence_is_a_failure() {
+    let mut bench = Bench::limited(0, &["a:1", "b:2"]);
+    bench.asked_one();
+    bench.tell(Input::Wake, 500);
+    let (ask, _) = bench.asked_one();
+    bench.answer(ask, lease("me-0", 7, 0), 510);
+    bench.tell(Input::Wake, 3000);
+    assert!(matches!(bench.others()[..], [Output::Start { .. }]), "the limit does not concern the command");
+    let mut bench = Bench::limited(0, &["a:1"]);
+    bench.tell(Input::Wake, 2000);
+    assert_eq!(bench.others(), [Output::Exit(1)]);
+}
+
+#[test]
+fn a_lease_that_is_lost_is_waited_for_anew_and_then_it_is_a_failure() {
+    let mut bench = Bench::limited(0, &["a:1"]);
+    let (ask, _) = bench.asked_one();
+    bench.answer(ask, lease("me-0", 7, 0), 1);
+    bench.tell(Input::Ended { run: 1, end: End::Stopped }, 3000);
+    let (ask, _) = bench.asked().pop().unwrap();
+    bench.answer(ask, refused(ErrorCode::Held), 3001);
+    assert!(matches!(bench.others()[..], [Output::Start { .. }, Output::Exit(1)]));
 }
 
 #[test]

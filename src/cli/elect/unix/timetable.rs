@@ -1,5 +1,5 @@
-//! Decides when a timetable is due. A tick is a multiple of the interval, in whole seconds since 1970. All candidates
-//! therefore calculate the same ticks, and ticks stay comparable if the interval changes.
+//! Decides when a timetable is due. A tick is a time of the schedule, in whole seconds since 1970. All candidates
+//! therefore calculate the same ticks, and ticks stay comparable if the schedule changes.
 //!
 //! The ledger, not the clock, makes sure that no tick runs twice. A tick is claimed before it runs, and it must be later
 //! than all claimed ones. If the holder's clock is behind, ticks run late. If it is ahead, they run early, and later holders
@@ -7,11 +7,12 @@
 //! an hour: it refuses and drops claims that are further ahead of its own clock.
 
 use super::Missed;
+use super::schedule::Schedule;
 
 /// The timetable of a lease that this process holds.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Timetable {
-    every: u64,
+    schedule: Schedule,
     missed: Missed,
     /// Last claimed tick; 0 if there is none.
     last: u64,
@@ -20,26 +21,26 @@ pub(super) struct Timetable {
 }
 
 impl Timetable {
-    /// Creates a timetable with a tick every `every` seconds, at least 1. `last`: last claimed tick, or 0 for a new
-    /// timetable, which has no missed ticks. `unix`: current time in seconds since 1970.
-    pub(super) fn new(every: u64, missed: Missed, last: u64, unix: u64) -> Timetable {
-        let mut table = Timetable { every: every.max(1), missed, last, next: 0 };
+    /// Creates a timetable. `last`: last claimed tick, or 0 for a new timetable, which has no missed ticks. `unix`:
+    /// current time in seconds since 1970.
+    pub(super) fn new(schedule: Schedule, missed: Missed, last: u64, unix: u64) -> Timetable {
+        let mut table = Timetable { schedule, missed, last, next: 0 };
         table.look(unix);
         table
     }
 
     /// The tick to claim and run at this moment, if any. Must not be called while a tick is running.
     pub(super) fn due(&mut self, unix: u64) -> Option<u64> {
-        let current = self.begun(unix);
-        if current < self.next {
+        if unix < self.next {
             return None;
         }
+        let current = self.schedule.begun(unix);
         if current > self.next {
             // This process was suspended during some ticks.
             match self.missed {
                 Missed::Run => self.next = current,
                 Missed::Skip => {
-                    self.next = self.after(current);
+                    self.next = self.schedule.after(current);
                     return None;
                 }
             }
@@ -59,37 +60,26 @@ impl Timetable {
         self.next
     }
 
-    /// How far the last claimed tick is ahead of this clock, in seconds, or 0. More than an interval means that a clock
-    /// is wrong.
-    pub(super) fn ahead(&self, unix: u64) -> u64 {
-        self.last.saturating_sub(unix)
+    /// How far the last claimed tick is ahead of this clock, in seconds, if that is so far that a clock must be wrong.
+    pub(super) fn ahead(&self, unix: u64) -> Option<u64> {
+        self.last.checked_sub(unix).filter(|ahead| *ahead > self.schedule.tolerance())
     }
 
     /// Processes the last claimed tick from a renewal. A lower value than before means that a claim far in the future
     /// was dropped.
     pub(super) fn renewed(&mut self, last: u64, unix: u64) {
-        if last < self.last && self.ahead(unix) > self.every {
+        if last < self.last && self.ahead(unix).is_some() {
             self.last = last;
             self.look(unix);
         }
     }
 
     fn look(&mut self, unix: u64) {
-        let current = self.begun(unix);
+        let current = self.schedule.begun(unix);
         self.next = match self.missed {
             Missed::Run if self.last > 0 && self.last < current => current,
-            _ => self.after(current.max(self.last)),
+            _ => self.schedule.after(current.max(self.last)),
         };
-    }
-
-    /// The latest tick that has begun.
-    fn begun(&self, unix: u64) -> u64 {
-        unix / self.every * self.every
-    }
-
-    /// The first tick after a moment.
-    fn after(&self, moment: u64) -> u64 {
-        self.begun(moment).saturating_add(self.every)
     }
 }
 
@@ -101,7 +91,7 @@ mod tests {
     #[test]
     fn a_new_timetable_begins_with_the_next_tick() {
         for missed in [Missed::Run, Missed::Skip] {
-            let mut table = Timetable::new(60, missed, 0, 1000);
+            let mut table = Timetable::new(Schedule::Every(60), missed, 0, 1000);
             assert_eq!(
                 (table.due(1000), table.next(), table.due(1019), table.due(1020)),
                 (None, 1020, None, Some(1020))
@@ -113,21 +103,21 @@ mod tests {
 
     #[test]
     fn what_was_missed_over_a_failover_is_run_once_or_skipped() {
-        let mut run = Timetable::new(60, Missed::Run, 600, 1000);
+        let mut run = Timetable::new(Schedule::Every(60), Missed::Run, 600, 1000);
         assert_eq!(run.due(1000), Some(960), "several missed ones are one");
         run.claimed(960, 1000);
         assert_eq!((run.due(1001), run.due(1020)), (None, Some(1020)));
-        let mut skip = Timetable::new(60, Missed::Skip, 600, 1000);
+        let mut skip = Timetable::new(Schedule::Every(60), Missed::Skip, 600, 1000);
         assert_eq!((skip.due(1000), skip.due(1020)), (None, Some(1020)));
     }
 
     #[test]
     fn a_command_that_takes_longer_than_the_interval_delays_or_skips() {
-        let mut run = Timetable::new(10, Missed::Run, 100, 100);
+        let mut run = Timetable::new(Schedule::Every(10), Missed::Run, 100, 100);
         run.claimed(110, 110);
         run.claimed(110, 135);
         assert_eq!(run.due(135), Some(130));
-        let mut skip = Timetable::new(10, Missed::Skip, 100, 100);
+        let mut skip = Timetable::new(Schedule::Every(10), Missed::Skip, 100, 100);
         skip.claimed(110, 110);
         skip.claimed(110, 135);
         assert_eq!((skip.due(135), skip.due(140)), (None, Some(140)));
@@ -137,13 +127,13 @@ mod tests {
 
     #[test]
     fn a_clock_that_was_ahead_makes_the_others_wait_and_changed_intervals_stay_comparable() {
-        let mut table = Timetable::new(60, Missed::Run, 6000, 1000);
-        assert_eq!((table.due(1000), table.next(), table.ahead(1000)), (None, 6060, 5000));
+        let mut table = Timetable::new(Schedule::Every(60), Missed::Run, 6000, 1000);
+        assert_eq!((table.due(1000), table.next(), table.ahead(1000)), (None, 6060, Some(5000)));
         table.renewed(6000, 1000);
         assert_eq!(table.next(), 6060, "it still counts");
         table.renewed(0, 1000);
         assert_eq!((table.due(1000), table.next()), (None, 1020), "it was found to be of a wrong clock");
-        let mut table = Timetable::new(7, Missed::Run, 960, 1000);
+        let mut table = Timetable::new(Schedule::Every(7), Missed::Run, 960, 1000);
         assert_eq!(table.due(1000), Some(994));
     }
 
@@ -158,10 +148,10 @@ mod tests {
         ) {
             let missed = if run { Missed::Run } else { Missed::Skip };
             let mut last = 0;
-            let mut table = Timetable::new(every, missed, last, 0);
+            let mut table = Timetable::new(Schedule::Every(every), missed, last, 0);
             for (unix, another, fails) in steps {
                 if another {
-                    table = Timetable::new(every, missed, last, unix);
+                    table = Timetable::new(Schedule::Every(every), missed, last, unix);
                 }
                 if let Some(tick) = table.due(unix) {
                     prop_assert!(tick > last && tick % every == 0 && tick <= unix);
