@@ -104,7 +104,7 @@ fn a_client_token_runs_a_cron_expression_and_a_killed_holder_leaves_the_result_u
 fn wrong_schedules_are_refused_with_their_cause() {
     let node = NodeProcess::start(&QUICK);
     for (options, expected) in [
-        (&["--at", "25:00"][..], "--at `25:00`: expected a time"),
+        (&["--at", "25:00", "--zone", "UTC"][..], "--at `25:00`: expected a time"),
         (&["--cron", "* * *", "--zone", "UTC"], "number of fields"),
         (&["--cron", "0 0 31 4 *", "--zone", "UTC"], "no date matches"),
         (&["--at", "02:30", "--zone", "Berlin"], "--zone `Berlin`: unknown time zone"),
