@@ -192,6 +192,7 @@ impl Options {
             security: Security {
                 no_udp: args.no_udp == Some(true),
                 max_file_bytes: args.max_file_bytes.map(|bytes| bytes.0),
+                copies: args.copies,
                 reporting,
                 ..security
             },

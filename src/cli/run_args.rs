@@ -162,6 +162,10 @@ pub(super) struct RunArgs {
     #[arg(long, value_name = "WORD", help_heading = "Jobs")]
     pub(super) durability: Option<Durable>,
 
+    /// How many masters store a job that does not set its own number; with 2, it survives the loss of a disk [default: 1]
+    #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = clap::value_parser!(u32).range(1..=2))]
+    pub(super) copies: Option<u32>,
+
     /// Maximum number of jobs that may wait or run [default: 1000000]
     #[arg(long, value_name = "JOBS", help_heading = "Jobs", value_parser = values::parse_jobs)]
     pub(super) max_jobs: Option<u64>,
@@ -303,7 +307,7 @@ impl RunArgs {
         each! {
             port, host, peer, advertise, insecure, interval, timeout, forget, forget_owner, lend, keep, cap, cooldown,
             lease, grace, name, group, expect, election, data_dir, fresh, ephemeral, capacity, release, hold,
-            cpu_threshold, durability, max_jobs, max_bytes, max_file_bytes, attempts, job_timeout, retry_pause, keep_results,
+            cpu_threshold, durability, copies, max_jobs, max_bytes, max_file_bytes, attempts, job_timeout, retry_pause, keep_results,
             keep_for, services, allow_exec, discovery, supervisor, supervisor_ca, supervisor_name, log_level, output, config, no_udp,
             collector
         }

@@ -21,6 +21,7 @@
 
 mod calls;
 mod config;
+mod copies;
 pub(crate) mod course;
 mod election;
 mod events;

@@ -177,6 +177,7 @@ impl Reactor {
         let mut node = Node::restored(config, identity, boot, settings.stored, seed, now)?;
         let dir = listener.security().state_dir.filter(|_| node.config().role == Role::Master);
         let history = dir.map(|dir| HistorySaver::open(&dir, &mut node, boot, now)).transpose()?;
+        node.set_default_copies(listener.security().copies.unwrap_or(1));
         if guard.authority.is_protected() {
             node.protect();
         }

@@ -31,6 +31,8 @@ pub struct Security {
     pub(crate) reporting: super::Reporting,
     /// The size of the largest file of a job that a master takes. `None`: 1 GiB.
     pub max_file_bytes: Option<u64>,
+    /// How many masters store a job that does not say so itself: 1 or 2. `None`: 1.
+    pub copies: Option<u32>,
     /// Where revoked tokens are stored. `None`: in memory.
     pub(crate) state_dir: Option<PathBuf>,
 }

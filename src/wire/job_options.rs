@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::codecs::Within;
 use super::declare::{Flat, Sparse, Value, codec, declare};
 use super::schema::Schema;
-use super::{Body, JobId, ServerId, ServiceName, Submit};
+use super::{Address, Body, JobId, ServerId, ServiceName, Submit};
 
 /// The queue of jobs that name neither a queue nor a batch.
 pub const DEFAULT_QUEUE: &str = "default";
@@ -53,6 +53,8 @@ declare! {
     pub struct Original {
         /// `MASTER` that has sent it.
         pub master: ServerId = "MASTER",
+        /// `ADDRESS` of that master at the time.
+        pub address: Address = "ADDRESS",
         /// `JOB_ID`, which the copy keeps.
         pub job_id: JobId = "JOB_ID",
         /// `AGE_MS` of the job when it was copied.

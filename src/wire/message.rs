@@ -355,6 +355,10 @@ pub enum Body {
     WatchAnswer,
     /// `WATCH` / `OK` with `EVENT`: one line of the stream. Nobody answers.
     Change(Box<super::shared::Change>),
+    /// `COPY`: the states of jobs that two masters store. The receiver answers [`Body::CopyAnswer`].
+    Copy(Box<super::CopyRequest>),
+    /// `COPY` / `OK`: the jobs are stored, or why not.
+    CopyAnswer(Box<super::CopyAnswer>),
     /// `REPLICATE`: a master fetches or compares shared values. The receiver answers [`Body::ReplicateAnswer`].
     Replicate(Box<super::shared::Replicate>),
     /// `REPLICATE` / `OK`: values, or the next step of the comparison.
@@ -539,6 +543,10 @@ tasks! {
     "REPLICATE" Quoted {
         ask Replicate(request) needs Node;
         tell ReplicateAnswer(answer);
+    }
+    "COPY" Quoted {
+        ask Copy(request) needs Node;
+        tell CopyAnswer(answer);
     }
     "AUTH" Quoted {
         ask Auth(auth) needs Public;

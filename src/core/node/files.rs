@@ -1,7 +1,7 @@
 //! What the core knows about the files of jobs: which sets are in use. The event loop stores and moves them.
 
 use super::Node;
-use crate::core::{LinkId, LogLevel};
+use crate::core::LinkId;
 use crate::time::Time;
 use crate::wire::course::SUM_RANGE;
 use crate::wire::files::is_optional;
@@ -45,18 +45,6 @@ impl Node {
 
     pub(crate) fn take_file_pushes(&mut self) -> Vec<(ServiceName, Address)> {
         std::mem::take(&mut self.files.pushes)
-    }
-
-    /// The files are durable on the other master, or the push has failed and may be repeated.
-    pub(crate) fn files_pushed(&mut self, _set: ServiceName, to: Address, result: Result<(), String>, now: Time) {
-        if let Err(why) = result {
-            self.log_limited(
-                LogLevel::Warn,
-                "failed copies of files",
-                format!("cannot copy files to {to}: {why}"),
-                now,
-            );
-        }
     }
 
     /// The set and the state of a job that has files.

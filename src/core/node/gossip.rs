@@ -16,6 +16,8 @@ use crate::wire::{Address, Body, ErrorAnswer, ErrorCode, HeartbeatAnswer, MAX_NA
 pub(super) enum Purpose {
     Gossip(gossip::Purpose),
     Values,
+    /// With the id of the master that was asked.
+    Copies(crate::wire::ServerId),
 }
 
 impl Node {
@@ -145,6 +147,7 @@ impl Node {
     pub(super) fn on_outcome(&mut self, Outcome { to, purpose, answer }: Outcome<Purpose>, now: Time) {
         match purpose {
             _ if self.stopped => {}
+            Purpose::Copies(partner) => self.copy_answered(&partner, answer.ok(), now),
             Purpose::Values => {
                 if let Some(values) = &mut self.values {
                     values.answered(to, answer.ok(), now);

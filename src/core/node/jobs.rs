@@ -47,6 +47,18 @@ impl Node {
         if let Some(error) = options.and_then(|options| super::files::refusal(&submit, options)) {
             return self.reply_error(&reply, error);
         }
+        let copied;
+        let options = if self.copies_by_default && options.is_none_or(|options| options.copies.is_none()) {
+            copied = JobOptions { copies: Some(2), ..options.cloned().unwrap_or_default() };
+            Some(&copied)
+        } else {
+            options
+        };
+        if options.is_some_and(|options| options.copies == Some(2))
+            && let Some(error) = self.cannot_copy(&submit, now)
+        {
+            return self.reply_error(&reply, error);
+        }
         let long = |since: Time| since + NO_HELP <= now;
         let helpless = self.load.saturated_since().is_some_and(long) && self.helped.is_none_or(long);
         // The jobs of a batch stay together, and files are here already.
@@ -188,6 +200,8 @@ impl Node {
     /// The error for a job whose write takes longer than the client can wait.
     fn too_slow(&self, number: JobNumber, task: JobTask, now: Time) -> ErrorAnswer {
         let (id, trouble) = (self.queue.id(number), self.queue.disk_trouble(now));
+        let copying = self.copies.as_ref().filter(|_| self.queue.is_uncopied(number));
+        let trouble = trouble.or_else(|| copying?.describe(number));
         let trouble = trouble.unwrap_or_else(|| "the disk is slow".to_owned());
         let accepted = self.queue.is_accepted(number);
         let state = match task {
@@ -266,6 +280,8 @@ impl Node {
             self.answer_waiter(number, &waiter, now);
         } else if let Some(error) = self.unstored(number, waiter.task) {
             self.reply_error(&waiter.reply, error);
+        } else if self.queue.is_uncopied(number) && matches!(waiter.until, Until::Ended(_)) {
+            self.waiters.add(number, Waiter { until: Until::Settled(now + SETTLE_WITHIN), ..waiter });
         } else if let Some(at) = self.queue.slow_at().filter(|at| *at > now) {
             self.waiters.add(number, Waiter { until: Until::Settled(at), ..waiter });
         } else {

@@ -8,6 +8,7 @@ mod arrivals;
 mod calls;
 mod commands;
 mod control;
+mod copies;
 mod course;
 mod directory;
 mod dispatch;
@@ -45,6 +46,7 @@ mod work;
 use std::collections::{BTreeMap, VecDeque};
 
 use super::calls::{CallKey, Calls};
+use super::copies::Copies;
 use super::course::Course;
 use super::events::Events;
 use super::farm::Farm;
@@ -85,6 +87,8 @@ machines::node! {
         floods: Floods = Floods::default() => Node::nothing,
         registry: Registry = Registry::new(config, identity.server_id.clone(), seed, now) => Node::on_registry,
         queue: Queue = Queue::new(config.queue.clone(), &identity.server_id, boot) => Node::on_queue,
+        /// `None` until the first job with two copies.
+        copies: Option<Box<Copies>> = None => Node::on_copies,
         farm: Farm = Farm::new(identity, config) => Node::on_farm,
         calls: Calls = Calls::default() => Node::on_calls,
         searches: Searches = Searches::default() => Node::nothing,
@@ -132,6 +136,10 @@ machines::node! {
         /// Whether the master of this worker is reachable from other machines.
         master_is_open: bool,
         files: files::FileWork,
+        /// Whether jobs get two copies unless they say otherwise.
+        copies_by_default: bool,
+        /// When the masters that may store copies were last listed.
+        backups_seen: Option<Time>,
         /// Whether the event loop authenticates connections. See [`Node::protect`].
         protected: bool,
         throughput: statistics::Throughput,
@@ -181,6 +189,9 @@ impl Node {
         let mut node = Node::assemble(&config, &identity, boot, seed, now);
         node.queue.hold_for(lost_after(config.timeout));
         jobs.into_iter().for_each(|job| node.queue.restore(job, now));
+        if node.queue.has_changed() {
+            node.look_for_backups(now);
+        }
         node.restore_done();
         node.record_jobs();
         Ok(node)
@@ -429,6 +440,7 @@ impl Node {
     fn carry_out(&mut self, now: Time) {
         self.carry_out_effects(now);
         for _ in 0..machines::ROUNDS {
+            self.step_copies(now);
             self.dispatch(now);
             self.farm.end_of_input(now);
             if !self.carry_out_effects(now) {

@@ -127,6 +127,7 @@ impl Node {
             Body::Kick(job) => self.change_job(reply, JobTask::Kick, &job, now),
             Body::Jobs(query) => self.jobs(&reply, &query, now),
             Body::Records(_) | Body::Batches(_) | Body::Queues(_) => self.records_request(&reply, &body, now),
+            Body::Copy(request) if !link.is_outbound() => self.copy_request(reply, *request, now),
             Body::Doctor => self.doctor(&reply),
             Body::Stats => self.stats(&reply, now),
             Body::Call(call) => self.call(reply, *call, now),

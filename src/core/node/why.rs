@@ -170,12 +170,14 @@ impl Node {
         let worker = view.worker.as_ref().map(|worker| format!(" on worker {worker}")).unwrap_or_default();
         let attempt = view.attempt;
         let past = self.queue.past(number, now).map(|past| format!("; {past}")).unwrap_or_default();
-        Ok(match view.status {
+        let copies = self.copies.as_ref().and_then(|it| it.describe(number)).map(|it| format!("; {it}"));
+        let why = match view.status {
             JobStatus::Queued | JobStatus::Delayed => reason,
             JobStatus::Running => format!("attempt {attempt} runs{worker}{past}"),
             JobStatus::Ok => format!("it ended OK at attempt {attempt}{worker}{past}"),
             status => format!("{} at attempt {attempt}{worker}: {reason}{past}", status.as_str()),
-        })
+        };
+        Ok(why + &copies.unwrap_or_default())
     }
 
     /// Finds the id of a worker by its id or name: a worker of the farm, or this node itself.

@@ -1,5 +1,7 @@
 //! Job ids have the form `<master>-<boot>-<count>`. This module makes them from job numbers, and parses them.
 
+use std::collections::BTreeMap;
+
 use super::super::JobNumber;
 use crate::wire::{JobId, ServerId};
 
@@ -15,6 +17,9 @@ pub(super) struct Ids {
     last: Option<(JobNumber, JobId)>,
     /// The number and the id of the job that was started last.
     started: (u64, String),
+    /// The ids of copies, which they keep from their first master.
+    aliases: BTreeMap<JobNumber, JobId>,
+    by_alias: BTreeMap<JobId, JobNumber>,
 }
 
 impl Ids {
@@ -28,6 +33,20 @@ impl Ids {
             boot,
             last: None,
             started: Default::default(),
+            aliases: BTreeMap::new(),
+            by_alias: BTreeMap::new(),
+        }
+    }
+
+    /// Gives a job the id that it has at another master.
+    pub(super) fn alias(&mut self, number: JobNumber, id: JobId) {
+        self.by_alias.insert(id.clone(), number);
+        self.aliases.insert(number, id);
+    }
+
+    pub(super) fn remove_alias(&mut self, number: JobNumber) {
+        if let Some(id) = self.aliases.remove(&number).filter(|id| self.by_alias.get(id) == Some(&number)) {
+            self.by_alias.remove(&id);
         }
     }
 
@@ -41,6 +60,9 @@ impl Ids {
     }
 
     pub(super) fn id(&self, number: JobNumber) -> JobId {
+        if let Some(id) = self.aliases.get(&number) {
+            return id.clone();
+        }
         if let Some((_, id)) = self.last.as_ref().filter(|(last, _)| *last == number) {
             return id.clone();
         }
@@ -54,6 +76,9 @@ impl Ids {
 
     /// The id of a job that starts. Jobs mostly start in order, and then only the last digit changes.
     pub(super) fn starting(&mut self, number: JobNumber) -> JobId {
+        if let Some(id) = self.aliases.get(&number) {
+            return id.clone();
+        }
         let follows = std::mem::replace(&mut self.started.0, number.0).checked_add(1) == Some(number.0);
         match self.started.1.pop() {
             Some(digit @ '0'..='8') if follows && number.count() > 0 => {
@@ -66,6 +91,9 @@ impl Ids {
 
     /// The number of a job from its id. `None`: the id is not one of this master. The job need not exist any more.
     pub(super) fn place(&self, id: &JobId) -> Option<JobNumber> {
+        if let Some(number) = self.by_alias.get(id) {
+            return Some(*number);
+        }
         if let Some(count) = id.as_str().strip_prefix(&*self.stem) {
             return JobNumber::new(self.boot, decimal(count)?);
         }

@@ -25,10 +25,15 @@ impl Queue {
             return;
         }
         self.next = self.next.max(JobNumber(number.0.saturating_add(1)));
-        let (now, accepted) = (Moment::at(now), Moment::at(now).before(age));
+        let original = stored.as_ref().and_then(|stored| stored.original.as_ref());
+        let (now, put) = (Moment::at(now), Moment::at(now).before(age));
+        let accepted = original.map_or(put, |original| put.before(original.age));
+        if let Some(original) = original {
+            self.ids.alias(number, original.job_id.clone());
+        }
         let names = names_of(&service, &method);
         let pair = self.take_pair(service, method, stored.as_ref().and_then(|it| it.options.named_queue()));
-        let since = accepted.after(delay);
+        let since = put.after(delay);
         let making =
             Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state: State::Queued };
         let mut job = Job::new(making);
@@ -60,6 +65,7 @@ impl Queue {
         }
         self.table.insert(number, job);
         self.admit(number);
+        self.note_change(number);
     }
 
     /// Submits a job without options.
@@ -76,12 +82,22 @@ impl Queue {
         options: Option<&JobOptions>,
         now: Time,
     ) -> Result<Submitted, ErrorAnswer> {
+        let rare = options.map(|options| Rare::new(StoredOptions { options: options.clone(), original: None }));
+        self.enter_job(submit, rare, now)
+    }
+
+    #[inline]
+    pub(super) fn enter_job(
+        &mut self,
+        submit: Submit,
+        rare: Option<Box<Rare>>,
+        now: Time,
+    ) -> Result<Submitted, ErrorAnswer> {
         if let Some(number) = submit.key.as_deref().and_then(|key| self.keys.get(key)) {
             return Ok(Submitted::Known(*number));
         }
-        let queue = options.and_then(JobOptions::named_queue);
+        let queue = rare.as_ref().and_then(|rare| rare.stored.options.named_queue());
         self.check_room(&submit, queue)?;
-        let rare = options.map(|options| Rare::new(StoredOptions { options: options.clone(), original: None }));
         let number = self.next;
         if number.boot() != self.ids.boot() {
             let detail = "this master has used up the job numbers of this start; restart it";

@@ -35,7 +35,7 @@ impl Queue {
 
     fn check_job(&self, number: JobNumber, job: &Job) {
         match &job.state {
-            State::Accepting => assert!(job.writes == 1 && !job.postponed && job.attempt == 0, "{number:?}"),
+            State::Accepting => assert!(job.writes + u32::from(job.uncopied) == 1 && job.attempt == 0, "{number:?}"),
             State::Delayed => assert!(self.agenda.contains(&(job.since, number)), "{number:?}"),
             State::Queued => {
                 assert!(self.lanes.contains(job.pair, job.priority, job.since, number), "{number:?}");

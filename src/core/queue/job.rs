@@ -118,6 +118,8 @@ pub(super) struct Job {
     names: u8,
     /// Its state must be written again.
     pub(super) postponed: bool,
+    /// Its state has not reached the master with its other copy.
+    pub(super) uncopied: bool,
     /// Its end must be reported when that is durable.
     pub(super) untold: bool,
     /// It was restored after a restart, so attempts may have been forgotten.
@@ -166,6 +168,7 @@ impl Job {
             writes: 0,
             priority,
             postponed: false,
+            uncopied: false,
             untold: false,
             restored: false,
             resumable: false,
@@ -184,9 +187,9 @@ impl Job {
         }
     }
 
-    /// Whether all its writes are done.
+    /// Whether all its writes are done, also those of its copy.
     pub(super) fn is_settled(&self) -> bool {
-        self.writes == 0 && !self.postponed
+        self.writes == 0 && !self.postponed && !self.uncopied
     }
 
     /// Its size in bytes: [`JOB_BYTES`] and the length of each of its texts.

@@ -57,6 +57,7 @@ pub(in crate::core) struct Queue {
     pub(super) retention: Retention,
     pub(super) disk: Disk,
     pub(super) holds: Holds,
+    pub(super) copied: super::copies::Copied,
     pub(super) shares: super::shares::Shares,
     pub(super) ends: super::ends::Ends,
     pub(super) out: Outbox<Notice>,
@@ -82,6 +83,7 @@ impl Queue {
             retention: Retention::default(),
             disk: Disk::default(),
             holds: Holds::default(),
+            copied: Default::default(),
             shares: Default::default(),
             ends: Default::default(),
             out: Outbox::default(),
@@ -119,7 +121,10 @@ impl Queue {
         let job = self.table.get(number)?;
         let names = long.then(|| (self.names.service(job.pair), self.names.method(job.pair)));
         let mut view = job.view(self.id(number), now, names)?;
-        self.explain_hold(number, &mut view, now);
+        if view.status == JobStatus::Delayed {
+            self.explain_hold(number, &mut view, now);
+            view.reason = self.why_parked(number).or(view.reason);
+        }
         Some(view)
     }
 
@@ -183,6 +188,10 @@ impl Queue {
         self.table.change(number, |job| {
             (job.state, job.since, job.untold, job.resumable) = (State::Queued, Moment::at(now), false, false);
             job.why = None;
+            // Copies compare states by their attempts, so this one must have more than the end that it replaces.
+            if job.has_copies() {
+                job.spare(job.attempt.saturating_add(1));
+            }
         });
         self.admit(number);
         self.save(number, now);
@@ -246,6 +255,7 @@ impl Queue {
                 let due = self.table.change(number, |job| job.run(attempt.attempt, worker, Moment::at(now)));
                 due.map(|due| self.agenda.insert((due, number)));
                 self.holds.begins(now);
+                self.note_change(number);
                 true
             }
             _ => false,
@@ -325,7 +335,7 @@ impl Queue {
         }
     }
 
-    pub(super) fn is_durable(&self) -> bool {
+    pub(in crate::core) fn is_durable(&self) -> bool {
         self.config.durability != Durability::Memory
     }
 
@@ -358,6 +368,9 @@ impl Queue {
             State::Delayed => {
                 self.agenda.remove(&(job.since, number));
                 self.holds.remove(number);
+                if let Some((since, _)) = self.copied.parked.remove(&number) {
+                    self.table.change_writes(number, |job| job.since = since);
+                }
             }
             State::Running(run) => _ = self.agenda.remove(&(run.due, number)),
             State::Ended(_) => self.retention.remove(job.shelf(), job.since, number),
@@ -472,6 +485,10 @@ impl Queue {
             && self.keys.get(key) == Some(&number)
         {
             self.keys.remove(key);
+        }
+        if job.has_copies() {
+            self.ids.remove_alias(number);
+            self.copied.changed.push(number);
         }
         if let Some(files) = job.options().and_then(|options| options.files.clone()) {
             self.out.notice(Notice::FilesUnused(files));

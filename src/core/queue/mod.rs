@@ -20,6 +20,7 @@
 //! Only one of these changes needs no write: the start of an attempt. If an attempt runs for a while, it is written as
 //! a hint for a restart. A crash may forget any other start.
 
+mod copies;
 mod counts;
 mod disk;
 mod ends;
@@ -49,6 +50,7 @@ mod writes;
 use super::{JobNumber, LogLevel};
 use crate::wire::{Attempt, ErrorAnswer, EventKind, ServerId, ServiceName};
 
+pub(super) use copies::Merged;
 pub(crate) use counts::ServiceCounts;
 pub(super) use lanes::Urgency;
 pub(super) use machine::Queue;

@@ -69,7 +69,8 @@ impl Queue {
     /// the start.
     pub(in crate::core) fn ended(&self) -> (u64, u64) {
         let JobCounts { ok, nok, buried, .. } = self.counts();
-        (ok + self.forgotten.0, nok + buried + self.forgotten.1)
+        let (all, elsewhere) = ((ok + self.forgotten.0, nok + buried + self.forgotten.1), self.copied.ended_elsewhere);
+        (all.0.saturating_sub(elsewhere.0), all.1.saturating_sub(elsewhere.1))
     }
 
     /// The number of jobs that wait for a worker. Delayed jobs and those of a queue at its limit do not count, because

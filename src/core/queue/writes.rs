@@ -17,7 +17,10 @@ impl Queue {
             match flight.kind {
                 Kind::Put => {
                     self.table.change_writes(flight.number, |job| job.writes = 0);
-                    self.accept(flight.number, now);
+                    self.note_change(flight.number);
+                    if !self.is_uncopied(flight.number) {
+                        self.accept(flight.number, now);
+                    }
                 }
                 Kind::State => {
                     self.table.change_writes(flight.number, |job| job.writes = job.writes.saturating_sub(1));
@@ -76,6 +79,12 @@ impl Queue {
         if !self.is_durable() {
             return self.settle(number);
         }
+        self.note_change(number);
+        self.store(number, now);
+    }
+
+    /// Writes the state of a job to this disk.
+    pub(super) fn store(&mut self, number: JobNumber, now: Time) {
         if self.disk.failure().is_some() {
             self.table.change_writes(number, |job| job.postponed = true);
             return self.disk.postpone(number, Kind::State);

@@ -134,7 +134,7 @@ impl Reactor {
         self.files.pushing += 1;
         self.in_background(push, move |reactor, result| {
             reactor.files.pushing -= 1;
-            reactor.node.files_pushed(set, to, result.map_err(|error| error.to_string()), reactor.now);
+            reactor.node.files_pushed(&set, &to, result.map_err(|error| error.to_string()), reactor.now);
             reactor.unsettled = true;
             reactor.settle_node();
         });
