@@ -32,7 +32,7 @@ const COMMANDS: &str = "\
 
 /// The options of a master without their dashes. A test checks that the list is complete.
 const OPTIONS: &str = "\
-    advertise allow-exec allow-open attempts cap capacity collector config cooldown cpu-threshold data-dir discovery \
+    advertise allow-exec allow-open attempts cap capacity collector config cooldown copies cpu-threshold data-dir discovery \
     durability election ephemeral expect forget forget-owner fresh grace group group-label hold host http-host \
     http-origin insecure interval job-timeout keep keep-for keep-results label lease lend log-level manifest \
     max-bytes max-file-bytes max-jobs name no-udp output peer port redis-password-file redis-url release retry-pause secret-file \

@@ -25,6 +25,8 @@ enum Worlds {
     Group,
     /// Jobs and workers while masters lend workers to each other
     Loans,
+    /// Masters that store copies of each other's jobs, and lose their disks
+    Copies,
     /// All of them for each seed
     All,
 }
@@ -102,6 +104,7 @@ pub(super) fn run(args: &SimulateArgs) -> u8 {
         Worlds::Cuts => &[sim::Kind::Cuts],
         Worlds::Group => &[sim::Kind::Group],
         Worlds::Loans => &[sim::Kind::Loans],
+        Worlds::Copies => &[sim::Kind::Copies],
         Worlds::All => &sim::Kind::ALL,
     };
     let mut total = sim::Tally::default();

@@ -9,6 +9,7 @@ use uuid::Uuid;
 use super::ask::{self, AskError, Conversation, Reply, follow};
 use super::command_output::{self, CommandOutput, Form};
 use super::credentials;
+use super::files::FileArgs;
 use super::job_args::{JobSettings, keeping_output};
 use super::job_output::OutputWriter;
 use super::node_args::ToArgs;
@@ -70,6 +71,9 @@ pub(super) struct SubmitArgs {
     /// Print the node's answers unchanged
     #[arg(long)]
     pub(super) json: bool,
+
+    #[command(flatten)]
+    files: FileArgs,
 }
 
 const EXAMPLES: &str = "\
@@ -79,6 +83,7 @@ Examples:
   node submit --wait shell.run -- make -j4     passes on output and exit code
   node submit --wait shell.run -- tar cz /srv > srv.tgz
   node submit --key report-7 --attempts 5 reports.build '{\"month\":7}'
+  node submit resize.run --input photo.jpg --output small.jpg
   node submit --file jobs.ndjson
   node submit --file jobs.ndjson --wait > results.ndjson
   node submit --file jobs.ndjson --batch july
@@ -116,7 +121,10 @@ pub(super) fn run(args: &SubmitArgs) -> u8 {
     {
         eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one: --wait={time}");
     }
-    let options = keeping_output(&submit, args.job.options());
+    let options = match args.files.upload(&args.to) {
+        Ok(files) => keeping_output(&submit, JobOptions { files, ..args.job.options() }),
+        Err(error) => return exit::error(exit::FAILURE, error),
+    };
     let patience = args.to.patience.0;
     let mut open = |address: &Address| Box::new(credentials::connection(address, patience)) as Box<dyn Conversation>;
     let mut printed = OutputWriter::default();
@@ -126,7 +134,7 @@ pub(super) fn run(args: &SubmitArgs) -> u8 {
     let outcome =
         send(args, &submit, &options, &mut open, &mut print, Some(&mut told), &mut pass).map(|(mut talk, reply)| {
             // With `--wait`, this is reported while waiting.
-            if args.wait.is_none()
+            if args.time_limit().is_none()
                 && let Body::JobAnswer(answer) = &reply.message.body
                 && let Some(note) = nobody_offers(talk.as_mut(), &answer.job.job_id)
             {
@@ -135,7 +143,13 @@ pub(super) fn run(args: &SubmitArgs) -> u8 {
             reply
         });
     let faults = printed.faults(outcome.as_ref().ok());
-    conclude(args, outcome, printed.any()).with_faults(faults).print()
+    let rest = |outcome, streamed| conclude(args, outcome, streamed);
+    match args.time_limit() {
+        Some(_) => args.files.saving().conclude(&args.to, outcome, args.json, printed.any(), rest),
+        None => rest(outcome, false),
+    }
+    .with_faults(faults)
+    .print()
 }
 
 impl SubmitArgs {
@@ -159,6 +173,11 @@ impl SubmitArgs {
         })
     }
 
+    /// `None` if the command does not wait for the job, and `Some(None)` if it waits without a limit.
+    fn time_limit(&self) -> Option<Option<Duration>> {
+        self.wait.map(|wait| wait.0).or(self.files.saving().is_wanted().then_some(None))
+    }
+
     fn is_shell(&self) -> bool {
         self.target.as_ref().is_some_and(Target::is_shell)
     }
@@ -180,12 +199,13 @@ fn send(
     mut told: Option<&mut dyn FnMut(&JobId)>,
     pause: &mut dyn FnMut(Duration),
 ) -> Result<(Box<dyn Conversation>, Reply), AskError> {
-    let until = args.wait.map(|wait| wait.0.map(|wait| Instant::now() + wait));
+    let until = args.time_limit().map(|wait| wait.map(|wait| Instant::now() + wait));
     let mut one = |talk: &mut dyn Conversation, hops: u32| {
         let Some(until) = until else {
             return ask::submit(talk, &Submit { hops, ..submit.clone() }, options, pause);
         };
-        let output = if args.is_shell() { Watch::Bytes } else { Watch::No };
+        // Output that may be saved as a file is fetched afterwards.
+        let output = if args.is_shell() && !args.files.saving().is_wanted() { Watch::Bytes } else { Watch::No };
         let told = told.as_mut().map(|told| &mut **told as &mut dyn FnMut(&JobId));
         let mut waiting = Waiting { until, output, print, told, pause, tell: |text| eprintln!("{text}") };
         let wait = Some(waiting.wait());
@@ -201,7 +221,7 @@ fn conclude(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: bool)
         Ok(read) => read,
         Err(error) => return CommandOutput::error(error),
     };
-    if args.wait.is_some() {
+    if args.time_limit().is_some() {
         return command_output::job(&answer, &line, form, args.is_shell(), streamed);
     }
     // Without `--wait`, acceptance is success.

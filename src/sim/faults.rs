@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use super::Kind;
 use super::agreement::LULL;
 use super::context::Check;
 use super::machine::{Event, Process};
 use super::network::Host;
-use super::plan::{FaultPlan, Program};
+use super::plan::{FaultPlan, Plan, Program};
 use super::world::{Step, World};
 use crate::core::{Command, Input, LoadSample};
 use crate::time::Time;
@@ -18,6 +19,12 @@ impl World {
         let context = &mut self.context;
         if !matches!(context.plan.faults, FaultPlan::Nothing) {
             context.at(Time::ZERO + context.plan.first_fault, Step::Fault);
+        }
+        if context.plan.kind == Kind::Copies && matches!(context.plan.faults, FaultPlan::Everything) {
+            let Plan { masters, safety, timeout, .. } = context.plan;
+            let (host, down) = (context.dice.pick(masters), context.dice.duration(timeout / 10, timeout * 3));
+            let at = Time::ZERO + context.dice.duration(safety / 4, safety * 9 / 10);
+            context.at(at, Step::Lose { host, down });
         }
         if !matches!(context.plan.faults, FaultPlan::Cuts { .. }) {
             context.at(Time::ZERO + context.plan.safety, Step::EndFaults);
@@ -38,6 +45,9 @@ impl World {
         if let FaultPlan::Cuts { times, longest, pause } = context.plan.faults {
             self.short_cut(times, longest, pause);
             return Ok(());
+        }
+        if let FaultPlan::OneAtATime { repair } = context.plan.faults {
+            return self.single_fault(repair);
         }
         let (timeout, now, hosts) = (context.plan.timeout, context.now, self.machines.len());
         let dice = &mut context.dice;
@@ -110,6 +120,9 @@ impl World {
     /// Crashes a machine and deletes its data directory, if its group has a majority without it: the lost member
     /// never comes back.
     pub(super) fn lose_state(&mut self, host: Host, down: Duration) -> Check {
+        if self.context.plan.kind == Kind::Copies {
+            return self.destroy_disk(host, down);
+        }
         if self.context.calm.is_some() || !self.can_lose(host) {
             return Ok(());
         }

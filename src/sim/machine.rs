@@ -50,6 +50,8 @@ pub(super) struct Machine {
     pub(super) clock: Clock,
     /// How often a process was started on this machine.
     pub(super) life: u64,
+    /// How often its disk was destroyed, so that it got a new id.
+    pub(super) losses: u64,
     /// The next scheduled wake-up.
     pub(super) armed: Time,
     pub(super) disk: Disk,
@@ -69,6 +71,7 @@ impl Machine {
             process: Process::Down,
             clock: Clock::draw(if is_node { plan.skew } else { 0 }, dice),
             life: 0,
+            losses: 0,
             armed: Time::FAR,
             disk: Disk::new(plan.planted == Planted::EndsLost, dice),
             book: Book::default(),
@@ -84,6 +87,11 @@ impl Machine {
             Process::Node { it, .. } => Some(&it.node),
             _ => None,
         }
+    }
+
+    /// The id of the master on this machine. Job ids have only its first eight characters.
+    pub(super) fn master_id(&self, host: Host) -> String {
+        if self.losses == 0 { format!("master-{host}") } else { format!("new{}-{host}", self.losses) }
     }
 
     /// Whether no process is running on this machine.
@@ -107,6 +115,9 @@ impl Machine {
             Program::ForeignMaster(behaviour) => Box::new(ForeignMaster::new(host, self.life, behaviour, context)),
             Program::ForeignWorker { home } => {
                 Box::new(Caller::new(host, ForeignWorker::new(host, home, context), context.now))
+            }
+            Program::JobClient { home } if context.plan.kind == super::Kind::Copies => {
+                Box::new(Caller::new(host, super::copies::CopyClient::new(host, home), context.now))
             }
             Program::JobClient { home } => {
                 Box::new(Caller::new(host, JobClient::new(host, home, context), context.now))
@@ -138,7 +149,7 @@ impl Machine {
             }
             Program::Master { peers } => {
                 config.peers = at(peers);
-                format!("master-{host}")
+                self.master_id(host)
             }
             other => return Err(format!("{other:?} is no node")),
         };

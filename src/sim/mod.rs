@@ -26,6 +26,7 @@ mod agreement;
 mod client;
 mod clock;
 mod context;
+mod copies;
 mod dice;
 mod disk;
 mod executor;
@@ -66,11 +67,13 @@ pub enum Kind {
     Group,
     /// Masters that lend workers to each other: are jobs, workers and loans consistent?
     Loans,
+    /// Masters that store copies of each other's jobs, and lose their disks: is no job lost or repeated?
+    Copies,
 }
 
 impl Kind {
     /// All kinds, in the order of this enum.
-    pub const ALL: [Kind; 5] = [Kind::Registry, Kind::Farm, Kind::Cuts, Kind::Group, Kind::Loans];
+    pub const ALL: [Kind; 6] = [Kind::Registry, Kind::Farm, Kind::Cuts, Kind::Group, Kind::Loans, Kind::Copies];
 
     /// The name on the command line.
     pub const fn as_str(self) -> &'static str {
@@ -80,6 +83,7 @@ impl Kind {
             Kind::Cuts => "cuts",
             Kind::Group => "group",
             Kind::Loans => "loans",
+            Kind::Copies => "copies",
         }
     }
 }
@@ -105,7 +109,7 @@ pub struct Tally {
     pub failed_writes: u64,
     /// Network cuts, in one or both directions.
     pub cuts: u64,
-    /// Lost data directories in group worlds.
+    /// Lost data directories.
     pub lost: u64,
     /// Elected leaders.
     pub leaders: u64,

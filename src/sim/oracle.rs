@@ -63,6 +63,8 @@ pub(super) struct Oracles {
     pub(super) jobs: Jobs,
     pub(super) agreement: Agreement,
     pub(super) flood: Flood,
+    /// The laws of jobs assume that each job has one master.
+    checks_jobs: bool,
     /// Those to which no client reports.
     others: Vec<Box<dyn Oracle>>,
 }
@@ -73,6 +75,9 @@ impl Oracles {
         if plan.kind == Kind::Registry {
             others.push(Box::new(Registry::default()));
         }
+        if plan.kind == Kind::Copies {
+            others.push(Box::new(super::copies::Copies::default()));
+        }
         if let Some(loans) = &plan.loans {
             others.push(Box::new(Loans::default()));
             if loans.fairness {
@@ -82,11 +87,20 @@ impl Oracles {
         if plan.is_course {
             others.push(Box::new(course::Course::default()));
         }
-        Oracles { jobs: Jobs::default(), agreement: Agreement::default(), flood: Flood::default(), others }
+        Oracles {
+            jobs: Jobs::default(),
+            agreement: Agreement::default(),
+            flood: Flood::default(),
+            checks_jobs: plan.kind != Kind::Copies,
+            others,
+        }
     }
 
     pub(super) fn all(&mut self) -> impl Iterator<Item = &mut dyn Oracle> {
         let reported: [&mut dyn Oracle; 2] = [&mut self.jobs, &mut self.agreement];
-        reported.into_iter().chain(self.others.iter_mut().map(|oracle| oracle.as_mut() as &mut dyn Oracle))
+        reported
+            .into_iter()
+            .skip(usize::from(!self.checks_jobs))
+            .chain(self.others.iter_mut().map(|oracle| oracle.as_mut() as &mut dyn Oracle))
     }
 }

@@ -37,6 +37,8 @@ pub(super) enum FaultPlan {
     /// Only cuts between the master and its two workers: their number, the longest one, and the time between the end of
     /// a cut and the beginning of the next one.
     Cuts { times: u64, longest: Duration, pause: Duration },
+    /// One fault of a master at a time, and this long without faults after each.
+    OneAtATime { repair: Duration },
     /// No faults.
     Nothing,
 }
@@ -131,6 +133,7 @@ impl Plan {
             Kind::Farm => jobs::farm(seed),
             Kind::Cuts => jobs::cuts(seed, planted),
             Kind::Group => agreement::plan(seed),
+            Kind::Copies => super::copies::plan(seed),
             Kind::Loans => loans::plan(seed, planted),
         };
         // A disk that lies about a ledger reports early, so it must be slow for that to matter.

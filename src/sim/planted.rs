@@ -36,6 +36,8 @@ pub enum Planted {
     LocalReads,
     /// Group worlds: holders measure the term of a lease from the answer, and use it up to the last moment.
     LateHolders,
+    /// Copy worlds: disks report jobs as durable before they are.
+    CopiesUnstored,
 }
 
 impl Planted {
@@ -44,6 +46,7 @@ impl Planted {
         use Planted::{EndsLostOnTheWay, GroupDiskLies, OldBoots, OneIsNotHeard, ReturnsLost, Storms};
         match self {
             Planted::LongCuts => Kind::Cuts,
+            Planted::CopiesUnstored => Kind::Copies,
             Planted::LocalReads | Planted::LateHolders => Kind::Group,
             OldBoots | GroupDiskLies | EndsLostOnTheWay | Storms | ReturnsLost | OneIsNotHeard => Kind::Loans,
             _ => Kind::Farm,
@@ -52,7 +55,8 @@ impl Planted {
 
     /// Whether disks report writes to this log too early.
     pub(super) fn lies(self, log: Log) -> bool {
-        self == Planted::DiskLies || (self == Planted::GroupDiskLies && log == Log::Group)
+        matches!(self, Planted::DiskLies | Planted::CopiesUnstored)
+            || (self == Planted::GroupDiskLies && log == Log::Group)
     }
 
     /// Changes bytes on their way. `last`: the last native master has sent them. `foreign`: they go to a program of

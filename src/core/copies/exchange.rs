@@ -43,7 +43,8 @@ impl Copies {
             room -= 2 * job.as_str().len() + 3;
             flight.forget.push(job);
         }
-        let unsent: Vec<JobNumber> = partner.unsent.iter().copied().take(if had_news { COPY_JOBS } else { 0 }).collect();
+        let unsent: Vec<JobNumber> =
+            partner.unsent.iter().copied().take(if had_news { COPY_JOBS } else { 0 }).collect();
         let mut started = BTreeSet::new();
         for number in unsent {
             // A job that is given back must be parked before its primary is told that it waits.
@@ -54,7 +55,8 @@ impl Copies {
             let Some(shared) = partner.jobs.get(&number).copied() else { continue };
             let Some(mut copy) = queue.copy_of(number, shared.lacks_spec, self.now) else { continue };
             copy.from_backup = self.jobs[&number].primary.as_ref() == Some(id);
-            let has_files = |set: &&ServiceName| copy.status.is_ended() || shared.lacks_spec && !is_optional(set.as_str());
+            let has_files =
+                |set: &&ServiceName| copy.status.is_ended() || shared.lacks_spec && !is_optional(set.as_str());
             let files = queue.options_of(number).and_then(|options| options.files.as_ref()).filter(has_files);
             if let Some(set) = files.filter(|_| shared.stage != Stage::Pushed) {
                 partner.set(number, Stage::Pushing);
@@ -194,12 +196,7 @@ impl Copies {
         if let Some(Incoming { reply, .. }) = self.incoming.remove(&master) {
             self.out.push(Effect::Unanswered { reply });
         }
-        for id in &forget {
-            let is_copy = |number: &JobNumber| queue.original(*number).is_some_and(|it| it.master == master);
-            if let Some(number) = queue.number(id).filter(is_copy) {
-                queue.remove_copy(number, now);
-            }
-        }
+        forget.iter().for_each(|job| self.forget(&master, job, queue));
         self.follow(queue);
         let mut incoming = Incoming { reply, jobs: Vec::new(), states: Vec::new(), missing: false };
         for mut copy in jobs {
@@ -220,6 +217,22 @@ impl Copies {
             }
         }
         self.incoming.insert(master, incoming);
+    }
+
+    /// Removes a copy on the word of its primary, unless another master relies on it.
+    fn forget(&mut self, from: &ServerId, id: &JobId, queue: &mut Queue) {
+        let Some((number, job)) = queue.number(id).and_then(|it| Some((it, self.jobs.get_mut(&it)?))) else { return };
+        job.next_primary.take_if(|next| next == from);
+        if job.primary.as_ref() != Some(from) {
+            return;
+        }
+        let next = job.next_primary.take().and_then(|next| Some((self.partners.get_mut(&next)?, next)));
+        let Some((partner, next)) = next else { return queue.remove_copy(number, self.now) };
+        partner.share(number, Stage::Dirty, false);
+        job.backups.retain(|backup| *backup != next);
+        job.primary = Some(next);
+        self.partners.entry(from.clone()).and_modify(|partner| partner.unshare(number));
+        self.review(number, queue);
     }
 
     /// Takes each waiting request as far as the disk allows.
@@ -243,7 +256,11 @@ impl Copies {
 
     fn merge(&mut self, from: &ServerId, number: JobNumber, copy: JobCopy, queue: &mut Queue) {
         let (Some(job), Some(partner)) = (self.jobs.get_mut(&number), self.partners.get_mut(from)) else { return };
-        if copy.from_backup && job.primary.as_ref() != Some(from) {
+        let is_primary = job.primary.as_ref() == Some(from);
+        if !copy.from_backup && !is_primary {
+            job.next_primary = Some(from.clone());
+        }
+        if copy.from_backup && !is_primary {
             if !job.backups.contains(from) {
                 job.backups.insert(0, from.clone());
                 partner.forget.remove(&job.id);

@@ -50,6 +50,8 @@ struct Holders {
     primary: Option<ServerId>,
     /// The last one is the current backup.
     backups: Vec<ServerId>,
+    /// Another master that has sent it too, so that it takes the place of a primary that gives the job up.
+    next_primary: Option<ServerId>,
     /// It was restored from the disk, and no backup has reported since.
     is_unclaimed: bool,
 }
@@ -180,7 +182,10 @@ impl Copies {
             self.partner(&original.master, &original.address).share(number, stage, false);
         }
         let (id, primary) = (queue.id(number), original.map(|original| original.master.clone()));
-        self.jobs.insert(number, Holders { id, primary, backups: Vec::new(), is_unclaimed: is_restored });
+        self.jobs.insert(
+            number,
+            Holders { id, primary, backups: Vec::new(), next_primary: None, is_unclaimed: is_restored },
+        );
     }
 
     fn untrack(&mut self, number: JobNumber) {
@@ -297,7 +302,8 @@ impl Machine for Copies {
             let is_lost = !partner.is_lost && partner.heard + self.timeout <= now;
             partner.is_lost |= is_lost;
             if is_lost && !partner.jobs.is_empty() {
-                let taken = partner.jobs.keys().filter(|number| self.jobs[*number].primary.as_ref() == Some(id)).count();
+                let taken =
+                    partner.jobs.keys().filter(|number| self.jobs[*number].primary.as_ref() == Some(id)).count();
                 let (silence, own) = (Seconds(self.timeout), partner.jobs.len() - taken);
                 let text = format!(
                     "master {id} has been silent for {silence} s: this master continues with {taken} of its jobs, and \

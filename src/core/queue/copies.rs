@@ -165,7 +165,9 @@ impl Queue {
     pub(super) fn why_parked(&self, number: JobNumber) -> Option<String> {
         Some(match &self.copied.parked.get(&number)?.1 {
             Some(master) => format!("waits: master {master} runs it; this master has a copy, in case that one is lost"),
-            None => "waits: the master with its copy may have run it during the restart, and has not reported yet".into(),
+            None => {
+                "waits: the master with its copy may have run it during the restart, and has not reported yet".into()
+            }
         })
     }
 
@@ -190,7 +192,17 @@ impl Queue {
             _ => (None, None, None),
         };
         let ((status, attempt), spared) = (job.progress(), job.spared.into());
-        Some(JobCopy { job_id: self.id(number), from_backup: false, spec, status, attempt, spared, run, result, reason })
+        Some(JobCopy {
+            job_id: self.id(number),
+            from_backup: false,
+            spec,
+            status,
+            attempt,
+            spared,
+            run,
+            result,
+            reason,
+        })
     }
 
     /// Begins to store a copy of a job that is not known here. The error says why it is refused.
@@ -206,7 +218,8 @@ impl Queue {
             ..Submit::new(spec.service, spec.method, spec.params.unwrap_or_else(Json::null))
         };
         let (id, age) = (original.job_id.clone(), original.age);
-        let stored = StoredOptions { options: JobOptions { copies: Some(2), ..spec.options }, original: Some(original) };
+        let stored =
+            StoredOptions { options: JobOptions { copies: Some(2), ..spec.options }, original: Some(original) };
         let (Submitted::New(number) | Submitted::Known(number)) =
             self.enter_job(submit, Some(Rare::new(stored)), now).map_err(|error| error.detail)?;
         self.table.change(number, |job| job.accepted = job.accepted.before(age));
