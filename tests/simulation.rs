@@ -42,6 +42,18 @@ fn farms_keep_the_laws_of_jobs_under_faults() {
 }
 
 #[test]
+fn jobs_with_two_copies_survive_lost_disks() {
+    let Some(tally) = simulate(Kind::Copies) else { return };
+    assert!(tally.lost >= tally.runs && tally.cuts > 0 && tally.jobs > 10 * tally.runs, "{tally:?}");
+}
+
+#[test]
+fn a_copy_that_is_confirmed_too_early_is_noticed() {
+    let what = bitten(Planted::CopiesUnstored);
+    assert!(what.contains("is accepted, but it is on"), "{what}");
+}
+
+#[test]
 fn short_cuts_start_nothing_twice() {
     let Some(tally) = simulate(Kind::Cuts) else { return };
     println!("{} cuts, {} jobs, {} attempts", tally.cuts, tally.jobs, tally.attempts);

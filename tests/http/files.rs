@@ -124,7 +124,8 @@ fn services_get_paths_and_long_parameters_and_give_long_results() {
         while read -r line; do tr a-z A-Z < "$(field INPUT)" > "$(field OUTPUT)"; echo "{\"ID\":\"$(field ID)\",\"RESULT\":7}"; done"#;
     fs::create_dir(site.path("services")).unwrap();
     fs::write(site.path("services/upper.sh"), script).unwrap();
-    fs::write(site.path("services/upper.toml"), "name = 'upper'\ncommand = ['sh', 'upper.sh']").unwrap();
+    fs::write(site.path("services/upper.toml"), "name = 'upper'\nmethods = ['run']\ncommand = ['sh', 'upper.sh']")
+        .unwrap();
     let _worker = worker(&master, "w", &["--services", site.path("services").to_str().unwrap()]);
     let (submit, text) = (format!("submit --to {}", master.address()), format!("{}\n", json!(vec!["abc"; 50_000])));
     fs::write(site.path("output"), &text).unwrap();

@@ -12,6 +12,7 @@ mod browser_driver;
 mod cache;
 mod commands;
 mod control;
+mod copies;
 mod course_cases;
 mod course_commands;
 mod course_faults;
