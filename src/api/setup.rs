@@ -5,6 +5,7 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use uuid::Uuid;
 
@@ -104,6 +105,9 @@ pub struct Setup {
     pub agreement: AgreementConfig,
     /// Lending and borrowing of workers between masters.
     pub loans: LoanConfig,
+    /// How long a master that is told to stop may go on with its jobs, before it hands over its workers. Default zero:
+    /// it only hands over its leadership.
+    pub stop_grace: Duration,
     /// The services of the node. A worker gets 64 threads more than it has slots, so that calls need not wait for jobs.
     pub services: ExecutorConfig,
     /// UDP port on which a master answers workers that search for one, or on which a worker searches. Default none.
@@ -135,6 +139,7 @@ impl Setup {
             dialects: Vec::new(),
             agreement: AgreementConfig::default(),
             loans: LoanConfig::default(),
+            stop_grace: Duration::ZERO,
             services,
             discovery: None,
             tls: None,
@@ -258,6 +263,7 @@ impl Setup {
             group: group.map(|store| Box::new(store) as Box<dyn GroupAtRest>),
             agreement: self.agreement,
             loans: is_master.then_some(self.loans),
+            stop_grace: self.stop_grace,
             entropy: net::entropy().ok_or(StartError::NoEntropy)?,
             services: Some(match self.redis {
                 Some(redis) => Box::new(services.with_redis(redis)),

@@ -105,7 +105,7 @@ Start  demo      guided tour with a cluster on this machine
        elect     run a command on one machine at a time: locks and schedules
 Jobs   submit, each, result, call          run jobs or calls, show their results
        batch, queue, cancel, bury, kick    follow, limit, stop or retry jobs
-Farm   drain, resume, release              pause a worker, or end its loan
+Farm   drain, resume, release              maintain a machine; end a loan
 Show   top, status, jobs, workers, loans   the state of the cluster or a node
        members, lease, why, history        the group; reasons; what has happened
        nodes, resolve, doctor              find nodes; check the network

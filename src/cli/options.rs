@@ -187,6 +187,7 @@ impl Options {
             state,
             fresh,
             agreement,
+            stop_grace: args.grace.map_or(Duration::ZERO, |span| span.0),
             loans,
             discovery: args.discovery.and_then(|discovery| discovery.0),
             security: Security {

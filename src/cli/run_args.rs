@@ -105,7 +105,8 @@ pub(super) struct RunArgs {
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
     pub(super) lease: Option<Span>,
 
-    /// How long a recalled worker may continue its running jobs [default: 10]
+    /// How long a recalled worker may continue its running jobs. If given, also how long this master may finish its
+    /// jobs after it is told to stop [default: 10]
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
     pub(super) grace: Option<Span>,
 

@@ -237,7 +237,8 @@ pub(super) fn peers(nodes: &[NodeEntry], room: Room) -> Vec<String> {
         return Vec::new();
     }
     let rows: Vec<PeerRow> = nodes.iter().map(|node| table::peer_row(node, Duration::ZERO)).collect();
-    let troubles = nodes.iter().filter(|node| node.status != Status::Alive && !node.reason.is_empty());
+    let is_out = |node: &NodeEntry| node.status != Status::Alive || node.reason.starts_with(crate::wire::DRAINED);
+    let troubles = nodes.iter().filter(|node| is_out(node) && !node.reason.is_empty());
     let reasons: Vec<String> = troubles.map(|node| printable(&format!("{}: {}", node.address, node.reason))).collect();
     let gap = (!reasons.is_empty()).then(String::new);
     [String::new()].into_iter().chain(table::peers(&rows, room)).chain(gap).chain(reasons).collect()

@@ -1,6 +1,7 @@
 //! `node worker`: runs a worker, which works for one master at a time.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use serde::Deserialize;
@@ -16,6 +17,9 @@ use crate::core::WorkerConfig;
 use crate::net::DISCOVERY_PORT;
 use crate::service::SumRange;
 use crate::wire::course;
+
+/// The default of `--grace`: a worker that is told to stop finishes its jobs.
+const LONGEST_JOB: Duration = Duration::from_secs(24 * 3600);
 
 /// Options of a worker from one source, like [`RunArgs`] for a master.
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
@@ -47,7 +51,7 @@ pub(super) struct WorkerArgs {
     allow_exec_from_anybody: Option<bool>,
 
     /// How long running jobs may continue after the worker is told to stop; a second Ctrl-C ends them at once [default:
-    /// 30]
+    /// 24h, the longest that a job can take]
     #[arg(long, value_name = "SECONDS", help_heading = "Work")]
     grace: Option<Span>,
 
@@ -130,8 +134,8 @@ Examples:
   node worker --services ./services --name crusher
   node worker --master 127.0.0.1:9101 --allow-exec
 
-After the first Ctrl-C, running jobs may continue for --grace; a second one ends
-them at once.
+After Ctrl-C or SIGTERM the worker finishes its running jobs, within --grace; a
+second signal ends them at once. `node drain` pauses it without stopping it.
 
 State: a worker finds its id again by its --name. Without a name, it takes the
 first number that no other worker without a name is using.";
@@ -173,7 +177,7 @@ impl WorkerArgs {
         let worker = WorkerConfig {
             masters: masters.iter().map(|master| master.address.clone()).collect(),
             slots: self.slots.unwrap_or(if team.is_enrolled { 1 } else { defaults.slots }),
-            grace: self.grace.map_or(defaults.grace, |span| span.0),
+            grace: self.grace.map_or(LONGEST_JOB, |span| span.0),
         };
         worker.check().map_err(|error| OptionError(format!("--{error}")))?;
         let searches = worker.masters.is_empty();
@@ -231,7 +235,6 @@ mod tests {
     use crate::api::{Setup, StatePlace};
     use crate::wire::{Dialect, Role};
     use clap::{CommandFactory, Parser};
-    use std::time::Duration;
 
     #[derive(Parser)]
     struct Line {
@@ -263,7 +266,7 @@ mod tests {
         let worker = config.worker.clone().unwrap();
         assert_eq!(
             (worker.masters.len(), worker.slots, worker.grace),
-            (0, worker_defaults().slots, Duration::from_secs(30))
+            (0, worker_defaults().slots, Duration::from_secs(86_400))
         );
         assert_eq!((config.bind.to_string().as_str(), discovery), ("127.0.0.1:0", Some(5000)));
         assert_eq!(state, StatePlace::Default, "it is found by its name, not by its port");

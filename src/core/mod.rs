@@ -286,7 +286,7 @@ pub struct LoadSample {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Command {
     /// Stop: say goodbye to the peers, then emit [`Output::Stopped`]. A worker first finishes its running jobs, for at
-    /// most [`WorkerConfig::grace`]. A second `Stop` ends it at once.
+    /// most [`WorkerConfig::grace`], and a master hands over its leadership. A second `Stop` ends it at once.
     Stop,
 }
 

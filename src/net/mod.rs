@@ -38,6 +38,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use ring::rand::{SecureRandom, SystemRandom};
 
@@ -155,6 +156,8 @@ pub struct Settings {
     pub agreement: AgreementConfig,
     /// Settings for lending and borrowing workers. `None` for a worker, or a master that does neither.
     pub loans: Option<LoanConfig>,
+    /// How long a master that is told to stop may go on with its jobs. Zero: it only hands over its leadership.
+    pub stop_grace: Duration,
     /// Unpredictable bytes from the operating system, from which the group's keys and challenges are derived.
     /// [`Settings::new`] draws them.
     pub entropy: [u8; 32],
@@ -186,6 +189,7 @@ impl Settings {
             group: None,
             agreement: AgreementConfig::default(),
             loans: None,
+            stop_grace: Duration::ZERO,
             entropy: entropy().expect("the operating system has random bytes"),
             services: None,
             discovery: None,

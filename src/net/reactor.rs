@@ -166,7 +166,8 @@ impl Reactor {
             // If the limit is low, connections get three quarters: a node that cannot be reached needs no services.
             reserved += (DESCRIPTORS_FOR_SERVICES + DESCRIPTORS_PER_RUN * slots).min(limit / 4);
         }
-        let grace = config.worker.as_ref().map(|worker| worker.grace);
+        let of_master = Some(settings.stop_grace).filter(|grace| !grace.is_zero());
+        let grace = config.worker.as_ref().map(|worker| worker.grace).or(of_master);
         let room = limit.saturating_sub(reserved).clamp(1, CONNECTIONS);
 
         let mut clock = Clock::default();
@@ -175,6 +176,7 @@ impl Reactor {
         let (web, guard) = (Web::new(&listener.security(), &config), Guard::new(listener.security())?);
         let files = Files::new(&listener.security(), &config);
         let mut node = Node::restored(config, identity, boot, settings.stored, seed, now)?;
+        node.stop_within(settings.stop_grace);
         let dir = listener.security().state_dir.filter(|_| node.config().role == Role::Master);
         let history = dir.map(|dir| HistorySaver::open(&dir, &mut node, boot, now)).transpose()?;
         node.set_default_copies(listener.security().copies.unwrap_or(1));

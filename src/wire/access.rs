@@ -36,6 +36,7 @@ impl Body {
         match self {
             // These need more than the other requests of their declaration.
             Body::Publish(it) if it.key.starts_with(super::SHARE_PREFIX) => Permission::Admin,
+            Body::Publish(it) if it.key.starts_with(super::DRAIN_PREFIX) => Permission::Admin,
             Body::Settings(query) if query.value.is_some() => Permission::Admin,
             Body::Members(action) if matches!(**action, MembersAction::Admit(_)) => Permission::Node,
             Body::Lease(lease) if matches!(lease.action, LeaseAction::Cancel { .. }) => Permission::Node,

@@ -173,7 +173,7 @@ pub enum Body {
     },
     /// `WORKERS` / `OK`: a page of the workers of a master.
     WorkersAnswer(Box<WorkersAnswer>),
-    /// `CONTROL`: drain, resume or release a worker. The receiver answers [`Body::ControlAnswer`].
+    /// `CONTROL`: drain, resume or release a node. The receiver answers [`Body::ControlAnswer`].
     Control(Box<Control>),
     /// `CONTROL` / `OK`: what happens to the worker.
     ControlAnswer(Box<ControlAnswer>),

@@ -68,7 +68,7 @@ fn a_worker_of_the_classroom_stays_drained_after_the_master_has_forgotten_it() {
 #[test]
 fn either_side_ends_a_loan_without_losing_a_job() {
     for (at_owner, action, ms, at_home) in
-        [(false, "release w", 500, "IDLE"), (true, "release w", 50_000, "IDLE"), (true, "drain w", 50_000, "DRAINING")]
+        [(false, "release w", 500, "IDLE"), (true, "release w", 50_000, "IDLE"), (true, "drain w", 500, "DRAINING")]
     {
         let (owner, borrower, _worker) = neighbours("60");
         for _ in 0..60 {
@@ -79,7 +79,7 @@ fn either_side_ends_a_loan_without_losing_a_job() {
         node(if at_owner { &owner } else { &borrower }, action);
         owner.wait_worker("w", at_home);
         wait_until("each job to wait or be done", || borrower.count("QUEUED") + borrower.count("OK") == 60);
-        assert_eq!(borrower.count("OK") == 0, at_owner, "only a recall interrupts the job");
+        assert_eq!(borrower.count("OK") == 0, ms == 50_000, "only a recall interrupts the job");
     }
 }
 

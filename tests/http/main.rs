@@ -29,6 +29,8 @@ mod kit_load;
 mod kit_partner;
 #[cfg(unix)]
 mod kit_recorder;
+#[cfg(unix)]
+mod maintenance;
 mod metrics;
 mod openapi;
 mod packets;

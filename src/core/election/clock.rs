@@ -34,12 +34,14 @@ pub(super) struct Clock {
     seen: Time,
     lag: Duration,
     lag_since: Time,
+    /// This member lets all others stand for election first.
+    pub(super) defers: bool,
 }
 
 impl Clock {
     pub(super) fn new(pace: Pace, now: Time) -> Clock {
         let tick = Duration::from_micros((micros(pace.election) / ELECTION_TICKS).max(1));
-        Clock { pace, tick, counted: now, seen: now, lag: Duration::ZERO, lag_since: now }
+        Clock { pace, tick, counted: now, seen: now, lag: Duration::ZERO, lag_since: now, defers: false }
     }
 
     /// Sets the time between two heartbeats, which depends on the size of the group.
@@ -84,7 +86,7 @@ impl Clock {
 
     /// Ticks by which the timeout is currently extended.
     pub(super) fn stretch(&self) -> u64 {
-        micros(self.lag).saturating_mul(2) / micros(self.tick)
+        micros(self.lag).saturating_mul(2) / micros(self.tick) + u64::from(self.defers) * 2 * ELECTION_TICKS
     }
 
     /// The time when `ticks` more ticks are due.

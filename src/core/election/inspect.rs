@@ -13,6 +13,11 @@ impl Engine {
         self.standing
     }
 
+    /// Lets other members stand for election first, or ends that. This one still leads if no other can.
+    pub(crate) fn defer(&mut self, defers: bool) {
+        self.clock.defers = defers;
+    }
+
     /// The state of the log.
     pub(crate) fn view(&self) -> LogView {
         let log = self.raw.store();

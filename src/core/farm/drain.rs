@@ -2,15 +2,17 @@
 
 use super::MAX_WORKERS;
 use super::machine::Farm;
-use crate::wire::ServerId;
+use crate::wire::{ServerId, ServiceName};
 
 impl Farm {
     /// Drains a worker, or undoes that. The worker need not be here.
     pub(in crate::core) fn set_drained(&mut self, id: &ServerId, drained: bool) {
         self.drained.remove(id);
+        self.drained_everywhere.remove(id);
         if drained {
             if self.drained.len() >= MAX_WORKERS {
                 self.drained.retain(|id| self.by_id.contains_key(id));
+                self.drained_everywhere.retain(|id| self.by_id.contains_key(id));
             }
             self.drained.insert(id.clone());
         }
@@ -19,6 +21,38 @@ impl Farm {
             self.workers.entry(key).and_modify(|worker| worker.drained = drained);
             self.settle(key);
         }
+    }
+
+    /// Drains a worker of which all masters know that. It may never have been here.
+    pub(in crate::core) fn drain_everywhere(&mut self, id: &ServerId, name: &str) {
+        self.set_drained(id, true);
+        self.drained_everywhere.insert(id.clone());
+        self.names.insert(id.clone(), name.to_owned());
+    }
+
+    pub(in crate::core) fn is_drained(&self, id: &ServerId) -> bool {
+        self.drained.contains(id)
+    }
+
+    pub(in crate::core) fn is_drained_everywhere(&self, id: &ServerId) -> bool {
+        self.drained_everywhere.contains(id)
+    }
+
+    /// How many jobs and calls a worker runs. `None`: it is not here.
+    pub(in crate::core) fn runs_of(&self, id: &ServerId) -> Option<usize> {
+        self.get(id).map(|worker| worker.running.len() + worker.native().map_or(0, |native| native.calls.len()))
+    }
+
+    /// Whether a worker here offers this service and takes jobs.
+    pub(in crate::core) fn serves(&self, service: &ServiceName) -> bool {
+        let mut serving = self.workers.values().filter(|worker| !worker.is_draining() && !worker.is_left_behind());
+        serving.any(|worker| worker.services.iter().any(|offer| offer.name == *service))
+    }
+
+    /// The connected native workers of this master that could work elsewhere, each with whether it has its order to go.
+    pub(in crate::core) fn movable(&self) -> impl Iterator<Item = (&ServerId, bool)> {
+        let own = self.workers.values().filter(|it| it.owner.is_none() && it.link.is_some() && it.native().is_some());
+        own.filter(|worker| worker.goes() || !(worker.is_draining() || worker.reserved)).map(|it| (&it.id, it.goes()))
     }
 
     /// The drained workers, including those that are not here.

@@ -52,6 +52,8 @@ pub(in crate::core) struct Farm {
     pub(super) guests: BTreeSet<WorkerKey>,
     /// Workers that an operator has drained, here or not.
     pub(super) drained: BTreeSet<ServerId>,
+    /// Those of them whose owners know of it, so that it outlasts a loan.
+    pub(super) drained_everywhere: BTreeSet<ServerId>,
     /// The names of workers that were drained or sent away, so that an operator can still use them.
     pub(super) names: BTreeMap<ServerId, String>,
     pub(super) timers: BTreeSet<(Time, WorkerKey)>,
@@ -109,6 +111,7 @@ impl Farm {
             successes: Successes::default(),
             guests: BTreeSet::new(),
             drained: BTreeSet::new(),
+            drained_everywhere: BTreeSet::new(),
             names: BTreeMap::new(),
             timers: BTreeSet::new(),
             left_behind: BTreeMap::new(),

@@ -34,7 +34,7 @@ impl Farm {
     pub(in crate::core) fn send_off(&mut self, worker: &ServerId, order: WorkerMove, now: Time) -> bool {
         match self.is_borrowed(worker) {
             // Otherwise the guest would be useless on its next loan, and its owner could not know.
-            Some(true) => self.set_drained(worker, false),
+            Some(true) if !self.drained_everywhere.contains(worker) => self.set_drained(worker, false),
             _ => self.remember_name(worker),
         }
         self.ordered(worker, Ordered { order, goes: true }, now)
@@ -61,6 +61,19 @@ impl Farm {
         let kind = if self.epoch_of(worker) < Some(epoch) { MoveKind::Redirect } else { MoveKind::Return };
         self.out.log(LogLevel::Info, format!("worker {worker} is sent to its owner {owner}"));
         self.send_off(worker, owner_order(kind, Some(address), owner, epoch), now);
+    }
+
+    /// Sends an own native worker to the master `host` at `address`. It stays this master's, and works there as a guest
+    /// without a loan until it is sent home.
+    pub(in crate::core) fn send_to_host(
+        &mut self,
+        worker: &ServerId,
+        epoch: Epoch,
+        (host, address): (ServerId, Address),
+        now: Time,
+    ) {
+        let order = owner_order(MoveKind::Redirect, Some(address), &self.server_id, epoch);
+        self.send_off(worker, WorkerMove { target_id: Some(host), ..order }, now);
     }
 
     /// Cancels an order to go. A native worker that is still here gets `epoch`, which outranks that order.

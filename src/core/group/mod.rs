@@ -23,6 +23,7 @@ mod pending;
 mod policy;
 mod proof;
 mod requests;
+mod retire;
 mod secret;
 mod show;
 #[cfg(test)]

@@ -10,7 +10,7 @@ use super::owner::{Borrows, Owner};
 use super::{LoanConfig, LocalMaster, Notice};
 use crate::core::machine::{Machine, Outbox};
 use crate::time::Time;
-use crate::wire::{LoanState, LoanView, RequestId, ServerId};
+use crate::wire::{Epoch, LoanState, LoanView, RequestId, ServerId};
 
 /// The loans of a master, both as owner and as borrower.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -66,6 +66,11 @@ impl Loans {
     pub(in crate::core) fn views(&self, now: Time) -> Vec<LoanView> {
         let all = self.owner.views(now).into_iter().chain(self.borrower.views(now));
         all.filter(|view| view.status != LoanState::Ended).collect()
+    }
+
+    /// The epoch for an order that begins no loan. `None`: the epochs of this run are used up.
+    pub(in crate::core) fn next_epoch(&mut self, generation: u64) -> Option<Epoch> {
+        self.ctx.epoch(generation)
     }
 
     /// A request id for a message to a stranger: a uuid v4.

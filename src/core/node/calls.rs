@@ -67,11 +67,16 @@ impl Node {
 
     /// The peer to which a hot node redirects this call instead of serving it.
     fn redirect_call(&self, call: &Call) -> Option<Redirect> {
-        if !self.load.is_hot() || call.hops >= MAX_HOPS {
+        if !(self.load.is_hot() || self.is_retiring()) || call.hops >= MAX_HOPS {
             return None;
         }
+        if self.is_retiring() {
+            // `system` tells about the node that is asked, and peers do not announce it.
+            let other = self.masters_in_service().find(|other| offers(&other.presence.services, call).is_some())?;
+            return Some(self.redirect_to(&other, "CALL", call.hops));
+        }
         let own = self.load.score();
-        let better = self.registry.masters().into_iter().find(|neighbour| {
+        let better = self.masters_in_service().find(|neighbour| {
             neighbour.score.0 + REALLY_BETTER <= own.0 && offers(&neighbour.presence.services, call).is_some()
         })?;
         let reason = format!("CPU above {} % here", self.load.config().cpu_threshold.get() / 10);
@@ -80,11 +85,15 @@ impl Node {
 
     /// Answers where a new client should connect.
     pub(super) fn where_to(&mut self, reply: &Reply, hops: u32) {
+        if let Some(other) = self.stand_in().filter(|_| self.is_retiring() && hops < MAX_HOPS) {
+            let redirect = self.redirect_to(&other, "REDIRECT", hops);
+            return self.reply(reply, Body::Redirect(Box::new(redirect)));
+        }
         let load = self.load.report();
         let own = self.load.score();
         let busy = self.load.is_hot() || load.saturated;
         let better = (busy && hops < MAX_HOPS)
-            .then(|| self.registry.masters().into_iter().find(|n| n.takes_clients() && n.score < own))
+            .then(|| self.masters_in_service().find(|n| n.takes_clients() && n.score < own))
             .flatten();
         let redirect = match better {
             Some(neighbour) => Redirect {
@@ -114,7 +123,7 @@ impl Node {
             found.push(Candidate { server_id, at: Place::Worker(worker), idempotent });
         }
         if call.hops < MAX_HOPS {
-            for neighbour in self.registry.masters() {
+            for neighbour in self.masters_in_service() {
                 if let Some(idempotent) = offers(&neighbour.presence.services, call)
                     && !self.withholds(call, neighbour.link)
                 {

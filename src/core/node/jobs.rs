@@ -63,8 +63,13 @@ impl Node {
         let helpless = self.load.saturated_since().is_some_and(long) && self.helped.is_none_or(long);
         // The jobs of a batch stay together, and files are here already.
         let stays = options.is_some_and(|it| it.batch.is_some() || it.files.is_some());
-        if submit.follow && !stays && submit.hops < MAX_HOPS && helpless {
-            let better = self.registry.masters().into_iter().find(|neighbour| neighbour.takes_clients());
+        if self.is_retiring()
+            && let Some(answer) = self.turn_away(&submit, stays)
+        {
+            return self.reply(&reply, answer);
+        }
+        if submit.follow && !stays && submit.hops < MAX_HOPS && helpless && !self.is_retiring() {
+            let better = self.masters_in_service().find(|neighbour| neighbour.takes_clients());
             if let Some(neighbour) = better {
                 let reason = format!("saturated and without borrowed workers for more than {} s", NO_HELP.as_secs());
                 let (target, hops) = (neighbour.address.clone(), submit.hops + 1);

@@ -84,6 +84,7 @@ impl Node {
             return;
         }
         let mut known = self.directory().neighbours();
+        known.retain(|neighbour| !self.marks.has_master(&neighbour.peer));
         for neighbour in &mut known {
             if let Some(it) = self.course.neighbours.get(&neighbour.address) {
                 (neighbour.name, neighbour.services) = (it.party.node_label.clone(), vec![super::course::sum_range()]);
@@ -101,7 +102,7 @@ impl Node {
         let Some(from) = self.links.get(reply.link).map(|link| link.remote.ip()) else {
             return self.unanswered(&reply);
         };
-        if self.loans.is_none() || self.stopped {
+        if self.loans.is_none() || self.stopped || (self.is_retiring() && matches!(body, Body::LoanRequest(_))) {
             return self.no_loans(&reply, &body);
         }
         let speaker = self.directory().speaker(reply.link);

@@ -11,7 +11,7 @@ use crate::core::peer::Hearsay;
 use crate::core::{FEW_MASTERS, LinkId};
 use crate::time::{Seconds, Time};
 use crate::wire::gossip::{State, WebServer};
-use crate::wire::{Address, EventKind, Learnt, NodeEntry, Role, ServerId, ServiceName, ServiceOffer, Status};
+use crate::wire::{Address, DRAINED, EventKind, Learnt, NodeEntry, Role, ServerId, ServiceName, ServiceOffer, Status};
 
 /// What the node remembers for this.
 #[derive(Debug, Default)]
@@ -74,6 +74,10 @@ impl Node {
         });
         entries.extend(added.into_iter().map(|member| self.entry_of(member, now)));
         entries.sort_by(|one, other| one.key.cmp(&other.key));
+        for entry in entries.iter_mut().filter(|it| it.server_id.as_ref().is_some_and(|id| self.marks.has_master(id))) {
+            // Without a score, no client is sent there.
+            (entry.score, entry.reason) = (None, format!("{DRAINED}; {}", entry.reason));
+        }
         entries
     }
 
@@ -195,7 +199,7 @@ impl Node {
         }
     }
 
-    fn member(&self, id: &ServerId) -> Option<&Member> {
+    pub(super) fn member(&self, id: &ServerId) -> Option<&Member> {
         self.gossip.as_ref()?.members().get(id).map(|member| &**member)
     }
 

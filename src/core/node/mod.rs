@@ -23,6 +23,8 @@ mod info;
 mod jobs;
 mod loans;
 mod machines;
+mod maintenance;
+mod marks;
 mod members;
 mod needs;
 mod outgoing;
@@ -107,6 +109,8 @@ machines::node! {
         version1: Option<Box<variants::Registrations>> = None => Node::on_offline,
         requests: Requests<gossip::Purpose> = Requests::new() => Node::on_outcome,
         orphan_check: Timer = Timer::default() => Node::check_orphans,
+        /// Runs while this master is drained or about to stop.
+        handover: Timer = Timer::default() => Node::hand_over,
         ledger_check: Timer = Timer::default() => Node::check_ledger,
         /// Wakes the node, which tells the loans its load when it settles.
         load_report: Timer = Timer::default() => Node::nothing,
@@ -140,6 +144,8 @@ machines::node! {
         copies_by_default: bool,
         /// When the masters that may store copies were last listed.
         backups_seen: Option<Time>,
+        marks: marks::Marks,
+        maintenance: maintenance::Maintenance,
         /// Whether the event loop authenticates connections. See [`Node::protect`].
         protected: bool,
         throughput: statistics::Throughput,
@@ -193,6 +199,9 @@ impl Node {
             node.look_for_backups(now);
         }
         node.restore_done();
+        if node.queue.pending() + node.queue.held() > 0 {
+            node.maintenance.workers_back_by = now + lost_after(config.timeout);
+        }
         node.record_jobs();
         Ok(node)
     }
@@ -360,7 +369,7 @@ impl Node {
             Input::Reported(outcome) => self.reported(outcome),
             Input::Command(Command::Stop) => match &mut self.worker {
                 Some(worker) => worker.drain(now),
-                None => self.stop_now(),
+                None => self.begin_to_stop(now),
             },
             Input::Tick => {
                 self.tick_machines(now);

@@ -19,7 +19,8 @@ impl Node {
         match self.worker.as_ref().map(|worker| worker.state().phase) {
             Some(phase) => vec![("shutdown", phase != Phase::Draining), ("master", phase == Phase::Serving)],
             None => vec![
-                ("shutdown", !self.stopped),
+                ("shutdown", !self.stopped && !self.maintenance.is_stopping()),
+                ("drain", !self.is_drained()),
                 ("disk", self.queue.disk_trouble(now).is_none()),
                 ("values", self.values.as_ref().is_none_or(|values| values.is_ready())),
             ],

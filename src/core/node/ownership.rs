@@ -24,9 +24,12 @@ impl Node {
     /// Sends guests home whose owner is back. Asks the group to adopt those whose owner is gone for good.
     pub(super) fn check_orphans(&mut self, (): (), now: Time) {
         self.orphan_check.due = self.farm.has_guests().then(|| now + self.config.interval);
+        self.dismiss_drained(now);
         let mut orphans = Vec::new();
         for (worker, owner, epoch) in self.roster().orphans() {
             match self.directory().standing_of(&owner) {
+                // A drained master keeps its workers, however long it is switched off.
+                _ if self.marks.has_master(&owner) => {}
                 Some((Status::Alive, _, address)) => self.farm.send_to_owner(&worker, &owner, epoch, address, now),
                 Some((_, silent, _)) if silent >= self.config.forget_owner && self.directory().is_member(&owner) => {
                     orphans.push(Orphan { worker, owner, generation: epoch.generation });

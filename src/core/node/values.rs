@@ -15,7 +15,7 @@ use crate::time::Time;
 use crate::wire::shared::{
     Change, Entry, KeyPage, Keys, MAX_TTL, MAX_VALUE_BYTES, PIECE_BYTES, Publish, Published, is_valid_key,
 };
-use crate::wire::{Body, ErrorAnswer, ErrorCode, MAX_QUOTE, quote};
+use crate::wire::{Body, ControlAnswer, ErrorAnswer, ErrorCode, MAX_QUOTE, quote};
 
 const KEYS_PAGE: usize = 500;
 const MAX_WATCHERS: usize = 1024;
@@ -30,8 +30,8 @@ const UPLOAD_PAUSE: Duration = Duration::from_secs(60);
 /// What the links are doing with shared values.
 #[derive(Debug, Default)]
 pub(super) struct Clients {
-    /// Who waits for each write that is not durable yet, in their order.
-    writers: VecDeque<Reply>,
+    /// Who waits for each write that is not durable yet, in their order. A drain brings its own answer.
+    writers: VecDeque<(Reply, Option<Box<ControlAnswer>>)>,
     /// For each link among them: the number of its writes, and its later requests.
     writing: BTreeMap<LinkId, (usize, Vec<(Reply, Body)>)>,
     held: usize,
@@ -58,6 +58,7 @@ impl Node {
         self.gossip.iter_mut().for_each(|gossip| gossip.set_values_digest(values.table().digest));
         self.values = Some(Box::new(values));
         self.read_shares();
+        self.read_marks(now);
         self.check_value_sources();
     }
 
@@ -78,6 +79,7 @@ impl Node {
                 gossip.set_values_digest(values.table().digest);
                 note.into_iter().for_each(|note| gossip.spread_value(note, now));
                 self.read_shares();
+                self.read_marks(now);
             }
             Notice::Ask { to, request } => {
                 self.requests.ask(to, Body::Replicate(Box::new(request)), Purpose::Values, now)
@@ -112,8 +114,10 @@ impl Node {
         self.settle(now);
         let now = self.begin_input(now);
         for record in self.values.as_mut().map(|values| values.stored(result.is_ok(), now)).unwrap_or_default() {
-            let reply = self.value_clients.writers.pop_front().expect("each write has a writer");
-            if let Err(reason) = result {
+            let (reply, control) = self.value_clients.writers.pop_front().expect("each write has a writer");
+            if let Some(answer) = control {
+                self.answer_control(&reply, answer, result.as_ref().err());
+            } else if let Err(reason) = result {
                 let detail = format!("the value is not published: {reason}");
                 self.reply_error(&reply, ErrorAnswer::new("PUBLISH", ErrorCode::StoreFailed, detail));
             } else {
@@ -242,9 +246,14 @@ impl Clients {
             value = Some(bytes.into());
         }
         values.publish(&key, value, ttl, now)?;
-        self.writers.push_back(reply.clone());
-        self.writing.entry(reply.link).or_default().0 += 1;
+        self.await_write(reply, None);
         Ok(None)
+    }
+
+    /// Lets a request wait for the write that was just accepted.
+    pub(super) fn await_write(&mut self, reply: &Reply, control: Option<Box<ControlAnswer>>) {
+        self.writers.push_back((reply.clone(), control));
+        self.writing.entry(reply.link).or_default().0 += 1;
     }
 
     /// Counts off a write of this link. After its last one, returns the requests that have waited.

@@ -240,8 +240,9 @@ impl Node {
         let (pending, capacity, release) = (report.pending, config.capacity, config.release);
         let asks =
             self.loans.as_ref().map_or_else(|| "neither lends nor borrows".to_owned(), |loans| loans.why_asks(now));
+        let drained = self.why_retiring().map(|why| format!("{why}; ")).unwrap_or_default();
         format!(
-            "it is this master itself, {saturated}: {pending} jobs pending, capacity={capacity}, release={release}; \
+            "{drained}it is this master itself, {saturated}: {pending} jobs pending, capacity={capacity}, release={release}; \
              for workers it {asks}"
         )
     }

@@ -110,6 +110,11 @@ impl Queue {
         true
     }
 
+    /// The number of jobs that are held back.
+    pub(in crate::core) fn held(&self) -> u64 {
+        self.holds.jobs.len() as u64
+    }
+
     /// Releases a job, so that any worker can get it.
     pub(super) fn release(&mut self, number: JobNumber, why: &str, now: Time) {
         let Some(since) = self.holds.jobs.get(&number).map(|hold| hold.since) else { return };

@@ -60,6 +60,13 @@ impl Queue {
         (self.agenda.first().map(|(_, number)| *number), self.table.len())
     }
 
+    /// The services of the jobs that pause before another attempt, one item for each job.
+    pub(in crate::core) fn retrying(&self) -> impl Iterator<Item = &ServiceName> {
+        let jobs = self.agenda.iter().filter_map(|(_, number)| self.table.get(*number));
+        jobs.filter(|job| matches!(job.state, State::Delayed) && job.attempt > 0)
+            .map(|job| self.names.service(job.pair))
+    }
+
     /// The number of jobs for each status.
     pub(in crate::core) fn counts(&self) -> JobCounts {
         super::groups::counts_by(|status| self.table.tally(status).jobs)

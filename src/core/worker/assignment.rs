@@ -7,6 +7,7 @@
 //!    └──────── RETURN, the lease is over, or the borrower cannot be reached ────────────────────┘
 //!
 //!   the owner is gone: try the configured masters, then the failover list. There the worker is a guest until a master adopts it
+//!   the owner is drained: a REDIRECT without a loan names another master. There the worker is a guest until it is sent home
 //! ```
 //!
 //! - An order counts only if its epoch is higher than every epoch that the worker has seen.
@@ -343,8 +344,10 @@ impl Worker {
             let (lease, at, registers) = (native.lease, target.clone(), order.registers);
             Loan { id: Some(id), lease, until, last, stranger, at, registers }
         });
+        let is_hosted = is_home && order.target_id.is_some_and(|host| host != native.owner);
         let (home, why) = match &loan {
             Some(_) => (here, "it is lent"),
+            None if is_hosted => (here, "its master hands it over"),
             None => (target.clone(), "it has another owner"),
         };
         self.assignment.home = Some(home);

@@ -33,6 +33,9 @@ const DIAL_WITHIN: Duration = Duration::from_secs(5);
 /// programs that disagree do not reconnect in a tight loop.
 const STEADY: Duration = Duration::from_secs(1);
 
+/// How long a stopping worker whose jobs have ended tries to deliver their results. Its master may be gone for good.
+const DELIVER_WITHIN: Duration = Duration::from_secs(30);
+
 /// Maximum number of steps in one tick. A few can follow from each other. More mean that something is always due, which
 /// the node notices.
 const STEPS: usize = 32;
@@ -367,7 +370,7 @@ impl Worker {
                 let (running, within) = (self.jobs.running(), Seconds(self.grace));
                 self.out.log(
                     LogLevel::Info,
-                    format!("draining: {running} jobs are still running and have {within} s to finish"),
+                    format!("draining: {running} jobs are still running and have {within} s to finish; a second signal ends them at once"),
                 );
                 self.refresh(now);
             }
@@ -717,6 +720,9 @@ impl Machine for Worker {
                 }
                 if until <= now {
                     return self.leave("the time to finish is over");
+                }
+                if self.jobs.running() == 0 {
+                    self.draining = Some(until.min(now + DELIVER_WITHIN));
                 }
             }
             if self.tick_assignment(now) {
