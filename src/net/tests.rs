@@ -60,6 +60,7 @@ fn settings(id: &str, peers: &[SocketAddr], timeout: Duration) -> Settings {
         group: None,
         agreement: AgreementConfig::default(),
         loans: None,
+        stop_grace: Duration::ZERO,
         entropy: [0; 32],
         services: None,
         discovery: None,

@@ -182,6 +182,8 @@ fn a_lent_worker_finishes_its_job_at_the_borrower_whoever_is_drained() {
         let (mut masters, gate) = (Masters::new(2, &options), Gate::new());
         (0..2).for_each(|nth| masters.start(nth));
         let (owner, borrower) = (masters.node(0), masters.node(1));
+        owner.wait_status(&borrower.address(), "ALIVE");
+        masters.wait_leader();
         let _worker = join(owner);
         let jobs = [(); 3].map(|()| gate.submit(borrower));
         wait_job(borrower, &jobs[0], "RUNNING");

@@ -24,6 +24,7 @@ const TASKS: &[(&str, &str, &str)] = &[
     ("STATS", "", "aclo"),
     ("HISTORY", "", "aclo"),
     ("PUBLISH", r#","KEY":"k","VALUE":"v""#, "aclo"),
+    ("PUBLISH", r#","KEY":"mutirao.drain:x","VALUE":"v""#, "ao"),
     ("READ", r#","KEY":"k""#, "aclo"),
     ("KEYS", "", "aclo"),
     ("WATCH", "", "aclo"),
