@@ -339,10 +339,6 @@ The exit code is 1 if a job has failed, or else 6 if one has not ended yet.
   node history --service sleep --state NOK     failed jobs of a service
   node history --kind loan --worker w1         the loans of a worker
 
-= drain
-  node drain w1
-  node workers                                 shows when its jobs have ended
-
 = resume
   node resume w1
 
