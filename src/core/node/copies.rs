@@ -18,8 +18,11 @@ impl Node {
         let (own, own_id) = (self.directory().own_address(), &self.identity.server_id);
         let masters = self.registry.masters().into_iter().filter(|it| it.presence.group == self.config.group);
         let mut found: Vec<_> = masters.map(|it| (it.presence.server_id.clone(), it.address.clone())).collect();
-        // Another machine has another disk. Taking the next id spreads the copies over all masters.
-        found.sort_by_key(|(id, address)| (address.host == own.host, id < own_id, id.clone()));
+        // A drained master is about to go, and another machine has another disk.
+        // Taking the next id spreads the copies over all masters.
+        found.sort_by_key(|(id, address)| {
+            (self.marks.has_master(id), address.host == own.host, id < own_id, id.clone())
+        });
         let new = || Box::new(Copies::new(own_id.clone(), &self.config, &mut self.queue, now));
         let copies = self.copies.get_or_insert_with(new);
         copies.set_masters(own, found);
