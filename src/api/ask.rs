@@ -8,8 +8,8 @@ use super::client::TargetError;
 use super::connection::{Connection, ConnectionError};
 use crate::text::printable;
 use crate::wire::{
-    self, Address, AddressError, Body, ErrorAnswer, ErrorCode, JobOptions, JobView, MAX_HOPS, MAX_LINE_BYTES, Message,
-    Submit,
+    self, Address, AddressError, BEING_COPIED, Body, ErrorAnswer, ErrorCode, JobOptions, JobView, MAX_HOPS,
+    MAX_LINE_BYTES, Message, Submit,
 };
 
 /// How often a job is submitted at most when the answer is lost.
@@ -228,8 +228,14 @@ pub(crate) fn submit(
     pause: &mut dyn FnMut(Duration),
 ) -> Result<Reply, AskError> {
     let mut tries = 1;
+    // Files may take minutes to reach a second master. Until then the first one answers STORE_SLOW every ten seconds.
+    let may_be_slow = submit.key.is_some() && options.files.is_some();
+    let wait = if may_be_slow { Duration::from_secs(10) } else { Duration::ZERO };
     loop {
-        match ask(talk, Body::submit(submit.clone(), options.clone()), Duration::ZERO) {
+        match ask(talk, Body::submit(submit.clone(), options.clone()), wait) {
+            Err(AskError::Refused(_, error)) if may_be_slow && error.detail.contains(BEING_COPIED) => {
+                pause(Duration::from_millis(100));
+            }
             Err(error)
                 if tries < TRIES
                     && submit.key.is_some()

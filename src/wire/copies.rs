@@ -12,6 +12,9 @@ pub(crate) const COPY_ROOM: usize = MAX_LINE_BYTES - 1200;
 /// The most jobs in each list of a `COPY`.
 pub(crate) const COPY_JOBS: usize = 500;
 
+/// Part of the `STORE_SLOW` for a job that only waits for its second master, so that a client can go on waiting.
+pub(crate) const BEING_COPIED: &str = "it is being copied";
+
 declare! {
     /// `COPY`: the present state of some jobs. Without any, it only shows that the sender lives.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]

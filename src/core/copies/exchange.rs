@@ -271,9 +271,18 @@ impl Copies {
             // More may follow, and the other jobs should wait for that.
             self.starting = self.starting.map(|until| until.max(self.now + self.interval));
         }
-        match queue.merge(number, copy, self.now) {
-            Merged::Taken => self.tell_all(number, Some(from)),
-            Merged::Ahead if partner.is_synced(number) => partner.set(number, Stage::Dirty),
+        // Of two results the backup's counts, because it may have reported it while the primary was away. Once the
+        // primary has that, its word counts. Two masters that are each other's backup go by their ids.
+        let is_synced = partner.is_synced(number);
+        let wins_tie = match (copy.from_backup, is_primary) {
+            (true, _) => true,
+            (_, true) => is_synced,
+            _ => !job.backups.contains(from) || *from < self.own_id,
+        };
+        match queue.merge(number, copy, wins_tie, self.now) {
+            // An older state may be on its way to the sender.
+            Merged::Taken => self.tell_all(number, Some(from).filter(|_| is_synced)),
+            Merged::Ahead if is_synced => partner.set(number, Stage::Dirty),
             _ => {}
         }
         self.review(number, queue);

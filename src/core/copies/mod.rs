@@ -25,7 +25,7 @@ use super::machine::{Machine, Outbox};
 use super::queue::Queue;
 use super::{Config, JobNumber, LogLevel};
 use crate::time::{Seconds, Time};
-use crate::wire::{Address, CopyRequest, JobId, ServerId, ServiceName};
+use crate::wire::{Address, BEING_COPIED, CopyRequest, JobId, ServerId, ServiceName};
 use exchange::Incoming;
 use partner::{Partner, Stage};
 
@@ -136,7 +136,7 @@ impl Copies {
         Some(match (self.living_primary(job), self.usable_backup(job)) {
             (Some(id), _) => format!("it is a copy of a job of master {id}"),
             (_, Some(id)) if self.partners[id].is_synced(number) => format!("{taken}master {id} has a copy"),
-            (_, Some(id)) => format!("{taken}it is being copied to master {id}"),
+            (_, Some(id)) => format!("{taken}{BEING_COPIED} to master {id}"),
             _ => format!("{taken}it has no current copy: {}", self.next_backup().err().unwrap_or_default()),
         })
     }

@@ -45,7 +45,11 @@ impl Node {
         if known.is_some_and(|number| self.queue.original(number).is_some()) {
             return None;
         }
-        let state = if known.is_some() { "a job with this KEY is here, with one copy" } else { "nothing was accepted" };
+        let state = match known {
+            Some(number) if self.queue.is_accepted(number) => "the job with this KEY goes on with one copy",
+            Some(_) => "the job with this KEY is stored here, and will run when it has its second copy",
+            None => "nothing was accepted",
+        };
         let detail = format!("the job needs 2 copies, but {why}; {state}");
         Some(ErrorAnswer::new("SUBMIT", ErrorCode::StoreFailed, detail))
     }

@@ -227,9 +227,9 @@ impl Queue {
         Ok(())
     }
 
-    /// Takes the state of another master if it is ahead. If both have ended the job alike but with different results,
-    /// the backup's counts: it may have reported it while the first master was away.
-    pub(in crate::core) fn merge(&mut self, number: JobNumber, copy: JobCopy, now: Time) -> Merged {
+    /// Takes the state of another master if it is ahead. `wins_tie`: also if both have ended the job alike, but with
+    /// different results.
+    pub(in crate::core) fn merge(&mut self, number: JobNumber, copy: JobCopy, wins_tie: bool, now: Time) -> Merged {
         if !self.is_accepted(number) && self.is_stored(number) == Ok(true) {
             self.set_uncopied(number, false, now);
         }
@@ -241,7 +241,7 @@ impl Queue {
             return Merged::Ahead;
         }
         let keeps_running = status == JobStatus::Running && !copy.status.is_ended();
-        if keeps_running || own == other && !(differs && copy.from_backup) {
+        if keeps_running || own == other && !(differs && wins_tie) {
             return Merged::Same;
         }
         let (pair, running) = (job.pair, job.running().map(|(attempt, worker)| (attempt, worker.clone())));
