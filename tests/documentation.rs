@@ -87,8 +87,9 @@ fn commands(text: &str) -> Vec<Shown> {
         match (block, text.trim().strip_prefix("```")) {
             (None, Some(language)) => {
                 let kind = language.split(' ').next().unwrap_or_default();
-                // Those of `rust` are documentation tests.
-                let known = ["sh", "console", "text", "toml", "yaml", "json", "rust", "transcript"].contains(&kind);
+                // Those of `rust` are documentation tests. A program in another language must say why it is not run.
+                let known = ["sh", "console", "text", "toml", "yaml", "json", "rust", "transcript"].contains(&kind)
+                    || (left_out && kind == "python");
                 assert!(known, "line {line}: a block of `{language}`; commands are in blocks of `sh` or `console`");
                 block = Some(if left_out { "" } else { language });
             }

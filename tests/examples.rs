@@ -2,6 +2,7 @@
 
 mod support;
 
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
@@ -10,6 +11,7 @@ use support::client::Line;
 use support::ports::with_free_ports;
 use support::process::{PROGRAM, Process, command};
 use support::shell::{Example, lines_match, netcat, parse, words};
+use support::transcript::escapes;
 use support::wait::pause;
 use support::{Client, DEADLINE, wait_until};
 
@@ -48,7 +50,14 @@ impl Session {
         if let ["kill", job] = words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             return self.end(job);
         }
-        let mut process = Process::spawn(&mut self.command(&words));
+        let mut process = match &words[..] {
+            [printf, text, pipe, words @ ..] if printf == "printf" && pipe == "|" => {
+                let input = self.state.path().join("input");
+                fs::write(&input, escapes(text)).expect("a new file");
+                Process::spawn_reading(&mut self.command(words), fs::File::open(input).expect("it is there").into())
+            }
+            words => Process::spawn(&mut self.command(words)),
+        };
         if example.background {
             let what = format!("`{}` to print {:#?}", example.command, example.expected);
             wait_until(&what, || {

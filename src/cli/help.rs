@@ -197,8 +197,8 @@ Examples:
     {name} send --follow 127.0.0.1:9101 EVENTS
     {name} status 127.0.0.1:9101
 
-  A master, a worker and some jobs. The only copy of a job is on the disk of the
-  master that accepted it:
+  A master, a worker and some jobs. Without --copies 2, the only copy of a job
+  is on the disk of the master that accepted it:
     {name} --port 9101
     {name} worker --master 127.0.0.1:9101 --allow-exec
     {name} submit --wait primes.count '{{\"n\":100000}}'
@@ -207,6 +207,19 @@ Examples:
     {name} jobs
     {name} workers
     {name} call 127.0.0.1:9101 system.info
+
+  Run a command for each line, retry everything that failed, and collect the
+  outputs and exit codes:
+    ls *.jpg | {name} each --batch photos 'convert {{}} -resize 50% small/{{}}'
+    {name} batch retry photos --failed
+    {name} batch results photos --dir out
+
+  See what a job ran, when, and why it waited or failed:
+    {name} jobs --list
+    {name} why 3fa9c1d2-7-42
+
+  Process a photo or a data set of up to 1 GiB:
+    {name} submit resize.run --input photo.jpg --output small.jpg
 
   A command that runs on only one machine of the cluster at a time:
     {name} elect backup -- ./backup.sh
@@ -306,6 +319,7 @@ const OTHER_EXAMPLES: &str = "
   node jobs 127.0.0.1:9102 --list
   node jobs --status nok --service primes
   node jobs --batch photos --worker w1 --since 10m
+
 = batch
   node batch photos                            progress and remaining time
   node batch photos --wait

@@ -15,6 +15,8 @@ const MOST_OF_OLD_WORKERS: u64 = 4 << 20;
 pub(super) struct OutputWriter {
     /// Whether output before the first received piece is ignored.
     late: bool,
+    /// Whether the user has asked for further attempts, so that their output is no fault.
+    retries: bool,
     /// Current attempt.
     attempt: u32,
     /// Position after the last received byte of this attempt.
@@ -35,6 +37,11 @@ impl OutputWriter {
     /// For a job that may already have printed something.
     pub(super) fn from_now_on() -> OutputWriter {
         OutputWriter { late: true, ..OutputWriter::default() }
+    }
+
+    /// For a new job. `retries`: it has `--retry-on-exit`.
+    pub(super) fn of_new_job(retries: bool) -> OutputWriter {
+        OutputWriter { retries, ..OutputWriter::default() }
     }
 
     /// Whether any output arrived.
@@ -61,7 +68,7 @@ impl OutputWriter {
         let length = output.data.len() as u64;
         if output.attempt != self.attempt {
             let before = self.next.max(self.unplaced);
-            if before > 0 {
+            if before > 0 && !self.retries {
                 self.repeated = Some((self.attempt, before));
             }
             (self.attempt, self.next, self.unplaced) = (output.attempt, 0, 0);
@@ -158,6 +165,8 @@ mod tests {
         let (out, faults) = shown(OutputWriter::default(), &[piece(1, 0, "ab"), piece(2, 0, "abcd")], 2, 4);
         assert_eq!(out, "ababcd");
         assert!(faults.starts_with("attempt 1 was lost after it had printed 2 bytes"), "{faults}");
+        let wanted = shown(OutputWriter::of_new_job(true), &[piece(1, 0, "ab"), piece(2, 0, "abcd")], 2, 4);
+        assert_eq!(wanted, ("ababcd".to_owned(), String::new()), "unless the user has asked for it");
     }
 
     #[test]

@@ -438,7 +438,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 58);
+        assert_eq!(count, 60);
     }
 
     #[test]
@@ -479,7 +479,7 @@ mod tests {
         }
     }
 
-    /// Splits an example into words like a shell. The command ends before `|`, `>` or three spaces.
+    /// Splits an example into words like a shell. The command ends before `|`, `<`, `>` or three spaces.
     fn words(example: &str) -> Vec<OsString> {
         let (mut words, mut word, mut quoted) = (Vec::new(), String::new(), false);
         for letter in example.split("   ").next().unwrap_or_default().chars().chain([' ']) {
@@ -489,7 +489,7 @@ mod tests {
                 letter => word.push(letter),
             }
         }
-        words.into_iter().take_while(|word| !["|", ">"].contains(&word.as_str())).map(OsString::from).collect()
+        words.into_iter().take_while(|word| !["|", "<", ">"].contains(&word.as_str())).map(OsString::from).collect()
     }
 
     #[test]

@@ -127,7 +127,7 @@ pub(super) fn run(args: &SubmitArgs) -> u8 {
     };
     let patience = args.to.patience.0;
     let mut open = |address: &Address| Box::new(credentials::connection(address, patience)) as Box<dyn Conversation>;
-    let mut printed = OutputWriter::default();
+    let mut printed = OutputWriter::of_new_job(options.retry_on_exit);
     let mut print = |output: &JobOutput| printed.write(output);
     // Standard output is reserved for the result.
     let mut told = |id: &JobId| eprintln!("job {id}");

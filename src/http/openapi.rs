@@ -96,6 +96,8 @@ impl Builder<'_> {
         let mut requests = task.requests.clone();
         requests.retain(|(_, needs)| !is_get || matches!(needs, Permission::Public | Permission::Read));
         requests.retain(|(form, _)| shows_usage || !form.fields.is_empty() || JobTask::parse(task.name).is_none());
+        // The form of SUBMIT with options includes the one without, which would let invalid options pass.
+        requests.retain(|(form, _)| task.name != "SUBMIT" || form.fields.is_empty() || form.get("BATCH").is_some());
         if requests.is_empty() {
             return;
         }

@@ -20,6 +20,9 @@ const TASKS: &[(&str, &str, &str)] = &[
     ("LOAD", "", "aclo"),
     ("EVENTS", "", "aclo"),
     ("JOBS", "", "aclo"),
+    ("RECORDS", "", "aclo"),
+    ("BATCHES", "", "aclo"),
+    ("QUEUES", "", "aclo"),
     ("WORKERS", "", "aclo"),
     ("STATS", "", "aclo"),
     ("HISTORY", "", "aclo"),
@@ -27,6 +30,7 @@ const TASKS: &[(&str, &str, &str)] = &[
     ("PUBLISH", r#","KEY":"mutirao.drain:x","VALUE":"v""#, "ao"),
     ("READ", r#","KEY":"k""#, "aclo"),
     ("KEYS", "", "aclo"),
+    ("PUBLISH", r#","KEY":"mutirao.queue:q","VALUE":"{}""#, "ao"),
     ("WATCH", "", "aclo"),
     ("CONTROL", r#","ACTION":"RESUME","WORKER_UUID":"x""#, "ao"),
     ("REDIRECT", "", "aclo"),
@@ -40,6 +44,8 @@ const TASKS: &[(&str, &str, &str)] = &[
     ("CALL", "", "aclo"),
     ("AUTH", "", "aclo"),
     ("SUBMIT", r#","SERVICE":"shell","KEY":"command""#, "a"),
+    ("SUBMIT", r#","SERVICE":"shell","BATCH":"b""#, "a"),
+    ("SUBMIT", r#","SERVICE":"text","BATCH":"b""#, "aco"),
     ("SUBMIT", r#","SERVICE":"text","KEY":"text""#, "aco"),
     ("SUBMIT", r#","SERVICE":"system.echo""#, "aclo"),
     ("SUBMIT", r#","SERVICE":"system.echo","KEY":"command""#, "a"),
@@ -63,6 +69,7 @@ const TASKS: &[(&str, &str, &str)] = &[
 const BETWEEN_NODES: &[(&str, &str)] = &[
     (r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["none"]}"#, "awo"),
     (r#"{"TASK":"REPLICATE","ACTION":"FETCH","HASHES":""}"#, "o"),
+    (r#"{"TASK":"COPY","SERVER_ID":"x","ADDRESS":"127.0.0.1:1","TO":"y","SESSION":1,"SEQ":1,"JOBS":[]}"#, "o"),
     (r#"{"TASK":"LEAVE","SERVER_ID":"x"}"#, "awo"),
     (r#"{"TASK":"GOSSIP","ACTION":"PULL","SERVER_ID":"x","ADDRESS":"127.0.0.1:1","AFTER":"x"}"#, "o"),
     (r#"{"TASK":"LOANS","ACTION":"RENEW","LOANS":["x"]}"#, "o"),
@@ -187,5 +194,6 @@ fn each_credential_allows_the_same_over_every_transport() {
 fn the_matrix_has_every_task() {
     let refusal = NodeProcess::start(&[]).ask(r#"{"TASK":"?"}"#);
     let all: BTreeSet<&str> = refusal["DETAIL"].as_str().unwrap().split_once("are ").unwrap().1.split(", ").collect();
-    assert_eq!(TASKS.iter().map(|row| row.0).chain(["GOSSIP", "LEAVE", "REPLICATE"]).collect::<BTreeSet<_>>(), all);
+    let between_nodes = ["COPY", "GOSSIP", "LEAVE", "REPLICATE"];
+    assert_eq!(TASKS.iter().map(|row| row.0).chain(between_nodes).collect::<BTreeSet<_>>(), all);
 }

@@ -67,7 +67,12 @@ pub(crate) struct Process {
 impl Process {
     /// Starts `command` with its outputs read and its input closed.
     pub(crate) fn spawn(command: &mut Command) -> Process {
-        let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        Process::spawn_reading(command, Stdio::null())
+    }
+
+    /// The same with this standard input.
+    pub(crate) fn spawn_reading(command: &mut Command, input: Stdio) -> Process {
+        let child = command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = child.unwrap_or_else(|error| panic!("starting {command:?}: {error}"));
         let stdout = Output::read(child.stdout.take().expect("the output is piped"));
         let stderr = Output::read(child.stderr.take().expect("the output is piped"));
