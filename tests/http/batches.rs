@@ -143,6 +143,8 @@ fn a_failing_command_uses_its_attempts_only_if_asked_to() {
     let line = r#"{"SERVICE":"shell","PARAMS":{"line":"test $ATTEMPT = 2"},"RETRY_ON_EXIT":true}"#;
     desk.exits(0, "submit --file - --wait", line);
     assert_eq!(desk.jobs("").iter().map(|job| job["ATTEMPT"].clone()).collect::<Vec<_>>(), [1, 3, 2, 2]);
+    let second = "submit --wait --retry-on-exit shell.run -- sh -c 'echo $ATTEMPT; test $ATTEMPT = 2'";
+    assert_eq!(desk.exits(0, second, "").0, "1\n2\n");
 }
 
 #[test]
