@@ -178,10 +178,11 @@ impl Saving<'_> {
             if json {
                 return Ok(());
             }
-            if !prints || is_long {
+            let has_streams = command_output::stream(&result, Stream::Err).is_some() && !streamed;
+            if !prints || is_long || has_streams {
                 shown.out.clear();
             }
-            if command_output::stream(&result, Stream::Err).is_some() && !streamed {
+            if has_streams {
                 copy_stream(&remote, &result, Stream::Err, &mut io::stderr())?;
             } else if !is_long {
                 return Ok(());
