@@ -1,7 +1,6 @@
 //! `node worker`: runs a worker, which works for one master at a time.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::Args;
 use serde::Deserialize;
@@ -17,9 +16,6 @@ use crate::core::WorkerConfig;
 use crate::net::DISCOVERY_PORT;
 use crate::service::SumRange;
 use crate::wire::course;
-
-/// The default of `--grace`: a worker that is told to stop finishes its jobs.
-const LONGEST_JOB: Duration = Duration::from_secs(24 * 3600);
 
 /// Options of a worker from one source, like [`RunArgs`] for a master.
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
@@ -50,8 +46,8 @@ pub(super) struct WorkerArgs {
     #[arg(long, value_name = "BOOL", help_heading = "Work")]
     allow_exec_from_anybody: Option<bool>,
 
-    /// How long running jobs may continue after the worker is told to stop; a second Ctrl-C ends them at once [default:
-    /// 24h, the longest that a job can take]
+    /// How long running jobs may continue after the worker is told to stop; 24h lets every job finish, and a second
+    /// Ctrl-C ends them at once [default: 30]
     #[arg(long, value_name = "SECONDS", help_heading = "Work")]
     grace: Option<Span>,
 
@@ -177,7 +173,7 @@ impl WorkerArgs {
         let worker = WorkerConfig {
             masters: masters.iter().map(|master| master.address.clone()).collect(),
             slots: self.slots.unwrap_or(if team.is_enrolled { 1 } else { defaults.slots }),
-            grace: self.grace.map_or(LONGEST_JOB, |span| span.0),
+            grace: self.grace.map_or(defaults.grace, |span| span.0),
         };
         worker.check().map_err(|error| OptionError(format!("--{error}")))?;
         let searches = worker.masters.is_empty();
@@ -235,6 +231,7 @@ mod tests {
     use crate::api::{Setup, StatePlace};
     use crate::wire::{Dialect, Role};
     use clap::{CommandFactory, Parser};
+    use std::time::Duration;
 
     #[derive(Parser)]
     struct Line {
@@ -266,7 +263,7 @@ mod tests {
         let worker = config.worker.clone().unwrap();
         assert_eq!(
             (worker.masters.len(), worker.slots, worker.grace),
-            (0, worker_defaults().slots, Duration::from_secs(86_400))
+            (0, worker_defaults().slots, Duration::from_secs(30))
         );
         assert_eq!((config.bind.to_string().as_str(), discovery), ("127.0.0.1:0", Some(5000)));
         assert_eq!(state, StatePlace::Default, "it is found by its name, not by its port");

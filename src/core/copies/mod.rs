@@ -141,6 +141,15 @@ impl Copies {
         })
     }
 
+    /// Whether changes of jobs are on their way to another master.
+    pub(super) fn is_sending(&self) -> bool {
+        let is_busy = |partner: &Partner| {
+            let is_flying = partner.flight.as_ref().is_some_and(|flight| !flight.jobs.is_empty());
+            is_flying || !partner.unsent.is_empty() || !partner.pushes.is_empty()
+        };
+        self.partners.values().any(|partner| partner.is_usable() && is_busy(partner))
+    }
+
     /// Follows the queue, and sends what is due.
     pub(super) fn step(&mut self, queue: &mut Queue, now: Time) {
         self.now = now;

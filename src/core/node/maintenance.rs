@@ -252,6 +252,8 @@ impl Node {
             duties.push("its workers to reconnect after its restart".to_owned());
         }
         duties.extend(self.queue.is_writing().then(|| "its disk".to_owned()));
+        let is_copying = self.copies.as_ref().is_some_and(|copies| copies.is_sending());
+        duties.extend(is_copying.then(|| "another master to store the copies of its jobs".to_owned()));
         duties.extend(self.has_heir().then(|| "another master to take the lead".to_owned()));
         if let Some(absent) = self.absent_voters().filter(|absent| !absent.is_empty()) {
             duties.push(format!("{} to come back, or the group would lose its majority", absent.join(" or ")));
@@ -262,7 +264,7 @@ impl Node {
     /// The jobs that have not ended, and that this master will not run before it is resumed.
     fn jobs_left(&self) -> u64 {
         let counts = self.queue.counts();
-        (counts.queued + counts.delayed).saturating_sub(self.runnable_jobs())
+        (counts.queued + counts.delayed - self.queue.parked()).saturating_sub(self.runnable_jobs())
     }
 
     /// If the majority of the group depends on this master, the names of the voters that are missing. There are none in

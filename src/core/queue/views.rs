@@ -62,7 +62,8 @@ impl Queue {
 
     /// The services of the jobs that pause before another attempt, one item for each job.
     pub(in crate::core) fn retrying(&self) -> impl Iterator<Item = &ServiceName> {
-        let jobs = self.agenda.iter().filter_map(|(_, number)| self.table.get(*number));
+        let due = self.agenda.iter().filter(|(_, number)| !self.copied.parked.contains_key(number));
+        let jobs = due.filter_map(|(_, number)| self.table.get(*number));
         jobs.filter(|job| matches!(job.state, State::Delayed) && job.attempt > 0)
             .map(|job| self.names.service(job.pair))
     }
