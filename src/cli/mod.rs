@@ -88,6 +88,7 @@ mod listen;
 mod load;
 mod loans;
 mod members;
+mod mqtt;
 mod node_args;
 mod nodes;
 mod option_source;

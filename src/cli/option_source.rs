@@ -267,7 +267,9 @@ mod tests {
              log-level = 'debug'\noutput = 'json'\ndurability = 'os'\nmax-jobs = 5\nmax-bytes = '2G'\n\
              attempts = 2\njob-timeout = 60\nretry-pause = 0.5\nkeep-results = 7\nkeep-for = '1h'\nservices = 's'\n\
              allow-exec = true\ndiscovery = true\nexpect = 3\nelection = '1s'\nsupervisor = 'http://lab:80'\n\
-             supervisor-ca = 'ca.pem'\nsupervisor-name = 'f'\ncollector = 'lab:9100'\ncopies = 2\nmax-file-bytes = '1M'\n"),
+             supervisor-ca = 'ca.pem'\nsupervisor-name = 'f'\ncollector = 'lab:9100'\nmqtt = 'mqtts://h'\nmqtt-password-file = 'p'\n\
+             mqtt-ca = 'a'\nmqtt-cert = 'c'\nmqtt-key = 'k'\nmqtt-topic = 't'\nmqtt-discovery = 'd'\nmqtt-method = 'a.*'\n\
+             mqtt-switches = true\nmqtt-forget = '1h'\ncopies = 2\nmax-file-bytes = '1M'\n"),
         )
         .unwrap();
         assert_eq!((args.port, args.insecure, args.ephemeral), (Some(9102), Some(true), Some(true)));

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::course::team::Team;
+use super::mqtt::MqttOptions;
 use super::run_args::LendTo;
 pub(super) use super::run_args::{LogLevel, Output, RunArgs, complete};
 use super::values::{Peer, Peers, Span, Supervisor};
@@ -38,6 +39,8 @@ pub(super) struct Options {
     pub(super) supervisor: Option<Supervisor>,
     /// File with CA certificates for the supervisor, in addition to those of the system.
     pub(super) supervisor_ca: Option<PathBuf>,
+    /// The bridge to an MQTT broker.
+    pub(super) mqtt: Option<MqttOptions>,
     /// The manifests of teams that were read.
     pub(super) manifests: Vec<PathBuf>,
     /// How much to log.
@@ -56,7 +59,9 @@ impl Options {
         let (security, redis) = (args.shared.clone().security()?, args.shared.redis()?);
         let needs_tokens = security.secret.is_some() || security.token.is_some();
         let exposed = !host.to_canonical().is_loopback() && !needs_tokens;
-        let open = exposed && !security.certificates.as_ref().is_some_and(Certificates::authenticates_clients);
+        let needs_certificates = security.certificates.as_ref().is_some_and(Certificates::authenticates_clients);
+        let open = exposed && !needs_certificates;
+        let mqtt = MqttOptions::of(&args, needs_tokens || needs_certificates)?;
         check(!open || args.insecure == Some(true), || {
             format!(
                 "--host {host}: other machines can reach this address, and the node does not authenticate clients; add \
@@ -202,7 +207,8 @@ impl Options {
         };
         setup.check().map_err(|error| OptionError(error.to_string()))?;
         let RunArgs { supervisor, supervisor_ca, .. } = args;
-        let options = Options { setup, open, supervisor, supervisor_ca, manifests: Vec::new(), log_level, output };
+        let options =
+            Options { setup, open, supervisor, supervisor_ca, mqtt, manifests: Vec::new(), log_level, output };
         Ok(options.knowing(&peers, team))
     }
 

@@ -12,11 +12,12 @@ use std::process;
 use std::time::Duration;
 
 use super::console::Console;
-use super::exit;
 use super::option_source::{read_file, with_places};
 use super::options::{OptionError, Options, RunArgs};
+use super::{exit, mqtt};
 use crate::api::setup::{listen, written};
-use crate::api::{Setup, StartError};
+use crate::api::{Setup, StartError, StatePlace};
+use crate::net::inside::run_beside;
 use crate::net::{self, Listener, RunError, Settings, Stop, Tls, TlsError};
 use crate::store::{self, StateDir, StateError};
 use crate::wire::Address;
@@ -77,7 +78,7 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     let listener = listen(options.setup.config.bind)?;
     let bound = listener.local_addr();
     options.listens_on(bound.port());
-    let Options { setup, open, log_level, output, manifests, .. } = options;
+    let Options { setup, open, log_level, output, manifests, mqtt, .. } = options;
     let setup = Setup { tls, ..setup };
     let is_worker = setup.config.worker.is_some();
     let mut console =
@@ -85,8 +86,17 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     if !manifests.is_empty() {
         log::info!("manifests: {}", manifests.iter().map(|it| it.to_string_lossy()).collect::<Vec<_>>().join(", "));
     }
-    let outcome = open_state(setup, open, &listener, &console)
-        .and_then(|settings| Ok(net::run(listener, settings, &mut console).map_err(StartError::from)?));
+    let name_lasts = setup.name.is_some() || setup.state != StatePlace::Memory;
+    let outcome = open_state(setup, open, &listener, &console).and_then(|settings| {
+        let stop = match mqtt {
+            Some(mqtt) => {
+                let master = settings.identity.clone();
+                run_beside(listener, settings, &mut console, |node| mqtt::start(mqtt, master, name_lasts, node))
+            }
+            None => net::run(listener, settings, &mut console),
+        };
+        Ok(stop.map_err(StartError::from)?)
+    });
     // Write pending log lines before the final error.
     console.finish();
     outcome

@@ -225,6 +225,54 @@ pub(super) struct RunArgs {
     #[serde(deserialize_with = "path::toml")]
     pub(super) supervisor_ca: Option<PathBuf>,
 
+    /// Broker at which this master appears in Home Assistant and takes jobs, as `mqtt://[USER@]HOST[:PORT]`, or
+    /// `mqtts://` for TLS
+    #[arg(long, value_name = "URL", help_heading = "MQTT", hide_env_values = true)]
+    pub(super) mqtt: Option<String>,
+
+    /// File with the password for the user in --mqtt [default: the variable NODE_MQTT_PASSWORD]
+    #[arg(long, value_name = "FILE", help_heading = "MQTT", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    pub(super) mqtt_password_file: Option<PathBuf>,
+
+    /// CA certificates (PEM) to trust for the broker [default: those of this system]
+    #[arg(long, value_name = "FILE", help_heading = "MQTT", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    pub(super) mqtt_ca: Option<PathBuf>,
+
+    /// Certificate (PEM) to show to the broker
+    #[arg(long, value_name = "FILE", help_heading = "MQTT", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    pub(super) mqtt_cert: Option<PathBuf>,
+
+    /// Private key (PEM) of --mqtt-cert
+    #[arg(long, value_name = "FILE", help_heading = "MQTT", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    pub(super) mqtt_key: Option<PathBuf>,
+
+    /// Beginning of the topics of this master; each master needs its own [default: mutirao/NAME]
+    #[arg(long, value_name = "TOPIC", help_heading = "MQTT")]
+    pub(super) mqtt_topic: Option<String>,
+
+    /// Discovery prefix of Home Assistant [default: homeassistant]
+    #[arg(long, value_name = "TOPIC", help_heading = "MQTT")]
+    pub(super) mqtt_discovery: Option<String>,
+
+    /// Methods that may be submitted over MQTT, such as text.reverse or text.*, or none; can be repeated [default: all
+    /// except commands]
+    #[arg(long, value_name = "PATTERN", help_heading = "MQTT")]
+    #[serde(deserialize_with = "super::shared_options::one_or_more")]
+    pub(super) mqtt_method: Option<Vec<String>>,
+
+    /// Let whoever can publish at the broker drain and resume workers [default: only if this master does not authenticate
+    /// its clients]
+    #[arg(long, value_name = "BOOL", help_heading = "MQTT")]
+    pub(super) mqtt_switches: Option<bool>,
+
+    /// A worker that is gone and not drained is removed from Home Assistant after this time [default: 24h]
+    #[arg(long, value_name = "SECONDS", help_heading = "MQTT")]
+    pub(super) mqtt_forget: Option<Span>,
+
     #[command(flatten)]
     #[serde(skip)]
     pub(super) shared: SharedArgs,
@@ -310,7 +358,8 @@ impl RunArgs {
             lease, grace, name, group, expect, election, data_dir, fresh, ephemeral, capacity, release, hold,
             cpu_threshold, durability, copies, max_jobs, max_bytes, max_file_bytes, attempts, job_timeout, retry_pause, keep_results,
             keep_for, services, allow_exec, discovery, supervisor, supervisor_ca, supervisor_name, log_level, output, config, no_udp,
-            collector
+            collector, mqtt, mqtt_password_file, mqtt_ca, mqtt_cert, mqtt_key, mqtt_topic, mqtt_discovery, mqtt_method,
+            mqtt_switches, mqtt_forget
         }
     }
 }

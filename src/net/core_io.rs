@@ -7,6 +7,7 @@ use crate::wire::{Address, Body, Message, Session};
 
 use super::connection::Phase;
 use super::dialer::{Context, Dialled};
+use super::inside::INSIDE_LINK;
 use super::limits::OUTPUTS_PER_INPUT;
 use super::questions::OWN_LINK;
 use super::reactor::Reactor;
@@ -78,6 +79,7 @@ impl Reactor {
         }
         match output {
             Output::Send { link: OWN_LINK, message } => _ = self.questions.take_answer(OWN_LINK, &message),
+            Output::Send { link: INSIDE_LINK, message } => self.inside.answer(message),
             Output::Send { link, mut message } => {
                 if let Body::Job(order) = &mut message.body {
                     self.add_files(order);
@@ -99,6 +101,7 @@ impl Reactor {
             Output::Close { link } => self.close_for_core(link),
             Output::Event(event) => {
                 self.metrics.event(&event);
+                self.inside.event(&event);
                 self.new_events.push(event);
             }
             Output::Log { level, text } => {

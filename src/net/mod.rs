@@ -19,7 +19,7 @@
 //!   metrics      counts what happens, for Prometheus
 //!   listener, dialer, resolver           accepts and opens connections, looks up names
 //!   mailbox, incoming, background        messages from other threads to the loop
-//!   embedded     lets the program that runs the node use its core
+//!   embedded     lets the program that runs the node use its core;  inside: a link to it for another thread
 //!   stores, services                     interfaces to the storing threads and to the service executor
 //!   run_output   queues what jobs print, at the pace of the connections
 //!   files        moves the files of jobs, on threads of their own
@@ -64,6 +64,8 @@ mod gossip;
 mod guard;
 mod history;
 mod incoming;
+#[cfg_attr(not(feature = "cli"), allow(dead_code))]
+pub(crate) mod inside;
 mod lifecycle;
 mod limits;
 pub(crate) mod listener;

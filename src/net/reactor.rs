@@ -76,6 +76,7 @@ pub(super) struct Reactor {
     pub(super) later: Vec<Input>,
     /// Events for the watcher at the end of the turn.
     pub(super) new_events: Vec<Event>,
+    pub(super) inside: super::inside::Teller,
 
     pub(super) connections: Connections,
     pub(super) pool: Pool,
@@ -239,6 +240,7 @@ impl Reactor {
             heartbeats: 0,
             later: Vec::new(),
             new_events: Vec::new(),
+            inside: Default::default(),
             connections: Connections::default(),
             pool: Pool::default(),
             printing: Vec::new(),

@@ -195,7 +195,7 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 /// Creates the command of a job or a program. It inherits the environment of the node, except for the secrets.
 fn child_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
-    command.env_remove("NODE_TOKEN").env_remove("NODE_REDIS_URL");
+    command.env_remove("NODE_TOKEN").env_remove("NODE_REDIS_URL").env_remove("NODE_MQTT_PASSWORD");
     command
 }
 

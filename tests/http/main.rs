@@ -32,6 +32,8 @@ mod kit_recorder;
 #[cfg(unix)]
 mod maintenance;
 mod metrics;
+#[cfg(unix)]
+mod mqtt;
 mod openapi;
 mod packets;
 mod permissions;

@@ -38,6 +38,12 @@ impl Node {
         self.farm.view(after, now)
     }
 
+    /// The drained workers, including those that are off or belong to other masters.
+    #[cfg(feature = "cli")]
+    pub(crate) fn drained_workers(&self) -> impl Iterator<Item = &ServerId> {
+        self.farm.drained()
+    }
+
     /// An entry for this node, followed by those of all other known nodes.
     pub(crate) fn masters(&self, now: Time) -> Vec<NodeEntry> {
         let own = NodeEntry::own(self.presence(LinkId::OWN));

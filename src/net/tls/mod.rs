@@ -26,9 +26,9 @@ use super::transport::Transport;
 use crate::wire::Host;
 pub(crate) use configs::{ANY_MASTER, read};
 use configs::{Configs, Contents};
-pub(super) use configs::{add_authorities, client_builder};
+pub(crate) use configs::{add_authorities, client_builder};
 pub(crate) use stream::TlsStream;
-pub(super) use stream::explain;
+pub(crate) use stream::explain;
 
 /// Time between two looks at the files. A change counts once two looks agree, since files are replaced one by one.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);

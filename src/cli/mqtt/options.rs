@@ -1,0 +1,135 @@
+//! Checks the options for MQTT and reads their files. No error quotes the URL, which may hold a password by mistake.
+
+use std::env;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use percent_encoding::percent_decode_str;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, RootCertStore};
+
+use crate::auth::{Rights, TokenRequest, TokenRole};
+use crate::cli::credentials::read_text;
+use crate::cli::options::{OptionError, RunArgs, check};
+use crate::cli::shared_options::list;
+use crate::net::tls::{add_authorities, client_builder};
+use crate::wire::Address;
+
+/// The password, if there is no `--mqtt-password-file`. It is no option, because other users can see command lines.
+const PASSWORD: &str = "NODE_MQTT_PASSWORD";
+
+const URL: &str = "expected mqtt://[USER@]HOST[:PORT], or mqtts:// for TLS";
+
+/// How to reach the broker.
+#[derive(Clone)]
+pub(super) struct Broker {
+    pub(super) address: Address,
+    pub(super) tls: Option<Arc<ClientConfig>>,
+    pub(super) user: Option<String>,
+    pub(super) password: Option<String>,
+}
+
+/// All options for MQTT.
+pub(in crate::cli) struct MqttOptions {
+    pub(super) broker: Broker,
+    /// The beginning of this master's topics. `None`: it follows from the name.
+    pub(super) topic: Option<String>,
+    /// The beginning of Home Assistant's topics.
+    pub(super) discovery: String,
+    /// Which jobs publishers may submit. `None`: no jobs.
+    pub(super) rights: Option<Rights>,
+    /// Whether publishers may drain and resume workers.
+    pub(super) switches: bool,
+    pub(super) forget: Duration,
+}
+
+impl MqttOptions {
+    /// `None` without `--mqtt`. `protected`: whether the master authenticates its clients.
+    pub(in crate::cli) fn of(args: &RunArgs, protected: bool) -> Result<Option<MqttOptions>, OptionError> {
+        let Some(url) = &args.mqtt else {
+            let others = [
+                ("password-file", args.mqtt_password_file.is_some()),
+                ("ca", args.mqtt_ca.is_some()),
+                ("cert", args.mqtt_cert.is_some()),
+                ("key", args.mqtt_key.is_some()),
+                ("topic", args.mqtt_topic.is_some()),
+                ("discovery", args.mqtt_discovery.is_some()),
+                ("method", args.mqtt_method.is_some()),
+                ("switches", args.mqtt_switches.is_some()),
+                ("forget", args.mqtt_forget.is_some()),
+            ];
+            let given = others.into_iter().find(|(_, is_given)| *is_given);
+            return given.map_or(Ok(None), |(name, _)| Err(OptionError(format!("--mqtt-{name} needs --mqtt"))));
+        };
+        let methods = list("--mqtt-method", args.mqtt_method.clone(), |word| Some(word.to_owned()), "")?;
+        let claims = (methods != ["none"]).then(|| TokenRequest { methods, ..TokenRequest::new(TokenRole::Client) });
+        let claims = claims.map(|it| it.claims(0)).transpose();
+        let claims = claims.map_err(|error| OptionError(format!("--mqtt-method: {error}")))?;
+        Ok(Some(MqttOptions {
+            broker: broker(url, args)?,
+            topic: args.mqtt_topic.as_deref().map(|text| topic("--mqtt-topic", text)).transpose()?,
+            discovery: topic("--mqtt-discovery", args.mqtt_discovery.as_deref().unwrap_or("homeassistant"))?,
+            rights: claims.map(|claims| Rights::Token(Arc::new(claims))),
+            switches: args.mqtt_switches.unwrap_or(!protected),
+            forget: args.mqtt_forget.map_or(Duration::from_secs(24 * 3600), |span| span.0),
+        }))
+    }
+}
+
+fn broker(url: &str, args: &RunArgs) -> Result<Broker, OptionError> {
+    let (is_tls, rest) = match url.split_once("://") {
+        Some(("mqtt", rest)) => (false, rest),
+        Some(("mqtts", rest)) => (true, rest),
+        _ => return Err(OptionError(format!("--mqtt: {URL}"))),
+    };
+    let (user, host) = rest.rsplit_once('@').map_or((None, rest), |(user, host)| (Some(user), host));
+    check(!user.is_some_and(|user| user.contains(':')), || {
+        format!("--mqtt contains a password, which others could see; use --mqtt-password-file or {PASSWORD}")
+    })?;
+    let user = user.map(|user| percent_decode_str(user).decode_utf8_lossy().into_owned());
+    let (host, port) = (host.trim_end_matches('/'), if is_tls { 8883 } else { 1883 });
+    let address = host.parse::<Address>().or_else(|_| format!("{host}:{port}").parse()).ok();
+    let address = address.filter(|it| it.port != 0 && !it.is_wildcard());
+    let address = address.ok_or_else(|| OptionError(format!("--mqtt: the host or the port is invalid; {URL}")))?;
+    let password = match &args.mqtt_password_file {
+        Some(path) => Some(read_text("--mqtt-password-file", path)?.trim_end_matches(['\r', '\n']).to_owned()),
+        None => env::var(PASSWORD).ok().filter(|text| !text.is_empty()),
+    };
+    check(password.is_none() || user.is_some(), || "--mqtt: a password needs a user, as in mqtt://USER@HOST".into())?;
+    check(args.mqtt_cert.is_some() == args.mqtt_key.is_some(), || {
+        "--mqtt-cert and --mqtt-key belong together; expected both".into()
+    })?;
+    check(is_tls || (args.mqtt_ca.is_none() && args.mqtt_cert.is_none()), || {
+        "--mqtt-ca and --mqtt-cert are only for TLS; expected --mqtt mqtts://HOST".into()
+    })?;
+    Ok(Broker { address, tls: is_tls.then(|| tls(args)).transpose()?.map(Arc::new), user, password })
+}
+
+fn tls(args: &RunArgs) -> Result<ClientConfig, OptionError> {
+    let wrong = |option: &str, path: &Path, what: &str| OptionError(format!("{option} {}: {what}", path.display()));
+    let mut roots = RootCertStore::empty();
+    match &args.mqtt_ca {
+        Some(path) => add_authorities(&mut roots, read_text("--mqtt-ca", path)?.as_bytes())
+            .map_err(|what| wrong("--mqtt-ca", path, &what))?,
+        None => _ = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
+    }
+    let builder = client_builder().with_root_certificates(roots);
+    let (Some(cert), Some(key)) = (&args.mqtt_cert, &args.mqtt_key) else { return Ok(builder.with_no_client_auth()) };
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(read_text("--mqtt-cert", cert)?.as_bytes()).collect();
+    let chain = chain.ok().filter(|chain| !chain.is_empty());
+    let chain = chain.ok_or_else(|| wrong("--mqtt-cert", cert, "expected certificates in PEM form"))?;
+    let private = PrivateKeyDer::from_pem_slice(read_text("--mqtt-key", key)?.as_bytes())
+        .map_err(|_| wrong("--mqtt-key", key, "expected a private key in PEM form, without a password"))?;
+    let unfit = |error| wrong("--mqtt-key", key, &format!("it cannot be used with --mqtt-cert: {error}"));
+    builder.with_client_auth_cert(chain, private).map_err(unfit)
+}
+
+fn topic(option: &str, text: &str) -> Result<String, OptionError> {
+    let is_level = |level: &str| !level.is_empty() && level.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
+    check(text.len() <= 128 && text.split('/').all(is_level), || {
+        format!("{option} {text}: expected at most 128 bytes of letters, digits, _, - and ., with / between the levels")
+    })?;
+    Ok(text.to_owned())
+}
