@@ -46,6 +46,8 @@ pub(super) enum News {
         client: Client,
         resumed: bool,
     },
+    /// From now on, no job is missed.
+    Subscribed,
     Message(Delivery),
     /// The broker has confirmed the oldest publication that was not confirmed yet.
     Confirmed,
@@ -91,6 +93,7 @@ fn serve(broker: &Broker, session: &Session, news: &Sender<News>, told: &mut Str
         Ok(built) => built,
         Err(error) => return Some(error.to_string()),
     };
+    connection.eventloop.network_options.set_tcp_nodelay(true);
     let mut is_up = false;
     loop {
         let next = match connection.recv().ok()? {
@@ -109,7 +112,7 @@ fn serve(broker: &Broker, session: &Session, news: &Sender<News>, told: &mut Str
                 for ((topic, _), _) in answers.filter(|(_, code)| *code == SubscribeReasonCode::Failure) {
                     log::warn!("mqtt: the broker refuses a subscription to {topic}; check its access list");
                 }
-                continue;
+                News::Subscribed
             }
             Ok(Event::Incoming(Packet::Publish(message))) => News::Message(Delivery {
                 topic: String::from_utf8_lossy(&message.topic).into_owned(),

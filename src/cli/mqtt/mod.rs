@@ -105,6 +105,8 @@ impl Bridge {
                     Ok(News::Up { client, resumed }) => {
                         self.jobs.connected(resumed);
                         self.outbox.client = Some(client);
+                    }
+                    Ok(News::Subscribed) => {
                         self.outbox.retain(format!("{}/status", self.outbox.base), "online".to_owned());
                         self.outbox.repeat();
                         self.update();
@@ -179,8 +181,8 @@ impl Bridge {
             }
             match news.recv_deadline(deadline) {
                 Ok(News::Confirmed) => self.outbox.confirmed(),
-                // It is not acknowledged, so the broker keeps it for the next start.
-                Ok(News::Message(_)) => {}
+                // A job is not acknowledged, so the broker keeps it for the next start.
+                Ok(News::Message(_) | News::Subscribed) => {}
                 Ok(News::Up { .. } | News::Down) | Err(_) => return,
             }
         }
