@@ -52,7 +52,7 @@ struct Holders {
     backups: Vec<ServerId>,
     /// Another master that has sent it too, so that it takes the place of a primary that gives the job up.
     next_primary: Option<ServerId>,
-    /// It was restored from the disk, and no backup has reported since.
+    /// It was restored from the disk, and no backup has reported it or stored it since.
     is_unclaimed: bool,
 }
 
@@ -139,6 +139,11 @@ impl Copies {
             (_, Some(id)) => format!("{taken}{BEING_COPIED} to master {id}"),
             _ => format!("{taken}it has no current copy: {}", self.next_backup().err().unwrap_or_default()),
         })
+    }
+
+    /// Whether a job of this master was restored, and no other master is known to have had it.
+    pub(super) fn is_unconfirmed(&self, number: JobNumber) -> bool {
+        self.jobs.get(&number).is_some_and(|job| job.is_unclaimed && job.primary.is_none())
     }
 
     /// Whether changes of jobs are on their way to another master.
@@ -274,6 +279,7 @@ impl Copies {
         let is_synced = other.map(|id| self.partners[id].is_synced(number));
         if is_synced == Some(true) {
             self.dismiss_backups(number, usize::from(primary.is_none()));
+            self.jobs.entry(number).and_modify(|job| job.is_unclaimed &= job.primary.is_some());
         }
         let job = &self.jobs[&number];
         let is_new = job.primary.is_none() && !queue.is_accepted(number);

@@ -2,6 +2,7 @@
 
 use super::Node;
 use super::gossip::Purpose;
+use crate::core::JobNumber;
 use crate::core::copies::{Copies, Notice};
 use crate::core::links::Reply;
 use crate::time::Time;
@@ -40,17 +41,18 @@ impl Node {
             self.look_for_backups(now);
         }
         let why = self.copies.as_ref()?.next_backup().err()?;
-        // A client that repeats its SUBMIT after a failover must find the job that was taken over.
-        let known = submit.key.clone().and_then(|key| self.queue.find(&JobRef::Key(key)));
-        if known.is_some_and(|number| self.queue.original(number).is_some()) {
+        // A client that repeats its SUBMIT after a restart or a failover must find its job.
+        if submit.key.clone().is_some_and(|key| self.queue.find(&JobRef::Key(key)).is_some()) {
             return None;
         }
-        let state = match known {
-            Some(number) if self.queue.is_accepted(number) => "the job with this KEY goes on with one copy",
-            Some(_) => "the job with this KEY is stored here, and will run when it has its second copy",
-            None => "nothing was accepted",
-        };
-        let detail = format!("the job needs 2 copies, but {why}; {state}");
+        let detail = format!("the job needs 2 copies, but {why}; nothing was accepted");
+        Some(ErrorAnswer::new("SUBMIT", ErrorCode::StoreFailed, detail))
+    }
+
+    /// The error for a repeated SUBMIT of a job that was restored, and may never have had its second copy.
+    pub(super) fn never_copied(&self, number: JobNumber) -> Option<ErrorAnswer> {
+        let state = self.copies.as_ref().filter(|copies| copies.is_unconfirmed(number))?.describe(number)?;
+        let detail = format!("job {} has this KEY and goes on, but {state}; ask for its RESULT", self.queue.id(number));
         Some(ErrorAnswer::new("SUBMIT", ErrorCode::StoreFailed, detail))
     }
 

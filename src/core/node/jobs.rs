@@ -250,6 +250,11 @@ impl Node {
 
     #[inline]
     fn answer_waiter(&mut self, number: JobNumber, waiter: &Waiter, now: Time) {
+        if waiter.duplicate
+            && let Some(error) = self.never_copied(number)
+        {
+            return self.reply_error(&waiter.reply, error);
+        }
         let answer = |job| Box::new(JobAnswer { task: waiter.task, duplicate: waiter.duplicate, job });
         let Some(mut answer) = self.queue.view(number, now, false).map(answer) else {
             let mut error = ErrorAnswer::new(waiter.task.as_str(), ErrorCode::NotFound, "the job has been forgotten");
