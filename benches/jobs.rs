@@ -13,7 +13,7 @@
 //! | `relay 1x64 one core` | the same with server and generator on one core | nats-server |
 //! | `workers 16x64` | the same with 16 workers that run one job at a time, and a core each | gearmand, beanstalkd |
 //! | `workers 16x64 one core` | the same with server and generator on one core | gearmand, beanstalkd |
-//! | `durable Cx1` | SUBMIT until it is on disk, C clients | redis-server with appendfsync always, SET of the same bytes |
+//! | `durable Cx1` | SUBMIT until it is on disk, C clients | redis-server with appendfsync always, SET of the same bytes; the node with `--seal-key-file` (`sealed`) |
 //! | `call CxD` | CALL system.echo until its result | redis PING |
 //! | `files large` | 1 GiB to a worker and back: the memory of the master, and the latency of durable small jobs meanwhile | |
 //! | `files photo` | 4 MiB to a worker and back, from the start of the command to its end | gearman |
@@ -220,17 +220,26 @@ fn relay(options: &Options, node: &Path, cores: &[usize], relayed: Relayed) -> R
 fn durable(options: &Options, node: &Path, cores: &[usize], conns: usize) -> Result<Measurement, Failure> {
     let settings = ["--max-jobs", "100000000", "--capacity", "1000000000", "--cpu-threshold", "0"];
     let mut servers = vec![Server::required(Program::NodeWith(node, &settings))?];
+    let keys = tempfile::tempdir()?;
+    let key = keys.path().join("seal.key");
+    mutirao::Secret::create(&key)?;
+    let sealing =
+        [&settings[..], &["--seal-key-file", key.to_str().ok_or("the temporary directory has a strange name")?]]
+            .concat();
+    servers.push(Server::required(Program::NodeWith(node, &sealing))?);
+    servers[1].name = "sealed";
     if !options.no_yardsticks && !options.smoke {
         servers.extend(Server::start(Program::RedisDurable)?);
     }
     let request = format!("{{\"TASK\":\"SUBMIT\",\"SERVICE\":\"bench\",\"PARAMS\":\"{PAYLOAD}\"}}\n").into_bytes();
     let reply = exchange(servers[0].address, &request)?;
     let prefix = b"{\"TASK\":\"SUBMIT\",\"RESPONSE\":\"OK\",\"JOB_ID\":\"".to_vec();
-    let check = Check::Varying { prefix, length: reply.len() - 1, slack: 8, parse: is_queued };
+    let check = || Check::Varying { prefix: prefix.clone(), length: reply.len() - 1, slack: 8, parse: is_queued };
     let mut set = format!("*3\r\n$3\r\nSET\r\n$3\r\njob\r\n${}\r\n", request.len()).into_bytes();
     set.extend_from_slice(&request);
     set.extend_from_slice(b"\r\n");
-    let asks = [Ask { request, check }, Ask { request: set, check: Check::Exact(b"+OK\r\n".to_vec()) }];
+    let submit = || Ask { request: request.clone(), check: check() };
+    let asks = [submit(), submit(), Ask { request: set, check: Check::Exact(b"+OK\r\n".to_vec()) }];
     let mut loads: Vec<Load> = (servers.iter().zip(&asks))
         .map(|(server, ask)| Load::connect(server.address, ask, conns, 1))
         .collect::<Result<_, _>>()?;
@@ -340,7 +349,17 @@ fn judge(measurement: &Measurement, targets: &mut Targets) {
             }
         }
         ("relay", _) => at_least("nats", 1.0),
-        ("durable", _) => at_least("redis", 1.0),
+        ("durable", _) => {
+            at_least("redis", 1.0);
+            if let Some(sealed) = measurement.series("sealed") {
+                let rate = sealed.rate_ratio(node);
+                targets.note(
+                    format!("{name}: sealed at least 0.9 of the plain rate"),
+                    rate >= 0.9,
+                    format!("{rate:.2}"),
+                );
+            }
+        }
         _ => {
             let (rate, p99) = (node.rate(), node.latency(0.99));
             if measurement.conns == 16 {

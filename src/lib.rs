@@ -95,6 +95,8 @@ pub use net::{Certificates, Running, Stop};
 #[doc(inline)]
 pub use service::{Context, Failure, JobFiles, Service};
 #[doc(inline)]
+pub use store::SealKey;
+#[doc(inline)]
 pub use wire::shared::{Change, Entry, Version};
 #[doc(inline)]
 pub use wire::{

@@ -60,7 +60,7 @@ pub mod errors {
     #[doc(inline)]
     pub use crate::net::{BindError, CertificateError, RunError, TlsError};
     #[doc(inline)]
-    pub use crate::store::StateError;
+    pub use crate::store::{SealError, StateError};
     #[doc(inline)]
     pub use crate::wire::{AddressError, ErrorAnswer, ErrorCode};
 

@@ -16,6 +16,7 @@ use crate::auth::Secret;
 use crate::core::{Config, WorkerConfig};
 use crate::net::{self, Certificates, DISCOVERY_PORT, Listener, Running, Settings, Stop};
 use crate::service::{Context, ExecutorConfig, Failure, Redis, Service, System};
+use crate::store::SealKey;
 use crate::wire::{Address, Event, MAX_SLOTS, Role, ServiceName, ServiceOffer, Token};
 
 /// How long a stopping worker may go on with its running jobs, if nothing else is set.
@@ -107,6 +108,12 @@ macro_rules! builder {
             /// The secret of the cluster. Other nodes must know it, and clients need a token that it has issued.
             pub fn secret(mut self, secret: Secret) -> $node {
                 self.0.setup.security.secret = Some(secret);
+                self
+            }
+
+            /// Encrypts and authenticates what the node stores. Plain state is converted at the start.
+            pub fn seal_key(mut self, key: impl Into<SealKey>) -> $node {
+                self.0.setup.security.seal_key = Some(key.into());
                 self
             }
 

@@ -17,7 +17,7 @@ use crate::net::{
 use crate::service::{ExecutorConfig, Redis};
 use crate::store::group::{self, GroupStore};
 use crate::store::jobs::{JobStore, Recovered};
-use crate::store::{self, Owner, StateDir, StateError, Writer, default_base};
+use crate::store::{self, Owner, SealError, StateDir, StateError, Writer, default_base};
 use crate::text::age_text;
 use crate::wire::{Address, AddressError, Dialect, DialectMemory, Durability, Role, ServerId};
 
@@ -44,6 +44,9 @@ pub enum StartError {
     /// The stored state cannot be used. Nothing was changed.
     #[error(transparent)]
     State(#[from] StateError),
+    /// The key of encrypted state is missing or wrong, or the state cannot be converted.
+    #[error(transparent)]
+    Seal(SealError),
     /// The UDP port for discovery cannot be used.
     #[error("discovery: {0}; pick another UDP port with --discovery PORT")]
     Discovery(BindError),
@@ -72,6 +75,15 @@ impl From<RunError> for StartError {
         // The event loop reads the shared values itself.
         let RunError::Io(error) = error else { return StartError::Run(error) };
         error.downcast().map_or_else(|error| StartError::Run(RunError::Io(error)), StartError::State)
+    }
+}
+
+impl From<SealError> for StartError {
+    fn from(error: SealError) -> StartError {
+        match error {
+            SealError::State(error) => StartError::State(error),
+            error => StartError::Seal(error),
+        }
     }
 }
 
@@ -158,6 +170,9 @@ impl Setup {
         if is_master && certificates.as_ref().is_some_and(|own| own.has_authority() && !own.serves()) {
             return Err(StartError::Security("a master with --tls-ca needs --tls-cert and --tls-key, to serve TLS"));
         }
+        if self.security.unseal && self.security.seal_key.is_none() {
+            return Err(StartError::Security("--unseal needs --seal-key-file, the key with which the state is sealed"));
+        }
         if self.services.allow_exec && !bind.ip().to_canonical().is_loopback() && secret.is_none() && token.is_none() {
             return Err(StartError::OpenCommands(bind));
         }
@@ -212,9 +227,17 @@ impl Setup {
     }
 
     /// Reads or creates what is stored about the node itself, and logs which.
-    pub(crate) fn read_state(&self, dir: Option<StateDir>) -> Result<State, StateError> {
-        let server_id =
-            dir.as_ref().map_or_else(|| Ok(StateDir::ephemeral_identity()), |dir| identify(dir, self.fresh))?;
+    pub(crate) fn read_state(&self, mut dir: Option<StateDir>) -> Result<State, StartError> {
+        let key = self.security.seal_key.as_ref();
+        let server_id = match &mut dir {
+            Some(dir) => {
+                dir.unlock(key, self.fresh)?;
+                let server_id = identify(dir, self.fresh)?;
+                dir.use_key(key, self.security.unseal, &server_id)?;
+                server_id
+            }
+            None => StateDir::ephemeral_identity(),
+        };
         let name = self.name.clone().unwrap_or_else(|| server_id.short().to_owned());
         let dialects = dir.as_ref().map(StateDir::dialects).unwrap_or_default();
         let writer = dir.as_ref().map(Writer::start).transpose()?;
@@ -225,7 +248,7 @@ impl Setup {
     pub(crate) fn open(self, listener: &Listener, state: State) -> Result<Settings, StartError> {
         let Setup { mut config, mut services, .. } = self;
         let State { dir, identity, mut dialects, writer } = state;
-        listener.secure(Security { state_dir: dir.as_ref().map(|dir| dir.path().to_owned()), ..self.security });
+        listener.secure(Security { state_dir: dir.as_ref().map(StateDir::dir), ..self.security });
         for (address, dialect) in &self.dialects {
             dialects.tell(address, *dialect);
         }
@@ -310,7 +333,7 @@ pub(crate) fn written(dir: &Path) -> String {
 /// Opens the stored group data of a master and logs what was found. Without a directory the data is kept in memory.
 fn open_group(dir: Option<&StateDir>, master: &ServerId) -> Result<(GroupStore, StoredGroup), StateError> {
     let Some(dir) = dir else { return Ok(GroupStore::in_memory()) };
-    let (store, found, rolled_back) = GroupStore::open(dir.path(), master)?;
+    let (store, found, rolled_back) = GroupStore::open_in(&dir.dir(), master)?;
     if let Some(text) = rolled_back {
         log::warn!("group: {text}");
     }
@@ -324,7 +347,7 @@ fn open_jobs(
     durability: Durability,
     master: &ServerId,
 ) -> Result<(Option<JobStore>, Option<Recovered>), StateError> {
-    let (store, recovered) = JobStore::open(dir.path(), durability, master)?;
+    let (store, recovered) = JobStore::open_in(&dir.dir(), durability, master)?;
     for text in recovered.rolled_back.iter().chain(&recovered.left_alone) {
         log::warn!("jobs: {text}");
     }

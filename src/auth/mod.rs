@@ -31,6 +31,7 @@ pub(crate) use authority::Authority;
 pub(crate) use challenge::{Challenge, Side, is_marked, marked_nonce, unsigned};
 pub(crate) use revocations::Revocations;
 pub(crate) use rights::Rights;
+pub(crate) use rotation::read_keys;
 pub(crate) use seal::SEAL_BYTES;
 pub(crate) use secret::Key;
 pub use secret::{Secret, SecretError};

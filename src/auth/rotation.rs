@@ -26,7 +26,7 @@ impl Secret {
         if !path.is_file() {
             return Secret::read(path);
         }
-        let keys = read_all(path)?;
+        let keys = read_keys(path)?;
         let secret = Secret::of(&keys);
         let (weak, file) = (Arc::downgrade(&secret.0), path.to_owned());
         let follow = move || {
@@ -34,7 +34,7 @@ impl Secret {
             loop {
                 thread::park_timeout(RELOAD_INTERVAL);
                 let Some(secret) = weak.upgrade().map(Secret) else { return };
-                let found = read_all(&file).map_err(|error| error.to_string());
+                let found = read_keys(&file).map_err(|error| error.to_string());
                 if found != seen {
                     (seen, is_handled) = (found, false);
                 } else if !std::mem::replace(&mut is_handled, true)
@@ -63,7 +63,8 @@ impl Secret {
     }
 }
 
-fn read_all(path: &Path) -> Result<Vec<Key>, SecretError> {
+/// The secret of the file, and then those in `PATH.accepted`.
+pub(crate) fn read_keys(path: &Path) -> Result<Vec<Key>, SecretError> {
     let mut keys = vec![Secret::read(path)?.current()];
     let mut directory = path.to_owned();
     directory.as_mut_os_string().push(".accepted");

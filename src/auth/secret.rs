@@ -6,8 +6,8 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
+use ring::{hkdf, hmac};
 
 use crate::wire::gossip::Bits;
 
@@ -34,6 +34,11 @@ impl Key {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, bytes), b"fingerprint");
         let first = *tag.as_ref().first_chunk().expect("the hash has 32 bytes");
         Key { bytes: bytes.into(), fingerprint: Bits(u64::from_be_bytes(first)) }
+    }
+
+    /// A key for the purpose that `salt` names.
+    pub(crate) fn extract(&self, salt: &hkdf::Salt) -> hkdf::Prk {
+        salt.extract(&self.bytes)
     }
 }
 

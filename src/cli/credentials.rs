@@ -15,6 +15,7 @@ use super::path;
 use crate::api::credentials::{Credentials, Login};
 use crate::auth::{Claims, Secret, SecretError, TokenRequest, TokenRole, inspect};
 use crate::net::{CertificateFiles, Certificates, tls};
+use crate::store::SealKey;
 use crate::text;
 use crate::wire::{Address, Token};
 
@@ -144,10 +145,18 @@ pub(super) fn certificates(
 }
 
 pub(super) fn read_secret(path: &Path) -> Result<Secret, OptionError> {
-    Secret::watch(path).map_err(|error| match error {
-        SecretError::File(..) => OptionError(format!("--secret-file {error}")),
-        _ => OptionError(format!("--secret-file {}: {error}", path.display())),
-    })
+    Secret::watch(path).map_err(|error| unusable("--secret-file", path, &error))
+}
+
+pub(super) fn read_seal_key(path: &Path) -> Result<SealKey, OptionError> {
+    SealKey::read(path).map_err(|error| unusable("--seal-key-file", path, &error))
+}
+
+fn unusable(option: &str, path: &Path, error: &SecretError) -> OptionError {
+    match error {
+        SecretError::File(..) => OptionError(format!("{option} {error}")),
+        _ => OptionError(format!("{option} {}: {error}", path.display())),
+    }
 }
 
 /// Reads a token. Anything else is refused, so that a secret in the wrong option is not sent anywhere.

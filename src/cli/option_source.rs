@@ -240,7 +240,8 @@ mod tests {
 
     const SHARED: &str = "secret-file = 's'\nallow-open = ['::1', '10.0.0.0/8']\ntls-cert = 'c'\ntls-key = 'k'\n\
         tls-ca = 'a'\ntls-client-auth = 'optional'\nhttp-host = 'h'\nhttp-origin = 'http://h'\n\
-        redis-url = 'redis://h'\nredis-password-file = 'p'\ngroup-label = 7\nlabel = 'l'\nmanifest = 'm'\n";
+        redis-url = 'redis://h'\nredis-password-file = 'p'\ngroup-label = 7\nlabel = 'l'\nmanifest = 'm'\n\
+        seal-key-file = 'k'\nunseal = false\n";
 
     #[test]
     fn every_option_of_a_worker_has_its_key() {

@@ -44,7 +44,9 @@ impl Failure {
             Failure::Start(StartError::State(StateError::InUse { .. } | StateError::InUseElsewhere { .. })) => {
                 exit::STATE_IN_USE
             }
-            Failure::Start(StartError::State(_) | StartError::Run(RunError::Group(_))) => exit::STATE_UNUSABLE,
+            Failure::Start(StartError::State(_) | StartError::Seal(_) | StartError::Run(RunError::Group(_))) => {
+                exit::STATE_UNUSABLE
+            }
             Failure::Place { code, .. } => *code,
             Failure::Start(_) | Failure::Console(_) => exit::FAILURE,
         }
@@ -108,7 +110,7 @@ fn open_state(setup: Setup, open: bool, listener: &Listener, console: &Console) 
     if let Some(dir) = &mut dir {
         mind(dir, setup.fresh)?;
     }
-    let state = setup.read_state(dir).map_err(StartError::State)?;
+    let state = setup.read_state(dir)?;
     let address = Address::of(listener.local_addr()).to_string();
     console.announce(&state.identity, &address);
     if open {

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer};
 
 use super::course::team::TeamArgs;
-use super::credentials::{BOTH, certificates, read_secret, read_text, read_token};
+use super::credentials::{BOTH, certificates, read_seal_key, read_secret, read_text, read_token};
 use super::options::{OptionError, check};
 use super::{option_source, path};
 use crate::auth::TokenRole;
@@ -24,6 +24,15 @@ pub(super) struct SharedArgs {
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     secret_file: Option<PathBuf>,
+
+    /// Key (see the command secret) that encrypts what the node stores; existing data is converted. Read again when it changes
+    #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    seal_key_file: Option<PathBuf>,
+
+    /// Convert the data that --seal-key-file has encrypted back to plain
+    #[arg(long, value_name = "BOOL", help_heading = "Security")]
+    unseal: Option<bool>,
 
     /// Only workers have this option.
     #[arg(skip)]
@@ -109,7 +118,7 @@ impl SharedArgs {
         }
         each! {
             secret_file, token_file, allow_open, tls_cert, tls_key, tls_ca, tls_client_auth, http_host, http_origin,
-            redis_url, redis_password_file, team
+            redis_url, redis_password_file, seal_key_file, unseal, team
         }
     }
 
@@ -134,6 +143,8 @@ impl SharedArgs {
         Ok(Security {
             secret: self.secret_file.as_deref().map(read_secret).transpose()?,
             token,
+            seal_key: self.seal_key_file.as_deref().map(read_seal_key).transpose()?,
+            unseal: self.unseal == Some(true),
             allow_open,
             certificates: certificates(self.tls_cert, self.tls_key, self.tls_ca, clients_optional)?,
             hosts: list("--http-host", self.http_host, host, "a host name without a port, such as jobs.example")?,

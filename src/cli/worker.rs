@@ -254,7 +254,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 34);
+        assert_eq!(count, 36);
     }
 
     #[test]

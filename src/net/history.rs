@@ -1,7 +1,6 @@
 //! Passes new records of the history to its store, at most once a second.
 
 use std::io;
-use std::path::Path;
 use std::time::Duration;
 
 use super::clock::wall_clock;
@@ -9,6 +8,7 @@ use super::os;
 use super::timers::{TimerOwner, Timers};
 use crate::core::Node;
 use crate::core::history::{History, millis};
+use crate::store::Dir;
 use crate::store::history::HistoryStore;
 use crate::time::Time;
 
@@ -25,7 +25,7 @@ pub(super) struct HistorySaver {
 
 impl HistorySaver {
     /// Gives a new node the history from its state directory.
-    pub(super) fn open(dir: &Path, node: &mut Node, boot: u32, now: Time) -> io::Result<HistorySaver> {
+    pub(super) fn open(dir: &Dir, node: &mut Node, boot: u32, now: Time) -> io::Result<HistorySaver> {
         let (store, found) = HistoryStore::open(dir, &node.identity().server_id, epoch())?;
         *node.history() = History::restored(found, boot, now);
         Ok(HistorySaver { store, saved: node.history().seq(), due: None })

@@ -116,7 +116,7 @@ pub(super) struct Reactor {
     pub(super) accept_at: Time,
     pub(super) dialer: Dialer,
     pub(super) dialects: DialectMemory,
-    pub(super) state_dir: Option<std::path::PathBuf>,
+    pub(super) state_dir: Option<crate::store::Dir>,
     history: Option<HistorySaver>,
     pub(super) values: ValueSaver,
     writer: Option<crate::store::Writer>,
@@ -193,7 +193,7 @@ impl Reactor {
             node.lend(loans, boot, seed.rotate_left(16), now).map_err(RunError::Group)?;
         }
         let Security { course, reporting, state_dir, .. } = listener.security();
-        let book = state_dir.as_deref().map(crate::store::course::load).transpose()?;
+        let book = state_dir.as_ref().map(crate::store::course::load).transpose()?;
         node.start_course(course, book, uuid::Uuid::new_v4().as_u64_pair().1, wall_clock(), now);
         let poll = Poll::new()?;
         let gossip = GossipSocket::open(node.config().role, &listener, discovery.as_ref(), poll.registry());
@@ -205,7 +205,7 @@ impl Reactor {
 
         let alarm = os::Alarm::new(poll.registry(), tokens::ALARM)?;
         let mailbox = Mailbox::new(poll.registry(), tokens::WAKER)?;
-        let values = ValueSaver::open(listener.security().state_dir.as_deref(), &mut node, now)?;
+        let values = ValueSaver::open(listener.security().state_dir.as_ref(), &mut node, now)?;
         listener.brake().set(mailbox.post.stopper());
         let sampler = Sampler::start(mailbox.post.clone())?;
         let dialer = Dialer::new(Resolver::new(mailbox.post.clone()));

@@ -1,10 +1,9 @@
 //! The settings that decide who may use a node.
 
-use std::path::PathBuf;
-
 use ipnet::IpNet;
 
 use crate::auth::Secret;
+use crate::store::{Dir, SealKey};
 use crate::wire::Token;
 
 /// Who may use a node. By default, everybody who reaches its port.
@@ -33,6 +32,10 @@ pub struct Security {
     pub max_file_bytes: Option<u64>,
     /// How many masters store a job that does not say so itself: 1 or 2. `None`: 1.
     pub copies: Option<u32>,
-    /// Where revoked tokens are stored. `None`: in memory.
-    pub(crate) state_dir: Option<PathBuf>,
+    /// Encrypts and authenticates what the node stores. Plain state is converted at the start.
+    pub seal_key: Option<SealKey>,
+    /// Converts state that is encrypted with `seal_key` back to plain at the start.
+    pub unseal: bool,
+    /// The state directory. `None`: nothing is stored.
+    pub(crate) state_dir: Option<Dir>,
 }

@@ -1,7 +1,6 @@
 //! Passes shared values to their store, and their changes to the connections that watch them.
 
 use std::io;
-use std::path::Path;
 
 use super::background::Continuation;
 use super::clock::wall_clock;
@@ -9,8 +8,8 @@ use super::connection::{Connection, Phase};
 use super::mailbox::Note;
 use super::reactor::Reactor;
 use crate::core::{LinkId, Node};
-use crate::store::LogWriter;
 use crate::store::values::{ValueStore, Write};
+use crate::store::{Dir, LogWriter};
 use crate::time::Time;
 use crate::wire::{Body, Message, Role};
 
@@ -29,7 +28,7 @@ pub(super) struct ValueSaver {
 
 impl ValueSaver {
     /// Gives a new master the values from its state directory. An error wraps a `StateError`.
-    pub(super) fn open(dir: Option<&Path>, node: &mut Node, now: Time) -> io::Result<ValueSaver> {
+    pub(super) fn open(dir: Option<&Dir>, node: &mut Node, now: Time) -> io::Result<ValueSaver> {
         if node.config().role != Role::Master {
             return Ok(ValueSaver::default());
         }

@@ -9,26 +9,50 @@ use std::path::Path;
 use subtle::ConstantTimeEq;
 
 use super::{Backend, Route};
-use crate::auth::Secret;
+use crate::auth::{Secret, nonce};
 use crate::http::framing::Head;
+use crate::store::{Keyring, SealKey};
+
+const KEY_FILE: &str = "proxy-cookie.key";
 
 /// Characters of base64 that are kept of a signature, about 128 bits.
 const LENGTH: usize = 22;
 
 /// The key in the data directory, which is created at first use. Fails if it cannot be read or written.
-pub(crate) fn stored_key(directory: &Path) -> Result<Secret, String> {
-    let path = directory.join("proxy-cookie.key");
+///
+/// With `seal` it is stored in a keyring, which follows the changes of that key until it is dropped.
+pub(crate) fn stored_key(directory: &Path, seal: Option<&SealKey>) -> Result<(Secret, Option<Keyring>), String> {
+    let path = directory.join(KEY_FILE);
     let failed = |error: &dyn Display| format!("cannot use {} as the key of sticky cookies: {error}", path.display());
     if !path.exists() {
         crate::store::create_dir(directory).map_err(|error| failed(&error))?;
         let draft = path.with_extension(uuid::Uuid::new_v4().to_string());
-        Secret::create(&draft).map_err(|error| failed(&error))?;
+        match seal.map(|seal| Keyring::new(directory, KEY_FILE, seal, nonce() + &nonce()).encode()) {
+            Some(sealed) => {
+                let written =
+                    fs::File::create(&draft).and_then(|mut file| file.write_all(&sealed).and(file.sync_all()));
+                written.map_err(|error| failed(&error))?;
+            }
+            None => drop(Secret::create(&draft).map_err(|error| failed(&error))?),
+        }
         // A link never replaces the key of a proxy that starts at the same moment. Not every file system has links.
         let is_there = fs::hard_link(&draft, &path).is_ok() || path.exists();
         let done = if is_there { fs::remove_file(&draft) } else { fs::rename(&draft, &path) };
         done.map_err(|error| failed(&error))?;
     }
-    Secret::read(&path).map_err(|error| failed(&error))
+    // Read first, because another proxy may seal the file at any moment.
+    let plain = fs::read_to_string(&path);
+    let found = Keyring::open(directory, KEY_FILE, seal).map_err(|error| failed(&error))?;
+    let key = found.as_ref().map_or_else(|| Secret::read(&path), |keyring| Secret::new(keyring.content()));
+    let key = key.map_err(|error| failed(&error))?;
+    let Some(seal) = seal else { return Ok((key, None)) };
+    let convert = || {
+        let keyring = Keyring::new(directory, KEY_FILE, seal, plain?);
+        keyring.store().map(|()| keyring)
+    };
+    let mut keyring = found.map_or_else(convert, Ok).map_err(|error| failed(&error))?;
+    keyring.follow(seal).map_err(|error| failed(&error))?;
+    Ok((key, Some(keyring)))
 }
 
 pub(super) fn value(key: &Secret, route: &str, url: &str) -> String {

@@ -1,11 +1,10 @@
 //! `course.json`: the loans and epochs of generation 2026/2.
 
-use std::path::Path;
-use std::{fs, io};
+use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use super::disk;
+use super::Dir;
 use crate::core::course::Book;
 
 pub(super) const FILE: &str = "course.json";
@@ -18,10 +17,10 @@ struct Stored<B> {
 }
 
 /// Reads the book, which is empty if there is no file. A damaged file is an error, because a worker could be lent twice.
-pub(crate) fn load(dir: &Path) -> io::Result<Book> {
+pub(crate) fn load(dir: &Dir) -> io::Result<Book> {
     let path = dir.join(FILE);
     let read = || -> io::Result<Book> {
-        let Some(bytes) = disk::if_found(fs::read(&path))? else { return Ok(Book::default()) };
+        let Some(bytes) = dir.read(FILE)? else { return Ok(Book::default()) };
         match serde_json::from_slice(&bytes)? {
             Stored { format: FORMAT, book } => Ok(serde_json::from_value(book)?),
             Stored { format, .. } => Err(io::Error::other(format!("it has format {format}; expected {FORMAT}"))),
@@ -32,6 +31,6 @@ pub(crate) fn load(dir: &Path) -> io::Result<Book> {
 }
 
 /// Replaces the book atomically and durably.
-pub(crate) fn save(dir: &Path, book: &Book) -> io::Result<()> {
-    disk::replace_json(dir, FILE, &Stored { format: FORMAT, book })
+pub(crate) fn save(dir: &Dir, book: &Book) -> io::Result<()> {
+    dir.replace_json(FILE, &Stored { format: FORMAT, book })
 }

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::{StateDir, disk};
+use super::{Dir, StateDir};
 use crate::wire::{Address, Dialect, DialectMemory};
 
 /// Name of the file.
@@ -30,12 +29,12 @@ impl StateDir {
     /// warning.
     pub fn dialects(&self) -> DialectMemory {
         let file = self.path().join(DIALECTS);
-        let what = match fs::read(&file) {
-            Ok(text) => match parse(&text) {
+        let what = match self.dir().read(DIALECTS) {
+            Ok(Some(text)) => match parse(&text) {
                 Ok(memory) => return memory,
                 Err(what) => what,
             },
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return DialectMemory::default(),
+            Ok(None) => return DialectMemory::default(),
             Err(error) => error.to_string(),
         };
         let aside = self.path().join(format!("{DIALECTS}.damaged"));
@@ -53,8 +52,8 @@ pub(super) fn snapshot(memory: &DialectMemory) -> Snapshot {
 }
 
 /// Stores a snapshot.
-pub(super) fn write(dir: &Path, dialects: &Snapshot) -> io::Result<()> {
-    disk::replace_json(dir, DIALECTS, &DialectsFile { format: FORMAT, dialects: dialects.clone() })
+pub(super) fn write(dir: &Dir, dialects: &Snapshot) -> io::Result<()> {
+    dir.replace_json(DIALECTS, &DialectsFile { format: FORMAT, dialects: dialects.clone() })
 }
 
 fn parse(text: &[u8]) -> Result<DialectMemory, String> {
@@ -91,7 +90,7 @@ mod tests {
         let old: Address = "[::1]:9103".parse().unwrap();
         memory.learn(&seed, Dialect::Seed);
         memory.learn(&old, Dialect::Gen2025_2);
-        write(dir.path(), &snapshot(&memory)).unwrap();
+        write(&dir.dir(), &snapshot(&memory)).unwrap();
         let text = fs::read_to_string(dir.path().join(DIALECTS)).unwrap();
         assert_eq!(text, "{\"format\":1,\"dialects\":{\"127.0.0.1:9102\":\"seed\",\"[::1]:9103\":\"2025-2\"}}\n");
         let again = dir.dialects();

@@ -19,11 +19,6 @@ pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     sync_dir(dir)
 }
 
-/// Like [`replace`], with one line of JSON.
-pub(super) fn replace_json(dir: &Path, name: &str, content: &impl serde::Serialize) -> io::Result<()> {
-    replace(dir, name, (serde_json::to_string(content)? + "\n").as_bytes())
-}
-
 /// The result of an operation on a file; `None` if the file does not exist.
 pub(super) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {

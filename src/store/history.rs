@@ -2,18 +2,21 @@
 //!
 //! Each ring of the history is appended to `NAME.v1.log`. When that holds a whole ring, it replaces `NAME.v1.old`. A line
 //! is a checksum and a JSON array. Lines with a wrong checksum are skipped. It covers the id of the master, so that
-//! files of another one are skipped, too.
+//! files of another one are skipped, too. With a key, each line is sealed for its ring and stored in base64.
 
+use std::borrow::Cow;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 
 use super::disk::{create_dir, if_found};
 use super::log::writer::WritingThread;
+use super::{Dir, Seal};
 use crate::core::JobNumber;
 use crate::core::history::{RINGS, Record, Records, What};
 use crate::wire::{EventKind, JobStatus, LoanId, ServerId, ServiceName};
@@ -37,12 +40,14 @@ pub(crate) struct HistoryStore {
 
 impl HistoryStore {
     /// Reads what is intact in this state directory. Fails only if no thread can be started.
-    pub(crate) fn open(state: &Path, master: &ServerId, epoch: i64) -> io::Result<(HistoryStore, Records)> {
+    pub(crate) fn open(state: &Dir, master: &ServerId, epoch: i64) -> io::Result<(HistoryStore, Records)> {
         let (dir, seed) = (state.join(HISTORY), crc32fast::hash(master.as_str().as_bytes()));
         let mut logs = RINGS.map(|(name, capacity)| Log {
             path: dir.join(format!("{name}.v1.log")),
             capacity,
             seed,
+            ring: name,
+            seal: state.seal.clone(),
             ..Log::default()
         });
         let (found, (queue, queued)) = (logs.each_mut().map(|log| log.read(epoch)), unbounded());
@@ -84,17 +89,49 @@ fn write_until_closed(dir: &Path, logs: &mut [Log], queued: &Receiver<(Records, 
     }
 }
 
+/// What is stored for a line. Both have their line end.
+fn close_line(seal: &Seal, ring: &str, line: Vec<u8>) -> Vec<u8> {
+    if !seal.is_on() {
+        return line;
+    }
+    (BASE64_STANDARD.encode(seal.close(format!("{HISTORY}/{ring}").as_bytes(), line)) + "\n").into_bytes()
+}
+
+/// The reverse of [`close_line`]; `None` for a damaged line.
+fn open_line<'a>(seal: &Seal, ring: &str, stored: &'a [u8]) -> Option<Cow<'a, [u8]>> {
+    let text = stored.strip_suffix(b"\n")?;
+    if !seal.is_on() {
+        return Some(stored.into());
+    }
+    let sealed = BASE64_STANDARD.decode(text).ok()?;
+    Some(seal.open(format!("{HISTORY}/{ring}").as_bytes(), &sealed).ok()?.into_owned().into())
+}
+
+/// Copies the history to another directory, without the lines that cannot be opened.
+pub(super) fn convert(from: &Dir, to: &Dir) -> io::Result<()> {
+    for (ring, extension) in RINGS.into_iter().flat_map(|(ring, _)| [(ring, "old"), (ring, "log")]) {
+        let name = format!("{ring}.v1.{extension}");
+        let Some(bytes) = if_found(fs::read(from.join(HISTORY).join(&name)))? else { continue };
+        let lines = bytes.split_inclusive(|byte| *byte == b'\n').filter_map(|line| open_line(&from.seal, ring, line));
+        let copy: Vec<u8> = lines.flat_map(|line| close_line(&to.seal, ring, line.into_owned())).collect();
+        super::disk::replace(&to.join(HISTORY), &name, &copy)?;
+    }
+    Ok(())
+}
+
 /// The two files of a ring.
 #[derive(Default)]
 struct Log {
     path: PathBuf,
     capacity: usize,
     seed: u32,
+    ring: &'static str,
+    seal: Seal,
     /// The complete lines in the newer file, and their bytes.
     lines: usize,
     bytes: u64,
     /// At most `capacity` lines.
-    unwritten: Vec<String>,
+    unwritten: Vec<Vec<u8>>,
 }
 
 impl Log {
@@ -119,7 +156,8 @@ impl Log {
     }
 
     fn parse(&self, line: &[u8], epoch: i64) -> Option<(Record, Option<Arc<str>>)> {
-        let line = str::from_utf8(line).ok()?.strip_suffix('\n')?.split_once(' ');
+        let line = open_line(&self.seal, self.ring, line)?;
+        let line = str::from_utf8(&line).ok()?.strip_suffix('\n')?.split_once(' ');
         let (_, json) = line.filter(|(sum, json)| u32::from_str_radix(sum, 16) == Ok(self.checksum(json)))?;
         let (seq, at, state, node, name, text, loan, job): Line<String> = serde_json::from_str(json).ok()?;
         let what = match job {
@@ -145,7 +183,8 @@ impl Log {
             let node = node.as_ref().map(ServerId::as_str);
             let line: Line<&str> = (*seq, at + epoch, state, node, name.as_deref(), text, loan, job);
             let json = serde_json::to_string(&line).expect("numbers and strings are JSON");
-            self.unwritten.push(format!("{:08x} {json}\n", self.checksum(&json)));
+            let line = format!("{:08x} {json}\n", self.checksum(&json));
+            self.unwritten.push(close_line(&self.seal, self.ring, line.into_bytes()));
         }
         self.unwritten.drain(..self.unwritten.len().saturating_sub(self.capacity));
     }
@@ -169,7 +208,7 @@ impl Log {
             }
             let count = self.unwritten.len().min(self.capacity - self.lines);
             let text = self.unwritten[..count].concat();
-            file.write_all(text.as_bytes())?;
+            file.write_all(&text)?;
             self.unwritten.drain(..count);
             (self.lines, self.bytes) = (self.lines + count, self.bytes + text.len() as u64);
         }
@@ -205,7 +244,7 @@ mod tests {
             let record = log.parse(line.as_bytes(), 2000).unwrap();
             assert_eq!((record.0.at, Log::default().parse(line.as_bytes(), 0)), (-500, None));
             log.queue(&[record], 2000);
-            assert_eq!(log.unwritten, [line]);
+            assert_eq!(log.unwritten, [line.into_bytes()]);
         }
     }
 

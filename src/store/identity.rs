@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::state_dir::io_error;
-use super::{StateDir, StateError, dialects, disk, group, jobs, reserve};
+use super::{Dir, Keyring, StateDir, StateError, dialects, disk, group, jobs, reserve};
 use crate::wire::ServerId;
 
 /// Name of the file.
@@ -31,7 +31,11 @@ impl StateDir {
     /// in every peer's registry.
     pub fn identity(&self) -> Result<Option<ServerId>, StateError> {
         let file = self.path().join(IDENTITY);
-        let Some(text) = disk::if_found(fs::read(&file)).map_err(io_error("read", &file))? else { return Ok(None) };
+        let text = match self.keyring.as_ref().map(Keyring::content) {
+            Some(text) => (!text.is_empty()).then(|| text.into_bytes()),
+            None => disk::if_found(fs::read(&file)).map_err(io_error("read", &file))?,
+        };
+        let Some(text) = text else { return Ok(None) };
         parse(&text).map(Some).map_err(|what| StateError::Damaged { file, what })
     }
 
@@ -39,7 +43,11 @@ impl StateDir {
     pub fn create_identity(&self) -> Result<ServerId, StateError> {
         let server_id = StateDir::ephemeral_identity();
         let content = IdentityFile { format: FORMAT, server_id: server_id.as_str().to_owned() };
-        disk::replace_json(self.path(), IDENTITY, &content).map_err(io_error("write", &self.path().join(IDENTITY)))?;
+        let written = match &self.keyring {
+            Some(keyring) => keyring.update(|ring| ring.content = format!("{}\n", serde_json::json!(content))),
+            None => Dir::plain(self.path()).replace_json(IDENTITY, &content),
+        };
+        written.map_err(io_error("write", &self.path().join(IDENTITY)))?;
         Ok(server_id)
     }
 
@@ -51,8 +59,14 @@ impl StateDir {
         {
             disk::if_found(fs::remove_dir_all(&log)).map_err(io_error("remove", &log))?;
         }
-        for file in [super::course::FILE].iter().chain(&FILES).map(|name| self.path().join(name)) {
-            disk::if_found(fs::remove_file(&file)).map_err(io_error("remove", &file))?;
+        for name in [super::course::FILE].into_iter().chain(FILES) {
+            let file = self.path().join(name);
+            let removed = match self.keyring.as_ref().filter(|_| name == IDENTITY) {
+                // The revoked tokens stay, and need the keys.
+                Some(keyring) => keyring.update(|ring| ring.content.clear()),
+                None => disk::if_found(fs::remove_file(&file)).map(drop),
+            };
+            removed.map_err(io_error("remove", &file))?;
         }
         disk::sync_dir(self.path()).map_err(io_error("sync", self.path()))
     }

@@ -5,11 +5,12 @@
 //!     3fa9c1d2-127.0.0.1-9101/                one directory per node; `place` names it, `state_dir` finds it
 //!       lock                                  locked while the node runs; holds its pid and start time
 //!       mark                                  rewritten every second, so that other machines see the node; see `mark`
-//!       identity.json                         the node's id; written once
+//!       identity.json                         the node's id; written once. With a key also the keyring; see `seal`
 //!       dialects.json                         the dialect of each peer; a cache, rewritten by `Writer`
 //!       boot.json                             how often this master was started; part of its job numbers
 //!       revoked.json                          tokens that are no longer accepted
 //!       reserve                               disk space kept for a start on a full disk
+//!       converting/                           the copy that a conversion makes; see `seal`
 //!       files/                                inputs and outputs of jobs; see `files`
 //!       work/                                 the files of the jobs that a worker is running
 //!       group/                                the master's group: log, votes and snapshot
@@ -22,6 +23,8 @@
 //!
 //! Every JSON file is written under a temporary name, synced and renamed, so a reader finds either the old or the new
 //! file, complete.
+//!
+//! A new kind of data is read and written through `Dir`, and is added to the lists in `seal::convert`.
 
 pub(crate) mod course;
 mod dialects;
@@ -37,6 +40,7 @@ mod mark;
 mod place;
 mod reserve;
 pub(crate) mod revocations;
+mod seal;
 mod state_dir;
 pub(crate) mod values;
 mod writer;
@@ -45,5 +49,8 @@ pub(crate) use disk::create_dir;
 pub use error::StateError;
 pub use log::writer::LogWriter;
 pub use place::Owner;
+pub(crate) use seal::keyring::Keyring;
+pub use seal::keyring::{SealError, SealKey};
+pub(crate) use seal::{Dir, Seal};
 pub use state_dir::{StateDir, age, default_base};
 pub use writer::Writer;

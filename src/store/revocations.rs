@@ -1,14 +1,13 @@
 //! `revoked.json`: the tokens that this node no longer accepts. `--fresh` keeps it, because the secret stays the same.
 
-use std::path::Path;
-use std::{fs, io};
+use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use super::disk;
+use super::Dir;
 use crate::auth::Revocations;
 
-const FILE: &str = "revoked.json";
+pub(super) const FILE: &str = "revoked.json";
 const FORMAT: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
@@ -19,9 +18,9 @@ struct Stored {
 
 /// Reads the list, which is empty if there is no file. A damaged file is an error, because ignoring it would make revoked
 /// tokens valid again.
-pub(crate) fn load(dir: &Path) -> io::Result<Revocations> {
+pub(crate) fn load(dir: &Dir) -> io::Result<Revocations> {
     let path = dir.join(FILE);
-    let why = match disk::if_found(fs::read(&path)).map(|bytes| bytes.map(|bytes| serde_json::from_slice(&bytes))) {
+    let why = match dir.read(FILE).map(|bytes| bytes.map(|bytes| serde_json::from_slice(&bytes))) {
         Ok(None) => return Ok(Revocations::default()),
         Ok(Some(Ok(Stored { format: FORMAT, tokens }))) => return Ok(tokens),
         Ok(Some(Ok(Stored { format, .. }))) => format!("it has format {format}; expected {FORMAT}"),
@@ -33,8 +32,8 @@ pub(crate) fn load(dir: &Path) -> io::Result<Revocations> {
 }
 
 /// Replaces the list atomically and durably.
-pub(crate) fn save(dir: &Path, tokens: Revocations) -> io::Result<()> {
-    disk::replace_json(dir, FILE, &Stored { format: FORMAT, tokens })
+pub(crate) fn save(dir: &Dir, tokens: Revocations) -> io::Result<()> {
+    dir.replace_json(FILE, &Stored { format: FORMAT, tokens })
 }
 
 #[cfg(test)]
@@ -44,7 +43,8 @@ mod tests {
     #[test]
     fn format_1_is_read_and_anything_else_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let read = |text: &str| fs::write(dir.path().join(FILE), text).and_then(|()| load(dir.path()));
+        let read =
+            |text: &str| std::fs::write(dir.path().join(FILE), text).and_then(|()| load(&Dir::plain(dir.path())));
         assert_eq!(read(r#"{"format":1,"tokens":{"a":5,"b":null}}"#).unwrap().iter().count(), 2);
         assert!(read(r#"{"format":2,"tokens":{}}"#).unwrap_err().to_string().contains("format 2"));
         assert!(read(r#"{"format":1,"tok"#).is_err());

@@ -20,7 +20,7 @@ use crossbeam_channel::after;
 
 use super::mark::{self, MARK, Mark};
 use super::place::{self, Owner};
-use super::{StateError, disk};
+use super::{Dir, Keyring, StateError, disk};
 
 /// The lock file. Never deleted: otherwise one process could hold a lock on the deleted file while another locks a
 /// new one.
@@ -42,6 +42,8 @@ pub struct StateDir {
     path: PathBuf,
     moved_from: Option<PathBuf>,
     unused: Vec<PathBuf>,
+    /// `None` unless the directory is sealed and unlocked. Declared before the lock, because it may write.
+    pub(super) keyring: Option<Keyring>,
     /// Declared before the lock, so that the mark says `stopped` before the lock is released.
     mark: Mark,
     /// Kept open to hold the lock; closing the file releases it.
@@ -210,7 +212,7 @@ impl StateDir {
         let now = lock.metadata().and_then(|data| data.modified()).unwrap_or_else(|_| SystemTime::now());
         let in_use = |machine| StateError::InUseElsewhere { dir: path.to_owned(), machine: Some(machine) };
         let mark = Mark::claim(path, now).map_err(in_use)?;
-        Ok(StateDir { path: path.to_owned(), moved_from: None, unused: Vec::new(), mark, _lock: lock })
+        Ok(StateDir { path: path.to_owned(), moved_from: None, unused: Vec::new(), keyring: None, mark, _lock: lock })
     }
 
     /// Renames the directory to the name that release 0.1 looks for. If that fails, the old name stays in use.
@@ -240,6 +242,11 @@ impl StateDir {
     /// The path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// The directory, with the keys of its data.
+    pub(crate) fn dir(&self) -> Dir {
+        Dir { path: self.path.clone(), seal: self.keyring.as_ref().map(Keyring::seal).unwrap_or_default() }
     }
 
     /// The earlier path, if the directory was renamed when it was opened.
@@ -325,6 +332,14 @@ fn holder(mut lock: &File) -> Option<u32> {
 pub(super) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StateError {
     let path = path.to_owned();
     move |error| StateError::Io { action, path, error }
+}
+
+/// Converts an error of reading sealed data: [`StateError::Damaged`] if it is not authentic.
+pub(super) fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> StateError {
+    move |error| match error.kind() {
+        io::ErrorKind::InvalidData => StateError::Damaged { file: path.to_owned(), what: error.to_string() },
+        _ => io_error("read", path)(error),
+    }
 }
 
 #[cfg(test)]

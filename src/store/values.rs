@@ -11,16 +11,15 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::group::frame::{self, Group};
 use super::log::append::{Appender, Boundary};
 use super::log::disk::{Disk, DiskError, FileDisk};
-use super::log::recover::{Newest, damaged, read_all, read_newest};
+use super::log::recover::{Newest, damaged, read_all, read_first, read_newest};
 use super::log::writer::Storing;
 use super::log::{Format, Frame};
-use super::{LogWriter, StateError};
+use super::{Dir, LogWriter, StateError};
 use crate::core::values::Batch;
 use crate::time::Time;
 use crate::wire::shared::Entry;
@@ -36,7 +35,7 @@ const COMPACT_AFTER: u64 = if cfg!(test) { 200 } else { 4 << 20 };
 /// Entries, each with the time since 1970 at which it was written.
 type Stored = Vec<(Duration, Entry)>;
 
-struct Values;
+pub(super) struct Values;
 
 impl Format for Values {
     const NAME: &'static str = VALUES;
@@ -61,14 +60,14 @@ pub(crate) struct Write {
 }
 
 impl Write {
-    fn frame(&self, number: u64, header: &str, records: &Batch) -> Vec<u8> {
+    fn body(&self, header: &str, records: &Batch) -> Vec<u8> {
         let (mut body, wall) = (header.as_bytes().to_vec(), format!("{} ", self.wall.as_millis()));
         for record in records {
             body.extend_from_slice(wall.as_bytes());
             record.entry(self.now).encode(&mut body);
             body.push(b'\n');
         }
-        frame::write(number, &body)
+        body
     }
 }
 
@@ -84,12 +83,12 @@ impl<D: Disk> Log<D> {
         if let Some(file) = files.pop() {
             let bytes = read_all(&disk, file)?;
             let damaged = |what: &str| damaged::<Values>(&disk, file, 0, what);
-            let first = Values::parse(&bytes).ok_or_else(|| damaged("its first batch is damaged"))?;
-            let table = first.records.strip_prefix(HEADER.as_bytes());
+            let first;
+            (first, start) = read_first::<Values>(&disk, file, &bytes)?;
+            let table = first.strip_prefix(HEADER.as_bytes());
             let table =
                 table.ok_or_else(|| damaged("it does not have format 1; a later release may have written it"))?;
             read_entries(table, &mut stored).map_err(|what| damaged(&what))?;
-            start = Boundary { batch: first.batch, end: first.size() as u64 };
             newest =
                 read_newest::<Values>(&disk, file, &bytes, start, |frame| read_entries(frame.records, &mut stored))?;
         }
@@ -105,7 +104,9 @@ impl<D: Disk> Log<D> {
     fn store(&mut self, write: &Write) -> Result<(), DiskError> {
         if let Some(table) = &write.table {
             let (old, number) = (self.end.file, self.end.written.batch + 1);
-            match self.end.begin_file(&write.frame(number, HEADER, table), number, "write") {
+            let frame =
+                frame::stored::<Values>(&self.end.disk, self.end.next_file()?, number, &write.body(HEADER, table));
+            match self.end.begin_file(&frame, number, "write") {
                 // If the removal fails, the next start removes the file.
                 Ok(()) => _ = self.end.disk.remove(old),
                 Err(error) if self.end.abandoned => return Err(error),
@@ -113,10 +114,11 @@ impl<D: Disk> Log<D> {
             }
             self.compact_at = self.end.written.end * if self.end.file == old { 1 } else { 2 } + COMPACT_AFTER;
         }
-        self.append(write.frame(self.end.written.batch + 1, "", &write.batch))
+        self.append(&write.body("", &write.batch))
     }
 
-    fn append(&mut self, mut frame: Vec<u8>) -> Result<(), DiskError> {
+    fn append(&mut self, body: &[u8]) -> Result<(), DiskError> {
+        let mut frame = frame::stored::<Values>(&self.end.disk, self.end.file, self.end.written.batch + 1, body);
         self.end.append::<Values>(&mut frame, 0)?;
         self.end.sync()
     }
@@ -132,17 +134,17 @@ fn read_entries(lines: &[u8], into: &mut Stored) -> Result<(), String> {
 
 /// The stored values, before the writing thread is started.
 pub(crate) struct ValueStore {
-    dir: PathBuf,
+    dir: Dir,
     /// `None` until there is something to store.
     log: Option<Log<FileDisk>>,
 }
 
 impl ValueStore {
     /// Reads the values in a locked state directory. A damaged log is an error, and stays as it is.
-    pub(crate) fn open(dir: &Path) -> Result<(ValueStore, Stored), StateError> {
+    pub(crate) fn open(dir: &Dir) -> Result<(ValueStore, Stored), StateError> {
         let found = dir.join(VALUES).exists().then(|| Log::open(FileDisk::new(dir, VALUES)?));
         let (log, stored) = found.transpose()?.unzip();
-        Ok((ValueStore { dir: dir.to_owned(), log }, stored.unwrap_or_default()))
+        Ok((ValueStore { dir: dir.clone(), log }, stored.unwrap_or_default()))
     }
 
     /// Whether the next [`Write`] must bring the table.
@@ -186,7 +188,7 @@ impl<T: Fn(Result<(), String>, bool)> Storing<(), Write> for (ValueStore, T) {
     fn close(&mut self) {
         if let Some(log) = self.0.log.as_mut().filter(|log| !log.end.abandoned) {
             // An empty batch marks a clean end, so that damage to the last values is not taken for a torn write.
-            let _ = log.append(frame::write(log.end.written.batch + 1, b""));
+            let _ = log.append(b"");
         }
     }
 }
@@ -211,6 +213,11 @@ mod tests {
             }
         }
         table
+    }
+
+    #[test]
+    fn so_do_sealed_writes() {
+        crate::store::log::sim_disk::sealed(acknowledged_writes_survive_a_fault_at_any_step_and_a_power_cut);
     }
 
     #[test]

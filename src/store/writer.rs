@@ -31,8 +31,8 @@ impl Writer {
     /// Starts the thread for this directory, which must stay locked while the writer exists.
     pub fn start(dir: &StateDir) -> Result<Writer, StateError> {
         let (newest, waiting) = bounded(1);
-        let (path, snapshots) = (dir.path().to_owned(), waiting.clone());
-        let body = move || write_until_closed(&snapshots, |snapshot| dialects::write(&path, snapshot), &path);
+        let (place, snapshots) = (dir.dir(), waiting.clone());
+        let body = move || write_until_closed(&snapshots, |snapshot| dialects::write(&place, snapshot), &place.path);
         let thread =
             WritingThread::start("store", "state", body).map_err(io_error("start a thread for", dir.path()))?;
         Ok(Writer { newest: Some(newest), waiting, thread, _dir: None })

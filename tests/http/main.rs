@@ -49,6 +49,8 @@ mod proxy_semantics;
 mod proxy_support;
 #[cfg(target_os = "linux")]
 mod schedules;
+#[cfg(unix)]
+mod sealed;
 mod semantics;
 mod supervisor;
 #[path = "../support/mod.rs"]

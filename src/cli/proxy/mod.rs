@@ -3,8 +3,8 @@
 mod settings;
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -13,7 +13,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, bounded, select};
 
 use super::connection::Connection;
 use super::console::{Console, filter_of};
-use super::credentials::{self, CredentialArgs, read_secret, read_text};
+use super::credentials::{self, CredentialArgs, read_seal_key, read_secret, read_text};
 use super::options::{LogLevel, OptionError, Output};
 use super::run::Failure;
 use super::values::{BindHost, Span, parse_port};
@@ -23,6 +23,7 @@ use crate::api::setup::listen;
 use crate::auth::Secret;
 use crate::net::Certificates;
 use crate::proxy::{Admin, Config, Relay, Shared, discovery, stored_key};
+use crate::store::Keyring;
 use crate::wire::Address;
 use settings::{ForwardingArgs, RouteArgs};
 
@@ -101,6 +102,14 @@ pub(super) struct ProxyArgs {
     /// Secret of the cluster: protects the routes under /proxy, signs sticky cookies and gives access to the registry
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     secret_file: Option<PathBuf>,
+
+    /// Key that encrypts the stored key of sticky cookies. Read again when it changes
+    #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
+    seal_key_file: Option<PathBuf>,
+
+    /// The stored key of sticky cookies once it is read, and the keyring that follows --seal-key-file.
+    #[arg(skip)]
+    cookie_key: OnceLock<(Secret, Keyring)>,
 }
 
 pub(super) fn run(args: &ProxyArgs) -> u8 {
@@ -169,8 +178,16 @@ impl ProxyArgs {
 
     fn resolve(&self, text: &str, secret: Option<&Secret>) -> Result<Config, String> {
         let stored = || {
+            if let Some((key, _)) = self.cookie_key.get() {
+                return Ok(key.clone());
+            }
+            let seal_key = self.seal_key_file.as_deref().map(read_seal_key).transpose().map_err(|error| error.0)?;
             let directory = self.data_dir.clone().map_or_else(crate::store::default_base, Ok);
-            stored_key(&directory.map_err(|error| error.to_string())?)
+            let (key, keyring) = stored_key(&directory.map_err(|error| error.to_string())?, seal_key.as_ref())?;
+            if let Some(keyring) = keyring {
+                self.cookie_key.get_or_init(|| (key.clone(), keyring));
+            }
+            Ok(key)
         };
         let key = || secret.cloned().map_or_else(stored, Ok);
         let backend_ca = self.backend_ca.clone().map(|path| Certificates::for_servers(Some(path))).transpose();

@@ -22,7 +22,8 @@ use super::clock::wall_clock;
 use super::reactor::Reactor;
 use crate::auth::{Rights, nonce};
 use crate::core::{Config, RunId};
-use crate::store::files::FileStore;
+use crate::store::Seal;
+use crate::store::files::{FILES, FileStore, WORK};
 use crate::time::Time;
 use crate::wire::files::{FileOrder, folder_of};
 use crate::wire::{Address, Durability, JobOrder, Role, ServiceName};
@@ -57,15 +58,19 @@ pub(super) struct Files {
 impl Files {
     pub(super) fn new(security: &Security, config: &Config) -> Files {
         let temporary = || std::env::temp_dir().join(format!("mutirao-{}", nonce()));
-        let scratch = security.state_dir.as_ref().map_or_else(temporary, |dir| dir.join("work"));
+        let scratch = security.state_dir.as_ref().map_or_else(temporary, |dir| dir.join(WORK));
         // Commands run in other directories.
         let scratch = std::path::absolute(&scratch).unwrap_or(scratch);
         // A node that was killed has left it behind.
         let _ = fs::remove_dir_all(&scratch);
-        let dir = security.state_dir.as_ref().unwrap_or(&scratch).join("files");
+        let (dir, seal) = match &security.state_dir {
+            Some(dir) => (dir.join(FILES), dir.seal.clone()),
+            None if security.seal_key.is_some() => (scratch.join(FILES), Seal::temporary()),
+            None => (scratch.join(FILES), Seal::default()),
+        };
         let max_bytes = security.max_file_bytes.unwrap_or(DEFAULT_MAX_BYTES);
         Files {
-            store: Arc::new(FileStore::new(dir, max_bytes, config.queue.durability == Durability::Fsync)),
+            store: Arc::new(FileStore::new(dir, seal, max_bytes, config.queue.durability == Durability::Fsync)),
             scratch,
             serving: 0,
             pushing: 0,
@@ -74,7 +79,7 @@ impl Files {
             // With jobs in memory, stored sets may belong to a job log that this start has left alone.
             search_at: match (&security.state_dir, config.queue.durability) {
                 (Some(dir), Durability::Memory) if dir.join("jobs").exists() => Time::FAR,
-                (Some(dir), _) if dir.join("files").exists() => Time::ZERO,
+                (Some(dir), _) if dir.join(FILES).exists() => Time::ZERO,
                 _ => super::now() + HOUR,
             },
             runs: BTreeMap::new(),

@@ -130,6 +130,7 @@ fn refusal(name: &str, error: &io::Error) -> Response {
         ErrorKind::InvalidInput => Response::refusal(416, error.to_string()),
         ErrorKind::ResourceBusy => Response::error(ErrorCode::Busy, error.to_string()),
         ErrorKind::StorageFull => Response::refusal(507, error.to_string()),
+        ErrorKind::InvalidData => Response::refusal(507, format!("a stored file is damaged: {error}")),
         _ => Response::refusal(507, format!("the master cannot use its disk: {error}")),
     }
 }

@@ -60,7 +60,7 @@ impl Guard {
     pub(super) fn new(security: Security) -> io::Result<Guard> {
         let Security { secret, token, allow_open, certificates, state_dir, .. } = security;
         let dir = state_dir.filter(|_| secret.is_some());
-        let revoked = dir.as_deref().map(revocations::load).transpose()?.unwrap_or_default();
+        let revoked = dir.as_ref().map(revocations::load).transpose()?.unwrap_or_default();
         let authority = Authority { secret, token, revoked };
         let is_active = authority.is_protected() || certificates.as_ref().is_some_and(Certificates::has_authority);
         Ok(Guard {

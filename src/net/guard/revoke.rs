@@ -4,7 +4,6 @@
 //! list is on the disk of this node.
 
 use std::mem::{replace, take};
-use std::path::PathBuf;
 
 use super::Asker;
 use crate::auth::Rights;
@@ -12,13 +11,13 @@ use crate::core::LinkId;
 use crate::net::LOG;
 use crate::net::clock::wall_clock;
 use crate::net::reactor::Reactor;
-use crate::store::revocations;
+use crate::store::{Dir, revocations};
 use crate::wire::{Auth, Body, ErrorAnswer, ErrorCode, Message};
 
 /// The writes of the list. One runs at a time, and changes in the meantime share the next.
 #[derive(Default)]
 pub(super) struct Saves {
-    dir: Option<PathBuf>,
+    dir: Option<Dir>,
     is_running: bool,
     is_due: bool,
     /// The answers that wait for the next write.
@@ -26,7 +25,7 @@ pub(super) struct Saves {
 }
 
 impl Saves {
-    pub(super) fn new(dir: Option<PathBuf>) -> Saves {
+    pub(super) fn new(dir: Option<Dir>) -> Saves {
         Saves { dir, ..Saves::default() }
     }
 }

@@ -3,14 +3,41 @@
 use std::fmt::Write as _;
 
 use super::GROUP;
+use crate::store::log::disk::{Disk, FileDisk};
+use crate::store::log::recover::{read_all, read_first, read_newest};
 use crate::store::log::{Format, Frame};
+use crate::store::{Dir, StateError};
 
 /// The longest head line: `#`, two numbers of up to 20 digits, a checksum of 8, two spaces and the line end.
 const MAX_HEAD_BYTES: usize = 1 + 20 + 1 + 20 + 1 + 8 + 1;
 
 /// A batch as a frame. `body` is the records, each with its line end.
-pub(in crate::store) fn write(batch: u64, body: &[u8]) -> Vec<u8> {
+fn write(batch: u64, body: &[u8]) -> Vec<u8> {
     [head(batch, body).as_bytes(), body].concat()
+}
+
+/// The frame to store in this file of the log `F`.
+pub(in crate::store) fn stored<F: Format>(disk: &impl Disk, file: u32, batch: u64, body: &[u8]) -> Vec<u8> {
+    if disk.seal().is_on() {
+        write(batch, &disk.seal().close(&F::place(file, batch, &[]), body))
+    } else {
+        write(batch, body)
+    }
+}
+
+/// Copies the newest file of the log `F` to another directory, without a torn tail.
+pub(in crate::store) fn convert<F: Format>(from: &Dir, to: &Dir) -> Result<(), StateError> {
+    let (from, mut to) = (FileDisk::new(from, F::NAME)?, FileDisk::new(to, F::NAME)?);
+    let Some(file) = from.list().map_err(from.cannot("find", 1))?.pop() else { return Ok(()) };
+    let bytes = read_all(&from, file)?;
+    let (first, start) = read_first::<F>(&from, file, &bytes)?;
+    let mut copy = stored::<F>(&to, file, start.batch, &first);
+    let newest = read_newest::<F>(&from, file, &bytes, start, |frame| {
+        copy.extend(stored::<F>(&to, file, frame.batch, frame.records));
+        Ok(())
+    })?;
+    newest.torn.iter().for_each(|torn| log::warn!("{torn}"));
+    Ok(to.put(file, &copy)?)
 }
 
 fn head(batch: u64, body: &[u8]) -> String {

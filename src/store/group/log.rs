@@ -120,7 +120,7 @@ impl<D: Disk> Log<D> {
     /// Begins the next file with the whole state. This also stores all pending writes.
     pub(super) fn begin_file(&mut self) -> Result<(), DiskError> {
         let (old, number, batch) = (self.end.file, self.end.next_file()?, self.end.written.batch + 1);
-        let frame = frame::write(batch, self.base(number).as_bytes());
+        let frame = frame::stored::<Group>(&self.end.disk, number, batch, self.base(number).as_bytes());
         self.end.begin_file(&frame, batch, "write")?;
         if old != 0 {
             // If the removal fails, the next start removes the file.
@@ -142,7 +142,8 @@ impl<D: Disk> Log<D> {
 
     /// Appends the pending records as a frame and syncs it. Preallocates `fill` blank lines if the file must grow.
     fn append(&mut self, fill: u64) -> Result<(), DiskError> {
-        let mut frame = frame::write(self.end.written.batch + 1, self.pending.as_bytes());
+        let mut frame =
+            frame::stored::<Group>(&self.end.disk, self.end.file, self.end.written.batch + 1, self.pending.as_bytes());
         self.end.append::<Group>(&mut frame, fill)?;
         self.end.sync()?;
         self.is_marked = self.pending.is_empty();

@@ -47,7 +47,7 @@ pub use writer::GroupWriter;
 
 use self::log::Log;
 use super::log::disk::FileDisk;
-use super::{StateError, reserve};
+use super::{Dir, StateError, reserve};
 use crate::core::{LogTicket, StoredGroup};
 use crate::wire::{GroupId, ServerId};
 
@@ -98,7 +98,15 @@ impl GroupStore {
     /// The log is damaged, or belongs to another master or version; then nothing is changed. Or the system reports an
     /// error.
     pub fn open(dir: &Path, master: &ServerId) -> Result<(GroupStore, StoredGroup, Option<String>), StateError> {
-        reserve::with_room(dir, || {
+        GroupStore::open_in(&Dir::plain(dir), master)
+    }
+
+    /// Like [`GroupStore::open`], in a directory that may be sealed.
+    pub(crate) fn open_in(
+        dir: &Dir,
+        master: &ServerId,
+    ) -> Result<(GroupStore, StoredGroup, Option<String>), StateError> {
+        reserve::with_room(&dir.path, || {
             let disk = FileDisk::new(dir, GROUP)?;
             let scan = recover::scan(&disk, master, new_state_id())?;
             let log = recover::resume(disk, &scan, master, log::SIZES)?;

@@ -7,10 +7,9 @@ use super::log::{Log, Sizes};
 use super::record::{self, Line};
 use crate::core::StoredGroup;
 use crate::store::StateError;
-use crate::store::log::append::{Appender, Boundary};
+use crate::store::log::append::Appender;
 use crate::store::log::disk::Disk;
-use crate::store::log::recover::{Newest, damaged, read_all, read_newest};
-use crate::store::log::{Format, Frame};
+use crate::store::log::recover::{Newest, damaged, read_all, read_first, read_newest};
 use crate::wire::{GroupId, ServerId};
 
 /// The result of reading the log.
@@ -31,9 +30,8 @@ pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, fresh: GroupId) -> Resu
     let Some(file) = leftovers.pop() else { return Ok(Scan { group, newest: Newest::default(), leftovers }) };
     let bytes = read_all(disk, file)?;
     let damaged = |what: &str| damaged::<Group>(disk, file, 0, what);
-    let first = Group::parse(&bytes).ok_or_else(|| damaged("its first batch is damaged"))?;
+    let (first, start) = read_first::<Group>(disk, file, &bytes)?;
     begin(&first, file, master, &mut group).map_err(|what| damaged(&what))?;
-    let start = Boundary { batch: first.batch, end: first.size() as u64 };
     let newest = read_newest::<Group>(disk, file, &bytes, start, |frame| {
         record::read_all(frame.records).try_for_each(|line| add(line?, &mut group))
     })?;
@@ -41,8 +39,8 @@ pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, fresh: GroupId) -> Resu
 }
 
 /// Reads the first frame of a file.
-fn begin(frame: &Frame<'_>, file: u32, master: &ServerId, group: &mut StoredGroup) -> Result<(), String> {
-    let mut lines = record::read_all(frame.records);
+fn begin(records: &[u8], file: u32, master: &ServerId, group: &mut StoredGroup) -> Result<(), String> {
+    let mut lines = record::read_all(records);
     let Some(Line::File { number, master: found }) = lines.next().transpose()? else {
         return Err("its first line is not FILE".to_owned());
     };

@@ -47,7 +47,10 @@ impl<D: Disk> Log<D> {
         let mut done = 0;
         while let Some(frame) = Jobs::parse(&bytes[done..]) {
             let at = at + done as u64;
-            if let Err(what) = self.copy_frame(segment, at, &frame) {
+            let records = frame.open::<Jobs>(self.end.disk.seal(), segment);
+            if let Err(what) =
+                records.and_then(|records| Ok(self.copy_frame(segment, at, &Frame { records: &records, ..frame })?))
+            {
                 self.discard_frame();
                 return Err(format!("{}: at byte {at}: {what}", self.end.disk.path(segment).display()));
             }

@@ -1,7 +1,9 @@
 //! The binary format of a segment: its header, and the frames that follow.
 
 use super::JOBS;
+use crate::store::Seal;
 use crate::store::log::{Format, Frame};
+use crate::store::seal::OVERHEAD;
 use crate::wire::{MAX_ID_BYTES, ServerId};
 
 /// The first bytes of a segment.
@@ -10,6 +12,9 @@ const SEGMENT_MAGIC: [u8; 8] = *b"mutijobs";
 /// The format version that this program writes and reads. Magic, version and checksum have the same offsets in every
 /// version.
 const VERSION: u32 = 1;
+
+/// The version of a sealed segment. The fields of its header are one sealed piece.
+const SEALED_VERSION: u32 = 2;
 
 /// Length of a segment's header.
 pub(super) const HEADER_BYTES: usize = 256;
@@ -49,11 +54,11 @@ pub(super) enum HeaderError {
 
 impl Header {
     /// The [`HEADER_BYTES`] bytes of the header.
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(super) fn encode(&self, seal: &Seal) -> Vec<u8> {
         let master = self.master.as_str().as_bytes();
         let mut bytes = [
             &SEGMENT_MAGIC,
-            &VERSION.to_le_bytes()[..],
+            &version(seal).to_le_bytes()[..],
             &self.segment.to_le_bytes(),
             &self.first_batch.to_le_bytes(),
             &self.previous_end.to_le_bytes(),
@@ -62,22 +67,26 @@ impl Header {
             master,
         ]
         .concat();
-        bytes.resize(HEADER_SUM, 0);
+        bytes.resize(HEADER_SUM - if seal.is_on() { OVERHEAD } else { 0 }, 0);
+        seal.close_from(&SEGMENT_MAGIC, &mut bytes, 12);
         let sum = crc32fast::hash(&bytes);
         bytes.extend_from_slice(&sum.to_le_bytes());
         bytes
     }
 
     /// Reads the header at the beginning of `file`.
-    pub(super) fn decode(file: &[u8]) -> Result<Header, HeaderError> {
+    pub(super) fn decode(file: &[u8], seal: &Seal) -> Result<Header, HeaderError> {
         let bytes = file.get(..HEADER_BYTES).ok_or(HeaderError::Torn)?;
         if bytes[..8] != SEGMENT_MAGIC || crc32fast::hash(&bytes[..HEADER_SUM]) != u32_at(bytes, HEADER_SUM) {
             return Err(HeaderError::Torn);
         }
-        let version = u32_at(bytes, 8);
-        if version != VERSION {
-            return Err(HeaderError::Foreign(format!("format is {version}; this version reads format {VERSION}")));
+        let (found, expected) = (u32_at(bytes, 8), version(seal));
+        if found != expected {
+            let reader = if seal.is_on() { "a sealed directory has" } else { "this version reads" };
+            return Err(HeaderError::Foreign(format!("format is {found}; {reader} format {expected}")));
         }
+        let fields = seal.open(&SEGMENT_MAGIC, &bytes[12..HEADER_SUM]);
+        let bytes = &[&bytes[..12], &fields.map_err(|error| HeaderError::Foreign(error.to_string()))?].concat();
         let length = usize::from(bytes[36]).min(MAX_ID_BYTES);
         let master = std::str::from_utf8(&bytes[37..37 + length]).ok().and_then(ServerId::new);
         Ok(Header {
@@ -90,7 +99,11 @@ impl Header {
     }
 }
 
-/// Clears `buffer` and reserves space for the frame's head. Records are appended after it; [`seal`] fills the head
+fn version(seal: &Seal) -> u32 {
+    if seal.is_on() { SEALED_VERSION } else { VERSION }
+}
+
+/// Clears `buffer` and reserves space for the frame's head. Records are appended after it; [`finish`] fills the head
 /// in.
 pub(super) fn begin(buffer: &mut Vec<u8>) {
     buffer.clear();
@@ -99,14 +112,25 @@ pub(super) fn begin(buffer: &mut Vec<u8>) {
 
 /// Completes the frame whose records are in `buffer`. `synced` is the last batch that is synced, `stamp` the wall clock
 /// in milliseconds since 1970, and `oldest` the oldest segment that is needed; earlier files are leftovers.
-pub(super) fn seal(buffer: &mut [u8], batch: u64, synced: u64, stamp: u64, oldest: u32) {
-    let length = (buffer.len() - FRAME_HEAD_BYTES) as u32;
+pub(super) fn finish(
+    buffer: &mut Vec<u8>,
+    seal: &Seal,
+    segment: u32,
+    batch: u64,
+    synced: u64,
+    stamp: u64,
+    oldest: u32,
+) {
     buffer[..4].copy_from_slice(Jobs::MAGIC);
-    buffer[8..12].copy_from_slice(&length.to_le_bytes());
     buffer[12..20].copy_from_slice(&batch.to_le_bytes());
     buffer[20..28].copy_from_slice(&synced.to_le_bytes());
     buffer[28..36].copy_from_slice(&stamp.to_le_bytes());
     buffer[36..40].copy_from_slice(&oldest.to_le_bytes());
+    if seal.is_on() {
+        seal.close_from(&Jobs::place(segment, batch, buffer), buffer, FRAME_HEAD_BYTES);
+    }
+    let length = (buffer.len() - FRAME_HEAD_BYTES) as u32;
+    buffer[8..12].copy_from_slice(&length.to_le_bytes());
     // The head has its own checksum, so that the length can be trusted before the records are read.
     let head_sum = crc32fast::hash(&buffer[8..40]);
     buffer[40..44].copy_from_slice(&head_sum.to_le_bytes());
@@ -144,6 +168,10 @@ impl Format for Jobs {
     const PROOF: &'static str = "says that it was synced";
     const COST: &'static str = "lose the jobs";
 
+    fn fields(head: &[u8]) -> &[u8] {
+        &head[20..40]
+    }
+
     fn parse(bytes: &[u8]) -> Option<Frame<'_>> {
         let frame = bytes.get(..measure(bytes)?)?;
         let (head, records) = frame.split_at(FRAME_HEAD_BYTES);
@@ -169,43 +197,47 @@ mod tests {
         Header { segment: 7, first_batch: 1 << 40, previous_end: 67_000_000, oldest: 3, master }
     }
 
+    fn decode(file: &[u8]) -> Result<Header, HeaderError> {
+        Header::decode(file, &Seal::default())
+    }
+
     fn frame(records: &[u8]) -> Vec<u8> {
         let mut buffer = Vec::new();
         begin(&mut buffer);
         buffer.extend_from_slice(records);
-        seal(&mut buffer, 9, 8, 1_700_000_000_000, 2);
+        finish(&mut buffer, &Seal::default(), 1, 9, 8, 1_700_000_000_000, 2);
         buffer
     }
 
     #[test]
     fn a_header_reads_back_and_no_flipped_bit_passes() {
-        let mut bytes = header().encode();
+        let mut bytes = header().encode(&Seal::default());
         assert_eq!(bytes.len(), HEADER_BYTES);
-        assert_eq!(Header::decode(&bytes), Ok(header()));
+        assert_eq!(decode(&bytes), Ok(header()));
         for bit in 0..bytes.len() * 8 {
             bytes[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Header::decode(&bytes), Err(HeaderError::Torn), "bit {bit}");
+            assert_eq!(decode(&bytes), Err(HeaderError::Torn), "bit {bit}");
             bytes[bit / 8] ^= 1 << (bit % 8);
         }
         for cut in 0..bytes.len() {
-            assert_eq!(Header::decode(&bytes[..cut]), Err(HeaderError::Torn));
+            assert_eq!(decode(&bytes[..cut]), Err(HeaderError::Torn));
         }
     }
 
     #[test]
     fn the_longest_id_of_a_master_fits() {
         let header = Header { master: ServerId::new("x".repeat(MAX_ID_BYTES)).unwrap(), ..header() };
-        assert_eq!(Header::decode(&header.encode()), Ok(header));
+        assert_eq!(decode(&header.encode(&Seal::default())), Ok(header));
     }
 
     #[test]
     fn another_version_is_named() {
-        let mut bytes = header().encode();
+        let mut bytes = header().encode(&Seal::default());
         bytes[8] = 2;
         let sum = crc32fast::hash(&bytes[..HEADER_SUM]).to_le_bytes();
         bytes[HEADER_SUM..].copy_from_slice(&sum);
         let expected = "format is 2; this version reads format 1".to_owned();
-        assert_eq!(Header::decode(&bytes), Err(HeaderError::Foreign(expected)));
+        assert_eq!(decode(&bytes), Err(HeaderError::Foreign(expected)));
     }
 
     #[test]

@@ -115,7 +115,7 @@ impl<D: Disk> Log<D> {
         let oldest = if newest == 0 { segment } else { self.oldest };
         let (first_batch, master) = (end.batch + 1, self.master.clone());
         let header = Header { segment, first_batch, previous_end: end.end, oldest, master };
-        self.end.begin_file(&header.encode(), end.batch, "create")?;
+        self.end.begin_file(&header.encode(self.end.disk.seal()), end.batch, "create")?;
         if newest != 0 {
             self.older.insert(newest, end.end);
         }
@@ -132,7 +132,7 @@ impl<D: Disk> Log<D> {
     /// Completes and writes the frame. After an error the index is as it was before the frame began.
     pub(super) fn append(&mut self, now: u64) -> Result<(), DiskError> {
         let (batch, synced) = (self.end.written.batch + 1, self.end.synced.batch);
-        frame::seal(&mut self.frame, batch, synced, now, self.oldest);
+        frame::finish(&mut self.frame, self.end.disk.seal(), self.end.file, batch, synced, now, self.oldest);
         // Preallocate up to the end of the segment.
         let left = self.sizes.segment.saturating_sub(self.end.written.end + self.frame.len() as u64);
         let appended = self.end.append::<Jobs>(&mut self.frame, self.sizes.fill.min(left));

@@ -47,11 +47,12 @@ use std::io;
 use std::path::Path;
 
 pub(super) use boot::BOOT;
+pub(super) use recover::convert;
 pub use writer::JobWriter;
 
 use self::log::Log;
 use super::log::disk::FileDisk;
-use super::{StateError, reserve};
+use super::{Dir, StateError, reserve};
 use crate::core::StoredJob;
 use crate::core::Ticket;
 use crate::wire::{Durability, ServerId};
@@ -122,10 +123,19 @@ impl JobStore {
     /// The log is damaged, or belongs to another master or version; then nothing is changed. Or the system reports an
     /// error.
     pub fn open(dir: &Path, durability: Durability, master: &ServerId) -> Result<(JobStore, Recovered), StateError> {
-        reserve::with_room(dir, || JobStore::open_once(dir, durability, master))
+        JobStore::open_in(&Dir::plain(dir), durability, master)
     }
 
-    fn open_once(dir: &Path, durability: Durability, master: &ServerId) -> Result<(JobStore, Recovered), StateError> {
+    /// Like [`JobStore::open`], in a directory that may be sealed.
+    pub(crate) fn open_in(
+        dir: &Dir,
+        durability: Durability,
+        master: &ServerId,
+    ) -> Result<(JobStore, Recovered), StateError> {
+        reserve::with_room(&dir.path, || JobStore::open_once(dir, durability, master))
+    }
+
+    fn open_once(dir: &Dir, durability: Durability, master: &ServerId) -> Result<(JobStore, Recovered), StateError> {
         let now = writer::now();
         let before = boot::read(dir)?;
         if durability == Durability::Memory {
@@ -159,7 +169,7 @@ impl JobStore {
     }
 }
 
-fn next_boot(dir: &Path, before: Option<u32>) -> Result<u32, StateError> {
+fn next_boot(dir: &Dir, before: Option<u32>) -> Result<u32, StateError> {
     let Some(boot) = before.unwrap_or(0).checked_add(1) else {
         return Err(StateError::Damaged { file: dir.join(BOOT), what: "no number of a start is left".to_owned() });
     };
@@ -168,7 +178,7 @@ fn next_boot(dir: &Path, before: Option<u32>) -> Result<u32, StateError> {
 }
 
 /// Describes the content of a log that is not used in this run; `None` if it has no jobs.
-fn left_alone(dir: &Path, master: &ServerId, now: u64) -> Option<String> {
+fn left_alone(dir: &Dir, master: &ServerId, now: u64) -> Option<String> {
     let jobs_dir = dir.join(JOBS);
     if !jobs_dir.is_dir() {
         return None;

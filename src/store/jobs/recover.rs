@@ -10,11 +10,11 @@ use super::index::{JobIndex, JobLocations, Location};
 use super::log::{Log, Sizes};
 use super::record;
 use crate::core::{JobNumber, JobSpec, JobWrite, StoredJob, StoredState};
-use crate::store::StateError;
 use crate::store::log::append::{Appender, Boundary};
-use crate::store::log::disk::Disk;
+use crate::store::log::disk::{Disk, FileDisk};
 use crate::store::log::recover::{Newest, damaged, read_all, read_frames, read_newest};
 use crate::store::log::{Format, Frame};
+use crate::store::{Dir, StateError};
 use crate::wire::ServerId;
 
 /// The result of reading the log.
@@ -45,7 +45,7 @@ pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, now: u64) -> Result<Sca
     for segment in disk.list().map_err(disk.cannot("find", 1))?.into_iter().rev() {
         let bytes = disk.read(segment, 0, HEADER_BYTES).map_err(disk.cannot("read", segment))?;
         let is_newest = headers.is_empty() && leftovers.is_empty();
-        match Header::decode(&bytes) {
+        match Header::decode(&bytes, disk.seal()) {
             Ok(header) if header.master != *master => {
                 let what = format!("it holds jobs of server {}; this is server {master}", header.master);
                 return Err(damaged(segment, 0, &what));
@@ -66,7 +66,6 @@ pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, now: u64) -> Result<Sca
     let Some((&newest, header)) = headers.last_key_value() else {
         return Ok(Scan { rolled_back: notes.pop(), leftovers, ..Scan::default() });
     };
-    let begin = |header: &Header| Boundary { batch: header.first_batch.saturating_sub(1), end: HEADER_BYTES as u64 };
     let last = read_all(disk, newest)?;
     let mut oldest = header.oldest;
     let mut tail = read_newest::<Jobs>(disk, newest, &last, begin(header), |frame| {
@@ -115,6 +114,36 @@ pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, now: u64) -> Result<Sca
     let (jobs, index) = content.collect(now).map_err(|what| damaged(newest, 0, &what))?;
     let rolled_back = (!notes.is_empty()).then(|| notes.join("; "));
     Ok(Scan { newest: tail, older, oldest, index, jobs, highest, rolled_back, leftovers })
+}
+
+/// Where the frames of a segment begin.
+fn begin(header: &Header) -> Boundary {
+    Boundary { batch: header.first_batch.saturating_sub(1), end: HEADER_BYTES as u64 }
+}
+
+/// Copies the segments that are needed to another directory, batch by batch, without a torn tail.
+pub(in crate::store) fn convert(from: &Dir, to: &Dir, master: &ServerId) -> Result<(), StateError> {
+    let (from, mut to) = (FileDisk::new(from, Jobs::NAME)?, FileDisk::new(to, Jobs::NAME)?);
+    let Scan { older, newest, rolled_back, .. } = scan(&from, master, 0)?;
+    rolled_back.iter().for_each(|torn| log::warn!("jobs: {torn}"));
+    let (mut previous_end, mut buffer) = (0, Vec::new());
+    for (segment, end) in older.into_iter().chain((newest.file != 0).then_some((newest.file, newest.end.end))) {
+        let bytes = from.read(segment, 0, end as usize).map_err(from.cannot("read", segment))?;
+        let header = Header::decode(&bytes, from.seal());
+        let header = header.map_err(|_| damaged::<Jobs>(&from, segment, 0, "its header is damaged"))?;
+        let header = Header { previous_end, ..header };
+        let mut copy = header.encode(to.seal());
+        read_frames::<Jobs>(&from, segment, &bytes, begin(&header), |_, it| {
+            frame::begin(&mut buffer);
+            buffer.extend_from_slice(it.records);
+            frame::finish(&mut buffer, to.seal(), segment, it.batch, it.synced, frame::stamp(it), frame::oldest(it));
+            copy.extend_from_slice(&buffer);
+            Ok(())
+        })?;
+        to.put(segment, &copy)?;
+        previous_end = copy.len() as u64;
+    }
+    Ok(())
 }
 
 /// Repairs the log that was found, makes it durable, and opens it for writing, at wall clock time `now`.

@@ -2,10 +2,10 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::store::state_dir::io_error;
-use crate::store::{StateError, disk};
+use crate::store::{Dir, Seal, StateError, disk};
 
 /// A directory of numbered segment files. Numbers start at 1. Number 0 is a file under construction and is not
 /// listed.
@@ -42,6 +42,9 @@ pub(in crate::store) trait Disk {
     /// The path of a segment, for messages.
     fn path(&self, segment: u32) -> PathBuf;
 
+    /// How the records in the segments are stored.
+    fn seal(&self) -> &Seal;
+
     /// Completes an error with what failed at which segment.
     fn cannot(&self, action: &'static str, segment: u32) -> impl FnOnce(io::Error) -> DiskError {
         move |error| DiskError { action, path: self.path(segment), error }
@@ -76,6 +79,7 @@ impl From<DiskError> for StateError {
 #[derive(Debug)]
 pub(in crate::store) struct FileDisk {
     dir: PathBuf,
+    seal: Seal,
     /// The prefix of the segment names.
     kind: &'static str,
     /// The last used segment. Consecutive batches go to the same one.
@@ -85,13 +89,19 @@ pub(in crate::store) struct FileDisk {
 impl FileDisk {
     /// Opens the directory `kind` in the state directory `dir`, creating it if it is missing. Its segments are called
     /// `kind-00000001.log` and so on.
-    pub(in crate::store) fn new(dir: &Path, kind: &'static str) -> Result<FileDisk, StateError> {
+    pub(in crate::store) fn new(dir: &Dir, kind: &'static str) -> Result<FileDisk, StateError> {
         let own = dir.join(kind);
         if !own.is_dir() {
-            let made = disk::create_dir(&own).and_then(|()| disk::sync_dir(dir));
+            let made = disk::create_dir(&own).and_then(|()| disk::sync_dir(&dir.path));
             made.map_err(io_error("make the directory", &own))?;
         }
-        Ok(FileDisk { dir: own, kind, open: None })
+        Ok(FileDisk { dir: own, seal: dir.seal.clone(), kind, open: None })
+    }
+
+    /// Creates a segment with these bytes, and syncs it.
+    pub(in crate::store) fn put(&mut self, segment: u32, bytes: &[u8]) -> Result<(), DiskError> {
+        let put = self.create(segment).and_then(|()| self.write(segment, 0, bytes)).and_then(|()| self.sync(segment));
+        put.map_err(self.cannot("write", segment))
     }
 
     fn file(&mut self, segment: u32) -> io::Result<&mut File> {
@@ -169,6 +179,10 @@ impl Disk for FileDisk {
     fn path(&self, segment: u32) -> PathBuf {
         self.dir.join(format!("{}-{segment:08}.log", self.kind))
     }
+
+    fn seal(&self) -> &Seal {
+        &self.seal
+    }
 }
 
 /// The number of the segment with this name, or `None` if the name is not one of this kind.
@@ -188,9 +202,9 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let base = tempfile::tempdir().unwrap();
         let dir = base.path().join("group");
-        let mut disk = FileDisk::new(base.path(), "group").unwrap();
+        let mut disk = FileDisk::new(&Dir::plain(base.path()), "group").unwrap();
         disk.create(1).unwrap();
-        let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+        let mode = |path: &std::path::Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&dir), mode(&disk.path(1))), (0o700, 0o600));
     }
 
@@ -198,7 +212,7 @@ mod tests {
     fn segments_are_written_read_cut_and_removed() {
         let base = tempfile::tempdir().unwrap();
         let dir = base.path().join("jobs");
-        let mut disk = FileDisk::new(base.path(), "jobs").unwrap();
+        let mut disk = FileDisk::new(&Dir::plain(base.path()), "jobs").unwrap();
         assert_eq!(disk.list().unwrap(), Vec::<u32>::new());
         for segment in [2, 1, 100_000_000] {
             disk.create(segment).unwrap();

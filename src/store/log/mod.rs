@@ -19,6 +19,9 @@
 //! beginning is never torn. One assumption about the disk remains: writing to a sector does not alter the bytes of the
 //! sector that stay the same.
 //!
+//! **Encryption.** The records of a frame are one sealed piece, and the checksum covers them as they are stored. So torn
+//! writes are found as without a key, and a complete frame that does not open is damage.
+//!
 //! **Thread** ([`writer`]). The event loop queues writes and never waits. A thread stores all queued writes as one batch.
 
 pub(super) mod append;
@@ -27,6 +30,10 @@ pub(super) mod recover;
 #[cfg(test)]
 pub(super) mod sim_disk;
 pub(super) mod writer;
+
+use std::borrow::Cow;
+
+use super::Seal;
 
 /// What the files of a log look like.
 pub(super) trait Format {
@@ -45,6 +52,16 @@ pub(super) trait Format {
 
     /// The frame at the beginning of `bytes`, if it is complete and valid.
     fn parse(bytes: &[u8]) -> Option<Frame<'_>>;
+
+    /// The fields of a head that mean something, apart from the number of the batch.
+    fn fields(_head: &[u8]) -> &[u8] {
+        &[]
+    }
+
+    /// What the sealed records of a frame are bound to.
+    fn place(file: u32, batch: u64, head: &[u8]) -> Vec<u8> {
+        [Self::NAME.as_bytes(), &file.to_le_bytes(), &batch.to_le_bytes(), Self::fields(head)].concat()
+    }
 
     /// All complete frames in `bytes`, at any offset, with their offsets.
     fn find(bytes: &[u8]) -> impl Iterator<Item = (usize, Frame<'_>)> {
@@ -65,7 +82,15 @@ pub(super) struct Frame<'a> {
     pub(super) records: &'a [u8],
 }
 
-impl Frame<'_> {
+impl<'a> Frame<'a> {
+    /// The plain records of a frame in this file. The error is for people.
+    pub(super) fn open<F: Format>(&self, seal: &Seal, file: u32) -> Result<Cow<'a, [u8]>, String> {
+        if !seal.is_on() {
+            return Ok(Cow::Borrowed(self.records));
+        }
+        seal.open(&F::place(file, self.batch, self.head), self.records).map_err(|error| error.to_string())
+    }
+
     /// Its total length in bytes.
     pub(super) fn size(&self) -> usize {
         self.head.len() + self.records.len()

@@ -1,6 +1,8 @@
 //! Reads the files of a log at a start. Nothing here changes them: [`Appender::open`](super::append::Appender::open)
 //! repairs a log that was read without errors.
 
+use std::borrow::Cow;
+
 use super::append::Boundary;
 use super::disk::Disk;
 use super::{Format, Frame};
@@ -59,8 +61,8 @@ pub(in crate::store) fn read_newest<F: Format>(
     Ok(Newest { file, end, size: bytes.len() as u64, unconfirmed, torn })
 }
 
-/// Reads frames from `start` up to the first incomplete one, and passes each to `each` with its offset. Returns the end
-/// of the last.
+/// Reads frames from `start` up to the first incomplete one, and passes each to `each` with its offset and its plain
+/// records. Returns the end of the last.
 pub(in crate::store) fn read_frames<F: Format>(
     disk: &impl Disk,
     file: u32,
@@ -76,11 +78,24 @@ pub(in crate::store) fn read_frames<F: Format>(
             let what = format!("found batch {}; expected batch {expected}", frame.batch);
             return Err(damaged::<F>(disk, file, at, &what));
         }
-        each(at, &frame).map_err(|what| damaged::<F>(disk, file, at, &what))?;
+        let read =
+            frame.open::<F>(disk.seal(), file).and_then(|records| each(at, &Frame { records: &records, ..frame }));
+        read.map_err(|what| damaged::<F>(disk, file, at, &what))?;
         batch = frame.batch;
         at += frame.size();
     }
     Ok(Boundary { batch, end: at as u64 })
+}
+
+/// The plain records of the frame with which a file begins, and its end.
+pub(in crate::store) fn read_first<'a, F: Format>(
+    disk: &impl Disk,
+    file: u32,
+    bytes: &'a [u8],
+) -> Result<(Cow<'a, [u8]>, Boundary), StateError> {
+    let first = F::parse(bytes).ok_or_else(|| damaged::<F>(disk, file, 0, "its first batch is damaged"))?;
+    let records = first.open::<F>(disk.seal(), file).map_err(|what| damaged::<F>(disk, file, 0, &what))?;
+    Ok((records, Boundary { batch: first.batch, end: first.size() as u64 }))
 }
 
 /// The whole content of a file.

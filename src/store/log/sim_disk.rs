@@ -6,6 +6,26 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use super::disk::Disk;
+use crate::store::Seal;
+
+thread_local! {
+    /// The seal of the disks that this thread makes.
+    static SEAL: std::cell::RefCell<Seal> = std::cell::RefCell::default();
+}
+
+/// The operations at which a test plants its fault: all, but with sealed disks only every seventh, unless
+/// `SEAL_ALL_POINTS` is set.
+pub(in crate::store) fn points(operations: usize) -> impl Iterator<Item = usize> {
+    let is_sampled = SEAL.with_borrow(Seal::is_on) && std::env::var_os("SEAL_ALL_POINTS").is_none();
+    (0..operations).step_by(if is_sampled { 7 } else { 1 })
+}
+
+/// Runs a test with sealed disks.
+pub(in crate::store) fn sealed(test: fn()) {
+    SEAL.set(Seal::temporary());
+    test();
+    SEAL.take();
+}
 
 /// Bytes that the disk writes atomically.
 const SECTOR: usize = 64;
@@ -74,8 +94,14 @@ struct Machine {
 }
 
 /// A handle to a simulated disk. Clones refer to the same disk.
-#[derive(Clone, Default)]
-pub(in crate::store) struct SimDisk(Arc<Mutex<Machine>>);
+#[derive(Clone)]
+pub(in crate::store) struct SimDisk(Arc<Mutex<Machine>>, Seal);
+
+impl Default for SimDisk {
+    fn default() -> SimDisk {
+        SimDisk(Arc::default(), SEAL.with_borrow(Seal::clone))
+    }
+}
 
 impl SimDisk {
     /// Makes `count` operations fail, beginning with number `from`, counted from this call.
@@ -159,7 +185,7 @@ impl SimDisk {
         machine.synced_names = names;
         machine.fault = None;
         machine.crashed = false;
-        SimDisk(Arc::new(Mutex::new(machine)))
+        SimDisk(Arc::new(Mutex::new(machine)), self.1.clone())
     }
 
     /// A copy of the disk with flipped bits in one byte of a file.
@@ -167,7 +193,7 @@ impl SimDisk {
         let mut machine = self.0.lock().unwrap().clone();
         let inode = machine.names[&segment];
         machine.inodes[inode].current[at] ^= bits;
-        SimDisk(Arc::new(Mutex::new(machine)))
+        SimDisk(Arc::new(Mutex::new(machine)), self.1.clone())
     }
 
     /// A copy of the disk with a file truncated to `to` bytes.
@@ -177,7 +203,7 @@ impl SimDisk {
         file.sync();
         file.current.truncate(to);
         file.synced.truncate(to);
-        SimDisk(Arc::new(Mutex::new(machine)))
+        SimDisk(Arc::new(Mutex::new(machine)), self.1.clone())
     }
 
     /// A copy of the disk with a file renamed, or removed if `to` is `None`.
@@ -185,7 +211,7 @@ impl SimDisk {
         let mut machine = self.0.lock().unwrap().clone();
         let inode = machine.names.remove(&segment).unwrap();
         machine.names.extend(to.map(|to| (to, inode)));
-        SimDisk(Arc::new(Mutex::new(machine)))
+        SimDisk(Arc::new(Mutex::new(machine)), self.1.clone())
     }
 
     fn operation(&self, work: impl FnOnce(&mut Machine, Option<Fault>)) -> io::Result<()> {
@@ -291,6 +317,10 @@ impl Disk for SimDisk {
         self.change(|machine| {
             machine.synced_names = machine.names.clone();
         })
+    }
+
+    fn seal(&self) -> &Seal {
+        &self.1
     }
 
     fn path(&self, segment: u32) -> PathBuf {

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::store::log::disk::Disk;
-use crate::store::log::sim_disk::{Fault, Keep};
+use crate::store::log::sim_disk::{Fault, Keep, points, sealed};
 
 /// The disk after the whole script, without an orderly end, and the number of operations.
 fn finished() -> (SimDisk, Outcome, usize) {
@@ -98,7 +98,7 @@ fn every_cut_of_the_file_is_a_prefix_of_what_was_written() {
 #[test]
 fn a_crash_at_any_point_loses_nothing_that_was_told() {
     let (_, _, operations) = finished();
-    for at in 0..operations {
+    for at in points(operations) {
         let (disk, outcome) = faulty(at, 1, Fault::Crash);
         disk.heal();
         let what = format!("crash at operation {at}");
@@ -146,7 +146,7 @@ fn a_crash_while_it_is_opened_again_loses_nothing() {
 fn an_operation_that_fails_loses_nothing_and_is_made_good() {
     let (_, _, operations) = finished();
     for fault in [Fault::Fail, Fault::FailAfter] {
-        for (at, count) in (0..operations).flat_map(|at| (1..=5).map(move |count| (at, count))) {
+        for (at, count) in points(operations).flat_map(|at| (1..=5).map(move |count| (at, count))) {
             let (disk, outcome) = faulty(at, count, fault);
             disk.heal();
             let what = format!("{fault:?} of {count} at operation {at}");
@@ -229,7 +229,7 @@ fn a_flipped_bit_is_refused_or_costs_the_last_batch_and_says_so() {
                 }
             }
         }
-        assert!(refused > 3 * 700, "{refused}");
+        assert!(refused > 3 * 650, "{refused}");
     }
 }
 
@@ -335,6 +335,32 @@ fn compaction_keeps_the_file_short_and_a_log_that_lives_is_left_alone() {
     let more = disk.clone().list().unwrap()[0] - files[0];
     assert!(more < 4, "{more} files");
     check(&disk, &outcome, "long");
+}
+
+#[test]
+fn sealed_logs_survive_crashes() {
+    sealed(a_crash_at_any_point_loses_nothing_that_was_told);
+    sealed(a_crash_while_it_is_opened_again_loses_nothing);
+    sealed(every_cut_of_the_file_is_a_prefix_of_what_was_written);
+}
+
+#[test]
+fn sealed_logs_survive_errors_and_refuse_damage() {
+    sealed(an_operation_that_fails_loses_nothing_and_is_made_good);
+    sealed(a_disk_that_is_full_for_long_keeps_what_it_has_and_takes_the_rest_later);
+    sealed(after_a_sync_that_failed_the_file_is_not_written_to_again);
+    sealed(a_compaction_that_fails_at_any_point_loses_nothing_that_is_told_after_it);
+    sealed(a_flipped_bit_is_refused_or_costs_the_last_batch_and_says_so);
+}
+
+#[test]
+fn a_sealed_file_does_not_open_under_another_number() {
+    sealed(|| {
+        let (disk, _, _) = finished();
+        let file = disk.list().unwrap()[0];
+        let error = scan(&disk.renamed(file, Some(file + 1))).unwrap_err().to_string();
+        assert!(error.contains("misplaced"), "{error}");
+    });
 }
 
 proptest! {

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::store::log::disk::Disk;
-use crate::store::log::sim_disk::{Fault, Keep};
+use crate::store::log::sim_disk::{Fault, Keep, points, sealed};
 
 /// The disk after the whole script, without an orderly end, and the number of operations.
 fn finished(fsync: bool) -> (SimDisk, Outcome, usize) {
@@ -60,7 +60,7 @@ fn the_script_has_segments_and_compactions() {
 #[test]
 fn a_crash_at_any_point_loses_nothing_acknowledged_and_leaves_no_half() {
     let (_, _, operations) = finished(true);
-    for at in 0..operations {
+    for at in points(operations) {
         let (disk, outcome) = faulty(true, at, 1, Fault::Crash);
         disk.heal();
         let what = format!("crash at operation {at}");
@@ -107,7 +107,7 @@ fn a_crash_while_it_is_opened_again_loses_nothing() {
 #[test]
 fn with_os_a_crash_of_the_process_loses_nothing_and_a_power_cut_only_the_last_batches() {
     let (_, _, operations) = finished(false);
-    for at in 0..operations {
+    for at in points(operations) {
         let (disk, outcome) = faulty(false, at, 1, Fault::Crash);
         disk.heal();
         check(&disk, &outcome, &format!("crash at operation {at}"));
@@ -129,7 +129,7 @@ fn an_operation_that_fails_loses_nothing_and_brings_nothing_back() {
     for fsync in [true, false] {
         let (_, _, operations) = finished(fsync);
         for fault in [Fault::Fail, Fault::FailAfter] {
-            for (at, count) in (0..operations).flat_map(|at| (1..=4).map(move |count| (at, count))) {
+            for (at, count) in points(operations).flat_map(|at| (1..=4).map(move |count| (at, count))) {
                 let (disk, outcome) = faulty(fsync, at, count, fault);
                 disk.heal();
                 let what = format!("{fault:?} of {count} at operation {at}");
@@ -247,6 +247,58 @@ fn compaction_ends_and_keeps_the_log_short() {
     assert!(log.bytes() < 4 * SMALL.segment && log.older.len() < 3, "{} bytes", log.bytes());
     assert_eq!(found(&disk), outcome.last());
     assert_eq!(outcome.last().len(), 3);
+}
+
+#[test]
+fn sealed_logs_survive_crashes() {
+    sealed(a_crash_at_any_point_loses_nothing_acknowledged_and_leaves_no_half);
+    sealed(a_crash_while_it_is_opened_again_loses_nothing);
+    sealed(with_os_a_crash_of_the_process_loses_nothing_and_a_power_cut_only_the_last_batches);
+}
+
+#[test]
+fn sealed_logs_survive_errors_and_refuse_damage() {
+    sealed(the_script_has_segments_and_compactions);
+    sealed(an_operation_that_fails_loses_nothing_and_brings_nothing_back);
+    sealed(a_disk_that_is_full_for_long_fails_every_batch_and_works_again_later);
+    sealed(a_flipped_bit_is_refused_or_costs_the_last_batch_and_says_so);
+    sealed(what_does_not_belong_is_refused_by_name);
+    sealed(ages_are_those_of_the_first_write_after_any_number_of_copies);
+}
+
+#[test]
+fn a_sealed_batch_with_a_changed_head_is_refused_although_its_checksums_fit() {
+    sealed(|| {
+        let mut disk = SimDisk::default();
+        run(&mut open(&disk, true).unwrap().0, &[vec![put(1)]], &mut Outcome::default());
+        let at = crate::store::jobs::frame::HEADER_BYTES;
+        let mut bytes = disk.read(1, at as u64, usize::MAX).unwrap();
+        let length = crate::store::jobs::frame::measure(&bytes).unwrap();
+        bytes.truncate(length);
+        // The same records and numbers, at another time.
+        crate::store::jobs::frame::finish(&mut bytes, &crate::store::Seal::default(), 1, 1, 0, 77, 1);
+        disk.write(1, at as u64, &bytes).unwrap();
+        let error = scan(&disk).unwrap_err().to_string();
+        assert!(error.contains("at byte 256: the key is right, but the data is damaged"), "{error}");
+    });
+}
+
+#[test]
+fn a_log_of_several_segments_is_converted_in_both_directions() {
+    use crate::store::log::disk::FileDisk;
+    use crate::store::{Dir, Seal};
+    let (base, (disk, _, _)) = (tempfile::tempdir().unwrap(), finished(true));
+    let dirs = [("a", Seal::default()), ("b", Seal::temporary()), ("c", Seal::default())]
+        .map(|(name, seal)| Dir { path: base.path().join(name), seal });
+    let mut first = FileDisk::new(&dirs[0], "jobs").unwrap();
+    for segment in disk.list().unwrap() {
+        first.put(segment, &disk.read(segment, 0, usize::MAX).unwrap()).unwrap();
+    }
+    for pair in dirs.windows(2) {
+        recover::convert(&pair[0], &pair[1], &master()).unwrap();
+        let copy = recover::scan(&FileDisk::new(&pair[1], "jobs").unwrap(), &master(), 5_000).unwrap();
+        assert_eq!(copy.jobs, scan(&disk).unwrap().jobs);
+    }
 }
 
 fn any_batch() -> impl Strategy<Value = Vec<(u8, u64)>> {
