@@ -54,6 +54,18 @@ fn a_copy_that_is_confirmed_too_early_is_noticed() {
 }
 
 #[test]
+fn missing_instances_are_replaced_in_time_and_none_is_doubled() {
+    let Some(tally) = simulate(Kind::Fleet) else { return };
+    assert!(tally.crashes > tally.runs && tally.cuts > 0 && tally.jobs > 5 * tally.runs, "{tally:?}");
+}
+
+#[test]
+fn an_instance_that_outlives_its_lease_is_noticed() {
+    let what = bitten(Planted::LateGuards);
+    assert!(what.contains("a surplus instance"), "{what}");
+}
+
+#[test]
 fn short_cuts_start_nothing_twice() {
     let Some(tally) = simulate(Kind::Cuts) else { return };
     println!("{} cuts, {} jobs, {} attempts", tally.cuts, tally.jobs, tally.attempts);

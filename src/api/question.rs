@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::ask::{AskError, Conversation, Reply, ask, unexpected};
 use crate::wire::doctor::DoctorAnswer;
+use crate::wire::fleet::{FleetAnswer, FleetChanged, FleetLines};
 use crate::wire::shared::{Entry, KeyPage, Published};
 use crate::wire::{
     Address, AuthAnswer, BatchesAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HelloAnswer,
@@ -28,7 +29,7 @@ macro_rules! answers {
     )*};
 }
 answers! {
-    DoctorAnswer: DoctorAnswer,
+    DoctorAnswer: DoctorAnswer, FleetAnswer: FleetAnswer, FleetChanged: FleetChanged, FleetLines: FleetLines,
     Published: PublishAnswer, Entry: ReadAnswer, KeyPage: KeysAnswer,
     CallAnswer: CallAnswer, ElectAnswer: ElectAnswer, JobAnswer: JobAnswer, JobsAnswer: JobsAnswer, Lease: LeaseAnswer,
     LeasesAnswer: LeasesAnswer, LoadAnswer: LoadAnswer, LoansAnswer: LoansAnswer, MembersDone: MembersDone, NodesAnswer: NodesAnswer,
@@ -58,6 +59,7 @@ macro_rules! pages {
 pages! {
     LeasesAnswer: leases by name: String, NodesAnswer: nodes by key: String, WhyAnswer: decisions by seq: u64,
     WorkersAnswer: workers by worker: ServerId, KeyPage: keys by key: String,
+    FleetAnswer: services by name: ServiceName,
     BatchesAnswer: batches by name: ServiceName, QueuesAnswer: queues by name: ServiceName
 }
 

@@ -105,6 +105,7 @@ Start  demo      guided tour with a cluster on this machine
        elect     run a command on one machine at a time: locks and schedules
 Jobs   submit, each, result, call          run jobs or calls, show their results
        batch, queue, cancel, bury, kick    follow, limit, stop or retry jobs
+Serve  run, ps, logs, scale, stop, apply   keep services running on the workers
 Farm   drain, resume, release              maintain a machine; end a loan
 Show   top, status, jobs, workers, loans   the state of the cluster or a node
        members, lease, why, history        the group; reasons; what has happened

@@ -25,9 +25,9 @@ const NOT_FOUND: u8 = 127;
 
 /// The commands of `mutirao`. A test checks that the list is complete.
 const COMMANDS: &str = "\
-    backend batch bury call cancel cert check cluster collector compare completions demo doctor drain each elect export generate \
-    get help history jobs join keys kick lead lease leave listen load loans man manifest members nodes partner proxy publish queue read \
-    recover release remove replay resolve result resume secret send set simulate status submit supervisor token top \
+    apply backend batch bury call cancel cert check cluster collector compare completions demo doctor drain each elect export generate \
+    get help history jobs join keys kick lead lease leave listen load loans logs man manifest members nodes partner proxy ps publish queue read \
+    recover release remove replay resolve result resume run scale secret send set simulate status stop submit supervisor token top \
     watch webserver why worker workers";
 
 /// The options of a master without their dashes. A test checks that the list is complete.

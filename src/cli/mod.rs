@@ -24,6 +24,8 @@
 //!   node set, get            settings
 //!   node publish, read,      shared_values
 //!     watch, keys
+//!   node run, ps, logs,      fleet
+//!     scale, stop, apply
 //!   node elect               elect         connection
 //!   node send                send          connection, pretty
 //!   node status              status        connection, members
@@ -71,6 +73,7 @@ mod exchange;
 pub mod exit;
 mod export;
 mod files;
+mod fleet;
 mod help;
 mod history;
 mod interrupts;
@@ -187,6 +190,8 @@ enum Command {
     Settings(settings::SettingsCommand),
     #[command(flatten)]
     Values(shared_values::ValuesCommand),
+    #[command(flatten)]
+    Fleet(fleet::FleetCommand),
     /// Run a command on one machine of a cluster at a time: under a lock, or on a schedule
     Elect(elect::ElectArgs),
     /// Show the locks and timetables with their next and last runs, or reset a timetable
@@ -312,6 +317,7 @@ fn run_command() -> u8 {
         Some(Command::Group(command)) => members::run(command),
         Some(Command::Settings(command)) => settings::run(command),
         Some(Command::Values(command)) => shared_values::run(&command),
+        Some(Command::Fleet(command)) => fleet::run(command).unwrap_or_else(failed),
         Some(Command::Elect(args)) => elect::run(&args),
         Some(Command::Lease(args)) => lease::run(&args),
         Some(Command::Send(args)) => send::run(&args),

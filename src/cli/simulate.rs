@@ -27,6 +27,8 @@ enum Worlds {
     Loans,
     /// Masters that store copies of each other's jobs, and lose their disks
     Copies,
+    /// Services that a group keeps running on its workers
+    Fleet,
     /// All of them for each seed
     All,
 }
@@ -105,6 +107,7 @@ pub(super) fn run(args: &SimulateArgs) -> u8 {
         Worlds::Group => &[sim::Kind::Group],
         Worlds::Loans => &[sim::Kind::Loans],
         Worlds::Copies => &[sim::Kind::Copies],
+        Worlds::Fleet => &[sim::Kind::Fleet],
         Worlds::All => &sim::Kind::ALL,
     };
     let mut total = sim::Tally::default();

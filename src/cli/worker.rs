@@ -216,6 +216,8 @@ impl WorkerArgs {
 
 /// Runs a worker until it is told to stop.
 pub(super) fn run(args: WorkerArgs) -> u8 {
+    #[cfg(unix)]
+    crate::net::instances::LAUNCHER.get_or_init(|| super::elect::launch);
     run::run_with(args.config.clone(), options(args))
 }
 

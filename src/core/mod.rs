@@ -26,6 +26,7 @@ pub(crate) mod course;
 mod election;
 mod events;
 mod farm;
+pub(crate) mod fleet;
 pub(crate) mod gossip;
 mod group;
 mod heartbeat;

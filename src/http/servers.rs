@@ -131,6 +131,7 @@ impl Servers {
             service: server.registration.service.clone(),
             load: server.last_poll.and_then(|Polled { cpu, rtt }| Some((cpu?, Score::of(cpu?, rtt)))),
             saturated: false,
+            managed: false,
         })
     }
 }
@@ -142,16 +143,22 @@ pub(super) struct Listed {
     pub(super) service: Option<ServiceName>,
     pub(super) load: Option<(Permille, Score)>,
     pub(super) saturated: bool,
+    /// It is an instance of `node run`.
+    managed: bool,
 }
 
-/// The servers that have registered with other masters. Only these poll them, so their load is not known here.
+/// The servers that have registered with other masters. Only these poll them, so their load is not known here. Also
+/// the ready instances of the group's services.
 fn remote(node: &Node) -> impl Iterator<Item = Listed> {
-    node.remote_servers().map(|server| Listed {
-        url: format!("http://{}", server.address),
+    let registered = node.remote_servers().map(|server| (&server.service, &server.address, false));
+    let instances = node.ready_instances().map(|(service, instance)| (service, &instance.address, true));
+    registered.chain(instances).map(|(service, address, managed)| Listed {
+        url: format!("http://{address}"),
         ago: Duration::ZERO,
-        service: Some(server.service.clone()),
+        service: Some(service.clone()),
         load: None,
         saturated: false,
+        managed,
     })
 }
 
@@ -166,6 +173,7 @@ pub(super) fn others(context: &Context<'_>) -> Vec<Listed> {
         service: None,
         load: peer.load.map(|load| load.cpu).zip(peer.score).filter(|_| runs_jobs(&peer)),
         saturated: peer.load.is_some_and(|load| load.saturated),
+        managed: false,
     });
     masters.chain(context.api.servers.healthy(context.view.now)).chain(remote(context.view.node)).collect()
 }
@@ -173,7 +181,7 @@ pub(super) fn others(context: &Context<'_>) -> Vec<Listed> {
 pub(super) fn list(context: &mut Context<'_>) -> Handled {
     let own = context.view.node.load();
     let (load, saturated) = (Some((own.load.cpu, own.score)), own.load.saturated);
-    let own = Listed { url: context.own_url(), ago: Duration::ZERO, service: None, load, saturated };
+    let own = Listed { url: context.own_url(), ago: Duration::ZERO, service: None, load, saturated, managed: false };
     let service = context.parameter("service").map(|name| rpc::name("service", &name)).transpose()?;
     followers::note(context, service.as_ref())?;
     let nodes = [own].into_iter().chain(others(context)).filter(|node| service.is_none() || node.service == service);
@@ -184,6 +192,7 @@ pub(super) fn list(context: &mut Context<'_>) -> Handled {
             "isHealthy": true,
             "service": node.service.as_ref().map(ServiceName::as_str),
             "cpuLoad": node.load.map(|(cpu, _)| percent(cpu)),
+            "managed": node.managed,
             "score": node.load.map(|(_, score)| points(score)),
         });
         (node.url, entry)

@@ -59,6 +59,8 @@ impl Reactor {
     /// Carries out the node's pending outputs. Inputs that result from this are queued in `later`, not passed to the
     /// node here.
     pub(super) fn carry_out(&mut self) {
+        // First, because starting a process may cause outputs.
+        self.order_processes();
         let mut count = 0;
         while let Some(output) = self.node.poll_output() {
             count += 1;

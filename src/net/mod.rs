@@ -66,6 +66,7 @@ mod history;
 mod incoming;
 #[cfg_attr(not(feature = "cli"), allow(dead_code))]
 pub(crate) mod inside;
+pub(crate) mod instances;
 mod lifecycle;
 mod limits;
 pub(crate) mod listener;

@@ -125,6 +125,7 @@ pub(super) struct Reactor {
     /// Writes for the job store or the group store were queued in this turn.
     pub(super) pushed: bool,
     pub(super) services: Option<Box<dyn Services>>,
+    pub(super) processes: super::instances::Processes,
     pub(super) udp: Option<Udp>,
     pub(super) reporter: Option<Reporter>,
     /// More datagrams may be waiting.
@@ -178,6 +179,9 @@ impl Reactor {
         let files = Files::new(&listener.security(), &config);
         let mut node = Node::restored(config, identity, boot, settings.stored, seed, now)?;
         node.stop_within(settings.stop_grace);
+        if super::instances::LAUNCHER.get().is_some() {
+            node.run_instances(uuid::Uuid::new_v4().as_u64_pair().1.rotate_left(16));
+        }
         let dir = listener.security().state_dir.filter(|_| node.config().role == Role::Master);
         let history = dir.map(|dir| HistorySaver::open(&dir, &mut node, boot, now)).transpose()?;
         node.set_default_copies(listener.security().copies.unwrap_or(1));
@@ -274,6 +278,7 @@ impl Reactor {
             group,
             pushed: false,
             services,
+            processes: Default::default(),
             udp,
             reporter,
             udp_more: false,

@@ -30,6 +30,8 @@ pub(crate) struct Instance {
     pub(crate) target: Target,
     /// Lower is better. `None` if the server does not report its load.
     pub(crate) score: Option<f64>,
+    /// It is an instance of `node run`. The registry has those on its disk.
+    is_managed: bool,
 }
 
 /// The instances of a service, in the order of their URLs. `known` is the previous result: if the registry has just
@@ -50,14 +52,18 @@ pub(crate) fn instances(
         for entry in &page {
             entry["address"].as_str().unwrap_or_default().clone_into(&mut after);
             if let Ok(target) = Target::new(&after, 1) {
-                found.insert(target.url.clone(), Instance { target, score: entry["score"].as_f64() });
+                let (score, is_managed) = (entry["score"].as_f64(), entry["managed"] == true);
+                found.insert(target.url.clone(), Instance { target, score, is_managed });
             }
         }
         if page.len() < PAGE {
             break;
         }
     }
-    let missing: Vec<_> = known.iter().filter(|it| !found.contains_key(&it.target.url)).collect();
+    // A registry that lists one managed instance has read its ledger, and so knows all of them.
+    let has_ledger = found.values().any(|it| it.is_managed);
+    let is_missing = |it: &&Instance| !(found.contains_key(&it.target.url) || (it.is_managed && has_ledger));
+    let missing: Vec<_> = known.iter().filter(is_missing).collect();
     let is_young = |health: Value| health["uptime_seconds"].as_u64().is_some_and(|it| it < SETTLED_SECONDS);
     if !missing.is_empty() && is_young(registry.get("/health")?) {
         found.extend(missing.into_iter().map(|it| (it.target.url.clone(), it.clone())));

@@ -47,7 +47,11 @@ impl World {
             return Ok(());
         }
         if let FaultPlan::OneAtATime { repair } = context.plan.faults {
-            return self.single_fault(repair);
+            return if context.plan.kind == Kind::Fleet {
+                self.gentle_fault(repair)
+            } else {
+                self.single_fault(repair)
+            };
         }
         let (timeout, now, hosts) = (context.plan.timeout, context.now, self.machines.len());
         let dice = &mut context.dice;
@@ -87,7 +91,10 @@ impl World {
                     context.at(now + long, Step::Resume { host });
                 }
             }
-            12 => self.tell(host, Event::Told(Input::Command(Command::Stop)))?,
+            12 => {
+                self.machines[host].told_to_stop();
+                self.tell(host, Event::Told(Input::Command(Command::Stop)))?;
+            }
             13 => self.machines[master].disk.failing_until = now + long,
             14 => self.machines[master].disk.slow = (now + long * 2, short),
             15 if context.plan.agreement.as_ref().is_some_and(|plan| plan.loses_state) => {
@@ -186,6 +193,7 @@ impl World {
         let (context, machine) = (&mut self.context, &mut self.machines[host]);
         machine.process = Process::Down;
         machine.executor.crash();
+        machine.orphan_instances(context.now);
         machine.disk.crash(context.now, &mut context.dice)?;
         context.oracles.all().for_each(|oracle| oracle.ended(host, context.now));
         context.network.host_down(host, context.now);

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use super::clock::Clock;
 use super::context::{Check, Context};
 use super::network::{Arrival, Conn, Host};
+use crate::core::fleet::ProcessNews;
 use crate::core::{Input, LinkId, Node, Output};
 use crate::time::Time;
 use crate::wire::{
@@ -131,6 +132,11 @@ impl NativeHost {
 
     pub(super) fn book_stored(&mut self, result: Result<(), String>, context: &mut Context) {
         self.node.book_stored(result, self.clock.at(context.now));
+        self.carry_out(context);
+    }
+
+    pub(super) fn process_news(&mut self, process: u64, news: ProcessNews, context: &mut Context) {
+        self.node.process_news(process, news, self.clock.at(context.now));
         self.carry_out(context);
     }
 

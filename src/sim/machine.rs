@@ -1,6 +1,6 @@
 //! The machines of a world, and how their programs are started.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::actor::Actor;
 use super::agreement::GroupClient;
@@ -16,6 +16,7 @@ use super::network::{Arrival, Host};
 use super::plan::{Plan, Program};
 use super::{Planted, dice::Dice};
 use crate::core::course::Book;
+use crate::core::fleet::ProcessNews;
 use crate::core::{Config, Identity, Input, LoanConfig, Node, QueueConfig, WorkerConfig};
 use crate::time::Time;
 use crate::wire::course::SUM_RANGE;
@@ -30,6 +31,8 @@ pub(super) enum Event {
     Told(Input),
     /// A write of the book has ended.
     BookStored(Result<(), String>),
+    /// Something has happened to the process of an instance.
+    Process(u64, ProcessNews),
     /// The deadline of the program has come.
     Tick,
 }
@@ -59,6 +62,10 @@ pub(super) struct Machine {
     pub(super) book: Book,
     pub(super) next_book: Option<Book>,
     pub(super) executor: Executor,
+    /// The processes of services, by the life in which they were started and their number.
+    pub(super) instances: BTreeMap<(u64, u64), super::fleet::Instance>,
+    /// The last life in which it was told to stop.
+    pub(super) stops_in: u64,
     /// Whether it is never started again.
     pub(super) gone: bool,
 }
@@ -77,6 +84,8 @@ impl Machine {
             book: Book::default(),
             next_book: None,
             executor: Executor::default(),
+            instances: BTreeMap::new(),
+            stops_in: 0,
             gone: false,
         }
     }
@@ -121,6 +130,9 @@ impl Machine {
             }
             Program::JobClient { home } => {
                 Box::new(Caller::new(host, JobClient::new(host, home, context), context.now))
+            }
+            Program::GroupClient if context.plan.kind == super::Kind::Fleet => {
+                Box::new(Caller::new(host, super::fleet::Operator::default(), context.now))
             }
             Program::GroupClient => Box::new(Caller::new(host, GroupClient::new(host), context.now)),
         };
@@ -179,6 +191,11 @@ impl Machine {
                 .map_err(|why| format!("master {host} cannot use its stored state: {why}"))?;
             node.snapshot_every(agreement.snapshot_every);
         }
+        if plan.kind == super::Kind::Fleet {
+            // Simulated machines trust each other, like nodes with a secret.
+            node.protect();
+            node.run_instances(dice.next());
+        }
         if plan.is_course {
             let (settings, wall) =
                 (super::loans::course::settings(host, plan), super::world::BEGIN + now.since(Time::ZERO));
@@ -195,6 +212,9 @@ fn offers(plan: &Plan) -> Input {
         methods: vec![ServiceName::run()],
         idempotent: Vec::new(),
     };
+    if plan.kind == super::Kind::Fleet {
+        return Input::Offers(vec![offer("shell")]);
+    }
     Input::Offers(vec![offer("query"), offer(if plan.is_course { SUM_RANGE } else { "work" })])
 }
 

@@ -31,6 +31,7 @@ mod dice;
 mod disk;
 mod executor;
 mod faults;
+mod fleet;
 mod foreign;
 pub(crate) mod gossip;
 mod host;
@@ -69,11 +70,14 @@ pub enum Kind {
     Loans,
     /// Masters that store copies of each other's jobs, and lose their disks: is no job lost or repeated?
     Copies,
+    /// Masters that keep a service running on workers: are missing instances replaced in time, and none doubled?
+    Fleet,
 }
 
 impl Kind {
     /// All kinds, in the order of this enum.
-    pub const ALL: [Kind; 6] = [Kind::Registry, Kind::Farm, Kind::Cuts, Kind::Group, Kind::Loans, Kind::Copies];
+    pub const ALL: [Kind; 7] =
+        [Kind::Registry, Kind::Farm, Kind::Cuts, Kind::Group, Kind::Loans, Kind::Copies, Kind::Fleet];
 
     /// The name on the command line.
     pub const fn as_str(self) -> &'static str {
@@ -84,6 +88,7 @@ impl Kind {
             Kind::Group => "group",
             Kind::Loans => "loans",
             Kind::Copies => "copies",
+            Kind::Fleet => "fleet",
         }
     }
 }

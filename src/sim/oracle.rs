@@ -78,6 +78,9 @@ impl Oracles {
         if plan.kind == Kind::Copies {
             others.push(Box::new(super::copies::Copies::default()));
         }
+        if plan.kind == Kind::Fleet {
+            others.push(Box::new(super::fleet::Fleet::default()));
+        }
         if let Some(loans) = &plan.loans {
             others.push(Box::new(Loans::default()));
             if loans.fairness {

@@ -134,6 +134,7 @@ impl Plan {
             Kind::Cuts => jobs::cuts(seed, planted),
             Kind::Group => agreement::plan(seed),
             Kind::Copies => super::copies::plan(seed),
+            Kind::Fleet => super::fleet::plan(seed),
             Kind::Loans => loans::plan(seed, planted),
         };
         // A disk that lies about a ledger reports early, so it must be slow for that to matter.

@@ -38,6 +38,8 @@ pub enum Planted {
     LateHolders,
     /// Copy worlds: disks report jobs as durable before they are.
     CopiesUnstored,
+    /// Fleet worlds: guards let processes run longer than their leases.
+    LateGuards,
 }
 
 impl Planted {
@@ -47,6 +49,7 @@ impl Planted {
         match self {
             Planted::LongCuts => Kind::Cuts,
             Planted::CopiesUnstored => Kind::Copies,
+            Planted::LateGuards => Kind::Fleet,
             Planted::LocalReads | Planted::LateHolders => Kind::Group,
             OldBoots | GroupDiskLies | EndsLostOnTheWay | Storms | ReturnsLost | OneIsNotHeard => Kind::Loans,
             _ => Kind::Farm,

@@ -10,6 +10,7 @@ use super::network::{Arrival, Host, Transit};
 use super::oracle::{Oracle, View};
 use super::plan::Plan;
 use super::{Failure, Kind, Planted, Report};
+use crate::core::fleet::ProcessNews;
 use crate::core::{Input, Output, Run, RunId};
 use crate::time::Time;
 
@@ -36,6 +37,8 @@ pub(super) enum Step {
     BookStored { host: Host, life: u64 },
     /// A run ends.
     Ran { host: Host, life: u64, run: RunId },
+    /// There is news of the process of an instance. Without any, it may end.
+    Process { host: Host, life: u64, process: u64, news: Option<ProcessNews> },
     /// A random fault happens.
     Fault,
     /// All cuts end. The longest has lasted for `length`.
@@ -120,6 +123,7 @@ impl World {
             Step::Synced { host, life, log } => self.synced(host, life, log),
             Step::BookStored { host, life } => self.book_stored(host, life),
             Step::Ran { host, life, run } => self.ran(host, life, run),
+            Step::Process { host, life, process, news } => self.process_step(host, (life, process), news),
             Step::Fault => self.fault(),
             Step::Heal { length } => {
                 self.heal(length);
@@ -150,6 +154,7 @@ impl World {
                     Event::Arrival(arrival) => it.arrival(arrival, context),
                     Event::Told(input) => it.give(input, context),
                     Event::BookStored(result) => it.book_stored(result, context),
+                    Event::Process(process, news) => it.process_news(process, news, context),
                     Event::Tick => it.tick(context),
                 }
                 let forgets = calls && context.plan.planted == Planted::WorkerForgets;
@@ -163,7 +168,7 @@ impl World {
             }
             (Process::Actor(it), Event::Arrival(arrival)) => it.arrival(arrival, context)?,
             (Process::Actor(it), Event::Tick) => it.tick(context)?,
-            (Process::Actor(_), Event::Told(_) | Event::BookStored(_)) => {}
+            (Process::Actor(_), Event::Told(_) | Event::BookStored(_) | Event::Process(..)) => {}
         }
         self.settle(host)
     }
@@ -188,7 +193,8 @@ impl World {
             self.context.at(done, Step::BookStored { host, life: machine.life });
         }
         let (requests, observations) = (std::mem::take(&mut it.requests), std::mem::take(&mut it.observations));
-        let stopped = it.stopped;
+        let (stopped, orders) = (it.stopped, Vec::from_iter(std::iter::from_fn(|| it.node.poll_process())));
+        orders.into_iter().try_for_each(|(process, order)| self.order_process(host, process, order))?;
         self.context.note(&requests);
         let (mut oracles, see) = self.oracles();
         oracles.try_for_each(|oracle| oracle.acted(host, &observations, &see))?;

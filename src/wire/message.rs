@@ -364,6 +364,23 @@ pub enum Body {
     /// `REPLICATE` / `OK`: values, or the next step of the comparison.
     ReplicateAnswer(Box<super::shared::Replicated>),
 
+    /// `FLEET`: which services run? A master answers [`Body::FleetAnswer`].
+    Fleet(Box<super::fleet::FleetQuery>),
+    /// `FLEET` / `OK` with `SERVICES`: a page of the services.
+    FleetAnswer(Box<super::fleet::FleetAnswer>),
+    /// `FLEET` with `ACTION`: change a service. A master answers [`Body::FleetChanged`] once the group has agreed.
+    FleetChange(Box<super::fleet::FleetChange>),
+    /// `FLEET` / `OK` with `CHANGES`: the change is stored.
+    FleetChanged(Box<super::fleet::FleetChanged>),
+    /// `FLEET` with `LOGS`: what has this service printed? A master answers [`Body::FleetLines`].
+    FleetLogs(Box<super::fleet::FleetLogs>),
+    /// `FLEET` / `OK` with `LINES`: the next lines.
+    FleetLines(Box<super::fleet::FleetLines>),
+    /// `FLEET` with `SESSION`: a worker reports its instances. Its master answers [`Body::FleetOrders`].
+    FleetSync(Box<super::fleet::FleetSync>),
+    /// `FLEET` / `OK` with `ORDERS`: the instances that a worker may run.
+    FleetOrders(Box<super::fleet::FleetOrders>),
+
     /// `HELLO` with `TOKEN`: give this connection the rights of the token. The receiver answers [`Body::HelloAnswer`],
     /// or an error `UNAUTHORIZED`.
     Login(Token),
@@ -547,6 +564,16 @@ tasks! {
     "COPY" Quoted {
         ask Copy(request) needs Node;
         tell CopyAnswer(answer);
+    }
+    "FLEET" Quoted {
+        ask FleetChange(change if "ACTION") needs Admin;
+        ask FleetSync(report if "SESSION") needs Work;
+        ask FleetLogs(query if "LOGS") needs Read;
+        ask Fleet(query) needs Read;
+        tell FleetChanged(answer) if "CHANGES";
+        tell FleetOrders(answer) if "ORDERS";
+        tell FleetLines(answer) if "LINES";
+        tell FleetAnswer(answer);
     }
     "AUTH" Quoted {
         ask Auth(auth) needs Public;

@@ -34,6 +34,7 @@ mod event;
 mod farm;
 mod fields;
 pub(crate) mod files;
+pub mod fleet;
 pub mod gossip;
 mod group;
 mod history;

@@ -21,6 +21,8 @@ mod course_variants;
 mod doctor;
 #[cfg(unix)]
 mod files;
+#[cfg(target_os = "linux")]
+mod fleet;
 mod gossip;
 mod history;
 mod kit_check;

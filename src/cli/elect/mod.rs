@@ -14,7 +14,7 @@ use super::exit;
 use super::values::{Label, Span};
 use crate::wire::{Address, LEASE_TTL};
 #[cfg(unix)]
-pub(super) use unix::{die_with, inner};
+pub(super) use unix::{die_with, inner, launch};
 
 /// Longest interval of a timetable.
 const LONGEST_EVERY: Duration = Duration::from_secs(366 * 86_400);

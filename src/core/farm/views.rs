@@ -17,6 +17,11 @@ impl Farm {
         self.id_of(*self.by_link.get(&link)?)
     }
 
+    /// The links of all connected workers.
+    pub(in crate::core) fn links(&self) -> Vec<LinkId> {
+        self.by_link.keys().copied().collect()
+    }
+
     /// Whether this worker is known and native.
     pub(in crate::core) fn is_native(&self, id: &ServerId) -> bool {
         self.get(id).is_some_and(|worker| worker.native().is_some())

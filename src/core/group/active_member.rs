@@ -8,6 +8,7 @@ use super::policy::{Known, Policy};
 use super::proof::Proofs;
 use super::twins::Twins;
 use crate::core::election::{Engine, Standing};
+use crate::core::fleet::Scheduler;
 use crate::core::ledger::{LeaseClock, Ledger};
 use crate::core::{FEW_MASTERS, LinkId, Membership};
 use crate::time::Time;
@@ -26,6 +27,8 @@ pub(super) struct ActiveMember {
     pub(super) engine: Engine,
     pub(super) ledger: Ledger,
     pub(super) clock: LeaseClock,
+    /// Empty unless this member leads.
+    pub(super) fleet: Scheduler,
     pub(super) policy: Policy,
     pub(super) proofs: Proofs,
     /// Ids of other members that two processes use at once.
@@ -63,6 +66,7 @@ impl ActiveMember {
             engine,
             ledger,
             clock: LeaseClock::default(),
+            fleet: Scheduler::default(),
             policy: Policy::default(),
             proofs: Proofs::default(),
             twins: Twins::default(),

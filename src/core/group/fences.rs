@@ -22,7 +22,7 @@ use super::machine::Group;
 use crate::core::LogLevel;
 use crate::core::election::PeerMessage;
 use crate::time::{Time, micros};
-use crate::wire::{Elect, ElectKind, LEDGER_VERSION, Lease, RaftId};
+use crate::wire::{Elect, ElectKind, Lease, RaftId};
 
 /// 2026, in seconds since 1970. An earlier time means that the clock was never set.
 const FIRST: Duration = Duration::from_secs(1_767_225_600);
@@ -77,7 +77,7 @@ impl ActiveMember {
     }
 
     fn reads_ahead(&self, raft_id: RaftId) -> bool {
-        self.versions.get(&raft_id).is_none_or(|version| *version >= LEDGER_VERSION)
+        self.versions.get(&raft_id).is_none_or(|version| *version >= 2)
     }
 
     /// Whether this is a vote request of a member of version 0.1, whose fencing numbers would be smaller, although this

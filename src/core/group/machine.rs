@@ -462,6 +462,9 @@ impl Group {
         }
         self.entry_applied(&applied, now);
         self.answer_agreed(entry, &applied, now);
+        if self.active.as_ref().is_some_and(|active| active.fleet.proposed == entry.index) {
+            self.dispatch_held(now);
+        }
     }
 
     /// Reacts to an applied entry, whoever requested it.
@@ -486,6 +489,7 @@ impl Group {
                 self.out.event(EventKind::MemberAdmitted, server_id, detail.unwrap_or_default());
                 self.look_soon(now);
             }
+            Applied::Declared => self.services_changed(now),
             Applied::Settled => self.look_soon(now),
             Applied::Removed(gone) => {
                 let gone: Vec<String> = gone.iter().map(RaftId::to_string).collect();
@@ -535,6 +539,9 @@ impl Group {
         let led = old.role == GroupRole::Leader;
         let leads = active.leads();
         active.leaderless = standing.leader.is_none().then(|| active.leaderless.unwrap_or(now));
+        if leads != led {
+            active.fleet = Default::default();
+        }
         if leads && !led {
             active.clock.lead(&active.ledger, now);
             active.policy.begin();
@@ -548,6 +555,7 @@ impl Group {
         }
         if standing.leader.is_some() && (old.leader != standing.leader || old.term != standing.term) {
             self.report_leader(standing);
+            self.services_changed(now);
             self.dispatch_held(now);
             self.answer_transfer(standing.leader);
             self.look_soon(now);
@@ -612,7 +620,8 @@ impl Machine for Group {
         let active = self.active.as_ref();
         let engine = active.and_then(|active| active.engine.deadline());
         let clock = active.and_then(|active| active.clock.deadline());
-        [Some(self.look_at), engine, clock, self.requests.deadline()].into_iter().flatten().min()
+        let fleet = active.and_then(|active| active.fleet.due);
+        [Some(self.look_at), engine, clock, fleet, self.requests.deadline()].into_iter().flatten().min()
     }
 
     fn tick(&mut self, now: Time) {
@@ -621,6 +630,7 @@ impl Machine for Group {
         }
         self.expire_leases(now);
         self.answer_overdue(now);
+        self.plan_fleet(now);
         self.carry_out(now);
     }
 

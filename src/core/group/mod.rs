@@ -15,6 +15,7 @@
 mod active_member;
 mod answers;
 mod fences;
+mod fleet;
 mod founding;
 mod loans;
 mod machine;
@@ -115,6 +116,8 @@ pub(super) enum Notice {
     Hurry,
     /// The open loans in the ledger may have changed.
     LoansChanged,
+    /// The group has services, and their records may have changed.
+    Services,
     /// These workers have new owners.
     Adopted(Vec<Adoption>),
     /// Apply a setting of the group. `None`: the group has none any more. The value is in jobs, milliseconds or

@@ -8,7 +8,7 @@ use super::machine::Group;
 use super::pending::{MAX_WAITING, PATIENCE, PendingRequest, WaitingFor, is_forwarded};
 use crate::core::LinkId;
 use crate::core::election::Refused;
-use crate::core::ledger::Refusal;
+use crate::core::ledger::{Refusal, is_reserved};
 use crate::core::links::Reply;
 use crate::time::{Seconds, Time};
 use crate::wire::{
@@ -34,6 +34,17 @@ impl Group {
             let detail =
                 "only members that have proved on this connection that they know the group key may request this";
             return self.refuse(&pending, ErrorCode::NotAMember, detail);
+        }
+        let name = match &pending.body {
+            Body::Settings(query) => query.name.as_deref(),
+            _ => pending.lease().map(|(name, _)| name),
+        };
+        if name.is_some_and(is_reserved) {
+            return self.refuse(
+                &pending,
+                ErrorCode::BadField,
+                "NAME is reserved for services; the task FLEET changes them",
+            );
         }
         if self.requests.len() >= MAX_WAITING {
             let detail = format!("{MAX_WAITING} requests wait for the group; try again later");
@@ -142,6 +153,9 @@ impl Group {
                 _ => return self.read(pending, now),
             },
             Body::LeaseQuestion { .. } => return self.read(pending, now),
+            Body::Fleet(_) | Body::FleetChange(_) | Body::FleetLogs(_) | Body::FleetSync(_) => {
+                return if confirmed { self.lead_fleet(pending, now) } else { self.read(pending, now) };
+            }
             Body::Lease(request) => {
                 // Fencing numbers depend on all committed entries.
                 if !confirmed && !active.engine.is_current() {
@@ -491,6 +505,7 @@ fn may_be_repeated(body: &Body) -> bool {
         Body::Lease(request) => !matches!(request.action, LeaseAction::Tick { .. }),
         // Repeating it could undo a later change by somebody else.
         Body::Settings(query) => query.value.is_none(),
+        Body::FleetChange(change) => change.is_dry_run(),
         // The removed member may have joined again.
         Body::Members(action) => !matches!(**action, MembersAction::Remove { .. }),
         _ => true,

@@ -69,6 +69,8 @@ fn of_command(command: &Command, index: u64, ledger: &Ledger) -> String {
             [id] => format!("member {id} has left for good"),
             ids => format!("members {} have left for good", listed(ids)),
         },
+        // The value may contain secrets.
+        Command::Set { name, .. } if super::is_reserved(name) => format!("the record `{}` changes", short(name)),
         Command::Set { name, value } if value.as_str() == "null" => {
             format!("{} is no longer set for the group", short(name))
         }

@@ -56,6 +56,11 @@ impl Leases {
         self.0.iter().map(|(name, state)| state.shown(name))
     }
 
+    pub(super) fn beginning_with(&self, prefix: &'static str) -> impl Iterator<Item = Lease> {
+        let from = self.0.range(prefix.to_owned()..);
+        from.take_while(move |(name, _)| name.starts_with(prefix)).map(|(name, state)| state.shown(name))
+    }
+
     /// Difference between the fence of the last grant and the fencing number of clients; 0 if there is no such lease.
     pub(super) fn ahead(&self, name: &str) -> u64 {
         self.0.get(name).map_or(0, |state| state.ahead)

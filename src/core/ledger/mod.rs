@@ -13,6 +13,7 @@ mod clock;
 mod describe;
 mod holder;
 mod leases;
+mod services;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -22,6 +23,7 @@ mod workers;
 pub(crate) use clock::LeaseClock;
 pub(crate) use describe::describe;
 pub use holder::HeldLease;
+pub(crate) use services::{Seat, Services, is_reserved};
 pub(crate) use state::Ledger;
 
 use crate::wire::{Adoption, Lease, RaftId, is_valid_name};
@@ -45,6 +47,8 @@ pub(crate) enum Applied {
     Adopted(Vec<Adoption>),
     /// A setting has changed and applies to every master from now on.
     Changed { name: String },
+    /// The record of a service has changed.
+    Declared,
     /// Nothing was changed, for this reason.
     Refused(Refusal),
 }

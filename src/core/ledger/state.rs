@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::leases::Leases;
+use super::services::{Services, Write, is_reserved};
 use super::workers::WorkerRecords;
 use super::{Applied, Refusal, check_name, contradicts};
 use crate::wire::{
@@ -28,6 +29,7 @@ pub(crate) struct Ledger {
     /// The largest `AHEAD` of all grants. Stays 0 while members of version 0.1 grant leases.
     pub(super) ahead: u64,
     pub(super) workers: WorkerRecords,
+    pub(super) services: Services,
 }
 
 impl Default for Ledger {
@@ -43,6 +45,7 @@ impl Default for Ledger {
             leases: Leases::default(),
             ahead: 0,
             workers: WorkerRecords::default(),
+            services: Services::default(),
         }
     }
 }
@@ -181,6 +184,7 @@ impl Ledger {
                 Some(id) => Err(contradicts(format!("member {id} is not removed"))),
                 None => Ok(()),
             },
+            Command::Set { name, value } if is_reserved(name) => Write::read(name, value).map(drop),
             Command::Set { name, value } => self.check_set(name, value),
             Command::Acquire { name, holder, ttl, .. } => self.leases.check_acquire(name, holder, *ttl),
             Command::Release { name, fence } => self.leases.check_fence(name, *fence),
@@ -348,6 +352,11 @@ impl Ledger {
     }
 
     fn set(&mut self, name: &str, value: &crate::wire::Json) -> Applied {
+        if let Ok(write) = Write::read(name, value) {
+            let applied = if matches!(write, Write::Record(..)) { Applied::Declared } else { Applied::Done };
+            self.services.apply(write);
+            return applied;
+        }
         let Some(setting) = SettingName::parse(name) else { return Applied::Done };
         let (before, index) = (self.agreed(setting), self.index);
         let after = setting.read(value).ok();

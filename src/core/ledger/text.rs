@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::leases::Leases;
+use super::services::Services;
 use super::state::Ledger;
 use super::workers::WorkerRecords;
 use crate::wire::{JsonReader, NewMember, Object, RaftId, SettingName, group_id, raft_ids};
@@ -32,7 +33,7 @@ impl Ledger {
             object.json("VALUE", &name.value(*number)).number("INDEX", *index).close();
         });
         let object = if self.ahead > 0 { object.number("AHEAD", self.ahead) } else { object };
-        self.workers.write(self.leases.write("LEASES", object)).close();
+        self.services.write(self.workers.write(self.leases.write("LEASES", object))).close();
         String::from_utf8(out).expect("JSON that is made of strings is UTF-8")
     }
 
@@ -62,6 +63,7 @@ impl Ledger {
             leases: Leases::read("LEASES", &object)?,
             ahead: object.maybe_number("AHEAD")?,
             workers: WorkerRecords::read(&object)?,
+            services: Services::read(&object)?,
         };
         ledger.check_invariants()?;
         Ok(ledger)

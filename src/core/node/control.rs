@@ -92,7 +92,7 @@ impl Node {
     }
 
     /// Whether this is a guest whose owner would not learn of a mark, and so could never remove it.
-    fn is_strangers_guest(&self, worker: &ServerId) -> bool {
+    pub(super) fn is_strangers_guest(&self, worker: &ServerId) -> bool {
         let owner = self.farm.owners().find(|(id, _)| *id == worker).map(|(_, owner)| ServerId::new(owner));
         let knows = |owner: ServerId| self.shares_marks(&owner) || self.marks.has_master(&owner);
         owner.is_some_and(|owner| !(self.farm.is_native(worker) && owner.is_some_and(knows)))
@@ -138,8 +138,10 @@ impl Node {
         let borrower = self.loans.iter().flat_map(|loans| loans.lent()).find(|(id, _)| *id == worker);
         // After a restart, this master learns which jobs a worker runs only when that has reconnected.
         let may_resume = now < self.maintenance.workers_back_by;
+        let seats = self.group.as_ref().map_or(0, |group| group.seats_of(worker)) as u64;
         let waits = match (self.farm.runs_of(worker), borrower) {
             (Some(runs @ 1..), _) => format!("waits for {}", counted_as(runs as u64, "running job")),
+            _ if seats > 0 => format!("waits for {} to move to another worker", counted_as(seats, "instance")),
             (_, Some((_, borrower))) => {
                 format!("is still lent to {}", self.registry.name_of(borrower).unwrap_or(borrower.as_str()))
             }

@@ -183,6 +183,7 @@ impl Node {
             Notice::Adopted(adoptions) => self.adopted(adoptions, now),
             Notice::Answered { mark: ADOPTION, body } => self.adoption_answered(&body, now),
             Notice::Answered { mark, body } => self.proposal_answered(mark, &body, now),
+            Notice::Services => self.farm.links().into_iter().for_each(|link| self.invite(link, now)),
             Notice::LoansChanged => self.check_ledger_soon(now),
         }
     }

@@ -14,6 +14,7 @@ mod directory;
 mod dispatch;
 mod farm;
 mod files;
+mod fleet;
 mod flood;
 mod gossip;
 mod group;
@@ -52,6 +53,7 @@ use super::copies::Copies;
 use super::course::Course;
 use super::events::Events;
 use super::farm::Farm;
+use super::fleet::Keeper;
 use super::gossip::Gossip;
 use super::group::Group;
 use super::history::History;
@@ -96,6 +98,8 @@ machines::node! {
         searches: Searches = Searches::default() => Node::nothing,
         /// `None` on a master.
         worker: Option<Box<Worker>> = work::machine(config, identity, seed, now) => Node::on_worker,
+        /// `None` until the master of this worker has services.
+        keeper: Option<Box<Keeper>> = None => Node::on_keeper,
         /// `None` if this node takes no part in agreement.
         group: Option<Box<Group>> = None => Node::on_group,
         /// `None` on a worker.
@@ -139,6 +143,8 @@ machines::node! {
         ended: bool,
         /// Whether the master of this worker is reachable from other machines.
         master_is_open: bool,
+        /// Tells this process from others of the same worker. `None` if it cannot run instances.
+        instance_session: Option<u64>,
         files: files::FileWork,
         /// Whether jobs get two copies unless they say otherwise.
         copies_by_default: bool,
@@ -367,8 +373,8 @@ impl Node {
                 }
             }
             Input::Reported(outcome) => self.reported(outcome),
-            Input::Command(Command::Stop) => match &mut self.worker {
-                Some(worker) => worker.drain(now),
+            Input::Command(Command::Stop) => match &self.worker {
+                Some(_) => self.stop_worker(now),
                 None => self.begin_to_stop(now),
             },
             Input::Tick => {
@@ -489,6 +495,7 @@ impl Node {
             worker.hang_up_calls(link);
             self.registry.go_on(link, now);
         }
+        self.keeper.iter_mut().for_each(|keeper| keeper.closed(link));
         self.events.unsubscribe(link);
         self.reader(link, false);
         self.farm.closed(link, now);

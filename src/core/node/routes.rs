@@ -86,6 +86,9 @@ impl Node {
             Body::LoanAction(ref action) if matches!(**action, LoanAction::Record(_) | LoanAction::Adopt { .. }) => {
                 self.group_says(link, id, body, now);
             }
+            Body::Fleet(_) | Body::FleetChange(_) | Body::FleetLogs(_) | Body::FleetSync(_) if !link.is_outbound() => {
+                self.fleet_request(link, id, body, now)
+            }
             Body::Version1(line) => self.version1_says(link, &line, now),
             Body::Piggyback(line) => self.piggyback_says(link, *line, now),
             Body::JobOutput(output) => self.farm.printed(link, *output, now),
@@ -150,7 +153,8 @@ impl Node {
             }
             Body::Move(order) => self.called_to_go(&reply, *order, now),
             Body::WorkerAlive(_) | Body::TaskRequest { .. } | Body::ElectionAck { .. } | Body::Register(_) => {
-                self.worker_says(reply, body, now)
+                self.worker_says(reply, body, now);
+                self.invite(link, now);
             }
             // Unexpected answers, and orders from nodes that may not give any.
             _ => self.unanswered(&reply),

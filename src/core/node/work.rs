@@ -14,6 +14,7 @@ impl Node {
         if let Body::WorkerWelcome(welcome) = &body {
             self.welcomed(link, welcome);
         }
+        let Some(body) = self.unless_for_keeper(link, id.as_ref(), body, now) else { return };
         if let Some(worker) = &mut self.worker {
             worker.message(link, id, body, now);
         }

@@ -157,6 +157,8 @@ pub(in crate::core) struct Worker {
     pub(super) listens: Option<Address>,
     /// The worker drains, until this time at most.
     pub(super) draining: Option<Time>,
+    /// Whether a drain waits for instances of services to move.
+    lingers: bool,
     pub(super) reason: String,
     pub(super) rng: Rng,
     pub(super) next_link: u64,
@@ -195,6 +197,7 @@ impl Worker {
             place: Place::Nowhere { due: now },
             listens: None,
             draining: None,
+            lingers: false,
             reason: "it has just started".to_owned(),
             rng: Rng::new(seed),
             next_link: 0,
@@ -379,6 +382,17 @@ impl Worker {
             self.draining = Some(now);
         }
         self.tick(now);
+    }
+
+    /// Sets whether a drain waits for something else than jobs.
+    pub(in crate::core) fn linger(&mut self, lingers: bool, now: Time) {
+        if std::mem::replace(&mut self.lingers, lingers) && !lingers {
+            self.tick(now);
+        }
+    }
+
+    pub(in crate::core) fn is_draining(&self) -> bool {
+        self.draining.is_some()
     }
 
     /// How many jobs and calls are running.
@@ -715,13 +729,13 @@ impl Machine for Worker {
     fn tick(&mut self, now: Time) {
         for _ in 0..STEPS {
             if let Some(until) = self.draining.filter(|_| self.place != Place::Gone) {
-                if self.jobs.is_idle() {
+                if self.jobs.is_idle() && !self.lingers {
                     return self.leave("nothing runs, and every result is acknowledged");
                 }
                 if until <= now {
                     return self.leave("the time to finish is over");
                 }
-                if self.jobs.running() == 0 {
+                if self.jobs.running() == 0 && !self.lingers {
                     self.draining = Some(until.min(now + DELIVER_WITHIN));
                 }
             }

@@ -702,7 +702,7 @@ impl Worker {
     }
 
     /// The session link, if the master on it is native.
-    pub(super) fn native_link(&self) -> Option<LinkId> {
+    pub(in crate::core) fn native_link(&self) -> Option<LinkId> {
         if let (link, Stage::Native { .. }) = self.session()? { Some(link) } else { None }
     }
 

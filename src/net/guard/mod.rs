@@ -212,6 +212,9 @@ fn permits(rights: &Rights, body: &Body, node: &Node) -> Result<(), ErrorAnswer>
         }),
         Body::Call(call) => method(&call.service, &call.method),
         Body::Broadcast(call) => method(&call.service, &call.method),
+        Body::FleetChange(_) | Body::FleetLogs(_) => rights.require_method("shell", "run"),
+        // The answer has the environment of services.
+        Body::FleetSync(_) if *rights == Rights::Open => rights.require_method("shell", "run"),
         Body::Query { .. } => rights.require_method("query", "run"),
         Body::Course(it) if matches!(it.payload, Payload::Submit { .. }) => rights.require_method(SUM_RANGE, "run"),
         Body::Result(query) => job(&query.job),

@@ -26,6 +26,7 @@
 mod alarm;
 mod guard;
 mod guard_process;
+mod instance;
 mod limits;
 mod machine;
 mod program;
@@ -44,6 +45,7 @@ use std::time::Duration;
 use super::{ElectArgs, Missed};
 use crate::time::Time;
 use crate::wire::{Address, ErrorCode, Lease};
+pub(in crate::cli) use instance::launch;
 pub(super) use limits::{default_grace, longest_grace};
 pub(in crate::cli) use program::die_with;
 pub(super) use runner::run;

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, BufReader, IoSlice, IsTerminal, Write};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
@@ -270,7 +270,7 @@ impl<'a> Runner<'a> {
         let heard = socket.try_clone()?;
         let events = self.events.clone();
         thread::Builder::new().name("guard".to_owned()).spawn(move || read_reports(run, heard, &events))?;
-        send_input(&socket)?;
+        send_input(&socket, io::stdin().as_fd())?;
         self.running = Some(Running { run, tree, socket, killed: false });
         self.tell(order);
         Ok(())
@@ -285,10 +285,9 @@ impl<'a> Runner<'a> {
     }
 }
 
-/// Passes this process's standard input to the guard.
-fn send_input(socket: &UnixStream) -> io::Result<()> {
-    let stdin = io::stdin();
-    let descriptors = [stdin.as_fd()];
+/// Passes the standard input of the command to the guard.
+pub(super) fn send_input(socket: &UnixStream, input: BorrowedFd<'_>) -> io::Result<()> {
+    let descriptors = [input];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut extra = SendAncillaryBuffer::new(&mut space);
     if !extra.push(SendAncillaryMessage::ScmRights(&descriptors)) {

@@ -1,0 +1,69 @@
+//! Services that the group keeps running on its workers.
+//!
+//! ```text
+//!   client ── RUN, UPDATE, SCALE, STOP ──> leader: `changes` ──> ledger: records, seats, ready instances
+//!                                                                   │  ^
+//!   worker: `Keeper` ── report ──> its master ──> leader: `Scheduler` ──┘ grants and releases seats
+//!      │  ^        <── orders: the renewed leases ──┘
+//!      v  │
+//!   guard, process
+//! ```
+//!
+//! An instance runs only while its worker holds a lease for it, a *seat*. The leader renews the seats of a worker at each
+//! of its reports. A worker whose renewals fail stops its instances before their seats expire, and a guard process sees
+//! to that even if the worker hangs. Everything that the scheduler knows besides the ledger comes again with the next
+//! reports, so a new leader restarts nothing.
+
+pub(super) mod changes;
+mod keeper;
+mod log;
+mod scheduler;
+mod views;
+
+use std::net::SocketAddr;
+
+pub(super) use keeper::{Keeper, is_report};
+pub(super) use scheduler::Scheduler;
+
+use crate::time::Time;
+use crate::wire::fleet::Spec;
+
+/// When a guard sends TERM and KILL to its process, unless it gets later times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Limits {
+    pub(crate) term_at: Time,
+    pub(crate) kill_at: Time,
+}
+
+/// What the event loop must do with a process. Each process has a number that is never used again.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum ProcessOrder {
+    /// Start it with a free `PORT`. [`ProcessNews::Ended`] follows in any case.
+    Start(Box<Launch>),
+    Extend(Limits),
+    /// Send TERM now, and KILL at this time.
+    Stop(Time),
+    /// Request this path. [`ProcessNews::Checked`] follows.
+    Check(SocketAddr, String),
+}
+
+/// A process to start.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Launch {
+    pub(crate) spec: Spec,
+    /// Variables that go before those of the spec.
+    pub(crate) variables: Vec<(&'static str, String)>,
+    pub(crate) limits: Limits,
+}
+
+/// What has happened to a process.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum ProcessNews {
+    /// It was started with this port.
+    Started(u16),
+    /// The result of a health check.
+    Checked(Result<(), String>),
+    Printed(Vec<String>),
+    /// It has ended with all its descendants, or could not be started. The text says how.
+    Ended(String),
+}
