@@ -243,7 +243,8 @@ fn a_file_is_applied_and_its_secrets_reach_only_the_instances() {
 
 #[test]
 fn a_worker_runs_no_instance_for_an_open_master() {
-    let master = NodeProcess::start(&["--host", "0.0.0.0", "--insecure"]);
+    // It counts as open by the address that it advertises, but listens only on this machine.
+    let master = NodeProcess::start(&["--advertise", "192.0.2.1:9101", "--insecure"]);
     let wary = Process::spawn(&mut worker_command(&master.address(), "wary", &EXEC));
     says(&wary, "runs no commands for it");
     succeeds(&mut command(["run", "job", "--detach", "--to", &master.address(), "--", "sleep", "60"]));

@@ -227,7 +227,8 @@ fn await_result(master: &mut Connection, name: &ServiceName, revision: u64) -> R
         };
         answered = Instant::now();
         let summary = show::summary(&service);
-        let current = || service.instances.iter().filter(|it| it.revision == revision).map(|it| (it.index, &it.report));
+        let wanted = || service.instances.iter().filter(|it| it.revision == revision && it.index < service.copies);
+        let current = || wanted().map(|it| (it.index, &it.report));
         let trouble = |state| {
             let (index, report) = current().find(|(_, report)| report.state == state && report.reason.is_some())?;
             Some(format!("{name}.{index}: {}", printable(report.reason.as_ref()?)))

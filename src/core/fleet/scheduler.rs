@@ -71,7 +71,7 @@ impl Reporter {
     pub(super) fn refusal(&self, record: &ServiceRecord) -> Option<&'static str> {
         match &self.said {
             said if said.stopping => Some("is stopping"),
-            said if said.drained => Some("is drained"),
+            said if said.drained => Some("is drained, or belongs to another group"),
             said if (said.open || record.current.spec.open) && !said.for_anybody => {
                 Some("runs no commands for an open master; use --secret-file, or --allow-exec-from-anybody")
             }

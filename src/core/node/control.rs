@@ -92,7 +92,7 @@ impl Node {
     }
 
     /// Whether this is a guest whose owner would not learn of a mark, and so could never remove it.
-    pub(super) fn is_strangers_guest(&self, worker: &ServerId) -> bool {
+    fn is_strangers_guest(&self, worker: &ServerId) -> bool {
         let owner = self.farm.owners().find(|(id, _)| *id == worker).map(|(_, owner)| ServerId::new(owner));
         let knows = |owner: ServerId| self.shares_marks(&owner) || self.marks.has_master(&owner);
         owner.is_some_and(|owner| !(self.farm.is_native(worker) && owner.is_some_and(knows)))

@@ -9,7 +9,7 @@ use crate::core::LinkId;
 use crate::core::fleet::{Keeper, ProcessNews, ProcessOrder, is_report};
 use crate::time::Time;
 use crate::wire::fleet::{Endpoint, FleetChange};
-use crate::wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, ServiceName};
+use crate::wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, ServerId, ServiceName};
 
 impl Node {
     /// Declares that the event loop can run processes under guards. `session` must be random.
@@ -63,7 +63,10 @@ impl Node {
                 }
             }
             Body::FleetSync(said) if self.farm.native_on(link) == Some(&said.worker) => {
-                said.drained = self.farm.is_drained(&said.worker) || self.is_strangers_guest(&said.worker);
+                // A guest from another group would lose its instances when it goes home.
+                let owner = self.farm.owners().find(|(id, _)| **id == said.worker).and_then(|it| ServerId::new(it.1));
+                let is_stranger = owner.zip(self.group.as_ref()).is_some_and(|(owner, group)| !group.has_member(&owner));
+                said.drained = is_stranger || self.farm.is_drained(&said.worker);
                 // Anybody who reaches an unprotected member can join the group, and then lead it.
                 said.open |= !self.protected && self.group.as_ref().is_some_and(|group| group.has_far_member());
             }
@@ -91,7 +94,7 @@ impl Node {
             Body::Error(_) if id.is_some_and(is_report) => return None,
             other => return Some(other),
         };
-        let worker = self.worker.as_ref().filter(|worker| worker.native_link() == Some(link))?;
+        let worker = self.worker.as_mut().filter(|worker| worker.native_link() == Some(link))?;
         let session = self.instance_session.filter(|_| self.offers.iter().any(|it| it.name.as_str() == "shell"))?;
         if self.keeper.is_none() && worker.is_draining() {
             return None;
@@ -106,6 +109,7 @@ impl Node {
                 keeper.invited(link, bound.unwrap_or(self.links.get(link)?.local.ip()).to_canonical(), now);
             }
         }
+        worker.hurries_until = keeper.holds_until();
         None
     }
 

@@ -159,6 +159,8 @@ pub(in crate::core) struct Worker {
     pub(super) draining: Option<Time>,
     /// Whether a drain waits for instances of services to move.
     lingers: bool,
+    /// Until when it has leases of instances to renew, and so tries its masters without long pauses.
+    pub(in crate::core) hurries_until: Time,
     pub(super) reason: String,
     pub(super) rng: Rng,
     pub(super) next_link: u64,
@@ -198,6 +200,7 @@ impl Worker {
             listens: None,
             draining: None,
             lingers: false,
+            hurries_until: Time::ZERO,
             reason: "it has just started".to_owned(),
             rng: Rng::new(seed),
             next_link: 0,
@@ -468,6 +471,7 @@ impl Worker {
             Source::List(masters) => match masters.next(&mut self.rng) {
                 Next::Call(address) => self.choose(address, None, now),
                 Next::Pause(pause) => {
+                    let pause = if now < self.hurries_until { pause.min(DIAL) } else { pause };
                     let text = format!("no master can be reached; all are tried again in {} s", Seconds(pause));
                     self.out.log(LogLevel::Info, text);
                     self.place = Place::Nowhere { due: now + pause };
