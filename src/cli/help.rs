@@ -106,12 +106,11 @@ Start  demo      guided tour with a cluster on this machine
 Jobs   submit, each, result, call          run jobs or calls, show their results
        batch, queue, cancel, bury, kick    follow, limit, stop or retry jobs
 Serve  run, ps, logs, scale, stop, apply   keep services running on the workers
-Farm   drain, resume, release              maintain a machine; end a loan
 Show   top, status, jobs, workers, loans   the state of the cluster or a node
        members, lease, why, history        the group; reasons; what has happened
        nodes, resolve, doctor              find nodes; check the network
 Values publish, read, watch, keys          share values between all masters
-Group  set, get                            settings that all masters agree on
+Group  set, get, drain, resume, release    settings; maintenance; end a loan
        join, leave, remove, lead, recover  change the members or the leader
 Access secret, token, cert                 create a secret, tokens, certificates
 Web    proxy, backend, export, webserver   balance HTTP requests over servers

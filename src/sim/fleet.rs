@@ -5,7 +5,7 @@
 //!
 //! 1. An index has two processes only during a handover: their revisions differ, or a worker is stopping. It never has three.
 //! 2. A fencing number belongs to one process of one worker.
-//! 3. A missing instance is replaced within its lease plus the time to start. That counts from the last fault or election,
+//! 3. A missing instance is replaced within the time to detect that, plus the time to start. That counts from the last fault or election,
 //!    while a worker reaches the leader and the disks work.
 //! 4. A revision that is never healthy never gets requests.
 //! 5. After the faults, exactly the wanted instances run, in one healthy revision, and every master lists them.
@@ -53,7 +53,7 @@ pub(super) fn plan(seed: u64) -> Plan {
     programs.push(Program::GroupClient);
     let faults = if seed % 4 == 0 { FaultPlan::OneAtATime { repair: ms(10_000) } } else { FaultPlan::Everything };
     let agreement = Some(AgreementPlan::draw(vec![0; count], ms(500), &mut dice));
-    let (first_fault, fault_every, safety) = (ms(8000), dice.duration(ms(1000), ms(12_000)), ms(70_000));
+    let (first_fault, fault_every, safety) = (ms(8000), dice.duration(ms(1000), ms(12_000)), ms(45_000));
     let jobs = super::jobs::JobPlan { grace: ms(20_000), ..plan.jobs.clone() };
     Plan {
         programs,
@@ -257,8 +257,9 @@ impl Oracle for Fleet {
         let disks = see.machines.iter().map(|it| it.disk.failing_until.max(it.disk.slow.0)).max().unwrap_or_default();
         let served = self.served.values().filter(|(_, last)| see.now <= *last + lease(see.plan) / 4);
         let able = served.map(|(since, _)| *since).min().unwrap_or(Time::FAR).max(disks).max(self.upset.2);
-        // The leader's clock may be slow by a tenth.
-        let limit = lease(see.plan) * 10 / 9 + START_UP + see.plan.interval;
+        // A worker that has just failed may still get a seat for four reports. The leader's clock may be slow by a tenth.
+        let detection = (lease(see.plan) + (lease(see.plan) / 2).min(Duration::from_secs(2))) * 10 / 9;
+        let limit = detection + START_UP + see.plan.interval;
         if let Some((index, _)) = self.present.range(..COPIES).find(|(_, last)| see.now.since(able.max(**last)) > limit)
         {
             return Err(format!("instance {index} is not replaced within {limit:?}"));

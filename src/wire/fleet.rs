@@ -217,6 +217,8 @@ declare! {
         pub open: bool = "OPEN" as Sparse,
         /// `FOR_ANYBODY`: it runs commands even then.
         pub for_anybody: bool = "FOR_ANYBODY" as Sparse,
+        /// `ANSWERED_MS`: how long ago it last got orders. Left out if it never did.
+        pub answered: Option<Duration> = "ANSWERED_MS",
         /// `INSTANCES`.
         pub instances: Vec<InstanceReport> = "INSTANCES" as AtMost<256>,
         /// `LOGGED` of the last answer.

@@ -65,6 +65,7 @@ pub(in crate::core) struct Keeper {
     link: Option<(LinkId, IpAddr)>,
     pace: Duration,
     report_at: Time,
+    answered_at: Option<Time>,
     /// The unanswered reports with their times, oldest first.
     sent: VecDeque<(RequestId, Time)>,
     /// The last number of a report or a process.
@@ -115,6 +116,7 @@ impl Keeper {
                 stopping: false,
                 open: false,
                 for_anybody,
+                answered: None,
                 instances: Vec::new(),
                 logged: 0,
                 lines: Vec::new(),
@@ -122,6 +124,7 @@ impl Keeper {
             link: None,
             pace: FIRST_PACE,
             report_at: Time::ZERO,
+            answered_at: None,
             sent: VecDeque::new(),
             count: 0,
             instances: BTreeMap::new(),
@@ -176,7 +179,8 @@ impl Keeper {
         self.sent.push_back((id.clone(), now));
         let report = |it: &Instance| InstanceReport { age: now.since(it.since), ..it.report.clone() };
         let (instances, lines) = (self.instances.values().map(report).collect(), self.log.after(self.own.logged).0);
-        let body = Body::FleetSync(Box::new(FleetSync { instances, lines, ..self.own.clone() }));
+        let answered = self.answered_at.map(|at| now.since(at));
+        let body = Body::FleetSync(Box::new(FleetSync { answered, instances, lines, ..self.own.clone() }));
         self.out.send(link, Message { id: Some(id), body });
     }
 
@@ -185,6 +189,10 @@ impl Keeper {
         let (Some(at), Some((_, host))) = (self.sent.iter().position(|(own, _)| own == id), self.link) else { return };
         let sent = self.sent[at].1;
         self.sent.drain(..=at);
+        // The leader gives instances only to a worker that is known to hear it.
+        if self.answered_at.replace(now).is_none_or(|before| now > before + self.pace * 2) {
+            self.report_at = self.report_at.min(now + SOON);
+        }
         // A lease that has lapsed is not renewed.
         self.step_instances(now);
         let is_forbidden = self.own.open && !self.own.for_anybody;

@@ -21,7 +21,7 @@ use crate::wire::{Command, MAX_QUOTE, ServiceName, quote};
 const PLAN_EVERY: Duration = Duration::from_millis(100);
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 
-/// A worker that has missed this many reports gets no new instances.
+/// A worker that has missed this many reports or answers gets no new instances.
 const MISSED_REPORTS: u32 = 4;
 
 /// A silent worker without seats is forgotten after this time.
@@ -60,7 +60,7 @@ pub(in crate::core) struct Scheduler {
 #[derive(Debug)]
 pub(super) struct Reporter {
     pub(super) said: FleetSync,
-    pub(super) heard: Time,
+    heard: Time,
     /// It counts as silent from this time.
     pub(super) silent_at: Time,
     logged: u64,
@@ -105,20 +105,27 @@ impl Scheduler {
             }
             logged = logged.max(line.seq);
         }
-        let (mut orders, mut specs, mut next) = (Vec::new(), 0, (shortest / 8).min(REPORT_EVERY));
-        for seat in ledger.seats().filter(|seat| seat.holder == holder && renew(seat)) {
+        let seats: Vec<Seat> = ledger.seats().filter(|seat| seat.holder == holder).collect();
+        let next = (seats.iter().map(|seat| seat.ttl).fold(shortest, Duration::min) / 8).min(REPORT_EVERY);
+        // Reports may arrive although no answer does. Such a worker must not keep seats that it has never heard of.
+        let silent_at = said.answered.map_or(now, |ago| now + (next * MISSED_REPORTS).saturating_sub(ago));
+        let (mut orders, mut specs) = (Vec::new(), 0);
+        for seat in seats {
+            let is_new = said.instances.iter().all(|instance| instance.fence != seat.fence);
+            if (is_new && silent_at <= now) || !renew(&seat) {
+                continue;
+            }
             let mut revisions =
                 records.get(&seat.service).into_iter().flat_map(|it| [Some(&it.current), it.fallback.as_ref()]);
             let spec = revisions.find_map(|it| it.filter(|it| it.number == seat.revision)).map(|it| &it.spec);
-            let is_new = said.instances.iter().all(|instance| instance.fence != seat.fence);
             let stop = self.retiring.get(&seat.fence).is_some_and(|at| *at <= now) || (is_new && spec.is_none());
             let spec = spec.filter(|_| is_new && !stop && specs < SPECS_AT_ONCE).cloned();
-            (specs, next) = (specs + usize::from(spec.is_some()), next.min(seat.ttl / 8));
+            specs += usize::from(spec.is_some());
             let Seat { service: name, index, revision, fence, ttl: lease, .. } = seat;
             orders.push(Order { name, index, revision, fence, lease, stop, spec });
         }
         self.places_from.get_or_insert(now + next + PLAN_EVERY);
-        self.workers.insert(holder, Reporter { said, heard: now, silent_at: now + next * MISSED_REPORTS, logged });
+        self.workers.insert(holder, Reporter { said, heard: now, silent_at, logged });
         FleetOrders { next, logged, orders }
     }
 

@@ -52,7 +52,7 @@ impl Scheduler {
         match worker {
             None => (report.state, report.reason) = (InstanceState::Unknown, Some(format!("no report yet; {moves}"))),
             Some(worker) if worker.silent_at <= now => {
-                let reason = format!("its worker has been silent for {} s; {moves}", Seconds(now.since(worker.heard)));
+                let reason = format!("no contact with its worker; {moves}");
                 (report.state, report.reason) = (InstanceState::Unknown, Some(reason));
             }
             Some(_) if self.retiring.contains_key(&seat.fence) => report.state = InstanceState::Stopping,

@@ -9,7 +9,7 @@ use crate::core::LinkId;
 use crate::core::fleet::{Keeper, ProcessNews, ProcessOrder, is_report};
 use crate::time::Time;
 use crate::wire::fleet::{Endpoint, FleetChange};
-use crate::wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, ServerId, ServiceName};
+use crate::wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, ServiceName};
 
 impl Node {
     /// Declares that the event loop can run processes under guards. `session` must be random.
@@ -64,8 +64,9 @@ impl Node {
             }
             Body::FleetSync(said) if self.farm.native_on(link) == Some(&said.worker) => {
                 // A guest from another group would lose its instances when it goes home.
-                let owner = self.farm.owners().find(|(id, _)| **id == said.worker).and_then(|it| ServerId::new(it.1));
-                let is_stranger = owner.zip(self.group.as_ref()).is_some_and(|(owner, group)| !group.has_member(&owner));
+                let loan = self.loans.iter().flat_map(|loans| loans.guests()).find(|(id, _)| **id == said.worker);
+                let is_stranger =
+                    loan.zip(self.group.as_ref()).is_some_and(|((_, owner), group)| !group.has_member(owner));
                 said.drained = is_stranger || self.farm.is_drained(&said.worker);
                 // Anybody who reaches an unprotected member can join the group, and then lead it.
                 said.open |= !self.protected && self.group.as_ref().is_some_and(|group| group.has_far_member());
