@@ -63,6 +63,7 @@ pub(crate) enum ProcessNews {
     Started(u16),
     /// The result of a health check.
     Checked(Result<(), String>),
+    #[cfg_attr(not(all(unix, feature = "cli")), allow(dead_code))]
     Printed(Vec<String>),
     /// It has ended with all its descendants, or could not be started. The text says how.
     Ended(String),

@@ -64,7 +64,9 @@ impl Group {
         let Some(active) = &self.active else { return };
         let is_older = |id: &_| active.versions.get(id).is_some_and(|version| *version < STORES_SERVICES);
         let older = active.ledger.members().map(|(raft_id, _)| raft_id).find(is_older);
-        if let Some(older) = older {
+        // What runs already must stay under control if an older master joins.
+        let is_new = !matches!(change, FleetChange::Scale { .. } | FleetChange::Stop { .. });
+        if let Some(older) = older.filter(|_| is_new) {
             let detail = format!("{} runs a version that knows no services; update it first", self.called(older));
             return self.refuse(&pending, ErrorCode::WrongState, &detail);
         }
