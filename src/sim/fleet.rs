@@ -91,13 +91,15 @@ pub(super) struct Instance {
     kill_at: Time,
     /// How long it takes to end after TERM.
     lingers: Duration,
+    /// Deliberate fault: its guard acts this much too late.
+    late: Duration,
     /// Whether its worker was told to stop.
     leaves: bool,
 }
 
 impl Instance {
     fn ends_at(&self) -> Time {
-        self.crashes_at.min(self.kill_at).min(self.term_at + self.lingers)
+        self.crashes_at.min(self.kill_at.min(self.term_at + self.lingers) + self.late)
     }
 }
 
@@ -184,8 +186,7 @@ fn draw_instance(launch: &Launch, machine: &Machine, process: u64, context: &mut
         found.and_then(|(_, value)| value.parse::<u64>().ok()).expect("every instance gets this number")
     };
     let crashes = !is_gentle(&context.plan) && context.calm.is_none() && context.dice.chance(15);
-    // Deliberate fault: the guard gets more time than the lease has.
-    let more = if context.plan.planted == Planted::LateGuards { lease(&context.plan) * 3 } else { Duration::ZERO };
+    let late = if context.plan.planted == Planted::LateGuards { lease(&context.plan) * 3 } else { Duration::ZERO };
     Instance {
         index: variable("MUTIRAO_INDEX") as u32,
         revision: variable("MUTIRAO_REVISION"),
@@ -193,8 +194,9 @@ fn draw_instance(launch: &Launch, machine: &Machine, process: u64, context: &mut
         port: (machine.life * 2000 + process % 2000) as u16,
         healthy_at: if launch.spec.command[0] == "bad" { Time::FAR } else { context.soon(0, 400) },
         crashes_at: if crashes { context.soon(3000, 30_000) } else { Time::FAR },
-        term_at: machine.clock.reached(launch.limits.term_at) + more,
-        kill_at: machine.clock.reached(launch.limits.kill_at) + more,
+        term_at: machine.clock.reached(launch.limits.term_at),
+        kill_at: machine.clock.reached(launch.limits.kill_at),
+        late,
         lingers: Duration::from_millis(context.dice.one_of(&[0, 10, 300, 60_000])),
         leaves: machine.stops_in == machine.life,
     }
