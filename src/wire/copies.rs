@@ -96,6 +96,8 @@ declare! {
         pub session: u64 = "SESSION",
         /// `MISSING`: it does not know a job that came without `SPEC`.
         pub missing: bool = "MISSING" as Sparse,
+        /// `INDIRECT`: the jobs that it already had from another master.
+        pub indirect: Vec<JobId> = "INDIRECT" as Sparse,
         /// `REFUSED`: why it cannot store the jobs.
         pub refused: Option<String> = "REFUSED" as Sentence<600>,
     }

@@ -27,6 +27,7 @@ pub(super) struct Incoming {
     /// The states that are not merged yet.
     states: Vec<(JobNumber, JobCopy)>,
     missing: bool,
+    indirect: Vec<JobId>,
 }
 
 impl Copies {
@@ -120,11 +121,14 @@ impl Copies {
         };
         let missing = answer.as_ref().is_some_and(|answer| answer.missing);
         let is_stored = answer.is_some() && refusal.is_none() && !missing;
+        let indirect: BTreeSet<JobNumber> =
+            answer.iter().flat_map(|answer| &answer.indirect).filter_map(|job| queue.number(job)).collect();
         for number in &flight.jobs {
             partner.advance(*number, Stage::Flying, if is_stored { Stage::Synced } else { Stage::Dirty });
             // A backup never sends descriptions: a job that its primary does not know is forgotten.
             let is_backup = self.jobs.get(number).is_some_and(|job| job.backups.contains(id));
             partner.jobs.entry(*number).and_modify(|job| {
+                job.is_indirect = indirect.contains(number);
                 job.lacks_spec = is_backup && !is_stored && (job.lacks_spec || missing);
             });
         }
@@ -198,7 +202,8 @@ impl Copies {
         }
         forget.iter().for_each(|job| self.forget(&master, job, queue));
         self.follow(queue);
-        let mut incoming = Incoming { reply, jobs: Vec::new(), states: Vec::new(), missing: false };
+        let mut incoming =
+            Incoming { reply, jobs: Vec::new(), states: Vec::new(), missing: false, indirect: Vec::new() };
         for mut copy in jobs {
             if let Some(spec) = copy.spec.take().filter(|_| !copy.from_backup && queue.number(&copy.job_id).is_none()) {
                 let (job_id, age) = (copy.job_id.clone(), spec.age);
@@ -209,6 +214,9 @@ impl Copies {
             }
             match queue.number(&copy.job_id).filter(|number| queue.has_copies(*number)) {
                 Some(number) => {
+                    if !copy.from_backup && queue.original(number).is_some_and(|it| it.master != master) {
+                        incoming.indirect.push(copy.job_id.clone());
+                    }
                     incoming.jobs.push(number);
                     incoming.states.push((number, copy));
                 }
@@ -219,20 +227,18 @@ impl Copies {
         self.incoming.insert(master, incoming);
     }
 
-    /// Removes a copy on the word of its primary, unless another master relies on it.
+    /// Removes a copy on the word of its primary.
     fn forget(&mut self, from: &ServerId, id: &JobId, queue: &mut Queue) {
-        let Some((number, job)) = queue.number(id).and_then(|it| Some((it, self.jobs.get_mut(&it)?))) else { return };
-        job.next_primary.take_if(|next| next == from);
+        let Some((number, job)) = queue.number(id).and_then(|it| Some((it, self.jobs.get(&it)?))) else { return };
         if job.primary.as_ref() != Some(from) {
             return;
         }
-        let next = job.next_primary.take().and_then(|next| Some((self.partners.get_mut(&next)?, next)));
-        let Some((partner, next)) = next else { return queue.remove_copy(number, self.now) };
-        partner.share(number, Stage::Dirty, false);
-        job.backups.retain(|backup| *backup != next);
-        job.primary = Some(next);
-        self.partners.entry(from.clone()).and_modify(|partner| partner.unshare(number));
-        self.review(number, queue);
+        // A new session makes the other masters that count on this copy send the job again.
+        for partner in job.also_from.iter().filter(|id| *id != from) {
+            self.seq += 1;
+            self.partners.entry(partner.clone()).and_modify(|partner| partner.session = self.seq);
+        }
+        queue.remove_copy(number, self.now);
     }
 
     /// Takes each waiting request as far as the disk allows.
@@ -248,7 +254,7 @@ impl Copies {
             }
             match is_stored(&incoming.jobs, queue) {
                 Ok(false) => _ = self.incoming.insert(id, incoming),
-                Ok(true) => self.answer(incoming.reply, &id, Ok(incoming.missing)),
+                Ok(true) => self.answer(incoming.reply, &id, Ok((incoming.missing, incoming.indirect))),
                 Err(why) => self.answer(incoming.reply, &id, Err(&format!("its disk refuses to write: {why}"))),
             }
         }
@@ -257,8 +263,8 @@ impl Copies {
     fn merge(&mut self, from: &ServerId, number: JobNumber, copy: JobCopy, queue: &mut Queue) {
         let (Some(job), Some(partner)) = (self.jobs.get_mut(&number), self.partners.get_mut(from)) else { return };
         let is_primary = job.primary.as_ref() == Some(from);
-        if !copy.from_backup && !is_primary {
-            job.next_primary = Some(from.clone());
+        if !copy.from_backup && !is_primary && !job.also_from.contains(from) {
+            job.also_from.push(from.clone());
         }
         if copy.from_backup && !is_primary {
             if !job.backups.contains(from) {
@@ -288,11 +294,12 @@ impl Copies {
         self.review(number, queue);
     }
 
-    /// `outcome`: whether a description is missing, or why the request is refused.
-    fn answer(&mut self, reply: Reply, to: &ServerId, outcome: Result<bool, &str>) {
+    /// `outcome`: `MISSING` and `INDIRECT`, or why the request is refused.
+    fn answer(&mut self, reply: Reply, to: &ServerId, outcome: Result<(bool, Vec<JobId>), &str>) {
         let session = self.partners.get(to).map_or(0, |partner| partner.session);
-        let (missing, refused) = (outcome == Ok(true), outcome.err().map(str::to_owned));
-        let answer = CopyAnswer { master: self.own_id.clone(), session, missing, refused };
+        let refused = outcome.as_ref().err().map(|why| (*why).to_owned());
+        let (missing, indirect) = outcome.unwrap_or_default();
+        let answer = CopyAnswer { master: self.own_id.clone(), session, missing, indirect, refused };
         self.out.answer(reply, Body::CopyAnswer(Box::new(answer)));
     }
 }

@@ -50,8 +50,8 @@ struct Holders {
     primary: Option<ServerId>,
     /// The last one is the current backup.
     backups: Vec<ServerId>,
-    /// Another master that has sent it too, so that it takes the place of a primary that gives the job up.
-    next_primary: Option<ServerId>,
+    /// Other masters that have sent it too. That happens when two masters have run it at the same time.
+    also_from: Vec<ServerId>,
     /// It was restored from the disk, and no backup has reported it or stored it since.
     is_unclaimed: bool,
 }
@@ -198,7 +198,7 @@ impl Copies {
         let (id, primary) = (queue.id(number), original.map(|original| original.master.clone()));
         self.jobs.insert(
             number,
-            Holders { id, primary, backups: Vec::new(), next_primary: None, is_unclaimed: is_restored },
+            Holders { id, primary, backups: Vec::new(), also_from: Vec::new(), is_unclaimed: is_restored },
         );
     }
 
@@ -277,8 +277,11 @@ impl Copies {
             None => self.usable_backup(&self.jobs[&number]),
         };
         let is_synced = other.map(|id| self.partners[id].is_synced(number));
+        let is_indirect = other.is_some_and(|id| self.partners[id].jobs[&number].is_indirect);
         if is_synced == Some(true) {
-            self.dismiss_backups(number, usize::from(primary.is_none()));
+            if !is_indirect {
+                self.dismiss_backups(number, usize::from(primary.is_none()));
+            }
             self.jobs.entry(number).and_modify(|job| job.is_unclaimed &= job.primary.is_some());
         }
         let job = &self.jobs[&number];

@@ -31,6 +31,8 @@ pub(super) struct Shared {
     pub(super) lacks_spec: bool,
     /// The partner is a backup that has begun an attempt while this master was away.
     pub(super) runs: bool,
+    /// The partner has its copy from a third master, and would remove it on the word of that one.
+    pub(super) is_indirect: bool,
 }
 
 /// The transfer of one set of files.
@@ -102,7 +104,7 @@ impl Partner {
     }
 
     pub(super) fn share(&mut self, number: JobNumber, stage: Stage, lacks_spec: bool) {
-        self.jobs.insert(number, Shared { stage, lacks_spec, runs: false });
+        self.jobs.insert(number, Shared { stage, lacks_spec, runs: false, is_indirect: false });
         self.set(number, stage);
     }
 
