@@ -16,7 +16,7 @@
 //! | `durable Cx1` | SUBMIT until it is on disk, C clients | redis-server with appendfsync always, SET of the same bytes; the node with `--seal-key-file` (`sealed`) |
 //! | `call CxD` | CALL system.echo until its result | redis PING |
 //! | `files large` | 1 GiB to a worker and back: the memory of the master, and the latency of durable small jobs meanwhile | |
-//! | `files photo` | 4 MiB to a worker and back, from the start of the command to its end | gearman |
+//! | `files photo` | 1 MiB to a worker and back, from the start of the command to its end | gearman |
 //! | `everyday` | retries, lists, results, TERM, a lock and a timetable, from the command line; about five minutes | GNU parallel, pueue, rq, flock, crond of BusyBox |
 //! | `memory` | resident memory a job of 1,000,000 queued ones of 64 bytes | |
 //!

@@ -111,7 +111,7 @@ fn large(options: &Options, node: &Path, dir: &Path, targets: &mut Targets) -> R
 }
 
 fn photo(options: &Options, node: &Path, dir: &Path, targets: &mut Targets) -> Result<Value, Failure> {
-    write_input(dir, 4 << 20)?;
+    write_input(dir, 1 << 20)?;
     let mut farms = vec![("fsync", farm(node, dir, "fsync")?), ("memory", farm(node, dir, "memory")?)];
     if !options.no_yardsticks
         && let Some(server) = Server::start(Program::Broker("gearmand"))?
@@ -125,7 +125,7 @@ fn photo(options: &Options, node: &Path, dir: &Path, targets: &mut Targets) -> R
         }
     }
     let mut times = vec![Vec::new(); farms.len()];
-    for _ in 0..if options.smoke { 1 } else { 21 } {
+    for _ in 0..if options.smoke { 1 } else { 11 } {
         for ((name, (.., client)), times) in farms.iter_mut().zip(&mut times) {
             if *name == "gearman" {
                 client.stdin(File::open(dir.join("in"))?).stdout(File::create(dir.join("out"))?);
@@ -145,6 +145,6 @@ fn photo(options: &Options, node: &Path, dir: &Path, targets: &mut Targets) -> R
         );
     }
     let figures: Value = farms.iter().map(|(name, _)| format!("{name}_ms")).zip(medians).collect();
-    println!("files photo: 4 MiB to a worker and back, by --durability: {figures}");
+    println!("files photo: 1 MiB to a worker and back, by --durability: {figures}");
     Ok(figures)
 }

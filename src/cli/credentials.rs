@@ -58,11 +58,16 @@ pub(super) struct CredentialArgs {
 impl CredentialArgs {
     /// Adds these options to all commands that ask a node, which are those with `--to`.
     pub(super) fn add_to(command: Command) -> Command {
-        let command = command.mut_subcommands(CredentialArgs::add_to);
+        let options = CredentialArgs::augment_args(Command::new(HEADING));
+        CredentialArgs::add_from(&options, command)
+    }
+
+    fn add_from(options: &Command, command: Command) -> Command {
+        let command = command.mut_subcommands(|below| CredentialArgs::add_from(options, below));
         if command.get_arguments().all(|arg| arg.get_long() != Some("to")) {
             return command;
         }
-        command.args(CredentialArgs::augment_args(Command::new(HEADING)).get_arguments())
+        command.args(options.get_arguments())
     }
 
     /// The options of the chosen command. `None` if it asks no node.

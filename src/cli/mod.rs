@@ -128,10 +128,10 @@ mod work;
 mod worker;
 mod workers;
 
-use std::env;
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::{env, mem};
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -375,7 +375,7 @@ fn with_examples(name: ProgramName, path: &str, command: &mut clap::Command) {
         let path = format!("{path}{}", subcommand.get_name());
         let own = subcommand.get_after_long_help().map(ToString::to_string);
         if let Some(examples) = own.or_else(|| help::examples(&path)) {
-            *subcommand = subcommand.clone().after_long_help(help::under(name, &examples));
+            *subcommand = mem::take(subcommand).after_long_help(help::under(name, &examples));
         }
         with_examples(name, &format!("{path} "), subcommand);
     }
@@ -393,7 +393,7 @@ fn without_foreign_variables(command: clap::Command) -> clap::Command {
         _ => arg,
     });
     for subcommand in command.get_subcommands_mut() {
-        *subcommand = without_foreign_variables(subcommand.clone());
+        *subcommand = without_foreign_variables(mem::take(subcommand));
     }
     command
 }
@@ -401,23 +401,24 @@ fn without_foreign_variables(command: clap::Command) -> clap::Command {
 fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
     let args = node_args::address_first(args.into_iter().collect());
     let typed: Vec<String> = args.iter().map(|word| word.to_string_lossy().into_owned()).collect();
-    let mut definitions = without_foreign_variables(command(name));
-    if typed.iter().any(|word| word == "-h") {
+    // The definitions are most of the time of a short command, so they are not cloned. Errors make them again.
+    let define = || {
+        let definitions = without_foreign_variables(command(name));
         // The parser would list all options. Commands show their own short help instead.
-        definitions = definitions.override_help(help::short(name));
-    }
-    let mut definitions_for_errors = definitions.clone();
-    let parsed = definitions.try_get_matches_from(args);
-    let mut matches = parsed.map_err(|error| option_source::name_variable(error, &definitions_for_errors, &typed))?;
+        if typed.iter().any(|word| word == "-h") { definitions.override_help(help::short(name)) } else { definitions }
+    };
+    let mut definitions = define();
+    let parsed = definitions.try_get_matches_from_mut(args);
+    let mut matches = parsed.map_err(|error| option_source::name_variable(error, &define(), &typed))?;
     if node_args::names_two_nodes(&matches) {
         let error = clap::Error::raw(
             ErrorKind::ArgumentConflict,
             "HOST:PORT and --to both name a node; expected only one of them",
         );
-        return Err(error.format(&mut definitions_for_errors));
+        return Err(error.format(&mut define()));
     }
-    let credentials = CredentialArgs::of(&definitions_for_errors, &matches);
-    let cli = Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut definitions_for_errors))?;
+    let credentials = CredentialArgs::of(&definitions, &matches);
+    let cli = Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut define()))?;
     Ok(Cli { credentials, ..cli })
 }
 

@@ -93,7 +93,7 @@ pub(super) fn with_to(mut command: Command) -> Command {
         .value_name("HOST:PORT")
         .help("The node to ask, instead of HOST:PORT as the first argument");
     for command in command.get_subcommands_mut().filter(|command| ADDRESS_FIRST.contains(&command.get_name())) {
-        *command = command.clone().arg(to.clone());
+        *command = std::mem::take(command).arg(to.clone());
     }
     command
 }
