@@ -15,6 +15,10 @@ pub(crate) const COPY_JOBS: usize = 500;
 /// Part of the `STORE_SLOW` for a job that only waits for its second master, so that a client can go on waiting.
 pub(crate) const BEING_COPIED: &str = "it is being copied";
 
+/// Why a worker refuses an attempt that it has had from another master. A master that continues with a copy may not know
+/// that the number was used.
+pub(crate) const GIVEN_UP: &str = "this attempt was given up when another master took the worker";
+
 declare! {
     /// `COPY`: the present state of some jobs. Without any, it only shows that the sender lives.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]

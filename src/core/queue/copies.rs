@@ -296,3 +296,44 @@ impl Queue {
         self.out.notice(Notice::Settled(number));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::{Outcome, QueueConfig};
+    use crate::wire::{Durability, GIVEN_UP, ServiceName};
+
+    const NOW: Time = Time::ZERO;
+
+    /// A queue with one job that has two copies and one attempt, and a worker.
+    fn queue() -> (Queue, JobNumber, ServerId) {
+        let config = QueueConfig { durability: Durability::Memory, ..QueueConfig::default() };
+        let mut queue = Queue::new(config, &ServerId::new("m").unwrap(), 1);
+        let submit = Submit { attempts: Some(1), ..Submit::new(ServiceName::run(), ServiceName::run(), Json::null()) };
+        let options = JobOptions { copies: Some(2), ..JobOptions::default() };
+        let Ok(Submitted::New(number)) = queue.submit_with(submit, Some(&options), NOW) else { panic!("it is new") };
+        (queue, number, ServerId::new("w").unwrap())
+    }
+
+    fn fail(queue: &mut Queue, number: JobNumber, worker: &ServerId, detail: &str) -> JobStatus {
+        let attempt = queue.start(number, worker, NOW).unwrap().attempt;
+        queue.finish(&attempt, worker, Outcome::Failed { detail: detail.to_owned(), result: None, retry: true }, NOW);
+        queue.view(number, NOW, false).unwrap().status
+    }
+
+    #[test]
+    fn an_attempt_that_the_worker_had_from_the_other_master_does_not_count() {
+        let (mut queue, number, worker) = queue();
+        assert_eq!(fail(&mut queue, number, &worker, GIVEN_UP), JobStatus::Queued);
+        assert_eq!(fail(&mut queue, number, &worker, "it crashed"), JobStatus::Buried);
+    }
+
+    #[test]
+    fn a_kick_is_ahead_of_the_end_that_it_replaces() {
+        let (mut queue, number, worker) = queue();
+        fail(&mut queue, number, &worker, "it crashed");
+        let buried = queue.copy_of(number, false, NOW).unwrap();
+        queue.kick(number, NOW).unwrap();
+        assert_eq!(queue.merge(number, buried, true, NOW), Merged::Ahead);
+    }
+}

@@ -20,8 +20,8 @@ use super::{Finish, Notice};
 use crate::core::machine::{Machine, Outbox};
 use crate::time::{Seconds, Time};
 use crate::wire::{
-    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JobId, JobOrder, JobRef, JobStatus, JobTask, JobView,
-    MAX_QUOTE, ServerId, ServiceName, Watch, quote,
+    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, GIVEN_UP, JobId, JobOrder, JobRef, JobStatus, JobTask,
+    JobView, MAX_QUOTE, ServerId, ServiceName, Watch, quote,
 };
 
 /// Maximum number of due jobs that one tick handles. The next tick is then due at once, so other inputs need not wait
@@ -297,7 +297,14 @@ impl Queue {
                 if !counts {
                     return Finish::Late;
                 }
-                self.fail(number, nth, Failure::Reported(worker), detail, now);
+                let is_spared = job.has_copies() && detail == GIVEN_UP;
+                self.fail(
+                    number,
+                    nth,
+                    if is_spared { Failure::TakenAway } else { Failure::Reported(worker) },
+                    detail,
+                    now,
+                );
                 return Finish::Recorded(number);
             }
         };

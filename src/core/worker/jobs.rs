@@ -16,8 +16,8 @@ use std::time::Duration;
 use super::unread::Unread;
 use crate::core::{LinkId, Outcome, Run, RunId};
 use crate::wire::{
-    Attempt, JobOrder, Json, MAX_ID_BYTES, MAX_JSON_BYTES, OutputTaken, ServerId, ServiceName, StatusAck, Watch,
-    WorkerStatus,
+    Attempt, GIVEN_UP, JobOrder, Json, MAX_ID_BYTES, MAX_JSON_BYTES, OutputTaken, ServerId, ServiceName, StatusAck,
+    Watch, WorkerStatus,
 };
 
 /// Maximum number of calls that run at a time. Calls use no slot; each is a thread or a process of the executor.
@@ -124,7 +124,7 @@ impl Jobs {
         }
         let bytes = attempt.job_id.as_str().len() + LISTED;
         let refusal = if !call && self.retired.contains(&attempt) {
-            Some("this attempt was given up when another master took the worker".to_owned())
+            Some(GIVEN_UP.to_owned())
         } else if let Some(why) = closed {
             Some(why.to_owned())
         } else if call {
