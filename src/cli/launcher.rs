@@ -36,8 +36,9 @@ const OPTIONS: &str = "\
     durability election ephemeral expect forget forget-owner fresh grace group group-label hold host http-host \
     http-origin insecure interval job-timeout keep keep-for keep-results label lease lend log-level manifest \
     max-bytes max-file-bytes max-jobs mqtt mqtt-ca mqtt-cert mqtt-discovery mqtt-forget mqtt-key mqtt-method \
-    mqtt-password-file mqtt-switches mqtt-topic name no-udp output peer port redis-password-file redis-url release retry-pause secret-file \
-    services supervisor supervisor-ca supervisor-name timeout tls-ca tls-cert tls-client-auth tls-key";
+    mqtt-password-file mqtt-switches mqtt-topic name no-udp output peer port redis-password-file redis-url release \
+    retry-pause seal-key-file secret-file services supervisor supervisor-ca supervisor-name timeout tls-ca tls-cert \
+    tls-client-auth tls-key unseal";
 
 /// The program that a command line is meant for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -322,7 +322,7 @@ mod tests {
         }
         assert_eq!(next(&lanes), [(5, 1), (9, 3)]);
         let heads: Vec<_> = lanes.heads_of(&files).map(|(method, (_, number))| (method.as_str(), number.0)).collect();
-        assert_eq!(heads, [("read", 3), ("write", 1)], "by method");
+        assert_eq!(heads, [("write", 1), ("read", 3)], "one for each method");
         assert_eq!((lanes.ready_of(&files, |_| true), lanes.waiting()), (3, 2));
         lanes.check_invariants();
     }
