@@ -11,7 +11,7 @@ DURATION = re.compile(r"([0-9]+\.?[0-9]*|\.[0-9]+)(ms|s|m|h)?")
 # A request that fits its schema may get 400 only for these reasons: patterns for the operation and for `detail`.
 RULES = [
     # They depend on the state of the node.
-    ("/jobs$", "expected the JOB_ID of a job of this master"),
+    ("/(jobs|records)$", "expected the JOB_ID of a job of this master"),
     ("/tasks/members", "CONFIRM must be the GROUP_ID"),
     ("/tasks/publish", "bytes have come on this connection"),
     # They depend on another field.
@@ -19,6 +19,8 @@ RULES = [
     ("POST", "appears twice in the body"),  # In another letter case.
     ("POST", r'`SERVICE` is "[\w-]+\.'),
     ("GET /tasks/result", "`JOB_ID` is missing"),
+    ("GET /tasks/fleet", "`LOGS` is missing"),
+    ("POST /tasks/fleet", "^COMMAND: expected a program"),  # Only an update may leave it out.
     ("/tasks/why", "stands beside another"),
     ("POST /tasks/settings", "`VALUE`"),
     ("/auth/token", "a worker token takes no method patterns"),

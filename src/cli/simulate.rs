@@ -25,12 +25,12 @@ enum Worlds {
     Group,
     /// Jobs and workers while masters lend workers to each other
     Loans,
+    /// Every kind, for each seed
+    All,
     /// Masters that store copies of each other's jobs, and lose their disks
     Copies,
     /// Services that a group keeps running on its workers
     Fleet,
-    /// All of them for each seed
-    All,
 }
 
 /// A fault for a lesson.

@@ -566,9 +566,9 @@ tasks! {
         tell CopyAnswer(answer);
     }
     "FLEET" Quoted {
-        ask FleetChange(change if "ACTION") needs Admin;
+        ask FleetChange(change if "ACTION" | "COPIES" | "COMMAND") needs Admin;
         ask FleetSync(report if "SESSION") needs Work;
-        ask FleetLogs(query if "LOGS") needs Read;
+        ask FleetLogs(query if "LOGS" | "TERM" | "THROUGH") needs Read;
         ask Fleet(query) needs Read;
         tell FleetChanged(answer) if "CHANGES";
         tell FleetOrders(answer) if "ORDERS";
