@@ -51,7 +51,8 @@ pub(super) fn plan(seed: u64) -> Plan {
         programs.push(Program::Worker { home, masters, slots: 1, relief: false });
     }
     programs.push(Program::GroupClient);
-    let faults = if seed % 4 == 0 { FaultPlan::OneAtATime { repair: ms(10_000) } } else { FaultPlan::Everything };
+    let faults =
+        if seed.is_multiple_of(4) { FaultPlan::OneAtATime { repair: ms(10_000) } } else { FaultPlan::Everything };
     let agreement = Some(AgreementPlan::draw(vec![0; count], ms(500), &mut dice));
     let (first_fault, fault_every, safety) = (ms(8000), dice.duration(ms(1000), ms(12_000)), ms(45_000));
     let jobs = super::jobs::JobPlan { grace: ms(20_000), ..plan.jobs.clone() };

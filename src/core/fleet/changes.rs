@@ -85,6 +85,9 @@ fn check(name: &ServiceName, spec: &Spec) -> Result<(), String> {
     })
 }
 
+/// The name of a setting, and its value if it has one.
+type Field<'a> = (&'a str, Option<String>);
+
 /// A line for each difference between two records. It does not show the values of variables.
 pub(in crate::core) fn differences(old: Option<&ServiceRecord>, new: &ServiceRecord) -> Vec<String> {
     let fields = |ServiceRecord { copies, current: Revision { spec, .. }, .. }: &ServiceRecord| {
@@ -100,7 +103,7 @@ pub(in crate::core) fn differences(old: Option<&ServiceRecord>, new: &ServiceRec
     };
     let old = old.filter(|record| !record.stopped);
     let before = old.map(fields).unwrap_or_default();
-    let line = |((_, old), (name, new)): ((&str, Option<String>), (&str, Option<String>))| match (old, new) {
+    let line = |((_, old), (name, new)): (Field<'_>, Field<'_>)| match (old, new) {
         (None, Some(new)) => Some(format!("+ {name}: {new}")),
         (Some(old), None) => Some(format!("- {name}: {old}")),
         (Some(old), Some(new)) if old != new => Some(format!("~ {name}: {old} -> {new}")),
