@@ -20,6 +20,7 @@ jobs:
       - run: rustup toolchain install stable --profile minimal --component clippy && rustup default stable
       - run: cargo build --locked --all-targets
       - run: cargo test --locked
+      - run: cargo test --locked --test slow
       # Code that only other systems use would be reported as unused elsewhere.
       - if: runner.os == 'Linux'
         run: cargo clippy --locked --all-targets -- -D warnings

@@ -10,21 +10,27 @@ pub(crate) mod client;
 pub(crate) mod fake_peer;
 pub(crate) mod farm;
 pub(crate) mod group;
+pub(crate) mod keys;
 #[cfg(target_os = "linux")]
 pub(crate) mod lending;
 pub(crate) mod native_peer;
 #[cfg(target_os = "linux")]
 pub(crate) mod netns;
+pub(crate) mod pages;
 pub(crate) mod pattern;
 pub(crate) mod ports;
 pub(crate) mod process;
+pub(crate) mod proxy;
 pub(crate) mod screen;
 pub(crate) mod shell;
+pub(crate) mod site;
 pub(crate) mod student;
+pub(crate) mod tap;
 #[cfg(target_os = "linux")]
 pub(crate) mod terminal;
 pub(crate) mod transcript;
 pub(crate) mod wait;
+pub(crate) mod web;
 
 pub(crate) use client::{Client, Line};
 pub(crate) use fake_peer::FakePeer;

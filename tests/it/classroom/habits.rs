@@ -1,0 +1,131 @@
+//! Our master and workers of other teams whose habits the course's documents do not foresee.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::loans::lender;
+use super::{alive, status, submit};
+use crate::support::farm::Master;
+use crate::support::ports::free_port;
+use crate::support::student::{FakeMaster, Heard, Student, Talk, one_shot};
+use crate::support::wait::pause;
+use crate::support::{wait_for, wait_until, watch};
+
+/// A master that needs a worker.
+fn needs_one(master: &Master) {
+    let request = json!({"type": "request_help", "request_id": "r1", "payload": {
+        "master_id": "A", "master_address": "127.0.0.1:9999", "current_load": 9, "capacity": 1, "workers_needed": 1,
+    }});
+    let answer = one_shot(master.node.port, &request);
+    assert_eq!(answer["type"], "response_accepted", "{answer}");
+}
+
+fn loans(master: &Master) -> Value {
+    master.ask(&json!({"TASK": "LOANS"}))
+}
+
+#[test]
+fn a_worker_that_answers_every_unknown_line_with_nok_is_sent_tasks_alone_and_none_is_charged_for_it() {
+    let master = Master::start(&["--retry-pause", "0.1", "--keep", "0"]);
+    let mut student = Student::connect(master.node.port);
+    let objection = json!({"WORKER": "W", "TASK": "QUERY", "STATUS": "NOK", "ERROR": "User not found"});
+    assert_eq!(student.ask(&alive("W"))["TASK"], "NO_TASK");
+    student.say(&objection);
+    assert_eq!(
+        student.hear_within(Duration::from_millis(500)),
+        Heard::Nothing,
+        "an ACK would be answered with NOK, too"
+    );
+    let jobs: Vec<String> = (0..3).map(|nth| submit(&master, Value::from(format!("user-{nth}")))).collect();
+    for _ in &jobs {
+        let line = student.hear();
+        assert_eq!(line["TASK"], "QUERY", "{line}");
+        student.say(&status("OK", "W"));
+    }
+    for job in &jobs {
+        let result = master.result(job);
+        assert_eq!((&result["STATUS"], &result["ATTEMPT"]), (&json!("OK"), &json!(1)), "{result}");
+    }
+    assert_eq!(student.hear_within(Duration::from_millis(500)), Heard::Nothing);
+    // It would not understand an order to go, either.
+    let request = json!({"TASK": "WORKER_REQUEST", "REQUESTOR_INFO": {"ip": "127.0.0.1", "port": 9999}});
+    assert_eq!(one_shot(master.node.port, &request)["RESPONSE"], "UNAVAILABLE");
+}
+
+#[test]
+fn an_order_that_was_pushed_to_a_worker_that_did_not_read_on_is_repeated_when_it_asks_again() {
+    let master = lender(&[], &[]);
+    // It asks once a connection, and sleeps before it closes it.
+    let mut sleeper = Student::connect(master.node.port);
+    assert_eq!(sleeper.ask(&alive("W"))["TASK"], "NO_TASK");
+    needs_one(&master);
+    wait_until("the order to be pushed", || master.worker("W").is_none());
+    pause(Duration::from_millis(100));
+    sleeper.close();
+    let order = one_shot(master.node.port, &alive("W"));
+    assert_eq!(order["payload"]["new_master_address"], "127.0.0.1:9999", "{order}");
+    wait_until("the loan to go on", || loans(&master)["LOANS"][0]["STATUS"] == "ACTIVE");
+    // This one it has read: when it asks once more, it is back.
+    assert_eq!(one_shot(master.node.port, &alive("W"))["TASK"], "NO_TASK");
+    assert_eq!(loans(&master)["LOCAL"], 1);
+}
+
+#[test]
+fn the_job_of_a_worker_that_closes_its_connection_and_does_not_report_goes_to_another() {
+    let registers = json!({"type": "register_temporary_worker", "request_id": "r1", "payload": {
+        "worker_id": "W", "original_master_address": "127.0.0.1:9998", "worker_host": "127.0.0.1", "worker_port": 9997,
+    }});
+    for first in [alive("W"), registers] {
+        let master = Master::start(&[]);
+        let job = submit(&master, json!("user-1"));
+        assert_eq!(one_shot(master.node.port, &first)["TASK"], "QUERY");
+        // Many programs report on another connection: it has some time for that.
+        let mut other = Student::connect(master.node.port);
+        watch(Duration::from_secs(3), || {
+            assert_eq!(other.ask(&alive("V"))["TASK"], "NO_TASK");
+            pause(Duration::from_millis(500));
+        });
+        let query = wait_for("the job", || Some(other.ask(&alive("V"))).filter(|line| line["TASK"] == "QUERY"));
+        assert_eq!(query["USER"], "user-1");
+        // If the first one reports after all, its result counts.
+        assert_eq!(one_shot(master.node.port, &status("OK", "W"))["STATUS"], "ACK");
+        assert_eq!(master.result(&job)["STATUS"], "OK");
+    }
+}
+
+#[test]
+fn a_worker_that_says_in_a_heartbeat_where_it_listens_is_told_to_go_there_and_need_not_acknowledge_it() {
+    for said in [
+        json!({"TASK": "HEARTBEAT", "WORKER_UUID": "W", "WORKER_HOST": "127.0.0.1"}),
+        json!({"task": "heartbeat", "worker_uuid": "W", "worker_host": "127.0.0.1"}),
+        json!({"WORKER": "ALIVE", "WORKER_UUID": "W"}),
+    ] {
+        // It reads its order, closes the connection, and goes.
+        let listener = FakeMaster::start(free_port(), "W", false, |talk: &mut Talk| drop(talk.hear()));
+        let master = lender(&[], &[]);
+        let mut said = said;
+        let key = if said["task"].is_null() { "WORKER_PORT" } else { "worker_port" };
+        said[key] = json!(listener.port);
+        one_shot(master.node.port, &said);
+        one_shot(master.node.port, &alive("W"));
+        needs_one(&master);
+        listener.wait_count("command_redirect", 1, |line| line["type"] == "command_redirect");
+        wait_until("it to have left", || loans(&master)["LOANS"][0]["STATUS"] == "ACTIVE");
+        if said["WORKER"].is_null() {
+            continue;
+        }
+        // Longer than a worker has to show itself where it was sent.
+        watch(Duration::from_secs(11), || assert_eq!(loans(&master)["LENT"], 1));
+        assert_eq!(listener.lines().len(), 1, "{:?}", listener.lines());
+    }
+}
+
+#[test]
+fn a_heartbeat_makes_nobody_a_worker() {
+    let master = lender(&[], &[]);
+    one_shot(master.node.port, &json!({"TASK": "HEARTBEAT", "WORKER_UUID": "W", "WORKER_PORT": 9997}));
+    assert!(master.worker("W").is_none());
+    let request = json!({"TASK": "WORKER_REQUEST", "REQUESTOR_INFO": {"ip": "127.0.0.1", "port": 9999}});
+    assert_eq!(one_shot(master.node.port, &request)["RESPONSE"], "UNAVAILABLE");
+}

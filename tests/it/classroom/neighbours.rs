@@ -1,0 +1,145 @@
+//! Our master and neighbours of other teams that speak otherwise than the course's documents: it asks them for workers all the same.
+
+use serde_json::{Value, json};
+
+use super::loans::{BUSY, lender, order_to};
+use super::{alive, submit};
+use crate::support::farm::Master;
+use crate::support::ports::free_port;
+use crate::support::student::{FakeMaster, Talk, one_shot};
+use crate::support::{wait_for, wait_until};
+
+/// A master of ours that knows this neighbour by its address alone, and has more to do than it can.
+fn saturated(neighbour: &FakeMaster) -> Master {
+    let master = Master::start(&[&BUSY[..], &["--timeout", "3", "--peer", &neighbour.address()]].concat());
+    (0..4).for_each(|nth| drop(submit(&master, Value::from(format!("user-{nth}")))));
+    master
+}
+
+fn is_request(line: &Value) -> bool {
+    line["type"] == "request_help"
+}
+
+/// A neighbour that knows `request_help` and refuses it.
+fn refuses(talk: &mut Talk) {
+    while let Some(line) = talk.hear() {
+        if is_request(&line) {
+            let mark = &line["request_id"];
+            talk.say(&json!({"type": "response_rejected", "request_id": mark, "payload": {"reason": "high_load"}}));
+        }
+    }
+}
+
+/// What a neighbour replies to a line.
+type Reply = fn(&Value) -> Option<Value>;
+
+/// Whether a neighbour understands a line.
+type Knows = fn(&Value) -> bool;
+
+#[test]
+fn a_neighbour_is_asked_for_workers_whatever_it_replies_to_a_heartbeat() {
+    let replies: [(Reply, &str); 5] = [
+        (|_| Some(json!({"SERVER_UUID": "B", "TASK": "HEARTBEAT", "RESPONSE": "INVALID_REQUEST"})), "B"),
+        (|_| Some(json!({"TASK": "HEARTBEAT", "RESPONSE": "ERROR", "ERROR": "UNKNOWN_MASTER"})), ""),
+        (|_| Some(json!({"STATUS": "NOK"})), ""),
+        // As the course's own example may be read: with the SERVER_UUID of who asks.
+        (|line| Some(json!({"SERVER_UUID": line["SERVER_UUID"], "TASK": "HEARTBEAT", "RESPONSE": "ALIVE"})), ""),
+        (|_| None, ""),
+    ];
+    for (nth, (reply, name)) in replies.into_iter().enumerate() {
+        let neighbour = FakeMaster::replying(free_port(), "B", reply, refuses);
+        let master = saturated(&neighbour);
+        neighbour.wait_count("request_help", 1, is_request);
+        if nth == 4 {
+            continue;
+        }
+        let nodes = master.ask(&json!({"TASK": "NODES"}));
+        let node = &nodes["NODES"][0];
+        let expected = if name.is_empty() { neighbour.address() } else { name.to_owned() };
+        assert_eq!((&node["KEY"], &node["STATUS"]), (&json!(expected), &json!("ALIVE")), "{nodes}");
+    }
+}
+
+#[test]
+fn a_neighbour_is_told_the_name_of_who_asks_as_its_master_id() {
+    let neighbour = FakeMaster::start(free_port(), "B", true, refuses);
+    let master = saturated(&neighbour);
+    neighbour.wait_count("request_help", 1, is_request);
+    let request = neighbour.lines().into_iter().find(is_request).expect("it was waited for");
+    let id = master.ask(&json!({"TASK": "HELLO"}))["SERVER_ID"].clone();
+    let payload = &request["payload"];
+    assert_eq!((&payload["master_id"], &payload["master_uuid"]), (&json!("alpha"), &id), "{request}");
+    assert_eq!(payload["master_address"], master.address(), "{request}");
+}
+
+#[test]
+fn a_neighbour_that_knows_another_form_is_asked_in_that_one_and_it_is_remembered() {
+    let older = |line: &Value| line["TASK"] == "WORKER_REQUEST";
+    let upper = |line: &Value| line["TYPE"] == "REQUEST_HELP";
+    let no = json!({"SERVER_UUID": "B", "RESPONSE": "UNAVAILABLE"});
+    let upper_no = json!({"TYPE": "RESPONSE_REJECTED", "PAYLOAD": {"REASON": "HIGH_LOAD"}});
+    let error = json!({"TASK": "", "RESPONSE": "ERROR", "DETAIL": "unknown message"});
+    // What it knows, its answer to that, and what it says to anything else; `None`: it closes the connection.
+    let cases: [(Knows, Value, Option<Value>); 3] =
+        [(older, no.clone(), None), (older, no, Some(error)), (upper, upper_no, None)];
+    for (knows, answer, otherwise) in cases {
+        let neighbour = FakeMaster::start(free_port(), "B", true, move |talk: &mut Talk| {
+            while let Some(line) = talk.hear() {
+                match (knows(&line), &otherwise) {
+                    (true, _) => talk.say(&answer),
+                    (false, Some(otherwise)) => talk.say(otherwise),
+                    (false, None) => return,
+                }
+            }
+        });
+        let master = saturated(&neighbour);
+        neighbour.wait_count("the request that it knows", 2, knows);
+        assert!(neighbour.count(is_request) == 1, "{:?}", neighbour.lines());
+        let log = master.node.process.stderr.text();
+        let lines = log.lines().filter(|line| line.contains("trying another form")).count();
+        assert!((1..=3).contains(&lines), "{log}");
+    }
+}
+
+#[test]
+fn a_neighbour_that_says_nothing_to_what_it_does_not_know_is_asked_in_the_next_form_later() {
+    let neighbour = FakeMaster::start(free_port(), "B", true, |talk: &mut Talk| {
+        while let Some(line) = talk.hear() {
+            if line["TASK"] == "WORKER_REQUEST" {
+                talk.say(&json!({"SERVER_UUID": "B", "RESPONSE": "UNAVAILABLE"}));
+            }
+        }
+    });
+    let _master = saturated(&neighbour);
+    neighbour.wait_count("WORKER_REQUEST", 2, |line| line["TASK"] == "WORKER_REQUEST");
+    assert_eq!(neighbour.count(is_request), 1, "{:?}", neighbour.lines());
+}
+
+#[test]
+fn a_worker_is_told_to_go_in_the_form_of_the_master_that_asked_for_it() {
+    let master = lender(&["W"], &[]);
+    let request = json!({"TYPE": "REQUEST_HELP", "REQUEST_ID": "r1", "PAYLOAD": {
+        "MASTER_ID": "A", "MASTER_ADDRESS": "127.0.0.1:9999", "CURRENT_LOAD": 9, "CAPACITY": 1, "WORKERS_NEEDED": 1,
+    }});
+    assert_eq!(one_shot(master.node.port, &request)["TYPE"], "RESPONSE_ACCEPTED");
+    let order = order_to(&master, &alive("W"));
+    assert_eq!(order["TYPE"], "COMMAND_REDIRECT", "{order}");
+    assert_eq!(order["PAYLOAD"]["NEW_MASTER_ADDRESS"], "127.0.0.1:9999", "{order}");
+
+    // The letter case is that of the worker.
+    let lower = json!({"task": "worker_request", "requestor_info": {"ip": "127.0.0.1", "port": 9999}});
+    let to = json!({"ip": "127.0.0.1", "port": 9999});
+    for (asks, order) in [
+        (alive("W"), json!({"TASK": "REDIRECT", "SERVER_REDIRECT": to})),
+        (json!({"worker": "alive", "worker_uuid": "W"}), json!({"task": "redirect", "server_redirect": to})),
+    ] {
+        let master = lender(&["W"], &[]);
+        assert_eq!(one_shot(master.node.port, &lower)["response"], "available");
+        let told = wait_for("an order to go", || {
+            let answer = one_shot(master.node.port, &asks);
+            (answer["TASK"] != "NO_TASK" && answer["task"] != "no_task").then_some(answer)
+        });
+        assert_eq!(told, order);
+        wait_until("the loan to go on", || master.ask(&json!({"TASK": "LOANS"}))["LOANS"][0]["STATUS"] == "ACTIVE");
+    }
+}

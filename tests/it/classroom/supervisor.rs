@@ -1,0 +1,122 @@
+//! `node supervisor` with the reports of teams and of real masters.
+
+use std::io::{BufRead, Read, Write};
+use std::net::Shutdown;
+
+use serde_json::{Value, json};
+
+use crate::support::process::Process;
+use crate::support::site::{Site, says};
+use crate::support::wait_for;
+use crate::support::web::{Reply, get, post, request, send, text_of};
+
+pub(crate) fn supervisor(site: &Site, options: &str) -> (Process, u16) {
+    let process = site.spawn(&format!("supervisor --port 0 {options}"));
+    let port = || process.stderr.text().split_once("on 127.0.0.1:")?.1.split_once(';')?.0.parse().ok();
+    let port = wait_for("the port", port);
+    (process, port)
+}
+
+fn report(id: &str) -> Value {
+    json!({"server_uuid": id, "task": "performance_report", "farm_state": {"tasks": {"tasks_pending": 7}}})
+}
+
+fn farm(port: u16, id: &str) -> Value {
+    let masters = || get(port, "/cluster/state").json()["masters"].take();
+    wait_for(id, || masters().as_object()?.values().find(|master| master["id"] == id).cloned())
+}
+
+#[test]
+fn reports_are_taken_in_any_framing_and_never_answered() {
+    let (process, port) = supervisor(&Site::new(), "");
+    let [a, b, c, d] = ["a", "b", "ç", "d"].map(report);
+    let mut sender = send(port, "");
+    sender.get_ref().set_nodelay(true).unwrap();
+    format!("{a}\r\n{b}{c}{d}").bytes().for_each(|byte| sender.get_mut().write_all(&[byte]).unwrap());
+    sender.get_ref().shutdown(Shutdown::Write).unwrap();
+    assert_eq!(sender.read(&mut [0]).unwrap(), 0);
+    let _open = send(port, report("open").to_string());
+    send(port, format!("\u{feff}{:#}", report("pretty")));
+    send(port, format!("{{'a': 1}}\n{}\n", report("after a mistake")));
+    assert_eq!(request(port, "POST /any", &["Host: lab.test"], &report("http").to_string()).status, 200);
+    for id in ["a", "b", "ç", "d", "open", "pretty", "after a mistake", "http"] {
+        assert_eq!(farm(port, id)["waiting"], 7);
+        says(&process, &format!("{id} reports from 127.0.0.1"));
+    }
+    says(&process, "report from 127.0.0.1 refused: invalid JSON");
+    assert!(post(port, "/", &json!({})).text().contains("server_uuid"));
+    send(port, report(&"x".repeat(70_000)).to_string());
+    says(&process, "longer than 64 KiB");
+}
+
+#[test]
+fn masters_report_plainly_and_over_tls_and_mismatches_are_shown() {
+    let site = Site::new();
+    site.ok("cert --dir other");
+    let (process, port) = supervisor(&site, "--tls-cert certs/localhost.pem --tls-key certs/localhost.key");
+    let (plain, plain_port) = supervisor(&site, "");
+    let tls = |port, directory| format!("tls://127.0.0.1:{port} --supervisor-ca {directory}/ca.pem");
+    let targets = [format!("127.0.0.1:{port}"), tls(port, "certs"), tls(port, "other"), tls(plain_port, "certs")];
+    let masters = targets.map(|target| site.node(&format!("--capacity 33 --supervisor {target}")));
+    for master in &masters[..2] {
+        let farm = farm(port, &master.server_id());
+        assert!(farm["status"] == "ALIVE" && farm["capacity"] == 33 && farm["cpu"].is_u64(), "{farm}");
+    }
+    says(&process, "does not trust");
+    says(&plain, "the supervisor has no --tls-cert");
+}
+
+#[test]
+fn the_page_is_served_but_not_to_other_sites() {
+    let (_process, port) = supervisor(&Site::new(), "--http-host class.test");
+    for (what, field, status) in [
+        ("GET /", "Host: class.test", 200),
+        ("GET /assets/icon.svg", "Accept: */*", 200),
+        ("GET /health", "Accept: */*", 200),
+        ("GET /jobs", "Accept: */*", 404),
+        ("PUT /", "Accept: */*", 405),
+        ("GET /", "Content-Length: x", 400),
+        ("GET /cluster/state", "Host: other.test", 403),
+        ("POST /", "Origin: http://other.test", 403),
+        ("POST /", "Host: other.test\r\nOrigin: http://other.test", 403),
+    ] {
+        assert_eq!(request(port, what, &[field], "").status, status, "{what} {field}");
+    }
+}
+
+#[test]
+fn a_viewer_gets_a_snapshot_and_then_patches() {
+    let (_process, port) = supervisor(&Site::new(), "");
+    let mut viewer = send(port, text_of("GET /cluster/stream", &[], ""));
+    assert_eq!(Reply::read_head(&mut viewer).field("content-type"), Some("text/event-stream"));
+    send(port, report("new").to_string());
+    let mut lines = viewer.lines().map(Result::unwrap).take(60);
+    for part in ["event: snapshot", r#""masters":{}"#, "event: patch", r#""name":"new""#] {
+        assert!(lines.any(|line| line.contains(part)), "{part}");
+    }
+}
+
+// Other systems allow a process fewer sockets.
+#[cfg(target_os = "linux")]
+#[test]
+fn many_and_slow_viewers_do_not_keep_reports_out() {
+    let (_process, port) = supervisor(&Site::new(), "");
+    let mut slow: Vec<_> = (0..260).map(|_| send(port, "GET / HT")).collect();
+    let mut viewers: Vec<_> = (0..260).map(|_| send(port, text_of("GET /cluster/stream", &[], ""))).collect();
+    assert_eq!(viewers.iter_mut().map(Reply::read_head).filter(|reply| reply.status == 503).count(), 4);
+    send(port, report("late").to_string());
+    assert_eq!(farm(port, "late")["waiting"], 7);
+    assert_eq!(slow[0].read(&mut [0]).unwrap(), 0, "the oldest connection made room");
+}
+
+#[cfg(unix)]
+#[test]
+fn exit_codes_are_those_of_a_node() {
+    let site = Site::new();
+    let (mut process, port) = supervisor(&site, "");
+    site.fails(&format!("supervisor --port {port}"), 3, "port taken");
+    site.fails(&format!("supervisor --port {port} --host 0.0.0.0"), 2, "add --insecure");
+    site.fails("supervisor --port 0 --tls-cert certs/localhost.pem", 2, "--tls-key");
+    process.signal(rustix::process::Signal::TERM);
+    assert_eq!(process.wait().0.code(), Some(0));
+}

@@ -1,0 +1,156 @@
+//! The findings of `node doctor`.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, UdpSocket};
+use std::time::UNIX_EPOCH;
+
+use serde_json::{Value, json};
+
+use crate::support::fake_peer::Closing;
+use crate::support::ports::free_port;
+use crate::support::site::{Site, says};
+use crate::support::tap::Tap;
+use crate::support::{FakePeer, NodeProcess, wait_for, wait_until};
+
+/// Runs the doctor until a finding has this check and level, and this text in its detail or solution.
+pub(crate) fn finds(site: &Site, arguments: &str, kind: &str, text: &str) {
+    let (check, level) = kind.split_once(' ').unwrap();
+    wait_until(&format!("{kind}: {text}"), || {
+        let output = site.command(&format!("doctor --json {arguments}")).output().unwrap();
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+        println!("{report}");
+        let findings = report["FINDINGS"].as_array().unwrap();
+        assert_eq!(output.status.code(), Some(findings.iter().any(|it| it["LEVEL"] == "PROBLEM").into()));
+        assert!(findings.iter().all(|it| (it["LEVEL"] == "OK") == it["SOLUTION"].is_null()));
+        findings.iter().any(|it| it["CHECK"] == check && it["LEVEL"] == level && it.to_string().contains(text))
+    });
+}
+
+fn answering(line: &Value) -> FakePeer {
+    FakePeer::start(free_port(), &line.to_string(), Closing::Never)
+}
+
+#[test]
+fn a_healthy_cluster_has_no_findings_until_a_peer_dies_or_is_replaced() {
+    let site = Site::new();
+    let mut peer = site.node("--secret-file secret");
+    let node = site.node(&format!("--secret-file secret --peer {}", peer.address()));
+    let arguments = format!("{} --secret-file secret", node.address());
+    wait_until("a clean report", || {
+        let output = site.command(&format!("doctor {arguments}")).output().unwrap();
+        output.stdout.ends_with(format!("peer {}: OK\nproblems: 0, warnings: 0\n", peer.address()).as_bytes())
+    });
+    finds(&site, &format!("{arguments} --peers 0"), "peers OK", "0 of 1");
+    finds(&site, &node.address(), "peers PROBLEM", "--secret-file");
+    peer.process.kill();
+    finds(&site, &arguments, "tcp PROBLEM", "nobody listens");
+    let _plain = NodeProcess::start_on(peer.port, &["--ephemeral"]);
+    finds(&site, &arguments, "secret PROBLEM", "has no secret");
+}
+
+#[test]
+fn wrong_addresses_are_named() {
+    let site = Site::new();
+    let (other, stranger) = (site.node(""), answering(&json!({})));
+    for (told, text) in [(other.address(), "another node"), (stranger.address(), "does not answer like a node")] {
+        let node = site.node(&format!("--secret-file secret --advertise {told}"));
+        finds(&site, &format!("{} --secret-file secret", node.address()), "address PROBLEM", text);
+    }
+    assert!(stranger.heard().iter().all(|line| line == r#"{"TASK":"DOCTOR"}"#), "it gets no token");
+    finds(&site, &site.node("--advertise localhost").address(), "udp WARNING", "an IP address");
+}
+
+#[test]
+fn lost_packets_are_named() {
+    let site = Site::new();
+    let tap = Tap::start(&site, "");
+    for (max_bytes, kind, text) in
+        [(1399, "udp OK", "full size"), (1200, "udp PROBLEM", "MTU"), (0, "udp PROBLEM", "no answer")]
+    {
+        tap.state().max_bytes = max_bytes;
+        finds(&site, &format!("{} --patience 2", tap.node.address()), kind, text);
+    }
+    let peer = site.node(&format!("--peer {}", tap.address));
+    finds(&site, &format!("{} --peers 0", peer.address()), "udp WARNING", "only over TCP");
+}
+
+#[test]
+fn a_node_without_udp_says_why() {
+    let site = Site::new();
+    let held = wait_for("a free port", || UdpSocket::bind(("127.0.0.1", free_port())).ok());
+    let taken = NodeProcess::start_on(held.local_addr().unwrap().port(), &["--ephemeral"]);
+    let tls = "--tls-ca certs/ca.pem --tls-cert certs/localhost.pem --tls-key certs/localhost.key";
+    let (off, encrypted) = (site.node("--no-udp"), site.node(tls));
+    finds(&site, &taken.address(), "udp PROBLEM", "free that UDP port");
+    finds(&site, &off.address(), "udp OK", "--no-udp");
+    finds(&site, &format!("{} {tls}", encrypted.address()), "udp WARNING", "--secret-file");
+    finds(&site, &encrypted.address(), "tcp PROBLEM", "--tls-ca");
+    drop(held);
+    for node in [&taken, &off, &encrypted] {
+        says(&node.process, "gossip: TCP only, because");
+        wait_until("its UDP port is free", || UdpSocket::bind(node.address()).is_ok());
+    }
+}
+
+#[test]
+fn different_secrets_are_named() {
+    let site = Site::new();
+    site.ok("secret other");
+    let peer = site.node("--secret-file other");
+    let node = site.node(&format!("--secret-file secret --peer {}", peer.address()));
+    finds(&site, &format!("{} --secret-file secret", node.address()), "secret PROBLEM", "the same --secret-file");
+    finds(&site, &format!("{} --secret-file other", node.address()), "peers PROBLEM", "not signed with the secret");
+}
+
+#[test]
+fn a_wrong_clock_an_old_version_and_a_peer_that_only_the_doctor_reaches_are_named() {
+    let (site, port) = (Site::new(), free_port());
+    let (address, clock) = (format!("127.0.0.1:{port}"), (UNIX_EPOCH.elapsed().unwrap().as_secs() + 3600) * 1000);
+    let answer = json!({"TASK": "DOCTOR", "RESPONSE": "OK", "SERVER_ID": "a", "ADDRESS": address, "CLOCK_MS": clock, "UDP": "OFF"});
+    let _ahead = FakePeer::start(port, &answer.to_string(), Closing::Never);
+    let node = site.node(&format!("--peer {address}"));
+    finds(&site, &address, "clock PROBLEM", "ahead of this machine");
+    finds(&site, &node.address(), "clock PROBLEM", &format!("ahead of {}", node.address()));
+    finds(&site, &node.address(), "tcp PROBLEM", "it answers here, but");
+    let old = answering(&json!({"TASK": "DOCTOR", "RESPONSE": "ERROR", "ERROR": "UNKNOWN_TASK"}));
+    finds(&site, &old.address(), "tcp WARNING", "upgrade");
+}
+
+#[test]
+fn silent_peers_are_checked_concurrently() {
+    let (site, silent) = (Site::new(), [(); 8].map(|()| TcpListener::bind("127.0.0.1:0").unwrap()));
+    let node = site.node(&silent.each_ref().map(|it| format!("--peer {}", it.local_addr().unwrap())).join(" "));
+    // One after the other, only three would fit into the time.
+    wait_until("all are named", || {
+        let output = site.command(&format!("doctor {} --patience 2", node.address())).output().unwrap();
+        String::from_utf8_lossy(&output.stdout).matches("not suspended or overloaded").count() == 8
+    });
+}
+
+/// A node whose registry has an entry with a wrong id at the address of `peer`. With `more`, its pages never end.
+fn listing(peer: String, more: bool) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let mut answer =
+        json!({"RESPONSE": "OK", "SERVER_ID": "a", "ADDRESS": address, "CLOCK_MS": 0, "UDP": "OFF", "MORE": more});
+    answer["NODES"] =
+        json!([{"SERVER_ID": "b", "ADDRESS": peer, "ROLE": "master", "STATUS": "ALIVE", "LEARNT": "heartbeat"}]);
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            for (nth, line) in BufReader::new(&stream).lines().map_while(Result::ok).enumerate() {
+                answer["TASK"] = line.parse::<Value>().unwrap()["TASK"].take();
+                answer["NODES"][0]["KEY"] = json!(nth.to_string());
+                let _ = (&stream).write_all(format!("{answer}\n").as_bytes());
+            }
+        }
+    });
+    address
+}
+
+#[test]
+fn a_wrong_registry_is_named_and_an_endless_one_does_not_hold_up_the_report() {
+    let site = Site::new();
+    let peer = site.node("");
+    finds(&site, &listing(peer.address(), false), "tcp PROBLEM", "another node answers");
+    finds(&site, &format!("{} --patience 0.5", listing(peer.address(), true)), "time PROBLEM", "--patience");
+}

@@ -1,0 +1,13 @@
+//! The command line: starting a node, local clusters, live views and `node doctor`.
+
+#[cfg(target_os = "linux")]
+mod cluster;
+pub(crate) mod doctor;
+mod examples;
+mod start;
+#[cfg(unix)]
+mod state;
+#[cfg(target_os = "linux")]
+mod terminal;
+#[cfg(target_os = "linux")]
+mod top;

@@ -1,0 +1,165 @@
+//! Which state a node opens, and what it says where that is not plain.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::support::ports::free_port;
+use crate::support::process::{Process, command};
+use crate::support::{NodeProcess, wait_until};
+use rustix::process::Signal;
+
+const EXIT_STATE_IN_USE: i32 = 4;
+const EXIT_STATE_UNUSABLE: i32 = 5;
+
+fn start(port: u16, data: &Path, more: &[&str]) -> NodeProcess {
+    NodeProcess::start_on(port, &[&["--data-dir", data.to_str().unwrap()], more].concat())
+}
+
+/// Stops a node in good order, and waits until it is gone.
+fn stop(mut node: NodeProcess) {
+    node.process.signal(Signal::TERM);
+    node.process.wait();
+}
+
+/// Lets a master accept a job for later, and stops it. Returns its id.
+fn leave_a_job(port: u16, data: &Path, more: &[&str]) -> String {
+    let node = start(port, data, more);
+    let answer = node.ask(r#"{"TASK":"SUBMIT","SERVICE":"nobody","KEY":"k"}"#);
+    assert_eq!(answer["RESPONSE"], "OK", "{answer}");
+    let id = node.server_id();
+    stop(node);
+    id
+}
+
+/// The state directories under `data`.
+fn directories(data: &Path) -> Vec<PathBuf> {
+    let mut all: Vec<PathBuf> = fs::read_dir(data).unwrap().map(|entry| entry.unwrap().path()).collect();
+    all.sort();
+    all
+}
+
+/// What a new container, or a new address, makes of the state of a master: its directory has the name of another machine.
+fn forget_machine(dir: &Path, machine: &str, port: u16) -> PathBuf {
+    let name = dir.with_file_name(format!("{machine}-172.17.0.2-{port}"));
+    fs::rename(dir, &name).unwrap();
+    name
+}
+
+/// Starts a node with a command that another one has printed.
+fn paste(line: &str, port: u16) -> NodeProcess {
+    let mut shell = Command::new("sh");
+    shell.arg("-c").arg(format!("exec {line}"));
+    NodeProcess::listening(Process::spawn(&mut shell), port).expect("the port is free")
+}
+
+#[test]
+fn a_master_finds_its_jobs_in_a_new_container() {
+    let (data, port) = (tempfile::tempdir().unwrap(), free_port());
+    let id = leave_a_job(port, data.path(), &[]);
+    forget_machine(&directories(data.path())[0], "11111111", port);
+    let node = start(port, data.path(), &[]);
+    assert_eq!(node.server_id(), id);
+    assert_eq!(node.ask(r#"{"TASK":"RESULT","KEY":"k"}"#)["STATUS"], "QUEUED");
+}
+
+#[test]
+fn of_several_states_the_operator_chooses_by_a_command_that_is_printed() {
+    let (data, port) = (tempfile::tempdir().unwrap(), free_port());
+    let mut ids = Vec::new();
+    for machine in ["11111111", "22222222"] {
+        let aside = tempfile::tempdir_in(data.path()).unwrap();
+        ids.push(leave_a_job(port, aside.path(), &[]));
+        let dir = forget_machine(&directories(aside.path())[0], machine, port);
+        fs::rename(&dir, data.path().join(dir.file_name().unwrap())).unwrap();
+    }
+    let before = directories(data.path());
+    let mut refused =
+        Process::spawn(&mut command(["--port", &port.to_string(), "--data-dir", data.path().to_str().unwrap()]));
+    assert_eq!(refused.wait().0.code(), Some(EXIT_STATE_UNUSABLE));
+    wait_until("the commands to be read", || refused.stderr.text().contains("--fresh"));
+    assert_eq!(directories(data.path()), before);
+    let lines = refused.stderr.lines();
+    let commands: Vec<&String> = lines.iter().filter(|line| line.starts_with("  ")).collect();
+    assert_eq!(commands.len(), 2, "{lines:?}");
+    let mut found: Vec<String> = commands
+        .iter()
+        .map(|line| {
+            let node = paste(line.trim(), port);
+            let id = node.server_id();
+            stop(node);
+            id
+        })
+        .collect();
+    found.sort();
+    ids.sort();
+    assert_eq!(found, ids);
+    // A new start keeps both under other names.
+    let new = start(port, data.path(), &["--fresh"]);
+    assert!(!ids.contains(&new.server_id()));
+    assert_eq!(directories(data.path()).len(), 3);
+}
+
+#[test]
+fn state_can_be_taken_to_another_port_by_a_command_that_is_printed() {
+    let (data, port, other) = (tempfile::tempdir().unwrap(), free_port(), free_port());
+    let id = leave_a_job(port, data.path(), &[]);
+    let node = start(other, data.path(), &[]);
+    assert_ne!(node.server_id(), id);
+    let mark = "To start with it instead: ";
+    wait_until("the warning", || node.process.stderr.text().contains(mark));
+    let text = node.process.stderr.text();
+    stop(node);
+    let line = text.split_once(mark).unwrap().1.lines().next().unwrap();
+    assert_eq!(paste(line, other).server_id(), id);
+}
+
+#[test]
+fn a_node_whose_state_another_machine_has_taken_over_ends_at_once() {
+    let (data, port) = (tempfile::tempdir().unwrap(), free_port());
+    let mut node = start(port, data.path(), &[]);
+    // It listens before it opens its state, and answers after that.
+    node.assert_healthy();
+    let mark = directories(data.path())[0].join("mark");
+    wait_until("the node to end", || {
+        fs::write(&mark, "running 0000000001 aaaaaaaa another-boot lab-2\n").unwrap();
+        node.process.ended().is_some()
+    });
+    assert_eq!(node.process.wait().0.code(), Some(EXIT_STATE_IN_USE));
+    wait_until("the reason", || node.process.stderr.text().contains("another machine (lab-2)"));
+}
+
+#[test]
+fn a_second_machine_is_refused_and_told_how_to_have_state_of_its_own() {
+    let (data, port) = (tempfile::tempdir().unwrap(), free_port());
+    leave_a_job(port, data.path(), &[]);
+    let dir = forget_machine(&directories(data.path())[0], "11111111", port);
+    let lock = fs::File::options().write(true).open(dir.join("lock")).unwrap();
+    lock.lock().unwrap();
+    let mut refused =
+        Process::spawn(&mut command(["--port", &port.to_string(), "--data-dir", data.path().to_str().unwrap()]));
+    assert_eq!(refused.wait().0.code(), Some(EXIT_STATE_IN_USE));
+    wait_until("a command", || refused.stderr.text().contains("Nothing was changed"));
+    let lines = refused.stderr.lines();
+    paste(lines.iter().find(|line| line.starts_with("  ")).unwrap().trim(), port).assert_healthy();
+}
+
+#[test]
+fn a_tilde_is_the_home_directory_wherever_it_is_written() {
+    let (home, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    fs::write(elsewhere.path().join("node.toml"), "data-dir = \"~/toml\"\n").unwrap();
+    let start = |args: &[&str], variable: Option<&str>| {
+        let port = free_port();
+        let mut command = command([&["--port", &port.to_string()], args].concat());
+        command.current_dir(elsewhere.path()).env("HOME", home.path());
+        command.envs(variable.map(|value| ("NODE_DATA_DIR", value)));
+        NodeProcess::listening(Process::spawn(&mut command), port).expect("the port was free").assert_healthy();
+    };
+    start(&["--data-dir=~/line"], None);
+    start(&[], Some("~/variable"));
+    start(&["--config", "node.toml"], None);
+    for name in ["line", "variable", "toml"] {
+        assert_eq!(directories(&home.path().join(name)).len(), 1, "{name}");
+    }
+    assert_eq!(directories(elsewhere.path()).len(), 1, "nothing is called ~");
+}

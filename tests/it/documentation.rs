@@ -1,0 +1,148 @@
+//! Every link, file, command and option that the documentation names exists. `tests/slow` runs its commands.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::support::pages::{LESSONS, pages, pages_in, read, root};
+
+#[test]
+fn portuguese_lessons_have_the_commands_and_output_of_the_english_ones() {
+    let blocks = |page: &PathBuf| {
+        let blocks: Vec<String> = read(page).split("```").skip(1).step_by(2).map(str::to_owned).collect();
+        (page.file_name().map(ToOwned::to_owned), blocks)
+    };
+    let (english, portuguese) = (pages_in(Path::new(LESSONS)), pages_in(&Path::new(LESSONS).join("pt-BR")));
+    assert!(english.len() >= 8 && english.len() == portuguese.len(), "{english:?} and {portuguese:?}");
+    for (english, portuguese) in english.iter().zip(&portuguese) {
+        assert_eq!(blocks(english), blocks(portuguese));
+    }
+}
+
+/// The anchors of a page, as GitHub makes them of its headings.
+fn anchors(text: &str) -> BTreeSet<String> {
+    let headings = text.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#').trim());
+    let anchor = |heading: &str| {
+        let kept = heading.chars().filter(|letter| letter.is_alphanumeric() || [' ', '-', '_'].contains(letter));
+        kept.collect::<String>().to_lowercase().replace(' ', "-")
+    };
+    headings.map(anchor).collect()
+}
+
+#[test]
+fn every_link_leads_somewhere() {
+    let mut broken = Vec::new();
+    let mut count = 0;
+    for page in pages() {
+        let text = read(&page);
+        for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+            if target.starts_with("https://") {
+                continue;
+            }
+            count += 1;
+            let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
+            let directory = root().join(page.parent().unwrap_or(Path::new("")));
+            let file = if file.is_empty() { root().join(&page) } else { directory.join(file) };
+            let leads = file.exists()
+                && (anchor.is_empty() || fs::read_to_string(&file).is_ok_and(|text| anchors(&text).contains(anchor)));
+            if !leads {
+                broken.push(format!("{}: {target}", page.display()));
+            }
+        }
+    }
+    assert!(broken.is_empty() && count > 50, "{count} links; broken: {broken:#?}");
+}
+
+#[test]
+fn every_file_in_a_sentence_exists() {
+    let folders = ["src", "tests", "docs", "examples", "packaging", "crates", "benches", "fuzz", ".ci", ".github"];
+    let mut missing = Vec::new();
+    for page in pages() {
+        let text = read(&page);
+        let words = text.split(|letter: char| letter.is_whitespace() || "`()[]|,:;#".contains(letter));
+        let files = words.filter(|word| word.split_once('/').is_some_and(|(folder, _)| folders.contains(&folder)));
+        let gone = files.map(|file| file.trim_end_matches('.')).filter(|file| !exists(file));
+        missing.extend(gone.map(|file| format!("{}: {file}", page.display())));
+    }
+    assert!(missing.is_empty(), "{missing:#?}");
+}
+
+/// Whether there is such a file, with `.rs` or without.
+fn exists(file: &str) -> bool {
+    root().join(file).exists() || root().join(format!("{file}.rs")).exists()
+}
+
+/// The options of each command, by docs/commands.md. Those of a master are under `node`.
+fn options() -> BTreeMap<String, BTreeSet<String>> {
+    let mut options = BTreeMap::<String, BTreeSet<String>>::new();
+    let mut command = String::new();
+    for line in read(Path::new("docs/commands.md")).lines() {
+        if let Some(heading) = line.strip_prefix("## ") {
+            heading.clone_into(&mut command);
+            options.entry(command.clone()).or_default();
+        } else if let Some(row) = line.strip_prefix("| `") {
+            let names = row.split('`').next().unwrap_or_default().split([' ', ',', '[', '=']);
+            let names = names.filter(|name| name.starts_with('-')).map(str::to_owned);
+            options.entry(command.clone()).or_default().extend(names);
+        }
+    }
+    options
+}
+
+/// What is wrong with the names in a command or an option that a page shows.
+fn misnamed(shown: &str, options: &BTreeMap<String, BTreeSet<String>>) -> Option<String> {
+    let name = |word: &str| word.split(['=', '[']).next().unwrap_or_default().to_owned();
+    let is_option = |word: &str| word.starts_with("--") && word.len() > 2;
+    let words: Vec<&str> = shown.split_whitespace().take_while(|word| !["--", "#", "|", ">"].contains(word)).collect();
+    let (command, words) = match words[..] {
+        [option, ..] if is_option(option) => {
+            let known = options.values().any(|options| options.contains(&name(option)));
+            return (!known).then(|| format!("no command has {option}"));
+        }
+        ["node" | "mutirao", command @ ("backend" | "lease" | "manifest" | "token"), action, ref words @ ..]
+            if !action.starts_with(['-', '[', '<']) =>
+        {
+            (&*format!("{command} {action}"), words)
+        }
+        ["node" | "mutirao", "batch", action @ ("ls" | "retry" | "cancel" | "results"), ref words @ ..] => {
+            (&*format!("batch {action}"), words)
+        }
+        ["node" | "mutirao", command, ref words @ ..] if !command.starts_with(['-', '[']) => (command, words),
+        ["node" | "mutirao", ref words @ ..] => ("node", words),
+        _ => return None,
+    };
+    let Some(known) = options.get(command) else { return Some(format!("there is no command {command}")) };
+    let general = ["--help", "--version"];
+    let wrong = words
+        .iter()
+        .copied()
+        .filter(|word| is_option(word))
+        .find(|word| !known.contains(&name(word)) && !general.contains(word));
+    wrong.map(|word| format!("{command} has no option {word}"))
+}
+
+#[test]
+fn every_command_and_option_in_a_sentence_exists() {
+    let options = options();
+    let mut wrong = Vec::new();
+    let mut count = 0;
+    for page in pages() {
+        let text = read(&page);
+        let (mut in_block, mut in_console) = (false, false);
+        for (line, text) in text.lines().enumerate() {
+            if let Some(language) = text.strip_prefix("```") {
+                (in_block, in_console) = (!in_block, language == "console");
+            }
+            let shown: Vec<&str> = match in_block {
+                // Output may begin with the word `node` too.
+                true if in_console && !text.starts_with("$ ") => Vec::new(),
+                true => vec![text.trim_start_matches("$ ").trim()],
+                false => text.split('`').skip(1).step_by(2).collect(),
+            };
+            count += shown.len();
+            let errors = shown.iter().filter_map(|shown| Some((shown, misnamed(shown, &options)?)));
+            wrong.extend(errors.map(|(shown, error)| format!("{}:{}: `{shown}`: {error}", page.display(), line + 1)));
+        }
+    }
+    assert!(wrong.is_empty() && count > 500, "of {count}: {wrong:#?}");
+}

@@ -1,0 +1,255 @@
+//! `node run` and its companions, with real masters, workers, web servers and a proxy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+use crate::support::farm::{Master, worker, worker_command};
+use crate::support::group::{Masters, QUICK};
+use crate::support::process::{NodeProcess, PROGRAM, Process, command};
+use crate::support::proxy::Proxy;
+use crate::support::site::{Site, says, succeeds};
+use crate::support::web;
+use crate::support::{wait_for, wait_until};
+
+const EXEC: [&str; 1] = ["--allow-exec"];
+
+/// The exit code of a command, and all that it prints. `rest` follows after `--`.
+fn node(master: &NodeProcess, line: &str, rest: &[&str]) -> (i32, String) {
+    let mut command = command(line.split(' '));
+    command.args(["--to", &master.address()]).args(rest.first().map(|_| "--")).args(rest);
+    let output = command.output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
+#[track_caller]
+fn expect(master: &NodeProcess, line: &str, rest: &[&str], code: i32, expected: &str) -> String {
+    let (ended, text) = node(master, line, rest);
+    assert!(ended == code && text.contains(expected), "{line}: exit code {ended}: {text}");
+    text
+}
+
+fn service(master: &NodeProcess) -> Value {
+    master.ask(r#"{"TASK":"FLEET"}"#)["SERVICES"][0].clone()
+}
+
+/// A field of each instance, once the service is settled.
+fn settled(master: &NodeProcess, field: &str) -> Vec<String> {
+    let service = wait_for("the service to settle", || Some(service(master)).filter(|it| it["SETTLED"] == true));
+    let text = |it: &Value| it[field].as_str().map_or_else(|| it[field].to_string(), str::to_owned);
+    service["INSTANCES"].as_array().unwrap().iter().map(text).collect()
+}
+
+/// The processes called `sleep` of a service, by index. Its name must be unique on this machine.
+fn sleepers(name: &str) -> BTreeMap<u32, Vec<i32>> {
+    let mut found = BTreeMap::<u32, Vec<i32>>::new();
+    for entry in fs::read_dir("/proc").unwrap().flatten() {
+        let read = |file| String::from_utf8_lossy(&fs::read(entry.path().join(file)).unwrap_or_default()).into_owned();
+        if read("cmdline") == format!("sleep\x00600.{}\0", &name[1..]) {
+            let index = read("environ").split('\0').find_map(|it| it.strip_prefix("MUTIRAO_INDEX=")?.parse().ok());
+            let pid = entry.file_name().to_str().and_then(|pid| pid.parse::<i32>().ok());
+            index.into_iter().for_each(|index| found.entry(index).or_default().extend(pid));
+        }
+    }
+    found
+}
+
+/// A name for a service, and a script with a child that [`sleepers`] finds.
+fn sleeper(nth: u32) -> (String, String) {
+    let name = format!("s{nth}{}", std::process::id());
+    let script = format!("setsid sleep 600.{} & wait", &name[1..]);
+    (name, script)
+}
+
+#[test]
+fn updates_lose_no_request_through_the_proxy() {
+    let master = Master::start(&[]);
+    let _workers = ["a", "b"].map(|name| worker(&master, name, &EXEC));
+    let (master, server) = (&master.node, |id| [PROGRAM, "webserver", "--server-id", id]);
+    expect(master, "run web --copies 2 --health http://:PORT/health", &server("old"), 0, "2 of 2 ready, revision 1");
+    assert_eq!(BTreeSet::from_iter(settled(master, "ON")).len(), 2, "they spread");
+    let resolved = node(master, "resolve web", &[]).1;
+    assert_eq!(
+        BTreeSet::from_iter(resolved.lines().map(str::to_owned)),
+        BTreeSet::from_iter(settled(master, "ADDRESS"))
+    );
+    // Without retries, every request that meets a process which is gone is seen.
+    let proxy = Proxy::start(&format!("--service web --registry {} --retries 0", master.address()));
+    let is_done = AtomicBool::new(false);
+    let load = || {
+        let (mut answers, began) = (BTreeMap::<String, u64>::new(), Instant::now());
+        while !is_done.load(Ordering::Relaxed) && began.elapsed() < Duration::from_secs(90) {
+            let reply = web::get(proxy.port, "/?delay=0.01");
+            assert_eq!(reply.status, 200, "{}", reply.text());
+            *answers.entry(reply.field("X-Server-ID").unwrap().to_owned()).or_default() += 1;
+        }
+        answers
+    };
+    thread::scope(|scope| {
+        let clients = [(); 3].map(|()| scope.spawn(load));
+        expect(master, "run web", &server("new"), 1, "add --update");
+        expect(
+            master,
+            "run web --update --start-within 0.5",
+            &["sleep", "60"],
+            1,
+            "rolled back: instance 0: not healthy",
+        );
+        assert_eq!(settled(master, "REVISION"), ["1", "1"]);
+        // This one fails only after the first instance is replaced.
+        let half = format!("test $MUTIRAO_INDEX = 0 && exec {PROGRAM} webserver --server-id half; exit 7");
+        expect(
+            master,
+            "run web --update",
+            &["sh", "-c", &half],
+            1,
+            "revision 3 was rolled back: instance 1: exit code 7",
+        );
+        assert_eq!(settled(master, "REVISION"), ["1", "1"]);
+        is_done.store(true, Ordering::Relaxed);
+        let answers = clients.map(|client| client.join().unwrap());
+        println!("answers: {answers:?}");
+        assert_eq!(
+            BTreeSet::from_iter(answers.iter().flat_map(|it| it.keys().map(String::as_str))),
+            ["half", "old"].into()
+        );
+    });
+}
+
+/// `MUTIRAO_FLEET_KILLS` sets the number of kills.
+#[test]
+fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled() {
+    let kills = std::env::var("MUTIRAO_FLEET_KILLS").map_or(4, |count| count.parse().unwrap());
+    let (master, (name, script)) = (Master::start(&[]), sleeper(1));
+    let join = |nth: usize| Process::spawn(&mut worker_command(&master.address(), &format!("w{nth}"), &EXEC));
+    let mut workers: Vec<Process> = (0..3).map(join).collect();
+    (0..3).for_each(|nth| drop(wait_for("a worker", || master.worker(&format!("w{nth}")))));
+    expect(&master.node, &format!("run {name} --copies 3 --lease 2"), &["sh", "-c", &script], 0, "3 of 3 ready");
+    let mut times = BTreeMap::<&str, Vec<Duration>>::new();
+    for round in 0..kills {
+        let (index, places) = (round / 4 % 3, settled(&master.node, "ON"));
+        let (old, host) = (sleepers(&name)[&(index as u32)][0], places[index][1..].parse::<usize>().unwrap());
+        let parent = |pid: i32| {
+            let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+            status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse::<i32>().ok()).unwrap()
+        };
+        let kill = |pid| kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
+        let (kind, began) = (["process", "guard", "worker", "frozen worker"][round % 4], Instant::now());
+        match kind {
+            "process" => kill(parent(old)),
+            "guard" => kill(parent(parent(old))),
+            "worker" => workers[host].kill(),
+            _ => workers[host].signal(Signal::STOP),
+        }
+        wait_until("the replacement", || {
+            // Reading all processes takes a while, so two are doubled only if both are still there afterwards.
+            let (first, now) = (sleepers(&name), sleepers(&name));
+            assert!(
+                now.iter().all(|(index, pids)| pids.len() == 1 || first.get(index) != Some(pids)),
+                "{kind}: {now:?}"
+            );
+            now.len() == 3 && now.values().all(|pids| pids.len() == 1 && pids[0] != old)
+        });
+        times.entry(kind).or_default().push(began.elapsed());
+        if kind.contains("worker") {
+            workers[host].kill();
+            workers[host] = join(host);
+        }
+    }
+    for (kind, mut times) in times {
+        times.sort();
+        println!("{kind}: {} kills, median {:?}, longest {:?}", times.len(), times[times.len() / 2], times.last());
+    }
+    workers.iter_mut().for_each(Process::kill);
+    wait_until("no orphan to be left", || sleepers(&name).is_empty());
+}
+
+#[test]
+fn masters_restart_nothing_and_workers_hand_over() {
+    let (mut masters, (name, script)) = (Masters::started(3, &QUICK), sleeper(2));
+    let leader = masters.wait_leader();
+    let (home, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let join = |at, name| Process::spawn(&mut worker_command(&masters.address(at), name, &EXEC));
+    let (_first, mut second) = (join(home, "a"), join(other, "b"));
+    for at in [home, other] {
+        wait_until("its worker", || masters.ask(at, &json!({"TASK": "WORKERS"}))["WORKERS"][0].is_object());
+    }
+    expect(masters.node(home), &format!("run {name} --copies 2"), &["sh", "-c", &script], 0, "2 of 2 ready");
+    let before = sleepers(&name);
+    masters.kill(leader);
+    assert_eq!(BTreeSet::from_iter(settled(masters.node(home), "ON")).len(), 2);
+    assert_eq!(sleepers(&name), before);
+    // The new leader has the old lines too.
+    wait_until("the log", || {
+        node(masters.node(other), &format!("logs {name}"), &[]).1.matches("STARTING").count() == 2
+    });
+    second.signal(Signal::TERM);
+    wait_until("the worker to end", || {
+        assert_eq!(sleepers(&name).len().max(sleepers(&name).len()), 2, "the new instance starts first");
+        second.ended().is_some()
+    });
+    assert_eq!(settled(masters.node(home), "ON"), ["a", "a"]);
+    expect(masters.node(home), "drain a --wait=0", &[], 6, "waits for 2 instances to move");
+    wait_until("the reason", || node(masters.node(other), "ps", &[]).1.contains("this one is drained"));
+}
+
+#[test]
+fn a_file_is_applied_and_its_secrets_reach_only_the_instances() {
+    let (mut master, site) = (Master::start(&[]), Site::new());
+    let write = |name, text: &str| fs::write(site.path(name), text).unwrap();
+    let fleet =
+        "[services.job]\ncommand = ['sh', '-c', 'echo has ${#KEY} $MUTIRAO_INDEX; exec sleep 60']\nenv-file = 'env'\n";
+    write("env", "# a comment\nKEY='hunter22'\n");
+    write("fleet.toml", fleet);
+    let apply = format!("apply {}", site.path("fleet.toml").display());
+    let mut shown = expect(&master.node, &format!("{apply} --dry-run"), &[], 0, "+ env KEY");
+    expect(&master.node, "ps", &[], 0, "no services");
+    let _plain = worker(&master, "plain", &[]);
+    expect(&master.node, &format!("{apply} --detach"), &[], 0, "job: new");
+    expect(&master.node, "ps", &[], 0, "job.0: no worker with --allow-exec is connected");
+    let runner = worker(&master, "runner", &EXEC);
+    let follow = Process::spawn(&mut command(["logs", "job", "--follow", "--to", &master.address()]));
+    let fences = settled(&master.node, "FENCE");
+    master.crash();
+    assert_eq!((settled(&master.node, "FENCE"), settled(&master.node, "RESTARTS")), (fences, vec!["null".to_owned()]));
+    expect(&master.node, &apply, &[], 0, "job: unchanged");
+    expect(&master.node, "scale job 2", &[], 0, "2 of 2 ready");
+    wait_until("both lines", || follow.stdout.text().contains("job.1 | has 8 1"));
+    assert_eq!(follow.stdout.text().matches("job.0 | has 8 0").count(), 1);
+    write("env", "KEY=hunter23\n");
+    shown += &expect(&master.node, &format!("{apply} --dry-run"), &[], 0, "~ copies: 2 -> 1\n  ~ env KEY");
+    for task in ["FLEET", "AGREE", "LEASE", "SETTINGS", "WHY", "HISTORY"] {
+        shown += &master.ask(&json!({"TASK": task})).to_string();
+    }
+    shown += &(runner.stderr.text() + &master.node.process.stderr.text());
+    assert!(!shown.contains("hunter"), "{shown}");
+    let taken =
+        master.ask(&json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "mutirao.instance:job:0b", "HOLDER": "x"}));
+    assert!(taken["DETAIL"].as_str().unwrap().contains("reserved"), "{taken}");
+
+    expect(&master.node, "run broken", &["./absent"], 1, "./absent: no such file");
+    expect(&master.node, "stop broken", &[], 0, "broken is stopped");
+    expect(&master.node, "scale broken 1", &[], 1, "there is no service `broken`");
+    write("env", "hunter24\n");
+    assert!(!expect(&master.node, &apply, &[], 2, "line 1: expected NAME=VALUE").contains("hunter"));
+    write("fleet.toml", &format!("{fleet}copys = 2\n"));
+    expect(&master.node, &apply, &[], 2, "line 4: unknown field `copys`");
+}
+
+#[test]
+fn a_worker_runs_no_instance_for_an_open_master() {
+    // It counts as open by the address that it advertises, but listens only on this machine.
+    let master = NodeProcess::start(&["--advertise", "192.0.2.1:9101", "--insecure"]);
+    let wary = Process::spawn(&mut worker_command(&master.address(), "wary", &EXEC));
+    says(&wary, "runs no commands for it");
+    succeeds(&mut command(["run", "job", "--detach", "--to", &master.address(), "--", "sleep", "60"]));
+    wait_until("the reason", || node(&master, "ps", &[]).1.contains("wary runs no commands for an open master"));
+    let options = ["--allow-exec", "--allow-exec-from-anybody"];
+    let _trusting = Process::spawn(&mut worker_command(&master.address(), "trusting", &options));
+    assert_eq!(settled(&master, "ON"), ["trusting"]);
+}

@@ -1,0 +1,121 @@
+//! `node elect` with a time limit and with a calendar, and what `node lease ls` shows of it.
+
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use mutirao::TokenRole;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::support::group::{Masters, QUICK};
+use crate::support::keys::Keys;
+use crate::support::process::{Process, command, run};
+use crate::support::{NodeProcess, wait_for, wait_until};
+
+fn elect(to: &str, options: &[&str], script: &str) -> std::process::Command {
+    command([&["elect", "job", "--to", to], options, &["--", "sh", "-c", script]].concat())
+}
+
+/// The only lease, once `wanted` is true of it.
+fn listed(to: &[&str], wanted: impl Fn(&Value) -> bool) -> Value {
+    wait_for("the lease to be listed", || {
+        let answer: Value =
+            serde_json::from_slice(&run([&["lease", "ls", "--json", "--to"], to].concat()).stdout).ok()?;
+        Some(answer["LEASES"][0].clone()).filter(&wanted)
+    })
+}
+
+fn unix() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap().as_secs()
+}
+
+#[test]
+fn a_waiter_gives_up_at_its_limit_and_never_gets_the_lock_afterwards() {
+    let masters = Masters::started(3, &QUICK);
+    let leader = masters.wait_leader();
+    let mut holder = Process::spawn(&mut elect(&masters.address(0), &["--wait", "1m"], "echo held; exec sleep 600"));
+    wait_until("the lock to be held", || holder.stdout.text().contains("held"));
+    for (nth, wait) in [(leader, 0), (leader, 200), ((leader + 1) % 3, 200)] {
+        // A grant to this process would block the last waiter for an hour.
+        let (begun, options) = (Instant::now(), ["--ttl", "1h", "--wait", &format!("{wait}ms")]);
+        let output = elect(&masters.address(nth), &options, "echo ran").output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!((output.status.code(), output.stdout.len()), (Some(75), 0), "{said}");
+        assert!(said.contains("not obtained") && said.contains("is held by"), "{said}");
+        assert!(begun.elapsed() + Duration::from_millis(2) >= Duration::from_millis(wait));
+    }
+    let mut last = Process::spawn(&mut elect(&masters.address(1), &["--wait", "1m"], "exit 3"));
+    wait_until("it to wait", || last.stderr.text().contains("waiting"));
+    holder.signal(Signal::TERM);
+    assert_eq!((holder.wait().0.code(), last.wait().0.code()), (Some(143), Some(3)));
+    assert_eq!(elect(&masters.address(2), &["--wait", "0"], "exit 4").status().unwrap().code(), Some(4));
+}
+
+#[test]
+fn a_missed_time_of_day_runs_once_and_its_result_outlives_holder_and_master() {
+    let mut masters = Masters::started(1, &QUICK);
+    masters.wait_leader();
+    // India has no clock changes, and is 5:30 ahead. The run was due an hour ago, and the last one three days before.
+    let due = unix() / 60 * 60 - 3600;
+    let local = (due + 19_800) % 86_400 / 60;
+    let at = format!("{:02}:{:02}", local / 60, local % 60);
+    let mut request = json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "job", "HOLDER": "before"});
+    request["FENCE"] = masters.ask(0, &request)["FENCE"].clone();
+    request["TICK"] = json!(due - 3 * 86_400);
+    for action in ["TICK", "RELEASE"] {
+        request["ACTION"] = json!(action);
+        assert_eq!(masters.ask(0, &request)["RESPONSE"], "OK");
+    }
+    let to = masters.address(0);
+    let mut first = Process::spawn(elect(&to, &["--at", &at], "echo $MUTIRAO_TICK; exit 4").env("TZ", "Asia/Kolkata"));
+    let lease = listed(&[&to], |lease| lease["LAST_RUN"]["EXIT"] == 4 && lease["NEXT_RUN"] == due + 86_400);
+    assert_eq!((&lease["SCHEDULE"], &lease["LAST_RUN"]["TICK"]), (&json!(format!("{at} Asia/Kolkata")), &json!(due)));
+    let table = command(["lease", "ls", "--to", &to]).env("TZ", "Asia/Kolkata").output().unwrap().stdout;
+    let table = String::from_utf8(table).unwrap();
+    assert!(["NEXT RUN", &format!("{at} IST"), "exit code 4"].iter().all(|part| table.contains(part)), "{table}");
+    first.signal(Signal::TERM);
+    first.wait();
+    assert_eq!(first.stdout.lines(), [due.to_string()]);
+
+    masters.kill(0);
+    masters.start(0);
+    let free = listed(&[&to], |lease| lease["SCHEDULE"].is_string());
+    assert_eq!((&free["LAST_RUN"], &free["NEXT_RUN"]), (&lease["LAST_RUN"], &Value::Null));
+    let second = Process::spawn(&mut elect(&to, &["--at", &at, "--zone", "UTC", "--missed", "skip"], "true"));
+    wait_until("the other zone to be reported", || second.stderr.text().contains("previous holder had"));
+    assert_eq!(listed(&[&to], |lease| lease["NEXT_RUN"].is_u64())["LAST_RUN"], lease["LAST_RUN"]);
+}
+
+#[test]
+fn a_client_token_runs_a_cron_expression_and_a_killed_holder_leaves_the_result_unknown() {
+    let keys = Keys::new();
+    let node = NodeProcess::start(&[&QUICK[..], &["--secret-file", &keys.path]].concat());
+    let (to, token) = (node.address(), keys.file("token", &keys.token(TokenRole::Client, &[])));
+    let options = ["--token-file", &token, "--ttl", "2s", "--cron", "*/2 * * * * *"];
+    let mut holder = Process::spawn(&mut elect(&to, &options, "exec sleep 600"));
+    let to = [to.as_str(), "--token-file", &token];
+    let run = listed(&to, |lease| lease["LAST_RUN"]["STARTED"].is_u64())["LAST_RUN"].clone();
+    let tick = run["TICK"].as_u64().unwrap();
+    assert!(run["RESULT"] == "running" && tick.is_multiple_of(2) && tick <= unix(), "{run}");
+    holder.kill();
+    listed(&to, |lease| lease["LAST_RUN"]["RESULT"] == "unknown" && lease["NEXT_RUN"].is_null());
+}
+
+#[test]
+fn wrong_schedules_are_refused_with_their_cause() {
+    let node = NodeProcess::start(&QUICK);
+    for (options, expected) in [
+        (&["--at", "25:00", "--zone", "UTC"][..], "--at `25:00`: expected a time"),
+        (&["--cron", "* * *", "--zone", "UTC"], "number of fields"),
+        (&["--cron", "0 0 31 4 *", "--zone", "UTC"], "no date matches"),
+        (&["--at", "02:30", "--zone", "Berlin"], "--zone `Berlin`: unknown time zone"),
+        (&["--at", "02:30"], "TZ `Nowhere/Town`: unknown time zone"),
+        (&["--zone", "UTC"], "--at"),
+        (&["--zone", "UTC", "--every", "1h"], "--at"),
+        (&["--at", "02:30", "--every", "1h"], "cannot be used with"),
+        (&["--at", "02:30", "--wait", "1"], "cannot be used with"),
+    ] {
+        let mut process = Process::spawn(elect(&node.address(), options, "true").env("TZ", "Nowhere/Town"));
+        assert_eq!(process.wait().0.code(), Some(2), "{options:?}");
+        wait_until(expected, || process.stderr.text().contains(expected));
+    }
+}

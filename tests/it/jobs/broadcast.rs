@@ -1,0 +1,78 @@
+//! BROADCAST among real masters and workers.
+
+use std::collections::BTreeSet;
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::support::farm::{Master, worker};
+use crate::support::ports::free_port;
+use crate::support::{NativePeer, wait_until};
+
+/// The entries of a broadcast: those with a result, and those with an error.
+pub(crate) fn broadcast(master: &Master, service: &str, mut fields: Value) -> (Vec<Value>, Vec<Value>) {
+    (fields["TASK"], fields["SERVICE"]) = (json!("BROADCAST"), json!(service));
+    let answer = master.ask(&fields);
+    let entries = answer["RESULTS"].as_array().unwrap_or_else(|| panic!("{answer}"));
+    entries.iter().cloned().partition(|entry| entry.get("RESULT").is_some())
+}
+
+/// A master that sees this peer ALIVE.
+pub(crate) fn peer_of(address: &str) -> Master {
+    let master = Master::start(&["--name", "beta", "--peer", address, "--timeout", "60"]);
+    master.node.wait_status(address, "ALIVE");
+    master
+}
+
+#[test]
+fn every_node_is_called_once_or_has_an_error() {
+    let mut far = Master::start(&["--timeout", "60"]);
+    let near = peer_of(&far.address());
+    let workers = [worker(&near, "w1", &[]), worker(&far, "w2", &["--allow-exec"])];
+    let all = [near.node.process.id(), far.node.process.id(), workers[0].id(), workers[1].id()].map(u64::from);
+    for (fields, expected) in [
+        (json!({}), &all[..]),
+        (json!({"ROLE": "master"}), &all[..2]),
+        (json!({"ROLE": "worker"}), &all[2..]),
+        (json!({"LOCAL": true}), &[all[0], all[2]]),
+    ] {
+        let (results, errors) = broadcast(&near, "system.get_system_info", fields);
+        assert_eq!((results.len(), errors), (expected.len(), vec![]));
+        let called: BTreeSet<u64> = results.iter().map(|entry| entry["RESULT"]["PID"].as_u64().unwrap()).collect();
+        assert_eq!(called, expected.iter().copied().collect());
+    }
+    let counts = |service, params: Value| {
+        let (results, errors) = broadcast(&near, service, json!({"PARAMS": params}));
+        (results.len(), errors.len())
+    };
+    assert_eq!(counts("system.echo", Value::Null), (4, 0));
+    assert_eq!(counts("system.echo", json!("x".repeat(40_000))), (1, 3));
+    assert_eq!(counts("shell", json!({"line": "true"})), (1, 0));
+    assert_eq!(counts("sleep", json!("soon")), (0, 2), "only workers offer it");
+    assert_eq!(counts("nothing", Value::Null), (0, 0));
+
+    workers[1].signal(Signal::STOP);
+    let frozen = far.worker("w2").unwrap()["WORKER_UUID"].clone();
+    wait_until("only the frozen worker to time out", || {
+        let (results, errors) = broadcast(&near, "system.health", json!({"TIMEOUT_MS": 1000}));
+        results.len() == 3 && errors[0]["SERVER_ID"] == frozen && errors[0].to_string().contains("no answer within")
+    });
+    far.node.process.kill();
+    assert_eq!(counts("system.health", Value::Null), (2, 1));
+}
+
+#[test]
+fn old_and_lost_peers_have_an_error() {
+    let unknown = json!({"TASK": "BROADCAST", "RESPONSE": "ERROR", "ERROR": "UNKNOWN_TASK"});
+    let answer = move |request: &Value| (request["METHOD"] == "info").then(|| unknown.clone());
+    let old = NativePeer::start(free_port(), &json!([]), answer);
+    let master = peer_of(&old.address());
+    let (results, errors) = broadcast(&master, "system.info", json!({}));
+    assert!(results.len() == 1 && errors[0].to_string().contains("too old"), "{errors:?}");
+
+    let mut client = master.node.client();
+    client.send_line(r#"{"TASK":"BROADCAST","SERVICE":"system.health"}"#);
+    wait_until("the peer to be asked", || old.asked("BROADCAST").len() == 2);
+    drop(old);
+    assert!(client.line().contains("lost during the call"));
+}

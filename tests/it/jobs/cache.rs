@@ -1,0 +1,324 @@
+//! The cache: in executors, in a cluster of processes, and with a Redis server that fails.
+
+use std::fs;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use mutirao::core::{Outcome, Run, RunId};
+use mutirao::net::{Services, ServicesAtRest};
+use mutirao::service::{CacheCounts, Context, ExecutorConfig, Failure, Redis, Report, Service};
+use mutirao::wire::{Json, ServiceName, ServiceOffer, Stream, Watch};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::broadcast::{broadcast, peer_of};
+use crate::support::farm::{Master, worker_command};
+use crate::support::ports::free_port;
+use crate::support::process::Process;
+use crate::support::{DEADLINE, wait_for, wait_until, watch};
+
+/// The cache time of `count.brief`.
+const BRIEF: Duration = Duration::from_millis(1000);
+
+/// A number that no test has had before.
+fn unique() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    NEXT.fetch_add(1, SeqCst)
+}
+
+/// The service `count`, which never gives the same result twice. `held` sets the flag and waits until it is cleared.
+struct Count(Arc<AtomicBool>);
+
+impl Service for Count {
+    fn offer(&self) -> ServiceOffer {
+        ServiceOffer { name: ServiceName::new("count").unwrap(), methods: Vec::new(), idempotent: Vec::new() }
+    }
+
+    fn call(&self, method: &str, _: &Value, _: &Context) -> Result<Value, Failure> {
+        if method == "held" {
+            self.0.store(true, SeqCst);
+            wait_until("the release of the call", || !self.0.load(SeqCst));
+        }
+        if method == "fail" { Err(Failure::refused(unique().to_string())) } else { Ok(json!(unique())) }
+    }
+
+    fn is_cheap(&self, method: &str) -> bool {
+        method == "cheap"
+    }
+
+    fn cache_time(&self, method: &str) -> Option<Duration> {
+        (method != "plain").then_some(if method == "brief" { BRIEF } else { Duration::MAX })
+    }
+}
+
+struct Outcomes(Sender<Outcome>);
+
+impl Report for Outcomes {
+    fn finished(&self, _: RunId, outcome: Outcome) {
+        let _ = self.0.send(outcome);
+    }
+    fn printed(&self, _: RunId, _: Stream, _: Vec<u8>, _: Option<u64>) {}
+    fn offers(&self, _: Vec<ServiceOffer>) {}
+}
+
+/// The executor of a node.
+struct Node {
+    services: Box<dyn Services>,
+    outcomes: Receiver<Outcome>,
+    held: Arc<AtomicBool>,
+}
+
+impl Node {
+    fn start(server: Option<&Server>) -> Node {
+        let (mut config, held, (sender, outcomes)) = (ExecutorConfig::default(), Arc::default(), unbounded());
+        config.services.push(Box::new(Count(Arc::clone(&held))));
+        let config: Box<dyn ServicesAtRest> = match server.map(|server| format!("redis://127.0.0.1:{}", server.port)) {
+            Some(url) => Box::new(config.with_redis(Redis::new(&url, Some("sesame".to_owned())).unwrap())),
+            None => Box::new(config),
+        };
+        Node { services: config.start(Arc::new(Outcomes(sender))).unwrap(), outcomes, held }
+    }
+
+    fn begin(&self, service: &str, method: &str, params: &Value) -> RunId {
+        let [service, method] = [service, method].map(|name| ServiceName::new(name).unwrap());
+        let (run, params) = (RunId(unique()), Json::of(params));
+        self.services.run(Run { run, service, method, params, timeout: DEADLINE, attempt: None, output: Watch::No });
+        run
+    }
+
+    fn end(&self) -> Result<Value, String> {
+        match self.outcomes.recv_timeout(DEADLINE).unwrap() {
+            Outcome::Ok(result) => Ok(result.value()),
+            Outcome::Failed { detail, .. } => Err(detail),
+        }
+    }
+
+    fn count(&self, method: &str, params: u64) -> Value {
+        self.begin("count", method, &json!(params));
+        self.end().unwrap()
+    }
+
+    fn invalidate(&self, filter: &Value) -> Value {
+        self.begin("system", "invalidate", filter);
+        self.end().unwrap()
+    }
+
+    /// Does something while `count.held` runs. Fails if the call is answered from the cache.
+    fn during_a_call(&self, action: impl FnOnce(RunId)) -> Value {
+        let run = self.begin("count", "held", &json!(0));
+        wait_until("the call to reach the service", || self.held.load(SeqCst));
+        action(run);
+        self.held.store(false, SeqCst);
+        self.end().unwrap_or_default()
+    }
+
+    /// Waits until Redis has handled all earlier requests of this node.
+    fn sync(&self) {
+        wait_until("Redis", || self.invalidate(&json!({"service": "other"}))["REDIS"] == "done");
+    }
+
+    /// Parameters and a result that `other` has got from this node through Redis.
+    fn share(&self, other: &Node) -> (u64, Value) {
+        wait_for("a hit in Redis", || {
+            let params = unique();
+            let result = self.count("a", params);
+            self.sync();
+            (other.count("a", params) == result).then_some((params, result))
+        })
+    }
+}
+
+/// A Redis server with a password.
+struct Server {
+    process: Process,
+    port: u16,
+    directory: Arc<tempfile::TempDir>,
+}
+
+impl Server {
+    fn start() -> Server {
+        Server::start_on(free_port(), Arc::new(tempfile::tempdir().unwrap()))
+    }
+
+    fn start_on(port: u16, directory: Arc<tempfile::TempDir>) -> Server {
+        let options = ["--bind", "127.0.0.1", "--port", &port.to_string(), "--requirepass", "sesame", "--save", ""];
+        let process = Process::spawn(Command::new("redis-server").args(options).current_dir(directory.path()));
+        wait_until("Redis to start", || process.stdout.text().contains("Ready to accept"));
+        Server { process, port, directory }
+    }
+
+    fn url(&self) -> String {
+        format!("redis://:sesame@127.0.0.1:{}", self.port)
+    }
+
+    fn ask<T: redis::FromRedisValue>(&self, command: &str) -> T {
+        redis::cmd(command).query(&mut redis::Client::open(self.url()).unwrap()).unwrap()
+    }
+}
+
+#[test]
+fn only_results_of_methods_with_a_cache_time_are_reused() {
+    let node = Node::start(None);
+    assert_eq!(node.count("a", 1), node.count("a", 1));
+    assert_eq!(node.count("cheap", 1), node.count("cheap", 1));
+    assert_ne!(node.count("a", 1), node.count("a", 2));
+    assert_ne!(node.count("plain", 1), node.count("plain", 1));
+    let fail = || {
+        node.begin("count", "fail", &Value::Null);
+        node.end().unwrap_err()
+    };
+    assert_ne!(fail(), fail());
+    assert_eq!(node.services.cache_counts(), CacheCounts { memory_hits: 3, misses: 5, ..CacheCounts::default() });
+}
+
+#[test]
+fn an_invalidation_drops_what_it_names_and_refuses_bad_filters() {
+    let node = Node::start(None);
+    let results = || [node.count("a", 1), node.count("a", 2), node.count("b", 1)];
+    for (filter, dropped) in [
+        (Value::Null, vec![0, 1, 2]),
+        (json!({"service": "other"}), vec![]),
+        (json!({"service": "count", "method": "a", "params": null}), vec![0, 1]),
+        (json!({"service": "count", "method": "a", "params": 2}), vec![1]),
+        (json!({"params": 1}), vec![0, 2]),
+    ] {
+        let before = results();
+        assert_eq!(node.invalidate(&filter), json!({"REMOVED": dropped.len(), "REDIS": "none"}));
+        assert_eq!((0..3).filter(|at| before[*at] != results()[*at]).collect::<Vec<_>>(), dropped, "{filter}");
+    }
+    for (filter, cause) in [(json!(1), "not an object"), (json!({"x": 1}), "`x`"), (json!({"method": "*"}), "`method`")]
+    {
+        node.begin("system", "invalidate", &filter);
+        assert!(node.end().unwrap_err().contains(cause), "{filter}");
+    }
+}
+
+#[test]
+fn a_call_that_was_stopped_or_invalidated_stores_nothing() {
+    let node = Node::start(None);
+    node.during_a_call(|_| drop(node.invalidate(&Value::Null)));
+    node.during_a_call(|run| node.services.stop(run));
+    let kept = node.during_a_call(|_| drop(node.invalidate(&json!({"method": "other"}))));
+    assert_eq!(node.count("held", 0), kept);
+}
+
+/// Answers with its process id, the number of the request, and the secrets in its environment.
+const PROGRAM: &str = r#"while read -r line; do id=${line#*:\"}; id=${id%%\"*}
+echo "{\"ID\":\"$id\",\"RESULT\":[$$,$id,\"${NODE_TOKEN+token}${NODE_REDIS_URL+url}\"]}"; done
+"#;
+
+#[test]
+fn results_of_a_program_last_until_a_broadcast_or_a_reload_and_it_gets_no_secrets() {
+    let directory = tempfile::tempdir().unwrap();
+    let manifest = "name = 'p'\ncommand = ['sh', 'p.sh']\nmethods = ['run']\n[cache]\nrun = '1h'\n";
+    fs::write(directory.path().join("p.toml"), manifest).unwrap();
+    fs::write(directory.path().join("p.sh"), PROGRAM).unwrap();
+    let master = Master::start(&[]);
+    let options = ["--allow-exec", "--services", directory.path().to_str().unwrap()];
+    let absent = format!("redis://:sesame@127.0.0.1:{}", free_port());
+    let mut command = worker_command(&master.address(), "w", &options);
+    let worker = Process::spawn(command.env("NODE_REDIS_URL", absent).env("NODE_TOKEN", ""));
+    master.wait_worker("w", "IDLE");
+    let call = || wait_for("a result", || master.ask(&json!({"TASK": "CALL", "SERVICE": "p"})).get("RESULT").cloned());
+
+    let first = call();
+    let job = master.result(&master.submit("p", Value::Null));
+    assert!(job["RESULT"].is_array() && job["RESULT"] != first, "{job}");
+    assert_eq!(call(), first);
+
+    let peer = peer_of(&master.address());
+    assert_eq!(broadcast(&peer, "system.invalidate", json!({"PARAMS": {"service": "p"}})).0.len(), 3);
+    let second = call();
+    assert_ne!(second, first);
+    let metrics = &broadcast(&peer, "system.metrics", json!({"ROLE": "worker"})).0[0]["RESULT"];
+    assert!(metrics["CACHE_MEMORY_HITS"] == 1 && metrics["CACHE_MISSES"] == 2, "{metrics}");
+
+    fs::File::open(directory.path().join("p.sh")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    wait_until("a result of the new process", || call()[0] != second[0]);
+
+    let shell =
+        master.result(&master.submit("shell", json!({"line": "echo ${NODE_TOKEN+token}${NODE_REDIS_URL+url}"})));
+    assert_eq!((&first[2], &shell["RESULT"]["STDOUT"]), (&json!(""), &json!("\n")));
+    assert!(!(worker.stderr.text() + &worker.stdout.text()).contains("sesame"));
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn nodes_share_results_and_invalidations_through_redis() {
+    let server = Server::start();
+    let [one, other] = [(); 2].map(|()| Node::start(Some(&server)));
+    for parts in 0..=3 {
+        let (params, old) = one.share(&other);
+        let filter = [("service", json!("count")), ("method", json!("a")), ("params", json!(params))];
+        other.invalidate(&filter.into_iter().take(parts).collect());
+        assert_ne!(other.count("a", params), old);
+    }
+    assert_eq!(other.services.cache_counts().redis_hits, 4);
+
+    // The node with the running call has not heard of the invalidation yet.
+    let old = one.during_a_call(|_| drop(other.invalidate(&Value::Null)));
+    one.sync();
+    assert_ne!(other.during_a_call(|_| {}), old);
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_result_from_redis_keeps_its_expiry() {
+    let server = Server::start();
+    let [one, other] = [(); 2].map(|()| Node::start(Some(&server)));
+    let (params, old, computed) = wait_for("a hit after half of the cache time", || {
+        let params = unique();
+        let (old, computed) = (one.count("brief", params), Instant::now());
+        watch(BRIEF / 2, || {});
+        (other.count("brief", params) == old).then_some((params, old, computed))
+    });
+    wait_until("the expiry", || computed.elapsed() > BRIEF);
+    assert!(other.count("brief", params) != old && one.count("brief", params) != old);
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn an_invalidation_while_redis_is_frozen_holds_even_if_the_node_restarts() {
+    let server = Server::start();
+    let [mut node, other] = [(); 2].map(|()| Node::start(Some(&server)));
+    for restarts in [false, true] {
+        let (params, old) = node.share(&other);
+        server.process.signal(Signal::STOP);
+        let (errors, begun) = (node.services.cache_counts().redis_errors, Instant::now());
+        wait_until("a timeout", || {
+            node.count("b", unique()).is_u64() && node.services.cache_counts().redis_errors > errors
+        });
+        (0..100).for_each(|n| assert_eq!(node.count("c", n), node.count("c", n)));
+        assert!(begun.elapsed() < Duration::from_secs(5), "one timeout, not one for each call or command");
+        assert_eq!(node.invalidate(&json!({"service": "count"}))["REDIS"], "pending");
+        if restarts {
+            node = Node::start(Some(&server));
+            wait_until("a failed attempt", || node.services.cache_counts().redis_errors > 0);
+        }
+        server.process.signal(Signal::CONT);
+        // Not `sync`, whose own failed invalidations would also clear Redis.
+        let keys: u64 = server.ask("DBSIZE");
+        wait_until("new entries", || node.count("b", unique()).is_u64() && server.ask::<u64>("DBSIZE") > keys + 8);
+        assert_ne!(node.count("a", params), old);
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_killed_redis_does_not_bring_back_the_results_in_its_snapshot() {
+    let mut server = Server::start();
+    let [one, other] = [(); 2].map(|()| Node::start(Some(&server)));
+    let (params, old) = one.share(&other);
+    server.ask::<()>("SAVE");
+    one.invalidate(&Value::Null);
+    server.process.kill();
+    assert_eq!(one.count("b", 1), one.count("b", 1));
+
+    let server = Server::start_on(server.port, Arc::clone(&server.directory));
+    assert!(server.ask::<u64>("DBSIZE") > 0);
+    assert_ne!(Node::start(Some(&server)).count("a", params), old);
+    one.share(&other);
+}

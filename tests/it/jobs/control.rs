@@ -1,0 +1,111 @@
+//! CONTROL, and KICK of a failed job, among real masters and workers.
+
+use serde_json::{Value, json};
+
+use crate::support::farm::{Master, worker};
+use crate::support::process::{Process, command};
+use crate::support::site::succeeds;
+use crate::support::wait_until;
+
+fn node(master: &Master, line: &str) -> String {
+    succeeds(command(line.split(' ')).args(["--to", &master.address()]))
+}
+
+fn control(master: &Master, action: &str, worker: &str) -> Value {
+    master.ask(&json!({"TASK": "CONTROL", "ACTION": action, "WORKER_UUID": worker}))
+}
+
+/// An owner with the worker `w`, and a master without workers that borrows as soon as two jobs wait.
+fn neighbours(cooldown: &str) -> (Master, Master, Process) {
+    let both = ["--timeout", "60", "--interval", "0.2", "--cooldown", cooldown];
+    let owner = Master::start(&[&both[..], &["--name", "owner", "--keep", "0", "--grace", "0.1"]].concat());
+    let process = worker(&owner, "w", &["--slots", "1"]);
+    let borrower =
+        Master::start(&[&both[..], &["--peer", &owner.address(), "--capacity", "1", "--hold", "0"]].concat());
+    borrower.node.wait_status(&owner.address(), "ALIVE");
+    (owner, borrower, process)
+}
+
+#[test]
+fn a_drained_worker_finishes_its_job_and_gets_nothing_until_it_is_resumed() {
+    let master = Master::start(&["--timeout", "60"]);
+    let _worker = worker(&master, "w", &[]);
+    let running = master.submit("sleep", json!({"ms": 300}));
+    assert!(node(&master, "drain w").starts_with("w is drained"));
+    let waiting = master.submit("sleep", json!({"ms": 1}));
+    assert_eq!(master.result(&running)["STATUS"], "OK");
+    assert!(node(&master, &format!("why {waiting}")).contains("is draining"));
+    assert!(node(&master, "why w").contains("DRAINING: an operator has drained it"));
+    assert_eq!(master.ask(&json!({"TASK": "CALL", "SERVICE": "sleep", "PARAMS": {"ms": 1}}))["RESPONSE"], "ERROR");
+    node(&master, "resume w");
+    assert_eq!(master.result(&waiting)["STATUS"], "OK");
+
+    assert_eq!(control(&master, "RESUME", "w")["ERROR"], "WRONG_STATE");
+    assert_eq!(control(&master, "DRAIN", "nobody")["ERROR"], "NOT_FOUND");
+    let id = master.worker("w").unwrap()["WORKER_UUID"].clone();
+    let _namesake = worker(&master, "w", &[]);
+    wait_until("the name to be ambiguous", || control(&master, "RESUME", "w")["ERROR"] == "BAD_FIELD");
+    assert_eq!(control(&master, "DRAIN", &id.as_str().unwrap()[..8])["WORKER_UUID"], id);
+}
+
+#[test]
+fn a_worker_of_the_classroom_stays_drained_after_the_master_has_forgotten_it() {
+    let master = Master::start(&["--interval", "0.05", "--timeout", "0.2"]);
+    let alive = json!({"WORKER": "ALIVE", "WORKER_UUID": "W-1"});
+    let mut link = master.node.client();
+    link.ask(&alive.to_string());
+    node(&master, "drain W-1");
+    drop(link);
+    let job = master.submit("query", json!({"USER": "ana"}));
+    wait_until("the worker to be forgotten", || master.worker("W-1").is_none());
+    let mut link = master.node.client();
+    assert_eq!(link.ask(&alive.to_string())["TASK"], "NO_TASK");
+    assert!(node(&master, &format!("why {job}")).contains("is draining"));
+    node(&master, "resume W-1");
+    assert_eq!(link.ask(&alive.to_string())["USER"], "ana");
+}
+
+#[test]
+fn either_side_ends_a_loan_without_losing_a_job() {
+    for (at_owner, action, ms, at_home) in
+        [(false, "release w", 500, "IDLE"), (true, "release w", 50_000, "IDLE"), (true, "drain w", 500, "DRAINING")]
+    {
+        let (owner, borrower, _worker) = neighbours("60");
+        for _ in 0..60 {
+            borrower.ask(&json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": ms}, "ATTEMPTS": 1}));
+        }
+        borrower.wait_worker("w", "BUSY");
+        wait_until("the worker to have left", || owner.worker("w").is_none());
+        node(if at_owner { &owner } else { &borrower }, action);
+        owner.wait_worker("w", at_home);
+        wait_until("each job to wait or be done", || borrower.count("QUEUED") + borrower.count("OK") == 60);
+        assert_eq!(borrower.count("OK") == 0, ms == 50_000, "only a recall interrupts the job");
+    }
+}
+
+#[test]
+fn system_jobs_borrow_a_worker_but_not_a_drained_one() {
+    let (owner, borrower, _worker) = neighbours("0");
+    node(&owner, "drain w");
+    let jobs = [1, 2, 3].map(|n| borrower.submit("system.echo", json!(n)));
+    wait_until("a refusal", || owner.ask(&json!({"TASK": "WHY"})).to_string().contains("no worker is idle"));
+    node(&owner, "resume w");
+    assert_eq!(borrower.result(&jobs[2])["RESULT"], 3);
+}
+
+#[test]
+fn a_failed_job_that_was_kicked_runs_again_after_a_crash() {
+    let mut master = Master::start(&[]);
+    let mut first = worker(&master, "first", &[]);
+    let job = master.submit("sleep", json!("soon"));
+    let failed = master.result(&job);
+    assert_eq!(failed["STATUS"], "NOK");
+    first.kill();
+    master.crash();
+    assert_eq!(node(&master, "kick --all"), "0 kicked\n");
+    assert!(node(&master, &format!("kick {job}")).contains("QUEUED"));
+    master.crash();
+    let _second = worker(&master, "second", &[]);
+    let again = master.result(&job);
+    assert_eq!((&again["ATTEMPT"], &again["REASON"]), (&json!(2), &failed["REASON"]));
+}

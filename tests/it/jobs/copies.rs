@@ -1,0 +1,153 @@
+//! Jobs with two copies: real masters are killed, and their disks deleted.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::support::farm::{Master, worker};
+use crate::support::site::{Site, succeeds};
+use crate::support::{wait_for, wait_until};
+
+const QUICK: [&str; 6] = ["--interval", "0.2", "--timeout", "2", "--lend", "nobody"];
+
+fn master(name: &str, peer: Option<&Master>, options: &[&str]) -> Master {
+    let peer: Vec<String> = peer.into_iter().flat_map(|peer| ["--peer".to_owned(), peer.address()]).collect();
+    let peer: Vec<&str> = peer.iter().map(String::as_str).collect();
+    Master::start(&[&QUICK, &["--name", name][..], &peer, options].concat())
+}
+
+/// Submits a command with two copies, as soon as there is a second master.
+fn submit(master: &Master, key: &str, script: &str) -> String {
+    let params = json!({"command": ["sh", "-c", script]});
+    let request = json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "KEY": key, "COPIES": 2});
+    wait_for("a second master", || master.ask(&request)["JOB_ID"].as_str().map(str::to_owned))
+}
+
+/// Submits jobs that each note their run in the file `runs`.
+fn submit_many(site: &Site, master: &Master, prefix: &str) -> Vec<String> {
+    let runs = site.path("runs");
+    let one = |key: String| submit(master, &key, &format!("echo {key} >> {}", runs.display()));
+    (0..10).map(|nth| one(format!("{prefix}{nth}"))).collect()
+}
+
+fn all_end_well(master: &Master, jobs: &[String]) {
+    jobs.iter().for_each(|job| assert_eq!(master.result(job)["STATUS"], "OK", "{job}"));
+}
+
+fn each_ran_once(site: &Site, count: usize) {
+    let runs = fs::read_to_string(site.path("runs")).unwrap();
+    assert_eq!((runs.lines().count(), runs.lines().collect::<BTreeSet<_>>().len()), (count, count), "{runs}");
+}
+
+fn why(master: &Master, job: &str) -> String {
+    master.ask(&json!({"TASK": "WHY", "JOB_ID": job})).to_string()
+}
+
+/// `kill -9`, and the disk is gone.
+fn destroy(mut master: Master) {
+    master.node.process.kill();
+}
+
+#[test]
+fn jobs_survive_the_loss_of_one_disk_after_the_other() {
+    let (site, first) = (Site::new(), master("a", None, &[]));
+    let second = master("b", Some(&first), &[]);
+    let mut jobs = submit_many(&site, &first, "done");
+    let mut first_worker = worker_for(&first, "w1");
+    all_end_well(&first, &jobs);
+    first_worker.kill();
+    jobs.extend(submit_many(&site, &first, "waiting"));
+    assert!(why(&second, &jobs[19]).contains("it is a copy of a job of master"), "{}", why(&second, &jobs[19]));
+    destroy(first);
+
+    let third = master("c", Some(&second), &[]);
+    wait_until("a new copy", || jobs.iter().all(|job| why(&second, job).contains("has a copy\"")));
+    destroy(second);
+
+    let _worker = worker_for(&third, "w3");
+    all_end_well(&third, &jobs);
+    assert_eq!(submit(&third, "waiting9", "false"), jobs[19], "the key still leads to its job");
+    each_ran_once(&site, 20);
+}
+
+fn worker_for(master: &Master, name: &str) -> crate::support::process::Process {
+    let command = &mut crate::support::farm::worker_command(&master.address(), name, &["--allow-exec"]);
+    crate::support::process::Process::spawn(command)
+}
+
+#[test]
+fn without_a_second_master_old_jobs_go_on_and_new_ones_are_refused() {
+    let (site, first) = (Site::new(), master("a", None, &["--copies", "2"]));
+    let (to, second) = (first.address(), master("b", Some(&first), &[]));
+    let jobs = submit_many(&site, &first, "job");
+    destroy(second);
+    let _worker = worker_for(&first, "w");
+    all_end_well(&first, &jobs);
+    each_ran_once(&site, 10);
+    assert!(why(&first, &jobs[0]).contains("it has no current copy"));
+    site.fails(&format!("submit --to {to} sleep.run"), 1, "the job needs 2 copies, but no other master");
+    site.ok(&format!("submit --to {to} --copies 1 --wait system.echo 1"));
+}
+
+#[test]
+fn a_master_that_comes_back_learns_what_the_other_one_has_done() {
+    let (site, mut first) = (Site::new(), master("a", None, &[]));
+    let second = master("b", Some(&first), &[]);
+    let mut jobs = submit_many(&site, &first, "job");
+    let (runs, go) = (site.path("runs"), site.path("go"));
+    let script = format!("echo long >> {}; until test -e {}; do sleep 0.02; done", runs.display(), go.display());
+    jobs.push(submit(&first, "long", &script));
+    first.node.process.kill();
+    let _second_worker = worker(&second, "w2", &["--allow-exec"]);
+    all_end_well(&second, &jobs[..10]);
+    wait_until("the long job", || fs::read_to_string(&runs).unwrap().contains("long"));
+
+    first.crash();
+    let _first_worker = worker_for(&first, "w1");
+    all_end_well(&first, &jobs[..10]);
+    wait_until("the attempt to be known", || why(&first, &jobs[10]).contains("runs it"));
+    fs::write(go, "").unwrap();
+    all_end_well(&first, &jobs);
+    each_ran_once(&site, 11);
+}
+
+#[test]
+fn files_and_the_longest_parameters_and_results_are_copied() {
+    let (site, first) = (Site::new(), master("a", None, &["--copies", "2"]));
+    let (to, second) = (first.address(), master("b", Some(&first), &[]));
+    let mut first_worker = worker(&first, "w1", &["--allow-exec"]);
+    submit(&first, "ready", "true");
+    let long = Value::from("x".repeat(60 * 1024 - 2));
+    let deep = (0..120).fold(json!(1), |inner, _| json!([inner]));
+    let echoes = [long, deep].map(|params| (first.submit("system.echo", params.clone()), params));
+    echoes.iter().for_each(|(job, _)| assert_eq!(first.result(job)["STATUS"], "OK"));
+    fs::write(site.path("in"), "abc\n".repeat(100_000)).unwrap();
+    site.ok(&format!("submit --to {to} --key done shell.run --input in --output seen -- cp in out"));
+    first_worker.kill();
+    site.ok(&format!("submit --to {to} --key waiting shell.run --input in -- cp in out"));
+    destroy(first);
+
+    let (_worker, to) = (worker_for(&second, "w2"), second.address());
+    for key in ["done", "waiting"] {
+        succeeds(&mut site.command(&format!("result --to {to} --key {key} --wait --save {key}")));
+        assert!(fs::read(site.path(key)).unwrap() == fs::read(site.path("in")).unwrap(), "{key}");
+    }
+    echoes.iter().for_each(|(job, params)| assert!(second.result(job)["RESULT"] == *params));
+}
+
+#[test]
+fn a_master_without_a_disk_stores_no_copies() {
+    let first = master("a", None, &[]);
+    let second = master("b", Some(&first), &["--durability", "memory"]);
+    let request = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "COPIES": 2, "WAIT_MS": 1});
+    assert_eq!(second.ask(&request)["ERROR"], "BAD_FIELD");
+    let mut waiting = Vec::new();
+    wait_until("the refusal", || {
+        let mut client = crate::support::client::Client::connect(first.node.port).unwrap();
+        client.send(format!("{request}\n").as_bytes()).unwrap();
+        waiting.push(client);
+        first.node.process.stderr.text().contains("stores no copies: it keeps its jobs in memory only")
+    });
+    assert_eq!(first.count("QUEUED"), 0, "nothing was accepted");
+}

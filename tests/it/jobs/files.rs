@@ -1,0 +1,253 @@
+//! Jobs with files: the command line, plain HTTP, protected clusters, and transfers that are cut.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::thread;
+
+use serde_json::json;
+
+use crate::support::farm::{Master, worker};
+use crate::support::site::{Site, succeeds};
+use crate::support::wait_until;
+use crate::support::web::{Reply, get, post, request, send};
+
+/// Large enough for a record of its upload.
+const BIG: u64 = 9 << 20;
+
+/// Writes bytes without a short period, so that a wrong position shows.
+fn noise(site: &Site, name: &str, count: u64) -> Vec<u8> {
+    let bytes: Vec<u8> = (0..count).map(|at| (at.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8).collect();
+    fs::write(site.path(name), &bytes).unwrap();
+    bytes
+}
+
+fn read(site: &Site, name: &str) -> Vec<u8> {
+    fs::read(site.path(name)).unwrap()
+}
+
+/// The files below a directory that have this extension.
+fn found(dir: &Path, extension: &str) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths
+        .flat_map(|it| if it.extension().is_some_and(|it| it == extension) { vec![it] } else { found(&it, extension) })
+        .collect()
+}
+
+fn wait_for_half(dir: &Path) {
+    let is_half = |path: &PathBuf| path.metadata().is_ok_and(|it| it.len() > BIG / 3);
+    wait_until("half a file", || found(dir, "part").iter().any(is_half));
+}
+
+/// Forwards connections to a master. In each direction, the first one with more than half of [`BIG`] loses the rest.
+struct Relay {
+    address: String,
+    /// The bytes passed to the master, and from it.
+    passed: Arc<[AtomicU64; 2]>,
+}
+
+impl Relay {
+    fn to(master: &Master) -> Relay {
+        let (listener, port) = (TcpListener::bind("127.0.0.1:0").unwrap(), master.node.port);
+        let relay = Relay { address: listener.local_addr().unwrap().to_string(), passed: Arc::default() };
+        let passed = Arc::clone(&relay.passed);
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else { continue };
+                let ends = Arc::new([client, server]);
+                for way in [0, 1] {
+                    let (ends, passed) = (Arc::clone(&ends), Arc::clone(&passed));
+                    thread::spawn(move || {
+                        let most = if passed[way].load(SeqCst) < BIG / 2 { BIG / 2 } else { u64::MAX };
+                        let (mut from, mut buffer) = ((&ends[way]).take(most), [0; 65536]);
+                        while let Ok(count @ 1..) = from.read(&mut buffer) {
+                            passed[way].fetch_add(count as u64, SeqCst);
+                            let _ = (&ends[1 - way]).write_all(&buffer[..count]);
+                        }
+                        let _ = io::copy(&mut &ends[way], &mut io::sink());
+                        // A download that has lost its rest hangs until its client is gone.
+                        if way == 0 || from.limit() > 0 {
+                            let _ = ends[1 - way].shutdown(Shutdown::Write);
+                        }
+                    });
+                }
+            }
+        });
+        relay
+    }
+
+    fn has_resumed(&self, way: usize) -> bool {
+        (BIG..BIG + BIG / 4).contains(&self.passed[way].load(SeqCst))
+    }
+}
+
+#[test]
+fn commands_get_files_and_leave_files() {
+    let (site, master) = (Site::new(), Master::start(&["--max-file-bytes", "1M"]));
+    let (_worker, to) = (worker(&master, "w", &["--allow-exec"]), master.address());
+    let submit = format!("submit --to {to} shell.run");
+    // 15,000 bytes are kept in memory, but do not fit into a result as text.
+    for size in [0, 15_000, 300_000] {
+        let bytes = noise(&site, "ação", size);
+        site.ok(&format!("{submit} --input ação --output copy -- cp ação copy"));
+        assert_eq!(
+            succeeds(
+                site.command(&format!("{submit} --input - --output piped -- cat"))
+                    .stdin(fs::File::open(site.path("ação")).unwrap())
+            ),
+            ""
+        );
+        assert!(read(&site, "copy") == bytes && read(&site, "piped") == bytes, "{size}");
+    }
+    let mut several = site.command(&format!("{submit} --input copy --input piped --output-dir all --key k -- sh -c"));
+    assert_eq!(succeeds(several.arg("echo 1 > copy; echo 2 > 'a b'; seq 30000")).lines().count(), 30_000);
+    assert!(read(&site, "all/copy") == b"1\n" && read(&site, "all/a b") == b"2\n" && !site.path("all/piped").exists());
+    assert_eq!(site.ok(&format!("result --to {to} --key k")).lines().count(), 30_000);
+    site.fails(&format!("result --to {to} --key k --save other"), 1, "no such file");
+
+    site.fails(&format!("{submit} --output all/copy -- cp missing copy"), 1, "missing");
+    assert_eq!(read(&site, "all/copy"), b"1\n");
+    site.fails(&format!("{submit} --output long -- seq 300000"), 1, "--max-file-bytes");
+    noise(&site, "large", 2 << 20);
+    site.fails(&format!("{submit} --input large -- cat"), 1, "--max-file-bytes");
+    site.fails(&format!("{submit} --input absent -- cat"), 1, "absent: ");
+    site.fails(&format!("{submit} --output no/dir -- cat"), 1, "a directory that exists");
+}
+
+#[test]
+fn services_get_paths_and_long_parameters_and_give_long_results() {
+    let (site, master) = (Site::new(), Master::start(&[]));
+    let script = r#"field() { echo "$line" | sed "s/.*\"$1\":\"\([^\"]*\)\".*/\1/"; }
+        while read -r line; do tr a-z A-Z < "$(field INPUT)" > "$(field OUTPUT)"; echo "{\"ID\":\"$(field ID)\",\"RESULT\":7}"; done"#;
+    fs::create_dir(site.path("services")).unwrap();
+    fs::write(site.path("services/upper.sh"), script).unwrap();
+    fs::write(site.path("services/upper.toml"), "name = 'upper'\nmethods = ['run']\ncommand = ['sh', 'upper.sh']")
+        .unwrap();
+    let _worker = worker(&master, "w", &["--services", site.path("services").to_str().unwrap()]);
+    let (submit, text) = (format!("submit --to {}", master.address()), format!("{}\n", json!(vec!["abc"; 50_000])));
+    fs::write(site.path("output"), &text).unwrap();
+    assert_eq!(site.ok(&format!("{submit} upper.run --input output --output loud")), "7\n");
+    assert!(read(&site, "loud") == text.to_uppercase().as_bytes());
+    assert!(site.ok(&format!("{submit} --wait system.echo --params-file output")) == text);
+    site.fails(&format!("{submit} --wait system.echo --params-file services/upper.sh"), 1, "is not JSON");
+}
+
+#[test]
+fn plain_http_uploads_resumes_and_downloads_until_the_job_is_forgotten() {
+    let master = Master::start(&["--keep-results", "1", "--max-file-bytes", "1000000G"]);
+    let (_worker, port) = (worker(&master, "w", &["--allow-exec"]), master.node.port);
+    let run = |set| {
+        post(port, "/jobs?wait=20s", &json!({"SERVICE": "shell", "PARAMS": {"line": "cat a b > c"}, "FILES": set}))
+            .json()
+    };
+    let put = |range, body| request(port, "PUT /files/s/a", &[&format!("Content-Range: bytes {range}/6")], body);
+    let raw =
+        |rest| Reply::read(&mut send(port, format!("PUT /files/s/b HTTP/1.1\r\nHost: localhost\r\n{rest}"))).status;
+    assert_eq!(put("0-2", "abc").json(), json!({"bytes": 3, "complete": false}));
+    assert_eq!(get(port, "/files/s").json(), json!({"files": {}, "partial": {"a": 3}}));
+    assert_eq!([put("4-5", "ef").status, put("3-5", "d").status, get(port, "/files/s/a").status], [416, 400, 404]);
+    assert_eq!(put("3-5", "def").json()["complete"], true);
+    assert_eq!(raw("Expect: 100-continue\r\nContent-Length: 900000000000000\r\n\r\n"), 507);
+    assert_eq!(raw("Transfer-Encoding: chunked\r\n\r\n2\r\ngh\r\n0\r\n\r\n"), 200);
+    for target in ["s/..", "s/..%2Fx", "../x", "_s/x"] {
+        assert_eq!(request(port, &format!("PUT /files/{target}"), &[], "x").status, 400, "{target}");
+    }
+    let results = format!("/results/{}", run("s")["JOB_ID"].as_str().unwrap());
+    assert_eq!(get(port, &results).json()["files"], json!({"c": 8}));
+    for (range, part) in [("2-", "cdefgh"), ("1-2", "bc"), ("-3", "fgh"), ("x", "abcdefgh")] {
+        assert_eq!(request(port, &format!("GET {results}/c"), &[&format!("Range: bytes={range}")], "").text(), part);
+    }
+    assert_eq!([put("0-0", "x").status, request(port, "DELETE /files/s", &[], "").status], [409, 409]);
+    assert_eq!(found(master.directory(), "file").len(), 3);
+    assert!(run("typo")["REASON"].as_str().unwrap().contains("has no files"));
+    wait_until("the files to be deleted", || found(master.directory(), "file").is_empty());
+}
+
+#[test]
+fn a_worker_that_knows_no_files_gets_only_jobs_that_do_without() {
+    let master = Master::start(&[]);
+    let mut old = master.node.client();
+    old.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"old","SLOTS":2,"SERVICES":["shell"]}"#);
+    for (set, service, line) in [("s", "with-files", json!(null)), ("_s", "shell", json!("ls"))] {
+        master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": {"line": "ls"}, "FILES": set}));
+        let order = old.json();
+        assert_eq!((&order["SERVICE"], &order["PARAMS"]["line"]), (&json!(service), &line));
+    }
+    assert_eq!(master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "query", "FILES": "s"}))["RESPONSE"], "ERROR");
+}
+
+#[test]
+fn files_pass_tokens_and_tls() {
+    let site = Site::new();
+    let bytes = noise(&site, "in", 500_000);
+    site.token("worker", "--role worker");
+    site.token("client", "--role client --method shell.run");
+    let other = format!("Authorization: Bearer {}", site.token("other", "--role client"));
+    for tls in ["", "--tls-ca certs/ca.pem --tls-cert certs/localhost.pem --tls-key certs/localhost.key"] {
+        let master = site.node(&format!("--secret-file secret {tls}"));
+        let to = master.address();
+        let _worker = site.node(&format!("worker --master {to} --allow-exec --token-file worker {tls}"));
+        let job =
+            site.ok(&format!("submit --to {to} {tls} --token-file client --json shell --input in --output out -- cat"));
+        assert!(read(&site, "out") == bytes);
+        fs::remove_file(site.path("out")).unwrap();
+        site.fails(&format!("submit --to {to} {tls} sleep --input in"), 1, "protected");
+        let job: serde_json::Value = serde_json::from_str(&job).unwrap();
+        for what in [format!("GET /results/{}/stdout", job["JOB_ID"].as_str().unwrap()), "GET /files/s".into()] {
+            let status = request(master.port, &what, &[&other, "File-Folder: x", "File-Ticket: x"], "").status;
+            assert_eq!(status, if tls.is_empty() { 403 } else { 401 });
+        }
+    }
+}
+
+#[test]
+fn a_killed_client_continues_its_upload_and_its_download() {
+    let (site, master) = (Site::new(), Master::start(&[]));
+    let (_worker, relay, bytes) =
+        (worker(&master, "w", &["--allow-exec"]), Relay::to(&master), noise(&site, "in", BIG));
+    for dir in [master.directory(), &site.path("")] {
+        let mut client =
+            site.spawn(&format!("submit --to {} --key k shell --input in --output out -- cat", relay.address));
+        wait_for_half(dir);
+        client.kill();
+    }
+    assert!(!site.path("out").exists());
+    site.ok(&format!("result --to {} --key k --save out", relay.address));
+    assert!(read(&site, "out") == bytes && relay.has_resumed(0) && relay.has_resumed(1));
+}
+
+#[test]
+fn killing_the_master_or_the_worker_during_a_transfer_loses_nothing() {
+    let (site, mut master) = (Site::new(), Master::start(&[]));
+    let (front, back, bytes) = (Relay::to(&master), Relay::to(&master), noise(&site, "in", BIG));
+    let mut client = site.spawn(&format!("submit --to {} --key k shell --input in -- cat", front.address));
+    wait_for_half(master.directory());
+    master.crash();
+    assert!(client.wait().0.success() && front.has_resumed(0));
+
+    let start = || site.spawn(&format!("worker --master {} --name w --port 0 --allow-exec", back.address));
+    let mut first = start();
+    wait_until("half a download", || back.passed[1].load(SeqCst) >= BIG / 2);
+    first.kill();
+    let _second = start();
+    wait_for_half(master.directory());
+    master.crash();
+    wait_until("the end of the job", || master.count("OK") == 1);
+    master.crash();
+    site.ok(&format!("result --to {} --key k --save out", master.address()));
+    assert!(read(&site, "out") == bytes && back.has_resumed(0));
+}
+
+#[test]
+fn a_borrowed_worker_uses_the_files_of_its_borrower() {
+    let (site, owner) = (Site::new(), Master::start(&["--keep", "0", "--interval", "0.2"]));
+    let (_worker, bytes) = (worker(&owner, "w", &["--allow-exec"]), noise(&site, "in", 100_000));
+    let to = site.node(&format!("--peer {} --capacity 1 --hold 0.1 --cpu-threshold 0", owner.address()));
+    let submit = |name| site.spawn(&format!("submit --to {} shell --input in --output {name} -- cat", to.address()));
+    for (name, mut client) in ["a", "b", "c"].map(|name| (name, submit(name))) {
+        assert!(client.wait().0.success() && read(&site, name) == bytes);
+    }
+}

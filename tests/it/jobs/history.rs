@@ -1,0 +1,150 @@
+//! HISTORY and `node history` with real masters and workers.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::broadcast::peer_of;
+use crate::support::farm::{Master, worker};
+use crate::support::ports::free_port;
+use crate::support::process::{NodeProcess, run};
+use crate::support::wait::wait_for;
+use crate::support::web::get;
+use crate::support::{NativePeer, wait_until};
+
+fn entries(master: &Master, mut query: Value) -> Vec<Value> {
+    query["TASK"] = json!("HISTORY");
+    let answer = master.ask(&query);
+    answer["ENTRIES"].as_array().unwrap_or_else(|| panic!("{answer}")).clone()
+}
+
+/// Standard output and standard error of `node history`.
+fn history(master: &Master, options: &[&str]) -> [String; 2] {
+    let output = run(["history", "--to", &master.address()].iter().chain(options));
+    assert!(output.status.success(), "{output:?}");
+    [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap())
+}
+
+fn directory(master: &Master) -> PathBuf {
+    let mut all = fs::read_dir(master.directory()).unwrap().map(|entry| entry.unwrap().path());
+    all.find(|path| path.is_dir()).unwrap().join("history")
+}
+
+fn cancelled_job(master: &Master) -> String {
+    let job = master.submit("nobody", json!("private"));
+    assert_eq!(master.ask(&json!({"TASK": "CANCEL", "JOB_ID": job}))["STATUS"], "CANCELLED");
+    job
+}
+
+/// Ends a job, and waits until the history is written up to it.
+fn stored_job(master: &Master) -> String {
+    let job = cancelled_job(master);
+    let seq = format!(" [{},", entries(master, json!({"ABOUT": job}))[0]["SEQ"]);
+    let has_it = |text: String| text.contains(&seq) && text.ends_with('\n');
+    wait_until("the write", || fs::read_to_string(directory(master).join("jobs.v1.log")).is_ok_and(has_it));
+    job
+}
+
+#[test]
+fn the_history_survives_a_stop_a_kill_and_damage_but_not_fresh() {
+    let mut master = Master::start(&[]);
+    let _worker = worker(&master, "w1", &[]);
+    let failed = master.submit("sleep", json!("soon"));
+    master.result(&failed);
+    master.node.process.signal(Signal::TERM);
+    master.node.process.wait();
+    master.crash();
+    let [out, err] = history(&master, &["--worker", "w1", "--service", "sleep", "--state", "nok"]);
+    assert!(out.contains(&format!("{failed}: sleep.run is NOK on w1")) && err.is_empty(), "{out}{err}");
+    assert_eq!(entries(&master, json!({"STATE": "STOPPING"}))[0]["DETAIL"], "alpha stops");
+
+    let stored = stored_job(&master);
+    let unstored = entries(&master, json!({"ABOUT": cancelled_job(&master)})).remove(0);
+    master.node.process.kill();
+    fs::write(directory(&master).join("events.v1.log"), b"\xff\0\nhalf a li").unwrap();
+    master.crash();
+    let found = get(master.node.port, &format!("/tasks/history?about={stored}"));
+    assert!(found.json()["ENTRIES"][0]["STATE"] == "CANCELLED" && !found.text().contains("private"));
+    assert_eq!(entries(&master, json!({"ABOUT": failed})).len(), 1);
+    wait_until("an election", || !entries(&master, json!({"KIND": "election", "SINCE": unstored["SEQ"]})).is_empty());
+
+    master.node.process.kill();
+    let options = ["--fresh", "--data-dir", master.directory().to_str().unwrap()];
+    master.node = NodeProcess::start_on(master.node.port, &options);
+    assert_eq!(history(&master, &["--kind", "job"])[0], "nothing found\n");
+    assert!(!directory(&master).join("jobs.v1.log").exists());
+}
+
+#[test]
+fn the_last_10000_jobs_are_kept_although_the_queue_keeps_none() {
+    let mut master = Master::start(&["--durability", "memory", "--keep-results", "0", "--timeout", "60"]);
+    let _worker = worker(&master, "w1", &["--slots", "16"]);
+    let (mut client, mut jobs) = (master.node.client(), Vec::new());
+    for _ in 0..102 {
+        let submit = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": 0, "WAIT_MS": 60_000});
+        client.send(format!("{submit}\n").repeat(100).as_bytes()).unwrap();
+        jobs.extend((0..100).map(|_| format!("{}:", client.json()["JOB_ID"].as_str().unwrap())));
+    }
+    stored_job(&master);
+    master.crash();
+    let [out, _] = history(&master, &["--kind", "job", "--limit", "20000"]);
+    let words = BTreeSet::from_iter(out.split_whitespace());
+    assert_eq!((out.lines().count(), out.matches("is OK on w1").count()), (10_001, 9999));
+    assert!(jobs[300..].iter().all(|job| words.contains(&**job)) && !words.contains(&*jobs[199]));
+    assert!(history(&master, &[])[1].contains("older entries"));
+}
+
+#[test]
+fn a_search_merges_the_masters_and_names_a_frozen_and_a_killed_one() {
+    let mut far = Master::start(&["--timeout", "60"]);
+    let near = peer_of(&far.address());
+    let jobs = [&far, &near, &far].map(cancelled_job);
+    let has_all = || {
+        let [out, err] = history(&near, &["--kind", "job"]);
+        err.is_empty() && jobs.iter().all(|job| out.contains(job))
+    };
+    wait_until("both histories", has_all);
+    far.node.process.signal(Signal::STOP);
+    let missing = format!("not searched: alpha at {}: ", far.address());
+    wait_until("the silence", || history(&near, &[])[1].starts_with(&missing));
+    far.node.process.signal(Signal::CONT);
+    wait_until("both histories again", has_all);
+    far.node.process.kill();
+    let [out, err] = history(&near, &["--kind", "job"]);
+    assert!(out.contains(&jobs[1]) && out.lines().count() == 2 && err.starts_with(&missing), "{out}{err}");
+}
+
+#[test]
+fn an_old_peer_is_named_and_bad_filters_are_refused() {
+    let unknown = json!({"TASK": "HISTORY", "RESPONSE": "ERROR", "ERROR": "UNKNOWN_TASK"});
+    let old = NativePeer::start(free_port(), &json!([]), move |_: &Value| Some(unknown.clone()));
+    let master = peer_of(&old.address());
+    wait_until("its error", || history(&master, &[])[1].contains("too old"));
+    for key in ["KIND", "STATE", "LIMIT", "BEFORE", "SINCE"] {
+        let answer = master.ask(&json!({"TASK": "HISTORY", key: "x"}));
+        assert!(answer["ERROR"] == "BAD_FIELD" && answer["DETAIL"].to_string().contains(key), "{answer}");
+    }
+}
+
+#[test]
+fn a_loan_is_found_on_both_masters_by_its_id_and_its_worker() {
+    let owner = Master::start(&["--keep", "0", "--timeout", "60"]);
+    let _worker = worker(&owner, "w1", &[]);
+    let options = format!("--name beta --capacity 2 --release 1 --hold 0.2 --timeout 60 --peer {}", owner.address());
+    let borrower = Master::start(&Vec::from_iter(options.split(' ')));
+    (0..5).for_each(|_| _ = borrower.submit("sleep", json!(0)));
+    let borrowed = wait_for("the loan", || entries(&owner, json!({"STATE": "WORKER_BORROWED"})).pop());
+    assert!(borrowed["DETAIL"].as_str().unwrap().starts_with("w1 of alpha"), "{borrowed}");
+    let steps = [("alpha", "LENT"), ("beta", "BORROWED"), ("beta", "RETURNED"), ("alpha", "RETURNED")];
+    for (key, value) in [("ABOUT", &borrowed["LOAN_ID"]), ("WORKER", &borrowed["ABOUT"]), ("WORKER", &json!("w1"))] {
+        wait_until("all steps of the loan", || {
+            let found = entries(&borrower, json!({"KIND": "loan", key: value.as_str().unwrap()}));
+            steps.iter().all(|(master, step)| {
+                found.iter().any(|entry| entry["MASTER_NAME"] == *master && entry["STATE"] == format!("WORKER_{step}"))
+            })
+        });
+    }
+}

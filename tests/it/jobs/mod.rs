@@ -1,0 +1,19 @@
+//! Jobs, from their submission to their result, with real masters and workers.
+
+#[cfg(unix)]
+mod batches;
+#[cfg(unix)]
+mod broadcast;
+mod bulk;
+#[cfg(unix)]
+mod cache;
+mod control;
+mod copies;
+mod farm;
+#[cfg(unix)]
+mod files;
+#[cfg(unix)]
+mod history;
+#[cfg(unix)]
+mod maintenance;
+mod why;

@@ -1,0 +1,8 @@
+//! The tools for the classroom: checker, partner, recorder and load generator.
+
+mod check;
+mod course;
+mod load;
+mod partner;
+#[cfg(unix)]
+mod recorder;

@@ -1,0 +1,280 @@
+//! Every transcript of protocol.md and docs/protocol/, replayed against real nodes: whole, cut at every byte, byte by byte, and with
+//! all requests in one write. The tables of protocol.md are compared with the code.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+
+use crate::support::ports::free_port;
+use crate::support::transcript::{Cut, Ports, Transcript, parse_all};
+use crate::support::{Client, DEADLINE, Line, NodeProcess};
+use mutirao::wire::{self, ErrorCode, EventKind, SettingName};
+
+/// The pages that have transcripts. The tables of messages, limits, errors and events stand in the first.
+const PAGES: &[&str] = &[
+    "protocol.md",
+    "docs/protocol/examples.md",
+    "docs/protocol/output.md",
+    "docs/protocol/broadcast.md",
+    "docs/protocol/batches.md",
+    "docs/protocol/history.md",
+    "docs/protocol/control.md",
+    "docs/protocol/fleet.md",
+    "docs/protocol/loans.md",
+    "docs/protocol/2026-2.md",
+    "docs/protocol/agreement.md",
+    "docs/protocol/variants.md",
+];
+
+/// A manual that lost its transcripts must not pass.
+const AT_LEAST: usize = 55;
+
+/// What nodes of their own are told beside their names: they lend every worker, and the same master again at once.
+const LENDS: [&str; 4] = ["--keep", "0", "--cooldown", "0"];
+
+/// What two nodes of their own are told, too: one that has two jobs and no worker borrows one at once.
+const BORROWS: [&str; 8] = ["--capacity", "1", "--hold", "0", "--interval", "0.2", "--timeout", "5"];
+
+/// The text of a page.
+fn page(path: &str) -> String {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
+    fs::read_to_string(file).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// Every transcript of every page.
+fn transcripts() -> Vec<Transcript> {
+    PAGES.iter().flat_map(|path| parse_all(&page(path))).collect()
+}
+
+/// The nodes that the transcripts speak of: one alone, and one with a peer.
+struct World {
+    alone: NodeProcess,
+    paired: NodeProcess,
+    peer: NodeProcess,
+    dark: u16,
+}
+
+impl World {
+    fn start() -> World {
+        let alone = NodeProcess::start(&["--name", "alpha"]);
+        let peer = NodeProcess::start(&["--name", "beta", "--interval", "0.2", "--timeout", "5"]);
+        let args = ["--name", "alpha", "--peer", &peer.address(), "--interval", "0.2", "--timeout", "5"];
+        let paired = NodeProcess::start(&args);
+        paired.wait_status(&peer.address(), "ALIVE");
+        World { alone, paired, peer, dark: free_port() }
+    }
+
+    /// The transcript as it is said to the node that it is about, and that node's port.
+    fn cast(&self, transcript: &Transcript) -> (Transcript, u16) {
+        let node = if transcript.has("peer") { self.paired.port } else { self.alone.port };
+        (transcript.with_ports(Ports { node, peer: self.peer.port, dark: self.dark }), node)
+    }
+}
+
+/// A node without peers.
+fn alone() -> NodeProcess {
+    NodeProcess::start(&[&["--name", "alpha"], &LENDS[..]].concat())
+}
+
+/// Two nodes that know each other and may borrow from each other: the peer, and the node.
+fn pair() -> (Option<NodeProcess>, NodeProcess) {
+    let options = [&LENDS[..], &BORROWS[..]].concat();
+    let peer = NodeProcess::start(&[&["--name", "beta"], &options[..]].concat());
+    let node = NodeProcess::start(&[&["--name", "alpha", "--peer", &peer.address()], &options[..]].concat());
+    node.wait_status(&peer.address(), "ALIVE");
+    peer.wait_status(&node.address(), "ALIVE");
+    (Some(peer), node)
+}
+
+/// Replays all of `work` on several connections at once and panics with everything that went wrong.
+fn replay_all(work: &[(Transcript, u16, Cut)]) {
+    let next = AtomicUsize::new(0);
+    let failures = Mutex::new(Vec::new());
+    thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| {
+                while let Some((transcript, port, cut)) = work.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    if let Err(error) = transcript.replay(*port, *cut) {
+                        failures.lock().expect("no holder of this lock panics").push(error);
+                    }
+                }
+            });
+        }
+    });
+    let failures = failures.into_inner().expect("no holder of this lock panics");
+    let first: Vec<&String> = failures.iter().take(10).collect();
+    assert!(failures.is_empty(), "{} of {} replays failed, the first being {first:#?}", failures.len(), work.len());
+}
+
+#[test]
+fn the_manual_has_its_transcripts_under_different_names() {
+    let transcripts = transcripts();
+    assert!(transcripts.len() >= AT_LEAST, "the manual has {} transcripts", transcripts.len());
+    let mut names: Vec<&str> = transcripts.iter().map(|transcript| transcript.name.as_str()).collect();
+    names.sort_unstable();
+    names.dedup();
+    assert_eq!(names.len(), transcripts.len(), "two transcripts have one name");
+}
+
+#[test]
+fn the_manual_names_every_kind_of_event() {
+    let manual = page(PAGES[0]);
+    for kind in EventKind::ALL {
+        assert!(manual.contains(&format!("`{}`", kind.as_str())), "{} is not in protocol.md", kind.as_str());
+    }
+}
+
+/// If this variable is set, the tables that follow from the code are written instead of compared.
+const WRITE: &str = "MUTIRAO_WRITE_TABLES";
+
+/// Asserts that the table with this head has these rows.
+fn table_is(page: &str, head: &str, rows: &str) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(page);
+    let text = fs::read_to_string(&path).expect("the page is there");
+    let (before, table) = text.split_once(head).unwrap_or_else(|| panic!("{page} has no table with the head {head}"));
+    let written: String = table.split_inclusive('\n').take_while(|line| line.starts_with('|')).collect();
+    if std::env::var_os(WRITE).is_some() {
+        return fs::write(&path, format!("{before}{head}{rows}{}", &table[written.len()..]))
+            .expect("it can be written");
+    }
+    let way_out = format!("to write it anew: {WRITE}=1 cargo test --test it the_tables");
+    assert_eq!(written, rows, "a table of {page} is not what the code says; {way_out}");
+}
+
+#[test]
+fn the_tables_of_events_and_settings_follow_from_the_code() {
+    let events = EventKind::ALL.map(|kind| format!("| `{}` | {} |\n", kind.as_str(), kind.about()));
+    table_is(PAGES[0], "| kind | what happened |\n|---|---|\n", &events.concat());
+    let settings = SettingName::ALL.map(|name| format!("| `{name}` | {} | {} |\n", name.expected(), name.about()));
+    table_is("docs/protocol/agreement.md", "| setting | value | meaning |\n|---|---|---|\n", &settings.concat());
+}
+
+#[test]
+fn the_manual_names_every_task_that_a_node_names() {
+    let node = NodeProcess::start(&["--name", "alpha"]);
+    let mut client = Client::connect(node.port).expect("the node listens");
+    client.send_line(r#"{"TASK":"DANCE"}"#);
+    let Line::Text(answer) = client.line_within(DEADLINE) else { panic!("no answer") };
+    let (_, tasks) = answer.split_once("the tasks are ").expect("the answer lists the tasks");
+    let tasks: Vec<&str> = tasks.split_once('"').expect("the list ends").0.split(", ").collect();
+    assert!(tasks.len() > 20, "{tasks:?}");
+    let manual = page(PAGES[0]);
+    let (_, table) = manual.split_once("\n## All messages\n").expect("protocol.md has a table of all messages");
+    let table = table.split_once("\n## ").expect("another chapter follows").0;
+    for task in tasks {
+        assert!(table.contains(&format!("`{task}`")), "{task} is not among the messages of protocol.md");
+    }
+}
+
+#[test]
+fn the_manual_has_the_errors_of_the_code() {
+    let codes = [
+        ErrorCode::BadJson,
+        ErrorCode::NotAnObject,
+        ErrorCode::MissingField,
+        ErrorCode::BadField,
+        ErrorCode::UnknownTask,
+        ErrorCode::LineTooLong,
+        ErrorCode::LineTooSlow,
+        ErrorCode::NotFound,
+        ErrorCode::NotNative,
+        ErrorCode::Busy,
+        ErrorCode::Stopping,
+        ErrorCode::QueueFull,
+        ErrorCode::StoreFailed,
+        ErrorCode::StoreSlow,
+        ErrorCode::NoService,
+        ErrorCode::TimedOut,
+        ErrorCode::Failed,
+        ErrorCode::Lost,
+        ErrorCode::WrongState,
+        ErrorCode::NotAMaster,
+        ErrorCode::NoQuorum,
+        ErrorCode::NoLeader,
+        ErrorCode::NoGroup,
+        ErrorCode::Held,
+        ErrorCode::NotAMember,
+        ErrorCode::Over,
+        ErrorCode::Claimed,
+    ];
+    let manual = page(PAGES[0]);
+    for code in codes {
+        let begin = format!("| `{}` | ", code.as_str());
+        let row = manual.lines().find(|line| line.starts_with(&begin));
+        let row = row.unwrap_or_else(|| panic!("{} has no row in protocol.md", code.as_str()));
+        let retry = row.split(" | ").nth(2).expect("the third column says whether a retry can help");
+        let depends = [ErrorCode::Failed, ErrorCode::Lost].contains(&code);
+        assert!(depends || retry.starts_with(&code.retry().to_string()), "{row}");
+    }
+}
+
+#[test]
+fn the_manual_has_the_limits_of_the_code() {
+    let kib = |bytes: usize| format!("{} KiB", bytes / 1024);
+    let limits = [
+        ("line, without its newline", "65,536 bytes".to_owned(), wire::MAX_LINE_BYTES == 65_536),
+        ("`ID`, `SERVER_ID`", format!("{} bytes", wire::MAX_ID_BYTES), true),
+        ("`NAME`, `GROUP`", format!("{} bytes", wire::MAX_NAME_BYTES), true),
+        ("`PARAMS`, `RESULT`, `USER`", format!("{} of JSON", kib(wire::MAX_JSON_BYTES)), true),
+        ("`DATA`", kib(wire::MAX_OUTPUT_BYTES), true),
+        ("entries in one answer to NODES", wire::NODES_PAGE.to_string(), true),
+        ("entries in one answer to JOBS", wire::JOBS_PAGE.to_string(), wire::JOBS_PAGE == wire::WORKERS_PAGE),
+        ("silence that ends a complete object", format!("{} ms", wire::SILENCE_ENDS_LINE.as_millis()), true),
+        ("silence within an object", format!("{} ms", wire::OBJECT_PAUSE.as_millis()), true),
+        ("time from the first byte of a line", format!("{} s", wire::LINE_DEADLINE.as_secs()), true),
+    ];
+    let manual = page(PAGES[0]);
+    let (_, table) = manual.split_once("\n## Limits\n").expect("protocol.md has a table of limits");
+    for (name, value, holds) in limits {
+        let row = table.lines().find(|line| line.starts_with(&format!("| {name}")));
+        let row = row.unwrap_or_else(|| panic!("`{name}` has no row in protocol.md"));
+        assert!(holds && row.split(" | ").nth(1) == Some(value.as_str()), "expected {value}: {row}");
+    }
+}
+
+#[test]
+fn transcripts_hold_whole_and_all_at_once() {
+    let world = World::start();
+    let mut work = Vec::new();
+    for transcript in transcripts().iter().filter(|transcript| !transcript.has("fresh")) {
+        let (cast, port) = world.cast(transcript);
+        work.push((cast.clone(), port, Cut::Whole));
+        if !transcript.has("uncut") {
+            work.push((cast, port, Cut::Together));
+        }
+    }
+    replay_all(&work);
+    world.alone.assert_healthy();
+}
+
+#[test]
+fn transcripts_hold_however_their_bytes_are_cut() {
+    let world = World::start();
+    let mut work = Vec::new();
+    for transcript in transcripts().iter().filter(|transcript| !transcript.has("uncut") && !transcript.has("fresh")) {
+        let (cast, port) = world.cast(transcript);
+        let cuts = (1..cast.sent_bytes()).map(Cut::At);
+        work.extend(cuts.chain([Cut::EachByte]).map(|cut| (cast.clone(), port, cut)));
+    }
+    assert!(work.len() > 1000, "only {} ways to cut", work.len());
+    replay_all(&work);
+    world.alone.assert_healthy();
+}
+
+#[test]
+fn transcripts_that_change_a_node_hold_on_one_of_their_own() {
+    let mut failures = Vec::new();
+    for transcript in transcripts().iter().filter(|transcript| transcript.has("fresh")) {
+        let cuts: &[Cut] = if transcript.has("uncut") { &[Cut::Whole] } else { &[Cut::Whole, Cut::EachByte] };
+        for cut in cuts {
+            let (peer, node) = if transcript.has("peer") { pair() } else { (None, alone()) };
+            let peer_port = peer.as_ref().map_or_else(free_port, |peer| peer.port);
+            let ports = Ports { node: node.port, peer: peer_port, dark: free_port() };
+            failures.extend(transcript.with_ports(ports).replay(node.port, *cut).err());
+            node.assert_healthy();
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}

@@ -1,0 +1,219 @@
+//! Which backend the proxy chooses: health checks, sticky sessions, the registry and the configuration file.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use serde_json::{Value, json};
+
+use crate::support::proxy::{Backend, ManualBackend, Proxy, ok};
+use crate::support::site::{Site, says};
+use crate::support::web::{self, text_of};
+use crate::support::{DEADLINE, wait_until};
+
+fn report(proxy: &Proxy, url: &str) -> Value {
+    proxy.status()["node_stats"][url].take()
+}
+
+fn wait_state(proxy: &Proxy, url: &str, state: &str) {
+    wait_until(&format!("{url} to be {state}"), || report(proxy, url)["state"] == state);
+}
+
+/// The bodies of some responses, joined.
+fn answers(proxy: &Proxy, count: usize) -> String {
+    (0..count).map(|_| web::get(proxy.port, "/").text().to_owned()).collect()
+}
+
+fn empty(status: usize) -> String {
+    format!("HTTP/1.1 {status} Status\r\nContent-Length: 0\r\n\r\n")
+}
+
+#[test]
+fn weights_and_the_address_of_the_client_decide() {
+    let [a, b] = ["a", "b"].map(Backend::named);
+    assert_eq!(answers(&Proxy::start(&format!("-b {}=2,{} --health-path none", a.url, b.url)), 6), "abaaba");
+    let hashed = |one: &Backend, other: &Backend| {
+        answers(&Proxy::start(&format!("-b {},{} -a ip_hash --health-path none", one.url, other.url)), 4)
+    };
+    assert_eq!((hashed(&a, &b) + &hashed(&b, &a)).chars().collect::<BTreeSet<_>>().len(), 1);
+}
+
+#[test]
+fn checks_follow_one_backend_while_another_is_frozen() {
+    let (status, frozen) = (Arc::new(AtomicUsize::new(200)), ManualBackend::new());
+    let (current, body) = (status.clone(), r#"{"server_id":"server-1","threads":4}"#);
+    let backend = Backend::answering(move |_| match current.load(SeqCst) {
+        200 => format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n", body.len()),
+        other => empty(other),
+    });
+    let url = format!("http://localhost:{}", backend.port);
+    let proxy = Proxy::start(&format!("-b {},{url} -i 0.02 -t 1h --slow-start 1h", frozen.url));
+    wait_state(&proxy, &url, "healthy");
+    assert_eq!(web::get(proxy.port, "/").status, 200);
+    let first = report(&proxy, &url);
+    assert_eq!(json!([first["server_id"], first["threads"], first["reason"]]), json!(["server-1", 4, null]));
+    status.store(500, SeqCst);
+    says(&proxy.process, "unhealthy: GET /health was answered with status 500");
+    status.store(404, SeqCst);
+    wait_state(&proxy, &url, "healthy");
+    assert_eq!(report(&proxy, &url)["reason"], "slow start");
+    wait_state(&proxy, &frozen.url, "unchecked");
+
+    let strict = Proxy::start(&format!("-b {},{url} -t 0.2 --health-path /ready", frozen.url));
+    wait_state(&strict, &url, "unhealthy");
+    wait_state(&strict, &frozen.url, "unhealthy");
+    assert!(answers(&strict, 1).contains("no backend is healthy"));
+}
+
+#[test]
+fn the_last_backend_serves_although_it_is_ejected() {
+    let backend = Backend::answering(|request| if request.target() == "/bad" { empty(503) } else { ok("a") });
+    let proxy = Proxy::to(&[&backend.url], "");
+    (0..3).for_each(|_| assert_eq!(web::get(proxy.port, "/bad").status, 503));
+    assert_eq!((answers(&proxy, 2).as_str(), proxy.total("ejections")), ("aa", 1));
+}
+
+#[test]
+fn a_session_survives_a_restart_and_moves_when_its_backend_dies() {
+    let visit = |proxy: &Proxy, cookie: &str| {
+        let reply = web::request(proxy.port, "GET /", &[&format!("Cookie: theme=dark; {cookie}")], "");
+        (reply.text().to_owned(), reply.field("set-cookie").map(|it| it.split(';').next().unwrap().to_owned()))
+    };
+    let site = Site::new();
+    for (option, name) in [("--data-dir", "new/state"), ("--secret-file", "secret")] {
+        let ([a, b], options) = (["a", "b"].map(Backend::named), format!("-s {option} {}", site.path(name).display()));
+        let cookie = visit(&Proxy::to(&[&a.url, &b.url], &options), "SERVERID=made_up_1").1.unwrap();
+        assert!(!cookie.contains(&a.port.to_string()));
+        let proxy = Proxy::to(&[&b.url, &a.url], &options);
+        (0..4).for_each(|_| assert_eq!(visit(&proxy, &cookie), ("a".to_owned(), None)));
+        assert_eq!(visit(&Proxy::to(&[&b.url, &a.url], "-s"), &cookie).0, "b", "another key");
+        drop(a);
+        let (name, moved) = visit(&proxy, &cookie);
+        assert_eq!(name, "b");
+        assert_eq!(visit(&proxy, &moved.unwrap()), (name, None));
+    }
+}
+
+#[test]
+fn instances_come_from_all_pages_of_protected_registries() {
+    let site = Site::new();
+    let bearer = format!("Authorization: Bearer {}", site.token("token", "--role admin"));
+    let options = "--secret-file secret --tls-cert certs/localhost.pem --tls-key certs/localhost.key";
+    let registries = [site.node(options), site.node(options)];
+    let loaded = |_| Backend::scripted(|wire| wire.try_message().and_then(|_| wire.try_send(ok(r#"{"cpuLoad":50}"#))));
+    // A page has 100 entries. Other systems allow too few open files for that.
+    let backends: Vec<_> = (0..if cfg!(target_os = "linux") { 103 } else { 3 }).map(loaded).collect();
+    let [ca, token] = ["certs/ca.pem", "token"].map(|name| site.path(name).display().to_string());
+    let both = registries.each_ref().map(|it| it.address()).join(",");
+    let proxy = Proxy::start(&format!("--service shop --registry {both} --tls-ca {ca} --token-file {token}"));
+    wait_until("all instances", || {
+        for (at, backend) in backends.iter().enumerate() {
+            let body = json!({"address": backend.url, "service": if at == 0 { "other" } else { "shop" }});
+            let port = registries[usize::from(at == 1)].port;
+            assert_eq!(web::request(port, "POST /register", &[&bearer], &body.to_string()).status, 200);
+        }
+        let status = proxy.status();
+        backends[1..].iter().all(|it| status["node_stats"][&it.url]["score"].as_f64() >= Some(35.0))
+    });
+    assert!(report(&proxy, &backends[0].url).is_null());
+    assert_eq!(web::get(proxy.port, "/").status, 200);
+    says(&Proxy::start(&format!("--service shop --registry {both}")).process, "token");
+}
+
+#[test]
+fn only_a_settled_registry_takes_backends_away() {
+    let [a, b] = ["a", "b"].map(Backend::named);
+    let state = Arc::new(Mutex::new((a.url.clone(), 100)));
+    let current = state.clone();
+    let registry = Backend::answering(move |request| match (request.target(), &*current.lock().unwrap()) {
+        ("/health", (_, uptime)) => ok(&json!({"uptime_seconds": uptime}).to_string()),
+        (_, (url, _)) => ok(&json!([{"address": url}, {"address": "no URL"}]).to_string()),
+    });
+    let proxy = Proxy::start(&format!("--service shop --registry 127.0.0.1:{} --queue-timeout 1m", registry.port));
+    assert_eq!(answers(&proxy, 2), "aa");
+    *state.lock().unwrap() = (b.url.clone(), 1);
+    wait_state(&proxy, &b.url, "healthy");
+    assert_eq!(report(&proxy, &a.url)["requests"], 2);
+    state.lock().unwrap().1 = 100;
+    wait_until("the removal", || report(&proxy, &a.url).is_null());
+    drop(registry);
+    says(&proxy.process, "cannot look up shop");
+    assert_eq!(answers(&proxy, 2), "bb");
+}
+
+#[test]
+fn reloads_under_load_lose_no_request_and_close_no_connection() {
+    let (site, [a, b, other]) = (Site::new(), ["a", "b", "other"].map(Backend::named));
+    let file = site.path("routes.toml");
+    let write = |name: &str, url: &str| {
+        let fixed = format!("[[route]]\nhost = 'localhost'\npath = '/other'\nbackends = ['{}']", other.url);
+        fs::write(&file, format!("{fixed}\n[[route]]\nname = '{name}'\nbackends = ['{url}']")).unwrap();
+    };
+    write("first", &a.url);
+    let proxy = Proxy::start(&format!("--config {} --threads 2 -i 1h -t 1m --queue-timeout 1m", file.display()));
+    let mut idle = proxy.send(text_of("GET /other/x", &[], ""));
+    assert_eq!(idle.message().text(), "other");
+    let (is_over, began) = (&AtomicBool::new(false), Instant::now());
+    std::thread::scope(|scope| {
+        for mut wire in [""; 3].map(|it| proxy.send(it)) {
+            scope.spawn(move || {
+                while !is_over.load(SeqCst) && began.elapsed() < DEADLINE {
+                    wire.send(text_of("POST /otherwise", &[], "x"));
+                    let response = wire.message();
+                    assert!(["a", "b"].contains(&response.text()), "{}", response.text());
+                }
+            });
+        }
+        for (name, backend, answer) in [("first", &b, "b"), ("renamed", &a, "a")] {
+            write(name, &backend.url);
+            wait_until("the new backend", || answers(&proxy, 1) == answer);
+        }
+        write("broken", "ftp://nowhere");
+        says(&proxy.process, "routes.toml: route 2: \"ftp://nowhere\" is not a backend");
+        is_over.store(true, SeqCst);
+    });
+    assert_eq!(answers(&proxy, 2), "aa");
+    idle.send(text_of("GET /other", &[], ""));
+    assert_eq!(idle.message().text(), "other");
+    assert_eq!(report(&proxy, &other.url)["requests"], 2);
+    assert_eq!(web::get(proxy.port, "/other/%2e%2e/secret").status / 100, 4);
+}
+
+#[cfg(unix)]
+#[test]
+fn signals_reload_stop_gracefully_and_stop_at_once() {
+    use rustix::process::Signal;
+    let (site, backend) = (Site::new(), ManualBackend::new());
+    fs::write(site.path("empty.toml"), "").unwrap();
+    for code in [0, 130] {
+        let mut proxy =
+            Proxy::to(&[&backend.url], &format!("--grace 1h --config {}", site.path("empty.toml").display()));
+        let (mut client, mut server) = (proxy.send(text_of("GET /", &[], "")), backend.accept());
+        server.message();
+        for (signal, line) in [(Signal::HUP, "reloaded"), (Signal::TERM, "stopping")] {
+            proxy.process.signal(signal);
+            says(&proxy.process, line);
+        }
+        if code == 0 {
+            server.send(ok("late"));
+            assert_eq!(client.message().text(), "late");
+            drop(client);
+        } else {
+            proxy.process.signal(Signal::TERM);
+        }
+        assert_eq!(proxy.process.wait().0.code(), Some(code));
+    }
+}
+
+#[test]
+fn bad_options_are_refused_at_the_start() {
+    let (site, Backend { url, port, .. }) = (Site::new(), &Backend::named("a"));
+    site.fails("proxy", 2, "expected --backends");
+    site.fails("proxy --config missing.toml", 2, "missing.toml");
+    site.fails(&format!("proxy -p 0 -b {url} --backend-ca missing.pem"), 2, "missing.pem");
+    site.fails(&format!("proxy -p 0 -b {url} -s --data-dir secret"), 2, "sticky cookies");
+    site.fails(&format!("proxy -p {port} -b {url}"), 3, &port.to_string());
+}

@@ -1,0 +1,140 @@
+//! `node export`, alone and with the real nginx and HAProxy.
+
+use std::fs;
+use std::net::TcpStream;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde_json::json;
+use tempfile::{TempDir, tempdir};
+
+use super::admin::ends_with;
+use crate::support::ports::free_port;
+use crate::support::process::{Process, command};
+use crate::support::proxy::{Backend, Wire, ok};
+use crate::support::web::{post, text_of};
+use crate::support::{NodeProcess, wait_until};
+
+/// A server that closes after each response, as the polls of the registry expect.
+fn server(name: &str) -> Backend {
+    let response = ok(name).replacen("\r\n", "\r\nConnection: close\r\n", 1);
+    Backend::scripted(move |wire| wire.try_message().and_then(|_| wire.try_send(&response)))
+}
+
+fn register(node: &NodeProcess, server: &Backend) {
+    assert_eq!(post(node.port, "/register", &json!({"address": server.url, "service": "web"})).status, 200);
+}
+
+fn export(port: u16, dir: &TempDir, words: &str, reload: Option<&str>) -> Command {
+    let mut command = command(format!("export {words} --to 127.0.0.1:{port}").split(' '));
+    command.current_dir(dir).args(reload.map(|line| format!("--reload={line}")));
+    command
+}
+
+fn read(dir: &TempDir, name: &str) -> String {
+    fs::read_to_string(dir.path().join(name)).unwrap_or_default()
+}
+
+#[test]
+fn only_addresses_get_from_the_registry_into_the_section() {
+    let listed = ["127.0.0.1:1; include x", "a\n    stats enable:2", "127.0.0.1:3/;}", "localhost:4", "[::1]:5"];
+    let answer = ok(&json!(listed.map(|it| json!({"address": format!("http://{it}")}))).to_string());
+    let (registry, dir) = (Backend::answering(move |_| answer.clone()), tempdir().unwrap());
+    let section = ends_with(0, export(registry.port, &dir, "nginx --service api", None));
+    let expected = "upstream api {\n    server 127.0.0.1:4;\n    server [::1]:5;\n    keepalive 32;\n}\n";
+    assert_eq!(section.split_once('\n').unwrap().1, expected);
+    for (words, code, cause) in [
+        ("nginx --service a{", 2, "letters"),
+        ("nginx --watch", 2, "--output"),
+        ("nginx --output .", 1, "regular file"),
+        ("nginx --output missing/web.conf", 1, "cannot write"),
+    ] {
+        assert!(ends_with(code, export(registry.port, &dir, words, None)).contains(cause), "{words}");
+    }
+}
+
+#[test]
+fn a_reload_follows_only_a_change_and_is_retried_until_it_succeeds() {
+    let (mut node, dir, server) = (NodeProcess::start(&[]), tempdir().unwrap(), server("a"));
+    let reload = Some("test -e works && echo reloaded >> log");
+    let once = || export(node.port, &dir, "haproxy --output web.conf", reload);
+    let works = dir.path().join("works");
+    assert!(ends_with(1, once()).contains("the reload command failed"));
+    fs::write(&works, "").unwrap();
+    for _ in 0..2 {
+        ends_with(0, once());
+        assert_eq!(read(&dir, "log"), "reloaded\n");
+    }
+
+    fs::remove_file(&works).unwrap();
+    let mut watch = Process::spawn(once().args(["--watch", "--interval", "0.05"]));
+    let says = |text| wait_until(text, || watch.stderr.text().contains(text));
+    register(&node, &server);
+    says("the reload command failed");
+    fs::write(&works, "").unwrap();
+    says("up to date again");
+    node.process.kill();
+    says("web.conf is unchanged");
+    assert!(read(&dir, "web.conf").contains(&format!(" 127.0.0.1:{} check", server.port)));
+    assert_eq!(read(&dir, "log").lines().count(), 2);
+    watch.signal(Signal::TERM);
+    assert!(watch.wait().0.success());
+}
+
+/// A process whose children end with it.
+struct Group(Process);
+
+impl Group {
+    fn spawn(command: &mut Command) -> Group {
+        Group(Process::spawn(command.env("PATH", std::env::var("PATH").unwrap() + ":/usr/sbin").process_group(0)))
+    }
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        let _ = kill_process_group(Pid::from_raw(self.0.id().try_into().unwrap()).unwrap(), Signal::KILL);
+    }
+}
+
+/// Starts the program with an empty list, and then sees it serve each server that registers.
+fn follows_the_registry(program: &str, options: &str, config: &str, reload: &str, without_servers: u16) {
+    let (node, dir, port) = (NodeProcess::start(&[]), tempdir().unwrap(), free_port());
+    let words = format!("{program} --output web.conf");
+    ends_with(0, export(node.port, &dir, &words, None));
+    fs::write(dir.path().join("main.conf"), config.replace("ADDRESS", &format!("127.0.0.1:{port}"))).unwrap();
+    let running = Group::spawn(Command::new(program).args(options.split(' ')).current_dir(&dir));
+    let fetch = || {
+        let mut wire = Wire::new(TcpStream::connect(("127.0.0.1", port))?);
+        wire.try_send(text_of("GET /", &[], "")).and_then(|()| wire.try_message())
+    };
+    wait_until("an error response", || fetch().is_ok_and(|it| it.status() == without_servers));
+    fs::write(dir.path().join("pid"), running.0.id().to_string()).unwrap();
+    let _watch = Group::spawn(export(node.port, &dir, &words, Some(reload)).args(["--watch", "--interval", "0.1"]));
+    for (name, server) in &["a", "b"].map(|name| (name, server(name))) {
+        register(&node, server);
+        wait_until(name, || fetch().is_ok_and(|it| it.text() == *name));
+    }
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn nginx_serves_what_the_registry_lists() {
+    let config = "daemon off; pid nginx.pid; error_log stderr; events {}
+        http {
+            access_log off;
+            client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
+            include web.conf;
+            server { listen ADDRESS; location / { proxy_pass http://web; } }
+        }";
+    follows_the_registry("nginx", "-p . -c main.conf -e stderr", config, "kill -HUP $(cat pid)", 502);
+}
+
+#[test]
+#[ignore = "needs haproxy"]
+fn haproxy_serves_what_the_registry_lists() {
+    let config = "global\n maxconn 100\ndefaults\n mode http\n timeout connect 20s\n timeout client 20s\n \
+        timeout server 20s\nfrontend front\n bind ADDRESS\n default_backend web\n";
+    let reload = "old=$(cat pid); haproxy -f main.conf -f web.conf -sf $old & echo $! > pid";
+    follows_the_registry("haproxy", "-f main.conf -f web.conf", config, reload, 503);
+}

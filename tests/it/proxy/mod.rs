@@ -1,0 +1,11 @@
+//! The load balancer.
+
+mod admin;
+mod balance;
+mod boundaries;
+#[cfg(target_os = "linux")]
+mod cluster;
+#[cfg(unix)]
+mod export;
+mod faults;
+mod semantics;

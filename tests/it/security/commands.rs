@@ -1,0 +1,121 @@
+//! The commands and options for secrets, tokens and certificates.
+
+use std::fs;
+
+use crate::support::site::{Site, succeeds};
+
+#[test]
+fn secrets_and_keys_are_private_and_never_overwritten() {
+    let site = Site::new();
+    let files = ["secret", "certs/ca.key", "certs/localhost.key", "certs/client.key"].map(|name| site.path(name));
+    let contents = || files.each_ref().map(|path| fs::read(path).unwrap());
+    let before = contents();
+    site.fails("secret secret", 1, "no secret was created");
+    assert_eq!(site.ok("cert localhost lab-2,10.0.0.2").matches("created").count(), 1);
+    assert!(before == contents());
+    #[cfg(unix)]
+    for path in &files {
+        assert_eq!(std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap()) & 0o777, 0o600);
+    }
+    site.fails("cert ../x", 2, "expected host names");
+    fs::copy(&files[2], &files[1]).unwrap();
+    site.fails("cert lab-3", 1, "not a pair");
+    fs::remove_file(&files[1]).unwrap();
+    site.fails("cert lab-3", 1, "only one of");
+    fs::remove_file(site.path("certs/ca.pem")).unwrap();
+    site.fails("cert lab-3", 1, "is missing");
+}
+
+#[test]
+fn senseless_options_are_refused_without_showing_secrets() {
+    let site = Site::new();
+    let token = site.token("client", "--role client");
+    fs::write(site.path("a.toml"), "port = 0\nallow-open = '127.0.0.0/33'\nsecret-file = 'secret'").unwrap();
+    fs::write(site.path("b.toml"), "port = 0\nredis_url = 'redis://:hunter2@localhost'").unwrap();
+    fs::write(site.path("c.toml"), "port = 0\ntls-client-auth = 'never'").unwrap();
+    for (line, expected) in [
+        ("--tls-cert certs/localhost.pem", "belong together"),
+        ("--tls-cert certs/localhost.pem --tls-key certs/client.key", "does not match"),
+        ("--tls-ca certs/ca.pem", "needs --tls-cert"),
+        ("--tls-client-auth optional", "has no effect"),
+        ("--allow-open 127.0.0.1", "has no effect"),
+        ("--secret-file none", "--secret-file none"),
+        ("--http-origin *", "expected one origin"),
+        ("--http-host a:1", "without a port"),
+        ("--redis-url redis://:hunter2@localhost", "use --redis-password-file"),
+        ("--redis-password-file secret", "needs --redis-url"),
+        ("--config a.toml", "line 2 of a.toml"),
+        ("--config b.toml", "unknown field `redis_url`"),
+        ("--config c.toml", "line 2"),
+        ("worker --master localhost:1 --token-file client", "not for a worker"),
+        ("worker --master localhost:1 --token-file client --secret-file secret", "only one of them"),
+        ("status --token-file secret", "not a JWT"),
+        (&format!("jobs --token-file {token}"), "not the token itself"),
+        ("token --secret-file secret --role client --method a.b.c", "pattern"),
+        ("token --secret-file secret --role client --ttl 4000d", "3650 days"),
+    ] {
+        let said = site.fails(line, 2, expected);
+        assert!(!said.contains("hunter2") && !said.contains(&token), "{said}");
+    }
+    let help = succeeds(site.command("--help").env("NODE_REDIS_URL", "redis://:hunter2@localhost"));
+    assert!(help.contains("NODE_REDIS_URL") && !help.contains("hunter2"));
+}
+
+#[test]
+fn every_command_shows_its_token_and_gives_up_when_it_is_refused() {
+    let site = Site::new();
+    let token = site.token("client", "--role client");
+    site.token("worker", "--role worker --ttl 90d");
+    site.token("old", "--role admin");
+    let master = site.node("--secret-file secret");
+    let to = master.address();
+    let _worker = site.node(&format!("worker --master {to} --token-file worker"));
+    succeeds(
+        site.command(&format!("token revoke - --to {to} --secret-file secret"))
+            .stdin(fs::File::open(site.path("old")).unwrap()),
+    );
+    fs::write(site.path("jobs"), r#"{"SERVICE":"primes","METHOD":"count","PARAMS":{"n":10}}"#).unwrap();
+    for (name, rest) in [
+        ("status", ""),
+        ("jobs", ""),
+        ("loans", ""),
+        ("submit", "--wait system.info"),
+        ("submit", "--file jobs --wait"),
+        ("call", "system.info"),
+        #[cfg(unix)]
+        ("elect", "x -- true"),
+    ] {
+        site.fails(&format!("{name} --to {to} {rest}"), 1, "--token-file or NODE_TOKEN");
+        site.fails(&format!("{name} --to {to} --token-file old {rest}"), 1, "revoked");
+        succeeds(site.command(&format!("{name} --to {to} {rest}")).env("NODE_TOKEN", &token));
+    }
+    site.fails(&format!("loans {to} --follow"), 1, "UNAUTHORIZED");
+    assert_eq!(site.ok(&format!("send {to} LOAD --token-file client")).lines().count(), 1);
+    let all = format!("call {to} system.info --all");
+    site.fails(&format!("{all} --token-file client"), 1, "FORBIDDEN");
+    let results = succeeds(site.command(&format!("{all} --secret-file secret")).env("NODE_TOKEN", &token));
+    assert_eq!(results.lines().count(), 2, "{results}");
+}
+
+#[test]
+fn a_running_command_goes_on_with_a_replaced_token() {
+    use std::io::{BufRead, BufReader, Write};
+    use std::process::Stdio;
+
+    let site = Site::new();
+    let master = site.node("--secret-file secret");
+    let to = master.address();
+    let id = mutirao::inspect(&mutirao::Token::new(site.token("mine", "--role client"))).unwrap().id;
+    let mut command = site.command(&format!("send {to} --token-file mine"));
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut answers = BufReader::new(child.stdout.take().unwrap()).lines();
+    let mut ask = || {
+        writeln!(child.stdin.as_mut().unwrap(), "LOAD").unwrap();
+        assert!(answers.next().unwrap().unwrap().contains(r#""RESPONSE":"OK""#));
+    };
+    ask();
+    site.token("mine", "--role client");
+    site.ok(&format!("token revoke --id {id} --to {to} --secret-file secret"));
+    ask();
+    assert!(child.wait().unwrap().success());
+}

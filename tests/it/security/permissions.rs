@@ -1,0 +1,203 @@
+//! Every task and route, with every role and credential, over every transport.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::sync::Arc;
+
+use mutirao::TokenRole::{Admin, Client, Worker};
+use serde_json::{Value, json};
+
+use crate::support::NodeProcess;
+use crate::support::keys::{Keys, bearer};
+use crate::support::web::{Reply, request, send, text_of};
+
+/// Each request with who may send it: a(dmin), c(lient), l(imited to `system.*`), w(orker), n(o token), o(pen address).
+const TASKS: &[(&str, &str, &str)] = &[
+    ("HEARTBEAT", "", "aclwno"),
+    ("HELLO", "", "aclwno"),
+    ("DOCTOR", "", "aclwno"),
+    ("NODES", "", "aclo"),
+    ("LOAD", "", "aclo"),
+    ("EVENTS", "", "aclo"),
+    ("JOBS", "", "aclo"),
+    ("RECORDS", "", "aclo"),
+    ("BATCHES", "", "aclo"),
+    ("QUEUES", "", "aclo"),
+    ("WORKERS", "", "aclo"),
+    ("STATS", "", "aclo"),
+    ("HISTORY", "", "aclo"),
+    ("PUBLISH", r#","KEY":"k","VALUE":"v""#, "aclo"),
+    ("PUBLISH", r#","KEY":"mutirao.drain:x","VALUE":"v""#, "ao"),
+    ("READ", r#","KEY":"k""#, "aclo"),
+    ("KEYS", "", "aclo"),
+    ("PUBLISH", r#","KEY":"mutirao.queue:q","VALUE":"{}""#, "ao"),
+    ("WATCH", "", "aclo"),
+    ("CONTROL", r#","ACTION":"RESUME","WORKER_UUID":"x""#, "ao"),
+    ("FLEET", "", "aclo"),
+    ("FLEET", r#","LOGS":"web""#, "a"),
+    ("FLEET", r#","ACTION":"STOP","NAME":"web""#, "a"),
+    ("REDIRECT", "", "aclo"),
+    ("WHY", "", "aclo"),
+    ("LOANS", "", "aclo"),
+    ("ELECT", "", "aclo"),
+    ("AGREE", "", "aclo"),
+    ("MEMBERS", "", "aclo"),
+    ("SETTINGS", "", "aclo"),
+    ("LEASE", "", "aclo"),
+    ("CALL", "", "aclo"),
+    ("AUTH", "", "aclo"),
+    ("SUBMIT", r#","SERVICE":"shell","KEY":"command""#, "a"),
+    ("SUBMIT", r#","SERVICE":"shell","BATCH":"b""#, "a"),
+    ("SUBMIT", r#","SERVICE":"text","BATCH":"b""#, "aco"),
+    ("SUBMIT", r#","SERVICE":"text","KEY":"text""#, "aco"),
+    ("SUBMIT", r#","SERVICE":"system.echo""#, "aclo"),
+    ("SUBMIT", r#","SERVICE":"system.echo","KEY":"command""#, "a"),
+    ("QUERY", r#","USER":1"#, "aco"),
+    ("RESULT", r#","KEY":"text""#, "aco"),
+    ("BURY", r#","KEY":"text""#, "aco"),
+    ("KICK", r#","KEY":"command""#, "a"),
+    ("CANCEL", r#","KEY":"text""#, "aco"),
+    ("CALL", r#","SERVICE":"system.echo""#, "aclo"),
+    ("CALL", r#","SERVICE":"shell""#, "a"),
+    ("CALL", r#","SERVICE":"system.invalidate""#, "ao"),
+    ("BROADCAST", r#","SERVICE":"system.echo""#, "ao"),
+    ("BROADCAST", r#","SERVICE":"shell""#, "a"),
+    ("LEASE", r#","ACTION":"ACQUIRE","NAME":"n","HOLDER":"h""#, "aclo"),
+    ("SETTINGS", r#","NAME":"capacity","VALUE":null"#, "ao"),
+    ("MEMBERS", r#","ACTION":"REMOVE","SERVER_ID":"x""#, "ao"),
+    ("AUTH", r#","ACTION":"REVOKE","TOKEN_ID":"x""#, "a"),
+];
+
+/// Messages that only lines carry.
+const BETWEEN_NODES: &[(&str, &str)] = &[
+    (r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["none"]}"#, "awo"),
+    (r#"{"TASK":"REPLICATE","ACTION":"FETCH","HASHES":""}"#, "o"),
+    (r#"{"TASK":"COPY","SERVER_ID":"x","ADDRESS":"127.0.0.1:1","TO":"y","SESSION":1,"SEQ":1,"JOBS":[]}"#, "o"),
+    (r#"{"TASK":"FLEET","SESSION":1,"FROM":"w","ON":"w","INSTANCES":[]}"#, "aw"),
+    (r#"{"TASK":"LEAVE","SERVER_ID":"x"}"#, "awo"),
+    (r#"{"TASK":"GOSSIP","ACTION":"PULL","SERVER_ID":"x","ADDRESS":"127.0.0.1:1","AFTER":"x"}"#, "o"),
+    (r#"{"TASK":"LOANS","ACTION":"RENEW","LOANS":["x"]}"#, "o"),
+    (r#"{"type":"request_help","request_id":"1","payload":{"master_id":"x","workers_needed":1}}"#, "o"),
+    (r#"{"TASK":"AUTH","ACTION":"REVOKED","TOKEN_ID":"x"}"#, ""),
+];
+
+const ROUTES: &[(&str, &str, &str)] = &[
+    ("GET", "/health /livez /readyz /healthz", "aclwno"),
+    ("GET", "/ /ping /load /redirect /nodes /cluster/status /cluster/nodes /local/services /local/services/a", "aclo"),
+    ("GET", "/debug/registry /jobs /jobs/1 /events /metrics /openapi.json /docs /assets/icon.svg", "aclo"),
+    ("GET", "/cluster/state /cluster/stream", "aclo"),
+    ("POST", "/jobs /rpc/system/echo /local/call/system/echo", "aclo"),
+    ("POST", "/rpc/shell/run /local/call/%73hell/run /jobs?service=shell /auth/revoke", "a"),
+    ("POST", "/register", "awo"),
+    ("POST", "/admin/broadcast", "ao"),
+    ("POST", "/auth/token", "aclw"),
+    ("DELETE", "/cache", "ao"),
+    ("DELETE", "/jobs/1", "aclo"),
+];
+
+trait Channel: Read + Write {}
+impl<T: Read + Write> Channel for T {}
+
+/// One cell of the matrix without its request.
+struct Asker<'a> {
+    port: u16,
+    tls: Option<&'a Arc<rustls::ClientConfig>>,
+    token: Option<&'a str>,
+}
+
+impl Asker<'_> {
+    fn send(&self, text: &str) -> BufReader<Box<dyn Channel>> {
+        let socket = send(self.port, "").into_inner();
+        socket.set_nodelay(true).unwrap();
+        let tls = self.tls.map(|tls| rustls::ClientConnection::new(tls.clone(), "localhost".try_into().unwrap()));
+        let mut channel: Box<dyn Channel> = match tls {
+            Some(tls) => Box::new(rustls::StreamOwned::new(tls.unwrap(), socket)),
+            None => Box::new(socket),
+        };
+        channel.write_all(text.as_bytes()).unwrap();
+        BufReader::new(channel)
+    }
+
+    /// 401, 403, or `None` if the request got through.
+    fn http(&self, what: &str, body: &str) -> Option<u16> {
+        let field = self.token.map(bearer);
+        let reply = Reply::read(&mut self.send(&text_of(what, field.as_deref().as_slice(), body)));
+        assert_eq!(reply.status == 401, reply.field("www-authenticate").is_some());
+        Some(reply.status).filter(|status| matches!(status, 401 | 403))
+    }
+
+    fn line(&self, line: &str) -> Option<u16> {
+        let hello = json!({"TASK": "HELLO", "TOKEN": self.token});
+        let answer: Value = self.send(&format!("{hello}\n{line}\n")).lines().nth(1).unwrap().unwrap().parse().unwrap();
+        assert!(!matches!(answer["ERROR"].as_str(), Some("BAD_FIELD" | "MISSING_FIELD")), "{answer}");
+        [("UNAUTHORIZED", 401), ("FORBIDDEN", 403)]
+            .into_iter()
+            .find(|(code, _)| answer["ERROR"] == *code)
+            .map(|it| it.1)
+    }
+
+    fn check_all(&self, who: char) {
+        let refusal = if matches!(who, 'n' | 'o') { 401 } else { 403 };
+        let expected = |allowed: &str| (!allowed.contains(who)).then_some(refusal);
+        // Over HTTP an invalid token is an error even where none is needed.
+        let over_http = |allowed| if who == 'n' && self.token.is_some() { Some(401) } else { expected(allowed) };
+        for (task, fields, allowed) in TASKS {
+            let line = format!(r#"{{"TASK":"{task}"{fields}}}"#);
+            assert_eq!(self.line(&line), expected(allowed), "{who}: {line}");
+            assert_eq!(self.http(&format!("POST /tasks/{task}"), &line), over_http(allowed), "{who}, HTTP: {line}");
+        }
+        for (line, allowed) in BETWEEN_NODES {
+            assert_eq!(self.line(line), expected(allowed), "{who}: {line}");
+        }
+        for (method, paths, allowed) in ROUTES {
+            for path in paths.split(' ') {
+                assert_eq!(self.http(&format!("{method} {path}"), ""), over_http(allowed), "{who}: {method} {path}");
+            }
+        }
+    }
+}
+
+#[test]
+fn each_credential_allows_the_same_over_every_transport() {
+    let keys = Keys::new();
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let (certificate, key) = (keys.file("cert", &made.cert.pem()), keys.file("key", &made.signing_key.serialize_pem()));
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(made.cert.der().clone()).unwrap();
+    let tls = Arc::new(rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+    let start = |open| keys.master(&["--tls-cert", &certificate, "--tls-key", &key, "--allow-open", open]);
+    let (node, open) = (start("127.0.0.2"), start("127.0.0.0/8"));
+
+    let (admin, revoked) = (keys.token(Admin, &[]), keys.token(Admin, &[]));
+    let body = json!({"token": revoked}).to_string();
+    assert_eq!(request(node.port, "POST /auth/revoke", &[&bearer(&admin)], &body).status, 200);
+    let cells = [
+        (&node, 'a', Some(admin.clone())),
+        (&node, 'c', Some(keys.token(Client, &[]))),
+        (&node, 'l', Some(keys.token(Client, &["system.*"]))),
+        (&node, 'w', Some(keys.token(Worker, &[]))),
+        (&node, 'n', None),
+        (&node, 'n', Some(revoked)),
+        (&node, 'n', Some(keys.expiring_at(1))),
+        (&node, 'n', Some(Keys::new().token(Admin, &[]))),
+        (&node, 'n', Some(keys.text())),
+        (&open, 'a', Some(admin.clone())),
+        (&open, 'o', None),
+    ];
+    for (node, who, token) in &cells {
+        for tls in [None, Some(&tls)] {
+            Asker { port: node.port, tls, token: token.as_deref() }.check_all(*who);
+        }
+    }
+    let metrics = request(node.port, "GET /metrics", &[&bearer(&admin)], "");
+    let shown = node.process.stdout.text() + &node.process.stderr.text() + metrics.text();
+    assert!(cells.iter().flat_map(|cell| &cell.2).all(|token| !shown.contains(&token[token.len() - 20..])));
+}
+
+#[test]
+fn the_matrix_has_every_task() {
+    let refusal = NodeProcess::start(&[]).ask(r#"{"TASK":"?"}"#);
+    let all: BTreeSet<&str> = refusal["DETAIL"].as_str().unwrap().split_once("are ").unwrap().1.split(", ").collect();
+    let between_nodes = ["COPY", "GOSSIP", "LEAVE", "REPLICATE"];
+    assert_eq!(TASKS.iter().map(|row| row.0).chain(between_nodes).collect::<BTreeSet<_>>(), all);
+}

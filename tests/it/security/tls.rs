@@ -1,0 +1,155 @@
+//! TLS between nodes, and with the command line, the library and other programs.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+use std::process::Command;
+use std::sync::Arc;
+
+use mutirao::{Certificates, Client, Master, Secret, TokenRequest, TokenRole, Worker, json};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+use crate::support::site::{Site, says, succeeds};
+use crate::support::{DEADLINE, wait_until};
+
+const CERTIFICATE_ONLY: &str = "--tls-cert certs/localhost.pem --tls-key certs/localhost.key";
+
+/// The options for mutual TLS with one of the certificates of a site.
+fn mutual(name: &str) -> String {
+    format!("--tls-ca certs/ca.pem --tls-cert certs/{name}.pem --tls-key certs/{name}.key")
+}
+
+fn certificates(site: &Site, name: &str) -> Certificates {
+    let [certificate, key] = ["pem", "key"].map(|ending| site.path(&format!("certs/{name}.{ending}")));
+    Certificates::files().identity(certificate, key).authority(site.path("certs/ca.pem")).load().unwrap()
+}
+
+#[test]
+fn a_cluster_with_mutual_tls_elects_and_runs_jobs() {
+    let site = Site::new();
+    site.ok("cert later");
+    let first = site.node(&format!("--expect 2 {}", mutual("localhost")));
+    let (to, client) = (first.address(), mutual("client"));
+    let second = site.node(&format!("--expect 2 --peer {to} {}", mutual("later")));
+    let _worker = site.node(&format!("worker --master {to} --allow-exec {}", mutual("worker")));
+    let mut asker = Client::new(second.address()).unwrap().tls(certificates(&site, "client"));
+    wait_until("a heartbeat", || asker.ask(&json!({"TASK": "NODES"})).unwrap().to_string().contains("ALIVE"));
+    wait_until("a leader that grants a lease", || asker.try_lock("x").is_ok_and(|lock| lock.is_some()));
+    assert!(site.ok(&format!(r#"submit --to {to} {client} --wait primes.count {{"n":100}}"#)).contains("25"));
+    #[cfg(unix)]
+    assert_eq!(site.ok(&format!("submit --to {to} {client} --wait shell.run -- seq 200000")).lines().count(), 200_000);
+    first.assert_healthy();
+    site.fails(&format!("jobs {to}"), 1, "--tls-ca");
+}
+
+#[test]
+fn each_mismatch_is_explained() {
+    let site = Site::new();
+    site.ok("cert --dir other");
+    let (node, plain) = (site.node(&mutual("localhost")), site.node(""));
+    let jobs = format!("jobs {} --tls-ca", node.address());
+    site.fails(&format!("{jobs} other/ca.pem"), 1, "not trusted here");
+    site.fails(&format!("{jobs} certs/ca.pem"), 1, "give a certificate with --tls-cert");
+    site.fails(
+        &format!("{jobs} certs/ca.pem --tls-cert other/client.pem --tls-key other/client.key"),
+        1,
+        "does not trust",
+    );
+    site.fails(&format!("jobs {} --tls-ca certs/ca.pem", plain.address()), 1, "needs --tls-cert");
+    let worker = site.node(&format!("worker --master {} --tls-ca other/ca.pem", node.address()));
+    says(&worker.process, "not trusted here");
+    let peer = site.node(&format!("--peer {} {}", plain.address(), mutual("localhost")));
+    says(&peer.process, "needs --tls-cert");
+}
+
+#[test]
+fn certificates_are_reloaded_once_they_are_complete() {
+    let site = Site::new();
+    site.ok("cert --dir new");
+    let node = site.node(CERTIFICATE_ONLY);
+    let jobs = |dir: &str| format!("jobs {} --tls-ca {dir}/ca.pem", node.address());
+    let mut open = Client::new(node.address()).unwrap().tls(certificates(&site, "client"));
+    fs::rename(site.path("new/localhost.pem"), site.path("certs/localhost.pem")).unwrap();
+    says(&node.process, "previous certificates stay in use");
+    open.call("system.info", json!(null)).unwrap();
+    fs::rename(site.path("new/localhost.key"), site.path("certs/localhost.key")).unwrap();
+    says(&node.process, "reloaded");
+    site.ok(&jobs("new"));
+    site.fails(&jobs("certs"), 1, "not trusted here");
+    open.call("system.info", json!(null)).unwrap();
+    assert_eq!(node.ask(r#"{"TASK":"LOAD"}"#)["RESPONSE"], "OK", "without an authority, plain lines are served too");
+    assert_eq!(node.process.stderr.text().matches("stay in use").count(), 1);
+}
+
+#[test]
+fn a_slow_reader_gets_all_its_answers_and_a_clean_end() {
+    const REQUESTS: usize = 200;
+    let site = Site::new();
+    let master = Master::new().port(0).method("big.text", |_, _| Ok(json!("x".repeat(50_000))));
+    let files = Certificates::files().identity(site.path("certs/localhost.pem"), site.path("certs/localhost.key"));
+    let master = master.tls(files.load().unwrap()).start().unwrap();
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(site.path("certs/ca.pem")).unwrap()).unwrap();
+    let config = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let tls = rustls::ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap();
+    let mut stream = rustls::StreamOwned::new(tls, TcpStream::connect(master.address()).unwrap());
+    stream.sock.set_read_timeout(Some(DEADLINE)).unwrap();
+    let mut other = Client::new(master.address()).unwrap();
+    // Nothing is read until the answers exceed the buffers of the sockets. Other clients are served meanwhile.
+    for _ in 0..REQUESTS {
+        stream.write_all(b"{\"TASK\":\"CALL\",\"SERVICE\":\"big\",\"METHOD\":\"text\"}\n").unwrap();
+        other.call("big.text", json!(null)).unwrap();
+    }
+    stream.conn.send_close_notify();
+    stream.flush().unwrap();
+    let answers = BufReader::new(stream).lines().map(Result::unwrap);
+    assert_eq!(answers.inspect(|line| assert!(line.len() > 50_000, "{line}")).count(), REQUESTS);
+}
+
+#[test]
+fn the_library_uses_tokens_over_tls() {
+    let site = Site::new();
+    let secret = Secret::read(site.path("secret")).unwrap();
+    let token = |role| secret.issue(&TokenRequest::new(role)).unwrap();
+    let master = Master::new().port(0).secret(secret.clone()).tls(certificates(&site, "localhost")).start().unwrap();
+    let worker = Worker::new().master(master.address()).ephemeral().method("a.echo", |params, _| Ok(params.clone()));
+    let _worker = worker.token(token(TokenRole::Worker)).tls(certificates(&site, "worker")).start().unwrap();
+    let mut client = Client::new(master.address()).unwrap().tls(certificates(&site, "client"));
+    assert!(!client.submit("a.echo", json!(1)).unwrap_err().retry());
+    let mut client = client.token(token(TokenRole::Client)).patience(DEADLINE);
+    let job = client.submit("a.echo", json!("x".repeat(50_000))).unwrap();
+    assert!(client.status(&job, DEADLINE).unwrap().status.is_ended());
+    assert_eq!(client.wait(&job).unwrap(), "x".repeat(50_000));
+    client.events().unwrap();
+    wait_until("a lease", || client.try_lock("x").is_ok_and(|lock| lock.is_some()));
+}
+
+#[test]
+#[ignore = "needs curl, ncat, openssl and python3"]
+fn other_programs_verify_the_certificates_and_get_answers() {
+    let site = Site::new();
+    let node = site.node(&mutual("localhost"));
+    let python = "import os, ssl, urllib.request as web
+tls = ssl.create_default_context(cafile='ca.pem')
+tls.verify_flags |= ssl.VERIFY_X509_STRICT
+tls.load_cert_chain('client.pem', 'client.key')
+print(web.urlopen('https://127.0.0.1:' + os.environ['PORT'] + '/load', context=tls).status)";
+    let curl = "curl -sS --cacert ca.pem --cert client.pem --key client.key -i https://localhost:$PORT/load";
+    let s_client = "openssl s_client -quiet -verify_return_error -CAfile ca.pem -cert client.pem -key client.key";
+    let ncat = "ncat --ssl-verify --ssl-trustfile ca.pem --ssl-cert client.pem --ssl-key client.key";
+    for (line, expected) in [
+        ("openssl verify -x509_strict -purpose sslserver -CAfile ca.pem localhost.pem", "OK"),
+        ("openssl verify -x509_strict -purpose sslclient -CAfile ca.pem client.pem worker.pem", "OK"),
+        (curl, "200 OK"),
+        (&format!("{curl} --tls-max 1.2 --http1.0"), "200 OK"),
+        (&format!(r"printf 'GET /health HTTP/1.0\r\n\r\n' | {s_client} 127.0.0.1:$PORT"), "200 OK"),
+        (&format!(r#"echo '{{"TASK":"LOAD"}}' | {ncat} -4 localhost $PORT"#), r#""RESPONSE":"OK""#),
+        (&format!("python3 -c \"{python}\""), "200"),
+    ] {
+        let mut shell = Command::new("timeout");
+        shell.args(["60", "sh", "-c", line]).env("PORT", node.port.to_string()).env("no_proxy", "localhost,127.0.0.1");
+        let printed = succeeds(shell.current_dir(site.path("certs")));
+        assert!(printed.contains(expected), "{line}: {printed}");
+    }
+}

@@ -1,0 +1,12 @@
+//! Tests that need root: network namespaces and mounts. They run with `cargo test --test root -- --ignored`.
+#![cfg(target_os = "linux")]
+
+mod cuts;
+mod first_process;
+mod full_disk;
+mod histories;
+#[path = "../support/history/mod.rs"]
+mod history;
+mod loan_cuts;
+#[path = "../support/mod.rs"]
+mod support;

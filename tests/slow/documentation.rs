@@ -1,0 +1,284 @@
+//! Every command in README.md and docs/ is run as written, or says why it is not.
+//!
+//! A page is one session: its commands share a directory, a home and a PATH, and ports 9101 to 9199 are replaced by free ones. Nodes and
+//! workers that the page starts run until its end.
+//!
+//! What a block of `console` shows is compared with what is printed. Numbers, ids and the order of lines may differ, and `...` stands for
+//! anything. A block of `text output` shows some lines of what the command before it prints.
+//!
+//! A block behind a line `<!-- not run: REASON -->` is left out. Of its commands, and of commands and options within sentences and tables,
+//! `tests/it/documentation.rs` checks only the names, against docs/commands.md, which the program writes.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use crate::support::pages::{LESSONS, pages, pages_in, read, root};
+use crate::support::ports::with_free_ports;
+use crate::support::process::{Process, command};
+use crate::support::shell::lines_match;
+use crate::support::{Client, wait_until};
+
+/// Pages that lost their commands must not pass.
+const AT_LEAST: usize = 30;
+
+/// How long after its end a command that did not print what the page shows is run again. Its output may still be on the way.
+const AGAIN: Duration = Duration::from_millis(200);
+
+/// Takes the place of Cargo: runs this program, and leaves out what would build anything.
+const CARGO: &str = r#"#!/bin/sh
+case "$1" in
+    run) while [ "$1" != -- ]; do shift; done; shift; exec mutirao "$@" ;;
+    test | install | bench | doc | build) exit 0 ;;
+esac
+echo "cargo $*: not known to the test of the documentation" >&2
+exit 1
+"#;
+
+/// A command of a page.
+#[derive(Debug, PartialEq, Eq)]
+struct Shown {
+    line: usize,
+    command: String,
+    /// What it prints; `None` where the page does not say.
+    prints: Option<Vec<String>>,
+}
+
+/// The commands of a page that are to be run.
+fn commands(text: &str) -> Vec<Shown> {
+    let mut found: Vec<Shown> = Vec::new();
+    let (mut block, mut left_out) = (None, false);
+    for (line, text) in text.lines().enumerate().map(|(index, text)| (index + 1, text)) {
+        match (block, text.trim().strip_prefix("```")) {
+            (None, Some(language)) => {
+                let kind = language.split(' ').next().unwrap_or_default();
+                // Those of `rust` are documentation tests. A program in another language must say why it is not run.
+                let known = ["sh", "console", "text", "toml", "yaml", "json", "rust", "transcript"].contains(&kind)
+                    || (left_out && kind == "python");
+                assert!(known, "line {line}: a block of `{language}`; commands are in blocks of `sh` or `console`");
+                block = Some(if left_out { "" } else { language });
+            }
+            (Some(_), Some(_)) => (block, left_out) = (None, false),
+            (None, None) if !text.trim().is_empty() => left_out = is_left_out(text),
+            (Some("sh"), None) if !text.trim().is_empty() && !text.starts_with('#') => {
+                found.push(Shown { line, command: text.to_owned(), prints: None });
+            }
+            (Some("text output"), None) if !text.trim().is_empty() => {
+                let last = found.last_mut().unwrap_or_else(|| panic!("line {line}: output without a command"));
+                last.prints.get_or_insert_with(|| vec!["...".to_owned()]).extend([text.to_owned(), "...".to_owned()]);
+            }
+            (Some("console"), None) => match (text.strip_prefix("$ "), found.last_mut()) {
+                (Some(command), _) => {
+                    found.push(Shown { line, command: command.to_owned(), prints: Some(Vec::new()) });
+                }
+                (None, Some(Shown { prints: Some(prints), .. })) => prints.push(text.to_owned()),
+                _ => panic!("line {line}: output without a command"),
+            },
+            _ => {}
+        }
+    }
+    // Blank lines part a command from the next.
+    for prints in found.iter_mut().filter_map(|shown| shown.prints.as_mut()) {
+        while prints.last().is_some_and(|line| line.trim().is_empty()) {
+            prints.pop();
+        }
+    }
+    found
+}
+
+/// Whether this line says that the next block is not run, and why.
+fn is_left_out(line: &str) -> bool {
+    line.strip_prefix("<!-- not run: ")
+        .and_then(|rest| rest.strip_suffix("-->"))
+        .is_some_and(|why| !why.trim().is_empty())
+}
+
+/// The text without what differs from run to run: numbers and ids become `#`, and blanks one blank.
+fn masked(line: &str) -> String {
+    let mut masked = String::new();
+    for word in line.split_inclusive(|letter: char| !letter.is_ascii_alphanumeric()) {
+        let (word, end) = match word.char_indices().next_back() {
+            Some((at, letter)) if !letter.is_ascii_alphanumeric() => word.split_at(at),
+            _ => (word, ""),
+        };
+        let is_id = word.len() >= 4 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let varies = !word.is_empty() && (is_id || word.bytes().all(|byte| byte.is_ascii_digit()));
+        masked += if varies { "#" } else { word };
+        masked += end;
+    }
+    masked.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// The lines in the order of the alphabet: members of a group, say, are listed in the order in which they came.
+fn sorted(lines: &[String]) -> Vec<&String> {
+    let mut lines: Vec<&String> = lines.iter().collect();
+    lines.sort_unstable();
+    lines
+}
+
+/// Whether a command goes on until somebody ends it: a node, a worker, a stream.
+fn goes_on(command: &str) -> bool {
+    let words: Vec<&str> = command.split_whitespace().collect();
+    let arguments = match words[..] {
+        ["node" | "mutirao", ref arguments @ ..] => arguments,
+        ["cargo", "run", ..] => words.split(|word| *word == "--").nth(1).unwrap_or_default(),
+        ["python3", program, ..] => return program.ends_with("/master.py") || program.ends_with("/worker.py"),
+        _ => return false,
+    };
+    let first = arguments.first().copied().unwrap_or_default();
+    let starts_node = first.starts_with("--") && !["--help", "--version"].contains(&first);
+    starts_node
+        || ["worker", "partner", "proxy", "supervisor", "collector", "watch", "webserver"].contains(&first)
+        || arguments.contains(&"--follow")
+        || (first == "listen" && arguments.contains(&"--to"))
+        || (first == "cluster" && arguments.contains(&"--nodes"))
+}
+
+/// What runs on a page: a directory of its own, and the nodes and workers that the page has started.
+struct Session {
+    directory: tempfile::TempDir,
+    /// Where commands look for a node that are not told where.
+    usual: String,
+    background: Vec<(Option<u16>, Process)>,
+}
+
+impl Session {
+    fn new(usual: &str) -> Session {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let bin = directory.path().join("bin");
+        fs::create_dir(&bin).expect("a new directory");
+        for (name, program) in [("node", env!("CARGO_BIN_EXE_node")), ("mutirao", env!("CARGO_BIN_EXE_mutirao"))] {
+            symlink(program, bin.join(name)).expect("a new link");
+        }
+        fs::write(bin.join("cargo"), CARGO).expect("a new file");
+        fs::set_permissions(bin.join("cargo"), fs::Permissions::from_mode(0o755)).expect("it is ours");
+        symlink(root().join("examples"), directory.path().join("examples")).expect("a new link");
+        Session { directory, usual: usual.to_owned(), background: Vec::new() }
+    }
+
+    fn shell(&self, line: &str) -> Command {
+        // Without the variables that a user may have set for nodes.
+        let clean = command::<&str>([]);
+        let mut shell = Command::new("sh");
+        for (name, _) in clean.get_envs().filter(|(_, value)| value.is_none()) {
+            shell.env_remove(name);
+        }
+        let bin = self.directory.path().join("bin");
+        let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
+        shell.args(["-c", line]).env("PATH", path).env("HOME", self.directory.path()).env("NODE_TO", &self.usual);
+        shell.env("XDG_STATE_HOME", self.directory.path().join("state")).current_dir(self.directory.path());
+        shell
+    }
+
+    fn run(&mut self, page: &Path, shown: &Shown) {
+        let what = format!("{}:{}: `{}`", page.display(), shown.line, shown.command);
+        if goes_on(&shown.command) {
+            return self.start(&what, &shown.command);
+        }
+        let expected: Vec<String> = shown.prints.iter().flatten().map(|line| masked(line)).collect();
+        let prints = |process: &Process| {
+            let printed = [process.stderr.lines(), process.stdout.lines()].concat();
+            let printed: Vec<String> = printed.iter().map(|line| masked(line)).collect();
+            expected.is_empty() || lines_match(&expected, &printed) || sorted(&expected) == sorted(&printed)
+        };
+        let what = format!("{what} to succeed and to print {expected:#?}");
+        let (mut process, mut ended_at) = (Process::spawn(&mut self.shell(&shown.command)), None);
+        // Netcats differ in when they end; what they print does not. One that only sends is given a time limit.
+        let ends = !shown.command.contains("| nc ") || (expected.is_empty() && shown.command.contains("| nc -w "));
+        wait_until(&what, || {
+            let ended = process.ended();
+            if (!ends || ended.is_some_and(|status| status.success())) && prints(&process) {
+                return true;
+            }
+            // Readers are slower than this test: a group, say, takes a moment to form. So the command is run again.
+            if ended.is_some() && ended_at.get_or_insert_with(Instant::now).elapsed() > AGAIN {
+                (process, ended_at) = (Process::spawn(&mut self.shell(&shown.command)), None);
+            }
+            false
+        });
+    }
+
+    /// Starts what runs until the end of the page, or until another node of the page takes its port.
+    fn start(&mut self, what: &str, command: &str) {
+        let port = command.split_once("--port ").and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
+        if port.is_some() {
+            self.background.retain_mut(|(taken, process)| *taken != port || stop(process));
+        }
+        // `exec`, so that the end of the shell is that of the node.
+        let mut process = Process::spawn(&mut self.shell(&format!("exec {command}")));
+        wait_until(&format!("{what} to listen"), || {
+            assert_eq!(process.ended(), None, "{what} ended: {}", process.stderr.text());
+            port.is_none_or(|port: u16| Client::connect(port).is_ok())
+        });
+        self.background.push((port, process));
+    }
+}
+
+/// Ctrl-C, and the end of the process. Says that nothing is left of it.
+fn stop(process: &mut Process) -> bool {
+    process.signal(rustix::process::Signal::INT);
+    process.wait();
+    false
+}
+
+fn is_installed(program: &str) -> bool {
+    Command::new("sh").args(["-c", &format!("command -v {program}")]).output().is_ok_and(|found| found.status.success())
+}
+
+/// A page with free ports. An added first line says what has become of the usual port.
+fn prepared(page: &Path) -> String {
+    with_free_ports(&format!("127.0.0.1:9101\n{}", read(page)))
+}
+
+/// Runs the commands of a prepared page, and counts them.
+fn run_page(page: &Path, text: &str) -> usize {
+    let has_netcat = is_installed("nc");
+    let (usual, text) = text.split_once('\n').expect("it was put there");
+    let (mut session, commands) = (Session::new(usual), commands(text));
+    for shown in commands.iter().filter(|shown| has_netcat || !shown.command.contains("| nc ")) {
+        session.run(page, shown);
+    }
+    commands.len()
+}
+
+#[test]
+fn every_command_runs_as_written() {
+    let count: usize =
+        pages().iter().filter(|page| !page.starts_with(LESSONS)).map(|page| run_page(page, &prepared(page))).sum();
+    assert!(count >= AT_LEAST, "the pages have {count} commands");
+    run_lessons();
+}
+
+/// Runs the lessons side by side, because they mostly wait.
+fn run_lessons() {
+    if !is_installed("nc") || !is_installed("python3") {
+        return eprintln!("not run: the lessons need netcat and python3");
+    }
+    // All ports are chosen first: a process that starts meanwhile holds the socket that probes a port until its `exec`.
+    let lessons: Vec<_> = pages_in(Path::new(LESSONS)).into_iter().map(|page| (prepared(&page), page)).collect();
+    std::thread::scope(|scope| {
+        for (text, page) in lessons {
+            scope.spawn(move || assert!(run_page(&page, &text) > 0, "{} has no commands", page.display()));
+        }
+    });
+}
+
+#[test]
+fn commands_are_found_and_numbers_do_not_count() {
+    let page = "```sh\n# only a comment\nnode demo\n```\n\n<!-- not run: needs two machines -->\n```sh\nnode x\n```\ntext\n\
+                ```console\n$ node jobs\nQUEUED  1\n\n$ node y\n```\n";
+    let shown = |line, command: &str, prints: Option<&[&str]>| Shown {
+        line,
+        command: command.to_owned(),
+        prints: prints.map(|lines| lines.iter().map(|line| (*line).to_owned()).collect()),
+    };
+    let expected =
+        [shown(3, "node demo", None), shown(12, "node jobs", Some(&["QUEUED  1"])), shown(15, "node y", Some(&[]))];
+    assert_eq!(commands(page), expected);
+    assert_eq!(masked("job 3fa9c1d2-1-0 of  alpha2"), "job #-#-# of alpha2");
+    assert_ne!(masked("OK 5"), masked("NOK 5"));
+    assert!(goes_on("node --port 1") && goes_on("node worker") && goes_on("cargo run -- --port 1"));
+    assert!(!goes_on("node jobs --to a:1") && !goes_on("cargo run -- demo") && !goes_on("echo --follow"));
+}

@@ -1,0 +1,74 @@
+//! A master and its workers are killed at random moments, and no accepted job is lost.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::support::farm::{Master, worker_command};
+use crate::support::process::Process;
+
+/// Fast enough that a lost worker is noticed within a second.
+const QUICK: [&str; 4] = ["--interval", "0.2", "--timeout", "1"];
+
+/// Jobs are submitted while master and workers are killed at random moments; every accepted one is done in the end.
+fn survive(kills: u32, seed: u64) {
+    let mut master = Master::start(&[&QUICK[..], &["--attempts", "100", "--retry-pause", "0.05"]].concat());
+    let (port, address) = (master.node.port, master.address());
+    let options = ["--slots", "4", "--interval", "0.2", "--timeout", "1"];
+    let spawn = |name: &str| Process::spawn(&mut worker_command(&address, name, &options));
+    let mut workers: Vec<Process> = (0..3).map(|nth| spawn(&format!("w{nth}"))).collect();
+    let stop = AtomicBool::new(false);
+    let mut random = seed;
+    let accepted: Vec<String> = std::thread::scope(|scope| {
+        let submitting = scope.spawn(|| {
+            let mut accepted = Vec::new();
+            let mut number = 0;
+            while !stop.load(Ordering::Acquire) {
+                let key = format!("job-{number}");
+                let submit = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": number % 7}, "KEY": key});
+                match Master::try_ask(port, &submit) {
+                    Some(answer) if answer["RESPONSE"] == "OK" => {
+                        accepted.push(key);
+                        number += 1;
+                    }
+                    // Killed before it answered: the same key again.
+                    _ => crate::support::wait::pause(Duration::from_millis(2)),
+                }
+            }
+            accepted
+        });
+        for _ in 0..kills {
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            crate::support::wait::pause(Duration::from_millis((random >> 33) % 60));
+            match (random >> 60) % 4 {
+                0 | 1 => master.crash(),
+                nth => {
+                    let nth = usize::try_from(nth - 1).unwrap();
+                    workers[nth].kill();
+                    workers[nth] = spawn(&format!("w{nth}"));
+                }
+            }
+        }
+        stop.store(true, Ordering::Release);
+        submitting.join().unwrap()
+    });
+    assert!(accepted.len() > usize::try_from(kills).unwrap() / 4, "only {} jobs were accepted", accepted.len());
+    for key in &accepted {
+        let request = json!({"TASK": "RESULT", "KEY": key, "WAIT_MS": 20_000});
+        let answer = master.ask(&request);
+        assert_eq!(answer["STATUS"], "OK", "seed {seed}: {key} of {} was lost: {answer}", accepted.len());
+    }
+    println!("{kills} kills, {} jobs accepted, none lost", accepted.len());
+}
+
+#[test]
+fn fifty_kills_lose_nothing() {
+    survive(50, 1);
+}
+
+#[test]
+#[ignore = "takes minutes: cargo test --test slow -- --ignored a_thousand"]
+fn a_thousand_kills_lose_nothing() {
+    survive(1000, 2);
+}

@@ -1,0 +1,14 @@
+//! Tests that take too long for `cargo test`. They run with `cargo test --test slow`.
+
+#[cfg(unix)]
+mod documentation;
+#[cfg(unix)]
+mod histories;
+#[cfg(unix)]
+#[path = "../support/history/mod.rs"]
+mod history;
+mod job_kills;
+#[cfg(target_os = "linux")]
+mod loan_kills;
+#[path = "../support/mod.rs"]
+mod support;

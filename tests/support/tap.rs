@@ -1,0 +1,69 @@
+//! A master behind a forwarded port, which records the datagrams that it passes on and can drop them.
+
+use std::io;
+use std::net::{Shutdown, TcpListener, TcpStream, UdpSocket};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::thread;
+use std::time::Duration;
+
+use super::ports::free_port;
+use super::site::Site;
+use super::{NodeProcess, wait_for};
+
+pub(crate) struct Tap {
+    /// It advertises `address`.
+    pub(crate) node: NodeProcess,
+    pub(crate) address: String,
+    state: Arc<Mutex<State>>,
+}
+
+pub(crate) struct State {
+    /// Longer datagrams are dropped.
+    pub(crate) max_bytes: usize,
+    /// The datagrams that were passed to the node.
+    pub(crate) captured: Vec<Vec<u8>>,
+}
+
+impl Tap {
+    pub(crate) fn start(site: &Site, options: &str) -> Tap {
+        let (tcp, udp, address) = wait_for("a free port", || {
+            let address = format!("127.0.0.1:{}", free_port());
+            Some((TcpListener::bind(&address).ok()?, UdpSocket::bind(&address).ok()?, address))
+        });
+        let node = site.node(&format!("{options} --advertise {address}"));
+        let state = Arc::new(Mutex::new(State { max_bytes: usize::MAX, captured: Vec::new() }));
+        let (port, shared) = (node.port, Arc::downgrade(&state));
+        thread::spawn(move || forward_connections(&tcp, port));
+        thread::spawn(move || forward_datagrams(&udp, port, &shared));
+        Tap { node, address, state }
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap()
+    }
+}
+
+fn forward_connections(listener: &TcpListener, port: u16) {
+    for outer in listener.incoming().flatten() {
+        let Ok(inner) = TcpStream::connect(("127.0.0.1", port)) else { return };
+        for (mut from, mut to) in [(outer.try_clone().unwrap(), inner.try_clone().unwrap()), (inner, outer)] {
+            thread::spawn(move || (to.set_nodelay(true), io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
+        }
+    }
+}
+
+/// The node answers only echoes here, so its datagrams go to whoever asked for the last one.
+fn forward_datagrams(socket: &UdpSocket, port: u16, state: &Weak<Mutex<State>>) {
+    socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+    let (mut buffer, mut asker) = ([0; 4096], None);
+    while let Some(state) = state.upgrade() {
+        let Ok((count, from)) = socket.recv_from(&mut buffer) else { continue };
+        let (bytes, mut state) = (&buffer[..count], state.lock().unwrap());
+        if from.port() == port {
+            let _ = asker.map(|asker| socket.send_to(bytes, asker));
+        } else if count <= state.max_bytes && socket.send_to(bytes, ("127.0.0.1", port)).is_ok() {
+            asker = if bytes.starts_with(br#"{"ECHO""#) { Some(from) } else { asker };
+            state.captured.push(bytes.to_vec());
+        }
+    }
+}
