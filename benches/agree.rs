@@ -42,9 +42,8 @@ use serde_json::{Value, json};
 
 use support::cluster::{Cluster, Kind};
 use support::commits::Commits;
-use support::load::Round;
 use support::options::Options;
-use support::report::{Measurement, Series, Targets, human, median, rounded};
+use support::report::{Measurement, Round, Series, Targets, human, median, rounded};
 use support::{Failure, failover, machine};
 
 /// Rounds of each cluster in a full run.
@@ -142,10 +141,11 @@ fn commits(options: &Options, clusters: &mut [Cluster], conns: usize, spread: bo
     while kept[0].len() < count {
         let mut together = Vec::new();
         for (cluster, clients) in clusters.iter().zip(&mut clients) {
-            let round = clients.round(cluster, warm, length);
+            let round = clients.round(&cluster.pids(), warm, length);
             together.push(round.map_err(|why| format!("{}: {why}", cluster.name()))?);
         }
-        if together.iter().any(|round| round.waited > OTHERS) {
+        // Three servers and a generator wait for each other's cores: what counts is what others had.
+        if together.iter().any(|round| round.others > OTHERS) {
             if repeats > 0 {
                 repeats -= 1;
                 continue;
@@ -227,7 +227,7 @@ fn keep_busy(options: &Options, cluster: &mut Cluster, targets: &mut Targets) ->
                 }
             });
         }
-        let round = clients.round(cluster, Duration::ZERO, length);
+        let round = clients.round(&cluster.pids(), Duration::ZERO, length);
         end.store(true, Ordering::Relaxed);
         round
     })

@@ -34,10 +34,10 @@ use serde_json::{Value, json};
 
 use support::cluster::{Cluster, Kind};
 use support::http::{Expected, metric};
-use support::load::{Load, histogram, interleave};
+use support::load::interleave;
 use support::options::Options;
 use support::process::{Program, Server};
-use support::report::{Measurement, Series, Targets, count, human};
+use support::report::{Measurement, Series, Targets, count, histogram, human};
 use support::slow::SlowClients;
 use support::transport::Tls;
 use support::{Failure, machine};
@@ -141,7 +141,7 @@ fn measure(options: &Options, path: &Path, task: &'static str, one_core: bool) -
     for server in &servers {
         server.pin(&[cores[usize::from(!one_core)]])?;
         let ask = Expected::new(content).ask(server.address, tls, request)?;
-        field.push((server, Load::connect_with(server.address, tls, &ask, CONNECTIONS, 1)?));
+        field.push((server, ask.connect(server.address, tls, CONNECTIONS, 1)?));
         series.push(Series { name: server.name, reply_bytes: ask.reply_bytes(), rounds: Vec::new() });
     }
     let undisturbed = interleave(options, &mut field, &mut series, one_core, REPEATS)?;

@@ -49,11 +49,10 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use support::broker::{self, Crew};
-use support::load::{Ask, Check, Load, Round};
+use support::load::{Ask, Check, Load};
 use support::options::Options;
 use support::process::{Program, Server, exchange, ping};
-use support::relay::Relay;
-use support::report::{Measurement, Series, Targets};
+use support::report::{Measurement, Round, Series, Targets};
 use support::{Failure, machine};
 
 /// Rounds of each server in a full run.
@@ -211,7 +210,7 @@ fn relay(options: &Options, node: &Path, cores: &[usize], relayed: Relayed) -> R
     let (kept, undisturbed) = rounds(options, cores, one_core, &refs, |index, warm, length| {
         // Connected anew for each round: a worker that says nothing while others are measured counts as lost after 6 s.
         let server = &servers[index];
-        Relay::connect(server.address, broker::of(server.name, crew), depth)?.round(server.pid, warm, length)
+        broker::connect(server.name, server.address, crew, depth)?.round(&server.pids(), warm, length)
     })?;
     let measurement = measurement("relay", 1, depth, one_core || cores.len() < 2, undisturbed, &servers, 0, kept);
     Ok(Measurement { name: name.to_owned(), ..measurement })
@@ -241,11 +240,11 @@ fn durable(options: &Options, node: &Path, cores: &[usize], conns: usize) -> Res
     let submit = || Ask { request: request.clone(), check: check() };
     let asks = [submit(), submit(), Ask { request: set, check: Check::Exact(b"+OK\r\n".to_vec()) }];
     let mut loads: Vec<Load> = (servers.iter().zip(&asks))
-        .map(|(server, ask)| Load::connect(server.address, ask, conns, 1))
+        .map(|(server, ask)| ask.connect(server.address, None, conns, 1))
         .collect::<Result<_, _>>()?;
     let refs: Vec<&Server> = servers.iter().collect();
     let (kept, undisturbed) = rounds(options, cores, conns == 1, &refs, |index, warm, length| {
-        loads[index].round(servers[index].pid, warm, length)
+        loads[index].round(&servers[index].pids(), warm, length)
     })?;
     Ok(measurement("durable", conns, 1, conns == 1, undisturbed, &servers, reply.len(), kept))
 }
@@ -265,11 +264,11 @@ fn call(options: &Options, node: &Path, cores: &[usize], conns: usize, depth: us
     let length = reply.len();
     let asks = [Ask { request, check: Check::Exact(reply) }, ping()];
     let mut loads: Vec<Load> = (servers.iter().zip(&asks))
-        .map(|(server, ask)| Load::connect(server.address, ask, conns, depth))
+        .map(|(server, ask)| ask.connect(server.address, None, conns, depth))
         .collect::<Result<_, _>>()?;
     let refs: Vec<&Server> = servers.iter().collect();
     let (kept, undisturbed) = rounds(options, cores, depth == 1, &refs, |index, warm, length| {
-        loads[index].round(servers[index].pid, warm, length)
+        loads[index].round(&servers[index].pids(), warm, length)
     })?;
     Ok(measurement("call", conns, depth, depth == 1, undisturbed, &servers, length, kept))
 }

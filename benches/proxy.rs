@@ -26,11 +26,11 @@ use serde_json::{Value, json};
 
 use support::backends::{Backends, UPGRADE, frames};
 use support::http::Expected;
-use support::load::{Ask, Check, Load, Round, interleave};
+use support::load::{Ask, Check, Load, Repeating, interleave};
 use support::options::Options;
 use support::process::{Program, Server};
 use support::proxies::{HEADERS, Kind, Proxy};
-use support::report::{Measurement, Series, Targets, human, median, rounded};
+use support::report::{Measurement, Round, Series, Targets, human, median, rounded};
 use support::transport::Tls;
 use support::{Failure, machine};
 
@@ -147,22 +147,22 @@ fn start(case: &Case, kind: Kind<'_>, tls: Option<&Tls>) -> Result<Option<(Serve
     let Some(server) = Server::start(Program::Proxy(&proxy))? else { return Ok(None) };
     let (request, expected) = if websocket { (UPGRADE, Expected::upgrade()) } else { (REQUEST, Expected::new("xxxx")) };
     let ask = Ask { request: request.into(), check: Check::Http { expected: expected.into(), length: case.bytes } };
-    let mut load = Load::connect_with(server.address, tls, &ask, CONNECTIONS, 1)?;
-    let seen = load.play_backends(backends, &server.workers)?.sample.to_lowercase();
+    let mut load = ask.connect(server.address, tls, CONNECTIONS, 1)?;
+    let seen = load.play_backends(backends)?.sample.to_lowercase();
     let adds_all = HEADERS.iter().all(|(name, ..)| seen.contains(&format!("\n{}: ", name.to_lowercase())));
     if !adds_all && kind != Kind::BareNginx {
         return Err(format!("a forwarding header is missing in {seen:?}").into());
     }
     if websocket {
         let (frame, echo) = frames(case.bytes.try_into()?);
-        load.switch_to(&frame, echo);
+        *load.workload = Repeating::new(&Ask { request: frame, check: Check::Exact(echo) }, 1);
     }
     Ok(Some((server, load)))
 }
 
 fn usage_of(server: &Server, load: &Load, series: &Series) -> Result<Usage, Failure> {
     let megabytes = |of: fn(u32) -> Result<u64, Failure>| {
-        let bytes = server.workers.iter().copied().chain([server.pid]).map(of).sum::<Result<u64, _>>();
+        let bytes = server.pids().into_iter().map(of).sum::<Result<u64, _>>();
         bytes.map(|bytes| rounded(bytes as f64 / 1e6))
     };
     let proxy = |round: &Round| round.rate * round.cpu_ns / 1e7;
@@ -173,7 +173,7 @@ fn usage_of(server: &Server, load: &Load, series: &Series) -> Result<Usage, Fail
         rss_mb: megabytes(machine::rss_of)?,
         pss_mb: megabytes(machine::pss_of)?,
         anonymous_mb: megabytes(machine::anonymous_of)?,
-        backend_connections: load.backends().map_or(0, |backends| backends.accepted),
+        backend_connections: load.backends.as_ref().map_or(0, |backends| backends.accepted),
     })
 }
 

@@ -29,7 +29,7 @@ use std::process::ExitCode;
 
 use serde_json::json;
 
-use support::load::{Ask, Load, interleave};
+use support::load::{Ask, interleave};
 use support::options::Options;
 use support::process::{Program, Server, ping};
 use support::report::{Measurement, Series, Targets};
@@ -138,7 +138,7 @@ impl Yard {
         let (mut field, mut series) = (Vec::new(), Vec::new());
         for (server, ask) in self.field(options, task, depth)? {
             server.pin(&[theirs])?;
-            let load = Load::connect(server.address, &ask, conns, depth).map_err(|failure| named(server, failure))?;
+            let load = ask.connect(server.address, None, conns, depth).map_err(|failure| named(server, failure))?;
             field.push((server, load));
             series.push(Series { name: server.name, reply_bytes: ask.reply_bytes(), rounds: Vec::new() });
         }

@@ -1,11 +1,12 @@
 //! Job brokers as they are spoken to: submit a job, have a worker do it, get its result. Pure: bytes in, bytes out.
 //!
 //! Each broker has several connections, its lanes: the client's, one for each worker, and for beanstalkd one more, because a
-//! connection that reserves a job does nothing else meanwhile. The generator moves bytes; a [`Broker`] understands them.
+//! connection that reserves a job does nothing else meanwhile. The generator moves bytes; a [`Workload`] understands them.
 
 use std::net::SocketAddr;
 
 use super::Failure;
+use super::generator::{Clients, Generator, Workload};
 
 /// Payload of a job and of its result, in bytes.
 pub(crate) const PAYLOAD: usize = 64;
@@ -14,9 +15,6 @@ const BYTES: [u8; PAYLOAD] = *b"0123456789abcdef0123456789abcdef0123456789abcdef
 
 /// The connection of the client.
 pub(crate) const CLIENT: usize = 0;
-
-/// What is to be written, a buffer for each connection.
-pub(crate) type Out = [Vec<u8>];
 
 /// The workers at a broker. Their connections are lanes 1 to `workers`.
 #[derive(Clone, Copy, Debug)]
@@ -27,36 +25,23 @@ pub(crate) struct Crew {
     pub(crate) slots: usize,
 }
 
-impl Crew {
-    /// The lanes of the workers.
-    fn lanes(self) -> std::ops::RangeInclusive<usize> {
-        1..=self.workers
-    }
-}
-
-/// One broker's language.
-pub(crate) trait Broker {
-    /// Connections that it wants.
-    fn lanes(&self) -> usize;
-    /// What is said before the first job.
-    fn hello(&mut self, out: &mut Out);
-    /// Whether everything that was said before the first job is answered.
-    fn is_ready(&self) -> bool;
-    /// Submits a job.
-    fn submit(&mut self, out: &mut Out);
-    /// Takes the front of what came on a connection. Returns how many bytes were understood and how many jobs came
-    /// back with the right result.
-    fn take(&mut self, lane: usize, bytes: &[u8], out: &mut Out) -> Result<(usize, usize), Failure>;
-}
-
-/// The broker of this name, with these workers.
-pub(crate) fn of(name: &str, crew: Crew) -> Box<dyn Broker> {
-    match name {
+/// Connects these workers, and a client with `depth` jobs in flight, to the broker of this name.
+pub(crate) fn connect(
+    name: &str,
+    to: SocketAddr,
+    crew: Crew,
+    depth: usize,
+) -> Result<Generator<dyn Workload>, Failure> {
+    let broker: Box<dyn Workload> = match name {
         "nats" => Box::new(Nats { crew, pongs: 0 }),
         "gearmand" => Box::new(Gearman { crew, asleep: 0 }),
         "beanstalkd" => Box::new(Beanstalk { crew, ready: 0 }),
         _ => Box::new(Node { crew, count: Vec::new(), welcomed: 0 }),
-    }
+    };
+    let mut generator = Generator::new(broker, Clients::First, depth)?;
+    let lanes = 1 + crew.workers + usize::from(name == "beanstalkd");
+    (0..lanes).try_for_each(|_| generator.connect(to, None))?;
+    Ok(generator)
 }
 
 /// What a broker is asked to find out whether it runs, on a connection of its own.
@@ -84,18 +69,14 @@ fn worker_name(lane: usize) -> String {
     format!("bench-worker-{lane:02}")
 }
 
-impl Broker for Node {
-    fn lanes(&self) -> usize {
-        1 + self.crew.workers
-    }
-
-    fn hello(&mut self, out: &mut Out) {
-        for lane in self.crew.lanes() {
+impl Workload for Node {
+    fn hello(&mut self, lane: usize, out: &mut Vec<u8>) {
+        if lane != CLIENT {
             let (name, slots) = (worker_name(lane), self.crew.slots);
             let alive = format!(
                 "{{\"WORKER\":\"ALIVE\",\"WORKER_UUID\":\"{name}\",\"SLOTS\":{slots},\"SERVICES\":[\"bench\"]}}\n"
             );
-            out[lane].extend_from_slice(alive.as_bytes());
+            out.extend_from_slice(alive.as_bytes());
         }
     }
 
@@ -103,24 +84,26 @@ impl Broker for Node {
         self.welcomed == self.crew.workers
     }
 
-    fn submit(&mut self, out: &mut Out) {
-        let out = &mut out[CLIENT];
-        // Counted as text: formatting a number would be work that the client of no other broker does.
-        match self.count.iter().rposition(|digit| *digit != b'9') {
-            Some(at) => {
-                self.count[at] += 1;
-                self.count[at + 1..].fill(b'0');
+    fn ask(&mut self, _: usize, jobs: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
+        for _ in 0..jobs {
+            // Counted as text: formatting a number would be work that the client of no other broker does.
+            match self.count.iter().rposition(|digit| *digit != b'9') {
+                Some(at) => {
+                    self.count[at] += 1;
+                    self.count[at + 1..].fill(b'0');
+                }
+                None => self.count = format!("1{}", "0".repeat(self.count.len())).into_bytes(),
             }
-            None => self.count = format!("1{}", "0".repeat(self.count.len())).into_bytes(),
+            out.extend_from_slice(b"{\"TASK\":\"SUBMIT\",\"ID\":\"");
+            out.extend_from_slice(&self.count);
+            out.extend_from_slice(b"\",\"SERVICE\":\"bench\",\"WAIT_MS\":60000,\"PARAMS\":\"");
+            out.extend_from_slice(&BYTES);
+            out.extend_from_slice(b"\"}\n");
         }
-        out.extend_from_slice(b"{\"TASK\":\"SUBMIT\",\"ID\":\"");
-        out.extend_from_slice(&self.count);
-        out.extend_from_slice(b"\",\"SERVICE\":\"bench\",\"WAIT_MS\":60000,\"PARAMS\":\"");
-        out.extend_from_slice(&BYTES);
-        out.extend_from_slice(b"\"}\n");
+        Ok(())
     }
 
-    fn take(&mut self, lane: usize, bytes: &[u8], out: &mut Out) -> Result<(usize, usize), Failure> {
+    fn take(&mut self, lane: usize, bytes: &[u8], out: &mut Vec<u8>) -> Result<(usize, usize), Failure> {
         let (mut taken, mut done) = (0, 0);
         while let Some(end) = memchr::memchr(b'\n', &bytes[taken..]) {
             let line = &bytes[taken..taken + end];
@@ -130,7 +113,6 @@ impl Broker for Node {
                 done += 1;
             } else if line.starts_with(b"{\"TASK\":\"JOB\"") {
                 let (id, attempt) = ordered(line).ok_or_else(|| wrong("node", line))?;
-                let out = &mut out[lane];
                 out.extend_from_slice(b"{\"STATUS\":\"OK\",\"TASK\":\"JOB\",\"WORKER_UUID\":\"bench-worker-");
                 out.extend_from_slice(&[b'0' + (lane / 10) as u8, b'0' + (lane % 10) as u8]);
                 out.extend_from_slice(b"\",\"JOB_ID\":\"");
@@ -156,33 +138,27 @@ struct Nats {
     pongs: usize,
 }
 
-impl Broker for Nats {
-    fn lanes(&self) -> usize {
-        1 + self.crew.workers
-    }
-
-    fn hello(&mut self, out: &mut Out) {
-        let connect = b"CONNECT {\"verbose\":false,\"pedantic\":false}\r\n";
-        out[CLIENT].extend_from_slice(connect);
-        out[CLIENT].extend_from_slice(b"SUB inbox 1\r\nPING\r\n");
-        for lane in self.crew.lanes() {
-            out[lane].extend_from_slice(connect);
-            out[lane].extend_from_slice(b"SUB work crew 1\r\nPING\r\n");
-        }
+impl Workload for Nats {
+    fn hello(&mut self, lane: usize, out: &mut Vec<u8>) {
+        out.extend_from_slice(b"CONNECT {\"verbose\":false,\"pedantic\":false}\r\n");
+        out.extend_from_slice(if lane == CLIENT { b"SUB inbox 1\r\n" } else { b"SUB work crew 1\r\n" });
+        out.extend_from_slice(b"PING\r\n");
     }
 
     fn is_ready(&self) -> bool {
         self.pongs > self.crew.workers
     }
 
-    fn submit(&mut self, out: &mut Out) {
-        let out = &mut out[CLIENT];
-        out.extend_from_slice(b"PUB work inbox 64\r\n");
-        out.extend_from_slice(&BYTES);
-        out.extend_from_slice(b"\r\n");
+    fn ask(&mut self, _: usize, jobs: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
+        for _ in 0..jobs {
+            out.extend_from_slice(b"PUB work inbox 64\r\n");
+            out.extend_from_slice(&BYTES);
+            out.extend_from_slice(b"\r\n");
+        }
+        Ok(())
     }
 
-    fn take(&mut self, lane: usize, bytes: &[u8], out: &mut Out) -> Result<(usize, usize), Failure> {
+    fn take(&mut self, lane: usize, bytes: &[u8], out: &mut Vec<u8>) -> Result<(usize, usize), Failure> {
         let (mut taken, mut done) = (0, 0);
         while let Some(end) = memchr::memchr(b'\n', &bytes[taken..]) {
             let (line, after) = (&bytes[taken..taken + end], taken + end + 1);
@@ -197,16 +173,16 @@ impl Broker for Nats {
                 if lane == CLIENT {
                     done += 1;
                 } else {
-                    out[lane].extend_from_slice(b"PUB inbox 64\r\n");
-                    out[lane].extend_from_slice(&BYTES);
-                    out[lane].extend_from_slice(b"\r\n");
+                    out.extend_from_slice(b"PUB inbox 64\r\n");
+                    out.extend_from_slice(&BYTES);
+                    out.extend_from_slice(b"\r\n");
                 }
                 continue;
             }
             taken = after;
             match line.trim_ascii() {
                 b"PONG" => self.pongs += 1,
-                b"PING" => out[lane].extend_from_slice(b"PONG\r\n"),
+                b"PING" => out.extend_from_slice(b"PONG\r\n"),
                 info if info.starts_with(b"INFO") => {}
                 other => return Err(wrong("nats", other)),
             }
@@ -232,15 +208,11 @@ impl Gearman {
     }
 }
 
-impl Broker for Gearman {
-    fn lanes(&self) -> usize {
-        1 + self.crew.workers
-    }
-
-    fn hello(&mut self, out: &mut Out) {
-        for lane in self.crew.lanes() {
-            Self::packet(&mut out[lane], 1, &[b"bench"]);
-            Self::packet(&mut out[lane], 9, &[]);
+impl Workload for Gearman {
+    fn hello(&mut self, lane: usize, out: &mut Vec<u8>) {
+        if lane != CLIENT {
+            Self::packet(out, 1, &[b"bench"]);
+            Self::packet(out, 9, &[]);
         }
     }
 
@@ -248,11 +220,14 @@ impl Broker for Gearman {
         self.asleep >= self.crew.workers
     }
 
-    fn submit(&mut self, out: &mut Out) {
-        Self::packet(&mut out[CLIENT], 7, &[b"bench\0\0", &BYTES]);
+    fn ask(&mut self, _: usize, jobs: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
+        for _ in 0..jobs {
+            Self::packet(out, 7, &[b"bench\0\0", &BYTES]);
+        }
+        Ok(())
     }
 
-    fn take(&mut self, lane: usize, bytes: &[u8], out: &mut Out) -> Result<(usize, usize), Failure> {
+    fn take(&mut self, lane: usize, bytes: &[u8], out: &mut Vec<u8>) -> Result<(usize, usize), Failure> {
         let (mut taken, mut done) = (0, 0);
         while bytes.len() >= taken + 12 {
             let number = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
@@ -270,15 +245,15 @@ impl Broker for Gearman {
                 // NO_JOB: sleep until one comes.
                 (_, 10) => {
                     self.asleep += 1;
-                    Self::packet(&mut out[lane], 4, &[]);
+                    Self::packet(out, 4, &[]);
                 }
                 // NOOP.
-                (_, 6) => Self::packet(&mut out[lane], 9, &[]),
+                (_, 6) => Self::packet(out, 9, &[]),
                 // JOB_ASSIGN.
                 (_, 11) if body.ends_with(&BYTES) => {
                     let handle = body.split(|byte| *byte == 0).next().unwrap_or_default();
-                    Self::packet(&mut out[lane], 13, &[handle, b"\0", &BYTES]);
-                    Self::packet(&mut out[lane], 9, &[]);
+                    Self::packet(out, 13, &[handle, b"\0", &BYTES]);
+                    Self::packet(out, 9, &[]);
                 }
                 _ => return Err(wrong("gearmand", body)),
             }
@@ -306,28 +281,27 @@ impl Beanstalk {
     }
 }
 
-impl Broker for Beanstalk {
-    fn lanes(&self) -> usize {
-        2 + self.crew.workers
-    }
-
-    fn hello(&mut self, out: &mut Out) {
-        out[CLIENT].extend_from_slice(b"use work\r\n");
-        for lane in self.crew.lanes() {
-            out[lane].extend_from_slice(b"watch work\r\nuse result\r\nreserve\r\n");
-        }
-        out[self.results()].extend_from_slice(b"watch result\r\nreserve\r\n");
+impl Workload for Beanstalk {
+    fn hello(&mut self, lane: usize, out: &mut Vec<u8>) {
+        out.extend_from_slice(match lane {
+            CLIENT => b"use work\r\n",
+            _ if lane == self.results() => b"watch result\r\nreserve\r\n",
+            _ => b"watch work\r\nuse result\r\nreserve\r\n",
+        });
     }
 
     fn is_ready(&self) -> bool {
         self.ready >= 2 + 2 * self.crew.workers
     }
 
-    fn submit(&mut self, out: &mut Out) {
-        Self::put(&mut out[CLIENT]);
+    fn ask(&mut self, _: usize, jobs: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
+        for _ in 0..jobs {
+            Self::put(out);
+        }
+        Ok(())
     }
 
-    fn take(&mut self, lane: usize, bytes: &[u8], out: &mut Out) -> Result<(usize, usize), Failure> {
+    fn take(&mut self, lane: usize, bytes: &[u8], out: &mut Vec<u8>) -> Result<(usize, usize), Failure> {
         let (mut taken, mut done) = (0, 0);
         while let Some(end) = memchr::memchr(b'\n', &bytes[taken..]) {
             let (line, after) = (&bytes[taken..taken + end], taken + end + 1);
@@ -343,11 +317,11 @@ impl Broker for Beanstalk {
                 if lane == self.results() {
                     done += 1;
                 } else {
-                    Self::put(&mut out[lane]);
+                    Self::put(out);
                 }
-                out[lane].extend_from_slice(b"delete ");
-                out[lane].extend_from_slice(id);
-                out[lane].extend_from_slice(b"\r\nreserve\r\n");
+                out.extend_from_slice(b"delete ");
+                out.extend_from_slice(id);
+                out.extend_from_slice(b"\r\nreserve\r\n");
                 continue;
             }
             taken = after;

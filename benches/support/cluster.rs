@@ -11,7 +11,6 @@ use tempfile::TempDir;
 
 use super::Failure;
 use super::grpc::{self, Answer, Connection};
-use super::machine::{self, Spent};
 use super::process::{exchange, free_port};
 
 /// A leader that all agree on, and a member that has come back, are there within this.
@@ -96,14 +95,9 @@ impl Cluster {
         SocketAddr::from((Ipv4Addr::LOCALHOST, self.ports[nth]))
     }
 
-    /// What the three have spent together.
-    pub(crate) fn spent(&self) -> Result<Spent, Failure> {
-        let mut all = Spent::default();
-        for child in self.children.iter().flatten() {
-            let spent = machine::spent_by(child.id())?;
-            all = Spent { cpu: all.cpu + spent.cpu, waited: all.waited + spent.waited };
-        }
-        Ok(all)
+    /// The processes that run.
+    pub(crate) fn pids(&self) -> Vec<u32> {
+        self.children.iter().flatten().map(Child::id).collect()
     }
 
     /// What each says of itself; `None`: it does not answer.
@@ -275,7 +269,8 @@ fn etcd_status(address: SocketAddr) -> Result<Vec<u8>, Failure> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(ANSWER_WITHIN))?;
     let (mut out, mut answers) = (Vec::new(), Vec::new());
-    let mut connection = Connection::new(&mut out);
+    let mut connection = Connection::new();
+    grpc::hello(&mut out);
     connection.call("/etcdserverpb.Maintenance/Status", &[], &mut out)?;
     let mut buffer = [0; 4096];
     while answers.is_empty() {

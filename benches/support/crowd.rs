@@ -1,15 +1,14 @@
 //! Thousands of native workers at one master, played by one thread: each has a connection, says ALIVE at its pace, and does at once
 //! what it is given.
 
-use std::io::{ErrorKind, Read, Write};
+use std::io::Write;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use mio::net::TcpStream;
-use mio::{Events, Interest, Poll, Token};
 use serde_json::{Value, json};
 
 use super::Failure;
+use super::generator::{Clients, Generator, Workload};
 
 /// How often each says that it is there: what protocol.md asks of a worker.
 const PACE: Duration = Duration::from_secs(2);
@@ -17,53 +16,32 @@ const PACE: Duration = Duration::from_secs(2);
 /// All of them are taken within this, or the bench ends.
 const WITHIN: Duration = Duration::from_secs(60);
 
-struct Member {
-    stream: TcpStream,
-    partial: Vec<u8>,
-    welcomed: bool,
-}
+/// Whether each worker is welcomed.
+struct Workers(Vec<bool>);
 
 /// The workers.
 pub(crate) struct Crowd {
-    poll: Poll,
-    events: Events,
-    members: Vec<Member>,
-    buffer: Box<[u8]>,
+    generator: Generator<Workers>,
     /// Who says ALIVE next, and when.
     next: usize,
     at: Instant,
-    /// Jobs that were done.
-    pub(crate) done: u64,
 }
 
 impl Crowd {
     /// So many come to a master, and are welcomed.
     pub(crate) fn join(master: SocketAddr, count: usize) -> Result<Crowd, Failure> {
-        let poll = Poll::new()?;
-        let mut crowd = Crowd {
-            poll,
-            events: Events::with_capacity(1024),
-            members: Vec::with_capacity(count),
-            buffer: vec![0; 64 * 1024].into_boxed_slice(),
-            next: 0,
-            at: Instant::now(),
-            done: 0,
-        };
+        let generator = Generator::new(Box::new(Workers(Vec::new())), Clients::All, 0)?;
         let begun = Instant::now();
+        let mut crowd = Crowd { generator, next: 0, at: begun };
         for nth in 0..count {
-            let stream = std::net::TcpStream::connect(master)?;
-            stream.set_nodelay(true)?;
-            stream.set_nonblocking(true)?;
-            let mut stream = TcpStream::from_std(stream);
-            crowd.poll.registry().register(&mut stream, Token(nth), Interest::READABLE)?;
-            crowd.members.push(Member { stream, partial: Vec::new(), welcomed: false });
-            crowd.alive(nth)?;
+            crowd.generator.workload.0.push(false);
+            crowd.generator.connect(master, None)?;
             // Those that are there already go on saying so.
             if nth % 100 == 99 {
                 crowd.run(Duration::ZERO)?;
             }
         }
-        while crowd.members.iter().any(|member| !member.welcomed) {
+        while !crowd.generator.workload.is_ready() {
             crowd.run(Duration::from_millis(20))?;
             if begun.elapsed() > WITHIN {
                 return Err(format!("{count} workers were not taken within {WITHIN:?}").into());
@@ -75,82 +53,55 @@ impl Crowd {
     /// Lives on for this long.
     pub(crate) fn run(&mut self, length: Duration) -> Result<(), Failure> {
         let end = Instant::now() + length;
+        let count = self.generator.workload.0.len();
         loop {
             let now = Instant::now();
-            while self.at <= now && !self.members.is_empty() {
-                self.alive(self.next)?;
-                self.next = (self.next + 1) % self.members.len();
-                self.at = (self.at + PACE / u32::try_from(self.members.len())?).max(now - PACE);
+            while self.at <= now && count > 0 {
+                self.generator.hello(self.next)?;
+                self.next = (self.next + 1) % count;
+                self.at = (self.at + PACE / u32::try_from(count)?).max(now - PACE);
             }
             let left = end.saturating_duration_since(now);
             let until_next = self.at.saturating_duration_since(now).max(Duration::from_micros(100));
-            self.take(left.min(until_next))?;
+            self.generator.turn(left.min(until_next), false)?;
             if left.is_zero() {
                 return Ok(());
             }
         }
     }
+}
 
-    /// Handles what comes within this time.
-    fn take(&mut self, within: Duration) -> Result<(), Failure> {
-        match self.poll.poll(&mut self.events, Some(within)) {
-            Err(error) if error.kind() == ErrorKind::Interrupted => return Ok(()),
-            other => other?,
-        }
-        let ready: Vec<usize> = self.events.iter().map(|event| event.token().0).collect();
-        for nth in ready {
-            self.read(nth)?;
-        }
-        Ok(())
+impl Workload for Workers {
+    fn hello(&mut self, lane: usize, out: &mut Vec<u8>) {
+        let line = json!({"WORKER": "ALIVE", "WORKER_UUID": name(lane), "SLOTS": 1, "SERVICES": ["crowd"]});
+        out.extend_from_slice(format!("{line}\n").as_bytes());
     }
 
-    fn alive(&mut self, nth: usize) -> Result<(), Failure> {
-        let line = json!({"WORKER": "ALIVE", "WORKER_UUID": name(nth), "SLOTS": 1, "SERVICES": ["crowd"]});
-        self.say(nth, &line)
+    fn is_ready(&self) -> bool {
+        !self.0.contains(&false)
     }
 
-    fn say(&mut self, nth: usize, line: &Value) -> Result<(), Failure> {
-        // A line of some hundred bytes always finds room in the buffer of a connection that is read.
-        self.members[nth].stream.write_all(format!("{line}\n").as_bytes())?;
-        Ok(())
+    fn ask(&mut self, _: usize, _: usize, _: &mut Vec<u8>) -> Result<(), Failure> {
+        Err("workers send no requests".into())
     }
 
-    fn read(&mut self, nth: usize) -> Result<(), Failure> {
-        loop {
-            match self.members[nth].stream.read(&mut self.buffer) {
-                Ok(0) => return Err(format!("the master closed the connection of worker {nth}").into()),
-                Ok(count) => {
-                    self.members[nth].partial.extend_from_slice(&self.buffer[..count]);
-                    self.lines(nth)?;
-                    if count < self.buffer.len() {
-                        return Ok(());
-                    }
-                }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-    }
-
-    fn lines(&mut self, nth: usize) -> Result<(), Failure> {
-        while let Some(end) = memchr::memchr(b'\n', &self.members[nth].partial) {
-            let line: Vec<u8> = self.members[nth].partial.drain(..=end).collect();
+    fn take(&mut self, lane: usize, bytes: &[u8], out: &mut Vec<u8>) -> Result<(usize, usize), Failure> {
+        let whole = memchr::memrchr(b'\n', bytes).map_or(0, |end| end + 1);
+        for line in bytes[..whole].split_inclusive(|byte| *byte == b'\n') {
             if line.starts_with(b"{\"TASK\":\"WORKER\"") {
-                self.members[nth].welcomed = true;
+                self.0[lane] = true;
             } else if line.starts_with(b"{\"TASK\":\"JOB\"") {
-                let job: Value = serde_json::from_slice(&line)?;
+                let job: Value = serde_json::from_slice(line)?;
                 let status = json!({
-                    "STATUS": "OK", "TASK": "JOB", "WORKER_UUID": name(nth), "JOB_ID": job["JOB_ID"],
+                    "STATUS": "OK", "TASK": "JOB", "WORKER_UUID": name(lane), "JOB_ID": job["JOB_ID"],
                     "ATTEMPT": job["ATTEMPT"], "RESULT": 1,
                 });
-                self.say(nth, &status)?;
-                self.done += 1;
+                writeln!(out, "{status}")?;
             } else if !line.starts_with(b"{\"STATUS\":\"ACK\"") {
-                return Err(format!("worker {nth} heard {}", String::from_utf8_lossy(&line)).into());
+                return Err(format!("worker {lane} heard {}", String::from_utf8_lossy(line)).into());
             }
         }
-        Ok(())
+        Ok((whole, 0))
     }
 }
 

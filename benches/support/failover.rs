@@ -57,7 +57,10 @@ fn tried(
 ) -> Result<Option<Instant>, Failure> {
     stream.set_nodelay(true)?;
     let (mut out, mut input, mut buffer) = (Vec::new(), Vec::new(), [0; 16 * 1024]);
-    let mut connection = is_etcd.then(|| Connection::new(&mut out));
+    let mut connection = is_etcd.then(Connection::new);
+    if is_etcd {
+        grpc::hello(&mut out);
+    }
     stream.write_all(&out)?;
     while !gone.load(Ordering::Acquire) {
         thread::sleep(Duration::from_micros(200));

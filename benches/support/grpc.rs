@@ -4,8 +4,6 @@
 //! call needs little: headers are literals that are never indexed (RFC 7541, 6.2.2), so that nothing is remembered between
 //! requests, and of an answer the message alone is read: a server that has one to give has done what was asked.
 
-/// What a client says first.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Bytes that either side may send before the other has given it more, in each stream and in all together.
 const WINDOW: i64 = 65_535;
 /// The longest frame that is sent, and that a server may send.
@@ -45,12 +43,16 @@ pub(crate) struct Connection {
     open: Vec<(u32, Vec<u8>)>,
 }
 
+/// What a client says first.
+pub(crate) fn hello(out: &mut Vec<u8>) {
+    out.extend_from_slice(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
+    // SETTINGS_HEADER_TABLE_SIZE 0: nothing is to be remembered here either.
+    frame(SETTINGS, 0, 0, &[0, 1, 0, 0, 0, 0], out);
+}
+
 impl Connection {
-    /// A connection, and what is to be said first.
-    pub(crate) fn new(out: &mut Vec<u8>) -> Connection {
-        out.extend_from_slice(PREFACE);
-        // SETTINGS_HEADER_TABLE_SIZE 0: nothing is to be remembered here either.
-        frame(SETTINGS, 0, 0, &[0, 1, 0, 0, 0, 0], out);
+    /// A connection on which only [`hello`] was said.
+    pub(crate) fn new() -> Connection {
         Connection { next_stream: 1, window: WINDOW, owed: 0, input: Vec::new(), open: Vec::new() }
     }
 

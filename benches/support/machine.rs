@@ -67,6 +67,14 @@ pub(crate) fn spent_by(pid: u32) -> Result<Spent, Failure> {
     Ok(spent)
 }
 
+/// What these processes have spent together.
+pub(crate) fn spent_by_all(pids: &[u32]) -> Result<Spent, Failure> {
+    pids.iter().try_fold(Spent::default(), |sum, pid| {
+        let more = spent_by(*pid)?;
+        Ok(Spent { cpu: sum.cpu + more.cpu, waited: sum.waited + more.waited })
+    })
+}
+
 fn spent_in_ticks(pid: u32) -> Result<Spent, Failure> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     // The name of the program, in brackets, may hold spaces: fields are counted from the last bracket on.

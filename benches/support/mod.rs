@@ -1,9 +1,9 @@
 //! What the benches share: the load generator, the yardstick servers, child processes, measuring, tables.
 //!
 //! ```text
-//!   throughput ─┐            ┌─ load      the closed-loop generator; checks every reply
+//!   throughput ─┐            ┌─ generator the closed loop; its workloads are load (one request), broker, commits and crowd
 //!   footprint  ─┼─ support ──┼─ server    the yardsticks: fixed answer, lines split, typed serde
-//!   edge       ─┤            ├─ broker    the languages of job brokers; relay drives them
+//!   edge       ─┤            ├─ broker    the languages of job brokers
 //!   jobs       ─┤            ├─ commits   clients that write to a cluster in a closed loop, by lines or gRPC
 //!   agree      ─┤            ├─ cluster   three nodes, or three etcd
 //!   http       ─┤            ├─ http      checks of responses, and nginx; transport has TLS, slow the slow clients
@@ -29,6 +29,7 @@ pub(crate) mod everyday;
 pub(crate) mod failover;
 pub(crate) mod farms;
 pub(crate) mod files;
+pub(crate) mod generator;
 pub(crate) mod grpc;
 pub(crate) mod http;
 pub(crate) mod load;
@@ -36,7 +37,6 @@ pub(crate) mod machine;
 pub(crate) mod options;
 pub(crate) mod process;
 pub(crate) mod proxies;
-pub(crate) mod relay;
 pub(crate) mod repeated;
 pub(crate) mod report;
 pub(crate) mod server;

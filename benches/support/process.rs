@@ -192,6 +192,11 @@ impl Server {
         }
     }
 
+    /// Its process and those of its workers.
+    pub(crate) fn pids(&self) -> Vec<u32> {
+        self.workers.iter().copied().chain([self.pid]).collect()
+    }
+
     /// Pins it to `cores`.
     pub(crate) fn pin(&self, cores: &[usize]) -> Result<(), Failure> {
         machine::pin_process(self.pid, cores)

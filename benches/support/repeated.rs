@@ -22,16 +22,6 @@ impl Repeated {
         let end = self.bytes.len().min(phase + length);
         &self.bytes[phase..end]
     }
-
-    /// Compares `chunk` with what comes `phase` bytes into the line. Returns the whole lines that it ends and the new
-    /// phase.
-    pub(crate) fn compare(&self, phase: usize, chunk: &[u8]) -> Option<(usize, usize)> {
-        if self.stretch(phase, chunk.len()) != chunk {
-            return None;
-        }
-        let end = phase + chunk.len();
-        Some((end / self.unit, end % self.unit))
-    }
 }
 
 /// What is still to be written of a repeated line.

@@ -2,9 +2,33 @@
 
 use std::time::Duration;
 
+use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
-use super::load::{Round, histogram};
+/// What one round has shown.
+#[derive(Clone)]
+pub(crate) struct Round {
+    /// Requests a second.
+    pub(crate) rate: f64,
+    /// CPU time of the server a request, in nanoseconds.
+    pub(crate) cpu_ns: f64,
+    /// Share of one core that server and generator had together.
+    pub(crate) share: f64,
+    /// Share of the round in which server or generator could have run and had no core.
+    pub(crate) waited: f64,
+    /// What everything else on the machine had meanwhile, in cores.
+    pub(crate) others: f64,
+    /// Latency in nanoseconds.
+    pub(crate) latency: Histogram<u64>,
+}
+
+impl Round {
+    /// Whether something else on the machine took too much of it for the round to count. On one core the pair must
+    /// have had 90 % of it. On two, neither may have waited for its core for more than 10 % of the time.
+    pub(crate) fn disturbed(&self, one_core: bool) -> bool {
+        if one_core { self.share < 0.9 } else { self.waited > 0.1 }
+    }
+}
 
 /// The rounds of one server in one measurement, in the order in which they were run.
 pub(crate) struct Series {
@@ -168,6 +192,11 @@ pub(crate) fn median(values: impl Iterator<Item = f64>) -> f64 {
         n if n % 2 == 1 => sorted[n / 2],
         n => (sorted[n / 2 - 1] + sorted[n / 2]) / 2.0,
     }
+}
+
+/// An empty histogram of nanoseconds, 3 significant digits.
+pub(crate) fn histogram() -> Histogram<u64> {
+    Histogram::new_with_bounds(100, 60_000_000_000, 3).expect("bounds and digits are within what the crate allows")
 }
 
 /// Three decimals.
