@@ -43,11 +43,11 @@ use serde_json::{Value, json};
 use support::cluster::{Cluster, Kind};
 use support::commits::Commits;
 use support::options::Options;
-use support::report::{Measurement, Round, Series, Targets, human, median, rounded};
+use support::report::{Measurement, Round, Rounds, Targets, human, median, rounded};
 use support::{Failure, failover, machine};
 
-/// Rounds of each cluster in a full run.
-const ROUNDS: usize = 9;
+/// Three servers and a generator wait for each other's cores: what counts is what others had.
+const ROUNDS: Rounds = Rounds { count: 9, repeats: 9, smoke: 0.2, is_disturbed: |round, _| round.others > OTHERS };
 /// Leaders that are killed in a full run.
 const KILLS: usize = 20;
 /// What others may have of the cores in a round that counts, in cores.
@@ -128,41 +128,20 @@ fn clusters(options: &Options, node: &Path, others: &[Kind]) -> Result<Vec<Clust
 }
 
 fn commits(options: &Options, clusters: &mut [Cluster], conns: usize, spread: bool) -> Result<Measurement, Failure> {
+    let mut measurement = Measurement::new(if spread { "commit, spread" } else { "commit" }, conns, 1, false);
     let mut clients = Vec::new();
     for cluster in clusters.iter_mut() {
+        measurement.add(cluster.name(), 0);
         let leader = cluster.leader()?;
         let members = if spread { vec![0, 1, 2] } else { vec![leader] };
         clients.push(Commits::connect(cluster, &members, conns)?);
     }
-    let (count, mut repeats) = if options.smoke { (1, 0) } else { (ROUNDS, ROUNDS) };
-    let (length, warm) = (options.round(0.2), Duration::from_millis(if options.smoke { 20 } else { 150 }));
-    let mut kept: Vec<Vec<Round>> = vec![Vec::new(); clusters.len()];
-    let mut undisturbed = true;
-    while kept[0].len() < count {
-        let mut together = Vec::new();
-        for (cluster, clients) in clusters.iter().zip(&mut clients) {
-            let round = clients.round(&cluster.pids(), warm, length);
-            together.push(round.map_err(|why| format!("{}: {why}", cluster.name()))?);
-        }
-        // Three servers and a generator wait for each other's cores: what counts is what others had.
-        if together.iter().any(|round| round.others > OTHERS) {
-            if repeats > 0 {
-                repeats -= 1;
-                continue;
-            }
-            undisturbed = false;
-        }
-        for (kept, round) in kept.iter_mut().zip(together) {
-            kept.push(round);
-        }
-    }
-    let series = clusters.iter().zip(kept);
-    let series = series.map(|(cluster, rounds)| Series { name: cluster.name(), reply_bytes: 0, rounds }).collect();
-    let (name, task) = (name(conns, spread), if spread { "commit, spread" } else { "commit" });
-    Ok(Measurement { name, task, conns, depth: 1, one_core: false, undisturbed, series })
+    measurement
+        .interleave(options, ROUNDS, |nth, warm, length| clients[nth].round(&clusters[nth].pids(), warm, length))?;
+    Ok(Measurement { name: name(conns, spread), ..measurement })
 }
 
-/// What issue 4 wants of commits.
+/// Notes whether commits reach their targets.
 fn judge(measurement: &Measurement, targets: &mut Targets) {
     let (Some(node), Some(etcd)) = (measurement.series("node"), measurement.series("etcd")) else { return };
     let name = &measurement.name;

@@ -34,10 +34,9 @@ use serde_json::{Value, json};
 
 use support::cluster::{Cluster, Kind};
 use support::http::{Expected, metric};
-use support::load::interleave;
 use support::options::Options;
 use support::process::{Program, Server};
-use support::report::{Measurement, Series, Targets, count, histogram, human};
+use support::report::{Measurement, Rounds, Targets, count, histogram, human};
 use support::slow::SlowClients;
 use support::transport::Tls;
 use support::{Failure, machine};
@@ -48,8 +47,7 @@ const HEALTHY: &str = "\"status\":";
 const ECHO: &str = r#"{"method":"echo","params":{"message":"hello from the benchmark"},"id":"1"}"#;
 const ECHOED: &str = "hello from the benchmark";
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
-/// Rounds that may be run again because something else wanted the cores.
-const REPEATS: usize = 3;
+const ROUNDS: Rounds = Rounds { repeats: 3, ..Rounds::USUAL };
 
 /// Each task, and whether server and generator share a core.
 const PLAN: [(&str, bool); 8] = [
@@ -137,16 +135,18 @@ fn measure(options: &Options, path: &Path, task: &'static str, one_core: bool) -
 
     let cores = machine::cores()?;
     machine::pin_self(&[cores[0]])?;
-    let (mut field, mut series) = (Vec::new(), Vec::new());
+    let mut measurement = Measurement::new(task, CONNECTIONS, 1, one_core);
+    let mut loads = Vec::new();
     for server in &servers {
         server.pin(&[cores[usize::from(!one_core)]])?;
         let ask = Expected::new(content).ask(server.address, tls, request)?;
-        field.push((server, ask.connect(server.address, tls, CONNECTIONS, 1)?));
-        series.push(Series { name: server.name, reply_bytes: ask.reply_bytes(), rounds: Vec::new() });
+        loads.push(ask.connect(server.address, tls, CONNECTIONS, 1)?);
+        measurement.add(server.name, ask.reply_bytes());
     }
-    let undisturbed = interleave(options, &mut field, &mut series, one_core, REPEATS)?;
+    measurement
+        .interleave(options, ROUNDS, |nth, warm, length| loads[nth].round(&servers[nth].pids(), warm, length))?;
     machine::pin_self(&cores)?;
-    Ok(Measurement { name: name(task, one_core), task, conns: CONNECTIONS, depth: 1, one_core, undisturbed, series })
+    Ok(Measurement { name: name(task, one_core), ..measurement })
 }
 
 fn token(program: &Path, secret_file: &str) -> Result<String, Failure> {
@@ -158,7 +158,7 @@ fn token(program: &Path, secret_file: &str) -> Result<String, Failure> {
 }
 
 fn judge(measurement: &Measurement, targets: &mut Targets) {
-    let name = format!("{}{}", measurement.name, if measurement.undisturbed { "" } else { " (disturbed)" });
+    let name = measurement.marked_name();
     match (measurement.task, &measurement.series[..]) {
         ("health", [node, nginx]) if measurement.one_core => {
             let (rate, cpu) = (node.rate_ratio(nginx), node.cpu_ratio(nginx));

@@ -52,11 +52,15 @@ use support::broker::{self, Crew};
 use support::load::{Ask, Check, Load};
 use support::options::Options;
 use support::process::{Program, Server, exchange, ping};
-use support::report::{Measurement, Round, Series, Targets};
+use support::report::{Measurement, Round, Rounds, Targets};
 use support::{Failure, machine};
 
-/// Rounds of each server in a full run.
-const ROUNDS: usize = 5;
+/// A server that waits for its disk leaves the core idle: only waiting for a core counts.
+const ROUNDS: Rounds = Rounds {
+    smoke: 0.2,
+    is_disturbed: |round, one_core| round.waited > if one_core { 0.6 } else { 0.1 },
+    ..Rounds::USUAL
+};
 /// The payload of every job.
 const PAYLOAD: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 /// The measurement of many jobs in flight where server and generator share a core.
@@ -81,7 +85,6 @@ fn main() -> ExitCode {
 
 fn run(options: &Options) -> Result<(), Failure> {
     machine::raise_open_files()?;
-    let cores = machine::cores()?;
     let node = options.node.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_mutirao")));
     let mut measured = Vec::new();
     let mut targets = Targets::default();
@@ -113,17 +116,17 @@ fn run(options: &Options) -> Result<(), Failure> {
     ];
     for relayed in relays {
         if options.wants(relayed.name) {
-            measured.push(relay(options, &node, &cores, relayed)?);
+            measured.push(relay(options, &node, relayed)?);
         }
     }
     for conns in [1, 100] {
         if options.wants(&Measurement::name("durable", conns, 1)) {
-            measured.push(durable(options, &node, &cores, conns)?);
+            measured.push(durable(options, &node, conns)?);
         }
     }
     for (conns, depth) in [(1, 1), (16, 1), (16, 16)] {
         if options.wants(&Measurement::name("call", conns, depth)) {
-            measured.push(call(options, &node, &cores, conns, depth)?);
+            measured.push(call(options, &node, conns, depth)?);
         }
     }
     for measurement in &measured {
@@ -131,7 +134,7 @@ fn run(options: &Options) -> Result<(), Failure> {
         judge(measurement, &mut targets);
     }
     let memory = if options.wants("memory") { Some(memory(options, &node)?) } else { None };
-    let files = support::files::measure(options, &node, &cores, &mut targets)?;
+    let files = support::files::measure(options, &node, &mut targets)?;
     let everyday = support::everyday::run(options, &node, &mut targets)?;
     targets.print(options.smoke);
     let measurements: Vec<_> = measured.iter().map(Measurement::json).collect();
@@ -145,40 +148,36 @@ fn run(options: &Options) -> Result<(), Failure> {
 /// Runs interleaved rounds of several servers, on one core where little is in flight or that is what is measured.
 fn rounds(
     options: &Options,
-    cores: &[usize],
-    one_core: bool,
-    servers: &[&Server],
-    mut round: impl FnMut(usize, Duration, Duration) -> Result<Round, Failure>,
-) -> Result<(Vec<Vec<Round>>, bool), Failure> {
-    let one_core = one_core || cores.len() < 2;
+    mut measurement: Measurement,
+    servers: &[Server],
+    reply_bytes: usize,
+    round: impl FnMut(usize, Duration, Duration) -> Result<Round, Failure>,
+) -> Result<Measurement, Failure> {
+    let cores = machine::cores()?;
+    measurement.one_core |= cores.len() < 2;
     machine::pin_self(&cores[..1])?;
     for server in servers {
-        server.pin(&[cores[if one_core { 0 } else { 1 }]])?;
+        server.pin(&[cores[usize::from(!measurement.one_core)]])?;
+        measurement.add(server.name, reply_bytes);
     }
-    let mut kept: Vec<Vec<Round>> = vec![Vec::new(); servers.len()];
-    let (count, mut repeats) = if options.smoke { (1, 0) } else { (ROUNDS, ROUNDS) };
-    let (length, warm) = (options.round(0.2), Duration::from_millis(if options.smoke { 20 } else { 150 }));
-    let mut undisturbed = true;
-    while kept[0].len() < count {
-        let together: Result<Vec<Round>, Failure> = (0..servers.len())
-            .map(|index| round(index, warm, length).map_err(|why| format!("{}: {why}", servers[index].name).into()))
-            .collect();
-        let together = together?;
-        // A server that waits for its disk leaves the core idle: only waiting for a core counts.
-        let most = if one_core { 0.6 } else { 0.1 };
-        if together.iter().any(|round| round.waited > most) {
-            if repeats > 0 {
-                repeats -= 1;
-                continue;
-            }
-            undisturbed = false;
-        }
-        for (kept, round) in kept.iter_mut().zip(together) {
-            kept.push(round);
-        }
-    }
-    machine::pin_self(cores)?;
-    Ok((kept, undisturbed))
+    measurement.interleave(options, ROUNDS, round)?;
+    machine::pin_self(&cores)?;
+    Ok(measurement)
+}
+
+/// Like [`rounds`], where each server is sent its request again and again.
+fn repeat(
+    options: &Options,
+    measurement: Measurement,
+    servers: &[Server],
+    asks: &[Ask],
+) -> Result<Measurement, Failure> {
+    let mut loads: Vec<Load> = (servers.iter().zip(asks))
+        .map(|(server, ask)| ask.connect(server.address, None, measurement.conns, measurement.depth))
+        .collect::<Result<_, _>>()?;
+    rounds(options, measurement, servers, asks[0].reply_bytes(), |nth, warm, length| {
+        loads[nth].round(&servers[nth].pids(), warm, length)
+    })
 }
 
 /// A measurement of jobs that go through a broker.
@@ -193,7 +192,7 @@ struct Relayed {
     others: &'static [&'static str],
 }
 
-fn relay(options: &Options, node: &Path, cores: &[usize], relayed: Relayed) -> Result<Measurement, Failure> {
+fn relay(options: &Options, node: &Path, relayed: Relayed) -> Result<Measurement, Failure> {
     let Relayed { name, depth, crew, one_core, others } = relayed;
     // What others do not keep is not kept here.
     let memory = ["--durability", "memory", "--cpu-threshold", "0", "--keep-results", "0"];
@@ -206,17 +205,15 @@ fn relay(options: &Options, node: &Path, cores: &[usize], relayed: Relayed) -> R
             }
         }
     }
-    let refs: Vec<&Server> = servers.iter().collect();
-    let (kept, undisturbed) = rounds(options, cores, one_core, &refs, |index, warm, length| {
+    let measurement = Measurement { name: name.to_owned(), ..Measurement::new("relay", 1, depth, one_core) };
+    rounds(options, measurement, &servers, 0, |index, warm, length| {
         // Connected anew for each round: a worker that says nothing while others are measured counts as lost after 6 s.
         let server = &servers[index];
         broker::connect(server.name, server.address, crew, depth)?.round(&server.pids(), warm, length)
-    })?;
-    let measurement = measurement("relay", 1, depth, one_core || cores.len() < 2, undisturbed, &servers, 0, kept);
-    Ok(Measurement { name: name.to_owned(), ..measurement })
+    })
 }
 
-fn durable(options: &Options, node: &Path, cores: &[usize], conns: usize) -> Result<Measurement, Failure> {
+fn durable(options: &Options, node: &Path, conns: usize) -> Result<Measurement, Failure> {
     let settings = ["--max-jobs", "100000000", "--capacity", "1000000000", "--cpu-threshold", "0"];
     let mut servers = vec![Server::required(Program::NodeWith(node, &settings))?];
     let keys = tempfile::tempdir()?;
@@ -239,17 +236,10 @@ fn durable(options: &Options, node: &Path, cores: &[usize], conns: usize) -> Res
     set.extend_from_slice(b"\r\n");
     let submit = || Ask { request: request.clone(), check: check() };
     let asks = [submit(), submit(), Ask { request: set, check: Check::Exact(b"+OK\r\n".to_vec()) }];
-    let mut loads: Vec<Load> = (servers.iter().zip(&asks))
-        .map(|(server, ask)| ask.connect(server.address, None, conns, 1))
-        .collect::<Result<_, _>>()?;
-    let refs: Vec<&Server> = servers.iter().collect();
-    let (kept, undisturbed) = rounds(options, cores, conns == 1, &refs, |index, warm, length| {
-        loads[index].round(&servers[index].pids(), warm, length)
-    })?;
-    Ok(measurement("durable", conns, 1, conns == 1, undisturbed, &servers, reply.len(), kept))
+    repeat(options, Measurement::new("durable", conns, 1, conns == 1), &servers, &asks)
 }
 
-fn call(options: &Options, node: &Path, cores: &[usize], conns: usize, depth: usize) -> Result<Measurement, Failure> {
+fn call(options: &Options, node: &Path, conns: usize, depth: usize) -> Result<Measurement, Failure> {
     let settings = ["--durability", "memory", "--cpu-threshold", "0"];
     let mut servers = vec![Server::required(Program::NodeWith(node, &settings))?];
     if !options.no_yardsticks && !options.smoke {
@@ -261,16 +251,8 @@ fn call(options: &Options, node: &Path, cores: &[usize], conns: usize, depth: us
     if value["RESPONSE"] != "OK" || value["RESULT"] != json!({"n": 1}) {
         return Err(format!("a wrong answer to CALL: {}", support::load::text(&reply)).into());
     }
-    let length = reply.len();
     let asks = [Ask { request, check: Check::Exact(reply) }, ping()];
-    let mut loads: Vec<Load> = (servers.iter().zip(&asks))
-        .map(|(server, ask)| ask.connect(server.address, None, conns, depth))
-        .collect::<Result<_, _>>()?;
-    let refs: Vec<&Server> = servers.iter().collect();
-    let (kept, undisturbed) = rounds(options, cores, depth == 1, &refs, |index, warm, length| {
-        loads[index].round(&servers[index].pids(), warm, length)
-    })?;
-    Ok(measurement("call", conns, depth, depth == 1, undisturbed, &servers, length, kept))
+    repeat(options, Measurement::new("call", conns, depth, depth == 1), &servers, &asks)
 }
 
 /// Queues a million jobs that nobody does, and looks at the process.
@@ -306,22 +288,6 @@ fn is_queued(line: &[u8]) -> Result<(), String> {
         return Ok(());
     }
     Err(format!("SUBMIT: expected a job that is QUEUED: {}", support::load::text(line)))
-}
-
-#[expect(clippy::too_many_arguments, reason = "each is a field of the measurement")]
-fn measurement(
-    task: &'static str,
-    conns: usize,
-    depth: usize,
-    one_core: bool,
-    undisturbed: bool,
-    servers: &[Server],
-    reply_bytes: usize,
-    kept: Vec<Vec<Round>>,
-) -> Measurement {
-    let series = |(server, rounds): (&Server, Vec<Round>)| Series { name: server.name, reply_bytes, rounds };
-    let series = servers.iter().zip(kept).map(series).collect();
-    Measurement { name: Measurement::name(task, conns, depth), task, conns, depth, one_core, undisturbed, series }
 }
 
 /// Notes whether a measurement reaches its targets.

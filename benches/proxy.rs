@@ -26,11 +26,11 @@ use serde_json::{Value, json};
 
 use support::backends::{Backends, UPGRADE, frames};
 use support::http::Expected;
-use support::load::{Ask, Check, Load, Repeating, interleave};
+use support::load::{Ask, Check, Load, Repeating};
 use support::options::Options;
 use support::process::{Program, Server};
 use support::proxies::{HEADERS, Kind, Proxy};
-use support::report::{Measurement, Round, Series, Targets, human, median, rounded};
+use support::report::{Measurement, Round, Rounds, Series, Targets, human, median, rounded};
 use support::transport::Tls;
 use support::{Failure, machine};
 
@@ -115,29 +115,28 @@ fn measure(options: &Options, case: &Case, cores: &[usize]) -> Result<(Measureme
     }
     // The proxies inherit these cores.
     machine::pin_self(&cores[cores.len().saturating_sub(case.threads)..])?;
-    let (mut servers, mut loads, mut series) = (Vec::new(), Vec::new(), Vec::new());
+    let mut measurement = Measurement::new(case.name, CONNECTIONS, 1, cores.len() == 1);
+    let (mut servers, mut loads) = (Vec::new(), Vec::new());
     for kind in kinds {
         let Some((server, load)) = start(case, kind, tls.as_ref()).map_err(|why| format!("{kind:?}: {why}"))? else {
             println!("{kind:?} is not installed: no comparison with it");
             continue;
         };
-        series.push(Series { name: server.name, reply_bytes: 0, rounds: Vec::new() });
+        measurement.add(server.name, 0);
         servers.push(server);
         loads.push(load);
     }
     machine::pin_self(&cores[..1])?;
-    let (one_core, repeats) = (cores.len() == 1, if cores.len() > case.threads { REPEATS } else { 0 });
-    let mut field: Vec<_> = servers.iter().zip(loads).collect();
-    let undisturbed = interleave(options, &mut field, &mut series, one_core, repeats)?;
+    let rounds = Rounds { repeats: if cores.len() > case.threads { REPEATS } else { 0 }, ..Rounds::USUAL };
+    measurement
+        .interleave(options, rounds, |nth, warm, length| loads[nth].round(&servers[nth].pids(), warm, length))?;
 
     // Each ends before the next is measured: the bare nginx would halve the shared pages in the PSS of the other.
-    let loads: Vec<Load> = field.into_iter().map(|(_, load)| load).collect();
     let mut usage = Vec::new();
-    for ((server, load), series) in servers.into_iter().zip(loads).zip(&series).rev() {
+    for ((server, load), series) in servers.into_iter().zip(loads).zip(&measurement.series).rev() {
         usage.insert(0, usage_of(&server, &load, series)?);
     }
-    let (name, task) = (case.name.to_owned(), case.name);
-    Ok((Measurement { name, task, conns: CONNECTIONS, depth: 1, one_core, undisturbed, series }, usage))
+    Ok((Measurement { name: case.name.to_owned(), ..measurement }, usage))
 }
 
 /// Starts a proxy with backends of its own, and sends one request on each connection.
@@ -179,7 +178,7 @@ fn usage_of(server: &Server, load: &Load, series: &Series) -> Result<Usage, Fail
 
 fn judge(case: &Case, measurement: &Measurement, usage: &[Usage], targets: &mut Targets) {
     let Some(target) = case.target else { return };
-    let name = format!("{}{}", case.name, if measurement.undisturbed { "" } else { " (disturbed)" });
+    let name = measurement.marked_name();
     let (node, ours) = (&measurement.series[0], &usage[0]);
     if let Some(nginx) = measurement.series("nginx") {
         let (rate, cpu) = (node.rate_ratio(nginx), node.cpu_ratio(nginx));

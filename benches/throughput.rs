@@ -29,15 +29,12 @@ use std::process::ExitCode;
 
 use serde_json::json;
 
-use support::load::{Ask, interleave};
+use support::load::Ask;
 use support::options::Options;
 use support::process::{Program, Server, ping};
-use support::report::{Measurement, Series, Targets};
+use support::report::{Measurement, Rounds, Targets};
 use support::server::Kind;
 use support::{Failure, machine};
-
-/// Rounds that may be run again because something else wanted the cores.
-const REPEATS: usize = 5;
 
 fn main() -> ExitCode {
     let options = Options::read();
@@ -135,25 +132,20 @@ impl Yard {
         let one_core = cores.len() < 2 || conns == 1 || depth == 1;
         let (own, theirs) = if one_core { (cores[0], cores[0]) } else { (cores[0], cores[1]) };
         machine::pin_self(&[own])?;
-        let (mut field, mut series) = (Vec::new(), Vec::new());
+        let mut measurement = Measurement::new(task, conns, depth, one_core);
+        let mut loads = Vec::new();
         for (server, ask) in self.field(options, task, depth)? {
             server.pin(&[theirs])?;
             let load = ask.connect(server.address, None, conns, depth).map_err(|failure| named(server, failure))?;
-            field.push((server, load));
-            series.push(Series { name: server.name, reply_bytes: ask.reply_bytes(), rounds: Vec::new() });
+            loads.push((load, server.pids()));
+            measurement.add(server.name, ask.reply_bytes());
         }
-
-        let undisturbed = interleave(options, &mut field, &mut series, one_core, REPEATS)?;
+        measurement.interleave(options, Rounds::USUAL, |nth, warm, length| {
+            let (load, pids) = &mut loads[nth];
+            load.round(pids, warm, length)
+        })?;
         machine::pin_self(cores)?;
-        Ok(Measurement {
-            name: Measurement::name(task, conns, depth),
-            task,
-            conns,
-            depth,
-            one_core,
-            undisturbed,
-            series,
-        })
+        Ok(measurement)
     }
 }
 
@@ -161,15 +153,11 @@ fn named(server: &Server, failure: Failure) -> Failure {
     format!("{}: {failure}", server.name).into()
 }
 
-/// What issue 2 wants of one measurement.
+/// Notes whether a measurement reaches its targets.
 fn judge(measurement: &Measurement, targets: &mut Targets) {
-    let Measurement { name, depth, .. } = measurement;
-    let mut name = name.clone();
-    if !measurement.undisturbed {
-        name += " (disturbed)";
-    }
+    let name = measurement.marked_name();
     let Some(node) = measurement.series("node") else { return };
-    if let Some(limit) = measurement.series("limit").filter(|_| *depth == 1) {
+    if let Some(limit) = measurement.series("limit").filter(|_| measurement.depth == 1) {
         let (rate, cpu) = (node.rate_ratio(limit), node.cpu_ratio(limit));
         targets.note(
             format!("{name}: rate at least 0.9 of the limit, or cpu at most 1.15 of it"),
@@ -178,7 +166,7 @@ fn judge(measurement: &Measurement, targets: &mut Targets) {
         );
     }
     if let Some(redis) = measurement.series("redis") {
-        let wanted = match depth {
+        let wanted = match measurement.depth {
             1 => 1.25,
             16 => 2.0,
             _ => 4.0,

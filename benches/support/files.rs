@@ -26,13 +26,7 @@ impl Drop for Owned {
 }
 
 /// Runs the measurements that are wanted, and returns their figures.
-pub(crate) fn measure(
-    options: &Options,
-    node: &Path,
-    cores: &[usize],
-    targets: &mut Targets,
-) -> Result<Value, Failure> {
-    machine::pin_self(cores)?;
+pub(crate) fn measure(options: &Options, node: &Path, targets: &mut Targets) -> Result<Value, Failure> {
     let dir = tempfile::tempdir()?;
     let large = options.wants("files large").then(|| large(options, node, dir.path(), targets)).transpose()?;
     let photo = options.wants("files photo").then(|| photo(options, node, dir.path(), targets)).transpose()?;

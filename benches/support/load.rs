@@ -3,19 +3,13 @@
 //! It costs little: requests are laid out beforehand, and replies that are known to the byte are compared a chunk at a time.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use super::Failure;
 use super::generator::{Clients, Generator, READ_BYTES, Workload};
 use super::http::Expected;
-use super::options::Options;
-use super::process::Server;
 use super::repeated::Repeated;
-use super::report::{Round, Series};
 use super::transport::Tls;
 
-/// Rounds of each server in a full run.
-const ROUNDS: usize = 5;
 /// Of replies that differ, one in this many is parsed; the others are compared with what must be the same.
 const PARSED_OF: u64 = 1024;
 
@@ -111,40 +105,6 @@ impl Workload for Repeating {
         }
         Ok((taken, replies))
     }
-}
-
-/// Runs the rounds of all servers in turn, and adds them to `series`. Up to `repeats` disturbed rounds are run again.
-/// Returns whether all rounds that count were undisturbed.
-pub(crate) fn interleave(
-    options: &Options,
-    field: &mut [(&Server, Load)],
-    series: &mut [Series],
-    one_core: bool,
-    repeats: usize,
-) -> Result<bool, Failure> {
-    let (rounds, mut repeats) = if options.smoke { (1, 0) } else { (ROUNDS, repeats) };
-    let (length, warm) = (options.round(0.1), Duration::from_millis(if options.smoke { 20 } else { 150 }));
-    let mut undisturbed = true;
-    let mut kept = 0;
-    while kept < rounds {
-        let mut together: Vec<Round> = Vec::new();
-        for (server, load) in &mut *field {
-            let round = load.round(&server.pids(), warm, length);
-            together.push(round.map_err(|failure| format!("{}: {failure}", server.name))?);
-        }
-        if together.iter().any(|round| round.disturbed(one_core)) {
-            if repeats > 0 {
-                repeats -= 1;
-                continue;
-            }
-            undisturbed = false;
-        }
-        for (series, round) in series.iter_mut().zip(together) {
-            series.rounds.push(round);
-        }
-        kept += 1;
-    }
-    Ok(undisturbed)
 }
 
 impl Ask {

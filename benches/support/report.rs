@@ -5,6 +5,9 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
+use super::Failure;
+use super::options::Options;
+
 /// What one round has shown.
 #[derive(Clone)]
 pub(crate) struct Round {
@@ -89,7 +92,70 @@ pub(crate) struct Measurement {
     pub(crate) series: Vec<Series>,
 }
 
+/// How many rounds a measurement has, and which of them count.
+#[derive(Clone, Copy)]
+pub(crate) struct Rounds {
+    /// Rounds of each server in a full run.
+    pub(crate) count: usize,
+    /// Rounds that may be run again because something else wanted the cores.
+    pub(crate) repeats: usize,
+    /// Length of the one round of a smoke run, in seconds.
+    pub(crate) smoke: f64,
+    /// Whether a round does not count. It is told whether server and generator share a core.
+    pub(crate) is_disturbed: fn(&Round, bool) -> bool,
+}
+
+impl Rounds {
+    /// For servers that never wait for a disk.
+    pub(crate) const USUAL: Rounds = Rounds { count: 5, repeats: 5, smoke: 0.1, is_disturbed: Round::disturbed };
+}
+
 impl Measurement {
+    /// A measurement without servers and rounds.
+    pub(crate) fn new(task: &'static str, conns: usize, depth: usize, one_core: bool) -> Measurement {
+        let name = Measurement::name(task, conns, depth);
+        Measurement { name, task, conns, depth, one_core, undisturbed: true, series: Vec::new() }
+    }
+
+    /// Adds a server. `reply_bytes`: 0 if the length of its reply says nothing.
+    pub(crate) fn add(&mut self, name: &'static str, reply_bytes: usize) {
+        self.series.push(Series { name, reply_bytes, rounds: Vec::new() });
+    }
+
+    /// Runs the rounds of all servers in turn. `round` gets the index of a server, the time to warm up, and the length.
+    pub(crate) fn interleave(
+        &mut self,
+        options: &Options,
+        rounds: Rounds,
+        mut round: impl FnMut(usize, Duration, Duration) -> Result<Round, Failure>,
+    ) -> Result<(), Failure> {
+        let (count, mut repeats) = if options.smoke { (1, 0) } else { (rounds.count, rounds.repeats) };
+        let length = options.round(rounds.smoke);
+        let warm = Duration::from_millis(if options.smoke { 20 } else { 150 });
+        while self.series[0].rounds.len() < count {
+            let mut together = Vec::new();
+            for (index, series) in self.series.iter().enumerate() {
+                together.push(round(index, warm, length).map_err(|why| format!("{}: {why}", series.name))?);
+            }
+            if together.iter().any(|round| (rounds.is_disturbed)(round, self.one_core)) {
+                if repeats > 0 {
+                    repeats -= 1;
+                    continue;
+                }
+                self.undisturbed = false;
+            }
+            for (series, round) in self.series.iter_mut().zip(together) {
+                series.rounds.push(round);
+            }
+        }
+        Ok(())
+    }
+
+    /// The name, for a target. It says if the rounds were disturbed.
+    pub(crate) fn marked_name(&self) -> String {
+        format!("{}{}", self.name, if self.undisturbed { "" } else { " (disturbed)" })
+    }
+
     /// The name of a measurement, as far as it follows from these.
     pub(crate) fn name(task: &str, conns: usize, depth: usize) -> String {
         format!("{task} {conns}x{depth}")
