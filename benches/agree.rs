@@ -32,7 +32,7 @@
 #[path = "support/mod.rs"]
 mod support;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -56,56 +56,39 @@ const OTHERS: f64 = 0.1;
 const BUSY: Duration = Duration::from_secs(60);
 
 fn main() -> ExitCode {
-    let options = Options::read();
-    match run(&options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("agree: {failure}");
-            ExitCode::FAILURE
-        }
-    }
+    support::main("agree", run)
 }
 
-fn run(options: &Options) -> Result<(), Failure> {
-    machine::raise_open_files()?;
-    let node = options.node.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_mutirao")));
-    let mut targets = Targets::default();
+fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
+    let node = options.node();
     let mut measured = Vec::new();
     let wanted: Vec<_> = [(1, false), (100, false), (100, true)]
         .into_iter()
         .filter(|(conns, spread)| options.wants(&name(*conns, *spread)))
         .collect();
     if !wanted.is_empty() {
-        let mut clusters = clusters(options, &node, &[Kind::Etcd])?;
+        let mut clusters = clusters(options, node, &[Kind::Etcd])?;
         for (conns, spread) in wanted {
             let measurement = commits(options, &mut clusters, conns, spread)?;
             measurement.print();
-            judge(&measurement, &mut targets);
+            judge(&measurement, targets);
             measured.push(measurement);
         }
     }
     let mut failovers = Vec::new();
     if options.wants("failover") {
-        for kind in [Kind::Node(node.clone()), Kind::Etcd, Kind::QuickEtcd] {
-            failovers.extend(kills(options, kind, &mut targets)?);
+        for kind in [Kind::Node(node.to_owned()), Kind::Etcd, Kind::QuickEtcd] {
+            failovers.extend(kills(options, kind, targets)?);
         }
     }
     let mut busy = Vec::new();
     if options.wants("busy") {
-        for mut cluster in clusters(options, &node, &[Kind::Etcd])? {
-            busy.push(keep_busy(options, &mut cluster, &mut targets)?);
+        for mut cluster in clusters(options, node, &[Kind::Etcd])? {
+            busy.push(keep_busy(options, &mut cluster, targets)?);
         }
     }
-    targets.print(options.smoke);
     let measurements: Vec<_> = measured.iter().map(Measurement::json).collect();
-    println!(
-        "{}",
-        json!({
-            "bench": "agree", "smoke": options.smoke, "measurements": measurements, "failover": failovers, "busy": busy,
-            "targets": targets.json(),
-        })
-    );
-    Ok(())
+    Ok(json!({"measurements": measurements, "failover": failovers, "busy": busy}))
 }
 
 fn name(conns: usize, spread: bool) -> String {

@@ -21,7 +21,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use mutirao::core::{Config, Identity, Input, LinkId, Node, Output, QueueConfig};
 use mutirao::time::Time;
@@ -32,7 +32,7 @@ use mutirao::wire::{
 
 use support::Failure;
 use support::options::Options;
-use support::report::{median, rounded};
+use support::report::{Targets, median, rounded};
 
 /// Rounds of each measurement.
 const ROUNDS: usize = 9;
@@ -45,17 +45,10 @@ const WORKER: LinkId = LinkId(4);
 const STEP: Duration = Duration::from_micros(2);
 
 fn main() -> ExitCode {
-    let options = Options::read();
-    match run(&options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("core: {failure}");
-            ExitCode::FAILURE
-        }
-    }
+    support::main("core", run)
 }
 
-fn run(options: &Options) -> Result<(), Failure> {
+fn run(options: &Options, _: &mut Targets) -> Result<Value, Failure> {
     let kinds = [("job 1", 1, 0), ("job 64", 64, 0), ("job 1024", 1024, 0), ("backlog 100000", 64, 100_000)];
     let mut measured = Vec::new();
     for (name, depth, backlog) in kinds {
@@ -71,8 +64,7 @@ fn run(options: &Options) -> Result<(), Failure> {
         println!("{name:<16} {ns:>8.0} ns a job  {:>10.0} jobs/s", 1e9 / ns);
         measured.push(json!({"name": name, "ns": rounded(ns), "jobs": bench.count}));
     }
-    println!("{}", json!({"bench": "core", "smoke": options.smoke, "measurements": measured}));
-    Ok(())
+    Ok(json!({"measurements": measured}))
 }
 
 fn name(text: &str) -> Result<ServiceName, Failure> {

@@ -27,7 +27,7 @@ use std::hint::black_box;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use mutirao::time::Time;
 use mutirao::wire::{
@@ -38,7 +38,7 @@ use mutirao::wire::{
 
 use support::Failure;
 use support::options::Options;
-use support::report::{median, rounded};
+use support::report::{Targets, median, rounded};
 use support::server::{HEARTBEAT, LOAD, Question, each_line};
 
 /// A job of 64 bytes as a client submits it.
@@ -55,20 +55,13 @@ const LINES: usize = 128;
 const ROUNDS: usize = 9;
 
 fn main() -> ExitCode {
-    let options = Options::read();
-    match run(&options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("edge: {failure}");
-            ExitCode::FAILURE
-        }
-    }
+    support::main("edge", run)
 }
 
 /// One way to work on the buffer: what it is called and the work, which returns how many lines it saw.
 type Work<'a> = (&'static str, Box<dyn FnMut(&[u8]) -> usize + 'a>);
 
-fn run(options: &Options) -> Result<(), Failure> {
+fn run(options: &Options, _: &mut Targets) -> Result<Value, Failure> {
     let server_id = ServerId::new("2f1e0c7a-4b7d-4a53-9c0e-5d1f6a7b8c9d").ok_or("the id is not one")?;
     let prepared = Prepared::new(&server_id);
     let presence = presence(&server_id)?;
@@ -101,8 +94,7 @@ fn run(options: &Options) -> Result<(), Failure> {
             results.push(measure(options, name, line, answer, &prepared)?);
         }
     }
-    println!("{}", json!({"bench": "edge", "smoke": options.smoke, "ns_per_line": results}));
-    Ok(())
+    Ok(json!({"ns_per_line": results}))
 }
 
 fn measure(
@@ -111,7 +103,7 @@ fn measure(
     line: &[u8],
     answer: Option<&Body>,
     prepared: &Prepared,
-) -> Result<serde_json::Value, Failure> {
+) -> Result<Value, Failure> {
     let buffer = line.repeat(LINES);
     // Once with open eyes: every line must be decoded to a request, or answered here.
     let mut out = Vec::new();
@@ -169,7 +161,7 @@ fn measure(
         print!("   {yardstick} {figure:>7.1} (x {yardstick} {:.2})", edge / figure);
     }
     println!();
-    let by_name: serde_json::Map<String, serde_json::Value> =
+    let by_name: serde_json::Map<String, Value> =
         figures.iter().map(|(name, figure)| ((*name).to_owned(), json!(rounded(*figure)))).collect();
     Ok(json!({"name": name, "line_bytes": line.len(), "ns": by_name}))
 }

@@ -23,7 +23,6 @@
 mod support;
 
 use std::net::TcpStream;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -46,14 +45,7 @@ const SETTLED: Duration = Duration::from_millis(200);
 const SETTLE_WITHIN: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
-    let options = Options::read();
-    match run(&options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("footprint: {failure}");
-            ExitCode::FAILURE
-        }
-    }
+    support::main("footprint", run)
 }
 
 /// What was measured of one server.
@@ -78,12 +70,12 @@ struct Idle {
     cpu: f64,
 }
 
-fn run(options: &Options) -> Result<(), Failure> {
+fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
     let files = machine::raise_open_files()?;
     let conns = if options.smoke { 2_000 } else { CONNECTIONS }.min(files.saturating_sub(OTHER_FILES));
-    let path = options.node.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_mutirao")));
+    let path = options.node();
 
-    let mut programs = vec![Program::Node(&path)];
+    let mut programs = vec![Program::Node(path)];
     if !options.no_yardsticks {
         programs.push(Program::Ours(Kind::Fixed));
         if !options.smoke {
@@ -112,14 +104,9 @@ fn run(options: &Options) -> Result<(), Failure> {
         }
     }
     figures.iter().for_each(print);
-    let targets = judge(options, &figures);
-    targets.print(options.smoke);
+    judge(options, &figures, targets);
     let servers: Vec<Value> = figures.iter().map(to_json).collect();
-    println!(
-        "{}",
-        json!({"bench": "footprint", "smoke": options.smoke, "servers": servers, "targets": targets.json()})
-    );
-    Ok(())
+    Ok(json!({"servers": servers}))
 }
 
 /// Starts each program `times` times, in turn.
@@ -222,9 +209,8 @@ fn megabytes(bytes: u64) -> f64 {
 }
 
 /// "Memory and start" under "Ours": at most 8 MB idle, 512 bytes a connection, accepting within 20 ms, below 0.5 % CPU.
-fn judge(options: &Options, figures: &[Figures]) -> Targets {
-    let mut targets = Targets::default();
-    let Some(node) = figures.first().filter(|_| !options.no_yardsticks) else { return targets };
+fn judge(options: &Options, figures: &[Figures], targets: &mut Targets) {
+    let Some(node) = figures.first().filter(|_| !options.no_yardsticks) else { return };
     if let Some(start) = node.start {
         targets.note("start within 20 ms", start <= Duration::from_millis(20), human(start));
     }
@@ -239,5 +225,4 @@ fn judge(options: &Options, figures: &[Figures]) -> Targets {
         targets.note("at most 512 bytes an idle connection", most <= 512.0, format!("{most:.0} bytes"));
         targets.note("idle CPU below 0.5 % with them", idle.cpu < 0.5, format!("{:.2} %", idle.cpu));
     }
-    targets
 }

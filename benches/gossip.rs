@@ -37,18 +37,15 @@ use support::{Failure, machine};
 type Measurement = fn(&Options, &Path, &mut Targets) -> Result<(), Failure>;
 
 fn main() -> ExitCode {
-    let (options, mut targets) = (Options::read(), Targets::default());
-    let node = options.node.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_mutirao")));
+    support::main("gossip", run)
+}
+
+fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
     let all: [(_, Measurement); 4] = [("spread", spread), ("idle", idle), ("memory", memory), ("suspend", suspend)];
     for (name, measure) in all.into_iter().filter(|(name, _)| options.wants(name)) {
-        if let Err(failure) = machine::raise_open_files().and_then(|_| measure(&options, node, &mut targets)) {
-            eprintln!("gossip: {name}: {failure}");
-            return ExitCode::FAILURE;
-        }
+        measure(options, options.node(), targets).map_err(|why| format!("{name}: {why}"))?;
     }
-    targets.print(options.smoke);
-    println!("{}", json!({ "bench": "gossip", "targets": targets.json() }));
-    ExitCode::SUCCESS
+    Ok(json!({}))
 }
 
 /// This many seconds, and hardly any in a smoke run.

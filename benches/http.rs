@@ -26,7 +26,7 @@ mod support;
 mod viewers;
 
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
@@ -62,42 +62,30 @@ const PLAN: [(&str, bool); 8] = [
 ];
 
 fn main() -> ExitCode {
-    match run(&Options::read()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("http: {failure}");
-            ExitCode::FAILURE
-        }
-    }
+    support::main("http", run)
 }
 
-fn run(options: &Options) -> Result<(), Failure> {
-    machine::raise_open_files()?;
-    let path = options.node.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_mutirao")));
-    let (mut measurements, mut targets) = (Vec::new(), Targets::default());
+fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
+    let path = options.node();
+    let mut measurements = Vec::new();
     let cores = machine::cores()?.len();
     for (task, one_core) in PLAN.into_iter().filter(|(task, one_core)| options.wants(&name(task, *one_core))) {
         if !one_core && cores < 2 {
             println!("{}: skipped, this machine has one core", name(task, one_core));
             continue;
         }
-        let measurement = measure(options, &path, task, one_core).map_err(|why| format!("{task}: {why}"))?;
+        let measurement = measure(options, path, task, one_core).map_err(|why| format!("{task}: {why}"))?;
         measurement.print();
-        judge(&measurement, &mut targets);
+        judge(&measurement, targets);
         measurements.push(measurement.json());
     }
     if options.wants("slow") {
-        measurements.push(slow(options, path.clone(), &mut targets).map_err(|why| format!("slow: {why}"))?);
+        measurements.push(slow(options, path, targets).map_err(|why| format!("slow: {why}"))?);
     }
     for (masters, workers) in [(10, 4), (25, 1)].into_iter().filter(|_| options.wants("viewers")) {
-        measurements.push(viewers::measure(options, &path, masters, workers, &mut targets)?);
+        measurements.push(viewers::measure(options, path, masters, workers, targets)?);
     }
-    targets.print(options.smoke);
-    println!(
-        "{}",
-        json!({"bench": "http", "smoke": options.smoke, "measurements": measurements, "targets": targets.json()})
-    );
-    Ok(())
+    Ok(json!({"measurements": measurements}))
 }
 
 fn name(task: &str, one_core: bool) -> String {
@@ -175,10 +163,10 @@ fn judge(measurement: &Measurement, targets: &mut Targets) {
     }
 }
 
-fn slow(options: &Options, path: PathBuf, targets: &mut Targets) -> Result<Value, Failure> {
+fn slow(options: &Options, path: &Path, targets: &mut Targets) -> Result<Value, Failure> {
     // A full run outlasts the node's time limits, so that it includes the closing and reopening of connections.
     let (clients, length) = (if options.smoke { 300 } else { 4000 }, options.round(0.03) * 35);
-    let mut cluster = Cluster::start(Kind::Node(path))?.ok_or("the node is not installed")?;
+    let mut cluster = Cluster::start(Kind::Node(path.to_owned()))?.ok_or("the node is not installed")?;
     let leader = cluster.leader()?;
     let to = cluster.address(leader);
     let events = |kind: &str| -> Result<u64, Failure> {

@@ -42,7 +42,7 @@ mod support;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -73,21 +73,12 @@ const ONE_AT_A_TIME: Crew = Crew { workers: 16, slots: 1 };
 const QUEUED: usize = 1_000_000;
 
 fn main() -> ExitCode {
-    let options = Options::read();
-    match run(&options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("jobs: {failure}");
-            ExitCode::FAILURE
-        }
-    }
+    support::main("jobs", run)
 }
 
-fn run(options: &Options) -> Result<(), Failure> {
-    machine::raise_open_files()?;
-    let node = options.node.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_mutirao")));
+fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
+    let node = options.node();
     let mut measured = Vec::new();
-    let mut targets = Targets::default();
     // With one in flight across two cores, the wake-ups would be measured.
     let relays = [
         Relayed {
@@ -116,33 +107,28 @@ fn run(options: &Options) -> Result<(), Failure> {
     ];
     for relayed in relays {
         if options.wants(relayed.name) {
-            measured.push(relay(options, &node, relayed)?);
+            measured.push(relay(options, node, relayed)?);
         }
     }
     for conns in [1, 100] {
         if options.wants(&Measurement::name("durable", conns, 1)) {
-            measured.push(durable(options, &node, conns)?);
+            measured.push(durable(options, node, conns)?);
         }
     }
     for (conns, depth) in [(1, 1), (16, 1), (16, 16)] {
         if options.wants(&Measurement::name("call", conns, depth)) {
-            measured.push(call(options, &node, conns, depth)?);
+            measured.push(call(options, node, conns, depth)?);
         }
     }
     for measurement in &measured {
         measurement.print();
-        judge(measurement, &mut targets);
+        judge(measurement, targets);
     }
-    let memory = if options.wants("memory") { Some(memory(options, &node)?) } else { None };
-    let files = support::files::measure(options, &node, &mut targets)?;
-    let everyday = support::everyday::run(options, &node, &mut targets)?;
-    targets.print(options.smoke);
+    let memory = if options.wants("memory") { Some(memory(options, node)?) } else { None };
+    let files = support::files::measure(options, node, targets)?;
+    let everyday = support::everyday::run(options, node, targets)?;
     let measurements: Vec<_> = measured.iter().map(Measurement::json).collect();
-    println!(
-        "{}",
-        json!({"bench": "jobs", "smoke": options.smoke, "measurements": measurements, "memory": memory, "everyday": everyday, "files": files, "targets": targets.json()})
-    );
-    Ok(())
+    Ok(json!({"measurements": measurements, "memory": memory, "everyday": everyday, "files": files}))
 }
 
 /// Runs interleaved rounds of several servers, on one core where little is in flight or that is what is measured.

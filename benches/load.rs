@@ -34,25 +34,18 @@ use support::{Failure, machine};
 
 const PERCENTILES: [f64; 5] = [50.0, 90.0, 99.0, 99.9, 99.99];
 
-struct Bench {
-    options: Options,
+struct Bench<'a> {
+    options: &'a Options,
     node: PathBuf,
-    targets: Targets,
+    targets: &'a mut Targets,
 }
 
 fn main() -> ExitCode {
-    match run(Options::read()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("load: {failure}");
-            ExitCode::FAILURE
-        }
-    }
+    support::main("load", run)
 }
 
-fn run(options: Options) -> Result<(), Failure> {
-    let node = options.node.clone().unwrap_or_else(|| env!("CARGO_BIN_EXE_mutirao").into()).canonicalize()?;
-    let mut bench = Bench { options, node, targets: Targets::default() };
+fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
+    let mut bench = Bench { options, node: options.node().canonicalize()?, targets };
     if bench.options.wants("truth delays") {
         bench.delays()?;
     }
@@ -73,12 +66,10 @@ fn run(options: Options) -> Result<(), Failure> {
             bench.speed(server, depth, has_wrk && (!bench.options.smoke || (server.name, depth) == ("node", 16)))?;
         }
     }
-    bench.targets.print(bench.options.smoke);
-    println!("{}", json!({"bench": "load", "smoke": bench.options.smoke, "targets": bench.targets.json()}));
-    Ok(())
+    Ok(json!({}))
 }
 
-impl Bench {
+impl Bench<'_> {
     fn has(&self, program: &str) -> bool {
         let missing = |_: &_| println!("{program}: skipped, not installed");
         !self.options.no_yardsticks && Command::new(program).arg("-v").output().inspect_err(missing).is_ok()

@@ -20,7 +20,7 @@
 mod support;
 
 use std::net::TcpStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -48,39 +48,26 @@ const CROWD: usize = 10_000;
 const JOBS: usize = 500;
 
 fn main() -> ExitCode {
-    let options = Options::read();
-    match run(&options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("loans: {failure}");
-            ExitCode::FAILURE
-        }
-    }
+    support::main("loans", run)
 }
 
-fn run(options: &Options) -> Result<(), Failure> {
+fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
     let files = machine::raise_open_files()?;
-    let node = options.node.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_mutirao")));
-    let mut targets = Targets::default();
+    let node = options.node();
     let mut measured = serde_json::Map::new();
     if options.wants("help") {
-        measured.insert("help".to_owned(), help(options, &node, &mut targets)?);
+        measured.insert("help".to_owned(), help(options, node, targets)?);
     }
     if options.wants("gain") {
-        measured.insert("gain".to_owned(), gain(options, &node, &mut targets)?);
+        measured.insert("gain".to_owned(), gain(options, node, targets)?);
     }
     if options.wants("crowd") {
         // One descriptor for each worker here and at the master, and some beside.
         let most = usize::try_from(files.saturating_sub(500)).unwrap_or(CROWD);
         let size = if options.smoke { 200 } else { CROWD }.min(most);
-        measured.insert("crowd".to_owned(), crowd(&node, size, options.smoke)?);
+        measured.insert("crowd".to_owned(), crowd(node, size, options.smoke)?);
     }
-    targets.print(options.smoke);
-    println!(
-        "{}",
-        json!({"bench": "loans", "smoke": options.smoke, "measurements": measured, "targets": targets.json()})
-    );
-    Ok(())
+    Ok(json!({"measurements": measured}))
 }
 
 fn kind<'a>(kinds: &'a [&str]) -> impl Fn(&Value) -> bool + 'a {

@@ -19,7 +19,6 @@
 #[path = "support/mod.rs"]
 mod support;
 
-use std::path::Path;
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
@@ -72,18 +71,12 @@ struct Usage {
 }
 
 fn main() -> ExitCode {
-    match run(&Options::read()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("proxy: {failure}");
-            ExitCode::FAILURE
-        }
-    }
+    support::main("proxy", run)
 }
 
-fn run(options: &Options) -> Result<(), Failure> {
-    machine::raise_open_files()?;
-    let (mut measurements, mut targets, cores) = (Vec::<Value>::new(), Targets::default(), machine::cores()?);
+fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
+    let cores = machine::cores()?;
+    let mut measurements = Vec::new();
     for case in PLAN.iter().filter(|case| options.wants(case.name)) {
         let (measurement, usage) = measure(options, case, &cores).map_err(|why| format!("{}: {why}", case.name))?;
         measurement.print();
@@ -94,22 +87,17 @@ fn run(options: &Options) -> Result<(), Failure> {
                  {backend_connections} connections to backends"
             );
         }
-        judge(case, &measurement, &usage, &mut targets);
+        judge(case, &measurement, &usage, targets);
         let mut figures = measurement.json();
         figures["usage"] = json!(usage);
         measurements.push(figures);
     }
-    targets.print(options.smoke);
-    println!(
-        "{}",
-        json!({"bench": "proxy", "smoke": options.smoke, "measurements": measurements, "targets": targets.json()})
-    );
-    Ok(())
+    Ok(json!({"measurements": measurements}))
 }
 
 fn measure(options: &Options, case: &Case, cores: &[usize]) -> Result<(Measurement, Vec<Usage>), Failure> {
     let tls = case.name.starts_with("tls").then(Tls::new).transpose()?;
-    let mut kinds = vec![Kind::Node(options.node.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_mutirao"))))];
+    let mut kinds = vec![Kind::Node(options.node())];
     if !options.no_yardsticks {
         kinds.extend([Kind::Nginx, Kind::Haproxy].into_iter().chain(case.target.map(|_| Kind::BareNginx)));
     }

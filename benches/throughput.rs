@@ -24,10 +24,10 @@
 #[path = "support/mod.rs"]
 mod support;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use support::load::Ask;
 use support::options::Options;
@@ -37,21 +37,13 @@ use support::server::Kind;
 use support::{Failure, machine};
 
 fn main() -> ExitCode {
-    let options = Options::read();
-    match run(&options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("throughput: {failure}");
-            ExitCode::FAILURE
-        }
-    }
+    support::main("throughput", run)
 }
 
-fn run(options: &Options) -> Result<(), Failure> {
-    machine::raise_open_files()?;
+fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
     let cores = machine::cores()?;
-    let path = options.node.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_mutirao")));
-    let yard = Yard::start(options, &path)?;
+    let path = options.node();
+    let yard = Yard::start(options, path)?;
     let mut measured = Vec::new();
     for (task, conns, depth) in plan() {
         if !options.wants(&Measurement::name(task, conns, depth)) {
@@ -61,17 +53,11 @@ fn run(options: &Options) -> Result<(), Failure> {
         measurement.print();
         measured.push(measurement);
     }
-    let mut targets = Targets::default();
     for measurement in &measured {
-        judge(measurement, &mut targets);
+        judge(measurement, targets);
     }
-    targets.print(options.smoke);
     let measurements: Vec<_> = measured.iter().map(Measurement::json).collect();
-    println!(
-        "{}",
-        json!({"bench": "throughput", "smoke": options.smoke, "measurements": measurements, "targets": targets.json()})
-    );
-    Ok(())
+    Ok(json!({"measurements": measurements}))
 }
 
 /// Task, connections, requests in flight.

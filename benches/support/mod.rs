@@ -44,5 +44,33 @@ pub(crate) mod slow;
 pub(crate) mod swarm;
 pub(crate) mod transport;
 
+use std::process::ExitCode;
+
+use serde_json::{Value, json};
+
+use options::Options;
+use report::Targets;
+
 /// What ends a bench: one sentence for the person who runs it.
 pub(crate) type Failure = Box<dyn std::error::Error>;
+
+/// Runs a bench. Prints its targets, and then one line for programs: the object of figures that `run` returns, with
+/// the name and the targets.
+pub(crate) fn main(name: &str, run: fn(&Options, &mut Targets) -> Result<Value, Failure>) -> ExitCode {
+    let options = Options::read();
+    let mut targets = Targets::default();
+    match machine::raise_open_files().and_then(|_| run(&options, &mut targets)) {
+        Ok(mut figures) => {
+            targets.print(options.smoke);
+            figures["bench"] = json!(name);
+            figures["smoke"] = json!(options.smoke);
+            figures["targets"] = targets.json();
+            println!("{figures}");
+            ExitCode::SUCCESS
+        }
+        Err(failure) => {
+            eprintln!("{name}: {failure}");
+            ExitCode::FAILURE
+        }
+    }
+}

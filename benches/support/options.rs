@@ -1,6 +1,6 @@
 //! The command line of the benches.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Parser;
 
@@ -24,7 +24,7 @@ pub(crate) struct Options {
     pub(crate) no_yardsticks: bool,
     /// Another node program with the same command line, such as an older build.
     #[arg(long, value_name = "PATH")]
-    pub(crate) node: Option<PathBuf>,
+    node: Option<PathBuf>,
 
     /// Given by `cargo bench`. Without it (`cargo test --benches`), a run is a smoke run.
     #[arg(long, hide = true)]
@@ -58,6 +58,11 @@ impl Options {
         }
         options.smoke |= !options.bench;
         options
+    }
+
+    /// The program that is measured.
+    pub(crate) fn node(&self) -> &Path {
+        self.node.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_mutirao")))
     }
 
     /// Whether `--only` lets this measurement through.
