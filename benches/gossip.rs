@@ -29,7 +29,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use support::options::Options;
-use support::process::{Program, Server, exchange, free_port};
+use support::process::{Program, Server, free_port, query};
 use support::report::{Targets, median};
 use support::swarm::{News, Swarm};
 use support::{Failure, machine};
@@ -113,9 +113,9 @@ fn idle(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), Fai
 /// Percent of a core in total, packets for each node and second, and the median of the resident bytes.
 fn idle_of(options: &Options, node: &Path, size: usize) -> Result<[f64; 3], Failure> {
     let swarm = Swarm::start(Some(node), size)?;
-    let pids = || swarm.members.iter().map(|member| member.child.id());
+    let pids = || swarm.members.iter().map(|member| member.child.0.id());
     let counters = || -> Result<[f64; 2], Failure> {
-        let cpu = pids().map(|pid| Ok(machine::spent_by(pid)?.cpu)).sum::<Result<Duration, Failure>>()?;
+        let cpu = machine::spent_by_all(&Vec::from_iter(pids()))?.cpu;
         let devices = std::fs::read_to_string("/proc/net/dev")?;
         let packets = devices.split_once(" lo:").and_then(|(_, counts)| counts.split_whitespace().nth(1));
         Ok([cpu.as_secs_f64() * 100.0, packets.ok_or("no loopback device")?.parse::<f64>()? / size as f64])
@@ -144,8 +144,7 @@ fn memory(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), F
         json!({"SERVER_ID": id(nth), "INCARNATION": 0, "STATE": "ALIVE", "PROFILE": profile})
     };
     let pull = json!({"TASK": "GOSSIP", "ACTION": "PULL", "SERVER_ID": id(0), "ADDRESS": address});
-    if serde_json::from_slice::<Value>(&exchange(server.address, format!("{pull}\n").as_bytes())?)?["RESPONSE"] != "OK"
-    {
+    if query(server.address, &pull)?["RESPONSE"] != "OK" {
         return Err("the node takes no part in gossip".into());
     }
     let (stream, mut resident) = (listener.accept()?.0, Vec::new());

@@ -35,7 +35,7 @@ use serde_json::{Value, json};
 use support::cluster::{Cluster, Kind};
 use support::http::{Expected, metric};
 use support::options::Options;
-use support::process::{Program, Server};
+use support::process::{Program, Server, output};
 use support::report::{Measurement, Rounds, Targets, count, histogram, human};
 use support::slow::SlowClients;
 use support::transport::Tls;
@@ -104,7 +104,8 @@ fn measure(options: &Options, path: &Path, task: &'static str, one_core: bool) -
     }
     if task.contains("token") {
         arguments.extend(["--secret-file", &secret]);
-        authorization = format!("Authorization: Bearer {}\r\n", token(path, &secret)?);
+        let token = output(Command::new(path).args(["token", "--secret-file", &secret, "--role", "client"]))?;
+        authorization = format!("Authorization: Bearer {}\r\n", token.trim());
     }
     let call = format!(
         "POST /rpc/system/echo HTTP/1.1\r\nHost: localhost\r\n{authorization}\
@@ -135,14 +136,6 @@ fn measure(options: &Options, path: &Path, task: &'static str, one_core: bool) -
         .interleave(options, ROUNDS, |nth, warm, length| loads[nth].round(&servers[nth].pids(), warm, length))?;
     machine::pin_self(&cores)?;
     Ok(Measurement { name: name(task, one_core), ..measurement })
-}
-
-fn token(program: &Path, secret_file: &str) -> Result<String, Failure> {
-    let output = Command::new(program).args(["token", "--secret-file", secret_file, "--role", "client"]).output()?;
-    if !output.status.success() {
-        return Err(format!("no token: {}", String::from_utf8_lossy(&output.stderr)).into());
-    }
-    Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
 
 fn judge(measurement: &Measurement, targets: &mut Targets) {

@@ -40,8 +40,6 @@
 #[path = "support/mod.rs"]
 mod support;
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -51,7 +49,7 @@ use serde_json::{Value, json};
 use support::broker::{self, Crew};
 use support::load::{Ask, Check, Load};
 use support::options::Options;
-use support::process::{Program, Server, exchange, ping};
+use support::process::{Program, Server, exchange, ping, send_many};
 use support::report::{Measurement, Round, Rounds, Targets};
 use support::{Failure, machine};
 
@@ -247,21 +245,8 @@ fn memory(options: &Options, node: &Path) -> Result<Value, Failure> {
     let server = Server::required(Program::NodeWith(node, &settings))?;
     let count = if options.smoke { QUEUED / 100 } else { QUEUED };
     let before = machine::rss_of(server.pid)?;
-    let mut stream = TcpStream::connect(server.address)?;
-    let mut answers = BufReader::new(stream.try_clone()?);
-    let line = format!("{{\"TASK\":\"SUBMIT\",\"SERVICE\":\"bench\",\"PARAMS\":\"{PAYLOAD}\"}}\n");
-    let mut answer = Vec::new();
-    for begun in (0..count).step_by(500) {
-        let batch = 500.min(count - begun);
-        stream.write_all(line.repeat(batch).as_bytes())?;
-        for _ in 0..batch {
-            answer.clear();
-            answers.read_until(b'\n', &mut answer)?;
-            if memchr::memmem::find(&answer, b"\"QUEUED\"").is_none() {
-                return Err(format!("memory: a wrong answer: {}", support::load::text(&answer)).into());
-            }
-        }
-    }
+    let line = format!("{{\"TASK\":\"SUBMIT\",\"SERVICE\":\"bench\",\"PARAMS\":\"{PAYLOAD}\"}}");
+    send_many(server.address, &line, count, "\"QUEUED\"")?;
     let after = machine::rss_of(server.pid)?;
     let each = (after.saturating_sub(before)) as f64 / count as f64;
     println!("memory, {count} queued jobs of 64 bytes: {:.0} MB, {each:.0} bytes each\n", after as f64 / 1e6);

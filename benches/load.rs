@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 
 use support::http::{Expected, nginx_temp_paths};
 use support::options::Options;
-use support::process::{Program, Server, free_port};
+use support::process::{Owned, Program, Server, free_port, output, wait};
 use support::report::{Targets, count, median};
 use support::{Failure, machine};
 
@@ -145,14 +145,11 @@ impl Bench<'_> {
             nginx_temp_paths()
         );
         fs::write(directory.path().join("nginx.conf"), conf)?;
-        let mut nginx =
-            Command::new("nginx").args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(directory.path()).spawn()?;
-        let _ = (0..2000)
-            .find_map(|_| TcpStream::connect(address).map_err(|_| thread::sleep(Duration::from_millis(10))).ok());
-        let measured = self.against_nginx(address);
-        nginx.kill()?;
-        nginx.wait()?;
-        measured
+        let _nginx = Owned(
+            Command::new("nginx").args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(directory.path()).spawn()?,
+        );
+        wait("nginx to listen", Duration::from_millis(10), || TcpStream::connect(address).ok())?;
+        self.against_nginx(address)
     }
 
     fn against_nginx(&mut self, address: SocketAddr) -> Result<(), Failure> {
@@ -235,11 +232,6 @@ fn with_cpu(generate: impl FnOnce() -> Result<[f64; 2], Failure>) -> Result<[f64
     };
     let (before, [rate, requests]) = (ticks()?, generate()?);
     Ok([rate, (ticks()? - before) * 1e4 / requests.max(1.0)])
-}
-
-fn output(command: &mut Command) -> Result<String, Failure> {
-    let output = command.output()?;
-    if output.status.success() { Ok(String::from_utf8(output.stdout)?) } else { Err(format!("{output:?}").into()) }
 }
 
 fn number(value: &Value) -> f64 {

@@ -3,15 +3,15 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tempfile::TempDir;
 
 use super::Failure;
 use super::grpc::{self, Answer, Connection};
-use super::process::{exchange, free_port};
+use super::process::{Owned, free_port, query};
 
 /// A leader that all agree on, and a member that has come back, are there within this.
 const WITHIN: Duration = Duration::from_secs(30);
@@ -48,7 +48,7 @@ pub(crate) struct Cluster {
     kind: Kind,
     ports: Vec<u16>,
     peer_ports: Vec<u16>,
-    children: Vec<Option<Child>>,
+    children: Vec<Option<Owned>>,
     state: TempDir,
 }
 
@@ -97,7 +97,7 @@ impl Cluster {
 
     /// The processes that run.
     pub(crate) fn pids(&self) -> Vec<u32> {
-        self.children.iter().flatten().map(Child::id).collect()
+        self.children.iter().flatten().map(|child| child.0.id()).collect()
     }
 
     /// What each says of itself; `None`: it does not answer.
@@ -118,35 +118,22 @@ impl Cluster {
 
     /// Kills one with SIGKILL. Returns the time just before.
     pub(crate) fn kill(&mut self, nth: usize) -> Result<Instant, Failure> {
-        let mut child = self.children[nth].take().ok_or("it does not run")?;
+        let child = self.children[nth].take().ok_or("it does not run")?;
         let begin = Instant::now();
-        child.kill()?;
-        child.wait()?;
+        drop(child);
         Ok(begin)
     }
 
     /// Starts one again, and waits until it follows and has applied all that the leader had.
     pub(crate) fn restart(&mut self, nth: usize) -> Result<(), Failure> {
         self.spawn(nth)?;
-        let begin = Instant::now();
         let mut wanted = None;
-        loop {
-            let stands = self.stands();
+        self.wait(&format!("return of member {nth}"), |stands| {
             let leader = stands.iter().flatten().find(|it| it.leads);
             wanted = wanted.or(leader.map(|it| it.applied));
-            if let (Some(own), Some(leader), Some(wanted)) = (stands[nth], leader, wanted)
-                && own.led
-                && own.term == leader.term
-                && own.applied >= wanted
-                && own.voters == 3
-            {
-                return Ok(());
-            }
-            if begin.elapsed() > WITHIN {
-                return Err(format!("{}: member {nth} is not back: {stands:?}", self.name()).into());
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
+            let (Some(own), Some(leader), Some(wanted)) = (stands[nth], leader, wanted) else { return false };
+            own.led && own.term == leader.term && own.applied >= wanted && own.voters == 3
+        })
     }
 
     fn wait(&mut self, what: &str, mut done: impl FnMut(&[Option<Stand>]) -> bool) -> Result<(), Failure> {
@@ -157,7 +144,7 @@ impl Cluster {
                 return Ok(());
             }
             for child in self.children.iter_mut().flatten() {
-                if let Some(status) = child.try_wait()? {
+                if let Some(status) = child.0.try_wait()? {
                     return Err(format!("{} ended ({status})", self.name()).into());
                 }
             }
@@ -211,7 +198,7 @@ impl Cluster {
         };
         command.current_dir(self.state.path()).stdin(Stdio::null()).stdout(Stdio::null());
         match command.spawn() {
-            Ok(child) => self.children[nth] = Some(child),
+            Ok(child) => self.children[nth] = Some(Owned(child)),
             Err(error) if error.kind() == ErrorKind::NotFound && self.is_etcd() => return Ok(false),
             Err(error) => return Err(format!("cannot start {command:?}: {error}").into()),
         }
@@ -224,7 +211,7 @@ impl Cluster {
             return Ok(0);
         }
         let set = json!({"TASK": "SETTINGS", "NAME": "capacity", "VALUE": 100});
-        let answer: Value = serde_json::from_slice(&exchange(self.address(leader), format!("{set}\n").as_bytes())?)?;
+        let answer = query(self.address(leader), &set)?;
         answer["INDEX"].as_u64().ok_or_else(|| format!("a wrong answer: {answer}").into())
     }
 
@@ -239,10 +226,7 @@ impl Cluster {
             // Its voters were given at the start.
             return Ok(Stand { leads: leader == own, led: leader != 0, term, applied, voters: 3 });
         }
-        let ask = |task: &str| -> Result<Value, Failure> {
-            let line = format!("{}\n", json!({"TASK": task}));
-            Ok(serde_json::from_slice(&exchange(address, line.as_bytes())?)?)
-        };
+        let ask = |task: &str| query(address, &json!({"TASK": task}));
         let (elect, agree) = (ask("ELECT")?, ask("AGREE")?);
         Ok(Stand {
             leads: elect["STATE"] == "LEADER",
@@ -251,16 +235,6 @@ impl Cluster {
             applied: agree["APPLIED"].as_u64().ok_or("AGREE: expected APPLIED")?,
             voters: elect["VOTERS"].as_array().map_or(0, Vec::len),
         })
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for child in self.children.iter_mut().flatten() {
-            // It may have ended by itself: then there is nothing to kill.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
     }
 }
 

@@ -8,14 +8,14 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::Failure;
 use super::cluster::Cluster;
 use super::generator::{Clients, Generator, Workload};
 use super::grpc::{self, Answer, Connection};
 use super::load::text;
-use super::process::exchange;
+use super::process::query;
 
 /// The first number that is written: all are equally long.
 const FIRST: u64 = 10_000_000;
@@ -97,7 +97,7 @@ impl Workload for Commits {
 /// Acquires the lease of this name for an hour.
 fn lease(address: SocketAddr, name: &str) -> Result<Voice, Failure> {
     let ask = json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": name, "HOLDER": name, "TTL_MS": 3_600_000});
-    let lease: Value = serde_json::from_slice(&exchange(address, format!("{ask}\n").as_bytes())?)?;
+    let lease = query(address, &ask)?;
     if lease["RESPONSE"] != "OK" {
         return Err(format!("no lease: {lease}").into());
     }

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -12,20 +12,10 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::Failure;
-use super::process::{exchange, free_port};
+use super::process::{Owned, WAIT_WITHIN, free_port, query, send_many, wait};
 
-/// Whatever is waited for comes within this, or the bench ends.
-const WITHIN: Duration = Duration::from_secs(60);
-
-/// A process that is killed when it is dropped.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+/// Between two looks at a master.
+const PAUSE: Duration = Duration::from_millis(5);
 
 /// A master and its workers.
 pub(crate) struct Farm {
@@ -35,8 +25,8 @@ pub(crate) struct Farm {
     pub(crate) pid: u32,
     program: std::path::PathBuf,
     // Dropped in this order: workers that outlive their master would look for another.
-    workers: Vec<Running>,
-    _master: Running,
+    workers: Vec<Owned>,
+    _master: Owned,
     state: TempDir,
 }
 
@@ -47,7 +37,7 @@ impl Farm {
         let mut command = Command::new(program);
         command.args(["--log-level", "error", "--output", "json", "--name", name, "--port", &port.to_string()]);
         command.arg("--data-dir").arg(state.path()).args(options).stdout(Stdio::null()).stdin(Stdio::null());
-        let master = Running(command.spawn()?);
+        let master = Owned(command.spawn()?);
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let pid = master.0.id();
         let mut farm = Farm { address, pid, program: program.to_owned(), workers: Vec::new(), _master: master, state };
@@ -63,14 +53,13 @@ impl Farm {
         let mut command = Command::new(&self.program);
         command.args(["worker", "--master", &self.address.to_string(), "--name", name, "--port", "0", "--slots", "1"]);
         command.args(["--log-level", "error", "--output", "json", "--data-dir"]).arg(self.state.path().join(name));
-        self.workers.push(Running(command.stdout(Stdio::null()).stdin(Stdio::null()).spawn()?));
+        self.workers.push(Owned(command.stdout(Stdio::null()).stdin(Stdio::null()).spawn()?));
         Ok(())
     }
 
     /// The answer to one question.
     pub(crate) fn ask(&self, question: &Value) -> Result<Value, Failure> {
-        let answer = exchange(self.address, format!("{question}\n").as_bytes())?;
-        Ok(serde_json::from_slice(&answer)?)
+        query(self.address, question)
     }
 
     /// Workers that this master has at the moment, its own and others.
@@ -88,36 +77,13 @@ impl Farm {
 
     /// Submits so many jobs that sleep that long, on one connection, and waits until all are accepted.
     pub(crate) fn submit(&self, count: usize, sleep: Duration) -> Result<(), Failure> {
-        let mut stream = TcpStream::connect(self.address)?;
-        stream.set_read_timeout(Some(WITHIN))?;
         let line = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": sleep.as_millis() as u64}});
-        let mut answers = BufReader::new(stream.try_clone()?);
-        let mut left = count;
-        while left > 0 {
-            let some = left.min(500);
-            stream.write_all(format!("{line}\n").repeat(some).as_bytes())?;
-            for _ in 0..some {
-                let mut answer = String::new();
-                answers.read_line(&mut answer)?;
-                if !answer.contains("\"RESPONSE\":\"OK\"") {
-                    return Err(format!("SUBMIT: {answer}").into());
-                }
-            }
-            left -= some;
-        }
-        Ok(())
+        send_many(self.address, &line.to_string(), count, "\"RESPONSE\":\"OK\"")
     }
 
     /// Waits until something holds.
     pub(crate) fn wait(&self, what: &str, holds: impl Fn(&Farm) -> bool) -> Result<(), Failure> {
-        let begun = Instant::now();
-        while !holds(self) {
-            if begun.elapsed() > WITHIN {
-                return Err(format!("waited {WITHIN:?} in vain for {what}").into());
-            }
-            thread::sleep(Duration::from_millis(5));
-        }
-        Ok(())
+        wait(what, PAUSE, || holds(self).then_some(()))
     }
 
     /// What happens at this master from now on, with the time at which it was heard here.
@@ -151,10 +117,12 @@ impl Events {
     pub(crate) fn next(&self, what: &str, fits: impl Fn(&Value) -> bool) -> Result<Instant, Failure> {
         let begun = Instant::now();
         loop {
-            match self.events.recv_timeout(WITHIN.saturating_sub(begun.elapsed())) {
+            match self.events.recv_timeout(WAIT_WITHIN.saturating_sub(begun.elapsed())) {
                 Ok((at, event)) if fits(&event) => return Ok(at),
                 Ok(_) => {}
-                Err(RecvTimeoutError::Timeout) => return Err(format!("waited {WITHIN:?} in vain for {what}").into()),
+                Err(RecvTimeoutError::Timeout) => {
+                    return Err(format!("waited {WAIT_WITHIN:?} in vain for {what}").into());
+                }
                 Err(RecvTimeoutError::Disconnected) => return Err(format!("events ended before {what}").into()),
             }
         }

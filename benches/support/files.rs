@@ -4,26 +4,17 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
 use super::options::Options;
-use super::process::{Program, Server, ask};
+use super::process::{Owned, Program, Server, ask};
 use super::report::{Targets, median, rounded};
 use super::{Failure, machine};
 
 const SMALL_JOB: &[u8] = b"{\"TASK\":\"SUBMIT\",\"SERVICE\":\"system\",\"METHOD\":\"echo\",\"WAIT_MS\":4000}\n";
-
-/// A process that is killed when this is dropped.
-struct Owned(Child);
-
-impl Drop for Owned {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
 
 /// Runs the measurements that are wanted, and returns their figures.
 pub(crate) fn measure(options: &Options, node: &Path, targets: &mut Targets) -> Result<Value, Failure> {

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 use tempfile::TempDir;
 
 use super::load::{Ask, Check, text};
@@ -17,6 +18,8 @@ use super::transport::Tls;
 use super::{Failure, machine};
 
 const START_WITHIN: Duration = Duration::from_secs(10);
+/// Whatever is waited for comes within this.
+pub(crate) const WAIT_WITHIN: Duration = Duration::from_secs(90);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// What a child is.
@@ -51,6 +54,30 @@ impl Program<'_> {
                 | Program::Proxy(Proxy { kind: proxies::Kind::Node(_), .. })
         )
     }
+}
+
+/// A process that is killed when this is dropped.
+pub(crate) struct Owned(pub(crate) Child);
+
+impl Drop for Owned {
+    fn drop(&mut self) {
+        // It may have ended by itself: then there is nothing to kill.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Calls `probe` after each `pause` until it has found something. It ends the bench if that takes longer than
+/// [`WAIT_WITHIN`].
+pub(crate) fn wait<T>(what: &str, pause: Duration, mut probe: impl FnMut() -> Option<T>) -> Result<T, Failure> {
+    let begun = Instant::now();
+    while begun.elapsed() < WAIT_WITHIN {
+        if let Some(found) = probe() {
+            return Ok(found);
+        }
+        std::thread::sleep(pause);
+    }
+    Err(format!("waited {WAIT_WITHIN:?} in vain for {what}").into())
 }
 
 /// A server that runs.
@@ -255,6 +282,35 @@ pub(crate) fn exchange(to: SocketAddr, line: &[u8]) -> Result<Vec<u8>, Failure> 
     ask(&mut TcpStream::connect(to)?, line)
 }
 
+/// Like [`exchange`], for a message and its answer as JSON.
+pub(crate) fn query(to: SocketAddr, message: &Value) -> Result<Value, Failure> {
+    Ok(serde_json::from_slice(&exchange(to, format!("{message}\n").as_bytes())?)?)
+}
+
+/// Sends a line so many times on one connection, and checks that each answer contains `expected`.
+pub(crate) fn send_many(to: SocketAddr, line: &str, count: usize, expected: &str) -> Result<(), Failure> {
+    let mut stream = TcpStream::connect(to)?;
+    stream.set_read_timeout(Some(WAIT_WITHIN))?;
+    let mut answers = BufReader::new(stream.try_clone()?).lines();
+    for begun in (0..count).step_by(500) {
+        let batch = 500.min(count - begun);
+        stream.write_all(format!("{line}\n").repeat(batch).as_bytes())?;
+        for _ in 0..batch {
+            let answer = answers.next().ok_or("the connection ended before the answers did")??;
+            if !answer.contains(expected) {
+                return Err(format!("a wrong answer: {answer}").into());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// What a command prints. It must succeed.
+pub(crate) fn output(command: &mut Command) -> Result<String, Failure> {
+    let output = command.output()?;
+    if output.status.success() { Ok(String::from_utf8(output.stdout)?) } else { Err(format!("{output:?}").into()) }
+}
+
 /// One line on a connection and its answer, newline included.
 pub(crate) fn ask(stream: &mut TcpStream, line: &[u8]) -> Result<Vec<u8>, Failure> {
     stream.set_read_timeout(Some(ANSWER_WITHIN))?;
@@ -271,14 +327,13 @@ pub(crate) fn ask(stream: &mut TcpStream, line: &[u8]) -> Result<Vec<u8>, Failur
 
 /// Whether `answer` is a heartbeat's: exactly TASK, RESPONSE and SERVER_ID.
 fn is_alive(answer: &[u8]) -> bool {
-    let Ok(value) = serde_json::from_slice::<serde_json::Value>(answer) else { return false };
+    let Ok(value) = serde_json::from_slice::<Value>(answer) else { return false };
     let id = value["SERVER_ID"].as_str().unwrap_or("");
     value == serde_json::json!({"TASK": "HEARTBEAT", "RESPONSE": "ALIVE", "SERVER_ID": id}) && id.len() == 36
 }
 
 fn is_load(line: &[u8]) -> Result<(), String> {
-    let value: serde_json::Value =
-        serde_json::from_slice(line).map_err(|error| format!("LOAD: {error}: {}", text(line)))?;
+    let value: Value = serde_json::from_slice(line).map_err(|error| format!("LOAD: {error}: {}", text(line)))?;
     if value["TASK"] != "LOAD" || value["RESPONSE"] != "OK" {
         return Err(format!("LOAD: expected RESPONSE OK: {}", text(line)));
     }

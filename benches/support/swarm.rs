@@ -6,18 +6,19 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
+use serde_json::json;
 use tempfile::TempDir;
 
 use super::Failure;
-use super::process::{exchange, free_port};
+use super::process::{Owned, exchange, free_port, query, wait};
 
-const WITHIN: Duration = Duration::from_secs(90);
+/// Between two looks at what was heard.
+const PAUSE: Duration = Duration::from_millis(20);
 
 /// What one member says about another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,7 +42,7 @@ type Heard = Arc<Mutex<BTreeMap<(News, u16), Instant>>>;
 
 /// A process. It is killed when it is dropped.
 pub(crate) struct Member {
-    pub(crate) child: Child,
+    pub(crate) child: Owned,
     address: SocketAddr,
     rpc: String,
     heard: Heard,
@@ -50,7 +51,7 @@ pub(crate) struct Member {
 
 impl Member {
     pub(crate) fn signal(&self, signal: Signal) -> Result<(), Failure> {
-        Ok(kill_process(Pid::from_child(&self.child), signal)?)
+        Ok(kill_process(Pid::from_child(&self.child.0), signal)?)
     }
 
     fn heard(&self, news: News, about: &Member) -> Option<Instant> {
@@ -69,12 +70,6 @@ impl Member {
     }
 }
 
-impl Drop for Member {
-    fn drop(&mut self) {
-        let _ = (self.child.kill(), self.child.wait());
-    }
-}
-
 pub(crate) struct Swarm<'a> {
     /// `None`: serf from the PATH.
     node: Option<&'a Path>,
@@ -89,12 +84,11 @@ impl Swarm<'_> {
         for member in &swarm.members {
             swarm.known_to_all(News::Alive, member)?;
             let grouped = || {
-                let group: Value =
-                    serde_json::from_slice(&exchange(member.address, b"{\"TASK\":\"ELECT\"}\n").ok()?).ok()?;
+                let group = query(member.address, &json!({"TASK": "ELECT"})).ok()?;
                 let all = ["VOTERS", "LEARNERS"].into_iter().filter_map(|key| group[key].as_array()).flatten();
                 (all.filter(|it| it["STATUS"] == "ALIVE").count() == size).then_some(())
             };
-            node.map_or(Ok(()), |_| wait("the group to form", grouped))?;
+            node.map_or(Ok(()), |_| wait("the group to form", PAUSE, grouped))?;
         }
         Ok(swarm)
     }
@@ -111,11 +105,11 @@ impl Swarm<'_> {
             command.args(["agent", &format!("-node={port}"), &format!("-bind={address}"), &rpc]);
             command.args(seed.map(|seed| format!("-join={seed}"))).stdout(writer).stderr(Stdio::null());
         }
-        let child = command.stdin(Stdio::null()).spawn()?;
+        let child = Owned(command.stdin(Stdio::null()).spawn()?);
         let member = Member { child, address, rpc, heard: Heard::default(), _directory: directory };
         member.observe(log);
         self.members.push(member);
-        wait("a member to listen", || TcpStream::connect(address).ok().map(drop))
+        wait("a member to listen", PAUSE, || TcpStream::connect(address).ok().map(drop))
     }
 
     /// From the start of one more process until it knows all, and all know it.
@@ -153,7 +147,7 @@ impl Swarm<'_> {
         } else {
             Command::new("serf").args(["tags", &member.rpc, "-set", "value=1"]).output()?;
         }
-        let begun = wait("a change to be accepted", || member.heard(News::Changed, member))?;
+        let begun = wait("a change to be accepted", PAUSE, || member.heard(News::Changed, member))?;
         Ok(self.known_to_all(News::Changed, member)? - begun)
     }
 
@@ -165,7 +159,7 @@ impl Swarm<'_> {
     fn known_to_all(&self, news: News, about: &Member) -> Result<Instant, Failure> {
         let others = || self.members.iter().filter(|member| member.address != about.address);
         let last = || others().map(|it| it.heard(news, about)).collect::<Option<Vec<_>>>()?.into_iter().max();
-        wait(&format!("all to report {news:?} of {}", about.address), last)
+        wait(&format!("all to report {news:?} of {}", about.address), PAUSE, last)
     }
 }
 
@@ -174,15 +168,4 @@ impl Drop for Swarm<'_> {
         // All at once, or the rest would be busy with each loss.
         self.members.iter().for_each(|member| drop(member.signal(Signal::KILL)));
     }
-}
-
-fn wait<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> Result<T, Failure> {
-    let begun = Instant::now();
-    while begun.elapsed() < WITHIN {
-        if let Some(found) = probe() {
-            return Ok(found);
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    Err(format!("waited {WITHIN:?} for {what}").into())
 }
