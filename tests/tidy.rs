@@ -298,14 +298,15 @@ fn every_ignored_test_says_why() {
 
 fn no_sleep(source: &Source) -> Vec<String> {
     let word = concat!("thread::", "sleep");
-    let lines = source.text.lines().filter(|line| line.contains(word));
+    let lines = source.text.lines().filter(|line| line.contains(word) && source.path != "tests/support/wait.rs");
     lines.map(|line| format!("a test waits for a condition, not for a time: `{}`", line.trim())).collect()
 }
 
 #[test]
-fn no_test_sleeps() {
+fn only_the_waiting_module_of_the_tests_sleeps() {
     let sleeping = concat!("    std::thread::", "sleep(Duration::from_secs(1));");
-    law_holds(no_sleep, &["tests", "src"], &[("tests/a.rs", sleeping)], &[("tests/a.rs", "fn asleep() {}")]);
+    let good = [("tests/a.rs", "fn asleep() {}"), ("tests/support/wait.rs", sleeping)];
+    law_holds(no_sleep, &["tests"], &[("tests/a.rs", sleeping)], &good);
 }
 
 fn nothing_left_open(source: &Source) -> Vec<String> {

@@ -1,7 +1,7 @@
 //! The program and the library as their users meet them, by subject. `cargo test` runs these tests.
 //!
-//! An ignored test says which other program it needs. Tests that take long are in `tests/slow`, and those that need
-//! root are in `tests/root`.
+//! An ignored test says which other program it needs, or that it is a slow variant of its neighbours. Other slow tests
+//! are in `tests/slow`, and those in namespaces or on mounts are in `tests/root`.
 
 mod classroom;
 mod cli;

@@ -130,7 +130,7 @@ const EPHEMERAL: [&str; 1] = ["--ephemeral"];
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 #[test]
-#[ignore = "needs root, ip and nft; run by .ci/run"]
+#[ignore = "needs root, ip and nft"]
 fn a_cut_both_ways_is_timeout_on_both_sides_and_heals() {
     let (one, two) = two_machines();
     let mut left = Seat::start(&one, &two, TIMEOUT, &EPHEMERAL);
@@ -151,7 +151,7 @@ fn a_cut_both_ways_is_timeout_on_both_sides_and_heals() {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft; run by .ci/run"]
+#[ignore = "needs root, ip and nft"]
 fn a_cut_one_way_is_timeout_where_no_answers_come_and_heals() {
     let (one, two) = two_machines();
     let mut left = Seat::start(&one, &two, TIMEOUT, &EPHEMERAL);
@@ -168,7 +168,7 @@ fn a_cut_one_way_is_timeout_where_no_answers_come_and_heals() {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft; run by .ci/run"]
+#[ignore = "needs root, ip and nft"]
 fn a_short_cut_is_nothing() {
     // TCP repeats what was lost after 0.2, 0.6, 1.4, 3 s: what is lost in a cut arrives after twice its length at
     // the latest, not at its end. With the interval before it, that is the shortest timeout that is sound.
@@ -199,7 +199,7 @@ fn a_short_cut_is_nothing() {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft; run by .ci/run"]
+#[ignore = "needs root, ip and nft"]
 fn a_peer_that_died_while_unplugged_and_came_back_is_alive_on_a_new_connection() {
     let (one, two) = two_machines();
     let state = tempfile::tempdir().expect("a directory for the state");
@@ -223,7 +223,7 @@ fn a_peer_that_died_while_unplugged_and_came_back_is_alive_on_a_new_connection()
 }
 
 #[test]
-#[ignore = "needs root, ip and nft; run by .ci/run"]
+#[ignore = "needs root, ip and nft"]
 fn resets_make_no_node_spin() {
     let (one, two) = two_machines();
     let mut left = Seat::start(&one, &two, TIMEOUT, &EPHEMERAL);
@@ -260,7 +260,7 @@ fn resets_make_no_node_spin() {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft; run by .ci/run"]
+#[ignore = "needs root, ip and nft"]
 fn random_loss_makes_no_timeout_before_its_time() {
     // TCP doubles the wait with each repetition: a packet that is lost five times in a row (one of 400 at this rate)
     // is sent again only after 6.2 s. So a true TIMEOUT may come; each look checks that none is false.

@@ -25,7 +25,7 @@ impl Drop for Small {
 }
 
 #[test]
-#[ignore = "mounts a tmpfs: needs root; run by .ci/run"]
+#[ignore = "needs root, to mount a tmpfs"]
 fn a_full_disk_refuses_with_retry_and_loses_nothing() {
     let small = Small::mount();
     let data = small.0.path().to_str().unwrap().to_owned();

@@ -10,7 +10,7 @@ use crate::history::seed::{Draw, seed};
 use crate::history::{run, size};
 use crate::support::group::QUICK;
 use crate::support::netns::{Machine, PORT, Switch, machines};
-use crate::support::wait::pause;
+use crate::support::wait::sleep;
 use crate::support::{Client, NodeProcess, wait_until};
 
 /// Nodes on machines of their own. Fields are dropped in this order: the nodes end before their machines go.
@@ -110,7 +110,7 @@ impl Lab {
         if let Some(nth) = stopped {
             self.nodes[nth].process.signal(Signal::STOP);
         }
-        pause(lasts);
+        sleep(lasts);
         if let Some(nth) = stopped {
             self.nodes[nth].process.signal(Signal::CONT);
         }
@@ -120,7 +120,7 @@ impl Lab {
         for nth in (0..count).filter(|nth| deaf.iter().any(|(who, _)| who == nth)) {
             self.machines[nth].heal();
         }
-        pause(draw.millis(0, 1500));
+        sleep(draw.millis(0, 1500));
         let and = stopped.map_or(String::new(), |nth| format!(", m{nth} stopped"));
         format!("{words}{and} for {lasts:?}")
     }
@@ -138,7 +138,7 @@ impl Doors for Lab {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft; run by .ci/run"]
+#[ignore = "needs root, ip and nft"]
 fn what_is_agreed_on_is_linearizable_while_the_network_is_cut() {
     let (lasts, nodes) = size(25, 5);
     let seed = seed();

@@ -66,7 +66,7 @@ impl Field {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft; run by .ci/run"]
+#[ignore = "needs root, ip and nft"]
 fn a_cut_between_borrower_and_owner_that_is_longer_than_the_lease_ends_the_loan() {
     let mut field = Field::lent(&[]);
     field.cut(&[Way::BorrowerOwner, Way::OwnerBorrower]);
@@ -84,7 +84,7 @@ fn a_cut_between_borrower_and_owner_that_is_longer_than_the_lease_ends_the_loan(
 }
 
 #[test]
-#[ignore = "needs root, ip and nft; run by .ci/run"]
+#[ignore = "needs root, ip and nft"]
 fn a_cut_between_borrower_and_owner_that_is_shorter_than_the_lease_is_nothing() {
     // What is lost in a cut arrives after twice its length: the lease and the timeout are longer than that.
     let mut field = Field::lent(&["--lease", "6", "--timeout", "4"]);
@@ -102,7 +102,7 @@ fn a_cut_between_borrower_and_owner_that_is_shorter_than_the_lease_is_nothing() 
 }
 
 #[test]
-#[ignore = "needs root, ip and nft; run by .ci/run"]
+#[ignore = "needs root, ip and nft"]
 fn an_owner_that_is_not_heard_by_the_borrower_has_its_worker_back() {
     let mut field = Field::lent(&[]);
     // The renewals arrive, and their answers do not: the borrower's lease runs out first.
@@ -116,7 +116,7 @@ fn an_owner_that_is_not_heard_by_the_borrower_has_its_worker_back() {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft; run by .ci/run"]
+#[ignore = "needs root, ip and nft"]
 fn a_worker_that_is_cut_off_from_its_borrower_goes_home() {
     let mut field = Field::lent(&[]);
     field.cut(&[Way::WorkerBorrower, Way::BorrowerWorker]);
@@ -130,7 +130,7 @@ fn a_worker_that_is_cut_off_from_its_borrower_goes_home() {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft; run by .ci/run"]
+#[ignore = "needs root, ip and nft"]
 fn a_worker_that_does_not_hear_its_borrower_goes_home() {
     let mut field = Field::lent(&[]);
     field.cut(&[Way::BorrowerWorker]);

@@ -223,44 +223,32 @@ fn stop(process: &mut Process) -> bool {
     false
 }
 
-fn is_installed(program: &str) -> bool {
-    Command::new("sh").args(["-c", &format!("command -v {program}")]).output().is_ok_and(|found| found.status.success())
-}
-
-/// A page with free ports. An added first line says what has become of the usual port.
-fn prepared(page: &Path) -> String {
-    with_free_ports(&format!("127.0.0.1:9101\n{}", read(page)))
-}
-
-/// Runs the commands of a prepared page, and counts them.
-fn run_page(page: &Path, text: &str) -> usize {
-    let has_netcat = is_installed("nc");
+/// Runs the commands of a page with free ports, and counts them.
+fn run_page(page: &Path) -> usize {
+    // The added first line shows what has become of the usual port.
+    let text = with_free_ports(&format!("127.0.0.1:9101\n{}", read(page)));
     let (usual, text) = text.split_once('\n').expect("it was put there");
     let (mut session, commands) = (Session::new(usual), commands(text));
-    for shown in commands.iter().filter(|shown| has_netcat || !shown.command.contains("| nc ")) {
+    for shown in &commands {
         session.run(page, shown);
     }
     commands.len()
 }
 
 #[test]
+#[ignore = "needs nc and python3"]
 fn every_command_runs_as_written() {
-    let count: usize =
-        pages().iter().filter(|page| !page.starts_with(LESSONS)).map(|page| run_page(page, &prepared(page))).sum();
+    let count: usize = pages().iter().filter(|page| !page.starts_with(LESSONS)).map(|page| run_page(page)).sum();
     assert!(count >= AT_LEAST, "the pages have {count} commands");
-    run_lessons();
 }
 
-/// Runs the lessons side by side, because they mostly wait.
-fn run_lessons() {
-    if !is_installed("nc") || !is_installed("python3") {
-        return eprintln!("not run: the lessons need netcat and python3");
-    }
-    // All ports are chosen first: a process that starts meanwhile holds the socket that probes a port until its `exec`.
-    let lessons: Vec<_> = pages_in(Path::new(LESSONS)).into_iter().map(|page| (prepared(&page), page)).collect();
+/// The lessons run side by side, because they mostly wait.
+#[test]
+#[ignore = "needs nc and python3"]
+fn every_lesson_runs_as_written() {
     std::thread::scope(|scope| {
-        for (text, page) in lessons {
-            scope.spawn(move || assert!(run_page(&page, &text) > 0, "{} has no commands", page.display()));
+        for page in pages_in(Path::new(LESSONS)) {
+            scope.spawn(move || assert!(run_page(&page) > 0, "{} has no commands", page.display()));
         }
     });
 }

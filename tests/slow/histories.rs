@@ -10,7 +10,7 @@ use crate::history::seed::{Draw, seed};
 use crate::history::{run, size};
 use crate::support::Client;
 use crate::support::group::{Masters, QUICK};
-use crate::support::wait::pause;
+use crate::support::wait::sleep;
 
 /// The ports of the nodes on 127.0.0.1.
 struct Ports(Vec<u16>);
@@ -40,13 +40,13 @@ fn fault(masters: &mut Masters, count: usize, draw: &mut Draw) -> String {
     for (nth, kill) in hit.iter().zip(&kills) {
         if *kill { masters.kill(*nth) } else { masters.node(*nth).process.signal(Signal::STOP) }
     }
-    pause(lasts);
+    sleep(lasts);
     for (nth, kill) in hit.iter().zip(&kills) {
         if *kill { masters.start(*nth) } else { masters.node(*nth).process.signal(Signal::CONT) }
     }
     let words = |(nth, kill): (&usize, &bool)| format!("m{nth} {}", if *kill { "killed" } else { "stopped" });
     let words: Vec<String> = hit.iter().zip(&kills).map(words).collect();
-    pause(draw.millis(0, 1200).saturating_sub(Duration::from_millis(200)));
+    sleep(draw.millis(0, 1200).saturating_sub(Duration::from_millis(200)));
     format!("{} for {lasts:?}", words.join(", "))
 }
 

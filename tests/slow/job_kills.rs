@@ -33,14 +33,14 @@ fn survive(kills: u32, seed: u64) {
                         number += 1;
                     }
                     // Killed before it answered: the same key again.
-                    _ => crate::support::wait::pause(Duration::from_millis(2)),
+                    _ => crate::support::wait::sleep(Duration::from_millis(2)),
                 }
             }
             accepted
         });
         for _ in 0..kills {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            crate::support::wait::pause(Duration::from_millis((random >> 33) % 60));
+            crate::support::wait::sleep(Duration::from_millis((random >> 33) % 60));
             match (random >> 60) % 4 {
                 0 | 1 => master.crash(),
                 nth => {

@@ -8,7 +8,9 @@ mod histories;
 #[path = "../support/history/mod.rs"]
 mod history;
 mod job_kills;
+mod listing;
 #[cfg(target_os = "linux")]
 mod loan_kills;
+mod start_orders;
 #[path = "../support/mod.rs"]
 mod support;

@@ -1,13 +1,13 @@
-//! Peers of other implementations, played by the test.
+//! Peers that the test plays, written by protocol.md alone.
 
-use std::io::{BufRead, BufReader, ErrorKind, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
-use std::thread::{self, JoinHandle};
-use std::time::Duration;
 
-use super::wait::pause;
+use serde_json::{Value, json};
+
+use super::ports::free_port;
+use super::server::Server;
 
 /// When a fake peer closes a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,89 +18,77 @@ pub(crate) enum Closing {
     Never,
 }
 
-/// What a fake peer and its threads share.
-struct Shared {
-    answer: String,
-    closing: Closing,
-    stopped: AtomicBool,
-    heard: Mutex<Vec<String>>,
-    open: Mutex<Vec<TcpStream>>,
-}
-
-/// A listener that answers every line with one fixed line. Gone, with its connections, when dropped.
+/// A listener that answers lines and keeps them. Gone, with its connections, when dropped.
 pub(crate) struct FakePeer {
-    /// Its port on 127.0.0.1.
-    pub(crate) port: u16,
-    shared: Arc<Shared>,
-    acceptor: Option<JoinHandle<()>>,
+    server: Server,
+    heard: Arc<Mutex<Vec<String>>>,
 }
 
 impl FakePeer {
+    /// The `SERVER_ID` of a [native](FakePeer::native) peer.
+    pub(crate) const ID: &str = "5c0de9ee-0000-4000-8000-000000000001";
+
     /// Listens on `port` and answers each line with `answer` and a newline.
     pub(crate) fn start(port: u16, answer: &str, closing: Closing) -> FakePeer {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("the port is free");
-        listener.set_nonblocking(true).expect("a listener can be made not to block");
-        let shared = Arc::new(Shared {
-            answer: format!("{answer}\n"),
-            closing,
-            stopped: AtomicBool::new(false),
-            heard: Mutex::default(),
-            open: Mutex::default(),
+        let answer = answer.to_owned();
+        FakePeer::answering(port, closing, move |_| Some(answer.clone()))
+    }
+
+    /// An idle master that offers these `SERVICES`. It answers heartbeats itself, and all else with what `answer` returns
+    /// and the `ID` of the request.
+    pub(crate) fn native(
+        services: &Value,
+        answer: impl Fn(&Value) -> Option<Value> + Send + Sync + 'static,
+    ) -> FakePeer {
+        let port = free_port();
+        let presence = json!({
+            "TASK": "HEARTBEAT", "RESPONSE": "ALIVE", "SERVER_ID": FakePeer::ID, "NAME": "scripted",
+            "ADDRESS": format!("127.0.0.1:{port}"), "ROLE": "master", "GROUP": "default", "CPU": 0.0, "MEMORY": 0.0,
+            "PENDING": 0, "RUNNING": 0, "WORKERS": 0, "SATURATED": false, "SERVICES": services,
         });
-        let acceptor = {
-            let shared = Arc::clone(&shared);
-            thread::spawn(move || accept(&listener, &shared))
+        FakePeer::answering(port, Closing::Never, move |line| {
+            let request: Value = line.parse().unwrap_or_default();
+            let mut answer = if request["TASK"] == "HEARTBEAT" { presence.clone() } else { answer(&request)? };
+            if let Some(id) = request.get("ID") {
+                answer["ID"] = id.clone();
+            }
+            Some(answer.to_string())
+        })
+    }
+
+    /// Listens on `port` and answers each line with what `answer` returns, if anything, and a newline.
+    pub(crate) fn answering(
+        port: u16,
+        closing: Closing,
+        answer: impl Fn(&str) -> Option<String> + Send + Sync + 'static,
+    ) -> FakePeer {
+        let heard = Arc::<Mutex<Vec<String>>>::default();
+        let noted = Arc::clone(&heard);
+        let serve = move |mut stream: &TcpStream, _| {
+            for line in BufReader::new(stream).lines().map_while(Result::ok) {
+                noted.lock().expect("no holder of this lock panics").push(line.clone());
+                let Some(answer) = answer(&line) else { continue };
+                if stream.write_all(format!("{answer}\n").as_bytes()).is_err() || closing == Closing::AfterAnswer {
+                    break;
+                }
+            }
         };
-        FakePeer { port, shared, acceptor: Some(acceptor) }
+        FakePeer { server: Server::on(port, Arc::new(serve)), heard }
     }
 
     /// `127.0.0.1:port`.
     pub(crate) fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
+        self.server.address()
     }
 
     /// The lines that it was sent so far.
     pub(crate) fn heard(&self) -> Vec<String> {
-        self.shared.heard.lock().expect("no holder of this lock panics").clone()
+        self.heard.lock().expect("no holder of this lock panics").clone()
     }
-}
 
-impl Drop for FakePeer {
-    fn drop(&mut self) {
-        self.shared.stopped.store(true, Ordering::Relaxed);
-        if let Some(acceptor) = self.acceptor.take() {
-            let _ = acceptor.join();
-        }
-        for stream in self.shared.open.lock().expect("no holder of this lock panics").drain(..) {
-            let _ = stream.shutdown(std::net::Shutdown::Both);
-        }
+    /// The requests of this task that it was sent so far.
+    pub(crate) fn asked(&self, task: &str) -> Vec<Value> {
+        let requests = self.heard().into_iter().filter_map(|line| line.parse::<Value>().ok());
+        requests.filter(|request| request["TASK"] == task).collect()
     }
-}
-
-fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
-    while !shared.stopped.load(Ordering::Relaxed) {
-        match listener.accept() {
-            Ok((stream, _)) => {
-                stream.set_nonblocking(false).expect("a stream can be made to block");
-                let twin = stream.try_clone().expect("a stream can be cloned");
-                shared.open.lock().expect("no holder of this lock panics").push(twin);
-                let shared = Arc::clone(shared);
-                thread::spawn(move || serve(stream, &shared));
-            }
-            Err(error) if error.kind() == ErrorKind::WouldBlock => pause(Duration::from_millis(5)),
-            Err(error) => panic!("accepting: {error}"),
-        }
-    }
-}
-
-fn serve(stream: TcpStream, shared: &Shared) {
-    let mut writer = stream.try_clone().expect("a stream can be cloned");
-    for line in BufReader::new(stream).lines().map_while(Result::ok) {
-        shared.heard.lock().expect("no holder of this lock panics").push(line);
-        if writer.write_all(shared.answer.as_bytes()).is_err() || shared.closing == Closing::AfterAnswer {
-            break;
-        }
-    }
-    // The twin in `open` keeps the socket: it is ended by name.
-    let _ = writer.shutdown(std::net::Shutdown::Both);
 }

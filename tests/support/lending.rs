@@ -16,7 +16,7 @@ use super::client::{Client, Line};
 use super::netns::{Machine, PORT};
 use super::ports::free_port;
 use super::process::{NodeProcess, Output, Process, command};
-use super::wait::{DEADLINE, pause, wait_for, wait_until};
+use super::wait::{DEADLINE, sleep, wait_for, wait_until};
 
 /// Jobs that saturate a master: one runs, and the others are above the capacity.
 const JOBS: usize = 7;
@@ -438,7 +438,7 @@ impl Lab {
             self.watch();
             let Err(missing) = probe(self) else { return };
             assert!(started.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain for {what}: {missing}");
-            pause(Duration::from_millis(20));
+            sleep(Duration::from_millis(20));
         }
     }
 
@@ -521,6 +521,6 @@ fn wait_well(what: &str, mut probe: impl FnMut() -> Result<(), String>) {
     let started = Instant::now();
     while let Err(missing) = probe() {
         assert!(started.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain for {what}: {missing}");
-        pause(Duration::from_millis(10));
+        sleep(Duration::from_millis(10));
     }
 }

@@ -1,7 +1,7 @@
 //! What the test programs share: real nodes as processes, a client that speaks lines, patterns of JSON, and the
 //! parser of transcripts. Nothing in here knows how a node works inside.
 //!
-//! Nothing sleeps: every wait is for a condition, with a deadline.
+//! Tests wait for conditions, with a deadline. See [`wait`].
 
 // Each test program compiles this module for itself and uses a part of it.
 #![allow(dead_code, unused_imports)]
@@ -13,7 +13,6 @@ pub(crate) mod group;
 pub(crate) mod keys;
 #[cfg(target_os = "linux")]
 pub(crate) mod lending;
-pub(crate) mod native_peer;
 #[cfg(target_os = "linux")]
 pub(crate) mod netns;
 pub(crate) mod pages;
@@ -22,6 +21,7 @@ pub(crate) mod ports;
 pub(crate) mod process;
 pub(crate) mod proxy;
 pub(crate) mod screen;
+pub(crate) mod server;
 pub(crate) mod shell;
 pub(crate) mod site;
 pub(crate) mod student;
@@ -34,6 +34,5 @@ pub(crate) mod web;
 
 pub(crate) use client::{Client, Line};
 pub(crate) use fake_peer::FakePeer;
-pub(crate) use native_peer::NativePeer;
 pub(crate) use process::NodeProcess;
 pub(crate) use wait::{DEADLINE, wait_for, wait_until, watch};

@@ -1,8 +1,10 @@
 //! Free TCP ports.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU16, Ordering};
+
+use socket2::{Domain, Socket, Type};
 
 /// Listeners stay below the range from which systems take the ports of outgoing connections (32768 on Linux), so
 /// that no connection of a test takes the port of a node that is about to start.
@@ -18,11 +20,20 @@ pub(crate) fn free_port() -> u16 {
     for _ in 0..COUNT {
         let step = u32::from(NEXT.fetch_add(1, Ordering::Relaxed));
         let port = FIRST + u16::try_from((offset + step) % u32::from(COUNT)).expect("a remainder of a u16");
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
+        if is_free(port) {
             return port;
         }
     }
     panic!("no free port from {FIRST} on");
+}
+
+/// The probe does not listen. A process that another test starts meanwhile holds a copy of it until its `exec`, and a copy
+/// that listened would keep the port taken and accept connections.
+fn is_free(port: u16) -> bool {
+    let probe = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+    // On Windows this option would allow a port that is in use.
+    probe.set_reuse_address(cfg!(unix)).expect("a socket takes this option");
+    probe.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into()).is_ok()
 }
 
 /// The text with the ports 9101 to 9199 replaced by free ones, the same everywhere.

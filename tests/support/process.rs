@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::client::Client;
 use super::ports::free_port;
-use super::wait::{DEADLINE, pause, wait_for};
+use super::wait::{DEADLINE, sleep, wait_for};
 
 /// The program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_node");
@@ -147,6 +147,14 @@ pub(crate) fn command<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Com
     command
 }
 
+/// A command that runs a program of `examples`.
+pub(crate) fn example(name: &str) -> Command {
+    let file = format!("examples/{name}{}", std::env::consts::EXE_SUFFIX);
+    let program = std::path::Path::new(PROGRAM).with_file_name(file);
+    assert!(program.exists(), "{} is missing; `cargo test` and `cargo build --examples` build it", program.display());
+    Command::new(program)
+}
+
 /// A command that ends by itself: what it wrote and how it ended.
 pub(crate) fn run<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> std::process::Output {
     command(args).stdin(Stdio::null()).output().expect("the program under test starts")
@@ -195,7 +203,7 @@ impl NodeProcess {
                 Some(status) => panic!("the node ended before it listened: {status}"),
                 None => assert!(started.elapsed() < DEADLINE, "the node does not listen on port {port}"),
             }
-            pause(Duration::from_millis(5));
+            sleep(Duration::from_millis(5));
         }
     }
 

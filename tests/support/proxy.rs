@@ -1,16 +1,14 @@
 //! The load balancer as a process, and backends that do what a test says. They share no code with the proxy.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, Weak};
-use std::thread::{self, JoinHandle};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use serde_json::Value;
 use socket2::{Domain, SockRef, Socket, Type};
 
-use super::ports::free_port;
 use super::process::{Process, command};
+use super::server::Server;
 use super::web;
 use super::{DEADLINE, wait_for};
 
@@ -264,9 +262,7 @@ pub(crate) fn refusing() -> (String, Socket) {
 pub(crate) struct Backend {
     pub(crate) url: String,
     pub(crate) port: u16,
-    /// `None` once it stops.
-    sockets: Arc<Mutex<Option<Vec<Weak<TcpStream>>>>>,
-    acceptor: Option<JoinHandle<()>>,
+    server: Server,
 }
 
 impl Backend {
@@ -291,35 +287,12 @@ impl Backend {
 
     /// Runs `script` for each connection, and then closes it.
     pub(crate) fn scripted(script: impl Fn(&mut Wire) -> io::Result<()> + Send + Sync + 'static) -> Backend {
-        let listener = wait_for("a free port", || TcpListener::bind(("127.0.0.1", free_port())).ok());
-        let port = listener.local_addr().unwrap().port();
-        let (script, sockets) = (Arc::new(script), Arc::new(Mutex::new(Some(Vec::new()))));
-        let open = sockets.clone();
-        let acceptor = thread::spawn(move || {
-            for socket in listener.incoming().flatten().map(Arc::new) {
-                let Some(open) = &mut *open.lock().unwrap() else { return };
-                open.push(Arc::downgrade(&socket));
-                let script = script.clone();
-                thread::spawn(move || script(&mut Wire::new(socket.try_clone()?)));
-            }
-        });
-        Backend { url: format!("http://127.0.0.1:{port}"), port, sockets, acceptor: Some(acceptor) }
+        let server = Server::start(move |socket| drop(socket.try_clone().and_then(|it| script(&mut Wire::new(it)))));
+        Backend { url: format!("http://{}", server.address()), port: server.port, server }
     }
 
     /// The number of connections that it has accepted.
     pub(crate) fn accepted(&self) -> usize {
-        self.sockets.lock().unwrap().as_ref().map_or(0, Vec::len)
-    }
-}
-
-impl Drop for Backend {
-    fn drop(&mut self) {
-        let sockets = self.sockets.lock().unwrap().take().unwrap_or_default();
-        // Wakes the acceptor.
-        let _ = TcpStream::connect(("127.0.0.1", self.port));
-        let _ = self.acceptor.take().map(JoinHandle::join);
-        for socket in sockets.iter().filter_map(Weak::upgrade) {
-            let _ = socket.shutdown(Shutdown::Both);
-        }
+        self.server.accepted()
     }
 }

@@ -2,15 +2,16 @@
 //! only the first line counts.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::net::{Ipv4Addr, Shutdown, TcpStream};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::wait::{DEADLINE, pause, wait_for, wait_until};
+use super::server::Server;
+use super::wait::{DEADLINE, wait_until};
 
 /// Bytes of one `recv`.
 const RECV: usize = 1024;
@@ -89,6 +90,12 @@ impl Student {
         }
     }
 
+    /// Waits until something has arrived, and leaves it unread.
+    pub(crate) fn wait_unread(&self) {
+        self.stream.set_read_timeout(Some(DEADLINE)).expect("a timeout above zero is accepted");
+        assert_eq!(self.stream.peek(&mut [0]).expect("something arrives"), 1, "the connection was closed");
+    }
+
     /// Says a line and hears the next one.
     pub(crate) fn ask(&mut self, line: &Value) -> Value {
         self.say(line);
@@ -142,9 +149,7 @@ type Reply = dyn Fn(&Value) -> Option<Value> + Send + Sync;
 struct Shared {
     name: String,
     reply: Box<Reply>,
-    stopped: AtomicBool,
     noted: Mutex<Vec<Noted>>,
-    open: Mutex<Vec<TcpStream>>,
     faults: Mutex<Vec<String>>,
 }
 
@@ -220,7 +225,7 @@ pub(crate) struct FakeMaster {
     /// Its port on 127.0.0.1.
     pub(crate) port: u16,
     shared: Arc<Shared>,
-    acceptor: Option<JoinHandle<()>>,
+    _server: Server,
 }
 
 impl FakeMaster {
@@ -242,21 +247,18 @@ impl FakeMaster {
         reply: impl Fn(&Value) -> Option<Value> + Send + Sync + 'static,
         serve: impl Fn(&mut Talk) + Send + Sync + 'static,
     ) -> FakeMaster {
-        let listener = wait_for("the port to be free", || TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok());
-        listener.set_nonblocking(true).expect("a listener can be made not to block");
         let shared = Arc::new(Shared {
             name: name.to_owned(),
             reply: Box::new(reply),
-            stopped: AtomicBool::new(false),
             noted: Mutex::default(),
-            open: Mutex::default(),
             faults: Mutex::default(),
         });
-        let acceptor = {
-            let (shared, serve) = (Arc::clone(&shared), Arc::new(serve));
-            thread::spawn(move || accept(&listener, &shared, &serve))
+        let of_talks = Arc::clone(&shared);
+        let talk = move |stream: &TcpStream, connection| {
+            let student = Student::on(stream.try_clone().expect("a stream can be cloned"));
+            serve_and_note(&mut Talk { student, connection, shared: Arc::clone(&of_talks) }, &serve);
         };
-        FakeMaster { port, shared, acceptor: Some(acceptor) }
+        FakeMaster { port, shared, _server: Server::on(port, Arc::new(talk)) }
     }
 
     /// `127.0.0.1:port`.
@@ -297,13 +299,6 @@ impl FakeMaster {
 
 impl Drop for FakeMaster {
     fn drop(&mut self) {
-        self.shared.stopped.store(true, Ordering::Relaxed);
-        if let Some(acceptor) = self.acceptor.take() {
-            let _ = acceptor.join();
-        }
-        for stream in self.shared.open.lock().expect("no holder of this lock panics").drain(..) {
-            let _ = stream.shutdown(Shutdown::Both);
-        }
         if thread::panicking() {
             eprintln!("--- {} heard\n{:#?}", self.shared.name, self.lines());
         } else {
@@ -312,32 +307,14 @@ impl Drop for FakeMaster {
     }
 }
 
-fn accept<F: Fn(&mut Talk) + Send + Sync + 'static>(listener: &TcpListener, shared: &Arc<Shared>, serve: &Arc<F>) {
-    let mut connections = 0;
-    while !shared.stopped.load(Ordering::Relaxed) {
-        match listener.accept() {
-            Ok((stream, _)) => {
-                stream.set_nonblocking(false).expect("a stream can be made to block");
-                let twin = stream.try_clone().expect("a stream can be cloned");
-                shared.open.lock().expect("no holder of this lock panics").push(twin);
-                let mut talk =
-                    Talk { student: Student::on(stream), connection: connections, shared: Arc::clone(shared) };
-                connections += 1;
-                let serve = Arc::clone(serve);
-                thread::spawn(move || {
-                    let served = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| serve(&mut talk)));
-                    if let Err(fault) = served {
-                        let text = fault.downcast_ref::<String>().cloned();
-                        let text = text.or_else(|| fault.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-                        let text = text.unwrap_or_else(|| "a panic".to_owned());
-                        talk.shared.faults.lock().expect("no holder of this lock panics").push(text);
-                    }
-                    // The twin in `open` keeps the socket: it is ended by name.
-                    let _ = talk.student.stream.shutdown(Shutdown::Both);
-                });
-            }
-            Err(error) if error.kind() == ErrorKind::WouldBlock => pause(Duration::from_millis(5)),
-            Err(error) => panic!("accepting: {error}"),
-        }
+/// Keeps a panic of `serve` for the test's own thread.
+fn serve_and_note(talk: &mut Talk, serve: &dyn Fn(&mut Talk)) {
+    if let Err(fault) = catch_unwind(AssertUnwindSafe(|| serve(talk))) {
+        let text = fault.downcast_ref::<String>().cloned();
+        let text = text.or_else(|| fault.downcast_ref::<&str>().map(|text| (*text).to_owned()));
+        let text = text.unwrap_or_else(|| "a panic".to_owned());
+        talk.shared.faults.lock().expect("no holder of this lock panics").push(text);
     }
+    // A plain close would reset a connection with unread lines.
+    let _ = talk.student.stream.shutdown(Shutdown::Both);
 }

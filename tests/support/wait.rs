@@ -1,6 +1,5 @@
-//! Waiting for conditions.
+//! Waiting for conditions. No other module of the tests puts a thread to sleep.
 
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 /// How long a condition may take to come true before a test fails. Generous: tests share two cores.
@@ -19,7 +18,7 @@ pub(crate) fn wait_for<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T
             return found;
         }
         assert!(started.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain for: {what}");
-        pause(Duration::from_millis(5));
+        sleep(Duration::from_millis(5));
     }
 }
 
@@ -28,14 +27,13 @@ pub(crate) fn watch(duration: Duration, mut look: impl FnMut()) {
     let started = Instant::now();
     while started.elapsed() < duration {
         look();
-        pause(Duration::from_millis(100).min(duration.saturating_sub(started.elapsed())));
+        sleep(Duration::from_millis(100).min(duration.saturating_sub(started.elapsed())));
     }
     look();
 }
 
-/// Blocks for `duration` between two probes.
-pub(crate) fn pause(duration: Duration) {
-    // The sender is kept, so that the receiver waits for its time and is not told that nobody can send.
-    let (_kept, nothing_comes) = mpsc::channel::<()>();
-    let _ = nothing_comes.recv_timeout(duration);
+/// Sleeps where time itself is meant: between two probes, as the pace of a played program, or as the length of a fault.
+/// It never orders two events; [`wait_until`] does that.
+pub(crate) fn sleep(duration: Duration) {
+    std::thread::sleep(duration);
 }

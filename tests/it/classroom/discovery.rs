@@ -15,7 +15,7 @@ use crate::support::farm::Master;
 use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
 use crate::support::student::{FakeMaster, Heard, Student, python};
-use crate::support::{wait_for, wait_until, watch};
+use crate::support::{wait_for, wait_until};
 
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
 
@@ -115,8 +115,8 @@ pub(super) fn start_worker(udp: u16) -> Process {
     Process::spawn(&mut command([&["worker", "--name", "w", "--port", "0", "--ephemeral"][..], &quick].concat()))
 }
 
-/// Whether what one socket sends to all reaches another one here, on a port that is shared. Says so where it does not.
-fn reaches_all(port: u16) -> bool {
+/// Asserts that multicast reaches two sockets of this machine that share a port.
+fn assert_multicast_works(port: u16) {
     let (one, two) = (shared(port), shared(port));
     let sender = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("a socket");
     let socket = Socket::from(sender);
@@ -127,10 +127,7 @@ fn reaches_all(port: u16) -> bool {
         socket.set_read_timeout(Some(Duration::from_secs(1))).expect("a timeout above zero is accepted");
         socket.recv_from(&mut [0; 16]).is_ok()
     });
-    if !reached {
-        eprintln!("SKIPPED: multicast on loopback does not reach two programs of one port here ({sent:?})");
-    }
-    reached
+    assert!(reached, "multicast on loopback does not reach two programs of one port here ({sent:?})");
 }
 
 #[test]
@@ -148,11 +145,10 @@ fn s21_ct01_one_master_is_elected_and_heartbeats_begin() {
 }
 
 #[test]
+#[ignore = "needs multicast on loopback"]
 fn s21_ct02_of_several_masters_the_smallest_name_is_elected_and_the_others_are_ignored() {
     let udp = free_port();
-    if !reaches_all(udp) {
-        return;
-    }
+    assert_multicast_works(udp);
     // In the order of letters, not of numbers: the document's own trap.
     let others = [Announced::start(udp, "MASTER_2"), Announced::start(udp, "MASTER_B")];
     let smallest = Announced::start(udp, "MASTER_10");
@@ -211,11 +207,10 @@ fn s21_ct04_when_the_elected_master_dies_discovery_begins_anew() {
 }
 
 #[test]
+#[ignore = "needs multicast on loopback"]
 fn s21_ct05_a_reply_without_a_port_is_dropped_with_a_warning_and_the_others_count() {
     let udp = free_port();
-    if !reaches_all(udp) {
-        return;
-    }
+    assert_multicast_works(udp);
     let mut broken = reply("MASTER_0", 1);
     broken.as_object_mut().expect("an object").remove("MASTER_PORT");
     let _broken = Beacon::start(udp, Some(broken));
@@ -286,6 +281,5 @@ fn a_foreign_worker_finds_our_master_tells_its_election_and_is_served() {
     let beat = student.ask(&json!({"SERVER_UUID": "W-61CC", "TASK": "HEARTBEAT"}));
     assert_eq!(beat["RESPONSE"], "ALIVE");
     assert_eq!(student.ask(&alive("W-61CC")), json!({"TASK": "NO_TASK"}));
-    watch(Duration::from_millis(200), || {});
-    assert_eq!(student.hear_within(Duration::from_millis(100)), Heard::Nothing);
+    assert_eq!(student.hear_within(Duration::from_millis(300)), Heard::Nothing);
 }

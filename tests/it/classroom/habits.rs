@@ -9,7 +9,7 @@ use super::{alive, status, submit};
 use crate::support::farm::Master;
 use crate::support::ports::free_port;
 use crate::support::student::{FakeMaster, Heard, Student, Talk, one_shot};
-use crate::support::wait::pause;
+use crate::support::wait::sleep;
 use crate::support::{wait_for, wait_until, watch};
 
 /// A master that needs a worker.
@@ -61,7 +61,7 @@ fn an_order_that_was_pushed_to_a_worker_that_did_not_read_on_is_repeated_when_it
     assert_eq!(sleeper.ask(&alive("W"))["TASK"], "NO_TASK");
     needs_one(&master);
     wait_until("the order to be pushed", || master.worker("W").is_none());
-    pause(Duration::from_millis(100));
+    sleeper.wait_unread();
     sleeper.close();
     let order = one_shot(master.node.port, &alive("W"));
     assert_eq!(order["payload"]["new_master_address"], "127.0.0.1:9999", "{order}");
@@ -84,7 +84,7 @@ fn the_job_of_a_worker_that_closes_its_connection_and_does_not_report_goes_to_an
         let mut other = Student::connect(master.node.port);
         watch(Duration::from_secs(3), || {
             assert_eq!(other.ask(&alive("V"))["TASK"], "NO_TASK");
-            pause(Duration::from_millis(500));
+            sleep(Duration::from_millis(500));
         });
         let query = wait_for("the job", || Some(other.ask(&alive("V"))).filter(|line| line["TASK"] == "QUERY"));
         assert_eq!(query["USER"], "user-1");

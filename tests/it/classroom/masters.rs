@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -12,7 +12,7 @@ use crate::support::farm::worker_command;
 use crate::support::ports::free_port;
 use crate::support::process::Process;
 use crate::support::student::{FakeMaster, Heard, Talk};
-use crate::support::wait::pause;
+use crate::support::wait::sleep;
 use crate::support::{wait_until, watch};
 
 /// Fast enough for a test, slow enough for two cores.
@@ -160,9 +160,9 @@ fn a_master_that_closes_after_each_answer() {
     let before = master.count(is_alive);
     master.wait_count("ALIVE", before + 3, is_alive);
     // Nobody is flooded: an idle worker asks once an interval.
-    let before = master.count(is_alive);
-    watch(Duration::from_secs(1), || {});
-    assert!(master.count(is_alive) - before <= 8, "{} ALIVE in a second", master.count(is_alive) - before);
+    let begun = Instant::now();
+    master.wait_count("ALIVE", master.count(is_alive) + 8, is_alive);
+    assert!(begun.elapsed() >= Duration::from_secs(1), "eight ALIVE in {:?}", begun.elapsed());
     queue.push(json!("late"));
     master.wait_count("STATUS OK", 11, is_ok);
     let log = worker.stderr.text();
@@ -188,7 +188,7 @@ fn a_master_that_pushes_and_says_neither_ack_nor_no_task() {
                 Heard::Closed => return,
                 other => panic!("{other:?}"),
             }
-            pause(Duration::from_millis(50));
+            sleep(Duration::from_millis(50));
         }
     });
     let worker = start_worker(&[&master], &[]);
@@ -362,7 +362,7 @@ fn a_master_that_answers_no_heartbeats_is_served_all_the_same() {
     master.wait_count("HEARTBEAT", 1, is_beat);
     master.wait_count("STATUS OK", 10, is_ok);
     // Much longer than the timeout: silence of heartbeats alone says nothing of such a master.
-    watch(Duration::from_secs(3), || {});
+    watch(Duration::from_secs(3), || assert!(!worker.stderr.text().contains("FALLBACK"), "{}", worker.stderr.text()));
     assert!(
         master.count(|line| line["type"] == "get_loan_status") <= 1,
         "its generation is known once it has answered"

@@ -6,7 +6,6 @@ mod habits;
 mod loans;
 mod masters;
 mod neighbours;
-mod recordings;
 mod replay;
 mod reports;
 mod sparing;

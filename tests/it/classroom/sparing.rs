@@ -73,7 +73,7 @@ fn a_master_that_only_pushes_keeps_its_worker_on_one_connection() {
     master.wait_count("STATUS", 1, is_status);
     // The ACK and the answer to the next ALIVE would each have had five seconds.
     master.wait_count("ALIVE", 2, is_alive);
-    watch(Duration::from_secs(6), || {});
+    watch(Duration::from_secs(6), || assert!(!worker.stderr.text().contains("FALLBACK"), "{}", worker.stderr.text()));
     tasks.push(json!("later"));
     master.wait_count("STATUS", 2, is_status);
     let connections: Vec<usize> =

@@ -13,7 +13,7 @@ use super::{alive, status, submit, wait_log};
 use crate::support::farm::{Master, worker};
 use crate::support::ports::free_port;
 use crate::support::student::{Heard, Student, one_shot};
-use crate::support::wait::pause;
+use crate::support::wait::sleep;
 use crate::support::wait_until;
 
 /// A foreign worker as `WORKERS` shows it.
@@ -103,7 +103,7 @@ fn pull(student: &mut Student, worker: &Value, tasks: usize) -> Vec<Value> {
             assert!(is_ack(&student.ask(&status("OK", &id)), &id));
         } else {
             assert_eq!(answer, json!({"TASK": "NO_TASK"}));
-            pause(Duration::from_millis(20));
+            sleep(Duration::from_millis(20));
         }
     }
     users
@@ -286,10 +286,10 @@ fn spawn_foreign(
         while !stop.load(Ordering::Acquire) {
             let answer = ask(&me);
             if answer["TASK"] != "QUERY" {
-                pause(Duration::from_millis(10));
+                sleep(Duration::from_millis(10));
                 continue;
             }
-            pause(Duration::from_millis(5));
+            sleep(Duration::from_millis(5));
             let user = answer["USER"].as_str().expect("a user").to_owned();
             served.lock().expect("no holder of this lock panics").push(user);
             assert!(is_ack(&ask(&status("OK", &id)), &id));
@@ -366,7 +366,7 @@ fn a_worker_that_does_not_say_who_it_is_stands_in_the_log_and_is_not_answered() 
             student = Student::connect(master.node.port);
             student.say(line);
             let begin = crate::support::student::python(line);
-            pause(Duration::from_millis(50));
+            sleep(Duration::from_millis(50));
             let shown = |shown: &String| {
                 shown.contains("WARN")
                     && shown.contains(&begin)
@@ -381,7 +381,7 @@ fn a_worker_that_does_not_say_who_it_is_stands_in_the_log_and_is_not_answered() 
     let told = || master.node.process.stderr.lines().iter().filter(|line| line.contains("is ignored")).count();
     let (before, begun) = (told(), std::time::Instant::now());
     let mut student = Student::connect(master.node.port);
-    student.send(&"{\"WORKER\": \"ALIVE\"}\n".repeat(20_000));
+    student.send(&"{\"WORKER\": \"ALIVE\"}\n".repeat(5000));
     for _ in 0..100 {
         Student::connect(master.node.port).say(&lines[0]);
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::ports::free_port;
 use crate::support::process::{Output, Process, command, run};
-use crate::support::wait::pause;
+use crate::support::wait::sleep;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -59,7 +59,7 @@ fn wait_long<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
             return found;
         }
         assert!(started.elapsed() < LONG, "waited {LONG:?} in vain for: {what}");
-        pause(Duration::from_millis(20));
+        sleep(Duration::from_millis(20));
     }
 }
 

@@ -10,7 +10,6 @@ use crate::support::ports::with_free_ports;
 use crate::support::process::{PROGRAM, Process, command};
 use crate::support::shell::{Example, lines_match, netcat, parse, words};
 use crate::support::transcript::escapes;
-use crate::support::wait::pause;
 use crate::support::{Client, DEADLINE, wait_until};
 
 const EXAMPLES: &str = include_str!("../../../run_examples.txt");
@@ -25,24 +24,14 @@ const CARGO_RUN: [&str; 3] = ["cargo", "run", "--"];
 struct Session {
     state: tempfile::TempDir,
     background: Vec<Process>,
-    has_netcat: bool,
+    /// Whether `nc` is the installed program. If not, the test plays its part.
+    real_netcat: bool,
 }
 
 impl Session {
-    fn new() -> Session {
-        // Some netcat there is: any version says something about itself.
-        let has_netcat =
-            Command::new("sh").args(["-c", "command -v nc"]).output().is_ok_and(|found| found.status.success());
-        Session { state: tempfile::tempdir().expect("a temporary directory"), background: Vec::new(), has_netcat }
-    }
-
     fn run(&mut self, example: &Example) {
         if let Some((bytes, port)) = netcat(&example.command) {
-            speak(example, &bytes, port);
-            if self.has_netcat {
-                self.netcat(example);
-            }
-            return;
+            return if self.real_netcat { self.netcat(example) } else { speak(example, &bytes, port) };
         }
         let words = words(&example.command);
         if let ["kill", job] = words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
@@ -139,16 +128,25 @@ fn speak(example: &Example, bytes: &[u8], port: u16) {
             }
         }
     }
-    // One line too many would follow at once; a stream goes on later.
-    pause(std::time::Duration::from_millis(1));
 }
 
 #[test]
 fn every_command_prints_what_the_file_says() {
+    run_all(false);
+}
+
+#[test]
+#[ignore = "needs nc"]
+fn every_command_prints_the_same_with_the_real_netcat() {
+    run_all(true);
+}
+
+fn run_all(real_netcat: bool) {
     assert!(Path::new(PROGRAM).exists());
     let examples = parse(&with_free_ports(EXAMPLES));
     assert!(examples.len() >= AT_LEAST, "run_examples.txt has {} commands", examples.len());
-    let mut session = Session::new();
+    let state = tempfile::tempdir().expect("a temporary directory");
+    let mut session = Session { state, background: Vec::new(), real_netcat };
     for example in &examples {
         session.run(example);
     }

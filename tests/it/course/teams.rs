@@ -25,7 +25,7 @@ pub(crate) fn wait_for<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T
     wait::wait_for(what, || {
         let found = probe();
         if found.is_none() {
-            wait::pause(Duration::from_millis(60));
+            wait::sleep(Duration::from_millis(60));
         }
         found
     })

@@ -145,8 +145,11 @@ fn lent(leader: Side) -> (Masters, [usize; 3], [Process; 2], Vec<String>) {
     };
     let workers = [join(&masters, owner, "w1", &["--slots", "1"]), join(&masters, borrower, "a1", &["--slots", "1"])];
     let sleep = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": 100}});
+    // All at once: one by one, a slow machine submits them no faster than they are done.
+    let mut client = masters.node(borrower).client();
+    client.send(format!("{sleep}\n").repeat(150).as_bytes()).expect("the master reads");
     let jobs = (0..150).map(|_| {
-        let answer = masters.ask(borrower, &sleep);
+        let answer = client.json();
         answer["JOB_ID"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned()
     });
     let jobs = jobs.collect();

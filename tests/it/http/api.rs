@@ -105,7 +105,8 @@ fn mistakes_get_their_status_and_a_cause() {
 
 #[test]
 fn following_the_links_gives_each_entry_once() {
-    let node = NodeProcess::start(&[]);
+    // The workers say nothing more, and must stay.
+    let node = NodeProcess::start(&["--timeout", "600"]);
     let mut workers: Vec<_> = (0..130).map(|_| node.client()).collect();
     for (n, worker) in workers.iter_mut().enumerate() {
         worker.ask(&format!(r#"{{"WORKER":"ALIVE","WORKER_UUID":"{n}","SLOTS":1,"SERVICES":["s{n}"]}}"#));

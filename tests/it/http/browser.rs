@@ -71,9 +71,9 @@ fn all_assets_are_served_and_have_less_than_100_kb() {
 }
 
 #[test]
-#[ignore = "needs chromium and chromedriver"]
+#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
 fn a_cluster_lends_changes_its_leader_and_loses_masters() {
-    let Some(browser) = Browser::start() else { return };
+    let browser = Browser::start();
     let options = "--interval 0.3 --timeout 3 --capacity 5 --hold 0.2 --cooldown 600 --cpu-threshold 0 --keep 0";
     let mut masters = Masters::started(3, &options.split(' ').collect::<Vec<_>>());
     let _worker = Process::spawn(&mut worker_command(&masters.address(1), "b1", &["--slots", "1"]));
@@ -141,9 +141,9 @@ fn a_cluster_lends_changes_its_leader_and_loses_masters() {
 }
 
 #[test]
-#[ignore = "needs chromium and chromedriver"]
+#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
 fn jobs_show_results_and_reasons_as_text_and_need_the_right_token() {
-    let Some(browser) = Browser::start() else { return };
+    let browser = Browser::start();
     let master = Master::start(&["--name", HOSTILE]);
     let _worker = worker(&master, HOSTILE, &[]);
     master.submit("__proto__", Value::Null);
@@ -198,9 +198,9 @@ fn jobs_show_results_and_reasons_as_text_and_need_the_right_token() {
 }
 
 #[test]
-#[ignore = "needs chromium and chromedriver"]
+#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
 fn eight_tabs_share_a_stream_and_notice_silence() {
-    let Some(browser) = Browser::start() else { return };
+    let browser = Browser::start();
     let master = Master::start(&[]);
     open(&browser, &master.address());
     let mut windows = vec![browser.window()];
@@ -239,9 +239,9 @@ fn eight_tabs_share_a_stream_and_notice_silence() {
 }
 
 #[test]
-#[ignore = "needs chromium and chromedriver"]
+#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
 fn a_node_links_to_its_proxy_whose_page_drains_and_resumes() {
-    let Some(browser) = Browser::start() else { return };
+    let browser = Browser::start();
     let (node, server) = (NodeProcess::start(&[]), Backend::named(&json!({"server_id": HOSTILE}).to_string()));
     let (dead, _port) = refusing();
     let mut proxy = Proxy::start(&format!("-b {},{dead} --service web --registry {}", server.url, node.address()));

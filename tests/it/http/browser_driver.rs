@@ -1,6 +1,5 @@
 //! Headless Chromium, driven by WebDriver. One browser runs at a time.
 
-use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
@@ -12,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::support::ports::free_port;
 use crate::support::process::Process;
-use crate::support::wait::pause;
+use crate::support::wait::sleep;
 use crate::support::web::{Reply, send, text_of};
 use crate::support::{Client, wait_until};
 
@@ -29,26 +28,19 @@ pub(crate) struct Browser {
     _turn: MutexGuard<'static, ()>,
 }
 
-fn find_program(name: &str) -> Option<PathBuf> {
-    std::env::split_paths(&std::env::var_os("PATH")?).map(|directory| directory.join(name)).find(|path| path.is_file())
-}
-
-/// Unlike `eprintln!`, this is also seen when the test passes.
-fn skipped(what: &str) {
-    io::stderr().write_all(format!("SKIPPED: {what}\n").as_bytes()).unwrap();
+fn find_program(name: &str) -> PathBuf {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let found = std::env::split_paths(&path).map(|directory| directory.join(name)).find(|path| path.is_file());
+    found.unwrap_or_else(|| panic!("{name} is not in PATH"))
 }
 
 impl Browser {
-    /// `None`, with a note on standard error, if there is no browser.
-    pub(crate) fn start() -> Option<Browser> {
+    pub(crate) fn start() -> Browser {
         static TURN: Mutex<()> = Mutex::new(());
-        let Some((chromium, driver)) = find_program("chromium").zip(find_program("chromedriver")) else {
-            skipped("a browser test, because chromium or chromedriver is not in PATH");
-            return None;
-        };
+        let chromium = find_program("chromium");
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let (port, files) = (free_port(), tempfile::tempdir().unwrap());
-        let mut driver = Command::new(driver);
+        let mut driver = Command::new(find_program("chromedriver"));
         let driver = Process::spawn(driver.arg(format!("--port={port}")).env("TMPDIR", files.path()).process_group(0));
         wait_until("chromedriver to listen", || Client::connect(port).is_ok());
         let mut browser = Browser { driver, port, session: "/session".into(), _files: files, _turn: turn };
@@ -60,7 +52,7 @@ impl Browser {
         });
         let session = browser.post("", json!({"capabilities": {"alwaysMatch": wanted}}));
         browser.session = format!("/session/{}", session["sessionId"].as_str().unwrap());
-        Some(browser)
+        browser
     }
 
     fn call(&self, method: &str, path: &str, body: &str) -> Result<Value, Value> {
@@ -102,7 +94,7 @@ impl Browser {
         let started = Instant::now();
         while let Err(last) = attempt() {
             assert!(started.elapsed() < PATIENCE, "{what}: {last}\n{}\n{:?}", self.text("body"), self.log("browser"));
-            pause(Duration::from_millis(100));
+            sleep(Duration::from_millis(100));
         }
     }
 
@@ -173,9 +165,7 @@ impl Browser {
 
     /// Runs axe-core in both colour schemes.
     pub(crate) fn assert_accessible(&self) {
-        let Some(path) = std::env::var_os("AXE_CORE") else {
-            return skipped("an accessibility check, because AXE_CORE is not set to the path of axe.min.js");
-        };
+        let path = std::env::var_os("AXE_CORE").expect("AXE_CORE is the path of axe.min.js");
         if self.eval("!window.axe") == true {
             self.devtools("Runtime.evaluate", json!({"expression": std::fs::read_to_string(path).unwrap()}));
         }

@@ -6,8 +6,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::farm::{Master, worker};
-use crate::support::ports::free_port;
-use crate::support::{NativePeer, wait_until};
+use crate::support::{FakePeer, wait_until};
 
 /// The entries of a broadcast: those with a result, and those with an error.
 pub(crate) fn broadcast(master: &Master, service: &str, mut fields: Value) -> (Vec<Value>, Vec<Value>) {
@@ -65,7 +64,7 @@ fn every_node_is_called_once_or_has_an_error() {
 fn old_and_lost_peers_have_an_error() {
     let unknown = json!({"TASK": "BROADCAST", "RESPONSE": "ERROR", "ERROR": "UNKNOWN_TASK"});
     let answer = move |request: &Value| (request["METHOD"] == "info").then(|| unknown.clone());
-    let old = NativePeer::start(free_port(), &json!([]), answer);
+    let old = FakePeer::native(&json!([]), answer);
     let master = peer_of(&old.address());
     let (results, errors) = broadcast(&master, "system.info", json!({}));
     assert!(results.len() == 1 && errors[0].to_string().contains("too old"), "{errors:?}");

@@ -18,7 +18,8 @@ use super::broadcast::{broadcast, peer_of};
 use crate::support::farm::{Master, worker_command};
 use crate::support::ports::free_port;
 use crate::support::process::Process;
-use crate::support::{DEADLINE, wait_for, wait_until, watch};
+use crate::support::wait::sleep;
+use crate::support::{DEADLINE, wait_for, wait_until};
 
 /// The cache time of `count.brief`.
 const BRIEF: Duration = Duration::from_millis(1000);
@@ -272,7 +273,7 @@ fn a_result_from_redis_keeps_its_expiry() {
     let (params, old, computed) = wait_for("a hit after half of the cache time", || {
         let params = unique();
         let (old, computed) = (one.count("brief", params), Instant::now());
-        watch(BRIEF / 2, || {});
+        sleep(BRIEF / 2);
         (other.count("brief", params) == old).then_some((params, old, computed))
     });
     wait_until("the expiry", || computed.elapsed() > BRIEF);

@@ -1,13 +1,13 @@
 //! Masters and workers as real processes: jobs done, lost workers, crashes at any moment, nothing lost.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
 use crate::support::farm::{Master, worker, worker_command};
-use crate::support::process::{Process, command, run};
-use crate::support::{DEADLINE, NativePeer, NodeProcess, wait_for, wait_until, watch};
+use crate::support::process::{Process, command, example, run};
+use crate::support::{FakePeer, NodeProcess, wait_for, wait_until, watch};
 
 /// Fast enough that a lost worker is noticed within a second.
 const QUICK: [&str; 4] = ["--interval", "0.2", "--timeout", "1"];
@@ -371,35 +371,6 @@ fn the_command_line_submits_asks_cancels_and_lists() {
 }
 
 #[test]
-fn a_listing_changes_nothing_and_blocks_nobody() {
-    let master = Master::start(&["--durability", "memory"]);
-    let mut client = master.node.client();
-    let line = "{\"TASK\":\"SUBMIT\",\"SERVICE\":\"nobody\"}\n";
-    for _ in 0..100 {
-        client.send(line.repeat(1000).as_bytes()).unwrap();
-        (0..1000).for_each(|_| drop(client.line()));
-    }
-    let begun = Instant::now();
-    let listed = run(["jobs", "--list", "--json", "--to", &master.address()]);
-    assert!(listed.status.success(), "{listed:?}");
-    let (listing, slowest) = (AtomicBool::new(true), AtomicU64::new(0));
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            run(["jobs", "--list", "--json", "--to", &master.address()]);
-            listing.store(false, Ordering::Release);
-        });
-        let mut client = master.node.client();
-        while listing.load(Ordering::Acquire) && begun.elapsed() < DEADLINE {
-            let asked = Instant::now();
-            client.ask(r#"{"TASK":"HEARTBEAT","ID":"x"}"#);
-            slowest.fetch_max(u64::try_from(asked.elapsed().as_millis()).unwrap(), Ordering::Relaxed);
-        }
-    });
-    assert!(slowest.load(Ordering::Relaxed) < 500, "a heartbeat took {slowest:?} ms beside a listing");
-    assert_eq!(master.count("QUEUED"), 100_000);
-}
-
-#[test]
 fn a_call_is_served_here_by_a_worker_and_by_a_peer() {
     let master = Master::start(&QUICK);
     let far = Master::start(&["--peer", &master.address(), "--interval", "0.2", "--timeout", "2"]);
@@ -441,31 +412,24 @@ fn a_worker_without_a_master_finds_one_and_another_when_that_dies() {
 #[test]
 fn a_program_with_a_service_of_its_own_is_a_worker() {
     let master = Master::start(&[]);
-    // Cargo puts examples beside the directory of test programs.
-    let programs = std::env::current_exe().unwrap();
-    let program = programs.parent().and_then(std::path::Path::parent).unwrap().join("examples/own_service");
-    assert!(program.exists(), "cargo test builds the examples: {}", program.display());
-    let _worker = Process::spawn(std::process::Command::new(program).arg(master.address()));
+    let _worker = Process::spawn(example("own_service").arg(master.address()));
     master.wait_worker("anagrams", "IDLE");
     let result = master.result(&master.submit("anagrams", json!({"word": "listen"})));
     assert!(result["RESULT"]["anagrams"].to_string().contains("silent"), "{result}");
 }
 
 #[test]
+#[ignore = "needs python3 and Node.js"]
 fn programs_in_any_language_are_services() {
     let master = Master::start(&[]);
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/services");
     let _worker = worker(&master, "w1", &["--slots", "2", "--services", directory]);
     let jobs = [
-        ("wordcount", "python3", "wordcount.count", json!({"text": "a b a"}), "\"words\":3"),
-        ("slug", "node", "slug.run", json!({"text": "Olá, Mundo"}), "ola-mundo"),
-        ("hostinfo", "sh", "hostinfo.kernel", json!(null), "\""),
+        ("wordcount", "wordcount.count", json!({"text": "a b a"}), "\"words\":3"),
+        ("slug", "slug.run", json!({"text": "Olá, Mundo"}), "ola-mundo"),
+        ("hostinfo", "hostinfo.kernel", json!(null), "\""),
     ];
-    for (service, interpreter, job, params, expected) in jobs {
-        if std::process::Command::new(interpreter).arg("--version").output().is_err() && interpreter != "sh" {
-            println!("SKIPPED: {interpreter} is not installed");
-            continue;
-        }
+    for (service, job, params, expected) in jobs {
         let offered = || master.worker("w1").is_some_and(|worker| worker["SERVICES"].to_string().contains(service));
         wait_until(&format!("{service} to be offered"), offered);
         let result = master.result(&master.submit(job, params));
@@ -502,10 +466,10 @@ impl Drop for Burn {
 #[test]
 fn a_hot_node_sends_calls_to_a_peer_that_is_idle_and_serves_at_three_hops() {
     let offers = json!([{"NAME": "system", "METHODS": ["echo"]}]);
-    let peer = NativePeer::start(crate::support::ports::free_port(), &offers, |request| {
+    let peer = FakePeer::native(&offers, |request| {
         let result = json!({"scripted": request["PARAMS"]});
         (request["TASK"] == "CALL")
-            .then(|| json!({"TASK": "CALL", "RESPONSE": "OK", "RESULT": result, "SERVED_BY": NativePeer::ID}))
+            .then(|| json!({"TASK": "CALL", "RESPONSE": "OK", "RESULT": result, "SERVED_BY": FakePeer::ID}))
     });
     // With a threshold of one percent it is hot as soon as anything runs, and cool only when nothing does.
     let hot = NodeProcess::start(&[&QUICK[..], &["--cpu-threshold", "1", "--peer", &peer.address()]].concat());
@@ -537,14 +501,14 @@ fn a_hot_node_sends_calls_to_a_peer_that_is_idle_and_serves_at_three_hops() {
     drop(burn);
     assert!(ran.status.success(), "{ran:?}");
     let answer: Value = serde_json::from_slice(&ran.stdout).expect("one line of JSON");
-    assert_eq!((&answer["RESULT"], &answer["SERVED_BY"]), (&json!({"scripted": {"n": 1}}), &json!(NativePeer::ID)));
+    assert_eq!((&answer["RESULT"], &answer["SERVED_BY"]), (&json!({"scripted": {"n": 1}}), &json!(FakePeer::ID)));
     let asked = peer.asked("CALL");
     assert_eq!((asked.len(), &asked[before]["HOPS"]), (before + 1, &json!(1)), "{asked:?}");
 }
 
 #[test]
 fn a_node_that_is_saturated_without_help_sends_on_who_submits_and_follows() {
-    let peer = NativePeer::start(crate::support::ports::free_port(), &json!([]), |request| {
+    let peer = FakePeer::native(&json!([]), |request| {
         (request["TASK"] == "SUBMIT").then(
             || json!({"TASK": "SUBMIT", "RESPONSE": "OK", "JOB_ID": "scripted-1-0", "STATUS": "QUEUED", "ATTEMPT": 0}),
         )

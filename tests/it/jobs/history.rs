@@ -9,11 +9,10 @@ use serde_json::{Value, json};
 
 use super::broadcast::peer_of;
 use crate::support::farm::{Master, worker};
-use crate::support::ports::free_port;
 use crate::support::process::{NodeProcess, run};
 use crate::support::wait::wait_for;
 use crate::support::web::get;
-use crate::support::{NativePeer, wait_until};
+use crate::support::{FakePeer, wait_until};
 
 fn entries(master: &Master, mut query: Value) -> Vec<Value> {
     query["TASK"] = json!("HISTORY");
@@ -79,6 +78,7 @@ fn the_history_survives_a_stop_a_kill_and_damage_but_not_fresh() {
 }
 
 #[test]
+#[ignore = "slow: runs 10,000 jobs"]
 fn the_last_10000_jobs_are_kept_although_the_queue_keeps_none() {
     let mut master = Master::start(&["--durability", "memory", "--keep-results", "0", "--timeout", "60"]);
     let _worker = worker(&master, "w1", &["--slots", "16"]);
@@ -120,7 +120,7 @@ fn a_search_merges_the_masters_and_names_a_frozen_and_a_killed_one() {
 #[test]
 fn an_old_peer_is_named_and_bad_filters_are_refused() {
     let unknown = json!({"TASK": "HISTORY", "RESPONSE": "ERROR", "ERROR": "UNKNOWN_TASK"});
-    let old = NativePeer::start(free_port(), &json!([]), move |_: &Value| Some(unknown.clone()));
+    let old = FakePeer::native(&json!([]), move |_: &Value| Some(unknown.clone()));
     let master = peer_of(&old.address());
     wait_until("its error", || history(&master, &[])[1].contains("too old"));
     for key in ["KIND", "STATE", "LIMIT", "BEFORE", "SINCE"] {

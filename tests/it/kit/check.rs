@@ -1,7 +1,6 @@
 //! `node check` against our own node, and against the programs in tests/fixtures/mistakes.
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
 use std::process::{Command, Output};
 use std::sync::Mutex;
 use std::{fs, thread};
@@ -10,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
+use crate::support::server::Server;
 use crate::support::{NodeProcess, wait_until};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -38,19 +38,15 @@ fn findings(output: &Output) -> Vec<String> {
     found
 }
 
-/// Runs all trials at once, since they mostly wait. A stalled machine can spoil one, so it is repeated with longer limits.
-fn try_all<T: Sync + std::fmt::Debug>(trials: &[T], trial: impl Fn(&T, &str) -> Result<(), String> + Sync) {
-    let patiently = |one| {
-        let attempt = |limits| {
-            let (start, result) = (std::time::Instant::now(), trial(one, limits));
-            println!("{:.0?} {one:?} {limits}: {result:?}", start.elapsed());
-            result.is_ok()
-        };
-        ["--timeout 3 --wait 7", "--timeout 6 --wait 20", "--timeout 10 --wait 40"].into_iter().any(attempt)
-    };
+/// How long the checker waits for an answer, and for what a program does by its own clock.
+const LIMITS: &str = "--timeout 6 --wait 20";
+
+/// Runs all trials at once, since they mostly wait.
+fn try_all<T: Sync + std::fmt::Debug>(trials: &[T], trial: impl Fn(&T) -> Result<(), String> + Sync) {
+    let trial = &trial;
     thread::scope(|scope| {
         for one in trials {
-            scope.spawn(move || assert!(patiently(one), "{one:?}"));
+            scope.spawn(move || trial(one).unwrap_or_else(|error| panic!("{one:?}: {error}")));
         }
     });
 }
@@ -66,7 +62,7 @@ fn python(file: &str, class: &str, ports: &[String; 4]) -> Process {
     program
 }
 
-fn planted((file, line): &(String, String), limits: &str) -> Result<(), String> {
+fn planted((file, line): &(String, String)) -> Result<(), String> {
     let ((class, args), expected) =
         line.split_once(" =>").map(|(run, end)| (run.split_once(' ').unwrap_or((run, "")), end)).unwrap();
     let ports = [(); 4].map(|()| free_port().to_string());
@@ -75,7 +71,7 @@ fn planted((file, line): &(String, String), limits: &str) -> Result<(), String> 
     let names = ["PORT", "NEIGHBOUR", "SUPERVISOR", "SPARE"].iter().zip(&ports);
     let output = check(
         &names
-            .fold(format!("PORT {args} {role} {limits} --format json"), |args, (name, port)| args.replace(name, port)),
+            .fold(format!("PORT {args} {role} {LIMITS} --format json"), |args, (name, port)| args.replace(name, port)),
     );
     let (found, errors) = (findings(&output), String::from_utf8_lossy(&output.stderr));
     let reached =
@@ -111,16 +107,11 @@ fn each_mistake_is_found_and_no_dialect_fails() {
 }
 
 /// A server that answers one line on each connection.
-fn answering(answer: fn(&str) -> &str) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let line = BufReader::new(&stream).lines().next().and_then(Result::ok).unwrap_or_default() + "\n";
-            let _ = stream.write_all(answer(&line).as_bytes());
-        }
-    });
-    address
+fn answering(answer: fn(&str) -> &str) -> Server {
+    Server::start(move |mut stream| {
+        let line = BufReader::new(stream).lines().next().and_then(Result::ok).unwrap_or_default() + "\n";
+        let _ = stream.write_all(answer(&line).as_bytes());
+    })
 }
 
 fn loaded_master(args: &str) -> NodeProcess {
@@ -137,10 +128,9 @@ fn our_master_and_worker_pass_in_each_generation() {
     // In one run, these would wait for the master's pauses between its requests for help.
     let parts = ["master", "worker", "peer S3-CT06", "peer S3-CT07", "peer S3-CT01 S3-CT02 S3-CT04 S3-CT05 S3-CT08 R"];
     trials.extend(parts.iter().flat_map(|part| [("2025-2", *part), ("2026-1", *part)]));
-    try_all(&trials, |(generation, role), _| {
-        let limits = "--timeout 8";
+    try_all(&trials, |(generation, role)| {
         let [other, supervisor, udp] = [(); 3].map(|()| free_port());
-        let args = format!("--as {role} --generation {generation} {limits} --format json");
+        let args = format!("--as {role} --generation {generation} --timeout 8 --format json");
         let output = if *role == "worker" {
             let _worker =
                 Process::spawn(&mut command(["worker", "--ephemeral", "--master", &format!("127.0.0.1:{other}")]));
@@ -179,23 +169,21 @@ fn a_missing_precondition_is_no_failure_and_a_seed_repeats_the_ids() {
 
 #[test]
 fn a_program_that_answers_only_envelopes_is_of_2026_2() {
-    try_all(&[()], |(), limits| {
-        let address = answering(|line| if line.contains("sd_2026_2_v1") { line } else { "" });
-        let report = printed(&format!("{address} S1 {limits}"));
-        if report.contains("--generation 2026-2") { Ok(()) } else { Err(report) }
-    });
+    let server = answering(|line| if line.contains("sd_2026_2_v1") { line } else { "" });
+    let report = printed(&format!("{} S1 {LIMITS}", server.address()));
+    assert!(report.contains("--generation 2026-2"), "{report}");
 }
 
 #[test]
 fn each_form_escapes_what_the_program_says() {
-    let address = answering(|_| "<b>&\x1b[2J\r\u{9b}```\n");
+    let server = answering(|_| "<b>&\x1b[2J\r\u{9b}```\n");
     for (form, part) in [
         ("text --lang pt-BR", "não é um objeto JSON"),
         ("json", "\"key\": \"not-json\""),
         ("junit", "&lt;b&gt;&amp;"),
         ("markdown", "\n    received   #1 <b>"),
     ] {
-        let report = printed(&format!("{address} S1 --generation seed --timeout 20 --format {form}"));
+        let report = printed(&format!("{} S1 --generation seed --timeout 20 --format {form}", server.address()));
         assert!(report.contains(part) && !report.contains(['\x1b', '\r', '\u{9b}']), "{report}");
     }
 }
@@ -203,9 +191,9 @@ fn each_form_escapes_what_the_program_says() {
 #[test]
 #[ignore = "needs nc"]
 fn netcat_lines_get_the_same_answers() {
-    try_all(&["R-SPLIT", "R-JOINED", "R-LONG", "R-EXTRA", "S3-CT03", "S2-CT04"], |id, limits| {
+    try_all(&["R-SPLIT", "R-JOINED", "R-LONG", "R-EXTRA", "S3-CT03", "S2-CT04"], |id| {
         let node = loaded_master("");
-        let case = cases(&check(&format!("{} {id} {limits} --format json", node.port))).pop().ok_or("no case")?;
+        let case = cases(&check(&format!("{} {id} {LIMITS} --format json", node.port))).pop().ok_or("no case")?;
         let output = Command::new("sh").args(["-c", case["netcat"].as_str().unwrap_or_default()]).output().unwrap();
         let gist =
             |line: &str| line.parse::<Value>().ok().map(|line| ["TASK", "STATUS", "type"].map(|key| line[key].clone()));
@@ -219,10 +207,10 @@ fn netcat_lines_get_the_same_answers() {
 #[test]
 #[ignore = "needs python3 and nc"]
 fn a_netcat_line_plays_the_master_of_a_worker() {
-    try_all(&[("base", true), ("worker_reads_once", false)], |(name, works), limits| {
+    try_all(&[("base", true), ("worker_reads_once", false)], |(name, works)| {
         let ports = [(); 4].map(|()| free_port().to_string());
         let _worker = python(&format!("{ROOT}/tests/fixtures/mistakes/{name}.py"), "Worker", &ports);
-        let case = cases(&check(&format!("{} R-SPLIT --as worker {limits} --format json", ports[0])))
+        let case = cases(&check(&format!("{} R-SPLIT --as worker {LIMITS} --format json", ports[0])))
             .pop()
             .ok_or("no case")?;
         let output = Command::new("sh").args(["-c", case["netcat"].as_str().unwrap_or_default()]).output().unwrap();

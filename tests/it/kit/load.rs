@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::support::NodeProcess;
 use crate::support::process::{command, run};
-use crate::support::wait::pause;
+use crate::support::wait::sleep;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi";
 /// Twenty requests, however slow the machine is.
@@ -74,7 +74,7 @@ fn every_mode_sends_exactly_what_is_due() {
 #[test]
 fn latency_counts_from_the_intended_start() {
     let (to, _) = serve(|_| {
-        pause(Duration::from_millis(20));
+        sleep(Duration::from_millis(20));
         "{}\n".into()
     });
     let report = all_good(&format!("{to} --concurrent 1"));

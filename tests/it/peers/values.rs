@@ -207,8 +207,7 @@ fn a_member_without_a_reachable_peer_says_so_and_keeps_its_stored_values() {
 
 #[test]
 fn the_example_with_three_members_runs() {
-    let program = std::path::Path::new(env!("CARGO_BIN_EXE_mutirao")).with_file_name("examples").join("members");
-    let mut example = Process::spawn(&mut std::process::Command::new(program));
+    let mut example = Process::spawn(&mut crate::support::process::example("members"));
     assert!(example.wait().0.success(), "{}", example.stderr.text());
     wait_until("its output", || example.stdout.lines().len() == 3);
     let expected = ["caio knows ana, bia, caio and reads green", "bia reads blue", "caio is back and reads blue"];

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::support::group::{Masters, QUICK};
 use crate::support::ports::free_port;
 use crate::support::process::{PROGRAM, Process};
-use crate::support::wait::pause;
+use crate::support::wait::sleep;
 use crate::support::{Client, DEADLINE, Line, NodeProcess, wait_until};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
@@ -150,7 +150,7 @@ fn http_is_recognised_when_its_method_comes_in_pieces() {
     for cut in 1..4 {
         let mut stream = connect(node.port);
         stream.write_all(&b"GET / HTTP/1.0\r\n\r\n"[..cut]).unwrap();
-        pause(Duration::from_millis(20));
+        sleep(Duration::from_millis(20));
         stream.write_all(&b"GET / HTTP/1.0\r\n\r\n"[cut..]).unwrap();
         let answer = read_all(&mut stream);
         assert!(answer.starts_with("HTTP/1.1 200 "), "cut at {cut}: {answer:?}");
@@ -182,7 +182,7 @@ fn lines_in_the_body_of_a_post_are_never_tasks() {
             if stream.write_all(piece.as_bytes()).is_err() {
                 break;
             }
-            pause(Duration::from_millis(20));
+            sleep(Duration::from_millis(20));
         }
         let answer = read_all(&mut stream);
         assert!(!answer.contains("ALIVE"), "a task in a body was answered: {answer}");

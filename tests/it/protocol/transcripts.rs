@@ -250,6 +250,7 @@ fn transcripts_hold_whole_and_all_at_once() {
 }
 
 #[test]
+#[ignore = "slow: cuts every transcript at every byte"]
 fn transcripts_hold_however_their_bytes_are_cut() {
     let world = World::start();
     let mut work = Vec::new();

@@ -1,5 +1,6 @@
 //! `node cluster --nodes`: web servers and the proxy as a unit.
 
+use std::io::Read;
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
@@ -14,7 +15,7 @@ use tempfile::TempDir;
 use crate::support::ports::free_port;
 use crate::support::process::{PROGRAM, Process, command};
 use crate::support::web::{Reply, get, request, send, text_of};
-use crate::support::{wait::pause, wait_for, wait_until};
+use crate::support::{DEADLINE, wait::sleep, wait_for, wait_until};
 
 /// The command, its directory, and the port of the proxy. The ports of the servers follow.
 fn prepare(nodes: u16, options: &[&str]) -> (Command, TempDir, u16) {
@@ -134,7 +135,16 @@ fn running_requests_finish_and_servers_may_clean_up() {
 fn output_that_nobody_reads_stops_no_server() {
     let (mut command, _dir, port) = prepare(1, &["--command", "seq 50000; \"$NODE_PROGRAM\" webserver"]);
     let mut child = command.args(["--start-timeout", "20"]).stdout(Stdio::piped()).spawn().unwrap();
-    let answers = || TcpStream::connect(("127.0.0.1", port)).is_ok() && get(port, "/").status == 200;
+    // The cluster binds the port for a moment to see whether it is free, and resets who connects just then.
+    let answers = || {
+        let mut status = [0; 12];
+        let asked = TcpStream::connect(("127.0.0.1", port)).and_then(|mut stream| {
+            stream.set_read_timeout(Some(DEADLINE))?;
+            stream.write_all(text_of("GET /", &[], "").as_bytes())?;
+            stream.read_exact(&mut status)
+        });
+        asked.is_ok() && status == *b"HTTP/1.1 200"
+    };
     let answered = std::panic::catch_unwind(|| wait_until("an answer", answers));
     child.kill().and_then(|()| child.wait()).unwrap();
     answered.unwrap();
@@ -197,7 +207,7 @@ fn a_rolling_restart_under_load_loses_and_repeats_nothing() {
                 scope.spawn(move || {
                     while !restarts.is_finished() {
                         let number = next.fetch_add(1, Relaxed);
-                        pause((number * Duration::from_millis(1)).saturating_sub(began.elapsed()));
+                        sleep((number * Duration::from_millis(1)).saturating_sub(began.elapsed()));
                         let (method, body) = [("POST", "body"), ("GET", "")][number as usize % 2];
                         let what = format!("{method} /{number}?delay=5ms");
                         client.get_mut().write_all(text_of(&what, &[], body).as_bytes()).unwrap();

@@ -212,28 +212,40 @@ fn the_end_of_an_executor_is_the_end_of_its_runs() {
 }
 
 #[cfg(unix)]
-#[test]
-fn the_services_of_the_examples_work() {
+fn examples() -> Bench {
     let directory = Some(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/services"));
-    let bench = Bench::with(ExecutorConfig { directory, ..ExecutorConfig::default() });
+    Bench::with(ExecutorConfig { directory, ..ExecutorConfig::default() })
+}
+
+#[cfg(unix)]
+#[test]
+fn the_example_in_shell_works() {
+    let bench = examples();
     let kernel = bench.ok("hostinfo.kernel", Value::Null);
     let name = Command::new("uname").arg("-s").output().unwrap();
     assert_eq!(kernel["name"].as_str(), std::str::from_utf8(&name.stdout).unwrap().lines().next());
     assert!(!bench.ok("hostinfo.uptime", Value::Null).as_str().unwrap().is_empty());
     let disk = bench.ok("hostinfo.disk", Value::Null);
     assert!(disk["total_kb"].as_u64().unwrap() >= disk["free_kb"].as_u64().unwrap(), "{disk}");
-    if has("python3") {
-        let text = json!({"text": "one two\ntwo é", "n": 2});
-        assert_eq!(bench.ok("wordcount.count", text.clone()), json!({"lines": 2, "words": 4, "characters": 13}));
-        assert_eq!(bench.ok("wordcount.top", text), json!([["two", 2], ["one", 1]]));
-        let (detail, _, retry) = failed(bench.call("wordcount.count", json!({})));
-        assert!(detail.contains("`text` is missing") && !retry, "{detail}");
-    }
-    // A `node` that is a node of mutirão has no such option.
-    if Command::new("node").args(["-e", "0"]).status().is_ok_and(|status| status.success()) {
-        assert_eq!(bench.ok("slug.run", json!({"text": "Olá, Mutirão!"})), json!({"slug": "ola-mutirao"}));
-        assert!(failed(bench.call("slug.run", json!(1))).0.contains("`text` is missing"));
-    } else {
-        println!("skipped: Node.js is not installed as `node`");
-    }
+}
+
+#[cfg(unix)]
+#[test]
+#[ignore = "needs python3"]
+fn the_example_in_python_works() {
+    let bench = examples();
+    let text = json!({"text": "one two\ntwo é", "n": 2});
+    assert_eq!(bench.ok("wordcount.count", text.clone()), json!({"lines": 2, "words": 4, "characters": 13}));
+    assert_eq!(bench.ok("wordcount.top", text), json!([["two", 2], ["one", 1]]));
+    let (detail, _, retry) = failed(bench.call("wordcount.count", json!({})));
+    assert!(detail.contains("`text` is missing") && !retry, "{detail}");
+}
+
+#[cfg(unix)]
+#[test]
+#[ignore = "needs Node.js"]
+fn the_example_in_javascript_works() {
+    let bench = examples();
+    assert_eq!(bench.ok("slug.run", json!({"text": "Olá, Mutirão!"})), json!({"slug": "ola-mutirao"}));
+    assert!(failed(bench.call("slug.run", json!(1))).0.contains("`text` is missing"));
 }

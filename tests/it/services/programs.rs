@@ -375,10 +375,8 @@ fn the_tree_of_a_program_ends_with_it() {
 
 #[test]
 #[cfg(target_os = "linux")]
+#[ignore = "needs python3"]
 fn memory_has_a_limit() {
-    if !has("python3") {
-        return;
-    }
     let hungry = "import json, sys\nfor line in sys.stdin:\n    r = json.loads(line)\n    n = len(bytearray(r['PARAMS'] << 20))\n    \
                   print(json.dumps({'ID': r['ID'], 'RESULT': n}), flush=True)\n";
     let text = "name = \"m\"\ncommand = [\"python3\", \"m.py\"]\nmethods = [\"run\"]\nmemory = \"200MiB\"\n";

@@ -8,7 +8,7 @@ use super::book::{Book, call};
 use super::lease::{self, Grant};
 use super::register::{self, Stamp};
 use super::seed::Draw;
-use crate::support::wait::pause;
+use crate::support::wait::sleep;
 use crate::support::{Client, Line};
 
 /// The settings that are registers here, and the least of the values that they are given: none of them does anything to the nodes.
@@ -227,7 +227,7 @@ impl<'a> Caller<'a> {
         }
         let Some(line) = &mut self.line else {
             // It is down: others may be up, and it may be back soon.
-            pause(Duration::from_millis(10));
+            sleep(Duration::from_millis(10));
             return self.counted("NOT SENT", Asked::Nothing);
         };
         let sent = line.send(format!("{request}\n").as_bytes());

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::clients::Doors;
 use super::seed::Draw;
-use crate::support::wait::pause;
+use crate::support::wait::sleep;
 use crate::support::{Client, Line};
 
 /// The shortest term that there is.
@@ -65,7 +65,7 @@ impl Contender<'_> {
         let mut is_over = false;
         while !is_over && !held.is_lapsed(self.now()) && self.now() < leave && !stop.load(Ordering::Relaxed) {
             if self.now() < held.renew_at() {
-                pause(Duration::from_millis(20));
+                sleep(Duration::from_millis(20));
                 continue;
             }
             let sent = self.now();

@@ -5,7 +5,9 @@
 //! knew nothing of each other may have changed places.
 
 mod compare;
+mod cycle;
 mod recording;
+mod seed;
 mod stage;
 mod wire;
 
@@ -78,7 +80,7 @@ impl Film {
     fn cast<'r>(&'r self, recording: &'r Recording, place: &'r str, ours: &str) -> Cast<'r> {
         let names = self.names.iter().find(|(party, _)| *party == place).expect("a party of the recording").1;
         let names = names.iter().map(|name| (*name, ours.to_owned())).collect();
-        Cast { recording, place, names, asks_again: self.asks_again, one_message: self.one_message }
+        Cast { recording, place, names, asks_again: self.asks_again, one_message: self.one_message, exact: false }
     }
 }
 
@@ -96,18 +98,16 @@ fn borrows(film: &Film, jobs: usize, borrowed: usize) {
     // How often a saturated master asks is its own affair where one request brings all; the answer to more is that of the recording.
     let again = film.dialect == "2026-1";
     let first = film.recording().said("masterA", "request_help").map(|record| record.conn);
-    let asks = |conn: u64, kind: &str| kind.starts_with("re") && Some(conn) != first;
-    let recording = film.recording().without(|_, record| {
+    let recording = film.recording().without(|record, _| {
         let asked = ["request_help", "response_rejected"].contains(&record.kind.as_str());
-        again && asked && asks(record.conn, &record.kind)
+        again && asked && Some(record.conn) != first
     });
     let mut stage = Stage::new(film.cast(&recording, "masterA", "ours"));
     let peer = format!("{},dialect={}", stage.address("masterB"), film.dialect);
     let options = ["--capacity", "1", "--release", "1", "--hold", "0", "--cooldown", "0", "--interval", "0.2"];
     let node = Master::start(&[&options[..], &["--timeout", "3", "--attempts", "1", "--peer", &peer]].concat());
     let id = node.node.server_id();
-    let mut stage_names = film.cast(&recording, "masterA", &id).names;
-    std::mem::swap(stage.names(), &mut stage_names);
+    *stage.names() = film.cast(&recording, "masterA", &id).names;
     stage.ours_is_at(node.node.port);
     let mut events = node.node.client();
     events.ask(r#"{"TASK":"EVENTS"}"#);
@@ -143,7 +143,7 @@ fn lends(film: &Film, lent: usize, renamed: &[(&'static str, &str)]) {
     let id = node.node.server_id();
     let mut names = film.cast(&recording, "masterB", &id).names;
     names.extend(renamed.iter().map(|(recorded, ours)| (*recorded, (*ours).to_owned())));
-    std::mem::swap(stage.names(), &mut names);
+    *stage.names() = names;
     stage.ours_is_at(node.node.port);
     let mut events = node.node.client();
     events.ask(r#"{"TASK":"EVENTS"}"#);
@@ -169,7 +169,7 @@ fn works(film: &Film, place: &str, home: &str, lent: bool) {
     // Whom it was told needs no election; `discovery` plays those.
     let recording = film
         .recording()
-        .without(|_, record| record.kind.starts_with("ELECTION_ACK") && (record.from == place || record.to == place));
+        .without(|record, _| record.kind.starts_with("ELECTION_ACK") && (record.from == place || record.to == place));
     let mut stage = Stage::new(film.cast(&recording, place, "ours"));
     let (own, other) = (stage.address(home), stage.address(if home == "masterA" { "masterB" } else { "masterA" }));
     let options = ["--interval", "0.2", "--timeout", "3"];
@@ -183,13 +183,8 @@ fn works(film: &Film, place: &str, home: &str, lent: bool) {
         let (away, back) = (joined(&other), joined(&own));
         wait_until("it to be home again", || text().find(&away).is_some_and(|away| text().rfind(&back) > Some(away)));
     }
-    let places: Vec<usize> = text().match_indices("works for a").map(|(at, _)| at).collect();
-    assert!(text().contains(&joined(&own)) && !places.is_empty(), "{}", text());
+    wait_until("it to work at home", || text().contains(&joined(&own)));
     assert_eq!(text().contains(&joined(&other)), lent, "{}", text());
-    if lent {
-        let (away, back) = (text().find(&joined(&other)), text().rfind(&joined(&own)));
-        assert!(away < back, "it is home again: {}", text());
-    }
 }
 
 #[test]

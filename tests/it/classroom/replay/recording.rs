@@ -15,8 +15,18 @@ pub(crate) struct Record {
     pub(crate) to: String,
     /// The exact text, newline included; empty where it is the end of the connection.
     pub(crate) raw: String,
+    /// The same as JSON.
+    pub(crate) line: Value,
     /// Its kind, as [`kind`] tells.
     pub(crate) kind: String,
+}
+
+impl Record {
+    /// The end of a connection.
+    fn end(conn: u64, by: &str) -> Record {
+        let kind = "end".to_owned();
+        Record { conn, from: by.to_owned(), to: String::new(), raw: String::new(), line: Value::Null, kind }
+    }
 }
 
 /// A trimmed recording: `fixtures/NAME.ndjson`.
@@ -36,8 +46,7 @@ impl Recording {
             let text = |key: &str| entry[key].as_str().map(str::to_owned).unwrap_or_default();
             let conn = entry["conn"].as_u64().expect("a connection has a number");
             if entry["ev"] == "close" {
-                let (from, kind) = (text("by"), "end".to_owned());
-                recording.records.push(Record { conn, from, to: String::new(), raw: String::new(), kind });
+                recording.records.push(Record::end(conn, &text("by")));
                 continue;
             }
             let raw = text("raw");
@@ -49,10 +58,11 @@ impl Recording {
             if entry["dir"] == "c>s" {
                 recording.openers.entry(conn).or_insert_with(|| text("from"));
                 let address = text("dst");
-                let (ip, port) = address.rsplit_once(':').expect("ip:port");
+                // Recordings in which no line names an address have none.
+                let (ip, port) = address.rsplit_once(':').unwrap_or(("", "0"));
                 recording.listens(&text("to"), ip, port.parse().expect("a port"));
             }
-            recording.records.push(Record { conn, from: text("from"), to: text("to"), raw, kind });
+            recording.records.push(Record { conn, from: text("from"), to: text("to"), raw, line: said, kind });
         }
         recording
     }
@@ -64,10 +74,33 @@ impl Recording {
         }
     }
 
-    /// Leaves out what is told by `is`.
-    pub(crate) fn without(mut self, is: impl Fn(usize, &Record) -> bool) -> Recording {
-        let all = std::mem::take(&mut self.records).into_iter().enumerate();
-        self.records = all.filter(|(at, record)| !is(*at, record)).map(|(_, record)| record).collect();
+    /// Leaves out the records for which `is` holds. It also gets the later ones of the same connection.
+    pub(crate) fn without(mut self, is: impl Fn(&Record, &[Record]) -> bool) -> Recording {
+        let all = std::mem::take(&mut self.records);
+        for (at, record) in all.iter().enumerate() {
+            let later: Vec<Record> = all[at + 1..].iter().filter(|next| next.conn == record.conn).cloned().collect();
+            if !is(record, &later) {
+                self.records.push(record.clone());
+            }
+        }
+        self
+    }
+
+    /// Lets `master` close a connection of the worker cycle where the recorded worker went on with a new one.
+    pub(crate) fn with_ends(mut self, master: &str) -> Recording {
+        let mut current = None;
+        let mut ended = Vec::new();
+        for record in std::mem::take(&mut self.records) {
+            if record.kind == "ALIVE"
+                && let Some(left) = current.replace(record.conn).filter(|conn| *conn != record.conn)
+            {
+                self.records.push(Record::end(left, master));
+                ended.push(left);
+            }
+            if !ended.contains(&record.conn) {
+                self.records.push(record);
+            }
+        }
         self
     }
 

@@ -5,7 +5,7 @@
 //! before. What it says more often than was recorded is answered as the recorded peer answered the like: it is asked for work again until the
 //! recorded answer comes, and a task that it gives beyond the recorded ones is done.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{Ipv4Addr, TcpListener};
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use super::recording::{Record, Recording, is_order, kind};
 use super::wire::Wire;
 use crate::support::ports::free_port;
 use crate::support::student::python;
-use crate::support::wait::pause;
+use crate::support::wait::sleep;
 
 /// How long the play may stand still: the longest wait of a protocol is five seconds.
 const STANDS_STILL: Duration = Duration::from_secs(30);
@@ -46,6 +46,8 @@ pub(crate) struct Cast<'r> {
     pub(crate) asks_again: bool,
     /// They do so on a new connection.
     pub(crate) one_message: bool,
+    /// Our node must say no other keys than were recorded, and the same `USER`.
+    pub(crate) exact: bool,
 }
 
 /// The play.
@@ -62,6 +64,8 @@ pub(crate) struct Stage<'r> {
     hands: BTreeMap<String, Hand>,
     /// The play has begun.
     begun: bool,
+    /// The recorded tasks for which our node has got a job.
+    fed: BTreeSet<usize>,
     /// What was said and heard, for a test that fails.
     log: VecDeque<String>,
     moved: Instant,
@@ -92,6 +96,7 @@ impl<'r> Stage<'r> {
             marks: Vec::new(),
             hands,
             begun: false,
+            fed: BTreeSet::new(),
             log: VecDeque::new(),
             moved: Instant::now(),
         }
@@ -112,7 +117,7 @@ impl<'r> Stage<'r> {
         self.ports.insert(self.cast.place.to_owned(), port);
     }
 
-    /// Plays until everything has happened. `feeds` submits a job of this USER to our node, where a worker is given one in answer to ALIVE.
+    /// Plays until everything has happened. `feeds` submits a job of this USER to our node, where a worker is given one.
     pub(crate) fn play(&mut self, feeds: &mut dyn FnMut(Value)) {
         self.begun = true;
         self.moved = Instant::now();
@@ -127,7 +132,7 @@ impl<'r> Stage<'r> {
                     .collect();
                 panic!("the play stands still at line {}: {open:#?}\n{}", waits + 1, self.told());
             }
-            pause(Duration::from_millis(2));
+            sleep(Duration::from_millis(2));
         }
     }
 
@@ -137,7 +142,7 @@ impl<'r> Stage<'r> {
         while !ended() {
             assert!(begun.elapsed() < STANDS_STILL, "waited in vain for: {what}\n{}", self.told());
             self.step(&mut |_| ());
-            pause(Duration::from_millis(2));
+            sleep(Duration::from_millis(2));
         }
     }
 
@@ -181,6 +186,10 @@ impl<'r> Stage<'r> {
             return self.has_happened(at);
         }
         if record.from == place {
+            // A task that is pushed: it follows the acknowledgement of the last one.
+            if record.kind == "QUERY" && !self.hands.get(&record.to).is_some_and(|hand| hand.reports) {
+                self.feed(at, feeds);
+            }
             return false;
         }
         if record.to != place {
@@ -201,10 +210,10 @@ impl<'r> Stage<'r> {
         let is_alive = record.kind == "ALIVE";
         if is_alive {
             // What the recorded answer gives it must be there.
-            let answer = recording.records[at + 1..].iter().find(|next| next.conn == record.conn && next.from == place);
-            if let Some(answer) = answer.filter(|answer| answer.kind == "QUERY") {
-                let user: Value = serde_json::from_str(&answer.raw).expect("JSON");
-                feeds(user["USER"].clone());
+            let is_answer =
+                |next: &usize| recording.records[*next].conn == record.conn && recording.records[*next].from == place;
+            if let Some(answer) = (at + 1..self.done.len()).find(is_answer) {
+                self.feed(answer, feeds);
             }
         }
         if let Some(hand) = self.hands.get_mut(&record.from) {
@@ -212,6 +221,14 @@ impl<'r> Stage<'r> {
         }
         self.say(at);
         self.has_happened(at)
+    }
+
+    /// Gives our node a job, once, if the recorded one gave out a task at this place.
+    fn feed(&mut self, at: usize, feeds: &mut dyn FnMut(Value)) {
+        let record = &self.cast.recording.records[at];
+        if record.kind == "QUERY" && self.fed.insert(at) {
+            feeds(record.line["USER"].clone());
+        }
     }
 
     fn has_happened(&mut self, at: usize) -> bool {
@@ -298,6 +315,10 @@ impl<'r> Stage<'r> {
         let recorded: Value = serde_json::from_str(&self.replaced(&record.raw)).expect("JSON");
         let context = format!("{} says {kind} to {party}\n{}", self.cast.place, self.told());
         serves(&recorded, line, answers, &context);
+        if self.cast.exact {
+            serves(line, &recorded, answers, &context);
+            assert_eq!(line["USER"], recorded["USER"], "{context}");
+        }
         if let (Some(mark), Some(ours)) = (recorded["request_id"].as_str(), line["request_id"].as_str()) {
             self.marks.push((mark.to_owned(), ours.to_owned()));
         }
@@ -330,8 +351,7 @@ impl<'r> Stage<'r> {
         let recording = self.cast.recording;
         for (at, record) in recording.records.iter().enumerate() {
             if record.from == self.cast.place && record.to == party && record.kind == "HEARTBEAT" {
-                let recorded: Value = serde_json::from_str(&record.raw).expect("JSON");
-                serves(&recorded, line, false, "a heartbeat");
+                serves(&record.line, line, false, "a heartbeat");
                 self.real.entry(record.conn).or_insert(wire);
                 self.done[at] = true;
             } else if record.from == party && record.to == self.cast.place && record.kind == "HEARTBEAT ALIVE" {
@@ -387,6 +407,8 @@ impl<'r> Stage<'r> {
             "request_help" => recording.said(party, "response_rejected").map(|record| record.raw.clone()),
             // 3.2b of the course's protocol: none was recorded.
             "WORKER_REQUEST" => Some("{\"SERVER_UUID\": \"SERVER_2\", \"RESPONSE\": \"UNAVAILABLE\"}\n".to_owned()),
+            // The recorded worker was sent away, or the recording ended, before it could say that.
+            "PONG" | "STATUS" if self.cast.place == "worker" => return,
             "ALIVE" => return self.asked_again(wire, party),
             _ => panic!("our node says what {} never said: {line}\n{}", self.cast.place, self.told()),
         };

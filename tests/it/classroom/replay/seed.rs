@@ -1,0 +1,97 @@
+//! The recorded conversation of two nodes of the seed, replayed with our node in the place of either.
+//!
+//! `fixtures/seed.ndjson` holds the lines of the recording that are about data, in their order.
+
+use serde_json::Value;
+
+use super::recording::Recording;
+use crate::support::fake_peer::Closing;
+use crate::support::ports::free_port;
+use crate::support::{FakePeer, NodeProcess, wait_until};
+
+const SEED: &str = include_str!("../../../fixtures/seed.ndjson");
+
+/// One exchange on one connection of the recording.
+struct Exchange {
+    asker: String,
+    request: String,
+    answer: String,
+}
+
+fn exchanges() -> Vec<Exchange> {
+    let recording = Recording::read(SEED);
+    let exchange = |(conn, asker): (&u64, &String)| {
+        let records: Vec<_> = recording.records.iter().filter(|record| record.conn == *conn).collect();
+        let [request, answer] = records[..] else { panic!("expected one request and one answer, got {records:?}") };
+        assert_eq!((&request.from, &answer.to), (asker, asker));
+        Exchange { asker: asker.clone(), request: request.raw.clone(), answer: answer.raw.clone() }
+    };
+    recording.openers.iter().map(exchange).collect()
+}
+
+#[test]
+fn every_recorded_request_gets_the_recorded_answer_with_our_id() {
+    let exchanges = exchanges();
+    assert_eq!(exchanges.len(), 7, "the recording has seven heartbeats");
+    for place in ["nodeA", "nodeB"] {
+        let node = NodeProcess::start(&[]);
+        let id = node.server_id();
+        for exchange in exchanges.iter().filter(|exchange| exchange.asker != place) {
+            let mut recorded: Value = serde_json::from_str(&exchange.answer).expect("an answer is JSON");
+            recorded["SERVER_ID"] = id.clone().into();
+            let mut client = node.client();
+            client.send(exchange.request.as_bytes()).unwrap();
+            assert_eq!(client.json(), recorded, "in the place of {place}");
+            // The seed's client closes its end after the answer; nothing more may come.
+            client.finish();
+            assert_eq!(client.until_closed(), Vec::<String>::new());
+        }
+    }
+}
+
+#[test]
+fn a_recorded_peer_is_alive_while_it_answers_and_timeout_once_it_is_killed() {
+    for place in ["nodeA", "nodeB"] {
+        let exchanges = exchanges();
+        // What our node hears in this place: the answers to the requests that this place sent.
+        let exchange = exchanges.iter().find(|exchange| exchange.asker == place).expect("both places asked");
+        let peer = FakePeer::start(free_port(), exchange.answer.trim_end(), Closing::AfterAnswer);
+        let address = peer.address();
+        // The recording's 2 s and 6 s, ten and five times as fast.
+        let node = NodeProcess::start(&["--peer", &address, "--interval", "0.2", "--timeout", "1.2"]);
+        let mut stream = node.client();
+        stream.ask(r#"{"TASK":"EVENTS"}"#);
+        node.wait_status(&address, "ALIVE");
+        // Longer than the timeout by far: were the closes failures, it would show.
+        wait_until("fifteen heartbeats to be answered", || peer.heard().len() >= 15);
+        assert_eq!(node.status_of(&address).as_deref(), Some("ALIVE"));
+        let log = node.process.stderr.text();
+        assert!(!log.contains("TIMEOUT") && !log.contains("WARN"), "a close after an answer is no failure: {log}");
+
+        let recorded: Value = serde_json::from_str(&exchange.answer).expect("an answer is JSON");
+        let entry = node.nodes().into_iter().find(|entry| entry["ADDRESS"] == *address).expect("a configured peer");
+        assert_eq!(entry["SERVER_ID"], recorded["SERVER_ID"]);
+
+        drop(peer);
+        node.wait_status(&address, "TIMEOUT");
+        let mut kinds = Vec::new();
+        while kinds.last().is_none_or(|kind| kind != "PEER_TIMEOUT") {
+            kinds.push(stream.json()["EVENT"].as_str().expect("an event has a kind").to_owned());
+        }
+        let timeouts = kinds.iter().filter(|kind| *kind == "PEER_TIMEOUT").count();
+        assert_eq!(timeouts, 1, "{kinds:?}");
+    }
+}
+
+#[test]
+fn what_the_node_asks_is_understood_by_a_reader_of_the_seed() {
+    let exchange = &exchanges()[0];
+    let peer = FakePeer::start(free_port(), exchange.answer.trim_end(), Closing::AfterAnswer);
+    let told = format!("{},dialect=seed", peer.address());
+    let node = NodeProcess::start(&["--peer", &told, "--interval", "0.2", "--timeout", "2"]);
+    node.wait_status(&peer.address(), "ALIVE");
+    let recorded: Value = serde_json::from_str(&exchange.request).expect("a request is JSON");
+    for line in peer.heard() {
+        assert_eq!(serde_json::from_str::<Value>(&line).expect("a heartbeat is JSON"), recorded);
+    }
+}
