@@ -1,12 +1,13 @@
 //! A master and its workers are killed at random moments, and no accepted job is lost.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use serde_json::json;
 
 use crate::support::farm::{Master, worker_command};
 use crate::support::process::Process;
+use crate::support::wait::{sleep, wait_until};
 
 /// Fast enough that a lost worker is noticed within a second.
 const QUICK: [&str; 4] = ["--interval", "0.2", "--timeout", "1"];
@@ -19,6 +20,7 @@ fn survive(kills: u32, seed: u64) {
     let spawn = |name: &str| Process::spawn(&mut worker_command(&address, name, &options));
     let mut workers: Vec<Process> = (0..3).map(|nth| spawn(&format!("w{nth}"))).collect();
     let stop = AtomicBool::new(false);
+    let progress = AtomicU32::new(0);
     let mut random = seed;
     let accepted: Vec<String> = std::thread::scope(|scope| {
         let submitting = scope.spawn(|| {
@@ -31,16 +33,19 @@ fn survive(kills: u32, seed: u64) {
                     Some(answer) if answer["RESPONSE"] == "OK" => {
                         accepted.push(key);
                         number += 1;
+                        progress.store(number, Ordering::Relaxed);
                     }
                     // Killed before it answered: the same key again.
-                    _ => crate::support::wait::sleep(Duration::from_millis(2)),
+                    _ => sleep(Duration::from_millis(2)),
                 }
             }
             accepted
         });
-        for _ in 0..kills {
+        for kill in 0..kills {
+            // Kills prove little unless jobs are accepted between them.
+            wait_until("jobs to be accepted", || progress.load(Ordering::Relaxed) > kill / 2);
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            crate::support::wait::sleep(Duration::from_millis((random >> 33) % 60));
+            sleep(Duration::from_millis((random >> 33) % 60));
             match (random >> 60) % 4 {
                 0 | 1 => master.crash(),
                 nth => {
@@ -53,7 +58,6 @@ fn survive(kills: u32, seed: u64) {
         stop.store(true, Ordering::Release);
         submitting.join().unwrap()
     });
-    assert!(accepted.len() > usize::try_from(kills).unwrap() / 4, "only {} jobs were accepted", accepted.len());
     for key in &accepted {
         let request = json!({"TASK": "RESULT", "KEY": key, "WAIT_MS": 20_000});
         let answer = master.ask(&request);

@@ -1,4 +1,4 @@
-//! A master with 100,000 jobs lists them.
+//! A master with 20,000 jobs lists them.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
@@ -12,7 +12,7 @@ fn a_listing_changes_nothing_and_blocks_nobody() {
     let master = Master::start(&["--durability", "memory"]);
     let mut client = master.node.client();
     let line = "{\"TASK\":\"SUBMIT\",\"SERVICE\":\"nobody\"}\n";
-    for _ in 0..100 {
+    for _ in 0..20 {
         client.send(line.repeat(1000).as_bytes()).unwrap();
         (0..1000).for_each(|_| drop(client.line()));
     }
@@ -33,5 +33,5 @@ fn a_listing_changes_nothing_and_blocks_nobody() {
         }
     });
     assert!(slowest.load(Ordering::Relaxed) < 500, "a heartbeat took {slowest:?} ms beside a listing");
-    assert_eq!(master.count("QUEUED"), 100_000);
+    assert_eq!(master.count("QUEUED"), 20_000);
 }

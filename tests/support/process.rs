@@ -234,10 +234,16 @@ impl NodeProcess {
         answer["NODES"].as_array().unwrap_or_else(|| panic!("no list NODES in {answer}")).clone()
     }
 
+    /// The entry of the peer at this address, if there is one. A configured peer that has called before it has answered
+    /// has two for a moment, and the configured one is meant.
+    pub(crate) fn entry_of(&self, address: &str) -> Option<Value> {
+        let entries = self.nodes().into_iter().filter(|entry| entry["ADDRESS"] == *address);
+        entries.min_by_key(|entry| entry["LEARNT"] != "configured")
+    }
+
     /// The STATUS of the peer at this address, if there is one.
     pub(crate) fn status_of(&self, address: &str) -> Option<String> {
-        let entry = self.nodes().into_iter().find(|entry| entry["ADDRESS"] == *address)?;
-        entry["STATUS"].as_str().map(str::to_owned)
+        self.entry_of(address)?["STATUS"].as_str().map(str::to_owned)
     }
 
     /// Waits until the peer at this address has this STATUS.

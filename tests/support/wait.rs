@@ -18,7 +18,8 @@ pub(crate) fn wait_for<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T
             return found;
         }
         assert!(started.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain for: {what}");
-        sleep(Duration::from_millis(5));
+        // A long wait probes less often: each probe takes CPU from the node that is waited for.
+        sleep((started.elapsed() / 8).clamp(Duration::from_millis(5), Duration::from_millis(50)));
     }
 }
 

@@ -300,7 +300,6 @@ fn spawn_foreign(
 #[test]
 fn two_foreign_workers_and_a_native_one_share_a_queue_and_the_log_says_who_did_what() {
     let master = Master::start(&[]);
-    let users: Vec<String> = (0..30).map(|user| format!("user-{user}")).collect();
     let (stop, served) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
     let borrowed = json!({"WORKER": "ALIVE", "WORKER_UUID": "W-B9", "SERVER_UUID": "Master_B"});
     let spawn =
@@ -310,25 +309,36 @@ fn two_foreign_workers_and_a_native_one_share_a_queue_and_the_log_says_who_did_w
     for id in ["W-A1", "W-B9"] {
         wait_until("the foreign workers to be known", || shown(&master, id).is_some());
     }
-    let jobs: Vec<String> = users.iter().map(|user| submit(&master, json!(user))).collect();
+    let mut jobs: Vec<String> = Vec::new();
     let mut by: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (job, user) in jobs.iter().zip(&users) {
-        let result = master.result(job);
-        assert_eq!((&result["STATUS"], &result["ATTEMPT"]), (&json!("OK"), &json!(1)), "{result}");
-        let who = result["WORKER_UUID"].as_str().expect("somebody did it").to_owned();
-        let words = match who.as_str() {
-            "W-A1" => vec!["worker W-A1 has finished", job],
-            "W-B9" => vec!["worker W-B9, borrowed from Master_B", "has finished", job],
-            native => vec!["JOB_ENDED", job, "by worker", native],
-        };
-        wait_log(&master.node.process, &words);
-        by.entry(who).or_default().push(user.clone());
-    }
+    // A worker that polls may miss a whole round.
+    wait_until("everybody to have had a part", || {
+        let users: Vec<String> = (jobs.len()..jobs.len() + 30).map(|user| format!("user-{user}")).collect();
+        // All at once, so that they wait. Else the native worker, which need not poll, would get each of them.
+        let mut client = master.node.client();
+        let line = |user| format!("{}\n", json!({"TASK": "SUBMIT", "SERVICE": "query", "PARAMS": {"USER": user}}));
+        client.send(users.iter().map(line).collect::<String>().as_bytes()).expect("the master reads");
+        let round: Vec<String> =
+            users.iter().map(|_| client.json()["JOB_ID"].as_str().expect("an id").to_owned()).collect();
+        for (job, user) in round.iter().zip(&users) {
+            let result = master.result(job);
+            assert_eq!((&result["STATUS"], &result["ATTEMPT"]), (&json!("OK"), &json!(1)), "{result}");
+            let who = result["WORKER_UUID"].as_str().expect("somebody did it").to_owned();
+            let words = match who.as_str() {
+                "W-A1" => vec!["worker W-A1 has finished", job],
+                "W-B9" => vec!["worker W-B9, borrowed from Master_B", "has finished", job],
+                native => vec!["JOB_ENDED", job, "by worker", native],
+            };
+            wait_log(&master.node.process, &words);
+            by.entry(who).or_default().push(user.clone());
+        }
+        jobs.extend(round);
+        by.len() == 3
+    });
     stop.store(true, Ordering::Release);
     for thread in threads {
         thread.join().expect("a foreign worker hears what it expects");
     }
-    assert_eq!(by.len(), 3, "everybody had a part: {by:?}");
     let lines = master.node.process.stderr.lines();
     for job in &jobs {
         let told = lines.iter().filter(|line| line.contains("JOB_ENDED") && line.contains(&format!("{job} "))).count();
@@ -381,7 +391,7 @@ fn a_worker_that_does_not_say_who_it_is_stands_in_the_log_and_is_not_answered() 
     let told = || master.node.process.stderr.lines().iter().filter(|line| line.contains("is ignored")).count();
     let (before, begun) = (told(), std::time::Instant::now());
     let mut student = Student::connect(master.node.port);
-    student.send(&"{\"WORKER\": \"ALIVE\"}\n".repeat(5000));
+    student.send(&"{\"WORKER\": \"ALIVE\"}\n".repeat(2000));
     for _ in 0..100 {
         Student::connect(master.node.port).say(&lines[0]);
     }

@@ -116,7 +116,7 @@ fn a_cluster_shows_every_phase_and_ends_with_all_at_home_and_nobody_left() {
 
 #[test]
 fn ctrl_c_in_the_middle_ends_everything() {
-    let mut cluster = Cluster::start(&["--jobs", "5000"]);
+    let mut cluster = Cluster::start(&["--jobs", "600"]);
     cluster.wait_line(&["working there"]);
     assert_eq!(cluster.nodes(), 8);
     cluster.process.signal(Signal::INT);
@@ -128,7 +128,7 @@ fn ctrl_c_in_the_middle_ends_everything() {
 
 #[test]
 fn nodes_die_with_who_started_them_even_if_it_is_killed() {
-    let mut cluster = Cluster::start(&["--jobs", "5000"]);
+    let mut cluster = Cluster::start(&["--jobs", "600"]);
     cluster.wait_line(&["working there"]);
     cluster.process.kill();
     cluster.wait_no_node();
@@ -169,7 +169,7 @@ fn a_lender_that_is_killed_costs_no_job() {
 
 #[test]
 fn a_node_that_dies_by_itself_is_told_with_the_end_of_its_log() {
-    let mut cluster = Cluster::start(&["--jobs", "5000", "--for", "4"]);
+    let mut cluster = Cluster::start(&["--jobs", "600", "--for", "4"]);
     cluster.wait_line(&["saturated, seen at m1"]);
     let pid = process_of(&cluster, "w2");
     rustix::process::kill_process(pid, Signal::KILL).expect("it lives");

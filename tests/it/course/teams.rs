@@ -13,27 +13,13 @@ use uuid::Uuid;
 use crate::support::farm::Master;
 use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
-use crate::support::{Client, DEADLINE, Line, wait};
+use crate::support::{Client, DEADLINE, Line};
+pub(crate) use crate::support::{wait_for, wait_until};
 
 const VERSION: &str = "sd_2026_2_v1";
 
 /// Options of a master that borrows and lends without delay, even its last worker.
 pub(crate) const EAGER: [&str; 8] = ["--hold", "0.1", "--cooldown", "0.2", "--interval", "1", "--keep", "0"];
-
-/// Like [`wait::wait_for`], but probes less often, because dozens of cases wait at the same time.
-pub(crate) fn wait_for<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-    wait::wait_for(what, || {
-        let found = probe();
-        if found.is_none() {
-            wait::sleep(Duration::from_millis(60));
-        }
-        found
-    })
-}
-
-pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    wait_for(what, || condition().then_some(()));
-}
 
 /// `object`, with the keys of `changes` added or replaced.
 pub(crate) fn with(object: &Value, changes: Value) -> Value {

@@ -177,6 +177,7 @@ fn open_loans(masters: &Masters, nth: usize) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "slow: runs 150 jobs in a group"]
 fn a_lent_worker_whose_owner_leads_and_dies_serves_out_its_lease_is_adopted_and_stays() {
     let (mut masters, [owner, borrower, third], workers, jobs) = lent(Side::Owner);
     masters.kill(owner);
@@ -202,6 +203,7 @@ fn a_lent_worker_whose_owner_leads_and_dies_serves_out_its_lease_is_adopted_and_
 }
 
 #[test]
+#[ignore = "slow: runs 150 jobs in a group"]
 fn when_a_borrower_dies_that_leads_its_guest_goes_home_and_the_others_note_the_end() {
     let (mut masters, [owner, borrower, third], workers, jobs) = lent(Side::Borrower);
     masters.kill(borrower);

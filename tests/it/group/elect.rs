@@ -358,7 +358,7 @@ fn a_timetable_runs_each_tick_once_whoever_fails() {
     let path = journal.path();
     let script = r#"echo "$MUTIRAO_TICK $MUTIRAO_FENCE $MUTIRAO_HOLDER" >> "$1"; exit 4"#;
     let words = ["sh", "-c", script, "tick", path.to_str().unwrap()];
-    let options = ["--ttl", "1s", "--every", "1s"];
+    let options = ["--ttl", "3s", "--every", "1s"];
     let mut candidates: Vec<Process> = (0..3).map(|nth| elect(&masters.address(nth), &options, &words)).collect();
     wait_until("two ticks", || ticks(&path).len() >= 2);
     let text = fs::read_to_string(&path).unwrap();

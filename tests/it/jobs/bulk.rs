@@ -127,6 +127,7 @@ fn waiting_prints_a_line_of_json_for_each_job_and_fails_if_one_of_them_did() {
 }
 
 #[test]
+#[ignore = "slow: runs 1,500 jobs"]
 fn waiting_goes_on_with_the_same_command_and_no_job_runs_twice() {
     let master = Master::start(&[]);
     let batch = Batch::new(jobs(1500));

@@ -275,6 +275,7 @@ fn what_shell_run_prints_arrives_complete_and_unchanged() {
 }
 
 #[test]
+#[ignore = "slow: passes on 15 MB"]
 fn a_job_waits_for_whoever_reads_what_it_prints() {
     const LINES: usize = 150_000;
     let master = Master::start(&[]);

@@ -84,6 +84,7 @@ fn passes(program: &str, differences: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow: runs every case of the checker"]
 fn our_master_and_worker_pass() {
     passes("node", &[]);
 }

@@ -30,17 +30,13 @@ fn pair() -> (NodeProcess, NodeProcess) {
     (first, second)
 }
 
-fn entry_of(node: &NodeProcess, address: &str) -> Option<Value> {
-    node.nodes().into_iter().find(|entry| entry["ADDRESS"] == *address)
-}
-
 #[test]
 fn two_nodes_see_each_other_alive_by_their_ids() {
     let (first, second) = pair();
     first.wait_status(&second.address(), "ALIVE");
     second.wait_status(&first.address(), "ALIVE");
-    assert_eq!(entry_of(&first, &second.address()).unwrap()["SERVER_ID"], *second.server_id());
-    assert_eq!(entry_of(&second, &first.address()).unwrap()["SERVER_ID"], *first.server_id());
+    assert_eq!(first.entry_of(&second.address()).unwrap()["SERVER_ID"], *second.server_id());
+    assert_eq!(second.entry_of(&first.address()).unwrap()["SERVER_ID"], *first.server_id());
     assert_eq!((first.nodes().len(), second.nodes().len()), (1, 1), "nobody else is here");
 }
 
@@ -52,7 +48,7 @@ fn a_killed_peer_is_timeout_at_its_last_answer_plus_the_timeout_and_not_before()
     second.process.kill();
     let killed = Instant::now();
     let silent = wait_for("the killed peer to be TIMEOUT", || {
-        let entry = entry_of(&first, &address).expect("a configured peer stays in the registry");
+        let entry = first.entry_of(&address).expect("a configured peer stays in the registry");
         (entry["STATUS"] != "ALIVE").then_some(entry)
     });
     assert_eq!(silent["STATUS"], "TIMEOUT", "{silent}");
@@ -195,7 +191,7 @@ fn a_node_learns_a_native_peer_from_its_heartbeat() {
     let first = node(&[]);
     let second = node(&[&first.address()]);
     first.wait_status(&second.address(), "ALIVE");
-    let entry = entry_of(&first, &second.address()).unwrap();
+    let entry = first.entry_of(&second.address()).unwrap();
     assert_eq!(entry["LEARNT"], "heartbeat", "{entry}");
     assert_eq!(entry["SERVER_ID"], *second.server_id());
 }
@@ -206,7 +202,7 @@ fn a_peer_of_2026_1_that_answers_with_server_uuid_is_alive() {
     let peer = FakePeer::start(free_port(), answer, Closing::Never);
     let node = node(&[&peer.address()]);
     node.wait_status(&peer.address(), "ALIVE");
-    assert_eq!(entry_of(&node, &peer.address()).unwrap()["SERVER_ID"], "Master_B");
+    assert_eq!(node.entry_of(&peer.address()).unwrap()["SERVER_ID"], "Master_B");
     let heard = peer.heard();
     let first: Value = serde_json::from_str(&heard[0]).expect("a heartbeat is JSON");
     assert_eq!(first["TASK"], "HEARTBEAT", "{first}");
