@@ -1,6 +1,6 @@
 //! Clients that set, get, and take leases at nodes that come and go, and write down what they see.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -289,10 +289,10 @@ fn told(op: &lease::Op, answer: &Value, name: &str) -> lease::Ret {
     }
 }
 
-/// Rounds of calls by all clients until `until`. Between two rounds nobody calls, so that windows stay short whatever hangs.
-pub(crate) fn rounds(callers: &mut [Caller<'_>], until: Instant) -> u64 {
+/// Rounds of calls by all clients while `goes_on`. Between two rounds nobody calls, so that windows stay short whatever hangs.
+pub(crate) fn rounds(callers: &mut [Caller<'_>], goes_on: impl Fn() -> bool) -> u64 {
     let mut count = 0;
-    while Instant::now() < until {
+    while goes_on() {
         std::thread::scope(|scope| {
             for caller in callers.iter_mut() {
                 scope.spawn(|| caller.calls(CALLS_OF_A_ROUND));

@@ -43,7 +43,10 @@ impl Drop for Stop<'_> {
 pub(crate) fn run(doors: &dyn Doors, seed: u64, lasts: Duration, mut fault: impl FnMut(&mut Draw) -> String + Send) {
     let (book, stop) = (Book::default(), AtomicBool::new(false));
     let mut callers: Vec<Caller<'_>> = (0..CALLERS).map(|nth| Caller::new(nth, doors, &book, seed)).collect();
-    let until = Instant::now() + lasts;
+    let begun = Instant::now();
+    let seconds = lasts.as_secs();
+    // The faults that are drawn and the machine decide how many calls succeed, so a run goes on until enough have.
+    let goes_on = || begun.elapsed() < lasts || (book.counted("OK") < 10 * seconds && begun.elapsed() < 5 * lasts);
     let (faults, rounds, beliefs) = thread::scope(|scope| {
         let ends = &stop;
         let contenders: Vec<_> =
@@ -58,7 +61,7 @@ pub(crate) fn run(doors: &dyn Doors, seed: u64, lasts: Duration, mut fault: impl
         });
         let rounds = {
             let _stops = Stop(&stop);
-            rounds(&mut callers, until)
+            rounds(&mut callers, goes_on)
         };
         let faults: u64 = nemesis.join().expect("the faults end");
         let beliefs: Vec<Belief> =
@@ -74,7 +77,6 @@ pub(crate) fn run(doors: &dyn Doors, seed: u64, lasts: Duration, mut fault: impl
     let checked = book.check().unwrap_or_else(|error| panic!("{error}"));
     let held = contenders::check(beliefs).unwrap_or_else(|error| panic!("{error}"));
     println!("{checked:?}; {held} terms of one holder after the other");
-    let seconds = lasts.as_secs();
     assert!(faults >= seconds / 8 && done >= 10 * seconds && held as u64 >= seconds / 20, "that proves little");
     assert!(checked.unsettled * 100 <= checked.windows, "windows are too long to search: {checked:?}");
 }
