@@ -34,72 +34,53 @@
 //! The feature `cli` is the command line with its dependencies. It is on by default; programs that only use the library
 //! turn it off.
 
-// The modules, from the outermost to the innermost. A module imports only from those below it:
-//
-//   cli      one file per subcommand; no node logic
-//   proxy    the load balancer                                kit       checker, partner, recorder, load tester
-//   api      what programs use that run a node or ask one
-//   net      event loop, connections, clock, threads          sim       simulates network, clock and disks for tests
-//   store    state on disk that survives a restart            service   services that workers run
-//   http     HTTP framing and the routes of the API           auth      secrets, tokens and rights
-//   board    the state of a cluster, for the dashboard
-//   core     all decisions of a node: pure state machines, (input, now) -> outputs
-//   wire     lines, messages, limits, errors, dialects
-//   time     the time type that all modules share
-//
-// Start reading at `wire::Message`, which lists all protocol messages, then `core`, the rules for the state machines.
-//
-// Programs of version 0.1 use the modules themselves, as the tests, benchmarks and fuzz targets do, so they stay public.
-// The documentation shows them with `--cfg internals`.
+#![warn(missing_docs)]
 
-// Some functions serve only the command line and the simulator. With these two, the compiler finds what nobody uses.
-#![cfg_attr(not(feature = "cli"), allow(dead_code, unused_imports))]
+// This package is the facade and the command line. All other code is in `crates/`: `docs/architecture.md` has the map.
+//
+// The facade names each public item, and nothing else belongs to the library. Programs of version 0.1 use the modules below, as
+// tests, benchmarks and fuzz targets do, so they stay public. The documentation shows them with `--cfg internals`.
 
-mod api;
-mod auth;
-mod board;
 #[cfg(feature = "cli")]
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod cli;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod core;
+pub mod errors;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod http;
-#[cfg(feature = "cli")]
-mod kit;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod net;
-#[cfg(feature = "cli")]
-mod proxy;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod service;
+pub mod settings;
 #[cfg(feature = "cli")]
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod sim;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod store;
-mod text;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod time;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod wire;
 
-pub use api::{Changes, Client, Error, Events, Lock, Master, Member, Setup, StartError, Worker, errors, settings};
+#[doc(inline)]
+pub use mutirao_api::{Changes, Client, Error, Events, Lock, Master, Member, Setup, StartError, Worker};
 #[doc(no_inline)]
 pub use serde_json::{Value, json};
 
 #[doc(inline)]
-pub use auth::{Claims, Secret, TokenRequest, TokenRole, inspect};
+pub use mutirao_auth::{Claims, Secret, TokenRequest, TokenRole, inspect};
 #[doc(inline)]
-pub use net::{Certificates, Running, Stop};
+pub use mutirao_net::{Certificates, Running, Stop};
 #[doc(inline)]
-pub use service::{Context, Failure, JobFiles, Service};
+pub use mutirao_service::{Context, Failure, JobFiles, Service};
 #[doc(inline)]
-pub use store::SealKey;
+pub use mutirao_store::SealKey;
 #[doc(inline)]
-pub use wire::shared::{Change, Entry, Version};
+pub use mutirao_wire::shared::{Change, Entry, Version};
 #[doc(inline)]
-pub use wire::{
+pub use mutirao_wire::{
     Address, Event, EventKind, JobId, JobOutput, JobStatus, JobView, JobsQuery, Json, NodeEntry, ServerId, ServiceName,
     ServiceOffer, Stream, Submit, Token,
 };

@@ -12,7 +12,7 @@ use super::pretty::printable;
 use super::table::{BROKEN, Columns, UNUSUAL, WELL, grid};
 use super::values::Span;
 use super::waiting::pass;
-use crate::wire::Address;
+use mutirao_wire::Address;
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 

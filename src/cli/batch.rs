@@ -20,7 +20,9 @@ use super::question::{Told, all_pages, question};
 use super::table::{Columns, age_text, grid};
 use super::waiting::pass;
 use super::work::{WaitLimit, runs_command};
-use crate::wire::{BatchView, BatchesAnswer, Body, JobCounts, JobId, JobStatus, NamesQuery, RecordsQuery, ServiceName};
+use mutirao_wire::{
+    BatchView, BatchesAnswer, Body, JobCounts, JobId, JobStatus, NamesQuery, RecordsQuery, ServiceName, literal,
+};
 
 /// Options of `node batch`.
 #[derive(Args, Debug)]
@@ -126,7 +128,7 @@ impl Batch {
     /// The id and the command of each job with a wanted status, oldest first.
     fn jobs(&self, wanted: fn(JobStatus) -> bool) -> Outcome<Vec<(JobId, Work)>> {
         let (mut jobs, mut exists) = (Vec::new(), false);
-        let query = RecordsQuery { batch: Some(self.name.clone()), ..RecordsQuery::default() };
+        let query = literal!(RecordsQuery { batch: Some(self.name.clone()), ..RecordsQuery::default() });
         each_page_of_records(&mut self.to.open(), &query, |_, _, page| {
             exists |= !page.jobs.is_empty();
             let found = page.jobs.iter().filter(|job| wanted(job.view.status));

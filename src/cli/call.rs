@@ -6,14 +6,13 @@ use clap::Args;
 
 use super::ask::{AskError, Conversation, Reply, ask, follow, unexpected};
 use super::command_output::{self, CommandOutput, Form};
-use super::credentials;
-use super::exit;
 use super::question::question;
 use super::table::{self, Columns};
 use super::values::Span;
 use super::work::{Target, parse_json};
-use crate::text::printable;
-use crate::wire::{
+use super::{credentials, exit};
+use mutirao_wire::text::printable;
+use mutirao_wire::{
     Address, Body, Broadcast, BroadcastAnswer, Call, DEFAULT_CALL, Instance, Json, MAX_CALL, ServiceOffer,
 };
 
@@ -172,10 +171,10 @@ fn methods(offer: &ServiceOffer) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ask::tests::{Act, Script, redirect};
     use super::*;
-    use crate::wire::{CallAnswer, ErrorAnswer, ErrorCode, Place, ServerId, ServiceName};
     use clap::Parser;
+    use mutirao_api::scripted::{Act, Script, redirect};
+    use mutirao_wire::{CallAnswer, ErrorAnswer, ErrorCode, Place, ServerId, ServiceName};
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
 

@@ -16,7 +16,7 @@ use super::command_output::CommandOutput;
 use super::help::ProgramName;
 use super::path;
 use super::run::shell_word;
-use crate::net::tls::{ANY_MASTER, server_name};
+use mutirao_net::tls::{ANY_MASTER, server_name};
 
 const DAY: Duration = Duration::from_secs(86_400);
 const CA_DAYS: u32 = 7300;

@@ -11,7 +11,7 @@ use super::node_args::{RequestArgs, ToArgs};
 use super::pipeline::Fate;
 use super::question::{each_page_of_jobs, question};
 use super::work::{JobArgs, parse_job_id, parse_key};
-use crate::wire::{Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, JobsQuery, Message, RequestId};
+use mutirao_wire::{Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, JobsQuery, Message, RequestId};
 
 /// Options of `node cancel` and `node bury`.
 #[derive(Args, Debug)]
@@ -117,12 +117,12 @@ pub(super) fn change_many(
 
 #[cfg(test)]
 mod tests {
-    use super::super::ask::tests::{Act, Script};
     use super::super::command_output::tests::job;
     use super::super::exit;
     use super::super::jobs::tests::answer;
     use super::*;
-    use crate::wire::{ErrorAnswer, JobAnswer, JobId, JobStatus, JobTask};
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::{ErrorAnswer, JobAnswer, JobId, JobStatus, JobTask};
 
     #[test]
     fn the_job_is_told_as_it_stands_and_another_answer_is_an_error() {

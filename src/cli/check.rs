@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use super::exit;
 use super::values::Span;
-use crate::kit::check::course::catalogue::manifest;
-use crate::kit::check::report::{Format, Language};
-use crate::kit::check::{Case, Generation, Options, Role, Run, Verdict, cases, word};
-use crate::wire::Address;
+use mutirao_kit::check::course::catalogue::manifest;
+use mutirao_kit::check::report::{Format, Language};
+use mutirao_kit::check::{Case, Generation, Options, Role, Run, Verdict, cases, word};
+use mutirao_wire::Address;
 
 const WARNING: &str = "\
 The checker takes waiting tasks, reports invented results and borrows workers.

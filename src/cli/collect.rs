@@ -16,7 +16,7 @@ use super::job_file_results::{Outcome, ResultsError, results};
 use super::job_file_submit::progress;
 use super::node_args::ToArgs;
 use super::pretty::one_line;
-use crate::wire::{JobId, ServiceName, Stream};
+use mutirao_wire::{JobId, ServiceName, Stream};
 
 /// What a job runs.
 pub(super) struct Work {

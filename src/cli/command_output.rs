@@ -10,7 +10,7 @@ use super::exit;
 use super::pretty::{pretty, printable};
 use super::question::Told;
 use super::table::{Room, terminal_size};
-use crate::wire::{JobAnswer, JobStatus, Json, Stream};
+use mutirao_wire::{JobAnswer, JobStatus, Json, Stream};
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -244,11 +244,11 @@ pub(super) fn status_line(answer: &JobAnswer) -> String {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::wire::{JobTask, JobView};
+    use mutirao_wire::{JobTask, JobView};
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
 
-    pub(in crate::cli) use crate::api::ask::tests::job;
+    pub(in crate::cli) use mutirao_api::scripted::job;
 
     fn concluded(status: JobStatus, result: &str, reason: &str, shell: bool, streamed: bool) -> CommandOutput {
         let (result, reason) = (Json::new(result), Some(reason.to_owned()).filter(|reason| !reason.is_empty()));

@@ -7,9 +7,8 @@ use std::path::Path;
 
 use clap::{Arg, Command};
 
-use super::credentials;
-use super::exit;
 use super::help::ProgramName;
+use super::{credentials, exit};
 
 /// If this variable is set, the test writes the page instead of comparing it.
 const WRITE: &str = "MUTIRAO_WRITE_COMMANDS";

@@ -14,9 +14,10 @@ use super::options::{LogLevel, Output};
 use super::screen::{Form, Item, Screen};
 use super::table::{Room, terminal_size};
 use super::view::{self, Sightings, View};
-use crate::core::{FarmView, GroupStanding, Identity};
-use crate::net::Watcher;
-use crate::wire::{Event, EventKind, Iso8601, LoadAnswer, NodeEntry};
+use mutirao_agree::GroupStanding;
+use mutirao_machine::{FarmView, Identity};
+use mutirao_net::Watcher;
+use mutirao_wire::{Event, EventKind, Iso8601, LoadAnswer, NodeEntry};
 
 /// Capacity of the queue for the console thread. It holds a burst of a thousand peers that time out at once.
 const WAITING: usize = 4096;
@@ -247,7 +248,7 @@ pub(super) fn filter_of(level: LogLevel) -> log::LevelFilter {
 mod tests {
     use super::super::view::tests::view;
     use super::*;
-    use crate::wire::ServerId;
+    use mutirao_wire::ServerId;
     use std::sync::{Condvar, Mutex};
 
     /// A stream that blocks until it is opened.

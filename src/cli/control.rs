@@ -12,8 +12,8 @@ use super::node_args::{RequestArgs, ToArgs};
 use super::question::{Told, question};
 use super::waiting::pass;
 use super::work::WaitLimit;
-use crate::text::printable;
-use crate::wire::{Body, Control, ControlAction, ControlAnswer, ServerId};
+use mutirao_wire::text::printable;
+use mutirao_wire::{Body, Control, ControlAction, ControlAnswer, ServerId};
 
 /// How long the master may be unreachable while `--wait` waits. It may be restarting.
 const AWAY: Duration = Duration::from_secs(60);

@@ -12,12 +12,11 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use super::connection::Connection;
 use super::options::{OptionError, check, complete};
 use super::path;
-use crate::api::credentials::{Credentials, Login};
-use crate::auth::{Claims, Secret, SecretError, TokenRequest, TokenRole, inspect};
-use crate::net::{CertificateFiles, Certificates, tls};
-use crate::store::SealKey;
-use crate::text;
-use crate::wire::{Address, Token};
+use mutirao_api::credentials::{Credentials, Login};
+use mutirao_auth::{Claims, Secret, SecretError, TokenRequest, TokenRole, inspect};
+use mutirao_net::{CertificateFiles, Certificates, tls};
+use mutirao_store::SealKey;
+use mutirao_wire::{Address, Token, literal, text};
 
 /// The heading of these options in the help.
 pub(super) const HEADING: &str = "Credentials";
@@ -121,7 +120,7 @@ impl CredentialArgs {
 }
 
 fn admin_login(secret: Secret) -> Login {
-    let request = TokenRequest { ttl: SHORT_TTL, ..TokenRequest::new(TokenRole::Admin) };
+    let request = literal!(TokenRequest { ttl: SHORT_TTL, ..TokenRequest::new(TokenRole::Admin) });
     Login::Renewed(Arc::new(move || secret.issue(&request).expect("the request is valid")))
 }
 

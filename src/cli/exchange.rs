@@ -10,7 +10,7 @@ use super::credentials;
 use super::job_file::Jobs;
 use super::pipeline::{Fate, Pipeline, WINDOW};
 use super::waiting::pass;
-use crate::wire::{Address, Body, ErrorCode, JobId, RequestId};
+use mutirao_wire::{Address, Body, ErrorCode, JobId, RequestId};
 
 /// How long to wait for answers that may take hours, before looking for other work.
 const LOOK: Duration = Duration::from_millis(50);
@@ -175,12 +175,12 @@ fn fate(address: &Address, body: Body) -> Fate {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ask::tests::submit as job;
     use super::super::command_output::tests::job as view;
-    use super::super::connection::tests::peer;
     use super::super::job_file;
     use super::*;
-    use crate::wire::{self, ErrorAnswer, JobAnswer, JobStatus, JobTask, Message};
+    use mutirao_api::scripted::{peer, submit as job};
+    use mutirao_wire as wire;
+    use mutirao_wire::{ErrorAnswer, JobAnswer, JobStatus, JobTask, Message};
     use std::collections::BTreeSet;
     use std::io::BufRead;
     use std::net::{Ipv4Addr, TcpListener};
@@ -245,7 +245,7 @@ mod tests {
     fn drive(total: usize, address: &Address, give_up: Duration) -> (Result<(), AskError>, Pipeline) {
         let text = "{\"SERVICE\":\"sleep\"}\n".repeat(total);
         let (jobs, _) =
-            job_file::read(text.as_bytes(), "run", &|_| false, &|_| job(None), &crate::wire::JobOptions::default());
+            job_file::read(text.as_bytes(), "run", &|_| false, &|_| job(None), &mutirao_wire::JobOptions::default());
         let mut exchange = Exchange::new(total, address, Duration::from_millis(500), false);
         let mut noted = 0;
         let outcome = submit(&mut exchange, &jobs, give_up, |_, accepted| noted += accepted.len());

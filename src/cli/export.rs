@@ -18,9 +18,9 @@ use super::node_args::ToArgs;
 use super::values::Span;
 use super::waiting::pass;
 use super::{exit, path};
-use crate::proxy::discovery::{Instance, instances};
-use crate::store::disk;
-use crate::wire::{Address, ServiceName};
+use mutirao_proxy::discovery::{Instance, instances};
+use mutirao_store::disk;
+use mutirao_wire::{Address, ServiceName};
 
 const RELOAD_WITHIN: Duration = Duration::from_secs(60);
 

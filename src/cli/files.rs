@@ -16,11 +16,11 @@ use super::ask::{AskError, Reply};
 use super::command_output::{self, CommandOutput};
 use super::node_args::ToArgs;
 use super::{credentials, path};
-use crate::auth::nonce;
-use crate::net::files::Remote;
-use crate::store::{create_dir, default_base};
-use crate::wire::files::{FILE_NAME, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, STDIN_FILE, is_file_name};
-use crate::wire::{Address, Body, JobId, JobStatus, JobView, Json, ServiceName, Stream};
+use mutirao_auth::nonce;
+use mutirao_net::files::Remote;
+use mutirao_store::{create_dir, default_base};
+use mutirao_wire::files::{FILE_NAME, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, STDIN_FILE, is_file_name};
+use mutirao_wire::{Address, Body, JobId, JobStatus, JobView, Json, ServiceName, Stream};
 
 /// From this size a transfer shows its progress, and an upload is worth a record for resuming it.
 const LARGE: u64 = 8 << 20;

@@ -13,7 +13,7 @@ use super::pretty::one_line;
 use super::question::{Told, question};
 use super::table::age_text;
 use super::work::parse_service;
-use crate::wire::{Body, HISTORY_PAGE, HistoryAnswer, HistoryKind, HistoryQuery, ServerId, ServiceName};
+use mutirao_wire::{Body, HISTORY_PAGE, HistoryAnswer, HistoryKind, HistoryQuery, ServerId, ServiceName};
 
 /// Options of `node history`.
 #[derive(Args, Debug)]

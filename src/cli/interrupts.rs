@@ -11,7 +11,7 @@ pub(super) fn interrupts(hangup: bool) -> io::Result<Receiver<()>> {
     #[cfg(unix)]
     {
         use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-        let wanted = [SIGINT, SIGTERM].into_iter().filter(|signal| !crate::net::is_ignored(*signal));
+        let wanted = [SIGINT, SIGTERM].into_iter().filter(|signal| !mutirao_net::is_ignored(*signal));
         let mut signals = signal_hook::iterator::Signals::new(wanted.chain(hangup.then_some(SIGHUP)))?;
         let hear = move || signals.forever().all(|_| tell.send(()).is_ok());
         std::thread::Builder::new().name("signals".to_owned()).spawn(hear)?;

@@ -6,8 +6,8 @@ use clap::Args;
 
 use super::values::Span;
 use super::work::{Target, is_shell};
-use crate::wire::{
-    DEFAULT_PRIORITY, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_PRIORITY, MAX_WAIT, ServiceName, Submit,
+use mutirao_wire::{
+    DEFAULT_PRIORITY, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_PRIORITY, MAX_WAIT, ServiceName, Submit, literal,
 };
 
 /// How jobs are scheduled, grouped and stored.
@@ -61,7 +61,13 @@ impl JobSettings {
     /// The settings that [`Submit`] has no fields for.
     pub(super) fn options(&self) -> JobOptions {
         let (batch, queue) = (self.batch.clone(), self.queue.clone());
-        JobOptions { batch, queue, retry_on_exit: self.retry_on_exit, copies: self.copies, ..JobOptions::default() }
+        literal!(JobOptions {
+            batch,
+            queue,
+            retry_on_exit: self.retry_on_exit,
+            copies: self.copies,
+            ..JobOptions::default()
+        })
     }
 }
 

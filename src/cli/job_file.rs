@@ -12,8 +12,8 @@ use serde_json::value::RawValue;
 use super::ask::line;
 use super::job_args::{keeping_output, parse_batch, parse_name};
 use super::work::{Target, json_fault, parse_key};
-use crate::text::not_utf8;
-use crate::wire::{
+use mutirao_wire::text::not_utf8;
+use mutirao_wire::{
     Body, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, MAX_WAIT, Message, RequestId,
     ServiceName, Submit, quote,
 };
@@ -409,7 +409,7 @@ mod tests {
             method: target.method.clone(),
             priority: 7,
             attempts: Some(2),
-            ..super::super::ask::tests::submit(None)
+            ..mutirao_api::scripted::submit(None)
         }
     }
 

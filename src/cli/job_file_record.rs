@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 use ring::digest::{SHA256, digest};
 
 use super::submit::new_key;
-use crate::wire::{Address, JobId};
+use mutirao_wire::{Address, JobId};
 
 /// An interrupted run can be continued for this long. The limit lets a file that is submitted every day run completely.
 /// It is shorter than the default time for which a master keeps ended jobs and their keys (24 h).

@@ -14,7 +14,7 @@ use super::exit;
 use super::job_file::Place;
 use super::pipeline::Fate;
 use super::waiting::{pass, status_query};
-use crate::wire::{Body, ErrorCode, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
+use mutirao_wire::{Body, ErrorCode, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
 
 /// How long a node may be unreachable.
 pub(super) const AWAY: Duration = Duration::from_secs(60);
@@ -191,9 +191,9 @@ pub(super) fn row(
 
 #[cfg(test)]
 mod tests {
-    use super::super::connection::tests::peer;
     use super::*;
     use crossbeam_channel::unbounded;
+    use mutirao_api::scripted::peer;
     use std::io::{BufRead, Write};
 
     fn place(text: &str) -> Place {

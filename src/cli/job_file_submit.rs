@@ -26,9 +26,9 @@ use super::submit::SubmitArgs;
 use super::table::age_text;
 use super::waiting::{nobody_offers, status_query};
 use super::work::WaitLimit;
-use crate::store::default_base;
-use crate::text::to_utf8;
-use crate::wire::{ErrorCode, JobId, JobRef};
+use mutirao_store::default_base;
+use mutirao_wire::text::to_utf8;
+use mutirao_wire::{ErrorCode, JobId, JobRef};
 
 /// Maximum number of invalid or refused lines that are listed.
 const NAMED: usize = 20;

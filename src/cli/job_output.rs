@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use super::ask::Reply;
 use super::command_output;
-use crate::wire::{Body, JobOutput, Stream};
+use mutirao_wire::{Body, JobOutput, Stream};
 
 /// Maximum size of the output of a job that a worker of version 0.1 sends. The limit also applies to any worker with a master of
 /// version 0.1.
@@ -126,7 +126,7 @@ impl OutputWriter {
 mod tests {
     use super::super::command_output::tests::job;
     use super::*;
-    use crate::wire::{JobAnswer, JobId, JobStatus, JobTask, JobView, Json, Message};
+    use mutirao_wire::{JobAnswer, JobId, JobStatus, JobTask, JobView, Json, Message};
 
     fn piece(attempt: u32, at: impl Into<Option<u64>>, data: &str) -> JobOutput {
         let job_id = JobId::new("a-1-1").unwrap();

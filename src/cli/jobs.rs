@@ -19,9 +19,9 @@ use super::template::quoted;
 use super::token::parse_ttl;
 use super::work::{parse_key, parse_service, runs_command};
 use super::{exit, queue};
-use crate::wire::{
+use mutirao_wire::{
     Body, DEFAULT_QUEUE, ErrorCode, JobCounts, JobRecord, JobStatus, JobView, JobsAnswer, JobsQuery, RecordsAnswer,
-    RecordsQuery, ServiceName, Share, quote,
+    RecordsQuery, ServiceName, Share, literal, quote,
 };
 
 /// Options of `node jobs`.
@@ -93,9 +93,11 @@ enum Failure {
 }
 
 fn show(args: &JobsArgs, talk: &mut dyn Conversation, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
-    let simple = RecordsQuery { status: args.status, service: args.service.clone(), ..RecordsQuery::default() };
+    let simple =
+        literal!(RecordsQuery { status: args.status, service: args.service.clone(), ..RecordsQuery::default() });
     let (batch, queue, worker) = (args.batch.clone(), args.queue.clone(), args.worker.clone());
-    let query = RecordsQuery { batch, queue, worker, max_age: args.since, min_age: args.before, ..simple.clone() };
+    let query =
+        literal!(RecordsQuery { batch, queue, worker, max_age: args.since, min_age: args.before, ..simple.clone() });
     if !args.list && query == RecordsQuery::default() {
         return overview(talk, form, out);
     }
@@ -132,7 +134,12 @@ pub(super) fn each_page_of_records<E: From<AskError>>(
     query: &RecordsQuery,
     take: impl FnMut(&mut dyn Conversation, String, RecordsAnswer) -> Result<(), E>,
 ) -> Result<(), E> {
-    each_page(talk, Duration::ZERO, |after| Body::Records(Box::new(RecordsQuery { after, ..query.clone() })), take)
+    each_page(
+        talk,
+        Duration::ZERO,
+        |after| Body::Records(Box::new(literal!(RecordsQuery { after, ..query.clone() }))),
+        take,
+    )
 }
 
 /// The answer to JOBS with a page of records as its list, so that scripts find the same keys at any master.
@@ -256,11 +263,11 @@ fn row(cells: &Cells, width: u16) -> String {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::super::ask::tests::{Act, Script};
     use super::super::command_output::tests::job;
     use super::*;
-    use crate::wire::{Durability, ErrorAnswer, JobId, ServerId};
     use clap::Parser;
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::{Durability, ErrorAnswer, JobId, ServerId};
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
 

@@ -14,8 +14,8 @@ use super::question::{AGREEMENT, Told, all_pages, question};
 use super::table::{self, Columns};
 use super::values::Span;
 use super::view::unix_now;
-use crate::api::Client;
-use crate::wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest, LeasesAnswer};
+use mutirao_api::Client;
+use mutirao_wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest, LeasesAnswer};
 
 /// `node lease`.
 #[derive(Args, Debug)]
@@ -174,9 +174,9 @@ fn row(lease: &Lease) -> [String; 5] {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ask::tests::{Act, Script};
     use super::*;
-    use crate::wire::ErrorAnswer;
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::ErrorAnswer;
 
     fn lease(name: &str, holder: Option<&str>, tick: u64) -> Lease {
         let holder = holder.map(str::to_owned);

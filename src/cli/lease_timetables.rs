@@ -10,8 +10,8 @@ use serde_json::value::RawValue;
 
 use super::ask::AskError;
 use super::elect::record::{RUN_PREFIX, RunRecord, SCHEDULE_PREFIX, ScheduleRecord};
-use crate::api::Client;
-use crate::wire::Lease;
+use mutirao_api::Client;
+use mutirao_wire::Lease;
 
 /// What is known of a timetable.
 #[derive(Debug, Serialize)]

@@ -6,8 +6,10 @@ use std::net::{IpAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use super::{exit, interrupts::interrupts, path, values::parse_port};
-use crate::kit::recording::{self, Record, diagram::Diagram, relay};
-use crate::wire::Address;
+use mutirao_kit::recording;
+use mutirao_kit::recording::diagram::Diagram;
+use mutirao_kit::recording::{Record, relay};
+use mutirao_wire::Address;
 
 /// Bytes of NDJSON that are kept in memory for the diagram.
 const MAX_KEPT: usize = 32 << 20;

@@ -9,8 +9,9 @@ use clap::{Args, value_parser};
 
 use super::values::Span;
 use super::{exit, interrupts, path};
-use crate::kit::load::{self, Plan, Report, Request, Url};
-use crate::text;
+use mutirao_kit::load;
+use mutirao_kit::load::{Plan, Report, Request, Url};
+use mutirao_wire::text;
 
 #[derive(Args, Debug)]
 #[command(after_long_help = "Examples:

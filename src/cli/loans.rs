@@ -10,15 +10,14 @@ use comfy_table::Color;
 use super::ask::{AskError, Conversation};
 use super::command_output::{CommandOutput, Form, unwritten};
 use super::connection::Connection;
-use super::credentials;
 use super::event_stream::{EventStream, StreamEvent};
-use super::exit;
 use super::pretty::one_line;
 use super::question::{Told, question};
 use super::table::{self, Columns, age_text};
 use super::values::Span;
 use super::view::{event_text, json, unix_now};
-use crate::wire::{Address, Body, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
+use super::{credentials, exit};
+use mutirao_wire::{Address, Body, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
 
 /// Options of `node loans`.
 #[derive(Args, Debug)]
@@ -245,10 +244,10 @@ pub(super) fn without_counts(detail: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ask::tests::{Act, Script};
     use super::*;
-    use crate::wire::{Epoch, EventKind};
     use clap::Parser;
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::{Epoch, EventKind};
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
 

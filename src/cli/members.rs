@@ -13,7 +13,7 @@ use super::node_args::{NodeArgs, RequestArgs};
 use super::pretty::{one_line, printable};
 use super::question::{Told, question};
 use super::table::{self, Columns, name_and_id};
-use crate::wire::{Address, Body, ElectAnswer, GroupId, Member, MembersAction, MembersDone, ServerId, Status};
+use mutirao_wire::{Address, Body, ElectAnswer, GroupId, Member, MembersAction, MembersDone, ServerId, Status};
 
 /// Options of `node members` and `node leave`.
 #[derive(Args, Debug)]
@@ -210,7 +210,7 @@ fn row(member: &Member, part: &str) -> [String; 5] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{GroupRole, RaftId};
+    use mutirao_wire::{GroupRole, RaftId};
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
 

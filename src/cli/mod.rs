@@ -136,9 +136,9 @@ use std::{env, mem};
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::api::{ask, connection, event_stream, question, waiting};
 use credentials::CredentialArgs;
 use help::ProgramName;
+use mutirao_api::{ask, connection, event_stream, question, waiting};
 
 /// A node that monitors its peers, and tools to query nodes.
 #[derive(Debug, Parser)]
@@ -295,7 +295,7 @@ fn run_command() -> u8 {
     // Reaping would take the exit status of its reload command from `node export`.
     #[cfg(target_os = "linux")]
     if !matches!(cli.command, Some(Command::Export(_))) {
-        crate::service::tree::adopt_orphans();
+        mutirao_service::tree::adopt_orphans();
     }
     let failed = |error| exit::error(exit::FAILURE, error);
     match cli.command {

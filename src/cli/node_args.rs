@@ -12,7 +12,7 @@ use super::connection::Connection;
 use super::credentials;
 use super::question::{AGREEMENT, Answer, question};
 use super::values::Span;
-use crate::wire::{Address, Body};
+use mutirao_wire::{Address, Body};
 
 /// The commands whose first argument is the address.
 const ADDRESS_FIRST: [&str; 4] = ["call", "loans", "send", "status"];

@@ -15,8 +15,8 @@ use super::question::{Told, all_pages, question};
 use super::waiting::pass;
 use super::work::parse_service;
 use super::{exit, status};
-use crate::proxy::discovery::instances;
-use crate::wire::{Body, HelloAnswer, NodeEntry, NodesAnswer, NodesOffering, NodesQuery, ServiceName, Status};
+use mutirao_proxy::discovery::instances;
+use mutirao_wire::{Body, HelloAnswer, NodeEntry, NodesAnswer, NodesOffering, NodesQuery, ServiceName, Status};
 
 /// Time between two requests of `--watch`. Events would not tell of changed services.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);

@@ -24,7 +24,8 @@ use toml::de::{DeTable, Deserializer};
 use super::options::OptionError;
 use super::shared_options::SharedArgs;
 use super::values::Span;
-use crate::text::{self, typographic_quote};
+use mutirao_wire::text;
+use mutirao_wire::text::typographic_quote;
 
 /// Option variable that Kubernetes and Docker also set, for a service named `node`.
 const LINKED: &str = "NODE_PORT";

@@ -9,11 +9,13 @@ use super::mqtt::MqttOptions;
 use super::run_args::LendTo;
 pub(super) use super::run_args::{LogLevel, Output, RunArgs, complete};
 use super::values::{Peer, Peers, Span, Supervisor};
-use crate::api::{Setup, StatePlace};
-use crate::core::{AgreementConfig, Config, Lend, LoadConfig, LoanConfig, PeerHint, QueueConfig, WorkerConfig};
-use crate::net::{Certificates, Reporting, Security};
-use crate::service::{ExecutorConfig, System};
-use crate::wire::{Address, Dialect, Durability, Permille, Role};
+use mutirao_agree::AgreementConfig;
+use mutirao_api::{Setup, StatePlace};
+use mutirao_farm::{Lend, LoanConfig};
+use mutirao_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
+use mutirao_net::{Certificates, Reporting, Security};
+use mutirao_service::{ExecutorConfig, System};
+use mutirao_wire::{Address, Dialect, Durability, Permille, Role, literal};
 
 /// Shortest and longest `--interval`.
 const INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(3600));
@@ -148,7 +150,7 @@ impl Options {
 
         let reporting = Reporting {
             path: args.supervisor.as_ref().and_then(|supervisor| supervisor.path.clone()),
-            name: args.supervisor_name.as_ref().and_then(|name| crate::wire::ServerId::new(name.0.as_str())),
+            name: args.supervisor_name.as_ref().and_then(|name| mutirao_wire::ServerId::new(name.0.as_str())),
         };
         check(reporting.name.is_none() || args.supervisor.is_some(), || {
             "--supervisor-name needs --supervisor".to_owned()
@@ -187,7 +189,7 @@ impl Options {
             // The workers of a master run the jobs.
             services.services = vec![Box::new(System::new())];
         }
-        let setup = Setup {
+        let setup = literal!(Setup {
             name: args.name.map(|label| label.0),
             state,
             fresh,
@@ -195,16 +197,16 @@ impl Options {
             stop_grace: args.grace.map_or(Duration::ZERO, |span| span.0),
             loans,
             discovery: args.discovery.and_then(|discovery| discovery.0),
-            security: Security {
+            security: literal!(Security {
                 no_udp: args.no_udp == Some(true),
                 max_file_bytes: args.max_file_bytes.map(|bytes| bytes.0),
                 copies: args.copies,
                 reporting,
                 ..security
-            },
+            }),
             redis,
             ..Setup::new(config, services)
-        };
+        });
         setup.check().map_err(|error| OptionError(error.to_string()))?;
         let RunArgs { supervisor, supervisor_ca, .. } = args;
         let options =
@@ -216,7 +218,7 @@ impl Options {
     pub(super) fn knowing(mut self, peers: &[Peer], team: Team) -> Options {
         self.setup.dialects = peers.iter().filter_map(|peer| Some((peer.address.clone(), peer.dialect?))).collect();
         let speakers = peers.iter().filter(|peer| peer.speaks_course).map(|peer| peer.address.clone()).collect();
-        self.setup.security.course = crate::core::course::Settings { speakers, ..team.settings };
+        self.setup.security.course = mutirao_farm::course::Settings { speakers, ..team.settings };
         Options { manifests: team.files, ..self }
     }
 

@@ -8,9 +8,10 @@ use clap::{Args, value_parser};
 use super::exit;
 use super::interrupts::interrupts;
 use super::values::{BindHost, Span, parse_port};
-use crate::kit::check::Generation;
-use crate::kit::partner::{self, Plan, Rudeness};
-use crate::wire::Address;
+use mutirao_kit::check::Generation;
+use mutirao_kit::partner;
+use mutirao_kit::partner::{Plan, Rudeness};
+use mutirao_wire::Address;
 
 #[derive(Args, Debug)]
 #[command(after_long_help = "Examples:\n  node partner --generation 2026-1 --port 5000 --rude\n  \

@@ -1,6 +1,6 @@
 //! Formats JSON for people: indented, with coloured keys. Order and numbers stay unchanged.
 
-pub(super) use crate::text::printable;
+pub(super) use mutirao_wire::text::printable;
 
 /// Colour of keys.
 const KEY: &str = "\x1b[36m";

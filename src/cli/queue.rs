@@ -13,8 +13,8 @@ use super::job_args::parse_name;
 use super::node_args::RequestArgs;
 use super::question::{Told, all_pages};
 use super::table::{Columns, grid};
-use crate::api::Client;
-use crate::wire::{Body, NamesQuery, QueueView, QueuesAnswer, SHARE_PREFIX, ServiceName, Share};
+use mutirao_api::Client;
+use mutirao_wire::{Body, NamesQuery, QueueView, QueuesAnswer, SHARE_PREFIX, ServiceName, Share};
 
 /// Options of `node queue`.
 #[derive(Args, Debug)]
@@ -81,7 +81,7 @@ const QUEUES: Columns = Columns {
 
 /// Formats the queues.
 pub(super) fn table(queues: &[QueueView], form: Form) -> String {
-    let row = |QueueView { name, share, counts }: &QueueView| {
+    let row = |QueueView { name, share, counts, .. }: &QueueView| {
         let limit = share.limit.map_or_else(|| "-".to_owned(), |limit| limit.to_string());
         [name.to_string(), share.weight.to_string(), limit, grouped(counts)[0].to_string(), counts.running.to_string()]
     };

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use super::values::{Span, parse_port};
 use super::{exit, listen, path};
-use crate::kit::recording::read;
-use crate::kit::recording::replay::{Replay, Side, script};
-use crate::wire::Address;
+use mutirao_kit::recording::read;
+use mutirao_kit::recording::replay::{Replay, Side, script};
+use mutirao_wire::Address;
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("side").args(["to", "port"]).required(true))]

@@ -12,7 +12,7 @@ use super::job_output::OutputWriter;
 use super::node_args::ToArgs;
 use super::waiting::{Waiting, pass, status_query};
 use super::work::{JobArgs, WaitLimit, runs_command};
-use crate::wire::{JobAnswer, JobOutput, Watch};
+use mutirao_wire::{JobAnswer, JobOutput, Watch};
 
 /// Options of `node result`.
 #[derive(Args, Debug)]
@@ -79,14 +79,14 @@ fn conclude(args: &ResultArgs, outcome: Result<Reply, AskError>, streamed: bool)
 
 #[cfg(test)]
 mod tests {
-    use super::super::ask::tests::{Act, Script};
     use super::super::command_output::tests::job;
     use super::super::exit;
     use super::*;
-    use crate::wire::{
+    use clap::Parser;
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::{
         Body, ErrorAnswer, ErrorCode, JobAnswer, JobRef, JobStatus, JobTask, JobView, Json, ServiceName,
     };
-    use clap::Parser;
 
     #[derive(Parser, Debug)]
     struct Line {

@@ -15,12 +15,14 @@ use super::console::Console;
 use super::option_source::{read_file, with_places};
 use super::options::{OptionError, Options, RunArgs};
 use super::{exit, mqtt};
-use crate::api::setup::{listen, written};
-use crate::api::{Setup, StartError, StatePlace};
-use crate::net::inside::run_beside;
-use crate::net::{self, Listener, RunError, Settings, Stop, Tls, TlsError};
-use crate::store::{self, StateDir, StateError};
-use crate::wire::Address;
+use mutirao_api::setup::{listen, written};
+use mutirao_api::{Setup, StartError, StatePlace};
+use mutirao_net as net;
+use mutirao_net::inside::run_beside;
+use mutirao_net::{Listener, RunError, Settings, Stop, Tls, TlsError};
+use mutirao_store as store;
+use mutirao_store::{StateDir, StateError};
+use mutirao_wire::{Address, literal};
 
 /// Why a node could not start, or why it failed.
 #[derive(Debug, thiserror::Error)]
@@ -81,7 +83,7 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     let bound = listener.local_addr();
     options.listens_on(bound.port());
     let Options { setup, open, log_level, output, manifests, mqtt, .. } = options;
-    let setup = Setup { tls, ..setup };
+    let setup = literal!(Setup { tls, ..setup });
     let is_worker = setup.config.worker.is_some();
     let mut console =
         Console::start(output, log_level, is_worker, &Address::of(bound).to_string()).map_err(Failure::Console)?;
@@ -246,8 +248,8 @@ pub(super) fn shell_word(word: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::BindError;
-    use crate::store::StateDir;
+    use mutirao_net::BindError;
+    use mutirao_store::StateDir;
 
     const BIND: &str = "127.0.0.1:9101";
 

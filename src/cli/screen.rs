@@ -185,7 +185,7 @@ pub(super) const REFRESH: Duration = Duration::from_secs(1);
 mod tests {
     use super::super::view::tests::{entry, view};
     use super::*;
-    use crate::wire::Status;
+    use mutirao_wire::Status;
     use std::io;
 
     const ROOM: Room = Room { width: 80, height: 24, colour: false };

@@ -7,11 +7,10 @@ use serde_json::Value;
 
 use super::command_output::{Form, unwritten};
 use super::connection::{Connection, ConnectionError};
-use super::credentials;
-use super::exit;
 use super::pretty::{pretty, printable};
 use super::values::Span;
-use crate::wire::Address;
+use super::{credentials, exit};
+use mutirao_wire::Address;
 
 /// Options of `node send`.
 #[derive(Args, Debug)]
@@ -144,8 +143,8 @@ fn line_to_send(typed: &str) -> Result<String, SendError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::connection::tests::peer;
     use super::*;
+    use mutirao_api::scripted::peer;
     use std::io::BufReader;
     use std::net::TcpStream;
     use std::time::Duration;

@@ -4,7 +4,7 @@ use clap::Subcommand;
 
 use super::node_args::RequestArgs;
 use super::pretty::printable;
-use crate::wire::{Body, Json, Setting, SettingName, SettingsAnswer, SettingsQuery};
+use mutirao_wire::{Body, Json, Setting, SettingName, SettingsAnswer, SettingsQuery};
 
 /// The commands about shared settings.
 #[derive(Debug, Subcommand)]

@@ -12,10 +12,10 @@ use super::course::team::TeamArgs;
 use super::credentials::{BOTH, certificates, read_seal_key, read_secret, read_text, read_token};
 use super::options::{OptionError, check};
 use super::{option_source, path};
-use crate::auth::TokenRole;
-use crate::net::Security;
-use crate::service::Redis;
-use crate::wire::{Address, Host};
+use mutirao_auth::TokenRole;
+use mutirao_net::Security;
+use mutirao_service::Redis;
+use mutirao_wire::{Address, Host, literal};
 
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
 #[serde(default, rename_all = "kebab-case")]
@@ -140,7 +140,7 @@ impl SharedArgs {
         })?;
         let host = |text: &str| text.parse::<Host>().ok().map(|_| text.to_ascii_lowercase());
         let clients_optional = self.tls_client_auth == Some(ClientAuth::Optional);
-        Ok(Security {
+        Ok(literal!(Security {
             secret: self.secret_file.as_deref().map(read_secret).transpose()?,
             token,
             seal_key: self.seal_key_file.as_deref().map(read_seal_key).transpose()?,
@@ -155,7 +155,7 @@ impl SharedArgs {
                 "one origin without a path, such as https://app.example",
             )?,
             ..Security::default()
-        })
+        }))
     }
 
     /// Checks the options for Redis. It does not connect.

@@ -14,10 +14,10 @@ use super::exit;
 use super::node_args::ToArgs;
 use super::table::{Columns, bytes_text, grid};
 use super::work::parse_key;
-use crate::api::Client;
-use crate::text::{age_text, printable};
-use crate::wire::shared::{Change, Entry, MAX_TTL, MAX_VALUE_BYTES};
-use crate::wire::{Body, Message, encode};
+use mutirao_api::Client;
+use mutirao_wire::shared::{Change, Entry, MAX_TTL, MAX_VALUE_BYTES};
+use mutirao_wire::text::{age_text, printable};
+use mutirao_wire::{Body, Message, encode};
 
 const KEYS: Columns = Columns {
     titles: &["KEY", "SIZE", "EXPIRES IN", "WRITTEN BY"],

@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::values::Span;
 use super::{exit, simulate_gossip};
-use crate::sim;
+use mutirao_sim as sim;
 
 /// Number of seeds between two progress messages.
 const PROGRESS_EVERY: u64 = 1000;

@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::values::Span;
 use super::{exit, path};
-use crate::sim::gossip;
+use mutirao_sim::gossip;
 
 /// The simulated time for each rate of loss.
 const LOSS_TIME: Duration = Duration::from_secs(60);

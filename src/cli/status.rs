@@ -8,15 +8,15 @@ use serde_json::{Value, json};
 use super::ask::{AskError, excerpt};
 use super::command_output::{CommandOutput, Form};
 use super::connection::{Connection, ConnectionError};
-use super::credentials;
-use super::members;
 use super::pretty::printable;
 use super::question::{Told, each_page, question};
 use super::table::{self, PeerRow, Room, age_text, rtt_text};
 use super::values::Span;
 use super::view::millis;
-use crate::wire::{
-    self, Address, Body, ElectAnswer, GroupRole, HelloAnswer, LoadAnswer, LoadReport, Message, NodeEntry, NodesAnswer,
+use super::{credentials, members};
+use mutirao_wire as wire;
+use mutirao_wire::{
+    Address, Body, ElectAnswer, GroupRole, HelloAnswer, LoadAnswer, LoadReport, Message, NodeEntry, NodesAnswer,
     NodesQuery, Permille, Status,
 };
 
@@ -237,7 +237,7 @@ pub(super) fn peers(nodes: &[NodeEntry], room: Room) -> Vec<String> {
         return Vec::new();
     }
     let rows: Vec<PeerRow> = nodes.iter().map(|node| table::peer_row(node, Duration::ZERO)).collect();
-    let is_out = |node: &NodeEntry| node.status != Status::Alive || node.reason.starts_with(crate::wire::DRAINED);
+    let is_out = |node: &NodeEntry| node.status != Status::Alive || node.reason.starts_with(mutirao_wire::DRAINED);
     let troubles = nodes.iter().filter(|node| is_out(node) && !node.reason.is_empty());
     let reasons: Vec<String> = troubles.map(|node| printable(&format!("{}: {}", node.address, node.reason))).collect();
     let gap = (!reasons.is_empty()).then(String::new);
@@ -269,10 +269,10 @@ fn group_text(group: &ElectAnswer) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::connection::tests::peer;
     use super::super::view::tests::entry;
     use super::*;
-    use crate::wire::{GroupId, Member, RaftId, ServerId};
+    use mutirao_api::scripted::peer;
+    use mutirao_wire::{GroupId, Member, RaftId, ServerId};
     use std::io::{BufRead, BufReader, Write};
     use std::net::TcpStream;
 

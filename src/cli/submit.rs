@@ -8,7 +8,6 @@ use uuid::Uuid;
 
 use super::ask::{self, AskError, Conversation, Reply, follow};
 use super::command_output::{self, CommandOutput, Form};
-use super::credentials;
 use super::files::FileArgs;
 use super::job_args::{JobSettings, keeping_output};
 use super::job_output::OutputWriter;
@@ -16,8 +15,8 @@ use super::node_args::ToArgs;
 use super::option_source::{time_after_wait, typed};
 use super::waiting::{Waiting, nobody_offers, pass};
 use super::work::{Target, WaitLimit, command_params, parse_json, parse_key};
-use super::{exit, job_file_submit};
-use crate::wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch};
+use super::{credentials, exit, job_file_submit};
+use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch, literal};
 
 /// Options of `node submit`.
 #[derive(Args, Debug)]
@@ -122,7 +121,7 @@ pub(super) fn run(args: &SubmitArgs) -> u8 {
         eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one: --wait={time}");
     }
     let options = match args.files.upload(&args.to) {
-        Ok(files) => keeping_output(&submit, JobOptions { files, ..args.job.options() }),
+        Ok(files) => keeping_output(&submit, literal!(JobOptions { files, ..args.job.options() })),
         Err(error) => return exit::error(exit::FAILURE, error),
     };
     let patience = args.to.patience.0;
@@ -232,11 +231,11 @@ fn conclude(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: bool)
 #[cfg(test)]
 mod tests {
     use super::super::ask::TRIES;
-    use super::super::ask::tests::{Act, Script, redirect};
     use super::super::command_output::tests::job;
     use super::*;
-    use crate::wire::{ErrorAnswer, ErrorCode, JobAnswer, JobStatus, JobTask, JobView};
     use clap::Parser;
+    use mutirao_api::scripted::{Act, Script, redirect};
+    use mutirao_wire::{ErrorAnswer, ErrorCode, JobAnswer, JobStatus, JobTask, JobView};
 
     #[derive(Parser, Debug)]
     struct Line {

@@ -9,9 +9,9 @@ use super::options::{LogLevel, OptionError, Output, check};
 use super::run::Failure;
 use super::values::{BindHost, parse_port};
 use super::{credentials, exit, interrupts::interrupts, path};
-use crate::api::setup::listen;
-use crate::http::Sites;
-use crate::net;
+use mutirao_api::setup::listen;
+use mutirao_http::Sites;
+use mutirao_net as net;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -8,10 +8,10 @@ use comfy_table::{Cell, CellAlignment, Color, ContentArrangement, Row, Table, pr
 use super::pretty::one_line;
 use super::view::{View, millis};
 use super::workers;
-use crate::core::GroupStanding;
-use crate::wire::{GroupRole, NodeEntry, Permille, Status};
+use mutirao_agree::GroupStanding;
+use mutirao_wire::{GroupRole, NodeEntry, Permille, Status};
 
-pub(super) use crate::text::age_text;
+pub(super) use mutirao_wire::text::age_text;
 
 /// Available space and whether to use colours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -307,8 +307,8 @@ pub(super) fn fit(text: &str, width: u16) -> String {
 mod tests {
     use super::super::view::tests::{entry, view};
     use super::*;
-    use crate::core::FarmView;
-    use crate::wire::{ServerId, ServiceName, WorkerState, WorkerView};
+    use mutirao_machine::FarmView;
+    use mutirao_wire::{ServerId, ServiceName, WorkerState, WorkerView};
 
     const ROOM: Room = Room { width: 120, height: 24, colour: false };
 

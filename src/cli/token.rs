@@ -11,8 +11,8 @@ use super::credentials::{read_secret, read_token};
 use super::node_args::RequestArgs;
 use super::values::Span;
 use super::{exit, path};
-use crate::auth::{Secret, TokenRequest, TokenRole, inspect};
-use crate::wire::{Auth, AuthAnswer, Body, MAX_LINE_BYTES, Token};
+use mutirao_auth::{Secret, TokenRequest, TokenRole, inspect};
+use mutirao_wire::{Auth, AuthAnswer, Body, MAX_LINE_BYTES, Token, literal};
 
 type Outcome = Result<u8, Box<dyn std::error::Error>>;
 
@@ -79,7 +79,12 @@ pub(super) fn run(args: TokenArgs) -> u8 {
 
 fn issue(args: TokenArgs) -> Outcome {
     let (path, role) = args.secret_file.zip(args.role).expect("the parser demands both");
-    let request = TokenRequest { role, subject: args.subject, ttl: args.ttl, methods: args.method };
+    let request = literal!(TokenRequest {
+        subject: args.subject,
+        ttl: args.ttl,
+        methods: args.method,
+        ..TokenRequest::new(role)
+    });
     let token = read_secret(&path)?.issue(&request)?;
     // The id is what revokes a token that was given away or lost.
     let err = format!("token id: {}\n", inspect(&token)?.id);

@@ -10,8 +10,8 @@ use serde::Deserialize;
 use serde::de::value::SeqAccessDeserializer;
 use serde::de::{self, Deserializer, Unexpected, Visitor};
 
-use crate::net::DISCOVERY_PORT;
-use crate::wire::{Address, Dialect, Durability, Host, MAX_NAME_BYTES, Permille, is_valid_name};
+use mutirao_net::DISCOVERY_PORT;
+use mutirao_wire::{Address, Dialect, Durability, Host, MAX_NAME_BYTES, Permille, is_valid_name};
 
 /// Longest duration that an option accepts. A longer one is probably a typing error.
 const MAX_SECONDS: f64 = 366.0 * 86_400.0;

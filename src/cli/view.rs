@@ -5,8 +5,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde::ser::{Serialize, Serializer};
 
-use crate::core::{FarmView, GroupStanding, Identity};
-use crate::wire::{Event, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
+use mutirao_agree::GroupStanding;
+use mutirao_machine::{FarmView, Identity};
+use mutirao_wire::{Event, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
 
 /// The registry and the load of a node at one moment.
 #[derive(Clone, Debug)]
@@ -66,7 +67,7 @@ fn round(seconds: f64) -> f64 {
 
 /// Milliseconds with three decimals, as on the wire.
 pub(super) fn millis(duration: Duration) -> f64 {
-    crate::time::micros(duration) as f64 / 1000.0
+    mutirao_wire::time::micros(duration) as f64 / 1000.0
 }
 
 fn percent(share: Permille) -> f64 {
@@ -202,7 +203,7 @@ pub(super) fn json_line(view: &View) -> String {
             hot: own.hot,
             capacity: own.capacity,
             release: own.release,
-            hold_ms: crate::time::micros(own.hold) / 1000,
+            hold_ms: mutirao_wire::time::micros(own.hold) / 1000,
             cpu_threshold: percent(own.cpu_threshold),
         },
         group: view.group.map(|group| JsonStanding { state: group.role.as_str(), term: group.term }),
@@ -278,7 +279,7 @@ pub(super) fn json(value: &impl Serialize) -> String {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::wire::{EventKind, GroupRole, Learnt, Role, ServerId, Status};
+    use mutirao_wire::{EventKind, GroupRole, Learnt, Role, ServerId, Status};
     use serde_json::Value;
 
     /// An entry of a native peer that answered 1.5 s ago.

@@ -12,8 +12,8 @@ use super::pretty::printable;
 use super::question::{all_pages, question};
 use super::work::parse_key;
 use super::{lease, loans, members, workers};
-use crate::time::Seconds;
-use crate::wire::{
+use mutirao_wire::time::Seconds;
+use mutirao_wire::{
     Address, Body, Decision, ErrorAnswer, ErrorCode, JobId, JobRef, Lease, LoanId, LoanView, MAX_ID_BYTES, NodesAnswer,
     NodesQuery, ServerId, WhyAnswer, WhyQuery, quote,
 };
@@ -252,9 +252,9 @@ fn known<T>(outcome: Result<T, AskError>) -> Result<Option<T>, AskError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ask::tests::{Act, Script};
     use super::*;
-    use crate::wire::{ErrorAnswer, ErrorCode, LeasesAnswer};
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::{ErrorAnswer, ErrorCode, LeasesAnswer};
 
     #[test]
     fn a_decision_is_one_line_with_its_age() {

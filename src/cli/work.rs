@@ -6,10 +6,10 @@ use std::time::Duration;
 use clap::Args;
 
 use super::values::Span;
-use crate::text::typographic_quote;
-use crate::wire::{JobId, JobRef, JobView, Json, MAX_JSON_BYTES, ServiceName};
+use mutirao_wire::text::typographic_quote;
+use mutirao_wire::{JobId, JobRef, JobView, Json, MAX_JSON_BYTES, ServiceName};
 
-pub(super) use crate::api::Target;
+pub(super) use mutirao_wire::{Target, is_shell};
 
 /// Longest excerpt on either side of a JSON error, in characters.
 const AROUND: usize = 30;
@@ -40,7 +40,7 @@ pub(super) fn parse_job_id(text: &str) -> Result<JobId, &'static str> {
 
 /// Parses a job key.
 pub(super) fn parse_key(text: &str) -> Result<String, &'static str> {
-    let fits = !text.is_empty() && text.len() <= crate::wire::MAX_ID_BYTES && !text.chars().any(char::is_control);
+    let fits = !text.is_empty() && text.len() <= mutirao_wire::MAX_ID_BYTES && !text.chars().any(char::is_control);
     if fits { Ok(text.to_owned()) } else { Err("expected 1 to 128 bytes without control characters") }
 }
 
@@ -67,18 +67,6 @@ impl FromStr for WaitLimit {
 impl WaitLimit {
     /// Value that the parser inserts if no number is given.
     pub(super) const FOR_EVER: &'static str = "for-ever";
-}
-
-impl Target {
-    /// Whether this is `shell.run`, whose exit code becomes the exit code of this program.
-    pub(super) fn is_shell(&self) -> bool {
-        is_shell(&self.service, &self.method)
-    }
-}
-
-/// Whether service and method are `shell.run`.
-pub(super) fn is_shell(service: &ServiceName, method: &ServiceName) -> bool {
-    service.as_str() == "shell" && method.as_str() == "run"
 }
 
 /// Parses a JSON value.

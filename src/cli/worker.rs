@@ -11,11 +11,11 @@ use super::path;
 use super::run::{self, Failure};
 use super::shared_options::SharedArgs;
 use super::values::{self, BindHost, Discovery, Label, Peer, Peers, Span};
-use crate::api::worker_defaults;
-use crate::core::WorkerConfig;
-use crate::net::DISCOVERY_PORT;
-use crate::service::SumRange;
-use crate::wire::course;
+use mutirao_api::worker_defaults;
+use mutirao_machine::WorkerConfig;
+use mutirao_net::DISCOVERY_PORT;
+use mutirao_service::SumRange;
+use mutirao_wire::course;
 
 /// Options of a worker from one source, like [`RunArgs`] for a master.
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
@@ -217,7 +217,7 @@ impl WorkerArgs {
 /// Runs a worker until it is told to stop.
 pub(super) fn run(args: WorkerArgs) -> u8 {
     #[cfg(unix)]
-    crate::net::instances::LAUNCHER.get_or_init(|| super::elect::launch);
+    mutirao_net::instances::LAUNCHER.get_or_init(|| super::elect::launch);
     run::run_with(args.config.clone(), options(args))
 }
 
@@ -230,9 +230,9 @@ fn options(args: WorkerArgs) -> Result<Options, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{Setup, StatePlace};
-    use crate::wire::{Dialect, Role};
     use clap::{CommandFactory, Parser};
+    use mutirao_api::{Setup, StatePlace};
+    use mutirao_wire::{Dialect, Role};
     use std::time::Duration;
 
     #[derive(Parser)]

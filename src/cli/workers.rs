@@ -11,7 +11,7 @@ use super::node_args::NodeArgs;
 use super::pretty::one_line;
 use super::question::{Told, all_pages};
 use super::table::{self, Columns, age_text, name_and_id};
-use crate::wire::{Body, ServerId, WorkerState, WorkerView, WorkersAnswer};
+use mutirao_wire::{Body, ServerId, WorkerState, WorkerView, WorkersAnswer};
 
 /// Options of `node workers`.
 #[derive(Args, Debug)]
@@ -106,9 +106,9 @@ fn row(worker: &WorkerView, since: Duration) -> [String; 8] {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ask::tests::{Act, Script};
     use super::*;
-    use crate::wire::ServiceName;
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::ServiceName;
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
 

@@ -18,7 +18,7 @@ use crossbeam_channel::Sender;
 use super::plan::NodeIndex;
 use super::runner::Note;
 use crate::cli::exit;
-use crate::service::tree::{Stop, Tree};
+use mutirao_service::tree::{Stop, Tree};
 
 /// Number of log lines to show if the node dies unexpectedly.
 const LAST_LINES: usize = 12;

@@ -11,7 +11,7 @@ use crate::cli::question::each_page_of_jobs;
 use crate::cli::submit::new_key;
 use crate::cli::waiting::pass;
 use crate::cli::work::Target;
-use crate::wire::{Address, JobOptions, JobStatus, JobsQuery, Json, Submit};
+use mutirao_wire::{Address, JobOptions, JobStatus, JobsQuery, Json, Submit};
 
 /// Time limit for a connection and for each answer.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -85,7 +85,7 @@ fn tally(address: Address) -> Result<Tally, AskError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::connection::tests::peer;
+    use mutirao_api::scripted::peer;
     use std::collections::BTreeSet;
     use std::io::{BufRead, Write};
     use std::sync::{Arc, Mutex};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::plan::NodeIndex;
-use crate::wire::EventKind;
+use mutirao_wire::EventKind;
 
 /// Phases of a successful loan, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

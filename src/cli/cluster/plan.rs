@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::ClusterArgs;
 use crate::cli::values::Span;
-use crate::wire::Address;
+use mutirao_wire::Address;
 
 /// Largest capacity of a master. With fewer jobs, it gets a smaller one.
 const CAPACITY: u32 = 20;

@@ -13,7 +13,9 @@ use crate::cli::connection::Connection;
 use crate::cli::question::{Told, question};
 use crate::cli::waiting::pass;
 use crate::cli::{members, workers};
-use crate::wire::{Address, Body, JobsAnswer, LoansAnswer, NodeEntry, NodesAnswer, Role, ServerId, Status, WorkerView};
+use mutirao_wire::{
+    Address, Body, JobsAnswer, LoansAnswer, NodeEntry, NodesAnswer, Role, ServerId, Status, WorkerView,
+};
 
 /// Polling interval. It is short compared with the time for which a worker is lent.
 const EVERY: Duration = Duration::from_millis(100);

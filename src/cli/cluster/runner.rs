@@ -23,7 +23,7 @@ use super::polling::{self, Counts, MasterState};
 use crate::cli::exit;
 use crate::cli::interrupts::interrupts;
 use crate::cli::loans::without_counts;
-use crate::wire::WorkerState;
+use mutirao_wire::WorkerState;
 
 /// Time limit until all masters see each other and all workers have registered with their own master.
 const READY: Duration = Duration::from_secs(25);

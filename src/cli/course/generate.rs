@@ -12,17 +12,17 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::{exchange, identify, probe, request, say};
-use crate::api::connection::Connection;
-use crate::api::question::{all_pages, question};
-use crate::api::waiting::{nobody_offers, pass, status_query};
-use crate::api::{Master, Setup, Worker};
 use crate::cli::credentials;
 use crate::cli::node_args::NodeArgs;
 use crate::cli::values::Span;
-use crate::core::LoadConfig;
-use crate::service::SumRange;
-use crate::wire::course::{Party, Payload, Range, SUM_RANGE};
-use crate::wire::{Address, Body, JobAnswer, JobRef, Permille, ServerId, WorkersAnswer};
+use mutirao_api::connection::Connection;
+use mutirao_api::question::{all_pages, question};
+use mutirao_api::waiting::{nobody_offers, pass, status_query};
+use mutirao_api::{Master, Setup, Worker};
+use mutirao_machine::LoadConfig;
+use mutirao_service::SumRange;
+use mutirao_wire::course::{Party, Payload, Range, SUM_RANGE};
+use mutirao_wire::{Address, Body, JobAnswer, JobRef, Permille, ServerId, WorkersAnswer};
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 

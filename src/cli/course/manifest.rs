@@ -12,9 +12,9 @@ use super::{identify, import_dir, imported, read, read_partly, say};
 use crate::cli::connection::Connection;
 use crate::cli::path;
 use crate::cli::values::{Collector, GroupLabel};
-use crate::store::disk;
-use crate::wire::course::{Manifest, Master, Party};
-use crate::wire::{Address, Host};
+use mutirao_store::disk;
+use mutirao_wire::course::{Manifest, Master, Party};
+use mutirao_wire::{Address, Host};
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum ManifestCommand {

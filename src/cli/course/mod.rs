@@ -14,11 +14,11 @@ use uuid::Uuid;
 
 use super::connection::{Connection, ConnectionError};
 use super::{command_output, exit};
-use crate::net::wall_clock;
-use crate::store::default_base;
-use crate::text::{self, printable};
-use crate::wire::course::{Envelope, Manifest, Party, Payload};
-use crate::wire::{ServerId, quote};
+use mutirao_net::wall_clock;
+use mutirao_store::default_base;
+use mutirao_wire::course::{Envelope, Manifest, Party, Payload};
+use mutirao_wire::text::printable;
+use mutirao_wire::{ServerId, quote, text};
 
 fn import_dir() -> Result<PathBuf, String> {
     default_base().map(|base| base.join("manifests")).map_err(|error| error.to_string())

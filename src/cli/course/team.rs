@@ -10,9 +10,9 @@ use serde::Deserialize;
 use crate::cli::options::{OptionError, RunArgs, check};
 use crate::cli::path;
 use crate::cli::values::{Advertise, BindHost, Collector, GroupLabel, Label, Peer, Peers, Span};
-use crate::core::course::Settings;
-use crate::wire::Host;
-use crate::wire::course::{Manifest, Master, Party, Role};
+use mutirao_farm::course::Settings;
+use mutirao_wire::Host;
+use mutirao_wire::course::{Manifest, Master, Party, Role};
 
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
 #[serde(default, rename_all = "kebab-case")]

@@ -5,10 +5,10 @@ use std::fmt::Display;
 use serde::Serialize;
 
 use super::Visit;
-use crate::api::ask::AskError;
-use crate::wire::doctor::{DoctorAnswer, MAX_DATAGRAM_BYTES, UdpState};
-use crate::wire::gossip::Bits;
-use crate::wire::{Address, ErrorCode, NodeEntry, ServerId, Status};
+use mutirao_api::ask::AskError;
+use mutirao_wire::doctor::{DoctorAnswer, MAX_DATAGRAM_BYTES, UdpState};
+use mutirao_wire::gossip::Bits;
+use mutirao_wire::{Address, ErrorCode, NodeEntry, ServerId, Status};
 
 /// Seconds by which two clocks may differ. Clocks that follow NTP are far closer.
 const MAX_SKEW: f64 = 1.0;
@@ -194,18 +194,18 @@ mod tests {
 
     #[test]
     fn the_loopback_peer_of_another_machine_is_not_looked_for_here() {
-        use crate::api::question::Answer;
+        use mutirao_api::question::Answer;
         fn read<T: Answer>(task: &str) -> T {
             let line = serde_json::json!({
                 "TASK": task, "RESPONSE": "OK", "SERVER_ID": "a", "ADDRESS": "192.0.2.1:1", "CLOCK_MS": 0, "UDP": "ON",
                 "NODES": [{"KEY": "b", "ADDRESS": "127.0.0.1:1", "STATUS": "ALIVE", "LEARNT": "configured"}], "MORE": false,
             });
-            T::of(crate::wire::decode(line.to_string().as_bytes()).unwrap().body).unwrap()
+            T::of(mutirao_wire::decode(line.to_string().as_bytes()).unwrap().body).unwrap()
         }
         let (answer, (found, told)) = (read::<DoctorAnswer>("DOCTOR"), crossbeam_channel::unbounded());
         let node = Visit { at: answer.address.clone(), answer, ahead: 0.0, error: 0.0 };
         let doctor = super::super::Doctor { wait: Default::default(), found };
-        doctor.check_peer(&read::<crate::wire::NodesAnswer>("NODES").nodes[0], &node);
+        doctor.check_peer(&read::<mutirao_wire::NodesAnswer>("NODES").nodes[0], &node);
         assert_eq!(told.try_iter().map(|it| it.solution).collect::<Vec<_>>(), [out_of_reach().solution]);
     }
 

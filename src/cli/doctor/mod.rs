@@ -20,12 +20,12 @@ use super::connection::Connection;
 use super::node_args::NodeArgs;
 use super::question::all_pages;
 use super::{credentials, exit};
-use crate::api::credentials::Credentials;
-use crate::net::wall_clock;
-use crate::wire::doctor::{DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
-use crate::wire::gossip::Bits;
-use crate::wire::{Address, Body, NodeEntry, NodesAnswer, NodesQuery, Role, Status, quote};
 use findings::{Finding, Level};
+use mutirao_api::credentials::Credentials;
+use mutirao_net::wall_clock;
+use mutirao_wire::doctor::{DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
+use mutirao_wire::gossip::Bits;
+use mutirao_wire::{Address, Body, NodeEntry, NodesAnswer, NodesQuery, Role, Status, quote};
 
 /// Every network carries this, and every answer to an echo is shorter.
 const SMALL_ECHO_BYTES: usize = 320;

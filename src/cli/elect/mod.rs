@@ -12,7 +12,7 @@ use clap::{ArgGroup, Args};
 
 use super::exit;
 use super::values::{Label, Span};
-use crate::wire::{Address, LEASE_TTL};
+use mutirao_wire::{Address, LEASE_TTL};
 #[cfg(unix)]
 pub(super) use unix::{die_with, inner, launch};
 

@@ -16,9 +16,9 @@ use super::node_args::{RequestArgs, ToArgs};
 use super::question::{AGREEMENT, question};
 use super::waiting::pass;
 use super::{exit, path};
-use crate::text::printable;
-use crate::wire::fleet::{Declaration, FleetChange, FleetChanged, InstanceState, MAX_COPIES, ServiceView};
-use crate::wire::{Body, ServiceName};
+use mutirao_wire::fleet::{Declaration, FleetChange, FleetChanged, InstanceState, MAX_COPIES, ServiceView};
+use mutirao_wire::text::printable;
+use mutirao_wire::{Body, ServiceName, literal};
 use settings::{Settings, parse_name};
 
 /// How long a command waits for a worker, and for a master that may be restarting.
@@ -178,7 +178,7 @@ fn apply(wishes: Vec<Declaration>, dry_run: bool, prune: bool, args: &ChangeArgs
     let (mut master, mut changes) = (args.to.open(), Vec::new());
     let mut others = show::services(&mut master, None)?.1;
     for wish in wishes {
-        let check = FleetChange::Apply(Declaration { dry_run: true, ..wish.clone() });
+        let check = FleetChange::Apply(literal!(Declaration { dry_run: true, ..wish.clone() }));
         let lines = ask(&mut master, &check).map_err(|error| format!("{}: {error}", wish.name))?.changes;
         let is_new = others.extract_if(.., |service| service.name == wish.name).count() == 0;
         let verdict = match (is_new, lines.is_empty()) {

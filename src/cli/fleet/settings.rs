@@ -10,9 +10,8 @@ use serde::Deserialize;
 
 use crate::cli::path;
 use crate::cli::values::Span;
-use crate::text;
-use crate::wire::fleet::{Declaration, Environment, MAX_COPIES, MAX_FLEET_NAME, MAX_SPEC_BYTES};
-use crate::wire::{LEASE_TTL, ServiceName};
+use mutirao_wire::fleet::{Declaration, Environment, MAX_COPIES, MAX_FLEET_NAME, MAX_SPEC_BYTES};
+use mutirao_wire::{LEASE_TTL, ServiceName, literal, text};
 
 #[derive(Args, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
@@ -86,7 +85,7 @@ impl Settings {
                 "the command and its environment are too long; expected at most {MAX_SPEC_BYTES} bytes"
             ));
         }
-        Ok(Declaration {
+        Ok(literal!(Declaration {
             name,
             copies: self.copies,
             command: Some(self.command).filter(|command| !command.is_empty()),
@@ -97,7 +96,7 @@ impl Settings {
             env: (self.env_file.is_some() || !env.is_empty()).then_some(Environment(env)),
             dry_run: false,
             open: false,
-        })
+        }))
     }
 }
 

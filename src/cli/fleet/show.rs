@@ -15,9 +15,9 @@ use crate::cli::node_args::ToArgs;
 use crate::cli::question::{AGREEMENT, Told, all_pages, question};
 use crate::cli::table::{Columns, grid};
 use crate::cli::waiting::pass;
-use crate::text::{age_text, printable};
-use crate::wire::fleet::{FleetAnswer, FleetLines, FleetLogs, FleetQuery, InstanceState, InstanceView, ServiceView};
-use crate::wire::{Body, ServiceName};
+use mutirao_wire::fleet::{FleetAnswer, FleetLines, FleetLogs, FleetQuery, InstanceState, InstanceView, ServiceView};
+use mutirao_wire::text::{age_text, printable};
+use mutirao_wire::{Body, ServiceName, literal};
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct LogsArgs {
@@ -46,7 +46,7 @@ pub(super) fn services(
     master: &mut Connection,
     name: Option<&ServiceName>,
 ) -> Result<Told<Vec<ServiceView>>, AskError> {
-    let page = |after| Body::Fleet(Box::new(FleetQuery { name: name.cloned(), after }));
+    let page = |after| Body::Fleet(Box::new(literal!(FleetQuery { name: name.cloned(), after })));
     let (lines, pages) = all_pages::<FleetAnswer>(master, AGREEMENT, page)?;
     Ok((lines, pages.into_iter().flat_map(|page| page.services).collect()))
 }
@@ -78,7 +78,7 @@ pub(super) fn table(services: &[ServiceView], form: Form) -> String {
     }
     let (mut rows, mut reasons) = (Vec::new(), Vec::new());
     for service in services {
-        for InstanceView { index, revision, worker, report } in &service.instances {
+        for InstanceView { index, revision, worker, report, .. } in &service.instances {
             let (name, cell) = (format!("{}.{index}", service.name), |text: Option<String>| text.unwrap_or("-".into()));
             let when = if report.state == InstanceState::Ready && report.restarts > 0 { "last failure: " } else { "" };
             reasons.extend(report.reason.iter().map(|reason| format!("{name}: {when}{}", printable(reason))));
@@ -101,7 +101,8 @@ pub(super) fn table(services: &[ServiceView], form: Form) -> String {
 }
 
 pub(super) fn logs(args: &LogsArgs) -> Result<u8, AskError> {
-    let (mut master, mut query) = (args.to.open(), FleetLogs { name: args.name.clone(), term: 0, through: 0 });
+    let (mut master, mut query) =
+        (args.to.open(), literal!(FleetLogs { name: args.name.clone(), term: 0, through: 0 }));
     // A new leader repeats lines. This is the last one of each worker.
     let mut seen = BTreeMap::<u64, u64>::new();
     let (mut waiting, mut tail, mut is_failing, mut rounds) = (VecDeque::new(), args.tail, false, 0_u64);

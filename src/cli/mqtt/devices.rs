@@ -11,10 +11,11 @@ use super::link::Delivery;
 use super::options::MqttOptions;
 use super::outbox::Outbox;
 use super::slug;
-use crate::auth::forbidden;
-use crate::core::{Identity, Node};
-use crate::time::Time;
-use crate::wire::{
+use mutirao_auth::forbidden;
+use mutirao_core::Node;
+use mutirao_machine::Identity;
+use mutirao_wire::time::Time;
+use mutirao_wire::{
     Control, ControlAction, ErrorAnswer, ErrorCode, LoadReport, LoanState, MAX_NAME_BYTES, NodeEntry, Role, ServerId,
     Status, WorkerState, WorkerView, quote,
 };

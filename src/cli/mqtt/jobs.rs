@@ -14,11 +14,12 @@ use uuid::Uuid;
 use super::link::Delivery;
 use super::outbox::Outbox;
 use super::request;
-use crate::auth::{Rights, forbidden};
-use crate::net::inside::Inside;
-use crate::wire::{
-    self, Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, MAX_ID_BYTES, MAX_LINE_BYTES, MAX_WAIT,
-    RecordsAnswer, RecordsQuery, ResultQuery, ServiceName, Submit, SubmitWith, Undecoded, Watch,
+use mutirao_auth::{Rights, forbidden};
+use mutirao_net::inside::Inside;
+use mutirao_wire as wire;
+use mutirao_wire::{
+    Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, MAX_ID_BYTES, MAX_LINE_BYTES, MAX_WAIT, RecordsAnswer,
+    RecordsQuery, ResultQuery, ServiceName, Submit, SubmitWith, Undecoded, Watch, literal,
 };
 
 const QUEUE: &str = "mqtt";
@@ -119,7 +120,7 @@ impl Jobs {
         }
         Ok(SubmitWith {
             submit: Submit { key: Some(key), wait: None, output: Watch::No, follow: false, ..submit },
-            options: JobOptions { queue: ServiceName::new(QUEUE), ..options },
+            options: literal!(JobOptions { queue: ServiceName::new(QUEUE), ..options }),
         })
     }
 
@@ -195,7 +196,7 @@ impl Jobs {
 }
 
 fn search(node: &Inside, after: Option<JobId>) {
-    let query = RecordsQuery { queue: ServiceName::new(QUEUE), after, ..RecordsQuery::default() };
+    let query = literal!(RecordsQuery { queue: ServiceName::new(QUEUE), after, ..RecordsQuery::default() });
     node.send(request(SEARCH, Body::Records(Box::new(query))));
 }
 

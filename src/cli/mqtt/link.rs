@@ -14,9 +14,9 @@ use rumqttc::{
 };
 
 use super::options::Broker;
-use crate::api::waiting::pass;
-use crate::net::tls::explain;
-use crate::wire::{Host, MAX_LINE_BYTES};
+use mutirao_api::waiting::pass;
+use mutirao_net::tls::explain;
+use mutirao_wire::{Host, MAX_LINE_BYTES};
 
 /// The first and the longest pause between two attempts to connect.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));

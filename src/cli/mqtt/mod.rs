@@ -20,12 +20,12 @@ use std::{io, thread};
 use crossbeam_channel::{Receiver, bounded, never, select, tick};
 use rumqttc::QoS;
 
-use crate::core::Identity;
-use crate::net::inside::{Heard, Inside};
-use crate::wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId};
 use devices::{Devices, Snapshot};
 use jobs::Jobs;
 use link::{Delivery, News, Session};
+use mutirao_machine::Identity;
+use mutirao_net::inside::{Heard, Inside};
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId};
 pub(super) use options::MqttOptions;
 use outbox::Outbox;
 

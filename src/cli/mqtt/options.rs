@@ -10,12 +10,12 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 
-use crate::auth::{Rights, TokenRequest, TokenRole};
 use crate::cli::credentials::read_text;
 use crate::cli::options::{OptionError, RunArgs, check};
 use crate::cli::shared_options::list;
-use crate::net::tls::{add_authorities, client_builder};
-use crate::wire::Address;
+use mutirao_auth::{Rights, TokenRequest, TokenRole};
+use mutirao_net::tls::{add_authorities, client_builder};
+use mutirao_wire::{Address, literal};
 
 /// The password, if there is no `--mqtt-password-file`. It is no option, because other users can see command lines.
 const PASSWORD: &str = "NODE_MQTT_PASSWORD";
@@ -64,7 +64,8 @@ impl MqttOptions {
             return given.map_or(Ok(None), |(name, _)| Err(OptionError(format!("--mqtt-{name} needs --mqtt"))));
         };
         let methods = list("--mqtt-method", args.mqtt_method.clone(), |word| Some(word.to_owned()), "")?;
-        let claims = (methods != ["none"]).then(|| TokenRequest { methods, ..TokenRequest::new(TokenRole::Client) });
+        let claims =
+            (methods != ["none"]).then(|| literal!(TokenRequest { methods, ..TokenRequest::new(TokenRole::Client) }));
         let claims = claims.map(|it| it.claims(0)).transpose();
         let claims = claims.map_err(|error| OptionError(format!("--mqtt-method: {error}")))?;
         Ok(Some(MqttOptions {

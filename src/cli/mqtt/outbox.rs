@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use rumqttc::{Client, ManualAck, PublishOptions};
 
-use crate::wire::{self, Body, ErrorAnswer, Message};
+use mutirao_wire as wire;
+use mutirao_wire::{Body, ErrorAnswer, Message};
 
 /// Publications that may be unconfirmed at a time.
 const WINDOW: usize = 64;
@@ -138,7 +139,7 @@ impl Outbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::ErrorCode;
+    use mutirao_wire::ErrorCode;
 
     #[test]
     fn without_a_broker_it_stays_bounded_and_keeps_results() {

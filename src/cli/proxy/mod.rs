@@ -18,13 +18,13 @@ use super::options::{LogLevel, OptionError, Output};
 use super::run::Failure;
 use super::values::{BindHost, Span, parse_port};
 use super::{exit, interrupts::interrupts, path};
-use crate::api::credentials::Credentials;
-use crate::api::setup::listen;
-use crate::auth::Secret;
-use crate::net::Certificates;
-use crate::proxy::{Admin, Config, Relay, Shared, discovery, stored_key};
-use crate::store::Keyring;
-use crate::wire::Address;
+use mutirao_api::credentials::Credentials;
+use mutirao_api::setup::listen;
+use mutirao_auth::Secret;
+use mutirao_net::Certificates;
+use mutirao_proxy::{Admin, Config, Relay, Shared, discovery, stored_key};
+use mutirao_store::Keyring;
+use mutirao_wire::Address;
 use settings::{ForwardingArgs, RouteArgs};
 
 const EXAMPLES: &str = "\
@@ -182,7 +182,7 @@ impl ProxyArgs {
                 return Ok(key.clone());
             }
             let seal_key = self.seal_key_file.as_deref().map(read_seal_key).transpose().map_err(|error| error.0)?;
-            let directory = self.data_dir.clone().map_or_else(crate::store::default_base, Ok);
+            let directory = self.data_dir.clone().map_or_else(mutirao_store::default_base, Ok);
             let (key, keyring) = stored_key(&directory.map_err(|error| error.to_string())?, seal_key.as_ref())?;
             if let Some(keyring) = keyring {
                 self.cookie_key.get_or_init(|| (key.clone(), keyring));

@@ -6,13 +6,13 @@ use std::time::Duration;
 use clap::Args;
 use serde::Deserialize;
 
-use crate::auth::Secret;
 use crate::cli::option_source::explain_toml;
 use crate::cli::shared_options::{list, network, one_or_more};
 use crate::cli::values::Span;
 use crate::cli::work::parse_service;
-use crate::proxy::{Algorithm, Checks, Config, Forwarding, RouteConfig, Target};
-use crate::wire::Host;
+use mutirao_auth::Secret;
+use mutirao_proxy::{Algorithm, Checks, Config, Forwarding, RouteConfig, Target};
+use mutirao_wire::Host;
 
 /// Gives the key of sticky cookies. It is called only if a route needs it.
 type Key<'a> = &'a dyn Fn() -> Result<Secret, String>;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ratatui::style::Color;
 
-use crate::board::{Jobs, Master, State, THROUGHPUT_STEP, Worker};
-use crate::text::age_text;
+use mutirao_board::{Jobs, Master, State, THROUGHPUT_STEP, Worker};
+use mutirao_wire::text::age_text;
 
 /// The title of each pane, which stands above the names, and the heads of its other columns.
 pub(super) const TITLES: [(&str, &str); 3] = [

@@ -9,7 +9,7 @@ use ratatui::style::Color;
 use serde_json::json;
 
 use super::view::{Action, View};
-use crate::board::State;
+use mutirao_board::State;
 
 /// Masters with `each` workers. m0 is overloaded and has borrowed the last worker. m1 is dead.
 fn cluster(masters: usize, each: usize) -> State {

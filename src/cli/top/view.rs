@@ -11,8 +11,8 @@ use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Wrap};
 
 use super::rows::{Row, Source, TITLES, age};
-use crate::board::State;
 use crate::cli::pretty::one_line;
+use mutirao_board::State;
 
 /// Seconds without an answer after which the node counts as lost.
 const LOST_AFTER: u64 = 4;

@@ -61,7 +61,7 @@ fn run_shown(browser: &Browser, selector: &str) -> String {
 fn all_assets_are_served_and_have_less_than_100_kb() {
     let node = NodeProcess::start(&[]);
     let mut bytes = request(node.port, "GET /", &["Accept: text/html"], "").body.len();
-    for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/http/assets")).unwrap() {
+    for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/crates/http/src/assets")).unwrap() {
         let name = file.unwrap().file_name().into_string().unwrap();
         let reply = get(node.port, &format!("/assets/{name}"));
         assert_eq!(reply.status, if name.contains(".html") { 404 } else { 200 }, "{name}");

@@ -224,7 +224,7 @@ fn cases_and_findings_have_texts_in_both_languages() {
     let (english, portuguese) = (printed("--list"), printed("--list --lang pt"));
     assert!(english.lines().count() > 50);
     english.lines().zip(portuguese.lines()).for_each(|(a, b)| assert_ne!(a, b));
-    let read = |name: &str| fs::read_to_string(format!("{ROOT}/src/kit/check/{name}")).unwrap();
+    let read = |name: &str| fs::read_to_string(format!("{ROOT}/crates/kit/src/check/{name}")).unwrap();
     let texts: Value = toml::from_str(&read("texts.toml")).unwrap();
     let code = "mod caller detect dialect master peer stage worker"
         .split(' ')

@@ -11,9 +11,9 @@ use serde_json::{Map, Value, json};
 
 use crate::cli::values::{Span, parse_port};
 use crate::cli::{connection::Connection, exit, waiting::pass};
-use crate::http::framing::{Head, Reader};
-use crate::http::{Delivery, Response};
-use crate::time::Time;
+use mutirao_http::framing::{Head, Reader};
+use mutirao_http::{Delivery, Response};
+use mutirao_wire::time::Time;
 
 /// Requests since the start, and running requests. Health checks do not count.
 static REQUESTS: AtomicU64 = AtomicU64::new(0);

@@ -14,7 +14,7 @@ use crossbeam_channel::{bounded, select};
 
 use crate::cli::cluster::child::how;
 use crate::cli::{exit, interrupts::interrupts};
-use crate::service::tree::{Stop, Tree};
+use mutirao_service::tree::{Stop, Tree};
 
 /// First argument of a guard. The program and its arguments follow.
 pub(super) const WORD: &str = "__cluster-guard";

@@ -12,9 +12,9 @@ use super::WebArgs;
 use super::output::{Label, Output};
 use crate::cli::cluster::{merge::LogLine, seconds};
 use crate::cli::{connection::is_timeout, pretty::one_line, waiting::pass};
-use crate::net::Listener;
-use crate::proxy::checker::exchange;
-use crate::service::tree::Tree;
+use mutirao_net::Listener;
+use mutirao_proxy::checker::exchange;
+use mutirao_service::tree::Tree;
 
 /// Failed checks in a row after which a process is replaced.
 const MAX_MISSES: u32 = 3;

@@ -17,8 +17,8 @@ use clap::{Args, ValueEnum, value_parser};
 
 use super::child::{program, remove_node_variables};
 use crate::cli::{exit, values::Span};
-use crate::net::{BindError, Listener};
-use crate::proxy::Algorithm;
+use mutirao_net::{BindError, Listener};
+use mutirao_proxy::Algorithm;
 pub(in crate::cli) use {demo_server::DemoServer, guard::guard};
 use {member::Member, output::Output, supervision::Halt};
 

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use super::{WebArgs, member::Member, output::Output, url};
 use crate::cli::{connection::Connection, exit, interrupts::interrupts};
-use crate::net::Listener;
-use crate::wire::Address;
+use mutirao_net::Listener;
+use mutirao_wire::Address;
 
 const TICK: Duration = Duration::from_millis(25);
 

@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use mio::{Events, Poll, Token, Waker};
 
 use super::Moment;
-use crate::net;
-use crate::time::Time;
+use mutirao_net as net;
+use mutirao_wire::time::Time;
 
 /// The current time on both clocks.
 pub(super) fn now() -> Moment {

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Exit;
-use crate::time::Time;
+use mutirao_wire::time::Time;
 
 /// Time between TERM and KILL if `node elect` is gone, but never beyond the last deadline.
 const ORPHAN_GRACE: Duration = Duration::from_secs(1);

@@ -23,8 +23,9 @@ use super::alarm::Alarm;
 use super::guard::{self, Action, Event, Guard, Order, Report};
 use super::{Exit, program};
 use crate::cli::exit;
-use crate::net;
-use crate::service::tree::{self, Placement, Stop, Tree};
+use mutirao_net as net;
+use mutirao_service::tree;
+use mutirao_service::tree::{Placement, Stop, Tree};
 
 /// First argument that starts a guard.
 pub(super) const WORD: &str = "__elect-guard";

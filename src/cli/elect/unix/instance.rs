@@ -14,10 +14,10 @@ use crossbeam_channel::bounded;
 
 use super::guard::{self, Order, Report};
 use super::{guard_process, program, runner};
-use crate::core::fleet::{Launch, Limits, ProcessNews};
-use crate::net::instances::{Guarded, Tell};
-use crate::service::tree::Tree;
-use crate::time::Time;
+use mutirao_agree::fleet::{Launch, Limits, ProcessNews};
+use mutirao_net::instances::{Guarded, Tell};
+use mutirao_service::tree::Tree;
+use mutirao_wire::time::Time;
 
 /// Longer lines of output are split.
 const LINE_BYTES: u64 = 2000;
@@ -42,7 +42,7 @@ impl Guarded for GuardSocket {
     }
 }
 
-/// See [`crate::net::instances::Launcher`].
+/// See [`mutirao_net::instances::Launcher`].
 pub(in crate::cli) fn launch(launch: &Launch, port: u16, tell: Tell) -> io::Result<Box<dyn Guarded>> {
     let (spec, mut command) = (&launch.spec, program::myself()?);
     let (dir, first) = (Path::new(spec.dir.as_deref().unwrap_or("")), spec.command.first().map_or("", String::as_str));

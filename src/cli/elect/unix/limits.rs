@@ -13,8 +13,8 @@
 
 use std::time::Duration;
 
-use crate::core::HeldLease;
-use crate::time::Time;
+use mutirao_agree::HeldLease;
+use mutirao_wire::time::Time;
 
 /// When a command is told to stop, and when it is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -50,7 +50,7 @@ pub(in crate::cli::elect) fn default_grace(ttl: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::LEASE_TTL;
+    use mutirao_wire::LEASE_TTL;
     use proptest::prelude::*;
 
     #[test]

@@ -19,9 +19,9 @@ use super::timetable::Timetable;
 use super::{Answer, End, Exit, Input, Moment, Output, Plan};
 use crate::cli::exit;
 use crate::cli::values::Span;
-use crate::core::HeldLease;
-use crate::time::Time;
-use crate::wire::{Address, Body, ErrorCode, Lease, LeaseAction};
+use mutirao_agree::HeldLease;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Body, ErrorCode, Lease, LeaseAction};
 
 /// How long a node may let a candidate wait for the lease before it answers.
 const WAIT: Duration = Duration::from_secs(4);

@@ -19,7 +19,7 @@
 //! `node elect` fails, the guard stops the command. If the guard fails, `node elect` stops the command, and the system
 //! kills the first process of the command. If both fail, the system still kills that process.
 //!
-//! [`crate::service`] defines the process tree of the command. Processes that have left the tree (with their own session
+//! [`mutirao_service as service`] defines the process tree of the command. Processes that have left the tree (with their own session
 //! and no parent) are found by their environment. If they have cleared it, the guard finds them because it adopts orphans;
 //! they only escape if the guard itself is killed. Other Unix systems than Linux find fewer processes.
 
@@ -43,10 +43,10 @@ use std::fmt;
 use std::time::Duration;
 
 use super::{ElectArgs, Missed};
-use crate::time::Time;
-use crate::wire::{Address, ErrorCode, Lease};
 pub(in crate::cli) use instance::launch;
 pub(super) use limits::{default_grace, longest_grace};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, ErrorCode, Lease};
 pub(in crate::cli) use program::die_with;
 pub(super) use runner::run;
 

@@ -12,7 +12,7 @@ use rustix::fs::{Access, access};
 
 use crate::cli::exit;
 use crate::cli::help::ProgramName;
-use crate::service::start_error;
+use mutirao_service::start_error;
 
 /// Exit code of a shell for a missing command.
 const NOT_FOUND: u8 = 127;

@@ -10,13 +10,13 @@ use serde::Serialize;
 use super::alarm::now;
 use super::runner::say;
 use super::{End, Exit};
-use crate::api::Client;
 use crate::cli::ask::AskError;
 use crate::cli::connection::Connection;
 use crate::cli::credentials;
 use crate::cli::elect::record::{RUN_PREFIX, RunRecord, SCHEDULE_PREFIX, ScheduleRecord};
-use crate::time::Time;
-use crate::wire::Address;
+use mutirao_api::Client;
+use mutirao_wire::Address;
+use mutirao_wire::time::Time;
 
 /// Time limit for each master, and for the last records when the process exits.
 const PATIENCE: Duration = Duration::from_secs(2);

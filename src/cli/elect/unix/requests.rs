@@ -12,8 +12,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::time::Time;
-use crate::wire::{Address, Body, LeaseAction, LeaseRequest};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Body, LeaseAction, LeaseRequest};
 
 /// Maximum number of simultaneous requests for one goal. Each needs a thread.
 const MAX_UNDER_WAY: usize = 6;

@@ -25,13 +25,13 @@ use super::schedule::Schedule;
 use super::{Answer, ElectArgs, End, Input, Moment, Output, Plan, guard_process, program};
 use crate::cli::ask::{line, refusal};
 use crate::cli::connection::{Connection, ConnectionError};
-use crate::cli::credentials;
-use crate::cli::exit;
 use crate::cli::help::ProgramName;
 use crate::cli::pretty::one_line;
-use crate::net;
-use crate::service::tree::{Stop, Tree};
-use crate::wire::{self, Address, Body, Message};
+use crate::cli::{credentials, exit};
+use mutirao_net as net;
+use mutirao_service::tree::{Stop, Tree};
+use mutirao_wire as wire;
+use mutirao_wire::{Address, Body, Message};
 
 /// Longest host name in a holder name, in bytes.
 const HOST_BYTES: usize = 64;

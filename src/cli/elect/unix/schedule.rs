@@ -10,7 +10,7 @@ use croner::parser::{CronParser, FixedTimeRule, Year};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use crate::text::printable;
+use mutirao_wire::text::printable;
 
 /// By how many seconds the clocks of holders may differ under a calendar before one of them counts as wrong.
 const CLOCK_TOLERANCE: u64 = 60;

@@ -11,8 +11,8 @@ use super::machine::Candidate;
 use super::requests::Request;
 use super::schedule::Schedule;
 use super::{Answer, End, Exit, Input, Missed, Moment, Output, Plan};
-use crate::time::Time;
-use crate::wire::{Address, Body, ErrorCode, Lease, LeaseAction};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Body, ErrorCode, Lease, LeaseAction};
 
 const TTL: Duration = Duration::from_secs(10);
 

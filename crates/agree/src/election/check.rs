@@ -1,0 +1,300 @@
+//! Validates messages, voter sets and changes of voters before the `raft` crate sees them. Invalid ones would make the
+//! crate panic or mislead it.
+//!
+//! Senders have proved that they are members. Their messages may still be damaged, forged by a faulty member, or based on a
+//! disk that was replaced.
+
+use std::collections::BTreeSet;
+
+use mutirao_wire::{
+    AGREE_BYTES, Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Elect, ElectKind, ElectVote, Envelope, GroupId,
+    MAX_MEMBERS, MAX_SNAPSHOT_BYTES, MAX_VOTERS, RaftId, VoterChange, VoterSets,
+};
+
+use super::log::Log;
+use super::{PeerMessage, Refused};
+
+/// The largest accepted jump of the term. With four elections a second, reaching it would take three days.
+pub(super) const MAX_TERM_STEP: u64 = 1_000_000;
+/// Larger than any real log.
+pub(super) const MAX_INDEX: u64 = 1 << 60;
+/// The longest context of a heartbeat, in bytes.
+const MAX_CONTEXT: usize = 64;
+
+/// The state of the receiver, against which a message is validated.
+pub(super) struct Validator<'a> {
+    pub(super) me: RaftId,
+    pub(super) group_id: &'a GroupId,
+    pub(super) term: u64,
+    /// 0 if unknown.
+    pub(super) leader: RaftId,
+    pub(super) committed: u64,
+    pub(super) log: &'a Log,
+    /// Whether the whole log is durable.
+    pub(super) persisted: bool,
+    /// The last request for votes: whether it was a pre-vote, and its term.
+    pub(super) asked: Option<(bool, u64)>,
+    pub(super) members: &'a VoterSets,
+}
+
+/// What to do with a valid message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// Pass it to the `raft` crate.
+    Take,
+    /// Ignore it, because it comes too late.
+    Drop,
+}
+
+fn invalid<T>(text: impl Into<String>) -> Result<T, Refused> {
+    Err(Refused::Invalid(text.into()))
+}
+
+impl Validator<'_> {
+    /// Checks a message.
+    pub(super) fn validate(&self, peer_message: &PeerMessage) -> Result<Verdict, Refused> {
+        self.validate_envelope(peer_message.envelope())?;
+        match peer_message {
+            PeerMessage::Elect(elect) => self.validate_elect(elect),
+            PeerMessage::Vote(vote) => self.validate_vote(vote),
+            PeerMessage::Agree(agree) => self.validate_agree(agree),
+            PeerMessage::Answer(answer) => self.validate_answer(answer),
+        }
+    }
+
+    fn validate_envelope(&self, envelope: &Envelope) -> Result<(), Refused> {
+        if envelope.group_id != *self.group_id {
+            return invalid("GROUP_ID belongs to another group");
+        }
+        if envelope.to != self.me {
+            return invalid(format!("TO is {}; expected {}", envelope.to, self.me));
+        }
+        if envelope.from == self.me || envelope.from.0 == 0 {
+            return invalid(format!("FROM is {}; expected another member", envelope.from));
+        }
+        let most = self.term.saturating_add(MAX_TERM_STEP);
+        if envelope.term == 0 || envelope.term > most {
+            return invalid(format!("TERM is {}; expected 1 to {most}", envelope.term));
+        }
+        Ok(())
+    }
+
+    fn validate_elect(&self, elect: &Elect) -> Result<Verdict, Refused> {
+        let term = elect.envelope.term;
+        match elect.kind {
+            ElectKind::Vote { last_log_index, last_log_term, commit_index, commit_term, .. } => {
+                if last_log_index > MAX_INDEX || last_log_term >= term {
+                    return invalid("LAST_LOG_INDEX or LAST_LOG_TERM is beyond what TERM allows");
+                }
+                if (last_log_index == 0) != (last_log_term == 0) {
+                    return invalid("LAST_LOG_TERM is 0 if and only if LAST_LOG_INDEX is");
+                }
+                if commit_index > last_log_index || commit_term > last_log_term {
+                    return invalid("COMMIT_INDEX or COMMIT_TERM is beyond the candidate's log");
+                }
+                Ok(Verdict::Take)
+            }
+            // A leader sends this only to a member that has stored the whole log. Otherwise the message is outdated.
+            ElectKind::Now if term == self.term && self.leader == elect.envelope.from && self.persisted => {
+                Ok(Verdict::Take)
+            }
+            ElectKind::Now => Ok(Verdict::Drop),
+        }
+    }
+
+    fn validate_vote(&self, vote: &ElectVote) -> Result<Verdict, Refused> {
+        if vote.commit_index > MAX_INDEX || vote.commit_term > vote.envelope.term {
+            return invalid("COMMIT_INDEX or COMMIT_TERM is beyond what TERM allows");
+        }
+        let from = vote.envelope.from;
+        if !self.members.voters.contains(&from) && !self.members.voters_outgoing.contains(&from) {
+            return invalid(format!("FROM is {from}, which is not a voter"));
+        }
+        // A refusal may carry a newer term, whatever the request was.
+        if !vote.granted && vote.envelope.term > self.term {
+            return Ok(Verdict::Take);
+        }
+        match self.asked == Some((vote.pre, vote.envelope.term)) || (!vote.granted && self.asked.is_some()) {
+            true => Ok(Verdict::Take),
+            false => Ok(Verdict::Drop),
+        }
+    }
+
+    fn validate_agree(&self, agree: &Agree) -> Result<Verdict, Refused> {
+        let Envelope { from, term, .. } = agree.envelope;
+        if term == self.term && self.leader.0 != 0 && self.leader != from {
+            return invalid(format!("FROM is {from}, but {} leads in TERM {term}", self.leader));
+        }
+        match &agree.kind {
+            AgreeKind::Append { prev_log_index, prev_log_term, entries, leader_commit } => {
+                let (prev_index, prev_term) = (*prev_log_index, *prev_log_term);
+                if prev_index > MAX_INDEX || prev_term > term || (prev_index == 0) != (prev_term == 0) {
+                    return invalid("PREV_LOG_INDEX or PREV_LOG_TERM is beyond what TERM allows");
+                }
+                let mut before = (prev_index, prev_term);
+                for entry in entries {
+                    if entry.index != before.0 + 1 {
+                        return invalid(format!("INDEX of an entry is {}; expected {}", entry.index, before.0 + 1));
+                    }
+                    if entry.term < before.1.max(1) || entry.term > term {
+                        return invalid(format!("TERM of entry {} is out of order", entry.index));
+                    }
+                    before = (entry.index, entry.term);
+                }
+                if *leader_commit > MAX_INDEX {
+                    return invalid("LEADER_COMMIT is larger than any log");
+                }
+                if term >= self.term && prev_index >= self.committed {
+                    let agreed = self.log.term_at(self.committed).unwrap_or_default();
+                    if prev_term < agreed || (prev_index == self.committed && prev_term != agreed) {
+                        return invalid("PREV_LOG_TERM contradicts a committed entry");
+                    }
+                }
+                Ok(Verdict::Take)
+            }
+            AgreeKind::Heartbeat { leader_commit, context } => {
+                if term >= self.term && *leader_commit > self.log.last() {
+                    let last = self.log.last();
+                    return invalid(format!("LEADER_COMMIT is {leader_commit}, but the log here ends at {last}"));
+                }
+                self.validate_context(context.as_deref())
+            }
+            AgreeKind::Snapshot { last_index, last_term, members, offset, data, done } => {
+                if term < self.term {
+                    return Ok(Verdict::Drop);
+                }
+                if *last_index == 0 || *last_index > MAX_INDEX || *last_term == 0 || *last_term > term {
+                    return invalid("LAST_INCLUDED_INDEX or LAST_INCLUDED_TERM is beyond what TERM allows");
+                }
+                if let Some(why) = invalid_sets(members) {
+                    return invalid(why);
+                }
+                let end = usize::try_from(*offset).ok().and_then(|offset| offset.checked_add(data.len()));
+                if data.len() > AGREE_BYTES || end.is_none_or(|end| end > MAX_SNAPSHOT_BYTES) {
+                    return invalid("OFFSET and DATA are beyond the longest snapshot");
+                }
+                if data.is_empty() && !done {
+                    return invalid("DATA is empty before the end");
+                }
+                if *last_index <= self.committed && self.log.term_at(*last_index).is_some_and(|mine| mine != *last_term)
+                {
+                    return invalid("LAST_INCLUDED_TERM contradicts a committed entry");
+                }
+                Ok(Verdict::Take)
+            }
+        }
+    }
+
+    fn validate_answer(&self, answer: &AgreeAnswer) -> Result<Verdict, Refused> {
+        let term = answer.envelope.term;
+        if term > self.term {
+            return match &answer.kind {
+                AgreeAnswerKind::Piece { .. } => Ok(Verdict::Drop),
+                AgreeAnswerKind::Append { .. } => Ok(Verdict::Take),
+                AgreeAnswerKind::Heartbeat { context, .. } => self.validate_context(context.as_deref()),
+            };
+        }
+        if term < self.term || self.leader != self.me {
+            return Ok(Verdict::Drop);
+        }
+        let last = self.log.last();
+        match &answer.kind {
+            AgreeAnswerKind::Append { success, match_index, hint, commit_index } => {
+                if *match_index > last || *commit_index > last {
+                    return invalid(format!(
+                        "MATCH_INDEX or COMMIT_INDEX is beyond the leader's log, which ends at {last}"
+                    ));
+                }
+                if *success != hint.is_none() {
+                    return invalid("HINT_INDEX and HINT_TERM are allowed only in refusals");
+                }
+                if hint.is_some_and(|(index, hinted)| index > *match_index || hinted > term) {
+                    return invalid("HINT_INDEX or HINT_TERM is beyond what was refused");
+                }
+                Ok(Verdict::Take)
+            }
+            AgreeAnswerKind::Heartbeat { context, commit_index } => {
+                if *commit_index > last {
+                    return invalid(format!("COMMIT_INDEX is beyond the leader's log, which ends at {last}"));
+                }
+                self.validate_context(context.as_deref())
+            }
+            AgreeAnswerKind::Piece { .. } => Ok(Verdict::Take),
+        }
+    }
+
+    fn validate_context(&self, context: Option<&str>) -> Result<Verdict, Refused> {
+        match context.is_some_and(|context| context.len() > MAX_CONTEXT) {
+            true => invalid(format!("CONTEXT is longer than {MAX_CONTEXT} bytes")),
+            false => Ok(Verdict::Take),
+        }
+    }
+}
+
+/// Why these voter sets are invalid. `None` if they are valid.
+pub(super) fn invalid_sets(sets: &VoterSets) -> Option<String> {
+    let fields = [
+        ("VOTERS", &sets.voters),
+        ("LEARNERS", &sets.learners),
+        ("VOTERS_OUTGOING", &sets.voters_outgoing),
+        ("LEARNERS_NEXT", &sets.learners_next),
+    ];
+    for (name, ids) in fields {
+        if ids.iter().any(|id| id.0 == 0) || !ids.is_sorted_by(|one, next| one < next) {
+            return Some(format!("{name} are not ascending numbers from 1 on"));
+        }
+        if ids.len() > MAX_MEMBERS {
+            return Some(format!("{name} are more than {MAX_MEMBERS}"));
+        }
+    }
+    let has = |ids: &[RaftId], id: &RaftId| ids.binary_search(id).is_ok();
+    if sets.voters.is_empty() {
+        return Some("VOTERS is empty".to_owned());
+    }
+    if sets.learners.iter().any(|id| has(&sets.voters, id) || has(&sets.voters_outgoing, id)) {
+        return Some("LEARNERS vote".to_owned());
+    }
+    if sets.learners_next.iter().any(|id| !has(&sets.voters_outgoing, id) || has(&sets.voters, id)) {
+        return Some("LEARNERS_NEXT are not among VOTERS_OUTGOING alone".to_owned());
+    }
+    (sets.auto_leave && sets.voters_outgoing.is_empty()).then(|| "AUTO_LEAVE without VOTERS_OUTGOING".to_owned())
+}
+
+/// Whether the leader `me` may propose this change of the voters.
+pub(super) fn validate_change(change: &VoterChange, sets: &VoterSets, me: RaftId) -> Result<(), Refused> {
+    let VoterChange { add_voters, add_learners, remove } = change;
+    if !sets.voters_outgoing.is_empty() {
+        return Err(Refused::NotNow("another change of voters is in progress"));
+    }
+    let mut named = BTreeSet::new();
+    for id in add_voters.iter().chain(add_learners).chain(remove) {
+        if id.0 == 0 || !named.insert(*id) {
+            return invalid(format!("the change names {id} twice, or an id of 0"));
+        }
+    }
+    if named.is_empty() {
+        return invalid("the change changes nothing");
+    }
+    if add_learners.contains(&me) || remove.contains(&me) {
+        return Err(Refused::NotNow("the leader must hand over the leadership first"));
+    }
+    let (votes, learns) = (|id: &RaftId| sets.voters.contains(id), |id: &RaftId| sets.learners.contains(id));
+    if let Some(id) = add_voters.iter().find(|id| votes(id)) {
+        return invalid(format!("{id} is already a voter"));
+    }
+    if let Some(id) = add_learners.iter().find(|id| learns(id)) {
+        return invalid(format!("{id} is already a learner"));
+    }
+    if let Some(id) = remove.iter().find(|id| !votes(id) && !learns(id)) {
+        return invalid(format!("{id} is not a member"));
+    }
+    let voters = sets.voters.iter().filter(|id| !named.contains(id)).count() + add_voters.len();
+    let learners = sets.learners.iter().filter(|id| !named.contains(id)).count() + add_learners.len();
+    if voters > MAX_VOTERS && voters > sets.voters.len() {
+        return invalid(format!("more than {MAX_VOTERS} voters"));
+    }
+    if voters + learners > MAX_MEMBERS && voters + learners > sets.voters.len() + sets.learners.len() {
+        return invalid(format!("more than {MAX_MEMBERS} members"));
+    }
+    Ok(())
+}

@@ -1,0 +1,137 @@
+//! What the request of a client makes of the record of a service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::ledger::Services;
+use mutirao_wire::fleet::{
+    Declaration, FleetChange, MAX_FLEET, MAX_FLEET_NAME, MAX_SPEC_BYTES, Revision, ServiceRecord, Spec, Stored,
+};
+use mutirao_wire::{ErrorCode, ServiceName, literal};
+
+/// Long enough for a worker to go to another master, or for a lone master to restart.
+const LEASE: Duration = Duration::from_secs(20);
+const START_WITHIN: Duration = Duration::from_secs(30);
+
+type Refused = (ErrorCode, String);
+
+pub(crate) fn not_found(name: &ServiceName) -> Refused {
+    (ErrorCode::NotFound, format!("there is no service `{name}`; `node ps` lists them"))
+}
+
+/// The record after a change. It may equal the one before.
+pub(crate) fn changed(services: &Services, change: &FleetChange) -> Result<ServiceRecord, Refused> {
+    let (name, stored) = (change.name(), services.records.get(change.name()));
+    let running = stored.filter(|record| !record.stopped);
+    let existing = |record: Option<&ServiceRecord>| record.cloned().ok_or_else(|| not_found(name));
+    let (wish, base) = match change {
+        FleetChange::Scale { copies, .. } => {
+            return Ok(literal!(ServiceRecord { copies: *copies, ..existing(running)? }));
+        }
+        FleetChange::Stop { .. } => {
+            return Ok(literal!(ServiceRecord { copies: 0, stopped: true, ..existing(stored)? }));
+        }
+        FleetChange::Update(wish) => (wish, Some(existing(running)?)),
+        FleetChange::Run(wish) | FleetChange::Apply(wish) => (wish, None),
+        other => return Err((ErrorCode::BadField, format!("this version does not know the action {}", other.word()))),
+    };
+    let spec = spec(wish, base.as_ref().map(|record| &record.current.spec));
+    check(name, &spec).map_err(|detail| (ErrorCode::BadField, detail))?;
+    let copies = wish.copies.or(base.as_ref().map(|record| record.copies)).unwrap_or(1);
+    let fallback = match running {
+        // An update of the same command starts new processes too, because its files may have changed.
+        Some(old) if old.current.spec == spec && base.is_none() => {
+            return Ok(literal!(ServiceRecord { copies, ..old.clone() }));
+        }
+        Some(_) if matches!(change, FleetChange::Run(_)) => {
+            let detail = format!("`{name}` runs with other settings, and nothing was changed; add --update");
+            return Err((ErrorCode::WrongState, detail));
+        }
+        // An update that has not ended is no safe place to go back to.
+        Some(old) => Some(old.fallback.clone().unwrap_or_else(|| old.current.clone())),
+        None if stored.is_none() && services.records.len() >= MAX_FLEET => {
+            return Err((ErrorCode::WrongState, format!("the group has {MAX_FLEET} services; stop one first")));
+        }
+        None => None,
+    };
+    let last = stored.map_or(0, |record| record.last).saturating_add(1);
+    Ok(literal!(ServiceRecord {
+        copies,
+        stopped: false,
+        last,
+        note: None,
+        current: literal!(Revision { number: last, spec }),
+        fallback
+    }))
+}
+
+/// The settings of a request. What it leaves out comes from `base`, or has its default.
+fn spec(wish: &Declaration, base: Option<&Spec>) -> Spec {
+    let text = |new: &Option<String>, old: Option<&String>| new.as_ref().or(old).filter(|it| !it.is_empty()).cloned();
+    literal!(Spec {
+        command: wish.command.as_ref().or(base.map(|it| &it.command)).cloned().unwrap_or_default(),
+        dir: text(&wish.dir, base.and_then(|it| it.dir.as_ref())),
+        health: text(&wish.health, base.and_then(|it| it.health.as_ref())),
+        start_within: wish.start_within.or(base.map(|it| it.start_within)).unwrap_or(START_WITHIN),
+        lease: wish.lease.or(base.map(|it| it.lease)).unwrap_or(LEASE),
+        open: wish.open || base.is_some_and(|it| it.open),
+        env: wish.env.as_ref().or(base.map(|it| &it.env)).cloned().unwrap_or_default(),
+    })
+}
+
+fn check(name: &ServiceName, spec: &Spec) -> Result<(), String> {
+    let is_path = |path: &String| path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
+    let size = spec.to_json().as_str().len();
+    Err(if name.as_str().len() > MAX_FLEET_NAME {
+        format!("NAME: expected at most {MAX_FLEET_NAME} characters")
+    } else if spec.command.first().is_none_or(String::is_empty) {
+        "COMMAND: expected a program and its arguments".to_owned()
+    } else if spec.command.iter().chain(&spec.dir).chain(&spec.env.0).any(|text| text.contains('\0')) {
+        "COMMAND, DIR and ENV must not contain a zero byte".to_owned()
+    } else if spec.env.0.iter().any(|entry| entry.find('=').is_none_or(|at| at == 0)) {
+        "ENV: expected each variable as NAME=VALUE".to_owned()
+    } else if !spec.health.iter().all(is_path) {
+        "HEALTH: expected a path such as /health".to_owned()
+    } else if size > MAX_SPEC_BYTES {
+        format!("the command and its environment have {size} bytes; expected at most {MAX_SPEC_BYTES}")
+    } else {
+        return Ok(());
+    })
+}
+
+/// The name of a setting, and its value if it has one.
+type Field<'a> = (&'a str, Option<String>);
+
+/// A line for each difference between two records. It does not show the values of variables.
+pub(crate) fn differences(old: Option<&ServiceRecord>, new: &ServiceRecord) -> Vec<String> {
+    let fields = |ServiceRecord { copies, current: Revision { spec, .. }, .. }: &ServiceRecord| {
+        [
+            ("copies", Some(copies.to_string())),
+            ("command", Some(format!("{:?}", spec.command))),
+            ("dir", spec.dir.clone()),
+            ("health", spec.health.clone()),
+            ("start-within", Some(format!("{:?}", spec.start_within))),
+            ("lease", Some(format!("{:?}", spec.lease))),
+            ("declared at an open master", spec.open.then(|| "yes".to_owned())),
+        ]
+    };
+    let old = old.filter(|record| !record.stopped);
+    let before = old.map(fields).unwrap_or_default();
+    let line = |((_, old), (name, new)): (Field<'_>, Field<'_>)| match (old, new) {
+        (None, Some(new)) => Some(format!("+ {name}: {new}")),
+        (Some(old), None) => Some(format!("- {name}: {old}")),
+        (Some(old), Some(new)) if old != new => Some(format!("~ {name}: {old} -> {new}")),
+        _ => None,
+    };
+    let mut lines: Vec<String> = before.into_iter().zip(fields(new)).filter_map(line).collect();
+    let before: BTreeMap<_, _> = old.iter().flat_map(|record| record.current.spec.env.pairs()).collect();
+    let after: BTreeMap<_, _> = new.current.spec.env.pairs().collect();
+    for name in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
+        lines.extend(match (before.get(name), after.get(name)) {
+            (None, _) => Some(format!("+ env {name}")),
+            (_, None) => Some(format!("- env {name}")),
+            (old, new) => (old != new).then(|| format!("~ env {name}")),
+        });
+    }
+    lines
+}

@@ -1,0 +1,374 @@
+//! The worker's side: runs the instances for which it holds seats, checks and restarts them, and reports to the leader.
+//!
+//! ```text
+//!   order ──> STARTING ──> READY ── ends, or fails its checks ──> BACKOFF ── pause ──> STARTING
+//!   any state ── told to stop, or the lease lapses ──> STOPPING ──> STOPPED ── released ──> forgotten
+//! ```
+//!
+//! A lease counts from before the report that has renewed it. TERM comes at 70 % of it and KILL at 80 %, so the process
+//! is gone before the leader gives the seat away, even if the speeds of their clocks differ by a fifth.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use super::log::Log;
+use super::{Launch, Limits, ProcessNews, ProcessOrder};
+use mutirao_machine::{Identity, LinkId, LogLevel, Machine, Outbox};
+use mutirao_wire::fleet::InstanceState::{Backoff, Ready, Starting, Stopped, Stopping};
+use mutirao_wire::fleet::{FleetOrders, FleetSync, InstanceReport, InstanceState, LogLine, Order};
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{Address, Body, Message, RequestId, literal};
+
+/// The prefix of the `ID` of reports.
+const REPORT: &str = "fleet-";
+
+/// The most reports whose answers are still accepted.
+const OPEN_REPORTS: usize = 64;
+
+/// The delay of a report with news, and the time between reports until the leader has named one.
+const SOON: Duration = Duration::from_millis(20);
+const FIRST_PACE: Duration = Duration::from_millis(250);
+
+/// The time between health checks before and after the first success, and how many may fail in a row.
+const CHECK_STARTING: Duration = Duration::from_millis(200);
+const CHECK_READY: Duration = Duration::from_secs(1);
+const MISSES: u32 = 3;
+
+/// Without a health check, an instance is ready when it has run this long.
+const UNCHECKED: Duration = Duration::from_secs(1);
+
+/// The pause before a restart doubles from the first to the longest. It begins anew after an instance has been ready
+/// for a while.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const RECOVERED: Duration = Duration::from_secs(10);
+
+/// The time between TERM and KILL, if the lease lasts that long.
+const GRACE: Duration = Duration::from_secs(10);
+
+/// How long a worker that is told to stop waits for its instances to move.
+const HANDOVER: Duration = Duration::from_secs(30);
+
+/// Whether an answer with this `ID` belongs to a report.
+pub fn is_report(id: &RequestId) -> bool {
+    id.as_str().starts_with(REPORT)
+}
+
+/// The instances of a worker. Its only notice says that a worker which is told to stop need not wait for them.
+#[derive(Debug)]
+pub struct Keeper {
+    /// What every report says about this worker.
+    pub own: FleetSync,
+    /// The link to a master whose group has services, and this machine's address for instances.
+    link: Option<(LinkId, IpAddr)>,
+    pace: Duration,
+    report_at: Time,
+    answered_at: Option<Time>,
+    /// The unanswered reports with their times, oldest first.
+    sent: VecDeque<(RequestId, Time)>,
+    /// The last number of a report or a process.
+    count: u64,
+    /// By fencing number.
+    instances: BTreeMap<u64, Instance>,
+    log: Log,
+    /// Until when a worker that is told to stop waits.
+    waits_until: Option<Time>,
+    pub processes: VecDeque<(u64, ProcessOrder)>,
+    out: Outbox<()>,
+}
+
+#[derive(Debug)]
+struct Instance {
+    order: Order,
+    host: IpAddr,
+    limits: Limits,
+    report: InstanceReport,
+    /// When its state began.
+    since: Time,
+    process: Option<u64>,
+    /// The next check, or the restart. [`Time::FAR`] while it waits for news.
+    due: Time,
+    /// Failed checks in a row.
+    misses: u32,
+}
+
+impl Instance {
+    fn is_over(&self) -> bool {
+        matches!(self.report.state, Stopping | Stopped)
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        let waits = self.report.state == Backoff && self.process.is_some();
+        (!self.is_over()).then(|| self.limits.term_at.min(if waits { Time::FAR } else { self.due }))
+    }
+}
+
+impl Keeper {
+    pub fn new(identity: &Identity, session: u64, for_anybody: bool) -> Keeper {
+        Keeper {
+            own: literal!(FleetSync {
+                session,
+                worker: identity.server_id.clone(),
+                name: identity.name.clone(),
+                drained: false,
+                stopping: false,
+                open: false,
+                for_anybody,
+                answered: None,
+                instances: Vec::new(),
+                logged: 0,
+                lines: Vec::new(),
+            }),
+            link: None,
+            pace: FIRST_PACE,
+            report_at: Time::ZERO,
+            answered_at: None,
+            sent: VecDeque::new(),
+            count: 0,
+            instances: BTreeMap::new(),
+            log: Log::default(),
+            waits_until: None,
+            processes: VecDeque::new(),
+            out: Outbox::default(),
+        }
+    }
+
+    /// The master on this link asks for reports.
+    pub fn invited(&mut self, link: LinkId, host: IpAddr, now: Time) {
+        if self.link.replace((link, host)).is_none_or(|(before, _)| before != link) {
+            self.send_report(now);
+        }
+    }
+
+    pub fn closed(&mut self, link: LinkId) {
+        self.link.take_if(|(own, _)| *own == link);
+        self.end_wait();
+    }
+
+    /// The worker is told to stop. Returns whether it must wait for the notice.
+    pub fn leave(&mut self, now: Time) -> bool {
+        if !std::mem::replace(&mut self.own.stopping, true) && self.link.is_some() && !self.instances.is_empty() {
+            self.waits_until = Some(now + HANDOVER);
+            let text = "handing over the instances of services; a second signal ends them at once";
+            self.out.log(LogLevel::Info, text.to_owned());
+        }
+        self.send_report(now);
+        self.waits_until.is_some()
+    }
+
+    /// When the last lease lapses, unless it is renewed.
+    pub fn holds_until(&self) -> Time {
+        self.instances.values().map(|instance| instance.limits.term_at).max().unwrap_or_default()
+    }
+
+    fn end_wait(&mut self) {
+        if self.waits_until.take_if(|_| self.link.is_none() || self.instances.is_empty()).is_some() {
+            self.out.notice(());
+        }
+    }
+
+    fn send_report(&mut self, now: Time) {
+        let Some((link, _)) = self.link else { return };
+        (self.count, self.report_at) = (self.count + 1, now + self.pace);
+        let Some(id) = RequestId::new(format!("{REPORT}{}", self.count)) else { return };
+        if self.sent.len() >= OPEN_REPORTS {
+            self.sent.pop_front();
+        }
+        self.sent.push_back((id.clone(), now));
+        let report = |it: &Instance| literal!(InstanceReport { age: now.since(it.since), ..it.report.clone() });
+        let (instances, lines) = (self.instances.values().map(report).collect(), self.log.after(self.own.logged).0);
+        let answered = self.answered_at.map(|at| now.since(at));
+        let body = Body::FleetSync(Box::new(literal!(FleetSync { answered, instances, lines, ..self.own.clone() })));
+        self.out.send(link, Message { id: Some(id), body });
+    }
+
+    /// Handles the answer to a report, unless a later one was answered first.
+    pub fn answered(&mut self, id: &RequestId, answer: FleetOrders, now: Time) {
+        let (Some(at), Some((_, host))) = (self.sent.iter().position(|(own, _)| own == id), self.link) else { return };
+        let sent = self.sent[at].1;
+        self.sent.drain(..=at);
+        // The leader gives instances only to a worker that is known to hear it.
+        if self.answered_at.replace(now).is_none_or(|before| now > before + self.pace * 2) {
+            self.report_at = self.report_at.min(now + SOON);
+        }
+        // A lease that has lapsed is not renewed.
+        self.step_instances(now);
+        let is_forbidden = self.own.open && !self.own.for_anybody;
+        let mut unwanted: Vec<u64> = self.instances.keys().copied().collect();
+        for order in answer.orders {
+            let (fence, stop) = (order.fence, order.stop || is_forbidden);
+            let limits = Limits { term_at: sent + order.lease / 10 * 7, kill_at: sent + order.lease / 10 * 8 };
+            unwanted.retain(|other| *other != fence);
+            if let Some(instance) = self.instances.get_mut(&fence) {
+                instance.limits = limits;
+                self.processes.extend(instance.process.map(|process| (process, ProcessOrder::Extend(limits))));
+            } else if stop || (order.spec.is_some() && now < limits.term_at) {
+                let report = literal!(InstanceReport { fence, state: Backoff, ..InstanceReport::default() });
+                let instance = Instance { order, host, limits, report, since: now, process: None, due: now, misses: 0 };
+                self.instances.insert(fence, instance);
+            }
+            if stop {
+                self.give_up(fence, "it is no longer needed", now);
+            }
+        }
+        for fence in &unwanted {
+            self.give_up(*fence, "its lease has ended", now);
+        }
+        self.instances.retain(|fence, instance| instance.process.is_some() || !unwanted.contains(fence));
+        self.step_instances(now);
+        if answer.logged != self.own.logged && answer.logged < self.log.last {
+            self.report_at = self.report_at.min(now + SOON);
+        }
+        self.own.logged = answer.logged;
+        if !answer.next.is_zero() {
+            self.pace = answer.next.max(SOON);
+            self.report_at = self.report_at.min(now + self.pace);
+        } else if self.instances.is_empty() {
+            self.link = None;
+            self.log.clear();
+        }
+        self.end_wait();
+    }
+
+    /// Handles news of a process.
+    pub fn heard(&mut self, process: u64, news: ProcessNews, now: Time) {
+        self.step_instances(now);
+        let Some((&fence, it)) = self.instances.iter_mut().find(|(_, it)| it.process == Some(process)) else { return };
+        let (state, start_within) = (it.report.state, it.order.spec.as_ref().map(|spec| spec.start_within));
+        match news {
+            ProcessNews::Printed(lines) => lines.into_iter().for_each(|text| self.print(fence, text)),
+            ProcessNews::Ended(how) => {
+                (it.process, it.report.address) = (None, None);
+                match state {
+                    Starting | Ready => self.fail(fence, how, now),
+                    Stopping => self.enter(fence, Stopped, &how, now),
+                    _ => {}
+                }
+            }
+            _ if !matches!(state, Starting | Ready) => {}
+            ProcessNews::Started(port) => {
+                let is_checked = it.order.spec.as_ref().is_some_and(|spec| spec.health.is_some());
+                it.report.address = Some(Address::of(SocketAddr::new(it.host, port)));
+                it.due = now + if is_checked { SOON } else { UNCHECKED };
+            }
+            ProcessNews::Checked(Ok(())) => {
+                (it.misses, it.due) = (0, now + CHECK_READY);
+                if state == Starting {
+                    self.enter(fence, Ready, "its health check has passed", now);
+                }
+            }
+            ProcessNews::Checked(Err(why)) if state == Starting => match start_within {
+                Some(limit) if now < it.since + limit => {
+                    (it.due, it.report.reason) = (now + CHECK_STARTING, Some(format!("health check: {why}")));
+                }
+                _ => self.fail(
+                    fence,
+                    format!("not healthy within {} s: {why}", Seconds(start_within.unwrap_or_default())),
+                    now,
+                ),
+            },
+            ProcessNews::Checked(Err(why)) => {
+                (it.misses, it.due) = (it.misses + 1, now + CHECK_READY);
+                if it.misses >= MISSES {
+                    self.fail(fence, format!("{MISSES} health checks have failed: {why}"), now);
+                }
+            }
+        }
+    }
+
+    fn print(&mut self, fence: u64, text: String) {
+        let Some(Instance { order, .. }) = self.instances.get(&fence) else { return };
+        let (name, session, seq) = (order.name.clone(), self.own.session, self.log.last + 1);
+        self.log.push(literal!(LogLine { name, index: order.index, session, seq, text }));
+    }
+
+    /// Changes the state of an instance, and tells everybody why.
+    fn enter(&mut self, fence: u64, state: InstanceState, why: &str, now: Time) {
+        let Some(it) = self.instances.get_mut(&fence) else { return };
+        if let (Backoff | Stopping, Some(process)) = (state, it.process) {
+            self.processes.push_back((process, ProcessOrder::Stop(it.limits.kill_at.min(now + GRACE))));
+        }
+        if state == Ready && it.report.reason.as_ref().is_some_and(|it| it.starts_with("health check")) {
+            it.report.reason = None;
+        }
+        (it.report.state, it.since, self.report_at) = (state, now, self.report_at.min(now + SOON));
+        let text = format!("{}: {why}", state.as_str());
+        let level = if state == Backoff { LogLevel::Warn } else { LogLevel::Info };
+        self.out.log(level, format!("instance {}.{} is {text}", it.order.name, it.order.index));
+        self.print(fence, format!("[{}] {text}", self.own.name));
+    }
+
+    fn fail(&mut self, fence: u64, why: String, now: Time) {
+        let Some(it) = self.instances.get_mut(&fence) else { return };
+        let before = if it.report.state == Ready && now >= it.since + RECOVERED { 0 } else { it.report.failures };
+        let pause = (FIRST_PAUSE * (1 << before.min(8))).min(LONGEST_PAUSE);
+        (it.report.failures, it.report.restarts) = (before.saturating_add(1), it.report.restarts.saturating_add(1));
+        let text = format!("{why}; restart in {} s", Seconds(pause));
+        (it.due, it.report.reason) = (now + pause, Some(why));
+        self.enter(fence, Backoff, &text, now);
+    }
+
+    fn give_up(&mut self, fence: u64, why: &str, now: Time) {
+        if let Some(instance) = self.instances.get(&fence).filter(|instance| !instance.is_over()) {
+            self.enter(fence, if instance.process.is_some() { Stopping } else { Stopped }, why, now);
+        }
+    }
+
+    /// Does what is due for each instance.
+    fn step_instances(&mut self, now: Time) {
+        let is_due = |(_, it): &(&u64, &mut Instance)| it.deadline().is_some_and(|due| due <= now);
+        while let Some((&fence, it)) = self.instances.iter_mut().find(is_due) {
+            let (Order { name, index, revision, .. }, limits) = (&it.order, it.limits);
+            let Some(spec) = it.order.spec.as_ref().filter(|_| now < limits.term_at) else {
+                self.give_up(fence, "its lease could not be renewed", now);
+                continue;
+            };
+            it.due = Time::FAR;
+            match (it.process, &spec.health, it.report.address.as_ref().and_then(Address::socket)) {
+                (Some(process), Some(path), Some(at)) => {
+                    self.processes.push_back((process, ProcessOrder::Check(at, path.clone())));
+                }
+                (Some(_), ..) => self.enter(fence, Ready, "it keeps running", now),
+                (None, ..) => {
+                    let variables = vec![
+                        ("MUTIRAO_SERVICE", name.to_string()),
+                        ("MUTIRAO_INDEX", index.to_string()),
+                        ("MUTIRAO_REVISION", revision.to_string()),
+                        ("MUTIRAO_FENCE", fence.to_string()),
+                        ("MUTIRAO_HOST", it.host.to_string()),
+                    ];
+                    self.count += 1;
+                    let launch = Box::new(Launch { spec: spec.clone(), variables, limits });
+                    self.processes.push_back((self.count, ProcessOrder::Start(launch)));
+                    let why = format!("revision {revision}, fencing number {fence}");
+                    (it.process, it.misses) = (Some(self.count), 0);
+                    self.enter(fence, Starting, &why, now);
+                }
+            }
+        }
+    }
+}
+
+impl Machine for Keeper {
+    type Notice = ();
+
+    fn deadline(&self) -> Option<Time> {
+        let instances = self.instances.values().filter_map(Instance::deadline);
+        instances.chain(self.link.map(|_| self.report_at)).chain(self.waits_until).min()
+    }
+
+    fn tick(&mut self, now: Time) {
+        self.step_instances(now);
+        if self.report_at <= now {
+            self.send_report(now);
+        }
+        if self.waits_until.take_if(|until| *until <= now).is_some() {
+            self.out.notice(());
+        }
+    }
+
+    fn outbox(&mut self) -> Option<&mut Outbox<()>> {
+        Some(&mut self.out)
+    }
+}

@@ -1,0 +1,173 @@
+//! Start and end of a membership: founding, joining, leaving and recovering a group.
+
+use std::time::Duration;
+
+use super::Notice;
+use super::founding::{Search, Verdict};
+use super::machine::{Group, LocalNode};
+use crate::election;
+use crate::ledger::Ledger;
+use mutirao_machine::{GroupWrite, LinkId, LogLevel, Membership, StoredGroup};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Address, Admission, Admit, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, LEDGER_VERSION, LedgerEntry,
+    LedgerItem, MembersAction, Message, NewMember, RaftId, RequestId, ServerId, SettingName,
+};
+
+/// Pause before an unanswered request to join is repeated.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+
+/// The `ID` of the request to join.
+const ADMIT_ID: &str = "admit";
+
+impl Group {
+    pub(super) fn search(&mut self, now: Time) {
+        if self.stays_out {
+            self.waits_for = "it has left its group; use `node join` to join one".to_owned();
+            return;
+        }
+        match self.search.verdict(&self.view, self.given_up.as_ref(), now) {
+            Verdict::Wait(why) => {
+                if why != self.waits_for {
+                    self.out.log(LogLevel::Info, format!("no group yet: {why}"));
+                }
+                self.waits_for = why;
+            }
+            Verdict::Found { with } => self.found(with, now),
+            Verdict::Join { group_id, link, others } => {
+                if self.asked.is_some_and(|(asked, again)| asked == link && again > now) {
+                    return;
+                }
+                if !others.is_empty() && self.asked.is_none() {
+                    let text = format!(
+                        "there are {} groups named `{}`; this node joins {}, the one with the most members",
+                        others.len() + 1,
+                        self.own.group,
+                        group_id.short()
+                    );
+                    self.out.log(LogLevel::Warn, text);
+                }
+                self.waits_for = format!("asks to join group {}", group_id.short());
+                self.asked = Some((link, now + ASK_AGAIN));
+                let LocalNode { server_id, name, address, group } = self.own.clone();
+                let state_id = self.state_id.clone();
+                let admit = Admit { server_id, name, address, group, state_id, ledger: LEDGER_VERSION };
+                let body = Body::Members(Box::new(MembersAction::Admit(Box::new(admit))));
+                self.out.send(link, Message { id: RequestId::new(ADMIT_ID), body });
+            }
+        }
+    }
+
+    /// Founds a group with this node as its only voter.
+    fn found(&mut self, with: Vec<ServerId>, now: Time) {
+        let Some(group_id) = GroupId::new(self.entropy.uuid()) else { return };
+        let LocalNode { server_id, name, address, group } = self.own.clone();
+        let member = NewMember { server_id, state_id: self.state_id.clone(), name, address };
+        let command = Command::Found { group_id: group_id.clone(), group, member };
+        self.begin(&group_id, RaftId(1), Ledger::default(), command, 1, now);
+        if let Some(active) = &mut self.active {
+            active.policy.founders = with.into_iter().collect();
+        }
+        let detail = format!("this node has founded group {} `{}`", group_id.short(), self.own.group);
+        self.out.event(EventKind::GroupJoined, None, detail);
+    }
+
+    /// Starts a group with this node as its only voter. Its ledger is this one after `command`.
+    fn begin(&mut self, id: &GroupId, raft_id: RaftId, mut ledger: Ledger, command: Command, term: u64, now: Time) {
+        ledger.apply(&LedgerEntry { index: ledger.index() + 1, term, what: LedgerItem::Command(Box::new(command)) });
+        let membership = Membership { group_id: id.clone(), raft_id, key: self.entropy.key() };
+        let at = (ledger.index(), term);
+        let stored = election::founding(self.state_id.clone(), membership, at, ledger.text());
+        // A single write, so that a crash cannot leave a member without voters or ledger.
+        self.write(GroupWrite::Begin(Box::new(stored.clone())));
+        self.seated(stored, now);
+    }
+
+    pub(super) fn seated(&mut self, stored: StoredGroup, now: Time) {
+        self.asked = None;
+        if let Err(why) = self.resume(stored, now) {
+            // The state was created here and must be valid. If it is not, the operator must know.
+            self.out.log(LogLevel::Warn, format!("this node cannot start its membership: {why}"));
+        }
+        self.look_soon(now);
+    }
+
+    /// Handles the admission to a group.
+    pub fn admitted(&mut self, link: LinkId, id: Option<&RequestId>, admission: Admission, now: Time) {
+        let expected = id.is_some_and(|id| id.as_str() == ADMIT_ID);
+        if self.active.is_some() || !expected || self.asked.is_none_or(|(asked, _)| asked != link) {
+            return;
+        }
+        let Admission { group_id, raft_id, key, members } = admission;
+        let membership = Membership { group_id: group_id.clone(), raft_id, key };
+        let mut stored = StoredGroup::fresh(self.state_id.clone());
+        stored.membership = Some(membership.clone());
+        self.write(GroupWrite::Belong { state_id: self.state_id.clone(), membership: Some(membership) });
+        self.seated(stored, now);
+        for member in members {
+            self.watch(member.address);
+        }
+        let detail =
+            format!("group {} `{}` has admitted this node as member {raft_id}", group_id.short(), self.own.group);
+        self.out.event(EventKind::GroupJoined, None, detail);
+        self.carry_out(now);
+    }
+
+    /// Handles the refusal of a request to join. The request is repeated later.
+    pub fn not_admitted(&mut self, id: Option<&RequestId>, error: &ErrorAnswer) -> bool {
+        let ours = id.is_some_and(|id| id.as_str() == ADMIT_ID);
+        if ours && self.active.is_none() {
+            self.waits_for = format!("the request to join was refused: {}", mutirao_wire::quote(&error.detail, 200));
+        }
+        ours
+    }
+
+    /// Ends the membership. The node then searches for another group.
+    pub(super) fn give_up(&mut self, why: &str, now: Time) {
+        let Some(active) = self.active.take() else { return };
+        self.writing.clear();
+        let group_id = active.membership.group_id.clone();
+        self.stays_out |= std::mem::take(&mut self.leaving);
+        if let Some(state_id) = GroupId::new(self.entropy.uuid()) {
+            self.state_id = state_id;
+        }
+        self.write(GroupWrite::Belong { state_id: self.state_id.clone(), membership: None });
+        self.search =
+            Search::new(self.own.server_id.clone(), self.own.group.clone(), self.settings.expect, self.timeout, now);
+        for address in std::mem::take(&mut self.watched) {
+            self.out.notice(Notice::Unwatch(address));
+        }
+        for name in SettingName::ALL {
+            self.out.notice(Notice::Setting { name, value: None });
+        }
+        for pending in self.requests.drain() {
+            self.refuse(&pending, ErrorCode::NoGroup, "this node has just left its group");
+        }
+        let detail = format!("this node has left group {} `{}`: {why}", group_id.short(), self.own.group);
+        self.out.event(EventKind::GroupLeft, None, detail);
+        self.waits_for = why.to_owned();
+        self.look_soon(now);
+    }
+
+    /// Leaves the current group, and tries to join the group of the master at `target`.
+    pub(super) fn join(&mut self, target: &Address, now: Time) {
+        // The operator's latest command overrides an earlier one to leave that group.
+        self.given_up = self.active.as_ref().map(|active| active.membership.group_id.clone());
+        self.give_up("the operator has told this node to join another group", now);
+        self.stays_out = false;
+        self.watch(target.clone());
+    }
+
+    /// Continues alone with the current ledger under a new group id. This is the last resort.
+    pub(super) fn recover(&mut self, now: Time) -> Option<GroupId> {
+        let active = self.active.take()?;
+        self.writing.clear();
+        let group_id = GroupId::new(self.entropy.uuid())?;
+        let raft_id = active.membership.raft_id;
+        let command = Command::Recover { group_id: group_id.clone(), raft_id };
+        self.begin(&group_id, raft_id, active.ledger, command, active.standing.term + 1, now);
+        let detail = format!("this node continues alone as group {}", group_id.short());
+        self.out.event(EventKind::GroupJoined, None, detail);
+        Some(group_id)
+    }
+}

@@ -1,0 +1,531 @@
+//! Requests to the group.
+//!
+//! Any member accepts any request. The leader executes it. Other members forward it to the leader and pass the answer back.
+//! A forwarded request is not forwarded again: it is refused, and the first member asks the next leader.
+
+use super::fences::Claim;
+use super::machine::Group;
+use super::pending::{MAX_WAITING, PATIENCE, PendingRequest, WaitingFor, is_forwarded};
+use crate::election::Refused;
+use crate::ledger::{Refusal, is_reserved};
+use mutirao_machine::LinkId;
+use mutirao_machine::links::Reply;
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{
+    Body, Command, ErrorAnswer, ErrorCode, GroupRole, LeaseAction, LeaseRequest, MAX_LEASE_WAIT, MembersAction,
+    MembersDone, Message, NewMember, RequestId, ServerId,
+};
+
+impl Group {
+    /// Handles a request of a client, or one that a member has forwarded.
+    pub fn asked(&mut self, link: LinkId, reply: Reply, body: Body, now: Time) {
+        // Only forwarded requests have such an `ID`. A member's own requests, such as to join again, may be forwarded
+        // like those of clients.
+        let forwarded = reply.id.as_ref().is_some_and(is_forwarded);
+        let by_member = forwarded && self.active.as_ref().is_some_and(|active| active.proofs.party(link).is_some());
+        let until = now + PATIENCE;
+        let mut pending = PendingRequest { reply, body, until, by_member, may_be_done: false, is_gone: false };
+        match pending.lease() {
+            Some((name, LeaseAction::Cancel { .. })) => return self.cancel(pending.reply.clone(), name, now),
+            Some((_, LeaseAction::Acquire { wait, .. })) => pending.until = until + (*wait).min(MAX_LEASE_WAIT),
+            _ => {}
+        }
+        if matches!(pending.body, Body::LoanAction(_)) && !by_member && link != LinkId::OWN {
+            let detail =
+                "only members that have proved on this connection that they know the group key may request this";
+            return self.refuse(&pending, ErrorCode::NotAMember, detail);
+        }
+        let name = match &pending.body {
+            Body::Settings(query) => query.name.as_deref(),
+            _ => pending.lease().map(|(name, _)| name),
+        };
+        if name.is_some_and(is_reserved) {
+            return self.refuse(
+                &pending,
+                ErrorCode::BadField,
+                "NAME is reserved for services; the task FLEET changes them",
+            );
+        }
+        if self.requests.len() >= MAX_WAITING {
+            let detail = format!("{MAX_WAITING} requests wait for the group; try again later");
+            return self.refuse(&pending, ErrorCode::Busy, &detail);
+        }
+        self.dispatch(pending, now);
+        self.carry_out(now);
+    }
+
+    /// Executes a request, forwards it, lets it wait, or refuses it.
+    pub(super) fn dispatch(&mut self, pending: PendingRequest, now: Time) {
+        if pending.is_gone {
+            return self.refuse(&pending, ErrorCode::Held, "the client that asked for the lease is gone");
+        }
+        match &pending.body {
+            Body::Settings(query) if query.local && query.value.is_none() => {
+                return self.show_settings(&pending, true);
+            }
+            Body::LeaseQuestion { local: true, after } => {
+                return self.show_leases(pending.reply, after.as_deref(), true);
+            }
+            Body::Members(action) if is_here(action) => return self.do_here(pending, now),
+            _ => {}
+        }
+        let Some(active) = &self.active else {
+            let detail = format!("this node has no group yet: {}", self.waits_for);
+            return self.refuse(&pending, ErrorCode::NoGroup, &detail);
+        };
+        if active.twin_until.is_some() {
+            return self.refuse(&pending, ErrorCode::NoLeader, &self.twin_text());
+        }
+        if let Some(missing) = self.missing(now) {
+            let detail = self.no_quorum_text(&missing);
+            return self.refuse(&pending, ErrorCode::NoQuorum, &detail);
+        }
+        if active.leads() {
+            return self.lead(pending, false, now);
+        }
+        match active.leader_link() {
+            _ if pending.by_member => self.refuse(&pending, ErrorCode::NoLeader, "this member does not lead"),
+            None => self.requests.hold(pending),
+            Some(link) => {
+                let body = pending.body.clone();
+                let id = self.requests.forward(link, pending);
+                self.out.send(link, Message { id, body });
+            }
+        }
+    }
+
+    /// Handles the leader's answer to a forwarded request.
+    pub fn answered(&mut self, link: LinkId, id: &RequestId, body: Body, now: Time) {
+        let Some(pending) = self.requests.answered(link, id) else { return };
+        match &body {
+            // The node no longer leads and has done nothing, so ask the next leader.
+            Body::Error(error) if error.code == ErrorCode::NoLeader && now < pending.until => {
+                // If the next leader is already known, no later event would resend the request.
+                let leader = self.active.as_ref().and_then(|active| active.leader_link());
+                if leader.is_some_and(|leader| leader != link) {
+                    self.dispatch(pending, now);
+                } else {
+                    self.requests.hold(pending);
+                }
+            }
+            Body::Error(error) if pending.may_be_done => self.refuse(&pending, error.code.clone(), &error.detail),
+            Body::Error(error) => {
+                self.cancel_leave(&pending, &error.code);
+                let error = ErrorAnswer { task: pending.body.task().to_owned(), ..(**error).clone() };
+                self.answer(pending.reply, Body::Error(Box::new(error)));
+            }
+            _ => self.answer(pending.reply, body),
+        }
+        // A node that has just said that it does not lead is not asked again until the leader changes.
+        if self.role() == GroupRole::Leader {
+            self.dispatch_held(now);
+        }
+        self.carry_out(now);
+    }
+
+    /// Dispatches the requests that wait for a leader.
+    pub(super) fn dispatch_held(&mut self, now: Time) {
+        for pending in self.requests.take_held() {
+            self.dispatch(pending, now);
+        }
+    }
+
+    /// The link to the leader is closed. Requests that can be repeated safely wait for the next leader.
+    pub(super) fn lost_leader(&mut self, pending: PendingRequest, now: Time) {
+        if may_be_repeated(&pending.body) && now < pending.until {
+            let may_be_done = pending.may_be_done || is_change(&pending.body);
+            return self.requests.hold(PendingRequest { may_be_done, ..pending });
+        }
+        let detail = "the leader is gone and may have executed the request; check before you repeat it";
+        self.refuse(&pending, ErrorCode::Lost, detail);
+    }
+
+    /// Executes a request as leader. `confirmed` means that the ledger contains everything that was committed when the
+    /// request came.
+    ///
+    /// A refusal that depends on the ledger needs this. Otherwise another node may already lead, or earlier entries may not be
+    /// applied yet, and a client that is told OVER would stop work that it may rightly do.
+    pub(super) fn lead(&mut self, pending: PendingRequest, confirmed: bool, now: Time) {
+        let Some(active) = &mut self.active else { return };
+        let command = match &pending.body {
+            Body::Settings(query) => match (&query.name, &query.value) {
+                (Some(name), Some(value)) => Command::Set { name: name.clone(), value: value.clone() },
+                _ => return self.read(pending, now),
+            },
+            Body::LeaseQuestion { .. } => return self.read(pending, now),
+            Body::Fleet(_) | Body::FleetChange(_) | Body::FleetLogs(_) | Body::FleetSync(_) => {
+                return if confirmed { self.lead_fleet(pending, now) } else { self.read(pending, now) };
+            }
+            Body::Lease(request) => {
+                // Fencing numbers depend on all committed entries.
+                if !confirmed && !active.engine.is_current() {
+                    return self.read(pending, now);
+                }
+                let name = request.name.clone();
+                match &request.action {
+                    LeaseAction::Acquire { holder, ttl, .. } => {
+                        Command::Acquire { name, holder: holder.clone(), ttl: *ttl, ahead: self.ahead(now) }
+                    }
+                    LeaseAction::Renew { .. } | LeaseAction::Cancel { .. } => return self.read(pending, now),
+                    LeaseAction::Release { holder, fence } | LeaseAction::Tick { holder, fence, .. }
+                        if active.ledger.lease(&name).is_none_or(|it| it.holder.as_ref() != Some(holder)) =>
+                    {
+                        if !confirmed {
+                            return self.read(pending, now);
+                        }
+                        let detail =
+                            format!("`{holder}` does not hold the lease `{name}`, and fence {fence} has expired");
+                        return self.refuse(&pending, ErrorCode::Over, &detail);
+                    }
+                    LeaseAction::Release { fence, .. } => Command::Release { fence: self.grant(&name, *fence), name },
+                    LeaseAction::Tick { fence, tick, back, .. } => {
+                        let (fence, tick) = (self.grant(&name, *fence), *tick);
+                        match self.claim(&name, tick, now) {
+                            Claim::Ahead(_) => return self.requests.delay(pending, now),
+                            Claim::Next if *back => match self.goes_back() {
+                                Ok(()) => Command::Tick { name, fence, tick, back: true },
+                                Err(detail) => return self.refuse(&pending, ErrorCode::WrongState, &detail),
+                            },
+                            Claim::Next => Command::Tick { name, fence, tick, back: false },
+                            Claim::Back => Command::Tick { name, fence, tick, back: true },
+                        }
+                    }
+                }
+            }
+            Body::Members(action) => match &**action {
+                MembersAction::Admit(admit) if admit.group != self.own.group => {
+                    let detail = format!("GROUP is `{}`; this group is `{}`", admit.group, self.own.group);
+                    return self.refuse(&pending, ErrorCode::BadField, &detail);
+                }
+                MembersAction::Admit(admit) => Command::Admit(NewMember {
+                    server_id: admit.server_id.clone(),
+                    state_id: admit.state_id.clone(),
+                    name: admit.name.clone(),
+                    address: admit.address.clone(),
+                }),
+                MembersAction::Remove { server_id, force } => match self.removal(server_id, *force) {
+                    Ok(command) => command,
+                    Err((code, detail)) => return self.refuse(&pending, code, &detail),
+                },
+                MembersAction::Lead { server_id } => return self.transfer(pending.clone(), server_id, now),
+                MembersAction::Leave | MembersAction::Join { .. } | MembersAction::Recover { .. } => return,
+            },
+            Body::LoanAction(action) => match self.loan_command(action) {
+                Ok(command) => command,
+                Err((code, detail)) => return self.refuse(&pending, code, &detail),
+            },
+            _ => return,
+        };
+        // Round the values now, because the ledger judges the command in this form.
+        let command = command.rounded();
+        let Some(active) = &mut self.active else { return };
+        // A request that may already be in the log must be judged by the log, in its order.
+        if !pending.may_be_done
+            && let Err(refusal) = active.ledger.check(&command)
+        {
+            return if confirmed { self.refused_or_waits(pending, &refusal, now) } else { self.read(pending, now) };
+        }
+        let removes = matches!(command, Command::Remove { .. });
+        match active.engine.propose(command, now) {
+            Ok((index, term)) => {
+                if removes {
+                    active.change = Some(index);
+                }
+                self.requests.propose(index, term, pending);
+            }
+            Err(Refused::NotLeader) => self.requests.hold(pending),
+            Err(Refused::NotNow(why)) => self.refuse(&pending, ErrorCode::Busy, why),
+            Err(Refused::Invalid(why)) => self.refuse(&pending, ErrorCode::BadField, &why),
+        }
+    }
+
+    /// Creates the command that removes a member, or the reason why it cannot be removed.
+    fn removal(&self, server_id: &ServerId, force: bool) -> Result<Command, (ErrorCode, String)> {
+        let Some(active) = &self.active else {
+            return Err((ErrorCode::NoGroup, "there is no group".to_owned()));
+        };
+        // A server that lost its state may have several member numbers for a while. Remove the silent one first.
+        let numbers: Vec<_> = active.named(server_id).collect();
+        let alive = |id| active.status(id, &self.view, &self.own.server_id) == mutirao_wire::Status::Alive;
+        let found = numbers.iter().find(|(id, _)| !alive(*id)).or(numbers.first());
+        let (raft_id, member) = found.ok_or_else(|| (ErrorCode::NotFound, no_such_member(server_id)))?;
+        if alive(*raft_id) && !force {
+            let detail = format!("member `{}` is ALIVE; it leaves by `node leave`, or with FORCE true", member.name);
+            return Err((ErrorCode::WrongState, detail));
+        }
+        if active.ledger.members().count() == 1 {
+            let detail = "the only member cannot be removed; --fresh discards its state";
+            return Err((ErrorCode::WrongState, detail.to_owned()));
+        }
+        // A change in progress may make this member the last voter.
+        if active.change.is_some_and(|index| index > active.ledger.index()) {
+            return Err((ErrorCode::Busy, "another change of members is in progress; try again".to_owned()));
+        }
+        let voters = active.voters();
+        let others = voters.iter().filter(|id| *id != raft_id && active.ledger.member(**id).is_some());
+        if voters.contains(raft_id) && others.count() == 0 {
+            let detail = format!(
+                "`{}` is the only voter; another member gets a vote once it has caught up and was ALIVE for {} s",
+                member.name,
+                Seconds(self.timeout * 3)
+            );
+            return Err((ErrorCode::WrongState, detail));
+        }
+        Ok(Command::Remove { raft_id: *raft_id, reason: "removed by an operator".to_owned() })
+    }
+
+    /// Transfers the leadership. The answer is sent when the other member leads.
+    fn transfer(&mut self, pending: PendingRequest, server_id: &ServerId, now: Time) {
+        let Some(active) = &mut self.active else { return };
+        let Some((raft_id, name)) = active.named(server_id).next().map(|(id, member)| (id, member.name.clone())) else {
+            return self.refuse(&pending, ErrorCode::NotFound, &no_such_member(server_id));
+        };
+        if raft_id == active.membership.raft_id {
+            return self.members_done(pending.reply, "LEAD", None, format!("`{name}` is already the leader"));
+        }
+        if !active.voters().contains(&raft_id) {
+            let detail = format!(
+                "`{name}` has no vote yet; it gets one when it has been ALIVE for three timeouts, or sooner in a group of three"
+            );
+            return self.refuse(&pending, ErrorCode::WrongState, &detail);
+        }
+        match active.engine.transfer(raft_id, now) {
+            Ok(()) => self.requests.hold_transfer(pending, raft_id),
+            Err(refused) => self.refuse(&pending, ErrorCode::Busy, &refused.to_string()),
+        }
+    }
+
+    /// Executes requests that this node handles itself, whoever leads.
+    fn do_here(&mut self, pending: PendingRequest, now: Time) {
+        let Body::Members(action) = &pending.body else { return };
+        match &**action {
+            MembersAction::Leave => {
+                let Some(active) = &self.active else {
+                    let detail = format!("this node has no group to leave: {}", self.waits_for);
+                    return self.refuse(&pending, ErrorCode::NoGroup, &detail);
+                };
+                if active.ledger.members().count() <= 1 {
+                    let detail = "this node is the only member; --fresh discards its state";
+                    return self.refuse(&pending, ErrorCode::WrongState, detail);
+                }
+                // Let the group remove this node first, so that nobody waits for it. The node leaves when it learns of
+                // the removal.
+                self.leaving = true;
+                let body = MembersAction::Remove { server_id: self.own.server_id.clone(), force: true };
+                self.dispatch(PendingRequest { body: Body::Members(Box::new(body)), ..pending }, now);
+            }
+            MembersAction::Join { target } => {
+                self.join(target, now);
+                let detail = format!("this node has left its group and asks to join the one at {target}");
+                self.members_done(pending.reply, "JOIN", None, detail);
+            }
+            MembersAction::Recover { confirm } => {
+                let Some(active) = &self.active else {
+                    return self.refuse(&pending, ErrorCode::NoGroup, "this node has no group to recover");
+                };
+                if active.membership.group_id != *confirm {
+                    let detail =
+                        format!("CONFIRM must be the GROUP_ID that is given up: {}", active.membership.group_id);
+                    return self.refuse(&pending, ErrorCode::BadField, &detail);
+                }
+                if self.missing(now).is_none() {
+                    let detail = "a majority is reachable, or was a moment ago: there is nothing to recover";
+                    return self.refuse(&pending, ErrorCode::WrongState, detail);
+                }
+                let index = self.ledger().index();
+                if let Some(group_id) = self.recover(now) {
+                    let detail = format!("this node continues alone as group {group_id} from index {index}");
+                    self.members_done(pending.reply, "RECOVER", Some(index), detail);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Asks a majority to confirm that this node still leads. [`Group::confirmed`] continues.
+    fn read(&mut self, pending: PendingRequest, now: Time) {
+        let mark = self.requests.read(pending);
+        let Some(active) = &mut self.active else { return };
+        if let Err(refused) = active.engine.read(mark, now)
+            && let Some(pending) = self.requests.confirmed(mark)
+        {
+            match refused {
+                Refused::NotLeader => self.requests.hold(pending),
+                other => self.refuse(&pending, ErrorCode::Busy, &other.to_string()),
+            }
+        }
+    }
+
+    /// Ends leases that have expired.
+    pub(super) fn expire_leases(&mut self, now: Time) {
+        let Some(active) = &mut self.active else { return };
+        for command in active.clock.due(now) {
+            let Command::Expire { name, fence } = &command else { continue };
+            let (name, fence) = (name.clone(), *fence);
+            if active.engine.propose(command, now).is_err() {
+                active.clock.unproposed(&name, fence, now);
+            }
+        }
+    }
+
+    /// Tells the leader that the sender of a forwarded lease request is gone. A leader of version 0.1 refuses that. The
+    /// lease is then granted and expires.
+    pub(super) fn abandon(&mut self, over: LinkId, id: RequestId, pending: PendingRequest) {
+        let Body::Lease(request) = pending.body else { return };
+        let LeaseAction::Acquire { holder, .. } = request.action else { return };
+        let request = LeaseRequest { name: request.name, action: LeaseAction::Cancel { holder } };
+        self.out.send(over, Message { id: Some(id), body: Body::Lease(Box::new(request)) });
+    }
+
+    /// Cancels a lease request because a member says that its sender is gone.
+    fn cancel(&mut self, reply: Reply, name: &str, now: Time) {
+        if let Some(id) = &reply.id {
+            if let Some(pending) = self.requests.cancel(reply.link, id) {
+                self.refuse(&pending, ErrorCode::Held, "the client that asked for the lease is gone");
+            } else if let Some(index) = self.requests.grant_of(name, reply.link, id) {
+                self.give_back(name, index, now);
+            }
+        }
+        self.answer_current_lease(reply, name);
+        self.carry_out(now);
+    }
+
+    /// Ends a grant that its holder has not heard of, unless the holder asks for the lease again before that.
+    pub(super) fn give_back(&mut self, name: &str, index: u64, now: Time) {
+        if let Some(active) = &mut self.active {
+            active.clock.unheard(name, index, now);
+        }
+        self.expire_leases(now);
+    }
+
+    /// Sends errors to requests whose deadline has passed.
+    pub(super) fn answer_overdue(&mut self, now: Time) {
+        for (pending, wanted) in self.requests.overdue(now) {
+            let disk = self.disk_trouble(now).map(|trouble| format!("; {trouble}")).unwrap_or_default();
+            let silent = self.active.as_ref().map(|active| active.silent(PATIENCE, now)).unwrap_or_default();
+            let silent: Vec<String> = silent.iter().map(|id| self.called(*id)).collect();
+            let who = if silent.is_empty() { String::new() } else { format!("; silent: {}", silent.join(", ")) };
+            let (code, detail) = match wanted {
+                WaitingFor::Leader | WaitingFor::Transfer(_) => {
+                    (ErrorCode::NoLeader, format!("no leader was elected in time, nothing was done{who}{disk}"))
+                }
+                WaitingFor::Confirmation => {
+                    (ErrorCode::NoLeader, format!("no majority confirmed in time that this node leads{who}{disk}"))
+                }
+                WaitingFor::Agreement { .. } => {
+                    let detail = format!("no majority agreed in time; the request may still take effect{who}{disk}");
+                    (ErrorCode::TimedOut, detail)
+                }
+                WaitingFor::Answer(_) => (
+                    ErrorCode::TimedOut,
+                    "the leader did not answer in time; it may have executed the request".to_owned(),
+                ),
+                WaitingFor::Tick => {
+                    let claim = match pending.lease() {
+                        Some((name, LeaseAction::Tick { tick, .. })) => self.claim(name, *tick, now),
+                        _ => Claim::Next,
+                    };
+                    match claim {
+                        Claim::Ahead(detail) => (ErrorCode::BadField, detail),
+                        _ => (
+                            ErrorCode::Busy,
+                            "the clock of the leader was changed meanwhile; claim the tick again".to_owned(),
+                        ),
+                    }
+                }
+                WaitingFor::Lease => {
+                    let Some((name, _)) = pending.lease() else { continue };
+                    // A free lease stays in the ledger if it has a claimed tick.
+                    match self.ledger().lease(name).filter(|lease| lease.holder.is_some()) {
+                        Some(lease) => self.explain(&Refusal::Held(lease)),
+                        None => (ErrorCode::Busy, "the lease has just become free; try again".to_owned()),
+                    }
+                }
+            };
+            self.refuse(&pending, code, &detail);
+        }
+    }
+
+    pub(super) fn members_done(&mut self, reply: Reply, action: &str, index: Option<u64>, detail: String) {
+        let done = MembersDone { action: action.to_owned(), index, detail };
+        self.answer(reply, Body::MembersDone(Box::new(done)));
+    }
+
+    pub(super) fn refuse(&mut self, pending: &PendingRequest, code: ErrorCode, detail: &str) {
+        self.cancel_leave(pending, &code);
+        let says_undone =
+            matches!(code, ErrorCode::NoQuorum | ErrorCode::NoLeader | ErrorCode::NoGroup | ErrorCode::Busy);
+        let error = if pending.may_be_done && says_undone {
+            let detail = format!("the previous leader is gone and may have executed the request; now {detail}");
+            ErrorAnswer::new(pending.body.task(), ErrorCode::Lost, &detail)
+        } else {
+            ErrorAnswer::new(pending.body.task(), code, detail)
+        };
+        self.answer(pending.reply.clone(), Body::Error(Box::new(error)));
+    }
+
+    /// If a request to leave fails, a later removal for another reason must not count as leaving.
+    fn cancel_leave(&mut self, pending: &PendingRequest, code: &ErrorCode) {
+        let Body::Members(action) = &pending.body else { return };
+        let leaves = matches!(&**action, MembersAction::Remove { server_id, .. } if *server_id == self.own.server_id);
+        if leaves && !pending.may_be_done && !matches!(code, ErrorCode::TimedOut | ErrorCode::Lost) {
+            self.leaving = false;
+        }
+    }
+
+    /// The role of this member.
+    pub(crate) fn role(&self) -> GroupRole {
+        self.active.as_ref().map_or(GroupRole::None, |active| active.standing.role)
+    }
+}
+
+fn no_such_member(server_id: &ServerId) -> String {
+    format!("no member has the id or the name `{server_id}`; MEMBERS lists them")
+}
+
+/// Whether the asked node itself handles an action, whoever leads.
+fn is_here(action: &MembersAction) -> bool {
+    matches!(action, MembersAction::Leave | MembersAction::Join { .. } | MembersAction::Recover { .. })
+}
+
+/// Whether a request changes the ledger.
+fn is_change(body: &Body) -> bool {
+    match body {
+        Body::Lease(request) => !matches!(request.action, LeaseAction::Renew { .. }),
+        Body::Settings(query) => query.value.is_some(),
+        Body::Members(_) | Body::LoanAction(_) => true,
+        _ => false,
+    }
+}
+
+/// Whether a request that may have been executed can be repeated safely.
+fn may_be_repeated(body: &Body) -> bool {
+    match body {
+        // A second claim of the same tick would fail, and its client would skip a run that belongs to it.
+        Body::Lease(request) => !matches!(request.action, LeaseAction::Tick { .. }),
+        // Repeating it could undo a later change by somebody else.
+        Body::Settings(query) => query.value.is_none(),
+        Body::FleetChange(change) => change.is_dry_run(),
+        // The removed member may have joined again.
+        Body::Members(action) => !matches!(**action, MembersAction::Remove { .. }),
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mutirao_wire::{Json, SettingsQuery};
+
+    #[test]
+    fn what_would_undo_the_work_of_others_is_not_done_twice() {
+        let settings =
+            |value| Body::Settings(Box::new(SettingsQuery { name: Some("capacity".to_owned()), value, local: false }));
+        assert!(may_be_repeated(&settings(None)));
+        assert!(!may_be_repeated(&settings(Json::new("7"))));
+        let server_id = ServerId::new("server-1").unwrap();
+        let remove = MembersAction::Remove { server_id: server_id.clone(), force: false };
+        assert!(!may_be_repeated(&Body::Members(Box::new(remove))));
+        assert!(may_be_repeated(&Body::Members(Box::new(MembersAction::Lead { server_id }))));
+    }
+}

@@ -1,0 +1,169 @@
+//! Status answers about the group.
+
+use super::machine::Group;
+use super::pending::PendingRequest;
+use super::{GroupStanding, GroupView};
+use crate::ledger::describe;
+use mutirao_machine::links::Reply;
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{
+    Body, ENTRIES_SHOWN, ElectAnswer, ErrorAnswer, ErrorCode, LEASES_PAGE, Lease, LeasesAnswer, LedgerAnswer,
+    LedgerEntry, Member, MembersAnswer, RaftId, SettingName, SettingsAnswer, ShownEntry, Status, Votes,
+};
+
+impl Group {
+    /// The state of this member, for invariant checks. `None` without a group.
+    pub fn view_of_seat(&self) -> Option<GroupView> {
+        let active = self.active.as_ref()?;
+        Some(GroupView {
+            group_id: active.membership.group_id.clone(),
+            raft_id: active.membership.raft_id,
+            term: active.standing.term,
+            role: active.standing.role,
+            leader: active.standing.leader,
+            applied: active.ledger.index(),
+            voters: active.engine.view().members,
+        })
+    }
+
+    /// The role of this node in its group.
+    pub fn standing(&self) -> GroupStanding {
+        GroupStanding { role: self.role(), term: self.active.as_ref().map_or(0, |active| active.standing.term) }
+    }
+
+    /// The ledger as text. `None` without a group.
+    pub fn ledger_text(&self) -> Option<String> {
+        self.active.as_ref().map(|active| active.ledger.text())
+    }
+
+    /// The members, ordered by number, each with whether it votes.
+    pub(super) fn members(&self) -> Vec<(Member, Votes)> {
+        let Some(active) = &self.active else { return Vec::new() };
+        let voters = active.voters();
+        let shown = |(raft_id, member): (RaftId, &mutirao_wire::NewMember)| {
+            let status = active.status(raft_id, &self.view, &self.own.server_id);
+            let (server_id, name) = (member.server_id.clone(), member.name.clone());
+            let member = Member { raft_id, server_id, name, address: member.address.clone(), status };
+            (member, if voters.contains(&raft_id) { Votes::Voter } else { Votes::Learner })
+        };
+        active.ledger.members().map(shown).collect()
+    }
+
+    /// The answer to ELECT without fields.
+    pub fn elect_answer(&self, now: Time) -> ElectAnswer {
+        let active = self.active.as_ref();
+        let missing = self.missing(now);
+        let members = self.members();
+        let all = |wanted| members.iter().filter(|(_, votes)| *votes == wanted).map(|(it, _)| it.clone()).collect();
+        let (voters, learners): (Vec<Member>, Vec<Member>) = (all(Votes::Voter), all(Votes::Learner));
+        let leader = active.and_then(|active| active.standing.leader);
+        // A joint configuration change needs a majority of both voter sets.
+        let sets = active.map(|active| active.engine.view().members).unwrap_or_default();
+        let is_alive =
+            |id: &&RaftId| voters.iter().any(|member| member.raft_id == **id && member.status == Status::Alive);
+        let spare = |set: &Vec<RaftId>| set.iter().filter(is_alive).count().saturating_sub(set.len() / 2 + 1) as u64;
+        let sets = [&sets.voters, &sets.voters_outgoing].into_iter().filter(|set| !set.is_empty());
+        let spare = sets.map(spare).min().unwrap_or(0);
+        let quorum =
+            active.is_some_and(|active| active.twin_until.is_none()) && missing.is_none() && !voters.is_empty();
+        let reason = match (active, &missing) {
+            (None, _) => Some(format!("no group yet: {}", self.waits_for)),
+            (Some(active), _) if active.twin_until.is_some() => Some(self.twin_text()),
+            (Some(_), Some(missing)) => Some(self.no_quorum_text(missing)),
+            (Some(_), None) if leader.is_none() && voters.is_empty() => {
+                Some("waits for the leader to send the ledger".to_owned())
+            }
+            (Some(_), None) if leader.is_none() => Some("an election is under way".to_owned()),
+            (Some(_), None) => None,
+        };
+        ElectAnswer {
+            server_id: self.own.server_id.clone(),
+            group: self.own.group.clone(),
+            group_id: active.map(|active| active.membership.group_id.clone()),
+            raft_id: active.map(|active| active.membership.raft_id),
+            state: self.role(),
+            term: active.map_or(0, |active| active.standing.term),
+            leader: leader.and_then(|leader| voters.iter().chain(&learners).find(|it| it.raft_id == leader)).cloned(),
+            quorum,
+            spare,
+            voters,
+            learners,
+            reason,
+        }
+    }
+
+    /// The answer to AGREE without fields.
+    pub fn ledger_answer(&self) -> LedgerAnswer {
+        let active = self.active.as_ref();
+        let log = active.map(|active| active.engine.view()).unwrap_or_default();
+        let shown =
+            |it: LedgerEntry| ShownEntry { index: it.index, term: it.term, words: describe(&it, self.ledger()) };
+        LedgerAnswer {
+            server_id: self.own.server_id.clone(),
+            group_id: active.map(|active| active.membership.group_id.clone()),
+            term: self.standing().term,
+            applied: log.applied,
+            committed: log.committed,
+            last: log.last,
+            snapshot: log.snapshot,
+            entries: active.iter().flat_map(|active| active.engine.entries_tail(ENTRIES_SHOWN)).map(shown).collect(),
+        }
+    }
+
+    /// The answer to MEMBERS without fields. `None` without a group.
+    pub fn members_answer(&self) -> Option<MembersAnswer> {
+        let active = self.active.as_ref()?;
+        Some(MembersAnswer {
+            server_id: self.own.server_id.clone(),
+            group: self.own.group.clone(),
+            group_id: active.membership.group_id.clone(),
+            index: active.ledger.index(),
+            members: self.members(),
+            more: false,
+        })
+    }
+
+    /// The error that says why there is no group.
+    pub fn no_group(&self) -> ErrorAnswer {
+        let detail = format!("this node has no group yet: {}", self.waits_for);
+        ErrorAnswer::new("MEMBERS", ErrorCode::NoGroup, detail)
+    }
+
+    pub(super) fn show_settings(&mut self, pending: &PendingRequest, local: bool) {
+        let Body::Settings(query) = &pending.body else { return };
+        let wanted = match query.name.as_deref().map(|name| (name, SettingName::parse(name))) {
+            None => None,
+            Some((_, Some(name))) => Some(name),
+            Some((name, None)) => {
+                let detail = format!("there is no setting `{name}`; there are {}", SettingName::known());
+                return self.refuse(pending, ErrorCode::NotFound, &detail);
+            }
+        };
+        let ledger = self.ledger();
+        let names = SettingName::ALL.into_iter().filter(|name| wanted.is_none_or(|wanted| wanted == *name));
+        let settings = names.map(|name| ledger.setting(name)).collect();
+        let answer = SettingsAnswer { index: ledger.index(), local, settings };
+        self.answer(pending.reply.clone(), Body::SettingsAnswer(Box::new(answer)));
+    }
+
+    pub(super) fn show_leases(&mut self, reply: Reply, after: Option<&str>, local: bool) {
+        let ledger = self.ledger();
+        let behind = |lease: &Lease| after.is_none_or(|after| lease.name.as_str() > after);
+        let mut leases: Vec<Lease> = ledger.leases().filter(behind).take(LEASES_PAGE + 1).collect();
+        let more = leases.len() > LEASES_PAGE;
+        leases.truncate(LEASES_PAGE);
+        let leases = leases.into_iter().map(|lease| self.shown(lease)).collect();
+        let answer = LeasesAnswer { index: ledger.index(), local, leases, more };
+        self.answer(reply, Body::LeasesAnswer(Box::new(answer)));
+    }
+
+    /// A short description of the group, for `node status` and the printed registry.
+    pub fn summary(&self, now: Time) -> String {
+        let answer = self.elect_answer(now);
+        match (&answer.leader, &answer.reason) {
+            (_, Some(reason)) => reason.clone(),
+            (Some(leader), None) => format!("{} leads at term {}; {} spare", leader.name, answer.term, answer.spare),
+            (None, None) => format!("nobody leads; peers are waited for {} s", Seconds(self.timeout)),
+        }
+    }
+}

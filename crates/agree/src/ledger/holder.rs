@@ -1,0 +1,91 @@
+//! The holder's view of a lease: how long it may rely on it.
+//!
+//! ```text
+//!   sent        + 1/3           + 80 %        + 100 %
+//!    ├────────────┼───────────────┼──────────────┤
+//!    │ renewal    renews          stops          must have stopped
+//!    └ is sent; its answer may come at any time
+//! ```
+//!
+//! The holder counts from the moment before it sends a request, the leader from the moment after it has received it. So the
+//! lease ends here before it can be granted elsewhere, as long as the speeds of the two clocks differ by less than a fifth.
+
+use std::time::Duration;
+
+use mutirao_wire::time::Time;
+
+/// A lease that this process holds, measured by its own clock. The clock must continue during suspension.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct HeldLease {
+    sent: Time,
+    ttl: Duration,
+}
+
+impl HeldLease {
+    /// A lease granted by the answer to a request that was sent at `sent`. `ttl` is the one in the answer. Read the
+    /// clock before you write the request.
+    pub const fn new(sent: Time, ttl: Duration) -> HeldLease {
+        HeldLease { sent, ttl }
+    }
+
+    /// Records the answer to a renewal that was sent at `sent`. Answers may arrive in any order. After the lease has
+    /// lapsed, a renewal changes nothing: the holder has stopped and must request the lease again.
+    pub fn renewed(&mut self, sent: Time, ttl: Duration, now: Time) {
+        if !self.is_lapsed(now) && sent > self.sent {
+            *self = HeldLease { sent, ttl };
+        }
+    }
+
+    /// When to send the next renewal.
+    pub fn renew_at(&self) -> Time {
+        self.sent + self.ttl / 3
+    }
+
+    /// When to tell the protected work to stop: after 80 % of the TTL.
+    pub fn stop_at(&self) -> Time {
+        // Divide first, to avoid an overflow.
+        self.sent + self.ttl / 5 * 4
+    }
+
+    /// When the protected work must have stopped, by force if necessary.
+    pub fn ends_at(&self) -> Time {
+        self.sent + self.ttl
+    }
+
+    /// Whether the lease can no longer be relied on. True after a suspension that was too long, because the clock has
+    /// jumped.
+    pub fn is_lapsed(&self, now: Time) -> bool {
+        now >= self.stop_at()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> Time {
+        Time::from_micros(ms * 1000)
+    }
+
+    #[test]
+    fn a_lease_counts_from_when_it_was_asked_for() {
+        let lease = HeldLease::new(at(1000), Duration::from_secs(9));
+        assert_eq!((lease.renew_at(), lease.stop_at(), lease.ends_at()), (at(4000), at(8200), at(10_000)));
+        assert!(!lease.is_lapsed(at(8199)));
+        assert!(lease.is_lapsed(at(8200)));
+        assert!(lease.is_lapsed(Time::FAR), "after a suspension");
+        assert!(HeldLease::new(at(1), Duration::MAX).stop_at() > at(u64::MAX / 2000), "no term overflows");
+    }
+
+    #[test]
+    fn a_renewal_counts_from_when_it_was_sent_and_only_while_the_lease_holds() {
+        let ttl = Duration::from_secs(10);
+        let mut lease = HeldLease::new(at(0), ttl);
+        lease.renewed(at(3000), ttl, at(7000));
+        assert_eq!(lease.stop_at(), at(11_000));
+        lease.renewed(at(2000), ttl, at(7500));
+        assert_eq!(lease.stop_at(), at(11_000), "an answer that was overtaken");
+        lease.renewed(at(10_000), ttl, at(11_000));
+        assert!(lease.is_lapsed(at(11_000)), "an answer that comes too late");
+    }
+}

@@ -1,0 +1,235 @@
+//! The leases in the ledger: their holders and grants, and the claimed ticks of timetables.
+//!
+//! ```text
+//!            ACQUIRE                    RELEASE, EXPIRE
+//!   free ───────────────> held by one ──────────────────> free (kept while it has a tick to remember)
+//!                          │      ▲
+//!                          └──────┘ ACQUIRE by the same holder: the same fence, extended
+//! ```
+//!
+//! The fence of a grant is the index of its entry, so it grows with each grant of any lease. If the holder repeats its
+//! request, it keeps the fence. An EXPIRE that was proposed before the repetition must not end the lease, because the holder
+//! was told that it continues. `heard` detects this case.
+//!
+//! Clients see another number: the fence plus `ahead`, which is part of the entry (see `core::group::fences`). Version 0.1
+//! does not know `ahead`, so nothing here depends on it, and members of both versions get the same leases.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::{Refusal, check_name, contradicts};
+use mutirao_wire::{JsonReader, LEASE_TTL, Lease, MAX_LEASES, MAX_QUOTE, Object, ServerId, is_valid_name, quote};
+
+/// All leases, by name.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
+pub(super) struct Leases(BTreeMap<String, State>);
+
+/// One lease.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct State {
+    /// `None` if it is free.
+    holder: Option<String>,
+    /// Index of the last grant.
+    pub(super) fence: u64,
+    /// Difference between `fence` and the fencing number of clients.
+    ahead: u64,
+    /// Index of the last entry that changed the holder or the TTL.
+    pub(super) heard: u64,
+    /// The longest TTL that the current holder was promised.
+    pub(super) ttl: Duration,
+    /// The last claimed tick, under any grant; 0 if none.
+    tick: u64,
+}
+
+impl State {
+    fn shown(&self, name: &str) -> Lease {
+        Lease { name: name.to_owned(), holder: self.holder.clone(), fence: self.fence, ttl: self.ttl, tick: self.tick }
+    }
+}
+
+impl Leases {
+    pub(super) fn get(&self, name: &str) -> Option<Lease> {
+        self.0.get(name).map(|state| state.shown(name))
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = Lease> {
+        self.0.iter().map(|(name, state)| state.shown(name))
+    }
+
+    pub(super) fn beginning_with(&self, prefix: &'static str) -> impl Iterator<Item = Lease> {
+        let from = self.0.range(prefix.to_owned()..);
+        from.take_while(move |(name, _)| name.starts_with(prefix)).map(|(name, state)| state.shown(name))
+    }
+
+    /// Difference between the fence of the last grant and the fencing number of clients; 0 if there is no such lease.
+    pub(super) fn ahead(&self, name: &str) -> u64 {
+        self.0.get(name).map_or(0, |state| state.ahead)
+    }
+
+    /// The held leases, by name.
+    pub(super) fn held(&self) -> impl Iterator<Item = (&String, &State)> {
+        self.0.iter().filter(|(_, state)| state.holder.is_some())
+    }
+
+    /// Whether this holder may have this lease now.
+    pub(super) fn check_acquire(&self, name: &str, holder: &str, ttl: Duration) -> Result<(), Refusal> {
+        check_name("NAME", name)?;
+        // Holder names have the same limits as ids.
+        if ServerId::new(holder).is_none() {
+            return Err(contradicts("`HOLDER`: expected 1 to 128 bytes without control characters"));
+        }
+        let (least, most) = LEASE_TTL;
+        if !(least..=most).contains(&ttl) {
+            let (least, most) = (least.as_millis(), most.as_millis());
+            return Err(contradicts(format!("`TTL_MS`: expected {least} to {most}")));
+        }
+        match self.0.get(name) {
+            Some(state) if state.holder.as_deref().is_some_and(|other| other != holder) => {
+                Err(Refusal::Held(state.shown(name)))
+            }
+            Some(_) => Ok(()),
+            None if self.0.len() >= MAX_LEASES && self.oldest_free().is_none() => {
+                Err(Refusal::Full(format!("the group has {MAX_LEASES} leases, and all are held")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Whether this grant is still valid.
+    pub(super) fn check_fence(&self, name: &str, fence: u64) -> Result<(), Refusal> {
+        match self.0.get(name) {
+            Some(state) if state.holder.is_some() && state.fence == fence => Ok(()),
+            other => Err(Refusal::Over { lease: other.map(|state| state.shown(name)) }),
+        }
+    }
+
+    /// Whether the last entry about the holder has this index.
+    pub(super) fn check_heard(&self, name: &str, heard: u64) -> Result<(), Refusal> {
+        match self.0.get(name) {
+            Some(state) if state.holder.is_some() && state.heard == heard => Ok(()),
+            other => Err(Refusal::Over { lease: other.map(|state| state.shown(name)) }),
+        }
+    }
+
+    /// Whether this grant may claim this tick. `back` allows it although a later one was claimed.
+    pub(super) fn check_tick(&self, name: &str, fence: u64, tick: u64, back: bool) -> Result<(), Refusal> {
+        self.check_fence(name, fence)?;
+        match self.0.get(name) {
+            Some(state) if tick == state.tick || (tick < state.tick && !back) => {
+                Err(Refusal::Claimed { tick: state.tick })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Grants the lease by the entry `index`, or extends it for the same holder. [`Leases::check_acquire`] must have
+    /// succeeded.
+    pub(super) fn acquire(&mut self, name: &str, holder: &str, ttl: Duration, (index, ahead): (u64, u64)) -> Lease {
+        if !self.0.contains_key(name) && self.0.len() >= MAX_LEASES {
+            // Make room by forgetting the timetable that has been unused for longest.
+            if let Some(oldest) = self.oldest_free() {
+                self.0.remove(&oldest);
+            }
+        }
+        let free = State { holder: None, fence: 0, ahead: 0, heard: 0, ttl, tick: 0 };
+        let state = self.0.entry(name.to_owned()).or_insert(free);
+        if state.holder.is_none() {
+            state.holder = Some(holder.to_owned());
+            (state.fence, state.ahead) = (index, ahead);
+            state.ttl = ttl;
+        }
+        // Never shorten the TTL of a grant, because the holder may miss this answer and rely on the longer one.
+        state.ttl = state.ttl.max(ttl);
+        state.heard = index;
+        state.shown(name)
+    }
+
+    /// Frees the lease by the entry `index`. It is kept only if it has a claimed tick. Returns the grant that ended.
+    pub(super) fn free(&mut self, name: &str, index: u64) -> u64 {
+        let Some(state) = self.0.get_mut(name) else { return 0 };
+        let fence = state.fence;
+        (state.holder, state.heard) = (None, index);
+        if state.tick == 0 {
+            self.0.remove(name);
+        }
+        fence
+    }
+
+    /// Claims the tick. [`Leases::check_tick`] must have succeeded.
+    pub(super) fn claim(&mut self, name: &str, tick: u64) {
+        if let Some(state) = self.0.get_mut(name) {
+            state.tick = tick;
+        }
+    }
+
+    /// The lease that has been free for longest.
+    fn oldest_free(&self) -> Option<String> {
+        let free = self.0.iter().filter(|(_, state)| state.holder.is_none());
+        free.min_by_key(|(_, state)| state.heard).map(|(name, _)| name.clone())
+    }
+
+    /// Writes all leases as a list of objects.
+    pub(super) fn write<'o>(&self, key: &str, object: Object<'o>) -> Object<'o> {
+        object.each(key, &self.0, |(name, state), out| {
+            out.push(b'\n');
+            let mut object = Object::begin(out).text("NAME", name);
+            if let Some(holder) = &state.holder {
+                object = object.text("HOLDER", holder);
+            }
+            let object = object.number("FENCE", state.fence).number("HEARD", state.heard);
+            let object = if state.ahead > 0 { object.number("AHEAD", state.ahead) } else { object };
+            object.millis("TTL_MS", state.ttl).number("TICK", state.tick).close();
+        })
+    }
+
+    /// Reads the leases from such a list. The error names the field.
+    pub(super) fn read(key: &str, object: &JsonReader<'_>) -> Result<Leases, String> {
+        let mut leases = Leases::default();
+        for text in object.list(key)? {
+            let object = JsonReader::read(text).map_err(|error| format!("`{key}`: {error}"))?;
+            let state = State {
+                holder: object.maybe_text("HOLDER")?,
+                fence: object.positive("FENCE")?,
+                ahead: object.maybe_number("AHEAD")?,
+                heard: object.positive("HEARD")?,
+                ttl: object.millis("TTL_MS")?,
+                tick: object.number("TICK")?,
+            };
+            let name = object.text("NAME")?;
+            if leases.0.insert(name, state).is_some() {
+                return Err(format!("`{key}`: expected each `NAME` once"));
+            }
+        }
+        Ok(leases)
+    }
+
+    /// Checks the invariants for a ledger with this `index` and this largest `ahead`. The error is one sentence.
+    pub(super) fn check_invariants(&self, index: u64, ahead: u64) -> Result<(), String> {
+        if self.0.len() > MAX_LEASES {
+            return Err(format!("`LEASES`: expected at most {MAX_LEASES}"));
+        }
+        let mut fences = BTreeSet::new();
+        for (name, state) in &self.0 {
+            let wrong = |what: &str| Err(format!("`LEASES`: `{}`: {what}", quote(name, MAX_QUOTE)));
+            if !is_valid_name(name) || state.holder.as_deref().is_some_and(|holder| ServerId::new(holder).is_none()) {
+                return wrong("expected names without control characters");
+            }
+            if state.holder.is_none() && state.tick == 0 {
+                return wrong("expected a holder or a claimed tick");
+            }
+            if !(1..=state.heard).contains(&state.fence) || state.heard > index {
+                return wrong("expected `FENCE` <= `HEARD` <= `INDEX` of the ledger");
+            }
+            if state.ahead > ahead {
+                return wrong("expected at most the `AHEAD` of the ledger");
+            }
+            if !(LEASE_TTL.0..=LEASE_TTL.1).contains(&state.ttl) {
+                return wrong("expected a valid `TTL_MS`");
+            }
+            if !fences.insert(state.fence) {
+                return wrong("expected a unique `FENCE`");
+            }
+        }
+        Ok(())
+    }
+}

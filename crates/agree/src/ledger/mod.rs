@@ -1,0 +1,86 @@
+//! The ledger: everything that a group has agreed on. Its state depends only on the applied entries.
+//!
+//! ```text
+//!   Action::Apply ──> Ledger::apply ──> Applied (the result, for the requester)
+//!   Action::Install ─> Ledger::restored
+//!   Ledger::text ──> GroupWrite::Snapshot
+//! ```
+//!
+//! The ledger contains no clock: a lease ends by an entry. [`LeaseClock`] decides when the leader proposes that entry, and
+//! [`HeldLease`] how long the holder may rely on the lease.
+
+mod clock;
+mod describe;
+mod holder;
+mod leases;
+mod services;
+mod state;
+#[cfg(test)]
+mod tests;
+mod text;
+mod workers;
+
+pub(crate) use clock::LeaseClock;
+pub(crate) use describe::describe;
+pub use holder::HeldLease;
+pub(crate) use services::{Seat, Services, is_reserved};
+pub(crate) use state::Ledger;
+
+use mutirao_wire::{Adoption, Lease, RaftId, is_valid_name};
+
+/// The result of an applied entry, the same on every member.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Applied {
+    /// The ledger was changed, or nothing had to be changed.
+    Done,
+    /// This member was admitted, with this number.
+    Admitted(RaftId),
+    /// These members were removed. If this node is among them, it leaves the group.
+    Removed(Vec<RaftId>),
+    /// Removed members may stop their processes now.
+    Settled,
+    /// The holder has got the lease, or keeps it.
+    Granted(Lease),
+    /// The grant `fence` has ended, so the lease is free. The next waiting request may try again.
+    Freed { name: String, fence: u64 },
+    /// These workers have new owners.
+    Adopted(Vec<Adoption>),
+    /// A setting has changed and applies to every master from now on.
+    Changed { name: String },
+    /// The record of a service has changed.
+    Declared,
+    /// Nothing was changed, for this reason.
+    Refused(Refusal),
+}
+
+/// Why an entry changed nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Refusal {
+    /// Somebody else holds the lease. The requester may wait.
+    Held(Lease),
+    /// The grant has ended. The former holder must stop what the lease protects.
+    Over {
+        /// The current lease of that name, if any.
+        lease: Option<Lease>,
+    },
+    /// This tick or a later one was already claimed. The requester skips it.
+    Claimed {
+        /// The last claimed tick.
+        tick: u64,
+    },
+    /// A limit is reached. The text is one sentence.
+    Full(String),
+    /// The command contradicts the ledger. The text is one sentence.
+    Contradicts(String),
+}
+
+fn contradicts(sentence: impl Into<String>) -> Refusal {
+    Refusal::Contradicts(sentence.into())
+}
+
+fn check_name(field: &str, name: &str) -> Result<(), Refusal> {
+    if is_valid_name(name) {
+        return Ok(());
+    }
+    Err(contradicts(format!("`{field}`: expected 1 to 64 bytes without control characters")))
+}

@@ -1,0 +1,160 @@
+//! The services in the ledger. They need no commands of their own, so that masters of older versions can read the log.
+//!
+//! | name | command | content |
+//! |---|---|---|
+//! | `mutirao.service:web` | `SET` | the [`ServiceRecord`] |
+//! | `mutirao.ready:web` | `SET` | the instances that get requests |
+//! | `mutirao.instance:web:0a` | `ACQUIRE` | a [`Seat`] |
+//!
+//! An older master skips these `SET`s as unknown settings.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::state::Ledger;
+use super::{Refusal, contradicts};
+use mutirao_wire::fleet::{Endpoint, ServiceRecord, Stored};
+use mutirao_wire::{Command, Json, JsonReader, Object, ServiceName};
+
+const RECORD: &str = "mutirao.service:";
+const READY: &str = "mutirao.ready:";
+const SEAT: &str = "mutirao.instance:";
+
+/// Whether only the leader itself may use this name for a setting or a lease.
+pub(crate) fn is_reserved(name: &str) -> bool {
+    [RECORD, READY, SEAT].iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// The records of all services.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
+pub struct Services {
+    pub records: BTreeMap<ServiceName, ServiceRecord>,
+    ready: BTreeMap<ServiceName, Vec<Endpoint>>,
+}
+
+/// A valid `SET` about a service.
+pub(super) enum Write {
+    Record(ServiceName, Option<Box<ServiceRecord>>),
+    Ready(ServiceName, Vec<Endpoint>),
+}
+
+impl Write {
+    pub(super) fn read(name: &str, value: &Json) -> Result<Write, Refusal> {
+        let service = |prefix| name.strip_prefix(prefix).and_then(ServiceName::new);
+        let write = match (service(RECORD), service(READY)) {
+            (Some(name), _) if value.as_str() == "null" => Some(Write::Record(name, None)),
+            (Some(name), _) => ServiceRecord::from_json(value).map(|it| Write::Record(name, Some(Box::new(it)))),
+            (_, Some(name)) => Vec::from_json(value).map(|it| Write::Ready(name, it)),
+            _ => None,
+        };
+        write.ok_or_else(|| contradicts("`VALUE`: expected the record of a service"))
+    }
+}
+
+impl Services {
+    /// The instances of a service that get requests.
+    pub fn ready(&self, name: &ServiceName) -> &[Endpoint] {
+        self.ready.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    /// The command that stores a record. `None` removes the service.
+    pub(crate) fn set_record(name: &ServiceName, record: Option<&ServiceRecord>) -> Command {
+        Command::Set { name: format!("{RECORD}{name}"), value: record.map_or_else(Json::null, Stored::to_json) }
+    }
+
+    pub(crate) fn set_ready(name: &ServiceName, ready: Vec<Endpoint>) -> Command {
+        Command::Set { name: format!("{READY}{name}"), value: ready.to_json() }
+    }
+
+    pub(super) fn apply(&mut self, write: Write) {
+        match write {
+            Write::Record(name, Some(record)) => drop(self.records.insert(name, *record)),
+            Write::Record(name, None) => drop((self.records.remove(&name), self.ready.remove(&name))),
+            Write::Ready(name, ready) => drop(self.ready.insert(name, ready)),
+        }
+    }
+
+    /// Writes the list `SERVICES` of a snapshot, unless it is empty.
+    pub(super) fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
+        if *self == Services::default() {
+            return object;
+        }
+        let records = self.records.iter().map(|(name, record)| (format!("{RECORD}{name}"), record.to_json()));
+        let ready = self.ready.iter().map(|(name, ready)| (format!("{READY}{name}"), ready.to_json()));
+        object.each("SERVICES", &records.chain(ready).collect::<Vec<_>>(), |(name, value), out| {
+            out.push(b'\n');
+            Object::begin(out).text("NAME", name).json("VALUE", value).close();
+        })
+    }
+
+    pub(super) fn read(object: &JsonReader<'_>) -> Result<Services, String> {
+        let mut services = Services::default();
+        for text in object.list("SERVICES")? {
+            let item = JsonReader::read(text)?;
+            let write = Write::read(&item.text("NAME")?, &item.json("VALUE"));
+            services.apply(write.map_err(|_| "`SERVICES`: expected records of services")?);
+        }
+        Ok(services)
+    }
+}
+
+/// The lease that allows one worker to run one instance. Each index has two, so that an instance can start before the
+/// one that it replaces has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Seat {
+    /// The name of the lease.
+    pub(crate) lease: String,
+    pub(crate) service: ServiceName,
+    pub(crate) index: u32,
+    pub(crate) revision: u64,
+    /// The session of a worker, a `/`, and its id.
+    pub(crate) holder: String,
+    /// The entry that granted the lease.
+    pub(crate) grant: u64,
+    /// The fencing number.
+    pub(crate) fence: u64,
+    pub(crate) ttl: Duration,
+}
+
+impl Seat {
+    /// The command that gives a worker the seat of this index that is not `taken`. The caller sets `ahead`.
+    pub(crate) fn acquire(
+        (service, index): (&ServiceName, u32),
+        record: &ServiceRecord,
+        holder: &str,
+        taken: Option<&Seat>,
+    ) -> Command {
+        let side = if taken.is_some_and(|seat| seat.lease.ends_with('a')) { 'b' } else { 'a' };
+        let (name, holder) = (format!("{SEAT}{service}:{index}{side}"), format!("{}/{holder}", record.current.number));
+        Command::Acquire { name, holder, ttl: record.current.spec.lease, ahead: 0 }
+    }
+
+    /// The id of the worker.
+    pub(crate) fn worker(&self) -> &str {
+        self.holder.split_once('/').map_or("", |(_, id)| id)
+    }
+}
+
+impl Ledger {
+    pub(crate) fn services(&self) -> &Services {
+        &self.services
+    }
+
+    /// The held seats of all services.
+    pub(crate) fn seats(&self) -> impl Iterator<Item = Seat> {
+        self.leases.beginning_with(SEAT).filter_map(|lease| {
+            let (service, seat) = lease.name.strip_prefix(SEAT)?.split_once(':')?;
+            let (revision, holder) = lease.holder.as_ref()?.split_once('/')?;
+            Some(Seat {
+                service: ServiceName::new(service)?,
+                index: seat.strip_suffix(['a', 'b'])?.parse().ok()?,
+                revision: revision.parse().ok()?,
+                holder: holder.to_owned(),
+                grant: lease.fence,
+                fence: lease.fence.saturating_add(self.ahead_of(&lease.name)),
+                ttl: lease.ttl,
+                lease: lease.name.clone(),
+            })
+        })
+    }
+}

@@ -1,0 +1,181 @@
+//! Adoptions and loans of workers in the ledger.
+//!
+//! Only an adoption increases the generation in a worker's epoch. So its record is kept for ever, and a former owner that was
+//! disconnected meanwhile has an outdated generation when it returns. A loan is kept until its end is recorded.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::{Refusal, contradicts};
+use mutirao_wire::{
+    Adoption, Json, JsonReader, LentWorker, LoanId, MAX_ADOPTED_WORKERS, MAX_LOANS, MAX_QUOTE, Object, ServerId, quote,
+};
+
+/// How many ended loans are remembered. A busy group ends this many in some minutes, while the record of a start is
+/// late by seconds at most.
+const MAX_ENDED: usize = 1024;
+
+/// Adoptions and loans.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct WorkerRecords {
+    /// The latest adoption of each worker.
+    pub(super) adopted: BTreeMap<ServerId, Adoption>,
+    /// The open loans.
+    pub(super) loans: BTreeMap<LoanId, LentWorker>,
+    /// The loans that ended last, oldest first. If the record of a start comes after that of the end, it is ignored.
+    ended: VecDeque<LoanId>,
+}
+
+impl WorkerRecords {
+    /// Whether this adoption is possible. `is_member` tells whether a master belongs to the group.
+    pub(super) fn check_adopt(&self, new: &Adoption, is_member: impl Fn(&ServerId) -> bool) -> Result<(), Refusal> {
+        let worker = quote(new.worker.as_str(), MAX_QUOTE);
+        if !is_member(&new.owner) {
+            return Err(contradicts(format!("`OWNER`: {} is not a member of the group", new.owner)));
+        }
+        if new.owner == new.from {
+            return Err(contradicts(format!("`OWNER`: {} owns the worker {worker} already", new.owner)));
+        }
+        match self.adopted.get(&new.worker) {
+            Some(old) if old.owner != new.from => {
+                Err(contradicts(format!("`FROM`: the worker {worker} belongs to {}", old.owner)))
+            }
+            Some(old) if old.generation + 1 != new.generation => {
+                let next = old.generation + 1;
+                Err(contradicts(format!("`GENERATION`: expected {next} for the worker {worker}")))
+            }
+            Some(_) => Ok(()),
+            // Only this ledger can have increased the generation, and it has no record of this worker.
+            None if new.generation != 1 => {
+                Err(contradicts(format!("`GENERATION`: expected 1 for the worker {worker}, which nobody has adopted")))
+            }
+            None if !is_member(&new.from) => Err(contradicts(format!(
+                "`FROM`: {} is not a member of the group, so its workers cannot be adopted",
+                new.from
+            ))),
+            None if self.adopted.len() >= MAX_ADOPTED_WORKERS => {
+                Err(Refusal::Full(format!("the limit of {MAX_ADOPTED_WORKERS} adopted workers is reached")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Records an adoption that [`WorkerRecords::check_adopt`] has accepted. It ends the loans of the former owner.
+    pub(super) fn adopt(&mut self, new: &Adoption) {
+        self.loans.retain(|_, loan| loan.worker != new.worker);
+        self.adopted.insert(new.worker.clone(), new.clone());
+    }
+
+    /// Whether this loan can be recorded.
+    pub(super) fn check_lend(&self, loan: &LentWorker, is_member: impl Fn(&ServerId) -> bool) -> Result<(), Refusal> {
+        let worker = quote(loan.worker.as_str(), MAX_QUOTE);
+        if !is_member(&loan.owner) {
+            return Err(contradicts(format!("`OWNER`: {} is not a member of the group", loan.owner)));
+        }
+        if loan.owner == loan.borrower {
+            return Err(contradicts("`BORROWER`: expected another than the owner"));
+        }
+        let (owner, generation) =
+            self.adopted.get(&loan.worker).map_or((&loan.owner, 0), |it| (&it.owner, it.generation));
+        if *owner != loan.owner || generation != loan.epoch.generation {
+            return Err(contradicts(format!(
+                "`EPOCH`: the worker {worker} belongs to {owner}, in generation {generation}"
+            )));
+        }
+        match self.loans.get(&loan.loan_id) {
+            // The owner has sent a newer order, and does not know yet that the loan was recorded.
+            Some(known) if LentWorker { epoch: known.epoch, ..loan.clone() } == *known => Ok(()),
+            Some(_) => Err(contradicts(format!("`LOAN_ID`: {} is another loan", loan.loan_id))),
+            None if self.ended.contains(&loan.loan_id) => {
+                Err(contradicts(format!("`LOAN_ID`: {} is over", loan.loan_id)))
+            }
+            None if self.loans.len() >= MAX_LOANS => {
+                Err(Refusal::Full(format!("the limit of {MAX_LOANS} open loans is reached")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Records a loan that [`WorkerRecords::check_lend`] has accepted. It replaces an older loan of the same worker.
+    pub(super) fn lend(&mut self, loan: &LentWorker) {
+        let known = self.loans.get(&loan.loan_id).map_or(loan.epoch, |known| known.epoch.max(loan.epoch));
+        self.loans.retain(|_, other| other.worker != loan.worker);
+        self.loans.insert(loan.loan_id.clone(), LentWorker { epoch: known, ..loan.clone() });
+    }
+
+    /// Records the end of a loan, even of an unknown one, because the record of its start may follow.
+    pub(super) fn end(&mut self, loan_id: &LoanId) {
+        self.loans.remove(loan_id);
+        if self.ended.contains(loan_id) {
+            return;
+        }
+        self.ended.push_back(loan_id.clone());
+        if self.ended.len() > MAX_ENDED {
+            self.ended.pop_front();
+        }
+    }
+
+    /// Writes all lists.
+    pub(super) fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
+        let object = object.each("ADOPTED", self.adopted.values(), |adoption, out| {
+            out.push(b'\n');
+            adoption.fields(Object::begin(out)).close();
+        });
+        let object = object.each("LOANS", self.loans.values(), |loan, out| {
+            out.push(b'\n');
+            loan.fields(Object::begin(out)).close();
+        });
+        object.each("ENDED", &self.ended, |loan_id, out| {
+            out.extend_from_slice(Json::string(loan_id.as_str()).as_str().as_bytes())
+        })
+    }
+
+    /// Reads the lists. The error names the field.
+    pub(super) fn read(object: &JsonReader<'_>) -> Result<WorkerRecords, String> {
+        let mut records = WorkerRecords::default();
+        for text in object.list("ADOPTED")? {
+            let adoption = Adoption::from_json(text).map_err(|error| format!("`ADOPTED`: {error}"))?;
+            if records.adopted.insert(adoption.worker.clone(), adoption).is_some() {
+                return Err("`ADOPTED`: expected each `WORKER_UUID` once".to_owned());
+            }
+        }
+        for text in object.list("LOANS")? {
+            let loan = LentWorker::from_json(text).map_err(|error| format!("`LOANS`: {error}"))?;
+            if records.loans.insert(loan.loan_id.clone(), loan).is_some() {
+                return Err("`LOANS`: expected each `LOAN_ID` once".to_owned());
+            }
+        }
+        for text in object.list("ENDED")? {
+            let loan_id = serde_json::from_str::<String>(text).ok().and_then(LoanId::new);
+            records.ended.push_back(loan_id.ok_or("`ENDED`: expected the ids of loans")?);
+        }
+        Ok(records)
+    }
+
+    /// Checks the invariants. The error is one sentence.
+    pub(super) fn check_invariants(&self) -> Result<(), String> {
+        if self.adopted.len() > MAX_ADOPTED_WORKERS || self.loans.len() > MAX_LOANS {
+            return Err(format!("`ADOPTED`, `LOANS`: expected at most {MAX_ADOPTED_WORKERS} and {MAX_LOANS}"));
+        }
+        if self.ended.len() > MAX_ENDED {
+            return Err(format!("`ENDED`: expected at most {MAX_ENDED}"));
+        }
+        if let Some(loan_id) = self.ended.iter().find(|loan_id| self.loans.contains_key(*loan_id)) {
+            return Err(format!("`ENDED`: `{loan_id}`: expected no open loan"));
+        }
+        if self.adopted.values().any(|it| it.generation == 0 || it.owner == it.from) {
+            return Err("`ADOPTED`: expected a `GENERATION` of 1 or more, and another `OWNER` than `FROM`".to_owned());
+        }
+        let mut workers = std::collections::BTreeSet::new();
+        for loan in self.loans.values() {
+            let (owner, generation) =
+                self.adopted.get(&loan.worker).map_or((&loan.owner, 0), |it| (&it.owner, it.generation));
+            if *owner != loan.owner || generation != loan.epoch.generation || loan.owner == loan.borrower {
+                return Err(format!("`LOANS`: `{}`: expected a loan by the owner of its worker", loan.loan_id));
+            }
+            if !workers.insert(&loan.worker) {
+                return Err(format!("`LOANS`: `{}`: expected each worker to be lent once", loan.loan_id));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,12 @@
+//! The state machines by which masters agree: the Raft engine (`election`), the replicated state (`ledger`), membership
+//! and requests (`group`), and the services that the leader keeps running (`fleet`).
+//!
+//! It uses `machine` and `wire`, and knows no socket, clock, thread or source of randomness.
+
+pub mod election;
+pub mod fleet;
+pub mod group;
+mod ledger;
+
+pub use group::{AgreementConfig, GroupStanding, GroupView};
+pub use ledger::HeldLease;

@@ -1,0 +1,415 @@
+//! Sends typed requests to a node and explains failures.
+//!
+//! A request whose answer was lost is repeated only if that is harmless ([`may_repeat`]).
+
+use std::time::{Duration, Instant};
+
+use super::connection::{Connection, ConnectionError};
+use mutirao_wire as wire;
+use mutirao_wire::text::printable;
+use mutirao_wire::{
+    Address, AddressError, BEING_COPIED, Body, ErrorAnswer, ErrorCode, JobOptions, JobView, MAX_HOPS, MAX_LINE_BYTES,
+    Message, Submit, TargetError,
+};
+
+/// How often a job is submitted at most when the answer is lost.
+pub const TRIES: u32 = 5;
+
+/// Longest excerpt of an unexpected answer that is shown, in characters.
+const EXCERPT: usize = 200;
+
+/// An answer, both as the received line and decoded.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Reply {
+    /// The line.
+    pub line: String,
+    /// What it says.
+    pub message: Message,
+}
+
+/// Why a request has no useful answer. [`AskError::retry`] says whether to try again.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AskError {
+    /// No answer arrived.
+    #[error(transparent)]
+    Connection(ConnectionError),
+    /// The node refused the request and gave a reason.
+    #[error("{}", refusal(.0, .1))]
+    Refused(Address, ErrorAnswer),
+    /// The answer does not belong to the request.
+    #[error("the program at {0} does not answer like a node: `{1}`")]
+    Unexpected(Address, String),
+    /// The request is longer than a node accepts.
+    #[error(
+        "the request is {0} bytes long; expected at most {MAX_LINE_BYTES}: pass a path or a URL to the job instead"
+    )]
+    TooLong(usize),
+    /// A shared value is longer than 1 MiB.
+    #[error("the value is longer than 1 MiB, so nothing was published; publish a path or a URL instead")]
+    ValueTooLong,
+    /// The [`Member`](mutirao_Member as Member) does not run.
+    #[error("this member does not run; call `join` or `start` first")]
+    Stopped,
+    /// The request was redirected too often.
+    #[error("{0} also redirects, after {MAX_HOPS} redirects: all these masters are busy; trying again may help")]
+    Redirected(Address),
+    /// The job has ended, but not with the status OK.
+    #[error("{}", job_line(.0))]
+    Job(Box<JobView>),
+    /// The address of the node is not `host:port`.
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    /// The text is not `SERVICE.METHOD`.
+    #[error(transparent)]
+    Target(#[from] TargetError),
+}
+
+impl From<ConnectionError> for AskError {
+    fn from(error: ConnectionError) -> AskError {
+        match error {
+            ConnectionError::Login(address, answer) => AskError::Refused(address, *answer),
+            error => AskError::Connection(error),
+        }
+    }
+}
+
+impl AskError {
+    /// Whether the same request may succeed later. If the connection was lost, it may have been carried out already.
+    pub fn retry(&self) -> bool {
+        match self {
+            AskError::Connection(ConnectionError::Tls(..)) => false,
+            AskError::Connection(_) | AskError::Redirected(_) => true,
+            AskError::Refused(_, answer) => answer.retry,
+            _ => false,
+        }
+    }
+
+    /// Whether the connection was lost after the request was sent.
+    #[doc(hidden)]
+    pub fn is_lost(&self) -> bool {
+        matches!(self, AskError::Connection(error) if error.is_lost())
+    }
+
+    /// Whether no connection was made, so that nothing was sent.
+    #[doc(hidden)]
+    pub fn is_unreachable(&self) -> bool {
+        matches!(self, AskError::Connection(error) if error.is_unreachable())
+    }
+
+    /// Whether only other credentials can help.
+    #[doc(hidden)]
+    pub fn is_denied(&self) -> bool {
+        matches!(self, AskError::Refused(_, answer) if is_denial(&answer.code))
+            || matches!(self, AskError::Connection(ConnectionError::Tls(..)))
+    }
+
+    /// Whether the node refused with this error code.
+    #[doc(hidden)]
+    pub fn is_code(&self, code: &ErrorCode) -> bool {
+        matches!(self, AskError::Refused(_, answer) if answer.code == *code)
+    }
+}
+
+/// Whether a refusal is about the credentials.
+pub(crate) fn is_denial(code: &ErrorCode) -> bool {
+    matches!(code, ErrorCode::Unauthorized | ErrorCode::Forbidden)
+}
+
+/// An error answer as one sentence.
+pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
+    let task = if answer.task.is_empty() { "the line" } else { &answer.task };
+    let detail = if answer.detail.is_empty() { answer.code.as_str() } else { answer.detail.trim_end_matches('.') };
+    let again = match answer.code {
+        ErrorCode::Unauthorized if detail.contains("TLS") => "; add --tls-ca FILE",
+        ErrorCode::Unauthorized => "; give a valid token in --token-file or NODE_TOKEN",
+        ErrorCode::Forbidden => "; `node token` creates tokens with other rights",
+        _ if answer.retry => "; trying again may help",
+        _ => "",
+    };
+    printable(&format!("{address} refused {task}: {detail} ({}){again}", answer.code.as_str())).replace('\n', " ")
+}
+
+/// A job on one line: its id, its status and the reason.
+pub fn job_line(job: &JobView) -> String {
+    let attempt = if job.attempt > 1 { format!(", attempt {}", job.attempt) } else { String::new() };
+    let reason = job.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+    printable(&format!("{} {}{attempt}{reason}", job.job_id, job.status.as_str())).replace('\n', " ")
+}
+
+/// Whether a request has the same effect if a node gets it twice.
+///
+/// A SUBMIT without KEY would create two jobs. A CALL may have side effects. A late KICK could kick a job that has been
+/// buried again since. A second PUBLISH could replace a later write.
+pub(crate) fn may_repeat(body: &Body) -> bool {
+    match body {
+        Body::Submit(submit) => submit.key.is_some(),
+        Body::SubmitWith(with) => with.submit.key.is_some(),
+        Body::FleetChange(change) => change.is_dry_run(),
+        Body::Call(_) | Body::Broadcast(_) | Body::Kick(_) | Body::Publish(_) | Body::Query { .. } => false,
+        _ => true,
+    }
+}
+
+/// A conversation with one node. Tests replace it by a script.
+pub trait Conversation {
+    /// Address of the node.
+    fn address(&self) -> &Address;
+    /// Sends a message, and connects first if necessary.
+    fn send(&mut self, message: &Message) -> Result<(), AskError>;
+    /// Reads the next line. Without a deadline it waits indefinitely.
+    fn receive(&mut self, deadline: Option<Instant>) -> Result<Reply, AskError>;
+    /// Time limit for an answer that is due at once.
+    fn patience(&self) -> Duration;
+    /// Whether the open connection has been used before, so that the node may have closed it in the meantime.
+    fn is_reused(&self) -> bool;
+}
+
+impl Conversation for Connection {
+    fn address(&self) -> &Address {
+        Connection::address(self)
+    }
+
+    fn send(&mut self, message: &Message) -> Result<(), AskError> {
+        Ok(self.send_bytes(&line(message)?)?)
+    }
+
+    fn receive(&mut self, deadline: Option<Instant>) -> Result<Reply, AskError> {
+        let line = self.answer(deadline)?;
+        decode(self.address(), line)
+    }
+
+    fn patience(&self) -> Duration {
+        self.patience
+    }
+
+    fn is_reused(&self) -> bool {
+        self.has_answered()
+    }
+}
+
+/// Decodes a line from the node at `address`.
+pub fn decode(address: &Address, line: String) -> Result<Reply, AskError> {
+    let message = wire::decode(line.as_bytes()).map_err(|_| unexpected(address, &line))?;
+    Ok(Reply { line, message })
+}
+
+/// Encodes a message as a line.
+pub fn line(message: &Message) -> Result<Vec<u8>, AskError> {
+    let mut line = Vec::with_capacity(256);
+    wire::encode(message, &mut line);
+    let length = line.len().saturating_sub(1);
+    if length > MAX_LINE_BYTES { Err(AskError::TooLong(length)) } else { Ok(line) }
+}
+
+/// Sends a request and waits `more` than the patience for the answer. An error answer becomes an error.
+pub fn ask(talk: &mut dyn Conversation, body: Body, more: Duration) -> Result<Reply, AskError> {
+    let repeat = may_repeat(&body) && talk.is_reused();
+    let message = Message::plain(body);
+    let once = |talk: &mut dyn Conversation| -> Result<Reply, AskError> {
+        talk.send(&message)?;
+        let deadline = Instant::now() + talk.patience() + more;
+        loop {
+            let reply = talk.receive(Some(deadline))?;
+            // An answer with an ID is a late one, to a question that `waiting` has asked beside another.
+            if reply.message.id.is_none() {
+                return Ok(reply);
+            }
+        }
+    };
+    let reply = match once(talk) {
+        Err(error) if repeat && error.is_lost() => once(talk),
+        outcome => outcome,
+    }?;
+    accept(talk.address(), reply)
+}
+
+/// Submits a job, and again if the connection is lost. Give it a key, which prevents a second job; without one it is
+/// sent only once.
+pub fn submit(
+    talk: &mut dyn Conversation,
+    submit: &Submit,
+    options: &JobOptions,
+    pause: &mut dyn FnMut(Duration),
+) -> Result<Reply, AskError> {
+    let mut tries = 1;
+    // Files may take minutes to reach a second master. Until then the first one answers STORE_SLOW every ten seconds.
+    let may_be_slow = submit.key.is_some() && options.files.is_some();
+    let wait = if may_be_slow { Duration::from_secs(10) } else { Duration::ZERO };
+    loop {
+        match ask(talk, Body::submit(submit.clone(), options.clone()), wait) {
+            Err(AskError::Refused(_, error)) if may_be_slow && error.detail.contains(BEING_COPIED) => {
+                pause(Duration::from_millis(100));
+            }
+            Err(error)
+                if tries < TRIES
+                    && submit.key.is_some()
+                    && (error.is_lost() || tries > 1 && error.is_unreachable()) =>
+            {
+                pause(Duration::from_millis(100) * 2_u32.pow(tries));
+                tries += 1;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Turns an error answer into an error.
+pub(crate) fn accept(address: &Address, reply: Reply) -> Result<Reply, AskError> {
+    match reply.message.body {
+        Body::Error(answer) => Err(AskError::Refused(address.clone(), *answer)),
+        _ => Ok(reply),
+    }
+}
+
+/// The error for a line that does not belong to the request.
+pub fn unexpected(address: &Address, line: &str) -> AskError {
+    AskError::Unexpected(address.clone(), excerpt(line))
+}
+
+/// The start of an answer, for an error message.
+pub fn excerpt(line: &str) -> String {
+    printable(&line.chars().take(EXCERPT).collect::<String>())
+}
+
+/// Follows redirects, at most [`MAX_HOPS`]. `ask` is called with each node, beginning with `first`, and the number of
+/// hops so far. If the target of a redirect cannot be reached, the node that sent the redirect is asked again with the
+/// maximum number of hops, so that it must serve the request itself.
+///
+/// Returns the answer, and the conversation with the node that gave it unless that is `first`.
+pub fn follow(
+    first: &mut dyn Conversation,
+    open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
+    ask: &mut dyn FnMut(&mut dyn Conversation, u32) -> Result<Reply, AskError>,
+) -> Result<(Option<Box<dyn Conversation>>, Reply), AskError> {
+    let mut hops = 0;
+    let mut sender: Option<Address> = None;
+    let mut other: Option<Box<dyn Conversation>> = None;
+    loop {
+        let talk: &mut dyn Conversation = match &mut other {
+            Some(other) => other.as_mut(),
+            None => &mut *first,
+        };
+        let reply = match ask(talk, hops) {
+            Err(error) if error.is_unreachable() => {
+                let Some(back) = sender.take() else { return Err(error) };
+                log::debug!("{error}; asking {back} again without redirects");
+                hops = MAX_HOPS;
+                other = Some(open(&back));
+                continue;
+            }
+            outcome => outcome?,
+        };
+        let Body::Redirect(redirect) = &reply.message.body else { return Ok((other, reply)) };
+        if hops >= MAX_HOPS {
+            return Err(AskError::Redirected(talk.address().clone()));
+        }
+        // Hops are also counted here, in case a node does not count them.
+        hops = redirect.hops.clamp(hops + 1, MAX_HOPS);
+        sender = Some(talk.address().clone());
+        other = Some(open(&redirect.target));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scripted::{Act, Script, redirect, submit};
+    use mutirao_wire::{Call, JobId, JobRef, JobsQuery, Json, ServiceName};
+
+    fn call(hops: u32) -> Body {
+        let (service, method) = (ServiceName::new("a").unwrap(), ServiceName::run());
+        let timeout = Duration::from_secs(1);
+        Body::Call(Box::new(Call { service, method, params: Json::null(), timeout, hops, ignored: None }))
+    }
+
+    fn jobs() -> Body {
+        Body::Jobs(Box::default())
+    }
+
+    #[test]
+    fn only_what_may_be_done_twice_is_ever_sent_twice() {
+        let id = || JobRef::Id(JobId::new("a-1-1").unwrap());
+        assert!(!may_repeat(&Body::Submit(Box::new(submit(None)))));
+        assert!(may_repeat(&Body::Submit(Box::new(submit(Some("k"))))));
+        assert!(!may_repeat(&call(0)) && !may_repeat(&Body::Kick(id())));
+        assert!(may_repeat(&Body::Cancel(id())) && may_repeat(&Body::Jobs(Box::<JobsQuery>::default())));
+    }
+
+    #[test]
+    fn a_used_connection_that_the_node_closed_is_opened_again_for_a_question_and_not_for_a_call() {
+        let acts = || [Act::Say(Body::NoTask), Act::Close, Act::Say(Body::NoTask)];
+        let mut script = Script::new("a:1", acts());
+        ask(&mut script, jobs(), Duration::ZERO).unwrap();
+        ask(&mut script, jobs(), Duration::ZERO).unwrap();
+        assert_eq!(script.told().len(), 3);
+
+        for body in [call(0), Body::Submit(Box::new(submit(None)))] {
+            let mut script = Script::new("a:1", acts());
+            ask(&mut script, jobs(), Duration::ZERO).unwrap();
+            assert!(ask(&mut script, body, Duration::ZERO).unwrap_err().is_lost());
+            assert_eq!(script.told().len(), 2, "it was not sent again");
+        }
+    }
+
+    #[test]
+    fn a_new_connection_that_is_lost_is_an_error_for_who_asked() {
+        let mut script = Script::new("a:1", [Act::Close, Act::Say(Body::NoTask)]);
+        assert!(ask(&mut script, jobs(), Duration::ZERO).unwrap_err().is_lost());
+    }
+
+    #[test]
+    fn a_refusal_is_one_sentence_that_says_whether_to_try_again() {
+        let address: Address = "a:1".parse().unwrap();
+        let text = |answer| AskError::Refused(address.clone(), answer).to_string();
+        assert_eq!(
+            text(ErrorAnswer::new("SUBMIT", ErrorCode::QueueFull, "the queue holds 10 jobs.")),
+            "a:1 refused SUBMIT: the queue holds 10 jobs (QUEUE_FULL); trying again may help"
+        );
+        assert_eq!(
+            text(ErrorAnswer::new("", ErrorCode::parse("E\u{1b}7"), "")),
+            "a:1 refused the line: E\\u001b7 (E\\u001b7)"
+        );
+        let mut script =
+            Script::new("a:1", [Act::Say(Body::Error(Box::new(ErrorAnswer::new("JOBS", ErrorCode::Busy, "x"))))]);
+        assert!(ask(&mut script, jobs(), Duration::ZERO).unwrap_err().is_code(&ErrorCode::Busy));
+    }
+
+    fn followed(acts: impl IntoIterator<Item = Act>) -> (Result<String, AskError>, Vec<(String, u32)>) {
+        let script = Script::new("a:1", acts);
+        let mut first = script.at(&"a:1".parse().unwrap());
+        let outcome = follow(&mut first, &mut |address| Box::new(script.at(address)), &mut |talk, hops| {
+            ask(talk, call(hops), Duration::ZERO)
+        });
+        let heard = script.heard.borrow();
+        let hops = heard.iter().map(|(address, body)| match body {
+            Body::Call(call) => (address.clone(), call.hops),
+            other => panic!("{other:?}"),
+        });
+        let served = |(other, _): (Option<Box<dyn Conversation>>, _)| {
+            other.map_or_else(|| "a:1".to_owned(), |other| other.address().to_string())
+        };
+        (outcome.map(served), hops.collect())
+    }
+
+    #[test]
+    fn redirects_are_followed_and_counted_at_most_three_times() {
+        let at = |address: &str, hops| (address.to_owned(), hops);
+        let (served, asked) = followed([redirect("b:1", 1), redirect("c:1", 2), Act::Say(Body::NoTask)]);
+        assert_eq!((served.unwrap().as_str(), asked), ("c:1", vec![at("a:1", 0), at("b:1", 1), at("c:1", 2)]));
+        // This node does not count the hops.
+        let circle = || (0..9).map(|_| redirect("a:1", 0));
+        let (served, asked) = followed(circle());
+        assert!(matches!(served, Err(AskError::Redirected(_))), "{served:?}");
+        assert_eq!(asked.iter().map(|(_, hops)| *hops).collect::<Vec<_>>(), [0, 1, 2, 3]);
+    }
+
+    #[test]
+    fn who_sent_to_a_node_that_is_gone_is_asked_to_serve() {
+        let (served, asked) = followed([redirect("b:1", 1), Act::Refuse, Act::Say(Body::NoTask)]);
+        assert_eq!(served.unwrap(), "a:1");
+        assert_eq!(asked, [("a:1".to_owned(), 0), ("a:1".to_owned(), MAX_HOPS)]);
+        let (served, _) = followed([Act::Refuse]);
+        assert!(served.unwrap_err().is_unreachable(), "the first node is not passed over");
+    }
+}

@@ -1,0 +1,225 @@
+//! The client: jobs, calls, events and locks of a node, for programs.
+
+use std::fmt::Display;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use uuid::Uuid;
+
+use super::ask::{self, AskError as Error, Conversation, Reply, ask, follow};
+use super::connection::Connection;
+use super::credentials::{Credentials, Login};
+use super::event_stream::{EventStream, StreamEvent};
+use super::lock::Lock;
+use super::question::each_page_of_jobs;
+use super::waiting::{Waiting, pass};
+use mutirao_net::Certificates;
+use mutirao_wire::{
+    Address, Body, Call, CallAnswer, DEFAULT_CALL, Event, JobAnswer, JobId, JobOptions, JobOutput, JobRef, JobStatus,
+    JobView, JobsQuery, Json, Submit, Target, Token, Watch,
+};
+
+/// Time limit for a connection, and for each answer that is due at once.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Talks to one node. It connects when it has something to ask, and again after the connection was lost.
+///
+/// ```
+/// # mod mutirao { pub use {mutirao_api::*, mutirao_service::Failure, serde_json::json}; }
+/// use mutirao::{Client, json};
+///
+/// # let master = mutirao::Master::new().port(0).start()?;
+/// # let worker = mutirao::Worker::new().master(master.address()).ephemeral().start()?;
+/// # let address = master.address();
+/// let mut client = Client::new(address)?;
+/// let job = client.submit("primes.count", json!({ "n": 100 }))?;
+/// println!("{}", client.wait(&job)?);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct Client {
+    pub(super) node: Connection,
+    timeout: Duration,
+}
+
+impl Client {
+    /// A client of the node at `host:port`, such as `127.0.0.1:9101`. It does not connect yet.
+    pub fn new(address: impl Display) -> Result<Client, Error> {
+        Ok(Client::showing(address.to_string().parse()?, Credentials::default()))
+    }
+
+    pub(super) fn showing(address: Address, credentials: Credentials) -> Client {
+        Client::over(Connection::new(address, PATIENCE).showing(credentials))
+    }
+
+    #[doc(hidden)]
+    pub fn over(node: Connection) -> Client {
+        Client { node, timeout: DEFAULT_CALL }
+    }
+
+    /// How long to wait for a connection, and for each answer that is due at once. Default 10 s.
+    pub fn patience(mut self, patience: Duration) -> Client {
+        self.node.patience = patience;
+        self
+    }
+
+    /// The token for a protected node. Nodes to which a call is redirected get it too.
+    pub fn token(mut self, token: Token) -> Client {
+        self.node.hang_up();
+        self.node.credentials.login = Some(Login::Fixed(token));
+        self
+    }
+
+    /// Connects with TLS. The certificates need an authority, and an identity if the node demands one.
+    pub fn tls(mut self, certificates: Certificates) -> Client {
+        self.node.hang_up();
+        self.node.credentials.certificates = Some(certificates);
+        self
+    }
+
+    /// Time limit of a [`Client::call`]. Default 30 s, at most 1 h.
+    pub fn timeout(self, timeout: Duration) -> Client {
+        Client { timeout, ..self }
+    }
+
+    /// Submits a job for `SERVICE.METHOD`. When this returns, the job is on the disk of the master, unless the master was
+    /// started without one.
+    pub fn submit(&mut self, target: &str, params: Value) -> Result<JobId, Error> {
+        Ok(self.submit_job(Submit::to(target, &params)?)?.job_id)
+    }
+
+    /// Submits a job with its own priority, delay, key or number of attempts. Without a key it gets a new one, so that it
+    /// can be submitted again when the answer is lost, without a second job.
+    pub fn submit_job(&mut self, mut job: Submit) -> Result<JobView, Error> {
+        job.key.get_or_insert_with(|| Uuid::new_v4().to_string());
+        let reply = ask::submit(
+            &mut self.node,
+            &Submit { wait: None, follow: false, ..job },
+            &JobOptions::default(),
+            &mut pass,
+        )?;
+        self.job(reply)
+    }
+
+    /// Waits until the job has ended, and returns its result. Any other end than OK is [`Error::Job`].
+    pub fn wait(&mut self, job: &JobId) -> Result<Value, Error> {
+        self.result(job, None, Watch::No, &mut |_| ()).and_then(|job| self.value(job))
+    }
+
+    /// Like [`Client::wait`], and passes on what the job prints from now on.
+    pub fn follow(&mut self, job: &JobId, mut output: impl FnMut(&JobOutput)) -> Result<Value, Error> {
+        self.result(job, None, Watch::Bytes, &mut output).and_then(|job| self.value(job))
+    }
+
+    /// The state of the job when it has ended, or after this time.
+    pub fn status(&mut self, job: &JobId, within: Duration) -> Result<JobView, Error> {
+        self.result(job, Some(Instant::now() + within), Watch::No, &mut |_| ())
+    }
+
+    /// Cancels the job. If it has already ended, it stays as it is.
+    pub fn cancel(&mut self, job: &JobId) -> Result<JobView, Error> {
+        let reply = ask(&mut self.node, Body::Cancel(JobRef::Id(job.clone())), Duration::ZERO)?;
+        self.job(reply)
+    }
+
+    /// The jobs that the master knows, in the order in which it accepted them. The query selects a status or a service.
+    pub fn jobs(&mut self, query: JobsQuery) -> Result<Vec<JobView>, Error> {
+        let mut jobs = Vec::new();
+        each_page_of_jobs::<Error>(&mut self.node, query, |_, _, page| {
+            jobs.extend(page.jobs.into_iter().flatten());
+            Ok(())
+        })?;
+        Ok(jobs)
+    }
+
+    /// Calls `SERVICE.METHOD` directly, without a job: nothing is stored, and nothing is repeated. The node passes the call
+    /// on to a worker or peer that offers the service.
+    pub fn call(&mut self, target: &str, params: Value) -> Result<Value, Error> {
+        let (Target { service, method }, timeout) = (target.parse()?, self.timeout);
+        let call = Call { service, method, params: Json::of(&params), timeout, hops: 0, ignored: None };
+        let (patience, credentials) = (self.node.patience(), self.node.credentials.clone());
+        let mut open = |address: &Address| {
+            Box::new(Connection::new(address.clone(), patience).showing(credentials.clone())) as Box<dyn Conversation>
+        };
+        let (_, reply) = follow(&mut self.node, &mut open, &mut |node, hops| {
+            ask(node, Body::Call(Box::new(Call { hops, ..call.clone() })), timeout)
+        })?;
+        reply.read(self.node.address()).map(|(_, CallAnswer { result, .. })| result.value())
+    }
+
+    /// What happens at the node from now on.
+    pub fn events(&self) -> Result<Events, Error> {
+        let stream = EventStream::new(self.node.address().clone(), self.node.credentials.clone());
+        Ok(Events(Some(stream.begun()?)))
+    }
+
+    /// Waits until this program holds the lease `name` of the node's group, as a lock that all programs share which use the
+    /// group.
+    pub fn lock(&self, name: &str) -> Result<Lock, Error> {
+        loop {
+            if let Some(lock) = Lock::acquire(&self.node, name, Duration::from_secs(30))? {
+                return Ok(lock);
+            }
+        }
+    }
+
+    /// Takes the lease `name` if nobody holds it.
+    pub fn try_lock(&self, name: &str) -> Result<Option<Lock>, Error> {
+        Lock::acquire(&self.node, name, Duration::ZERO)
+    }
+
+    /// Sends any other line of the protocol, such as `{"TASK": "LOAD"}`, once, and returns the answer.
+    pub fn ask(&mut self, request: &Value) -> Result<Value, Error> {
+        // On a new connection, the line is not repeated, and no earlier answer can be taken for this one.
+        self.node.hang_up();
+        let line = self.node.ask(&request.to_string())?;
+        let reply = ask::accept(self.node.address(), ask::decode(self.node.address(), line)?)?;
+        Ok(Json::new(reply.line.as_str()).unwrap_or_else(Json::null).value())
+    }
+
+    fn result(
+        &mut self,
+        job: &JobId,
+        until: Option<Instant>,
+        output: Watch,
+        print: &mut dyn FnMut(&JobOutput),
+    ) -> Result<JobView, Error> {
+        let tell = |text: &str| log::info!("{text}");
+        let mut waiting = Waiting { until, output, print, told: None, pause: &mut pass, tell };
+        let reply = waiting.run(&mut self.node, waiting.query(JobRef::Id(job.clone())))?;
+        self.job(reply)
+    }
+
+    fn job(&self, reply: Reply) -> Result<JobView, Error> {
+        reply.read(self.node.address()).map(|(_, JobAnswer { job, .. })| job)
+    }
+
+    /// The result of a job that has ended.
+    fn value(&self, job: JobView) -> Result<Value, Error> {
+        match &job.result {
+            Some(result) if job.status == JobStatus::Ok => Ok(result.value()),
+            None if job.status == JobStatus::Ok => Ok(Value::Null),
+            _ => Err(Error::Job(Box::new(job))),
+        }
+    }
+}
+
+/// The events of a node. After an error it connects again; what happened meanwhile is lost. It ends only after an error
+/// about the token or the certificates.
+pub struct Events(Option<EventStream>);
+
+impl Iterator for Events {
+    type Item = Result<Event, Error>;
+
+    fn next(&mut self) -> Option<Result<Event, Error>> {
+        loop {
+            match self.0.as_mut()?.next(Duration::from_secs(3600)) {
+                StreamEvent::Event(event) => return Some(Ok(event)),
+                StreamEvent::Lost(error) => {
+                    self.0.take_if(|_| error.is_denied());
+                    return Some(Err(error));
+                }
+                StreamEvent::Begun | StreamEvent::Nothing => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,530 @@
+//! A blocking connection that sends and receives lines, for programs that ask a node. Nodes use the event loop instead.
+//!
+//! It connects when there is something to send and no open connection. Only [`Connection::ask`] repeats a line, so it is
+//! only for queries; the module `ask` decides which other requests may be repeated.
+
+mod http;
+
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::bounded;
+use serde::de::IgnoredAny;
+use socket2::{SockRef, TcpKeepalive};
+
+use super::ask::{is_denial, refusal};
+use super::credentials::{Credentials, Login};
+use mutirao_net::tls::TlsStream;
+pub use mutirao_net::tls::handshake;
+use mutirao_wire as wire;
+use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Host, Message};
+
+/// Longest answer that is accepted. A page of the registry is far shorter, so a peer that sends more is not a node.
+const MAX_ANSWER_BYTES: usize = 1024 * 1024;
+
+/// A complete JSON object followed by this much silence counts as an answer: some programs send no newline at the end.
+const SILENCE_ENDS_ANSWER: Duration = Duration::from_millis(200);
+
+/// Bytes of processed lines after which the buffer is compacted.
+const COMPACT_AT: usize = 64 * 1024;
+
+/// Idle time after which TCP keepalive probes start. They detect a dead machine while a command waits hours for a job.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
+
+/// Delay after which the user is told what the command waits for.
+const TOLD_AFTER: Duration = Duration::from_secs(2);
+
+/// Why there is no answer.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ConnectionError {
+    /// The host name cannot be resolved.
+    #[error("cannot resolve the host of {0}: {1}")]
+    UnknownHost(Address, io::Error),
+    /// The connection was refused.
+    #[error("nobody listens at {0}")]
+    NobodyListens(Address),
+    /// No connection within the time limit.
+    #[error("no connection to {0} within {seconds} s", seconds = .1.as_secs_f64())]
+    NoConnection(Address, Duration),
+    /// Another connection error, such as an unreachable host.
+    #[error("cannot connect to {0}: {1}")]
+    Connect(Address, io::Error),
+    /// Connected, but no answer within the time limit.
+    #[error("no answer from {0} within {seconds} s", seconds = .1.as_secs_f64())]
+    NoAnswer(Address, Duration),
+    /// The peer closed the connection without an answer.
+    #[error("the peer at {0} closed the connection without an answer")]
+    Closed(Address),
+    /// The answer is longer than 1 MiB.
+    #[error("the answer from {0} is longer than {MAX_ANSWER_BYTES} bytes")]
+    TooLong(Address),
+    /// The answer is not UTF-8.
+    #[error("the answer from {0} is not UTF-8")]
+    NotText(Address),
+    /// The connection failed.
+    #[error("connection to {0} failed: {1}")]
+    Broken(Address, io::Error),
+    /// One side rejects the certificate of the other, or the peer does not speak TLS. Trying again does not help.
+    #[error("TLS with {0} failed: {1}")]
+    Tls(Address, io::Error),
+    /// The node does not accept the token. The request was not sent.
+    #[error("{}", refusal(.0, .1))]
+    Login(Address, Box<ErrorAnswer>),
+}
+
+impl ConnectionError {
+    /// Whether an open connection was lost, so that the fate of the request is unknown.
+    pub(crate) fn is_lost(&self) -> bool {
+        matches!(self, ConnectionError::Closed(_) | ConnectionError::Broken(..))
+    }
+
+    /// Whether no connection was made, so that nothing was sent.
+    #[doc(hidden)]
+    pub fn is_unreachable(&self) -> bool {
+        matches!(self, Self::UnknownHost(..) | Self::NobodyListens(_) | Self::NoConnection(..) | Self::Connect(..))
+    }
+}
+
+/// A connection to one peer. It is opened again when the peer has closed it.
+pub struct Connection {
+    address: Address,
+    /// Time limit for a connection, and again for each answer.
+    pub patience: Duration,
+    abrupt: bool,
+    /// Whether to tell a user at a terminal what it waits for.
+    tells: bool,
+    pub(super) credentials: Credentials,
+    link: Option<Link>,
+}
+
+/// An open connection with the received bytes that are not processed yet.
+struct Link {
+    stream: TcpStream,
+    /// TLS over a clone of `stream`.
+    tls: Option<Box<TlsStream<TcpStream>>>,
+    buffer: Vec<u8>,
+    /// Start of the next line in the buffer.
+    start: usize,
+    answers: u64,
+}
+
+impl Connection {
+    /// A connection that waits at most `wait` for a connection, and again for each answer. It does not connect yet.
+    pub fn new(address: Address, wait: Duration) -> Connection {
+        Connection {
+            address,
+            patience: wait,
+            abrupt: false,
+            tells: false,
+            credentials: Credentials::default(),
+            link: None,
+        }
+    }
+
+    /// Like `new`, but connections end with a TCP reset, even if this process is killed. The node then withdraws the
+    /// request at once instead of assuming that somebody still reads the answer.
+    pub fn abrupt(address: Address, wait: Duration) -> Connection {
+        Connection { abrupt: true, ..Connection::new(address, wait) }
+    }
+
+    /// Like `new`, but tells the user on standard error what it waits for.
+    pub fn telling(address: Address, wait: Duration) -> Connection {
+        Connection { tells: true, ..Connection::new(address, wait) }
+    }
+
+    /// Uses these credentials from now on.
+    pub fn showing(self, credentials: Credentials) -> Connection {
+        Connection { credentials, link: None, ..self }
+    }
+
+    /// The patience as a timeout for the operating system, which rejects zero.
+    fn wait(&self) -> Duration {
+        self.patience.max(Duration::from_millis(1))
+    }
+
+    /// Sends `line` (without newline) and reads one answer line.
+    ///
+    /// A peer may close a connection at any time after an answer; some programs do so after every answer. In this case
+    /// the line is sent once more on a new connection. The peer may therefore get a line twice, so use this only for
+    /// queries.
+    pub fn ask(&mut self, line: &str) -> Result<String, ConnectionError> {
+        let reused = self.has_answered();
+        match self.ask_once(line) {
+            Err(error) if reused && error.is_lost() => self.ask_once(line),
+            outcome => outcome,
+        }
+    }
+
+    fn ask_once(&mut self, line: &str) -> Result<String, ConnectionError> {
+        self.send_bytes(format!("{line}\n").as_bytes())?;
+        self.answer(Some(Instant::now() + self.wait()))
+    }
+
+    /// Reads the next line, which must come. Without a deadline it waits indefinitely. A failure closes the connection,
+    /// so that a late answer cannot be taken for the answer to the next line.
+    pub fn answer(&mut self, deadline: Option<Instant>) -> Result<String, ConnectionError> {
+        // Answers that may take long, such as the end of a job, have a later deadline.
+        let heard = match deadline {
+            Some(deadline) if deadline <= Instant::now() + self.patience => self.next_answer(deadline),
+            deadline => self.next_line(deadline),
+        };
+        let line = heard.and_then(|line| line.ok_or_else(|| ConnectionError::Closed(self.address.clone())));
+        line.inspect_err(|_| self.hang_up())
+    }
+
+    /// Address of the peer.
+    pub fn address(&self) -> &Address {
+        &self.address
+    }
+
+    /// Whether the open connection has delivered an answer. The peer may have closed it since.
+    pub(crate) fn has_answered(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.answers > 0)
+    }
+
+    /// Closes the connection. The next line opens a new one.
+    pub fn hang_up(&mut self) {
+        self.link = None;
+    }
+
+    /// Sends complete lines, each with its newline, and connects first if necessary. A failure closes the connection.
+    pub fn send_bytes(&mut self, bytes: &[u8]) -> Result<(), ConnectionError> {
+        if self.link.as_mut().is_none_or(Link::is_closed) {
+            self.open().inspect_err(|_| self.hang_up())?;
+        }
+        self.write(bytes)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> Result<(), ConnectionError> {
+        let (address, wait) = (self.address.clone(), self.wait());
+        let Some(link) = &mut self.link else { return Err(ConnectionError::Closed(address)) };
+        let written = link.stream.set_write_timeout(Some(wait)).and_then(|()| match &mut link.tls {
+            Some(tls) => tls.write_all(bytes).and_then(|()| tls.flush()),
+            None => link.stream.write_all(bytes),
+        });
+        written.inspect_err(|_| self.hang_up()).map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => ConnectionError::NoAnswer(address, wait),
+            io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => ConnectionError::Closed(address),
+            _ => ConnectionError::Broken(address, error),
+        })
+    }
+
+    /// Reads the next line when an answer is due at once. If it is late, the user is told.
+    fn next_answer(&mut self, deadline: Instant) -> Result<Option<String>, ConnectionError> {
+        let soon = Instant::now() + TOLD_AFTER;
+        if self.tells && soon < deadline {
+            match self.next_line(Some(soon)) {
+                Err(ConnectionError::NoAnswer(..)) => {}
+                outcome => return outcome,
+            }
+            tell_waiting(&self.address, "accepted the connection but has not answered", deadline - soon);
+        }
+        self.next_line(Some(deadline))
+    }
+
+    /// Reads the next line; `None` if the peer has closed the connection. Without a deadline it waits indefinitely.
+    pub fn next_line(&mut self, deadline: Option<Instant>) -> Result<Option<String>, ConnectionError> {
+        let may_renew = self.has_answered() && matches!(self.credentials.login, Some(Login::Renewed(_)));
+        let line = self.read_line(deadline)?;
+        let refused = line.as_deref().filter(|line| may_renew && line.contains("UNAUTHORIZED")).and_then(error_in);
+        if refused.is_some_and(|error| error.code == ErrorCode::Unauthorized) {
+            // The token has expired meanwhile. Callers connect again after a closed connection, which takes a new one.
+            self.hang_up();
+            return Ok(None);
+        }
+        Ok(line)
+    }
+
+    fn read_line(&mut self, deadline: Option<Instant>) -> Result<Option<String>, ConnectionError> {
+        let (address, wait) = (self.address.clone(), self.wait());
+        let Some(link) = &mut self.link else { return Ok(None) };
+        let mut searched = 0;
+        loop {
+            let pending = &link.buffer[link.start..];
+            if let Some(at) = memchr::memchr(b'\n', &pending[searched..]) {
+                let end = searched + at;
+                let line = link.take_line(end);
+                // Skip blank lines.
+                if !line.is_empty() {
+                    return text(line, &address).map(Some);
+                }
+                searched = 0;
+                continue;
+            }
+            searched = pending.len();
+            if pending.len() > MAX_ANSWER_BYTES {
+                return Err(ConnectionError::TooLong(address));
+            }
+            let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            if left == Some(Duration::ZERO) {
+                return Err(ConnectionError::NoAnswer(address, wait));
+            }
+            let begun = !pending.is_empty();
+            let pause =
+                if begun { Some(left.map_or(SILENCE_ENDS_ANSWER, |left| left.min(SILENCE_ENDS_ANSWER))) } else { left };
+            match link.read(pause) {
+                Ok(0) if begun => return text(link.take_line(searched), &address).map(Some),
+                Ok(0) => return Ok(None),
+                Ok(_) => {}
+                Err(error) if is_timeout(&error) => {
+                    if serde_json::from_slice::<IgnoredAny>(&link.buffer[link.start..]).is_ok() {
+                        return text(link.take_line(searched), &address).map(Some);
+                    }
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    return Err(ConnectionError::Tls(address, error));
+                }
+                Err(error) => return Err(ConnectionError::Broken(address, error)),
+            }
+        }
+    }
+
+    /// Whether a complete line is buffered, so that [`Connection::next_line`] returns at once.
+    pub fn has_line(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| memchr::memchr(b'\n', &link.buffer[link.start..]).is_some())
+    }
+
+    /// Connects, with TLS if there are certificates.
+    fn dial(&mut self) -> Result<(), ConnectionError> {
+        self.hang_up();
+        let (address, wait) = (self.address.clone(), self.wait());
+        let stream = connect(&address, wait, self.tells)?;
+        if self.abrupt {
+            // If this fails, the node only notices the closed connection later.
+            let _: io::Result<()> = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
+        }
+        let tls = self.credentials.certificates.as_ref().map(|own| handshake(own, &stream, &address.host, wait));
+        let tls = tls.transpose().map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => ConnectionError::Tls(address.clone(), error),
+            _ if is_timeout(&error) => ConnectionError::NoAnswer(address.clone(), wait),
+            _ => ConnectionError::Connect(address.clone(), error),
+        })?;
+        self.link = Some(Link { stream, tls, buffer: Vec::new(), start: 0, answers: 0 });
+        Ok(())
+    }
+
+    /// Connects, and shows the credentials.
+    fn open(&mut self) -> Result<(), ConnectionError> {
+        self.dial()?;
+        let (address, wait) = (self.address.clone(), self.wait());
+        let Some(login) = &self.credentials.login else { return Ok(()) };
+        let mut line = Vec::new();
+        wire::encode(&Message::plain(Body::Login(login.token())), &mut line);
+        self.write(&line)?;
+        let answer = self.answer(Some(Instant::now() + wait))?;
+        self.link.iter_mut().for_each(|link| link.answers = 0);
+        match error_in(&answer) {
+            Some(error) if is_denial(&error.code) => Err(ConnectionError::Login(address, error)),
+            Some(error) if error.retry => {
+                Err(ConnectionError::Connect(address.clone(), io::Error::other(refusal(&address, &error))))
+            }
+            // A program that knows no tokens may serve the request all the same.
+            _ => Ok(()),
+        }
+    }
+}
+
+fn error_in(line: &str) -> Option<Box<ErrorAnswer>> {
+    if let Body::Error(error) = wire::decode(line.as_bytes()).ok()?.body { Some(error) } else { None }
+}
+
+impl Link {
+    /// Takes the next `end` bytes from the buffer, trimmed, and skips the newline after them.
+    fn take_line(&mut self, end: usize) -> Vec<u8> {
+        let line = self.buffer[self.start..self.start + end].trim_ascii().to_vec();
+        self.start = (self.start + end + 1).min(self.buffer.len());
+        if self.start == self.buffer.len() || self.start > COMPACT_AT {
+            self.buffer.drain(..self.start);
+            self.start = 0;
+        }
+        self.answers += u64::from(!line.is_empty());
+        line
+    }
+
+    fn read(&mut self, pause: Option<Duration>) -> io::Result<usize> {
+        let pause = pause.map(|pause| pause.max(Duration::from_millis(1)));
+        self.stream.set_read_timeout(pause)?;
+        let mut chunk = [0; 16 * 1024];
+        let count = match &mut self.tls {
+            Some(tls) => tls.read(&mut chunk)?,
+            None => self.stream.read(&mut chunk)?,
+        };
+        self.buffer.extend_from_slice(&chunk[..count]);
+        Ok(count)
+    }
+
+    /// Whether the operating system already knows that the peer has closed the connection.
+    fn is_closed(&mut self) -> bool {
+        let peeked = self
+            .stream
+            .set_nonblocking(true)
+            .and_then(|()| match &mut self.tls {
+                Some(tls) => tls.is_at_end(),
+                None => self.stream.peek(&mut [0]).map(|count| count == 0),
+            })
+            .unwrap_or_else(|error| error.kind() != io::ErrorKind::WouldBlock);
+        self.stream.set_nonblocking(false).is_err() || peeked
+    }
+}
+
+fn tell_waiting(address: &Address, what: &str, left: Duration) {
+    eprintln!("waiting: {address} {what} yet; giving up in {} s", left.as_secs_f64().round() as u64);
+}
+
+pub fn is_timeout(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
+}
+
+fn text(line: Vec<u8>, address: &Address) -> Result<String, ConnectionError> {
+    String::from_utf8(line).map_err(|_| ConnectionError::NotText(address.clone()))
+}
+
+/// Connects to the first reachable address of the host, within `wait` in total. `tells`: tell the user about a delay.
+fn connect(address: &Address, wait: Duration, tells: bool) -> Result<TcpStream, ConnectionError> {
+    let deadline = Instant::now() + wait;
+    let mut failure = None;
+    for socket in resolve(address, wait)? {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            break;
+        }
+        let mut connected = TcpStream::connect_timeout(&socket, if tells { left.min(TOLD_AFTER) } else { left });
+        let left = deadline.saturating_duration_since(Instant::now());
+        if tells && !left.is_zero() && connected.as_ref().is_err_and(is_timeout) {
+            tell_waiting(address, "has not accepted the connection", left);
+            connected = TcpStream::connect_timeout(&socket, left);
+        }
+        match connected {
+            Ok(stream) => {
+                // Lines are short and their answers are awaited. A failure here only costs speed.
+                let _: io::Result<()> = stream.set_nodelay(true);
+                let probes = TcpKeepalive::new().with_time(KEEPALIVE_IDLE);
+                let _: io::Result<()> = SockRef::from(&stream).set_tcp_keepalive(&probes);
+                return Ok(stream);
+            }
+            Err(error) => failure = Some(error),
+        }
+    }
+    Err(match failure {
+        Some(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            ConnectionError::NobodyListens(address.clone())
+        }
+        Some(error) if !is_timeout(&error) => ConnectionError::Connect(address.clone(), error),
+        _ => ConnectionError::NoConnection(address.clone(), wait),
+    })
+}
+
+/// Resolves a host. The system's resolver has no timeout, so it runs on a thread of its own.
+pub fn resolve(address: &Address, wait: Duration) -> Result<Vec<SocketAddr>, ConnectionError> {
+    let Host::Name(name) = &address.host else { return Ok(address.socket().into_iter().collect()) };
+    let (found, told) = bounded(1);
+    let (name, port) = (name.clone(), address.port);
+    let unknown = |error| ConnectionError::UnknownHost(address.clone(), error);
+    let lookup = move || {
+        let sockets = (name.as_str(), port).to_socket_addrs().map(Iterator::collect::<Vec<_>>);
+        // The receiver may have given up.
+        let _ = found.send(sockets);
+    };
+    std::thread::Builder::new().name("resolve".to_owned()).spawn(lookup).map_err(unknown)?;
+    match told.recv_timeout(wait) {
+        Ok(sockets) => sockets.map_err(unknown),
+        Err(_) => Err(unknown(io::Error::new(io::ErrorKind::TimedOut, "the name server did not answer in time"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scripted::peer;
+    use std::io::BufRead;
+    use std::net::TcpListener;
+
+    fn client(address: &Address) -> Connection {
+        Connection::new(address.clone(), Duration::from_secs(20))
+    }
+
+    fn impatient(address: &Address) -> Connection {
+        Connection::new(address.clone(), Duration::from_millis(300))
+    }
+
+    #[test]
+    fn a_peer_that_closes_after_each_answer_is_called_again() {
+        let address = peer(|mut stream| {
+            let mut line = String::new();
+            stream.read_line(&mut line).unwrap();
+            stream.get_mut().write_all(format!("got {line}").as_bytes()).unwrap();
+        });
+        let mut client = client(&address);
+        for n in 0..20 {
+            assert_eq!(client.ask(&n.to_string()).unwrap(), format!("got {n}"));
+        }
+    }
+
+    #[test]
+    fn one_connection_serves_as_long_as_the_peer_keeps_it() {
+        let address = peer(|stream| {
+            let mut writer = stream.get_ref().try_clone().unwrap();
+            for (n, _) in stream.lines().map_while(Result::ok).enumerate() {
+                writer.write_all(format!("\n{n}\r\n").as_bytes()).unwrap();
+            }
+        });
+        let mut client = client(&address);
+        for n in 0..5 {
+            assert_eq!(client.ask("x").unwrap(), n.to_string());
+        }
+    }
+
+    #[test]
+    fn answers_without_newline_count_at_the_end_and_after_a_pause() {
+        let at_end = peer(|mut stream| {
+            stream.read_line(&mut String::new()).unwrap();
+            stream.get_mut().write_all(b"{\"A\":1}").unwrap();
+        });
+        assert_eq!(client(&at_end).ask("x").unwrap(), "{\"A\":1}");
+        let mut held = Vec::new();
+        let after_pause = peer(move |mut stream| {
+            stream.read_line(&mut String::new()).unwrap();
+            stream.get_mut().write_all(b"{\"A\":").unwrap();
+            stream.get_mut().write_all(b"1}").unwrap();
+            held.push(stream);
+        });
+        assert_eq!(client(&after_pause).ask("x").unwrap(), "{\"A\":1}");
+    }
+
+    #[test]
+    fn each_way_to_get_no_answer_has_its_words() {
+        let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let free = Address::of(free);
+        let error = client(&free).ask("x").unwrap_err().to_string();
+        assert_eq!(error, format!("nobody listens at {free}"));
+
+        let closes = peer(|mut stream| drop(stream.read_line(&mut String::new())));
+        let error = client(&closes).ask("x").unwrap_err().to_string();
+        assert_eq!(error, format!("the peer at {closes} closed the connection without an answer"));
+
+        let mut held = Vec::new();
+        let silent = peer(move |stream| held.push(stream));
+        let error = impatient(&silent).ask("x").unwrap_err().to_string();
+        assert_eq!(error, format!("no answer from {silent} within 0.3 s"));
+
+        let mut held = Vec::new();
+        let half = peer(move |mut stream| {
+            stream.get_mut().write_all(b"{\"A\":").unwrap();
+            held.push(stream);
+        });
+        assert!(matches!(impatient(&half).ask("x"), Err(ConnectionError::NoAnswer(..))));
+
+        let endless = peer(|mut stream| while stream.get_mut().write_all(&[b'x'; 4096]).is_ok() {});
+        assert!(matches!(client(&endless).ask("x"), Err(ConnectionError::TooLong(_))));
+
+        let binary = peer(|mut stream| stream.get_mut().write_all(b"\xff\xfe\n").unwrap());
+        assert!(matches!(client(&binary).ask("x"), Err(ConnectionError::NotText(_) | ConnectionError::Closed(_))));
+
+        let nowhere: Address = "no-such-host.invalid:1".parse().unwrap();
+        assert!(matches!(client(&nowhere).ask("x"), Err(ConnectionError::UnknownHost(..))));
+    }
+}

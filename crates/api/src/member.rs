@@ -1,0 +1,221 @@
+//! [`Member`]: membership and shared values inside a program.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::ask::AskError as Error;
+use super::client::Client;
+use super::credentials::{Credentials, Login};
+use super::setup::{Setup, StartError, StatePlace, listen};
+use super::waiting::pass;
+use mutirao_auth::{TokenRequest, TokenRole};
+use mutirao_core::Node;
+use mutirao_machine::Config;
+use mutirao_net as net;
+use mutirao_net::{Certificates, Running, Settings};
+use mutirao_service::ExecutorConfig;
+use mutirao_wire::shared::Version;
+use mutirao_wire::{Address, Event, NodeEntry, Role, Status};
+
+/// How long a stopping member waits for a peer to fetch its last writes.
+const HANDOVER: Duration = Duration::from_secs(3);
+
+const POLL: Duration = Duration::from_millis(25);
+
+/// A light node inside this program. It knows the other members and has a copy of all shared values, but does not vote,
+/// lend workers or offer services. Dropping it leaves the cluster.
+///
+/// ```
+/// # mod mutirao { pub use {mutirao_api::*, mutirao_service::Failure, serde_json::json}; }
+/// use mutirao::Member;
+///
+/// let mut first = Member::new(0);
+/// let address = first.join()?;
+/// first.publish("colour", "green")?;
+///
+/// let mut second = Member::new(0);
+/// second.set(address)?;
+/// second.join()?;
+/// assert_eq!(second.read("colour")?, Some(b"green".to_vec()));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[must_use = "it does nothing until it has joined"]
+pub struct Member {
+    config: Config,
+    changes: Vec<Adjust>,
+    /// Where it has listened last. Others still know that port.
+    address: Option<SocketAddr>,
+    running: Option<(Running, Client)>,
+}
+
+type Versions = BTreeMap<String, Version>;
+type Adjust = Box<dyn Fn(&mut Setup) + Send>;
+
+impl Member {
+    /// A member on this port of 127.0.0.1; 0 selects any free port. It stores nothing and has no secret. Its other
+    /// defaults are those of the command line.
+    pub fn new(port: u16) -> Member {
+        // In the group of the masters, they would expect it to vote.
+        let config = Config {
+            bind: (Ipv4Addr::LOCALHOST, port).into(),
+            group: mutirao_machine::MEMBERS_GROUP.into(),
+            ..Config::default()
+        };
+        Member { config, changes: Vec::new(), address: None, running: None }
+    }
+
+    /// Changes any setting. `docs/library.md` lists the usual ones. The closure is called for each start.
+    pub fn with(mut self, change: impl Fn(&mut Setup) + Send + 'static) -> Member {
+        self.changes.push(Box::new(change));
+        self
+    }
+
+    /// Adds the `host:port` of a master or member, before or after the start. One is enough to find all others.
+    pub fn set(&mut self, peer: impl Display) -> Result<(), Error> {
+        let peer: Address = peer.to_string().parse()?;
+        if !self.config.peers.contains(&peer) {
+            self.config.peers.push(peer.clone());
+        }
+        if let Some((running, _)) = &self.running {
+            running.with_node(move |node, now| node.add_peer(&peer, now));
+        }
+        Ok(())
+    }
+
+    /// Like [`Member::start`]. If it has peers, it also waits until it has reached one and has all values.
+    ///
+    /// # Errors
+    /// [`StartError::NotJoined`] after twice `config.timeout`, 12 s by default. The member then runs and keeps trying.
+    pub fn join(&mut self) -> Result<SocketAddr, StartError> {
+        let (address, begun, config) = (self.start()?, Instant::now(), self.setup().config);
+        let mut wanted = None;
+        while !config.peers.is_empty()
+            && let Err(obstacle) = self.check_joined(&mut wanted)
+        {
+            if begun.elapsed() > config.timeout * 2 {
+                return Err(StartError::NotJoined(obstacle.to_string()));
+            }
+            pass(POLL);
+        }
+        Ok(address)
+    }
+
+    /// Readiness is not enough, because a node whose peers were down at its start is ready without their values.
+    /// `wanted`: what a peer had at the first look. Later writes do not count, since they may never end.
+    fn check_joined(&mut self, wanted: &mut Option<Versions>) -> Result<(), Box<dyn std::error::Error>> {
+        let (running, own) = self.running.as_mut().ok_or(Error::Stopped)?;
+        let look = |node: &mut Node, now| (node.masters(now).split_off(1), node.readiness(now).iter().all(|it| it.1));
+        let (peers, is_ready) = running.with_node(look).ok_or(Error::Stopped)?;
+        // Its only peer is itself.
+        let Some(first) = peers.first() else { return Ok(()) };
+        let theirs = clients(own, &peers).iter_mut().find_map(versions);
+        let theirs = theirs.ok_or_else(|| format!("no peer lists its values; {}: {}", first.address, first.reason))?;
+        let (wanted, ours) = (wanted.get_or_insert_with(|| theirs.clone()), versions(own).unwrap_or_default());
+        let has_all = is_ready && theirs.keys().all(|key| ours.get(key) >= wanted.get(key));
+        if has_all { Ok(()) } else { Err("it is still fetching values".into()) }
+    }
+
+    fn setup(&self) -> Setup {
+        let mut setup = Setup::new(self.config.clone(), ExecutorConfig::default());
+        setup.state = StatePlace::Memory;
+        self.changes.iter().for_each(|change| change(&mut setup));
+        setup
+    }
+
+    /// Starts the member on its own thread unless it runs, and returns where it listens. It joins in the background.
+    pub fn start(&mut self) -> Result<SocketAddr, StartError> {
+        if let Some((running, _)) = &self.running {
+            return Ok(running.address());
+        }
+        let setup = self.setup();
+        setup.check()?;
+        let bind = setup.config.bind;
+        let former = self.address.filter(|former| bind.port() == 0 && former.ip() == bind.ip());
+        let listener = former.and_then(|former| listen(former).ok()).map_or_else(|| listen(bind), Ok)?;
+        let (address, client) = (listener.local_addr(), own_client(&setup, listener.local_addr()));
+        let light =
+            Settings { stored_group: None, group: None, loans: None, services: None, ..setup.open_all(&listener)? };
+        self.running = Some((net::start(listener, light, |_: &Event| ())?, client));
+        Ok(*self.address.insert(address))
+    }
+
+    /// Gives a peer 3 s to fetch its last writes, says goodbye and closes the port. A member that stores nothing
+    /// forgets its id and its values.
+    pub fn stop(&mut self) {
+        let members = self.get();
+        let Some((running, mut client)) = self.running.take() else { return };
+        hand_over(&mut client, members.get(1..).unwrap_or_default());
+        running.stop();
+        if let Err(error) = running.join() {
+            log::error!("the member had failed: {error}");
+        }
+    }
+
+    /// The live masters and members, beginning with this one. Empty while it is stopped.
+    pub fn get(&self) -> Vec<NodeEntry> {
+        let all = self.running.as_ref().and_then(|(running, _)| running.with_node(|node, now| node.masters(now)));
+        all.into_iter().flatten().filter(|node| node.status == Status::Alive).collect()
+    }
+
+    /// Sets a value for the whole cluster, like [`Client::publish`].
+    pub fn publish(&mut self, key: &str, value: impl AsRef<[u8]>) -> Result<Version, Error> {
+        self.client()?.publish(key, value)
+    }
+
+    /// This member's copy of a value. `None` if it has none.
+    pub fn read(&mut self, key: &str) -> Result<Option<Vec<u8>>, Error> {
+        self.client()?.read(key)
+    }
+
+    /// A client of this member, which also watches, lists and deletes values. [`Error::Stopped`] unless it runs.
+    pub fn client(&mut self) -> Result<&mut Client, Error> {
+        self.running.as_mut().map(|(_, client)| client).ok_or(Error::Stopped)
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// Others fetch values from the node that has them, so a write just before the end would otherwise reach nobody.
+fn hand_over(own: &mut Client, peers: &[NodeEntry]) {
+    let (begun, mut peers) = (Instant::now(), clients(own, peers));
+    for nth in (0..peers.len()).cycle() {
+        if versions(&mut peers[nth]) == versions(own) {
+            return;
+        } else if begun.elapsed() > HANDOVER {
+            return log::warn!("no peer has the same values as this member, so its last writes may be missing there");
+        }
+        pass(POLL);
+    }
+}
+
+/// Clients of a few live masters among these peers.
+fn clients(own: &Client, peers: &[NodeEntry]) -> Vec<Client> {
+    let live = peers.iter().filter(|peer| peer.status == Status::Alive && peer.role == Some(Role::Master)).take(8);
+    live.map(|peer| Client::showing(peer.address.clone(), own.node.credentials.clone()).patience(HANDOVER)).collect()
+}
+
+fn versions(client: &mut Client) -> Option<Versions> {
+    Some(client.keys("").ok()?.into_iter().map(|entry| (entry.key, entry.version)).collect())
+}
+
+/// A client that a node with these settings admits.
+fn own_client(setup: &Setup, mut bound: SocketAddr) -> Client {
+    if bound.ip().is_unspecified() {
+        bound.set_ip(if bound.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    }
+    let login = setup.security.secret.clone().map(|secret| {
+        let request = TokenRequest::new(TokenRole::Client);
+        Login::Renewed(Arc::new(move || secret.issue(&request).expect("the default request is valid")))
+    });
+    let certificates = setup.security.certificates.clone().filter(Certificates::has_authority);
+    // A certificate is for the name under which others call.
+    let named = setup.config.advertise.clone().filter(|_| certificates.is_some());
+    Client::showing(named.unwrap_or_else(|| Address::of(bound)), Credentials { login, certificates })
+}

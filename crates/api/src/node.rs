@@ -1,0 +1,303 @@
+//! The builders of nodes: [`Master`] and [`Worker`].
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::num::NonZero;
+use std::path::PathBuf;
+use std::thread;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::setup::{Setup, StartError, StatePlace, listen};
+use mutirao_auth::Secret;
+use mutirao_machine::{Config, WorkerConfig};
+use mutirao_net as net;
+use mutirao_net::{Certificates, DISCOVERY_PORT, Listener, Running, Settings, Stop};
+use mutirao_service::{Context, ExecutorConfig, Failure, Redis, Service, System};
+use mutirao_store::SealKey;
+use mutirao_wire::Target;
+use mutirao_wire::{Address, Event, MAX_SLOTS, Role, ServiceName, ServiceOffer, Token};
+
+/// How long a stopping worker may go on with its running jobs, if nothing else is set.
+const GRACE: Duration = Duration::from_secs(30);
+
+/// A method of a service, as a closure.
+type Method = Box<dyn Fn(&Value, &Context) -> Result<Value, Failure> + Send + Sync>;
+
+/// A service made of closures.
+struct Methods(ServiceName, BTreeMap<ServiceName, Method>);
+
+impl Service for Methods {
+    fn offer(&self) -> ServiceOffer {
+        ServiceOffer { name: self.0.clone(), methods: self.1.keys().cloned().collect(), idempotent: Vec::new() }
+    }
+
+    fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
+        let method = ServiceName::new(method).and_then(|method| self.1.get(&method));
+        method.ok_or_else(|| Failure::refused("there is no such method"))?(params, context)
+    }
+}
+
+/// What a program does with the events of its node.
+type OnEvent = Box<dyn FnMut(&Event) + Send>;
+
+/// What both builders collect.
+struct Parts {
+    setup: Setup,
+    methods: BTreeMap<ServiceName, BTreeMap<ServiceName, Method>>,
+    events: OnEvent,
+    /// The first argument that cannot be used.
+    fault: Option<StartError>,
+}
+
+impl Parts {
+    fn new(config: Config, services: ExecutorConfig) -> Parts {
+        Parts { setup: Setup::new(config, services), methods: BTreeMap::new(), events: Box::new(|_| ()), fault: None }
+    }
+
+    /// Reads an argument. The builder reports the first error when the node starts.
+    fn read<T, E: Into<StartError>>(&mut self, read: Result<T, E>) -> Option<T> {
+        read.map_err(|error| self.fault.get_or_insert(error.into())).ok()
+    }
+
+    /// Opens the port, the state and the stores.
+    fn open(self) -> Result<(Listener, Settings, OnEvent), StartError> {
+        let Parts { mut setup, methods, events, fault } = self;
+        fault.map_or(Ok(()), Err)?;
+        let methods = methods.into_iter().map(|(name, methods)| Box::new(Methods(name, methods)) as Box<dyn Service>);
+        setup.services.services.extend(methods);
+        setup.check()?;
+        let listener = listen(setup.config.bind)?;
+        let settings = setup.open_all(&listener)?;
+        Ok((listener, settings, events))
+    }
+}
+
+/// The methods that both builders have.
+macro_rules! builder {
+    ($node:ident) => {
+        impl $node {
+            /// The address to listen on. Port 0 selects any free port.
+            ///
+            /// Without a secret or client certificates, everybody who reaches the address can use the node.
+            pub fn listen(mut self, address: SocketAddr) -> $node {
+                self.0.setup.config.bind = address;
+                self
+            }
+
+            /// A name for people, 1 to 64 bytes. Default: the first eight characters of the id.
+            pub fn name(mut self, name: impl Into<String>) -> $node {
+                self.0.setup.name = Some(name.into());
+                self
+            }
+
+            /// The directory that holds a state directory for each node. Default: `$XDG_STATE_HOME/mutirao`, or the
+            /// equivalent of this system.
+            pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> $node {
+                self.0.setup.state = StatePlace::Under(dir.into());
+                self
+            }
+
+            /// Stores nothing. The node gets a new id at each start, and its jobs end with it.
+            pub fn ephemeral(mut self) -> $node {
+                self.0.setup.state = StatePlace::Memory;
+                self
+            }
+
+            /// The secret of the cluster. Other nodes must know it, and clients need a token that it has issued.
+            pub fn secret(mut self, secret: Secret) -> $node {
+                self.0.setup.security.secret = Some(secret);
+                self
+            }
+
+            /// Encrypts and authenticates what the node stores. Plain state is converted at the start.
+            pub fn seal_key(mut self, key: impl Into<SealKey>) -> $node {
+                self.0.setup.security.seal_key = Some(key.into());
+                self
+            }
+
+            /// Serves TLS on the port. With an authority, the node also calls others with TLS and demands it from callers.
+            pub fn tls(mut self, certificates: Certificates) -> $node {
+                self.0.setup.security.certificates = Some(certificates);
+                self
+            }
+
+            /// Shares cached results with other nodes through this server.
+            pub fn redis(mut self, redis: Redis) -> $node {
+                self.0.setup.redis = Some(redis);
+                self
+            }
+
+            /// Offers a service.
+            pub fn service(mut self, service: impl Service) -> $node {
+                self.0.setup.services.services.push(Box::new(service));
+                self
+            }
+
+            /// Offers a method of a service, such as `text.reverse`. Several methods of one name before the dot make one
+            /// service. [`Context`] tells the closure when nobody waits for the result any more, and passes on output.
+            pub fn method(
+                mut self,
+                target: &str,
+                method: impl Fn(&Value, &Context) -> Result<Value, Failure> + Send + Sync + 'static,
+            ) -> $node {
+                if let Some(target) = self.0.read(target.parse::<Target>()) {
+                    self.0.methods.entry(target.service).or_default().insert(target.method, Box::new(method));
+                }
+                self
+            }
+
+            /// Calls this closure with each event, on the node's own thread. So it must return quickly.
+            pub fn on_event(mut self, events: impl FnMut(&Event) + Send + 'static) -> $node {
+                self.0.events = Box::new(events);
+                self
+            }
+
+            /// Changes any other setting.
+            pub fn with(mut self, change: impl FnOnce(&mut Setup)) -> $node {
+                change(&mut self.0.setup);
+                self
+            }
+
+            /// Starts the node on its own thread. It runs until [`Running::stop`] is called or the result is dropped.
+            pub fn start(self) -> Result<Running, StartError> {
+                let (listener, settings, events) = self.0.open()?;
+                Ok(net::start(listener, settings, events)?)
+            }
+
+            /// Runs the node on this thread until Ctrl-C or a signal to end stops it. A second signal ends it at once.
+            pub fn run(self) -> Result<Stop, StartError> {
+                let (listener, settings, mut events) = self.0.open()?;
+                Ok(net::run(listener, settings, &mut events)?)
+            }
+        }
+    };
+}
+
+/// Builds a master: it accepts jobs and gives them to its workers. The defaults are those of the command line.
+///
+/// ```
+/// # mod mutirao { pub use {mutirao_api::*, mutirao_service::Failure, serde_json::json}; }
+/// use mutirao::Master;
+///
+/// # let dir = tempfile::tempdir()?;
+/// # let dir = dir.path();
+/// let master = Master::new().port(0).data_dir(dir).on_event(|event| println!("{}", event.detail)).start()?;
+/// println!("listening on {}", master.address());
+/// master.stop();
+/// master.join()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[must_use = "it does nothing until it is started"]
+pub struct Master(Parts);
+
+builder!(Master);
+
+impl Default for Master {
+    fn default() -> Master {
+        let services = ExecutorConfig { services: vec![Box::new(System::new())], ..ExecutorConfig::default() };
+        Master(Parts::new(Config::default(), services))
+    }
+}
+
+impl Master {
+    /// A master on port 9101 of 127.0.0.1. It offers the service `system`, since its workers run the jobs.
+    pub fn new() -> Master {
+        Master::default()
+    }
+
+    /// The port to listen on; 0 selects any free port.
+    pub fn port(mut self, port: u16) -> Master {
+        self.0.setup.config.bind.set_port(port);
+        self
+    }
+
+    /// Another master to call, as `host:port`. Repeat it for more.
+    pub fn peer(mut self, address: impl Display) -> Master {
+        let peer = self.0.read(address.to_string().parse::<Address>());
+        self.0.setup.config.peers.extend(peer);
+        self
+    }
+}
+
+/// Builds a worker: it runs the jobs of one master at a time. The defaults are those of the command line.
+///
+/// ```
+/// # mod mutirao { pub use {mutirao_api::*, mutirao_service::Failure, serde_json::json}; }
+/// use mutirao::{Client, Failure, Master, Worker, json};
+///
+/// # let master = Master::new().port(0).start()?;
+/// let worker = Worker::new()
+///     .master(master.address())
+///     .ephemeral()
+///     .method("text.reverse", |params, _| {
+///         let text = params.as_str().ok_or_else(|| Failure::refused("expected a text"))?;
+///         Ok(json!(text.chars().rev().collect::<String>()))
+///     })
+///     .start()?;
+/// # let mut client = Client::new(master.address())?;
+/// # let job = client.submit("text.reverse", json!("abc"))?;
+/// # assert_eq!(client.wait(&job)?, "cba");
+/// # worker.stop();
+/// # worker.join()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[must_use = "it does nothing until it is started"]
+pub struct Worker(Parts);
+
+builder!(Worker);
+
+impl Default for Worker {
+    fn default() -> Worker {
+        let bind = ([127, 0, 0, 1], 0).into();
+        let config = Config { role: Role::Worker, worker: Some(worker_defaults()), bind, ..Config::default() };
+        let mut parts = Parts::new(config, ExecutorConfig::default());
+        parts.setup.discovery = Some(DISCOVERY_PORT);
+        Worker(parts)
+    }
+}
+
+impl Worker {
+    /// A worker with one slot for each core that offers the built-in services. Without [`Worker::master`] it searches for
+    /// a master by UDP.
+    pub fn new() -> Worker {
+        Worker::default()
+    }
+
+    /// The master to work for, as `host:port`. Repeat it to name replacements, which are tried in this order.
+    pub fn master(mut self, address: impl Display) -> Worker {
+        let master = self.0.read(address.to_string().parse::<Address>());
+        self.0.setup.discovery = None;
+        self.settings().masters.extend(master);
+        self
+    }
+
+    /// Number of jobs that run at the same time, 1 to 1024. Default: one for each core.
+    pub fn slots(mut self, slots: u32) -> Worker {
+        self.settings().slots = slots;
+        self
+    }
+
+    /// A token with the role `worker`, for a protected master. The worker then does not need the secret.
+    pub fn token(mut self, token: Token) -> Worker {
+        self.0.setup.security.token = Some(token);
+        self
+    }
+
+    fn settings(&mut self) -> &mut WorkerConfig {
+        self.0.setup.config.worker.get_or_insert_with(worker_defaults)
+    }
+}
+
+/// The settings of a worker of which nothing is set.
+pub fn worker_defaults() -> WorkerConfig {
+    WorkerConfig { masters: Vec::new(), slots: cores(), grace: GRACE }
+}
+
+/// Number of cores that this process may use.
+fn cores() -> u32 {
+    let cores = thread::available_parallelism().map_or(1, NonZero::get);
+    u32::try_from(cores).unwrap_or(MAX_SLOTS).min(MAX_SLOTS)
+}

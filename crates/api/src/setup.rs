@@ -1,0 +1,416 @@
+//! Opens a node: its state, its stores and its identity.
+//!
+//! The order matters. The port comes first: if another node has it, its state is not touched. Then comes the state, since
+//! its place depends on the port. The steps are separate, because the command line tells its user about each.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use mutirao_agree::AgreementConfig;
+use mutirao_farm::LoanConfig;
+use mutirao_machine::{Config, Identity, StoredGroup};
+use mutirao_net as net;
+use mutirao_net::{
+    BindError, Discovery, GroupAtRest, JobsAtRest, Listener, RunError, Security, Settings, Supervisor, Tls,
+};
+use mutirao_service::{ExecutorConfig, Redis};
+use mutirao_store as store;
+use mutirao_store::group;
+use mutirao_store::group::GroupStore;
+use mutirao_store::jobs::{JobStore, Recovered};
+use mutirao_store::{Owner, SealError, StateDir, StateError, Writer, default_base};
+use mutirao_wire::text::age_text;
+use mutirao_wire::{Address, AddressError, Dialect, DialectMemory, Durability, Role, ServerId, TargetError, literal};
+
+/// Threads of a worker for calls, in addition to those for its slots.
+const CALL_THREADS: usize = 64;
+
+/// Why a node could not start, or why it failed. Words with two dashes are options of the command line; the builders have
+/// methods of the same names.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    /// Another process listens on the port.
+    #[error("{0}; pick another --port, or stop that process")]
+    PortTaken(BindError),
+    /// The address cannot be used.
+    #[error("{0}")]
+    Bind(BindError),
+    /// The address of a peer or master is not `host:port`.
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    /// The name of a method is not `SERVICE.METHOD`.
+    #[error(transparent)]
+    Target(#[from] TargetError),
+    /// The stored state cannot be used. Nothing was changed.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// The key of encrypted state is missing or wrong, or the state cannot be converted.
+    #[error(transparent)]
+    Seal(SealError),
+    /// The UDP port for discovery cannot be used.
+    #[error("discovery: {0}; pick another UDP port with --discovery PORT")]
+    Discovery(BindError),
+    /// The node would run any command for other machines.
+    #[error(
+        "anybody who reaches {0} could run any command as this user, because the node does not authenticate clients; \
+         give it a secret, offer no commands, or listen on 127.0.0.1"
+    )]
+    OpenCommands(SocketAddr),
+    /// The settings for security contradict each other.
+    #[error("{0}")]
+    Security(&'static str),
+    /// The operating system has no random bytes.
+    #[error("the operating system provides no random bytes, which are needed to create keys")]
+    NoEntropy,
+    /// A [`Member`](mutirao_Member as Member) has reached no peer in time, or still lacks values.
+    #[error("the member has not joined yet ({0}); it keeps trying, and `join` waits again")]
+    NotJoined(String),
+    /// The node failed: its settings contradict each other, or the operating system refused something.
+    #[error(transparent)]
+    Run(RunError),
+}
+
+impl From<RunError> for StartError {
+    fn from(error: RunError) -> StartError {
+        // The event loop reads the shared values itself.
+        let RunError::Io(error) = error else { return StartError::Run(error) };
+        error.downcast().map_or_else(|error| StartError::Run(RunError::Io(error)), StartError::State)
+    }
+}
+
+impl From<SealError> for StartError {
+    fn from(error: SealError) -> StartError {
+        match error {
+            SealError::State(error) => StartError::State(error),
+            error => StartError::Seal(error),
+        }
+    }
+}
+
+/// Where the state of a node is kept.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StatePlace {
+    /// Not stored.
+    Memory,
+    /// Under the default directory: `$XDG_STATE_HOME/mutirao`, or the equivalent of this system. A master on port 0 stores
+    /// nothing there, because it could not find its state again.
+    Default,
+    /// Under this directory.
+    Under(PathBuf),
+}
+
+/// All settings of a node, for those that the builders [`Master`](mutirao_Master as Master) and [`Worker`](mutirao_Worker as Worker) have no
+/// method for.
+#[non_exhaustive]
+pub struct Setup {
+    /// The settings of the node itself. Port 0 of `bind` selects any free port.
+    pub config: Config,
+    /// The name for people, 1 to 64 bytes. `None`: the first eight characters of the id.
+    pub name: Option<String>,
+    /// Where state is kept. Jobs that are kept in memory do not survive the end of the process.
+    pub state: StatePlace,
+    /// Whether stored state is discarded. Default false.
+    pub fresh: bool,
+    /// What is known about the protocols of peers. Default nothing: it is detected.
+    pub dialects: Vec<(Address, Dialect)>,
+    /// Elections and membership of the group of a master.
+    pub agreement: AgreementConfig,
+    /// Lending and borrowing of workers between masters.
+    pub loans: LoanConfig,
+    /// How long a master that is told to stop may go on with its jobs, before it hands over its workers. Default zero:
+    /// it only hands over its leadership.
+    pub stop_grace: Duration,
+    /// The services of the node. A worker gets 64 threads more than it has slots, so that calls need not wait for jobs.
+    pub services: ExecutorConfig,
+    /// UDP port on which a master answers workers that search for one, or on which a worker searches. Default none.
+    pub discovery: Option<u16>,
+    /// TLS for the connection to `config.supervisor`. `None`: plain TCP.
+    pub tls: Option<Tls>,
+    /// Who may use the node, and TLS on its port. Default: everybody who reaches it, without TLS.
+    pub security: Security,
+    /// The server in which nodes share cached results. Default none.
+    pub redis: Option<Redis>,
+}
+
+/// The parts of a node that survive a restart.
+pub struct State {
+    dir: Option<StateDir>,
+    pub identity: Identity,
+    dialects: DialectMemory,
+    writer: Option<Writer>,
+}
+
+impl Setup {
+    /// The defaults of the command line, for a node that offers these services.
+    #[doc(hidden)]
+    pub fn new(config: Config, services: ExecutorConfig) -> Setup {
+        Setup {
+            config,
+            name: None,
+            state: StatePlace::Default,
+            fresh: false,
+            dialects: Vec::new(),
+            agreement: AgreementConfig::default(),
+            loans: LoanConfig::default(),
+            stop_grace: Duration::ZERO,
+            services,
+            discovery: None,
+            tls: None,
+            security: Security::default(),
+            redis: None,
+        }
+    }
+
+    /// Checks that the settings for security fit the node, before anything is opened.
+    #[doc(hidden)]
+    pub fn check(&self) -> Result<(), StartError> {
+        let Security { secret, token, certificates, .. } = &self.security;
+        let (bind, is_master) = (self.config.bind, self.config.role == Role::Master);
+        if token.is_some() && (is_master || secret.is_some()) {
+            return Err(StartError::Security("a token is only for a worker that does not have the secret"));
+        }
+        if is_master && certificates.as_ref().is_some_and(|own| own.has_authority() && !own.serves()) {
+            return Err(StartError::Security("a master with --tls-ca needs --tls-cert and --tls-key, to serve TLS"));
+        }
+        if self.security.unseal && self.security.seal_key.is_none() {
+            return Err(StartError::Security("--unseal needs --seal-key-file, the key with which the state is sealed"));
+        }
+        if self.services.allow_exec && !bind.ip().to_canonical().is_loopback() && secret.is_none() && token.is_none() {
+            return Err(StartError::OpenCommands(bind));
+        }
+        Ok(())
+    }
+
+    /// Takes all steps that follow the opening of the port.
+    pub(super) fn open_all(self, listener: &Listener) -> Result<Settings, StartError> {
+        let mut dir = self.find_state(listener)?;
+        if let Some(dir) = &mut dir {
+            let brake = listener.brake().clone();
+            dir.keep_marked(move |lost| {
+                log::error!("{lost}; this node stops at once");
+                brake.force();
+            })?;
+        }
+        let state = self.read_state(dir)?;
+        self.open(listener, state)
+    }
+
+    /// Finds and locks the directory of the node's state, or creates it. `None` if nothing is stored.
+    #[doc(hidden)]
+    pub fn find_state(&self, listener: &Listener) -> Result<Option<StateDir>, StateError> {
+        // Port 0 gets a different port at each start, so state stored by port would not be found again.
+        let is_nameless = self.config.role == Role::Master && self.config.bind.port() == 0;
+        let base = match &self.state {
+            StatePlace::Under(base) => base.clone(),
+            StatePlace::Default if !is_nameless => default_base()?,
+            StatePlace::Default | StatePlace::Memory => {
+                log::info!("state: nothing is stored, so the id and all jobs are lost when this process ends");
+                return Ok(None);
+            }
+        };
+        let owner = match (self.config.role, &self.name) {
+            // Use the requested port: with port 0, the actual port changes at each start.
+            (Role::Master, _) => Owner::Master(SocketAddr::new(listener.local_addr().ip(), self.config.bind.port())),
+            // The port of a worker changes at each start, so its name identifies the state.
+            (Role::Worker, Some(name)) => Owner::Worker(name),
+            (Role::Worker, None) => Owner::NamelessWorker,
+        };
+        if base.starts_with("~") {
+            log::warn!(
+                "state: {} is in a directory that is really named ~, not in your home directory; move it to where you want it",
+                base.display()
+            );
+        }
+        if self.fresh {
+            for aside in StateDir::set_aside(&base, owner)? {
+                log::warn!("state: --fresh moved state from another address or machine name to {}", aside.display());
+            }
+        }
+        StateDir::find(&base, owner).map(Some)
+    }
+
+    /// Reads or creates what is stored about the node itself, and logs which.
+    #[doc(hidden)]
+    pub fn read_state(&self, mut dir: Option<StateDir>) -> Result<State, StartError> {
+        let key = self.security.seal_key.as_ref();
+        let server_id = match &mut dir {
+            Some(dir) => {
+                dir.unlock(key, self.fresh)?;
+                let server_id = identify(dir, self.fresh)?;
+                dir.use_key(key, self.security.unseal, &server_id)?;
+                server_id
+            }
+            None => StateDir::ephemeral_identity(),
+        };
+        let name = self.name.clone().unwrap_or_else(|| server_id.short().to_owned());
+        let dialects = dir.as_ref().map(StateDir::dialects).unwrap_or_default();
+        let writer = dir.as_ref().map(Writer::start).transpose()?;
+        Ok(State { dir, identity: Identity { server_id, name }, dialects, writer })
+    }
+
+    /// Opens the stores of a master and puts everything together.
+    #[doc(hidden)]
+    pub fn open(self, listener: &Listener, state: State) -> Result<Settings, StartError> {
+        let Setup { mut config, mut services, .. } = self;
+        let State { dir, identity, mut dialects, writer } = state;
+        listener.secure(literal!(Security { state_dir: dir.as_ref().map(StateDir::dir), ..self.security }));
+        for (address, dialect) in &self.dialects {
+            dialects.tell(address, *dialect);
+        }
+        // Peers that have spoken 2025/2 before probably still do. This decides which orders their workers get here.
+        for (address, _) in dialects.known().filter(|(_, dialect)| *dialect == Dialect::Gen2025_2) {
+            config.hints.entry(address.clone()).or_default().older = true;
+        }
+        // Without commands, a service called `shell` is a program of this node, written for its own master.
+        config.commands_for_anybody |= !services.allow_exec;
+        if let Some(worker) = &config.worker {
+            services.threads = services.threads.max(worker.slots as usize + CALL_THREADS).min(4096);
+        }
+        if dir.is_none() {
+            config.queue.durability = Durability::Memory;
+        }
+        let is_master = config.role == Role::Master;
+        // Opened before the jobs, which use the remaining disk space.
+        let group = is_master.then(|| open_group(dir.as_ref(), &identity.server_id)).transpose()?;
+        let (group, stored_group) = group.unzip();
+        let (jobs, recovered) = match dir.as_ref().filter(|_| is_master) {
+            Some(dir) => open_jobs(dir, config.queue.durability, &identity.server_id)?,
+            None => (None, None),
+        };
+        let (boot, stored) = recovered.map_or((1, Vec::new()), |found| (found.boot, found.jobs));
+        let directory = dir.as_ref().map_or_else(|| ".".into(), |dir| dir.path().to_owned());
+        let supervisor = config.supervisor.clone();
+        let discovery = self.discovery.map(if is_master { Discovery::listen } else { Discovery::ask });
+        Ok(Settings {
+            dialects,
+            writer: writer.zip(dir).map(|(writer, dir)| writer.hold(dir)),
+            boot,
+            stored,
+            jobs: jobs.map(|store| Box::new(store) as Box<dyn JobsAtRest>),
+            stored_group,
+            group: group.map(|store| Box::new(store) as Box<dyn GroupAtRest>),
+            agreement: self.agreement,
+            loans: is_master.then_some(self.loans),
+            stop_grace: self.stop_grace,
+            entropy: net::entropy().ok_or(StartError::NoEntropy)?,
+            services: Some(match self.redis {
+                Some(redis) => Box::new(services.with_redis(redis)),
+                None => Box::new(services),
+            }),
+            discovery: discovery.transpose().map_err(StartError::Discovery)?,
+            supervisor: supervisor.map(|address| Supervisor { address, tls: self.tls, directory }),
+            ..Settings::new(config, identity, seed())
+        })
+    }
+}
+
+/// Opens the port.
+pub fn listen(bind: SocketAddr) -> Result<Listener, StartError> {
+    Listener::bind(bind).map_err(|error| match error {
+        BindError::Taken(_) => StartError::PortTaken(error),
+        BindError::Other(..) => StartError::Bind(error),
+    })
+}
+
+/// The stored id of a node, or a new one.
+fn identify(dir: &StateDir, fresh: bool) -> Result<ServerId, StateError> {
+    if fresh && dir.age().is_some() {
+        log::warn!("state: --fresh discards {}, {}", dir.path().display(), written(dir.path()));
+        dir.discard()?;
+    }
+    let Some(server_id) = dir.identity()? else {
+        let server_id = dir.create_identity()?;
+        log::info!("state: new in {}", dir.path().display());
+        return Ok(server_id);
+    };
+    log::info!("state: found in {}, {}", dir.path().display(), written(dir.path()));
+    if let Some(before) = dir.moved_from() {
+        log::info!("state: renamed from {}, since the address or machine name has changed", before.display());
+    }
+    Ok(server_id)
+}
+
+/// When a state directory was last used, as `written 3 h ago`.
+pub fn written(dir: &Path) -> String {
+    store::age(dir).map_or_else(|| "never written".to_owned(), |age| format!("written {} ago", age_text(age)))
+}
+
+/// Opens the stored group data of a master and logs what was found. Without a directory the data is kept in memory.
+fn open_group(dir: Option<&StateDir>, master: &ServerId) -> Result<(GroupStore, StoredGroup), StateError> {
+    let Some(dir) = dir else { return Ok(GroupStore::in_memory()) };
+    let (store, found, rolled_back) = GroupStore::open_in(&dir.dir(), master)?;
+    if let Some(text) = rolled_back {
+        log::warn!("group: {text}");
+    }
+    log::info!("group: {}", group::describe(&found));
+    Ok((store, found))
+}
+
+/// Opens the stored jobs of a master and logs what was found. There is no store if jobs are kept in memory.
+fn open_jobs(
+    dir: &StateDir,
+    durability: Durability,
+    master: &ServerId,
+) -> Result<(Option<JobStore>, Option<Recovered>), StateError> {
+    let (store, recovered) = JobStore::open_in(&dir.dir(), durability, master)?;
+    for text in recovered.rolled_back.iter().chain(&recovered.left_alone) {
+        log::warn!("jobs: {text}");
+    }
+    if durability == Durability::Memory {
+        log::info!("jobs: kept in memory, lost when this process ends (--durability memory)");
+        return Ok((None, Some(recovered)));
+    }
+    let Recovered { boot, jobs, bytes, segments, .. } = &recovered;
+    let count = jobs.len();
+    log::info!("jobs: {count} found in {bytes} bytes of {segments} segments; start {boot} of this master");
+    Ok((Some(store), Some(recovered)))
+}
+
+/// A random seed from the operating system.
+fn seed() -> u64 {
+    let (high, low) = Uuid::new_v4().as_u64_pair();
+    // A version 4 UUID has fixed bits in both halves. Rotating one half keeps them from overlapping.
+    high ^ low.rotate_left(32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    fn open(base: &tempfile::TempDir) -> StateDir {
+        StateDir::open(base.path(), "127.0.0.1:9101".parse().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_node_keeps_its_id_until_fresh_gives_it_up() {
+        let base = tempfile::tempdir().unwrap();
+        let id = |fresh| identify(&open(&base), fresh).unwrap();
+        let first = id(false);
+        assert_eq!(id(false), first);
+        let second = id(true);
+        assert_ne!(second, first);
+        assert_eq!(id(false), second);
+    }
+
+    #[test]
+    fn a_damaged_identity_stops_the_start_and_fresh_mends_it() {
+        let base = tempfile::tempdir().unwrap();
+        let dir = open(&base);
+        fs::write(dir.path().join("identity.json"), "half").unwrap();
+        drop(dir);
+        let error = identify(&open(&base), false).unwrap_err();
+        assert!(matches!(error, StateError::Damaged { .. }), "{error}");
+        identify(&open(&base), true).unwrap();
+        identify(&open(&base), false).unwrap();
+    }
+
+    #[test]
+    fn seeds_differ() {
+        assert_ne!(seed(), seed());
+    }
+}

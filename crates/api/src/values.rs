@@ -1,0 +1,174 @@
+//! Shared values for clients. Callers see whole values: this module cuts them into lines and joins them again.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::ask::{AskError as Error, unexpected};
+use super::client::Client;
+use super::connection::Connection;
+use super::event_stream::{EventStream, StreamEvent};
+use super::question::{all_pages, question};
+use mutirao_wire::shared::{Change, Entry, KeyPage, Keys, MAX_VALUE_BYTES, Publish, Published, Read, Version, piece};
+use mutirao_wire::{Body, ErrorCode};
+
+impl Client {
+    /// Sets a shared value of at most 1 MiB. A key has 1 to 128 bytes without control characters.
+    ///
+    /// When this returns, the master has stored the value; the others get it soon after. If the connection is lost, the
+    /// write may have happened. It is not repeated, because it could then replace a later one.
+    pub fn publish(&mut self, key: &str, value: impl AsRef<[u8]>) -> Result<Version, Error> {
+        self.write(key, Some(value.as_ref()), None).map(|(_, version)| version)
+    }
+
+    /// Like [`Client::publish`], for a value that expires after `ttl`: 1 ms to 365 days.
+    pub fn publish_for(&mut self, key: &str, value: impl AsRef<[u8]>, ttl: Duration) -> Result<Version, Error> {
+        self.write(key, Some(value.as_ref()), Some(ttl)).map(|(_, version)| version)
+    }
+
+    /// Deletes a shared value everywhere. The key need not exist.
+    pub fn delete(&mut self, key: &str) -> Result<Version, Error> {
+        self.write(key, None, None).map(|(_, version)| version)
+    }
+
+    /// The master's copy of a shared value. `None` if it has none.
+    pub fn read(&mut self, key: &str) -> Result<Option<Vec<u8>>, Error> {
+        Ok(self.entry(key)?.and_then(|entry| entry.value).map(|value| value.to_vec()))
+    }
+
+    /// The keys that begin with `prefix`, in order, without their values.
+    pub fn keys(&mut self, prefix: &str) -> Result<Vec<Entry>, Error> {
+        let page = |after| Body::Keys(Box::new(Keys { prefix: prefix.to_owned(), after }));
+        let (_, pages) = all_pages::<KeyPage>(&mut self.node, Duration::ZERO, page)?;
+        Ok(pages.into_iter().flat_map(|page| page.keys).collect())
+    }
+
+    /// The values whose keys begin with `prefix`, then [`Change::Current`], then each change.
+    pub fn watch(&self, prefix: &str) -> Result<Changes, Error> {
+        let pick = |body| if let Body::Change(change) = body { Some(*change) } else { None };
+        let stream = EventStream::of(self.another_connection(), Body::Watch { prefix: prefix.to_owned() }, pick);
+        let (reader, (told, unconfirmed)) = (Client::over(self.another_connection()), Default::default());
+        Ok(Changes { stream: Some(stream.begun()?), reader, told, unconfirmed, has_caught_up: false })
+    }
+
+    fn another_connection(&self) -> Connection {
+        Connection::new(self.node.address().clone(), self.node.patience).showing(self.node.credentials.clone())
+    }
+
+    /// Sets or deletes a value. Returns the last answer line and the version in it.
+    #[doc(hidden)]
+    pub fn write(
+        &mut self,
+        key: &str,
+        value: Option<&[u8]>,
+        ttl: Option<Duration>,
+    ) -> Result<(String, Version), Error> {
+        let (size, mut sent) = (value.map_or(0, <[u8]>::len), 0);
+        if size > MAX_VALUE_BYTES {
+            return Err(Error::ValueTooLong);
+        }
+        loop {
+            let (part, offset) = (value.map(|value| piece(&value[sent..])), sent as u64);
+            sent += part.map_or(0, <[u8]>::len);
+            let request = Publish { key: key.to_owned(), value: part.map(Into::into), ttl, offset, more: sent < size };
+            let (line, answer) = question::<Published>(&mut self.node, Body::Publish(request.into()), Duration::ZERO)?;
+            if sent == size {
+                let version = answer.version.ok_or_else(|| unexpected(self.node.address(), &line.concat()))?;
+                return Ok((line.concat(), version));
+            }
+        }
+    }
+
+    /// A whole value with its description.
+    #[doc(hidden)]
+    pub fn entry(&mut self, key: &str) -> Result<Option<Entry>, Error> {
+        let (mut value, mut version) = (Vec::new(), None);
+        loop {
+            let request = Read { key: key.to_owned(), offset: value.len() as u64, whole: false };
+            let (line, entry) = match question::<Entry>(&mut self.node, Body::Read(request.into()), Duration::ZERO) {
+                Err(error) if error.is_code(&ErrorCode::NotFound) => return Ok(None),
+                outcome => outcome?,
+            };
+            if *version.get_or_insert_with(|| entry.version.clone()) != entry.version {
+                (value, version) = (Vec::new(), None);
+                continue;
+            }
+            let part = entry.value.as_deref().unwrap_or_default();
+            value.extend_from_slice(part);
+            if value.len() as u64 == entry.size {
+                return Ok(Some(Entry { value: Some(value.into()), ..entry }));
+            } else if part.is_empty() || value.len() as u64 > entry.size {
+                return Err(unexpected(self.node.address(), &line.concat()));
+            }
+        }
+    }
+}
+
+/// The changes of shared values, each with its whole value, however long it is.
+///
+/// After an error it connects again and reports what has changed meanwhile, followed by another [`Change::Current`]. A
+/// removal that it has missed carries the last known version. It ends only after an error about the token or the
+/// certificates.
+pub struct Changes {
+    stream: Option<EventStream<Change>>,
+    /// Fetches the values that are too long for the stream.
+    reader: Client,
+    /// The versions that the caller has.
+    told: BTreeMap<String, Version>,
+    /// Those from earlier connections, until the current one names their keys.
+    unconfirmed: BTreeMap<String, Version>,
+    /// The node has sent `CURRENT`, which the caller gets after the removals.
+    has_caught_up: bool,
+}
+
+impl Changes {
+    /// The change as the caller gets it. `None` if it is nothing new.
+    fn accept(&mut self, change: Change) -> Result<Option<Change>, Error> {
+        match change {
+            Change::Current => self.has_caught_up = true,
+            // A value that was fetched may be ahead of the stream.
+            Change::Published(entry) if self.told.get(&entry.key) >= Some(&entry.version) => {}
+            Change::Removed { key, version } if self.told.get(&key) > Some(&version) => {}
+            Change::Removed { ref key, .. } => return Ok(self.told.remove(key).map(|_| change)),
+            Change::Published(entry) if self.unconfirmed.get(&entry.key) == Some(&entry.version) => {
+                self.told.extend(self.unconfirmed.remove_entry(&entry.key));
+            }
+            Change::Published(entry) => {
+                let whole = if entry.value.is_some() { Some(entry) } else { self.reader.entry(&entry.key)? };
+                let Some(entry) = whole else { return Ok(None) };
+                self.unconfirmed.remove(&entry.key);
+                self.told.insert(entry.key.clone(), entry.version.clone());
+                return Ok(Some(Change::Published(entry)));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Iterator for Changes {
+    type Item = Result<Change, Error>;
+
+    fn next(&mut self) -> Option<Result<Change, Error>> {
+        while !self.has_caught_up {
+            match self.stream.as_mut()?.next(Duration::from_secs(3600)) {
+                StreamEvent::Begun => self.unconfirmed.append(&mut self.told),
+                StreamEvent::Nothing => {}
+                StreamEvent::Event(change) => match self.accept(change) {
+                    Ok(None) => {}
+                    Ok(Some(change)) => return Some(Ok(change)),
+                    Err(error) => {
+                        // A new stream names the key again.
+                        self.stream.as_mut()?.restart();
+                        return Some(Err(error));
+                    }
+                },
+                StreamEvent::Lost(error) => {
+                    self.stream.take_if(|_| error.is_denied());
+                    return Some(Err(error));
+                }
+            }
+        }
+        let missed = self.unconfirmed.pop_first();
+        self.has_caught_up = missed.is_some();
+        Some(Ok(missed.map_or(Change::Current, |(key, version)| Change::Removed { key, version })))
+    }
+}

@@ -1,0 +1,46 @@
+//! Decides whether a token is accepted at this moment.
+
+use std::sync::Arc;
+
+use super::{Revocations, Rights, Secret, unauthorized};
+use mutirao_wire::{ErrorAnswer, Token};
+
+/// What a node knows in order to authenticate itself and others.
+pub struct Authority {
+    pub secret: Option<Secret>,
+    /// The token of a worker that does not have the secret.
+    pub token: Option<Token>,
+    pub revoked: Revocations,
+}
+
+impl Authority {
+    /// Whether callers need a token.
+    pub fn is_protected(&self) -> bool {
+        self.secret.is_some() || self.token.is_some()
+    }
+
+    /// The secret, or the refusal of a worker that has none.
+    pub fn secret(&self) -> Result<&Secret, ErrorAnswer> {
+        self.secret.as_ref().ok_or_else(|| unauthorized("this worker has no secret to check tokens; ask its master"))
+    }
+
+    /// The rights that a token gives.
+    pub fn check(&self, token: &Token, now: u64) -> Result<Rights, ErrorAnswer> {
+        let claims = self.secret()?.verify(token, now).map_err(|error| unauthorized(error.to_string()))?;
+        let rights = Rights::Token(Arc::new(claims));
+        self.recheck(&rights, now).map(|()| rights)
+    }
+
+    /// Checks that rights which were given earlier still hold.
+    pub fn recheck(&self, rights: &Rights, now: u64) -> Result<(), ErrorAnswer> {
+        let is_retired = |signer| self.secret.as_ref().is_some_and(|secret| !secret.accepts(signer));
+        match rights.claims() {
+            Some(claims) if claims.expires <= now => Err(unauthorized("the token has expired; get a new one")),
+            Some(claims) if self.revoked.contains(claims) => Err(unauthorized("the token was revoked")),
+            Some(claims) if claims.signer.is_some_and(is_retired) => {
+                Err(unauthorized("the secret that has signed the token was replaced; get a new token"))
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Authentication and permissions: who a caller is, and what it may do. Nothing here uses the network.
+//!
+//! The nodes of a cluster share a [`Secret`]. People and programs get tokens, which are JWTs signed with it. All times are
+//! seconds since 1970. Refusals are error answers with the code `UNAUTHORIZED` or `FORBIDDEN`, and never quote a token.
+//!
+//! ```text
+//!   secret       reads and creates the file;  rotation: follows its changes
+//!   seal         encrypts datagrams
+//!   token        issues and verifies tokens;  hs256: their signatures
+//!   ticket       lets a node transfer the files of one job
+//!   authority    whether a token is accepted at this moment
+//!   rights       what a caller may do
+//!   challenge    two nodes prove to each other that they know a key, without sending it
+//!   revocations  tokens that are no longer accepted
+//! ```
+
+mod authority;
+mod challenge;
+mod hs256;
+mod revocations;
+mod rights;
+mod rotation;
+mod seal;
+mod secret;
+mod ticket;
+mod token;
+
+use mutirao_wire::{ErrorAnswer, ErrorCode};
+
+pub use authority::Authority;
+pub use challenge::{Challenge, Side};
+pub use challenge::{is_marked, marked_nonce, unsigned};
+pub use revocations::Revocations;
+pub use rights::Rights;
+pub use rotation::read_keys;
+pub use seal::SEAL_BYTES;
+pub use secret::{Key, Secret, SecretError};
+pub use token::{Claims, TokenError, TokenRequest, TokenRole, inspect};
+
+/// The refusal of a caller that has not shown who it is.
+pub fn unauthorized(detail: impl Into<String>) -> ErrorAnswer {
+    ErrorAnswer::new("", ErrorCode::Unauthorized, detail)
+}
+
+/// The refusal of a caller that lacks a permission.
+pub fn forbidden(detail: impl Into<String>) -> ErrorAnswer {
+    ErrorAnswer::new("", ErrorCode::Forbidden, detail)
+}
+
+/// 32 random hexadecimal digits.
+pub fn nonce() -> String {
+    uuid::Uuid::new_v4().simple().to_string()
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}

@@ -1,0 +1,106 @@
+//! What a caller may do.
+
+use std::sync::Arc;
+
+use super::{Claims, TokenRole, forbidden, unauthorized};
+use mutirao_wire::{ErrorAnswer, Permission};
+
+/// The rights of a connection or an HTTP request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Rights {
+    /// The caller has shown nothing.
+    Anonymous,
+    /// The caller did not use TLS, which this node demands. Its tokens are not accepted either.
+    Unencrypted,
+    /// The caller's address is in `--allow-open`. It may do everything except run commands and manage tokens.
+    Open,
+    /// The caller has shown a token.
+    Token(Arc<Claims>),
+    /// The caller has proved the secret, or this node has none.
+    All,
+}
+
+impl Rights {
+    /// The claims of the caller's token.
+    pub fn claims(&self) -> Option<&Claims> {
+        if let Rights::Token(claims) = self { Some(claims) } else { None }
+    }
+
+    pub fn has(&self, permission: Permission) -> bool {
+        match self {
+            _ if permission == Permission::Public => true,
+            Rights::Anonymous | Rights::Unencrypted => false,
+            Rights::Open | Rights::All => true,
+            Rights::Token(claims) => match claims.role {
+                TokenRole::Admin => permission != Permission::Node,
+                TokenRole::Client => matches!(permission, Permission::Read | Permission::Submit),
+                TokenRole::Worker => permission == Permission::Work,
+            },
+        }
+    }
+
+    /// Like [`Rights::has`], with a refusal that says what is missing.
+    pub fn require(&self, permission: Permission) -> Result<(), ErrorAnswer> {
+        Err(match (self, permission) {
+            _ if self.has(permission) => return Ok(()),
+            (Rights::Unencrypted, _) => unauthorized("this node serves this only over TLS; connect with TLS"),
+            (Rights::Anonymous, Permission::Node) => {
+                unauthorized("this node is protected; other nodes need its secret")
+            }
+            (Rights::Anonymous, _) => unauthorized(
+                "this node is protected; send a token from `node token` as TOKEN in HELLO, or as a bearer token over HTTP",
+            ),
+            (_, Permission::Node) => forbidden("only nodes that have the secret may send this"),
+            (_, Permission::Admin) => forbidden("this needs a token with the role admin"),
+            (_, Permission::Work) => forbidden("this needs a token with the role worker or admin"),
+            _ => forbidden("this needs a token with the role client or admin"),
+        })
+    }
+
+    /// Whether the caller may use any method, commands included.
+    pub fn has_all_methods(&self) -> bool {
+        *self == Rights::All || self.claims().is_some_and(|it| it.role == TokenRole::Admin && it.methods.is_empty())
+    }
+
+    /// Checks that the caller may use this method, in a job or in a call.
+    pub fn require_method(&self, service: &str, method: &str) -> Result<(), ErrorAnswer> {
+        if (service, method) == ("system", "invalidate") {
+            self.require(Permission::Admin)?;
+        }
+        match self {
+            Rights::Open if service == "shell" => Err(unauthorized("commands need a token, even with --allow-open")),
+            Rights::Token(claims) if service == "shell" || !claims.methods.is_empty() => {
+                let name = format!("{service}.{method}");
+                let refusal = || forbidden(format!("this token does not allow `{name}`; get one with --method {name}"));
+                covers(claims, &name).then_some(()).ok_or_else(refusal)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Whether a token allows this method, or all that this pattern allows.
+pub(super) fn covers(claims: &Claims, name: &str) -> bool {
+    // A command can read the secret of its worker, so a client needs a pattern that names `shell`.
+    let must_be_named = claims.role != TokenRole::Admin && name.starts_with("shell.");
+    let matches = |pattern: &String| {
+        let fits = pattern.strip_suffix('*').map_or(pattern == name, |beginning| name.starts_with(beginning));
+        fits && (!must_be_named || pattern.starts_with("shell."))
+    };
+    if claims.methods.is_empty() { !must_be_named } else { claims.methods.iter().any(matches) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::token::tests::claims;
+
+    #[test]
+    fn commands_are_for_admins_and_for_tokens_that_name_them() {
+        let may = |role, methods| Rights::Token(claims(role, methods).into()).require_method("shell", "run").is_ok();
+        assert!(may(TokenRole::Admin, &[]) && may(TokenRole::Client, &["shell.*"]));
+        assert!(!may(TokenRole::Client, &[]) && !may(TokenRole::Client, &["*", "shell*"]));
+        assert!(!may(TokenRole::Admin, &["text.*"]));
+        assert!(Rights::Open.require_method("shell", "run").is_err());
+    }
+}

@@ -1,0 +1,50 @@
+//! The counters in a report of generation 2026/2: the rules that they must obey, and their row in `reports.csv`.
+
+use serde_json::Value;
+
+use super::report::{find, text};
+use mutirao_wire::course::VERSION;
+
+const LABELS: &str = "timestamp_ms;group_label;node_label;node_id";
+const COUNTERS: &str = "uptime_seconds;tasks_pending;tasks_running;tasks_completed;tasks_failed;workers_owned;\
+    workers_active_here;workers_busy;workers_idle;workers_reserved;workers_lent;workers_received;workers_unavailable;\
+    saturation_threshold;release_threshold";
+
+/// The rules that a report breaks. Empty if there are none, or if it is of another generation.
+pub(super) fn mistakes(report: &Value) -> String {
+    if report["version"] != VERSION {
+        return String::new();
+    }
+    let get = |key: &str| find(report, &[key]).as_u64().map(u128::from);
+    let odd = COUNTERS.split(';').filter(|key| get(key).is_none()).collect::<Vec<_>>().join(", ");
+    let sum = get("workers_busy").zip(get("workers_idle")).map(|(busy, idle)| busy + idle);
+    let exceeds = |part, whole| (get(part)? > get(whole)?).then(|| format!("{part} exceeds {whole}"));
+    let limits = get("release_threshold").zip(get("saturation_threshold"));
+    let found = [
+        (!odd.is_empty()).then(|| format!("there is no whole number for {odd}")),
+        (sum.zip(get("workers_active_here")).filter(|(sum, here)| sum != here))
+            .map(|_| "workers_active_here is not workers_busy + workers_idle".to_owned()),
+        exceeds("workers_received", "workers_active_here"),
+        exceeds("workers_lent", "workers_owned"),
+        limits.filter(|it| it.0 >= it.1).map(|_| "release_threshold is not below saturation_threshold".to_owned()),
+    ];
+    found.into_iter().flatten().collect::<Vec<_>>().join(", and ")
+}
+
+/// The first line of `reports.csv`.
+pub fn csv_header() -> String {
+    format!("received_ms;{LABELS};{COUNTERS};loan_ids;mistakes\n")
+}
+
+/// The line of a report that arrived at this time since 1970.
+pub fn csv_row(report: &Value, received_ms: u128) -> String {
+    let source = &report["source"];
+    let id = source.get("node_id").unwrap_or(&report["server_uuid"]);
+    let labels = [&report["timestamp_ms"], &source["group_label"], &source["node_label"], id];
+    let loans = find(report, &["loans"]).as_array().into_iter().flatten().map(|loan| text(&loan["loan_id"]));
+    let cells = labels.into_iter().chain(COUNTERS.split(';').map(|key| find(report, &[key]))).map(text);
+    let cells = cells.chain([loans.collect::<Vec<_>>().join(" "), mistakes(report)]);
+    // A sender must not add columns, nor formulas for a spreadsheet.
+    let mark = |cell: &str| if cell.starts_with(['=', '+', '-', '@']) { ";'" } else { ";" };
+    cells.fold(received_ms.to_string(), |row, cell| row + mark(&cell) + &cell.replace([';', '"'], "_")) + "\n"
+}

@@ -1,0 +1,242 @@
+//! The farms of a class, as a supervisor knows them: reports and the time go in, a [`State`] comes out.
+//!
+//! Times are the supervisor's, in seconds since 1970, and must not go backwards. The clocks of the senders are ignored.
+//! A farm is an id on one machine, so that teams with the same name stay apart.
+
+pub mod counters;
+mod report;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde_json::Value;
+
+use super::{Event, Jobs, Master, State, THROUGHPUT_STEP, Worker};
+use report::{Loan, Report};
+
+/// Seconds of silence after which a farm is stale, in TIMEOUT, and forgotten. It should report every 10 s.
+const STALE: u64 = 15;
+const TIMEOUT: u64 = 35;
+const FORGET: u64 = 600;
+
+const MAX_FARMS: usize = 256;
+/// A program that takes a new id for each report must leave room for the others.
+const MAX_FARMS_PER_ADDRESS: usize = 64;
+const MAX_EVENTS: usize = 1000;
+/// Different mistakes of one address that become events within a minute.
+const MAX_MISTAKES: usize = 5;
+
+#[derive(Default)]
+pub struct Class {
+    farms: Vec<Farm>,
+    farms_seen: u64,
+    throughput: BTreeMap<u64, u64>,
+    events: BTreeMap<u64, Event>,
+    events_seen: u64,
+    events_told: u64,
+}
+
+struct Farm {
+    key: String,
+    /// The name in the report, with the machine if another farm had it first.
+    name: String,
+    ip: IpAddr,
+    heard: u64,
+    timed_out: bool,
+    report: Report,
+}
+
+impl Class {
+    /// Takes what a sender has sent, or the reason why that is not JSON. An error also becomes an event.
+    pub fn receive(&mut self, ip: IpAddr, json: Result<Value, String>, now: u64) -> Result<(), String> {
+        json.and_then(|json| self.update(ip, Report::read(&json)?, now)).inspect_err(|cause| {
+            let sender = format!("report from {ip} refused: ");
+            let text = format!("{sender}{cause}");
+            let is_recent = |event: &&Event| now < event.time + 60 && event.text.starts_with(&sender);
+            let recent: Vec<_> = self.events.values().filter(is_recent).collect();
+            if recent.len() < MAX_MISTAKES && recent.iter().all(|event| event.text != text) {
+                self.record("", "REPORT_REFUSED", text, now);
+            }
+        })
+    }
+
+    fn update(&mut self, ip: IpAddr, report: Report, now: u64) -> Result<(), String> {
+        let is_same = |it: &Farm| it.ip == ip && it.report.id == report.id && it.report.hostname == report.hostname;
+        let index = self.farms.iter().position(is_same).map_or_else(|| self.admit(ip, &report, now), Ok)?;
+        let mut farm = self.farms.remove(index);
+        for (kind, text) in self.changes(&farm, &report, now) {
+            self.record(&farm.key, kind, format!("{} {text}", farm.name), now);
+        }
+        // A counter that has fallen has started again from zero.
+        let growth = |old: Option<u64>, new: Option<u64>| Some(new?.checked_sub(old?).unwrap_or(new?));
+        let ended = growth(farm.report.completed, report.completed).unwrap_or(0)
+            + growth(farm.report.failed, report.failed).unwrap_or(0);
+        // Reports are rarer than steps, so the jobs are spread over the time since the last one.
+        let seconds = (now - farm.heard).clamp(1, FORGET);
+        for ago in 0..seconds {
+            let step = (now - ago) / THROUGHPUT_STEP * THROUGHPUT_STEP;
+            *self.throughput.entry(step).or_default() += ended * (ago + 1) / seconds - ended * ago / seconds;
+        }
+        (farm.heard, farm.timed_out, farm.report) = (now, false, report);
+        self.farms.insert(index, farm);
+        Ok(())
+    }
+
+    /// Adds a farm without figures and returns its index. If there is no room, it replaces a stale one.
+    fn admit(&mut self, ip: IpAddr, report: &Report, now: u64) -> Result<usize, String> {
+        let crowded = self.farms.iter().filter(|farm| farm.ip == ip).count() >= MAX_FARMS_PER_ADDRESS;
+        if crowded || self.farms.len() >= MAX_FARMS {
+            let stale = self.farms.iter().position(|farm| farm.is_stale(now) && (!crowded || farm.ip == ip));
+            self.farms.remove(stale.ok_or("there are too many farms; a master must keep its id between reports")?);
+        }
+        self.farms_seen += 1;
+        let (key, mut name) = (self.farms_seen.to_string(), report.name.clone());
+        self.record(&key, "PEER_LEARNT", format!("{name} reports from {ip}"), now);
+        if let Some(other) = self.farms.iter().find(|farm| farm.name == name).map(|farm| farm.ip) {
+            self.record(&key, "TWINS", format!("{name} is also the name of a farm at {other}"), now);
+            let marks =
+                [(other != ip).then(|| ip.to_string()), Some(report.hostname.clone()).filter(|it| !it.is_empty())];
+            name = format!("{name} ({})", marks.iter().flatten().next().unwrap_or(&key));
+        }
+        self.farms.push(Farm { key, name, ip, heard: now, timed_out: false, report: Report::default() });
+        Ok(self.farms.len() - 1)
+    }
+
+    /// The events that a new report causes. Their texts follow the name of the farm.
+    fn changes(&self, farm: &Farm, new: &Report, now: u64) -> Vec<(&'static str, String)> {
+        let (old, mut changes) = (&farm.report, Vec::new());
+        let mut note = |happened: bool, kind, text: String| changes.extend(happened.then_some((kind, text)));
+        note(farm.timed_out, "PEER_ALIVE", "reports again".into());
+        note(
+            new.saturated && !old.saturated,
+            "SATURATED",
+            format!("is saturated: {} jobs wait", new.waiting.unwrap_or(0)),
+        );
+        let is_wrong = !new.mistakes.is_empty() && new.mistakes != old.mistakes;
+        note(is_wrong, "REPORT_INCONSISTENT", format!("reports counters that do not add up: {}", new.mistakes));
+        note(old.saturated && !new.saturated, "RELEASED", "is no longer saturated".into());
+        note(new.hot && !old.hot, "HOT", format!("is hot: CPU at {} %", new.cpu.unwrap_or(0)));
+        note(old.hot && !new.hot, "COOL", "is no longer hot".into());
+        if let Some((before, after)) = old.workers.zip(new.workers) {
+            let kind = if after > before { "WORKER_JOINED" } else { "WORKER_LEFT" };
+            note(before != after, kind, format!("now has {}", workers(after)));
+        }
+        let mut moved = BTreeMap::new();
+        for (loan, step) in old.loans.iter().map(|it| (it, -1)).chain(new.loans.iter().map(|it| (it, 1))) {
+            moved.entry((loan.out, &loan.peer)).or_insert((loan, 0i64)).1 += step;
+        }
+        for (loan, change) in moved.into_values() {
+            let peer = self.peer(farm, loan, now).map_or(&loan.peer_name, |peer| &peer.name);
+            let (kind, verb, direction) = match (loan.out, change > 0) {
+                (true, true) => ("WORKER_LENT", "lent", "to"),
+                (true, false) => ("WORKER_RETURNED", "got", "back from"),
+                (false, true) => ("WORKER_BORROWED", "borrowed", "from"),
+                (false, false) => ("LOAN_ENDED", "returned", "to"),
+            };
+            note(change != 0, kind, format!("{verb} {} {direction} {peer}", workers(change.unsigned_abs())));
+        }
+        changes
+    }
+
+    /// The other farm of a loan. Among farms with the same id, one that confirms the loan is preferred.
+    fn peer(&self, farm: &Farm, loan: &Loan, now: u64) -> Option<&Farm> {
+        let confirms = |other: &Loan| other.out != loan.out && farm.report.is_called(&other.peer);
+        let named = self.farms.iter().filter(|peer| peer.key != farm.key && peer.report.is_called(&loan.peer));
+        named.min_by_key(|peer| (peer.is_stale(now), !peer.report.loans.iter().any(confirms)))
+    }
+
+    fn record(&mut self, farm: &str, kind: &str, text: String, time: u64) {
+        let event = Event { time, master: farm.into(), about: farm.into(), kind: kind.into(), text };
+        self.events.insert(self.events_seen, event);
+        self.events_seen += 1;
+        if self.events.len() > MAX_EVENTS {
+            self.events.pop_first();
+        }
+    }
+
+    /// The events since the last call, for the log.
+    pub fn news(&mut self) -> impl Iterator<Item = &Event> {
+        self.events.range(std::mem::replace(&mut self.events_told, self.events_seen)..).map(|(_, event)| event)
+    }
+
+    /// Notices silence, forgets what is old, and returns the state. Call it every second.
+    pub fn tick(&mut self, now: u64) -> State {
+        for mut farm in std::mem::take(&mut self.farms) {
+            if now - farm.heard >= TIMEOUT && !std::mem::replace(&mut farm.timed_out, true) {
+                self.record(&farm.key, "PEER_TIMEOUT", format!("{} has stopped reporting", farm.name), now);
+            }
+            if now - farm.heard >= FORGET {
+                self.record(&farm.key, "PEER_FORGOTTEN", format!("{} is no longer shown", farm.name), now);
+            } else {
+                self.farms.push(farm);
+            }
+        }
+        self.events.retain(|_, event| now < event.time + 3600);
+        self.throughput.retain(|step, _| now < step + 300);
+        let masters = self.farms.iter().map(|farm| (farm.key.clone(), farm.master(now))).collect();
+        let (events, throughput) = (self.events.clone(), self.throughput.clone());
+        let mut state = State { now, masters, events, throughput, ..State::default() };
+        self.farms.iter().for_each(|farm| self.add_loans(farm, &mut state));
+        state
+    }
+
+    /// Lists the workers that a farm has lent or borrowed. Both sides of a loan arrive at the same key.
+    fn add_loans(&self, farm: &Farm, state: &mut State) {
+        let mut counts = BTreeMap::new();
+        for loan in &farm.report.loans {
+            let peer = match self.peer(farm, loan, state.now) {
+                // The side that still reports knows better.
+                Some(peer) if farm.is_stale(state.now) && !peer.is_stale(state.now) => continue,
+                Some(peer) => peer.key.clone(),
+                None if state.masters.len() >= 2 * MAX_FARMS => continue,
+                None => format!("?{}", loan.peer),
+            };
+            state.masters.entry(peer.clone()).or_insert_with(|| {
+                let reason = "it is named in a loan, but does not report under this name".into();
+                Master { name: loan.peer_name.clone(), status: "UNKNOWN".into(), reason, ..Master::default() }
+            });
+            let (home, at) = if loan.out { (farm.key.clone(), peer) } else { (peer, farm.key.clone()) };
+            let kind = format!("{home}/{at}/{}", loan.worker);
+            let number = counts.entry(kind.clone()).and_modify(|count| *count += 1).or_insert(1);
+            let (id, name, status) = (loan.worker.clone(), loan.worker_name.clone(), "LENT".into());
+            let worker = Worker { id, name, home, at, status, ..Worker::default() };
+            let worker = state.workers.entry(format!("{kind}/{number}")).or_insert(worker);
+            if !loan.out
+                && let Some(master) = state.masters.get_mut(&farm.key)
+            {
+                worker.status.clear();
+                master.unlisted = master.unlisted.saturating_sub(1);
+            }
+        }
+    }
+}
+
+impl Farm {
+    fn is_stale(&self, now: u64) -> bool {
+        now - self.heard >= STALE
+    }
+
+    fn master(&self, now: u64) -> Master {
+        let Report { cpu, hot, saturated, waiting, running, failed, capacity, release, .. } = self.report;
+        let jobs = Jobs { waiting: waiting.unwrap_or(0), running: running.unwrap_or(0), failed: failed.unwrap_or(0) };
+        Master {
+            id: self.report.id.clone(),
+            name: self.name.clone(),
+            address: self.ip.to_string(),
+            status: if self.timed_out { "TIMEOUT" } else { "ALIVE" }.into(),
+            reason: if self.is_stale(now) { "expected a report every 10 s".into() } else { self.report.gaps() },
+            stale: self.is_stale(now).then_some(self.heard),
+            oldest: self.report.oldest.map(|age| self.heard.saturating_sub(age)),
+            unlisted: self.report.workers.unwrap_or(0),
+            // Reports do not name services.
+            services: [("all".into(), jobs)].into(),
+            ..Master { cpu, hot, saturated, waiting, running, capacity, release, ..Master::default() }
+        }
+    }
+}
+
+fn workers(count: u64) -> String {
+    format!("{count} worker{}", if count == 1 { "" } else { "s" })
+}

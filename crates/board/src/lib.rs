@@ -1,0 +1,23 @@
+//! What the dashboard and `node top` show: the [`State`] of a whole cluster. Nothing here does I/O.
+//!
+//! ```text
+//!   answers of masters ──> collector ──> compose ──> State ──> Feed ──> a snapshot, then a patch each second
+//!   reports to a supervisor ──> class ──> State
+//! ```
+
+pub mod class;
+mod collector;
+mod compose;
+mod events;
+mod feed;
+mod state;
+
+pub use collector::Collector;
+pub use compose::Known;
+pub use feed::Feed;
+pub use state::*;
+
+/// The key of a master or worker in a [`State`]: the beginning of a uuid, or any other id whole.
+fn key_of(id: &str) -> String {
+    mutirao_wire::ServerId::new(id).map_or_else(|| id.to_owned(), |id| id.tag().to_owned())
+}

@@ -1,0 +1,241 @@
+//! The load of this node: averages of measurements, and two independent states that depend on it.
+//!
+//! **Saturated** depends on the pending jobs, and makes the master ask for workers. **Hot** depends on the CPU of the
+//! machine, and makes it redirect calls. Both have hysteresis:
+//!
+//! ```text
+//!   pending > capacity for `hold`  ──> saturated ──  pending < release for `hold` ──> released
+//!   cpu > threshold                ──> hot       ──  cpu <= threshold - 10 points ──> cool
+//! ```
+
+use std::time::Duration;
+
+use mutirao_machine::{LoadConfig, LoadSample, Machine, Outbox};
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{EventKind, LoadReport, Permille, Score};
+
+/// A hot node is cool again when its CPU use is this far below the threshold: 10 points.
+const COOL_BELOW: u64 = 100;
+
+/// A new sample has a weight of one part in this many. With one sample per second, three quarters of the average come
+/// from the last five seconds.
+const SAMPLE_WEIGHT: u64 = 4;
+
+/// The load of this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Load {
+    config: LoadConfig,
+    /// Weighted averages in millionths, so that small samples are not rounded away. `None` before the first sample.
+    cpu: Option<u64>,
+    memory: Option<u64>,
+    pending: u64,
+    running: u64,
+    workers: u64,
+    hot: bool,
+    /// Since when it is saturated.
+    saturated: Option<Time>,
+    /// Since when the pending jobs have been beyond the threshold for the next change.
+    crossed: Option<Time>,
+    out: Outbox<()>,
+}
+
+impl Load {
+    pub(crate) fn new(config: LoadConfig) -> Load {
+        Load { config, ..Load::default() }
+    }
+
+    /// Adds a sample to the averages.
+    pub(crate) fn sample(&mut self, sample: LoadSample) {
+        self.cpu = Some(average(self.cpu, sample.cpu));
+        self.memory = Some(average(self.memory, sample.memory));
+        let (cpu, threshold) = (permille(self.cpu).get(), self.config.cpu_threshold.get());
+        if !self.hot && threshold > 0 && cpu > threshold {
+            self.hot = true;
+            self.out.event(EventKind::Hot, None, format!("CPU above {} %", threshold / 10));
+        } else if self.hot && cpu <= threshold.saturating_sub(COOL_BELOW) {
+            self.hot = false;
+            self.out.event(EventKind::Cool, None, format!("CPU ten points below {} %", threshold / 10));
+        }
+    }
+
+    /// Records the length of the queue and the number of workers.
+    pub(crate) fn queue(&mut self, pending: u64, running: u64, workers: u64, now: Time) {
+        (self.pending, self.running, self.workers) = (pending, running, workers);
+        let crosses =
+            if self.saturated.is_some() { pending < self.config.release } else { pending > self.config.capacity };
+        self.crossed = if crosses { self.crossed.or(Some(now)) } else { None };
+        self.tick(now);
+    }
+
+    pub(crate) fn report(&self) -> LoadReport {
+        LoadReport {
+            cpu: permille(self.cpu),
+            memory: permille(self.memory),
+            pending: self.pending,
+            running: self.running,
+            workers: self.workers,
+            saturated: self.saturated.is_some(),
+        }
+    }
+
+    pub(crate) fn config(&self) -> &LoadConfig {
+        &self.config
+    }
+
+    /// Applies new thresholds. The current states stay until the new thresholds change them.
+    pub(crate) fn configure(&mut self, config: LoadConfig) {
+        self.config = config;
+    }
+
+    pub(crate) fn saturated_since(&self) -> Option<Time> {
+        self.saturated
+    }
+
+    pub(crate) fn is_hot(&self) -> bool {
+        self.hot
+    }
+
+    /// The score of this node for itself, without a round-trip time.
+    pub(crate) fn score(&self) -> Score {
+        Score::of(permille(self.cpu), Duration::ZERO)
+    }
+}
+
+impl Machine for Load {
+    type Notice = ();
+    const RUNS_WHILE_STOPPING: bool = true;
+
+    fn deadline(&self) -> Option<Time> {
+        self.crossed.map(|since| since + self.config.hold)
+    }
+
+    fn tick(&mut self, now: Time) {
+        if self.deadline().is_none_or(|due| now < due) {
+            return;
+        }
+        (self.crossed, self.saturated) = (None, self.saturated.xor(Some(now)));
+        let (kind, side, threshold) = match self.saturated {
+            Some(_) => (EventKind::Saturated, "above the capacity", self.config.capacity),
+            None => (EventKind::Released, "below the release", self.config.release),
+        };
+        let detail = format!("{} pending, {side} of {threshold} for {} s", self.pending, Seconds(self.config.hold));
+        self.out.event(kind, None, detail);
+    }
+
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
+        Some(&mut self.out)
+    }
+}
+
+fn average(old: Option<u64>, sample: Permille) -> u64 {
+    let new = sample.get() * 1000;
+    match old {
+        None => new,
+        Some(old) => (old * (SAMPLE_WEIGHT - 1) + new) / SAMPLE_WEIGHT,
+    }
+}
+
+fn permille(average: Option<u64>) -> Permille {
+    Permille::new((average.unwrap_or(0) + 500) / 1000)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mutirao_machine::{ConfigError, Effect};
+
+    fn second(n: u64) -> Time {
+        Time::ZERO + Duration::from_secs(n)
+    }
+
+    fn cpu(load: &mut Load, thousandths: u64) -> Option<EventKind> {
+        load.sample(LoadSample { cpu: Permille::new(thousandths), memory: Permille::new(0) });
+        event(load)
+    }
+
+    fn event(load: &mut Load) -> Option<EventKind> {
+        let Effect::Event { kind, .. } = load.poll_effect()? else { panic!("expected an event") };
+        Some(kind)
+    }
+
+    #[test]
+    fn saturation_needs_the_hold_time_on_both_ways() {
+        let mut load = Load::new(LoadConfig::default());
+        load.queue(101, 0, 0, second(0));
+        assert_eq!(event(&mut load), None);
+        assert_eq!(load.deadline(), Some(second(2)));
+        load.tick(second(1));
+        assert_eq!(event(&mut load), None);
+        load.tick(second(2));
+        assert_eq!(event(&mut load), Some(EventKind::Saturated));
+        // Between release and capacity nothing changes, however long it lasts.
+        load.queue(60, 0, 0, second(9));
+        assert_eq!(event(&mut load), None);
+        load.tick(second(99));
+        assert_eq!(event(&mut load), None);
+        load.queue(59, 0, 0, second(100));
+        assert_eq!(event(&mut load), None);
+        load.tick(second(102));
+        assert_eq!(event(&mut load), Some(EventKind::Released));
+        assert!(!load.report().saturated);
+    }
+
+    #[test]
+    fn a_short_burst_does_not_saturate() {
+        let mut load = Load::new(LoadConfig::default());
+        load.queue(500, 0, 0, second(0));
+        load.queue(100, 0, 0, second(1));
+        assert_eq!(load.deadline(), None);
+        load.queue(500, 0, 0, second(2));
+        assert_eq!(load.deadline(), Some(second(4)), "the hold time starts anew");
+    }
+
+    #[test]
+    fn exactly_at_capacity_is_not_above_it() {
+        let mut load = Load::new(LoadConfig::default());
+        load.queue(100, 0, 0, second(0));
+        assert_eq!(load.deadline(), None);
+    }
+
+    #[test]
+    fn hot_until_ten_points_below() {
+        let mut load = Load::new(LoadConfig::default());
+        assert_eq!(cpu(&mut load, 700), None);
+        assert_eq!(cpu(&mut load, 1000), Some(EventKind::Hot));
+        let changes: Vec<_> = (0..40).filter_map(|_| cpu(&mut load, 610)).collect();
+        assert_eq!(changes, [], "61 % is not ten points below 70 %");
+        let changes: Vec<_> = (0..40).filter_map(|_| cpu(&mut load, 590)).collect();
+        assert_eq!(changes, [EventKind::Cool]);
+    }
+
+    #[test]
+    fn threshold_zero_is_never_hot() {
+        let mut load = Load::new(LoadConfig { cpu_threshold: Permille::new(0), ..LoadConfig::default() });
+        assert_eq!(cpu(&mut load, 1000), None);
+        assert!(!load.is_hot());
+    }
+
+    #[test]
+    fn the_average_follows_and_forgets() {
+        let mut load = Load::new(LoadConfig::default());
+        cpu(&mut load, 400);
+        assert_eq!(load.report().cpu, Permille::new(400), "the first sample stands alone");
+        cpu(&mut load, 0);
+        assert_eq!(load.report().cpu, Permille::new(300));
+        for _ in 0..60 {
+            cpu(&mut load, 1);
+        }
+        assert_eq!(load.report().cpu, Permille::new(1), "small samples are not lost to rounding");
+    }
+
+    #[test]
+    fn bad_thresholds_are_named() {
+        let name = |config: LoadConfig| match config.check().unwrap_err() {
+            ConfigError::Range { setting, .. } => setting,
+        };
+        assert_eq!(name(LoadConfig { capacity: 0, ..LoadConfig::default() }), "capacity");
+        assert_eq!(name(LoadConfig { release: 101, ..LoadConfig::default() }), "release");
+        assert_eq!(name(LoadConfig { hold: Duration::from_secs(3601), ..LoadConfig::default() }), "hold");
+        assert_eq!(LoadConfig::default().check(), Ok(()));
+    }
+}

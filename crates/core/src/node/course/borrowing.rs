@@ -1,0 +1,274 @@
+//! The borrower's side of a loan.
+//!
+//! ```text
+//!   response_accepted ──> offered ── loan_committed ──> waiting_worker ── it registers ──> active ── command_release ──> returning
+//!   notify_worker_returned, or a status that has ended ──> closed
+//! ```
+//!
+//! While the worker of an open loan is not here, its owner is asked for the status every 5 s. That repairs every lost message
+//! and every restart.
+
+use uuid::Uuid;
+
+use super::sessions::registered;
+use super::{Node, sum_range};
+use mutirao_farm::course::{ANSWER_WITHIN, Asker, Purpose, Record, SENDS};
+use mutirao_farm::loans;
+use mutirao_farm::loans::{Guest, Token};
+use mutirao_wire::course::{Loan, LoanState, Party, Payload};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, LoanAnswer, OfferedWorker, ServerId};
+
+/// A loan is closed if its owner does not answer and it has not changed for this long.
+const GIVE_UP_MS: u64 = 600_000;
+
+impl Node {
+    /// The loans ask a master for workers. Returns whether it speaks this generation, and so is asked here.
+    pub(in crate::node) fn ask_for_help(&mut self, token: Token, address: &Address, tasks_pending: u64) -> bool {
+        let Some(neighbour) = self.course.neighbours.get(address) else { return false };
+        let (owner, requester_master) = (neighbour.party.clone().at(address), self.own_master(&neighbour.own));
+        // A request that is still being repeated may already have reserved a worker.
+        if let Some(running) = self.course.purposes().find(|it| matches!(it, Purpose::Help(_, to) if to == address)) {
+            *running = Purpose::Help(token, address.clone());
+            return true;
+        }
+        let request = Payload::RequestHelp { requester_master, workers_needed: 1, tasks_pending };
+        self.ask_master(&owner, request, Purpose::Help(token, address.clone()));
+        true
+    }
+
+    pub(super) fn help_answered(
+        &mut self,
+        token: Token,
+        address: &Address,
+        answer: Result<Payload, String>,
+        now: Time,
+    ) {
+        let reason = match answer {
+            Ok(Payload::Offer { mut loan, .. }) => {
+                if let Some(known) = self.course.settings.master_at(address).cloned() {
+                    self.warn_of_mismatch(&loan.home_master, &known, now);
+                }
+                // The address that the owner announces may be one that only works on its own machine.
+                loan.home_master = loan.home_master.party.at(address);
+                let (loan_id, book) = (loan.loan_id, self.course.book());
+                let why = if !self.is_target(&loan) {
+                    "its offer names another target_master"
+                } else if !self.load.report().saturated {
+                    "its offer came when it was no longer needed"
+                } else if book.borrowed(loan_id).is_some() || !Record::fits(&book.borrowed) {
+                    "its loan_id is not new, or too many loans are open"
+                } else {
+                    self.record_borrowed((*loan).clone(), LoanState::Offered);
+                    return self.confirm_offer(&loan, Some(token), 1);
+                };
+                self.ask_master(&loan.home_master, Payload::Cancel { loan_id }, Purpose::Tell);
+                why.to_owned()
+            }
+            Ok(Payload::Rejected { reason } | Payload::Error { error_message: reason, .. }) => reason,
+            Ok(other) => format!("it answered {} {}", other.kind(), other.json()),
+            Err(why) => return self.loans.iter_mut().for_each(|loans| loans.failed(token, &why, now)),
+        };
+        if let Some(loans) = &mut self.loans {
+            loans.answered(token, LoanAnswer::Rejected { master: None, reason }, now);
+        }
+    }
+
+    fn is_target(&self, loan: &Loan) -> bool {
+        let (target, own) = (&loan.target_master.party, self.own_party());
+        target.node_id == own.node_id || target.node_label == own.node_label
+    }
+
+    fn confirm_offer(&mut self, loan: &Loan, token: Option<Token>, count: u32) {
+        let request = Payload::Confirm { loan_id: loan.loan_id, assignment_epoch: loan.assignment_epoch };
+        self.ask_master(&loan.home_master, request, Purpose::Loan(loan.loan_id, token, count));
+    }
+
+    fn record_borrowed(&mut self, loan: Loan, state: LoanState) {
+        let since_ms = self.course.stamper.unix_ms(self.now);
+        Record { loan, state, since_ms, native: None, owes_notice: false }.add_to(&mut self.course.edit().borrowed);
+    }
+
+    fn set_borrowed(&mut self, loan_id: Uuid, state: LoanState, now: Time) {
+        let since_ms = self.course.stamper.unix_ms(now);
+        for record in self.course.edit().borrowed.iter_mut().filter(|it| it.loan.loan_id == loan_id) {
+            (record.state, record.since_ms) = (state, since_ms);
+        }
+        self.course.loans_due.insert(loan_id, now + ANSWER_WITHIN);
+        if !state.is_open() {
+            self.course.loans_due.remove(&loan_id);
+            if let Some((&link, _)) = self.course.sessions.iter().find(|(_, it)| it.loan_id == Some(loan_id)) {
+                self.close_session(link, "its loan has ended", now);
+            }
+        }
+    }
+
+    /// Handles the answer to `confirm_loan` or `get_loan_status`, if there was one.
+    pub(super) fn owner_answered(
+        &mut self,
+        loan_id: Uuid,
+        token: Option<Token>,
+        count: u32,
+        answer: Option<Payload>,
+        now: Time,
+    ) {
+        let Some(record) = self.course.book().borrowed(loan_id).filter(|it| it.state.is_open()).cloned() else {
+            return;
+        };
+        let is_offer = record.state == LoanState::Offered;
+        let state = match answer {
+            Some(Payload::Committed { .. }) => LoanState::Committed,
+            Some(Payload::Status { loan_state: LoanState::Offered, .. }) if count >= SENDS => return,
+            Some(Payload::Status { loan_state: LoanState::Offered, .. }) => {
+                return self.confirm_offer(&record.loan, token, count + 1);
+            }
+            Some(Payload::Status { loan_state, .. }) => loan_state,
+            Some(error) if is_offer && error.is_error("reservation_expired") => LoanState::Expired,
+            _ if record.since_ms.saturating_add(GIVE_UP_MS) <= self.course.stamper.unix_ms(now) => LoanState::Unknown,
+            _ if is_offer && count == 1 => {
+                let purpose = Purpose::Loan(loan_id, token, count + 1);
+                return self.ask_master(&record.loan.home_master, Payload::GetStatus { loan_id }, purpose);
+            }
+            _ if is_offer => return,
+            _ => record.state,
+        };
+        if is_offer || !state.is_open() {
+            self.set_borrowed(loan_id, if state.is_open() { LoanState::WaitingWorker } else { state }, now);
+        }
+        let Some((token, loans)) = token.zip(self.loans.as_mut()) else { return };
+        if !state.is_open() {
+            return loans.failed(token, "its offer ended before it was confirmed", now);
+        }
+        let workers = vec![OfferedWorker { worker: record.worker(), address: None, terms: None }];
+        let master = Some(record.loan.home_master.party.server_id());
+        loans.answered(token, LoanAnswer::Accepted { master, offered: 1, workers, dialect: None }, now);
+    }
+
+    /// Handles `register_temporary_worker`. If the commit is not known here yet, the owner is asked.
+    pub(super) fn register_guest(&mut self, asker: Asker, loan: Box<Loan>, now: Time) {
+        let owner = match self.course.book().borrowed(loan.loan_id) {
+            Some(record) => (record.state == LoanState::Offered).then(|| record.loan.home_master.clone()),
+            None => Some(loan.home_master.clone()).filter(|it| self.may_call(&it.address(), asker.reply.link)),
+        };
+        let Some(owner) = owner else { return self.guest_checked(asker, *loan, None, now) };
+        self.ask_master(&owner, Payload::GetStatus { loan_id: loan.loan_id }, Purpose::Admit(Box::new(asker), loan));
+    }
+
+    /// Admits a guest if the book or the owner's answer shows that its loan is committed.
+    pub(super) fn guest_checked(&mut self, asker: Asker, said: Loan, status: Option<Payload>, now: Time) {
+        let loan_id = said.loan_id;
+        if let Some(Payload::Status { loan_state: LoanState::Committed, loan: Some(loan), .. }) = status {
+            match self.course.book().borrowed(loan_id).map(|record| record.state) {
+                Some(LoanState::Offered) => self.set_borrowed(loan_id, LoanState::WaitingWorker, now),
+                None if self.is_target(&loan) && Record::fits(&self.course.book().borrowed) => {
+                    self.record_borrowed(
+                        Loan { loan_id, home_master: said.home_master, ..*loan },
+                        LoanState::WaitingWorker,
+                    );
+                }
+                _ => {}
+            }
+        }
+        let record =
+            self.course.book().borrowed(loan_id).filter(|it| it.state.is_open() && it.state != LoanState::Offered);
+        let refusal = match (record.cloned(), self.clash(&asker.party)) {
+            (None, _) => "invalid_state: this loan is not committed to this master".to_owned(),
+            (Some(it), _) if it.loan.assignment_epoch != said.assignment_epoch => {
+                format!("stale_epoch: expected epoch {}", it.loan.assignment_epoch)
+            }
+            (Some(it), _) if it.loan.worker.node_id != asker.party.node_id => {
+                format!("identity_conflict: this is the loan of {}", it.loan.worker)
+            }
+            (_, Some(clash)) => clash,
+            (Some(record), None) => return self.admit_guest(asker, &record, now),
+        };
+        self.course.answer(asker, registered(said.assignment_epoch, Some(refusal)), now);
+    }
+
+    fn admit_guest(&mut self, asker: Asker, record: &Record, now: Time) {
+        let (loan, worker) = (&record.loan, record.worker());
+        if record.state == LoanState::WaitingWorker {
+            self.set_borrowed(loan.loan_id, LoanState::Active, now);
+        }
+        let (true, Some(loans)) = (self.open_session(asker, loan.assignment_epoch, Some(loan), now), &mut self.loans)
+        else {
+            return;
+        };
+        let (owner, home) = (loan.home_master.party.server_id(), Some(loan.home_master.address()));
+        let (lender, services) = (Some(loans::Party { peer: owner.clone(), address: home.clone() }), vec![sum_range()]);
+        let guest = Guest {
+            worker: worker.clone(),
+            owner: Some(owner),
+            lender,
+            home,
+            loan_id: None,
+            epoch: None,
+            native: false,
+            services,
+        };
+        loans.came_on(guest, Some(loan.id()), now);
+        if record.state == LoanState::Returning {
+            loans.dismiss(&worker, "it was released before", now);
+        }
+    }
+
+    /// Sends a guest home. Returns whether it speaks this generation, and so has got its order here.
+    pub(in crate::node) fn release_enrolled(&mut self, worker: &ServerId, now: Time) -> bool {
+        let Some(link) = self.course.link_of(worker) else { return false };
+        let session = &self.course.sessions[&link];
+        if let (Some(loan_id), assignment_epoch) = (session.loan_id, session.epoch) {
+            self.set_borrowed(loan_id, LoanState::Returning, now);
+            self.farm.reserve(worker, true, now);
+            self.order_worker(
+                link,
+                Payload::Release { loan_id, assignment_epoch, reason: "load_normalized".to_owned() },
+                now,
+            );
+        }
+        true
+    }
+
+    /// Sends all guests home, because this master stops.
+    pub(in crate::node) fn release_for_shutdown(&mut self) {
+        let guests = self.course.sessions.iter().filter_map(|(link, it)| Some((*link, it.loan_id?, it.epoch)));
+        for (link, loan_id, assignment_epoch) in guests.collect::<Vec<_>>() {
+            self.order_worker(
+                link,
+                Payload::Release { loan_id, assignment_epoch, reason: "shutdown".to_owned() },
+                self.now,
+            );
+        }
+    }
+
+    /// Whether this worker was borrowed in this generation, where the owner reports the return.
+    pub(in crate::node) fn was_enrolled_guest(&self, worker: &ServerId) -> bool {
+        self.course.book().borrowed.iter().any(|record| record.worker() == *worker)
+    }
+
+    /// Handles `notify_worker_returned`.
+    pub(super) fn returned_home(&mut self, from: &Party, loan_id: Uuid, now: Time) -> Payload {
+        match self.course.book().borrowed(loan_id).filter(|it| it.state.is_open()) {
+            Some(record) if record.loan.home_master.party.node_id != from.node_id => {
+                return Payload::error("identity_conflict", "only the home_master of a loan reports the return");
+            }
+            Some(_) => self.set_borrowed(loan_id, LoanState::Closed, now),
+            None => {}
+        }
+        Payload::ReturnAck { loan_id, loan_state: LoanState::Closed }
+    }
+
+    pub(super) fn check_borrowed(&mut self, now: Time) {
+        let open = self.course.book().borrowed.iter().filter(|it| it.state.is_open());
+        for (loan_id, owner) in open.map(|it| (it.loan.loan_id, it.loan.home_master.clone())).collect::<Vec<_>>() {
+            let is_here = self.course.sessions.values().any(|session| session.loan_id == Some(loan_id));
+            let is_asked = self.course.purposes().any(|it| matches!(it, Purpose::Loan(id, ..) if *id == loan_id));
+            let is_due = !is_here && !is_asked && self.course.loans_due.get(&loan_id).is_none_or(|due| *due <= now);
+            if is_due {
+                self.ask_master(&owner, Payload::GetStatus { loan_id }, Purpose::Loan(loan_id, None, 1));
+            }
+            if is_due || is_here {
+                self.course.loans_due.insert(loan_id, now + ANSWER_WITHIN);
+            }
+        }
+    }
+}

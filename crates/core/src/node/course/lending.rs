@@ -1,0 +1,260 @@
+//! The owner's side of a loan whose borrower or worker speaks this generation.
+//!
+//! ```text
+//!   request_help ──> offered ── confirm_loan ──> committed ── the worker is home ──> closed: notify_worker_returned
+//!                       ├ cancel_loan ──> cancelled
+//!                       └ 15 s ─────────> expired
+//! ```
+//!
+//! A native borrower confirms nothing, so its loans begin as committed. A native worker keeps its lease, so its loan is also
+//! closed when that ends.
+
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::{Node, sum_range};
+use mutirao_farm::course::{Asker, Notice, Purpose, Record, Seat};
+use mutirao_farm::loans;
+use mutirao_farm::loans::Offer;
+use mutirao_machine::{Effect, LinkId, Output};
+use mutirao_wire::course::{Loan, LoanState, Master, Party, Payload};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Host, ServerId, WorkerMove};
+
+/// How long an offer waits for its confirmation.
+const RESERVATION_MS: u64 = 15_000;
+
+impl Node {
+    /// Whether this node may call an address that was named on this link, or send a worker there: it is on the sender's machine
+    /// or on that of a known master.
+    pub(super) fn may_call(&self, address: &Address, link: LinkId) -> bool {
+        let from = self.links.get(link).map(|link| link.remote.ip().to_canonical());
+        let is_sender =
+            from.is_some_and(|ip| address.host == Host::Ip(ip) || (ip.is_loopback() && address.is_loopback()));
+        // For a sender on another machine, a loopback address is a mistake.
+        let is_known = !address.is_loopback() && self.registry.rows().any(|row| row.address.host == address.host);
+        is_sender || is_known
+    }
+
+    /// Handles `request_help`.
+    pub(super) fn offer_worker(&mut self, asker: &Asker, target: Master, now: Time) -> Payload {
+        let (link, address) = (asker.reply.link, target.address());
+        if target.party.node_id != asker.party.node_id {
+            return Payload::error("identity_conflict", "requester_master is not the source of the message");
+        } else if !self.may_call(&address, link) {
+            let from = self.links.get(link).map(|link| link.remote.ip().to_canonical().to_string()).unwrap_or_default();
+            let detail = format!("requester_master has the host {}, but calls from {from}; announce that", target.host);
+            return Payload::error("identity_conflict", &detail);
+        }
+        if let Some(known) = self.course.settings.master_named(&target.party.node_label).cloned() {
+            self.warn_of_mismatch(&target, &known, now);
+        }
+        let (candidates, is_busy) =
+            (self.farm.own(&self.links).collect(), self.queue.pending() >= self.load.config().release.max(1));
+        let loans = self.loans.as_mut().filter(|_| Record::fits(&self.course.book().lent));
+        let borrower = (&target.party.server_id(), target.party.node_label.as_str());
+        let worker =
+            match loans.ok_or("refused").and_then(|it| it.choose(borrower, sum_range(), candidates, is_busy, now)) {
+                Ok(worker) => worker,
+                Err(reason) => return Payload::Rejected { reason: reason.to_owned() },
+            };
+        let record = self.record_lent(&worker, &self.directory().address_on(link), target, LoanState::Offered);
+        self.hold_offer(&record, now);
+        Payload::Offer { loan: Box::new(record.loan), reservation_timeout_ms: RESERVATION_MS }
+    }
+
+    fn record_lent(&mut self, id: &ServerId, own: &Address, target_master: Master, state: LoanState) -> Record {
+        let (home_master, session) =
+            (self.own_master(own), self.course.link_of(id).map(|link| &self.course.sessions[&link]));
+        let (book, native) = (self.course.book(), session.is_none().then(|| id.to_string()));
+        let worker = session.map(|session| session.party.clone()).unwrap_or_else(|| {
+            let party = |choice| self.course.settings.worker(&home_master.party, id, self.farm.name_of(id), choice);
+            let is_free = |it: &Party| {
+                book.workers.iter().all(|seat| seat.party.node_label != it.node_label || seat.party == *it)
+            };
+            (0..=u8::MAX).map(party).find(is_free).unwrap_or_else(|| party(0))
+        });
+        let epoch = session.map_or_else(|| book.epoch_of(&worker), |session| session.epoch);
+        let (loan_id, since_ms) = (self.course.stamper.id(), self.course.stamper.unix_ms(self.now));
+        let book = self.course.edit();
+        book.offers += 1;
+        book.seat(Seat { party: worker.clone(), epoch, is_native: native.is_some() });
+        let loan_label = format!("{}_loan_{:06}", home_master.party, book.offers);
+        let loan =
+            Loan { loan_id, loan_label, worker, home_master, target_master, assignment_epoch: epoch.saturating_add(1) };
+        let record = Record { loan, state, since_ms, native, owes_notice: false };
+        record.clone().add_to(&mut book.lent);
+        record
+    }
+
+    /// Tells the loans of an offer, and starts the rest of its time.
+    fn hold_offer(&mut self, record: &Record, now: Time) {
+        let (Master { party, .. }, worker) = (&record.loan.target_master, record.worker());
+        let offer = Offer {
+            loan_id: record.loan.id(),
+            native: record.native.is_some(),
+            service: sum_range(),
+            generation: self.farm.epoch_of(&worker).unwrap_or_default().generation,
+            borrower: loans::Party { peer: party.server_id(), address: Some(record.loan.target_master.address()) },
+            name: party.node_label.clone(),
+        };
+        self.loans.iter_mut().for_each(|loans| loans.offer(&worker, offer.clone(), now));
+        let age = self.course.stamper.unix_ms(now).saturating_sub(record.since_ms);
+        self.course
+            .loans_due
+            .insert(record.loan.loan_id, now + Duration::from_millis(RESERVATION_MS.saturating_sub(age)));
+    }
+
+    pub(super) fn restore_lent(&mut self, now: Time) {
+        for record in self.course.book().lent.clone().iter().filter(|it| it.state.is_open()) {
+            self.hold_offer(record, now);
+            if let (LoanState::Committed, Some(loans)) = (record.state, &mut self.loans) {
+                loans.resume(&record.worker(), now);
+            }
+        }
+    }
+
+    pub(super) fn edit_lent(&mut self, loan_id: Uuid, change: impl FnMut(&mut Record)) {
+        self.course.edit().lent.iter_mut().filter(|it| it.loan.loan_id == loan_id).for_each(change);
+    }
+
+    fn set_lent(&mut self, loan_id: Uuid, state: LoanState) {
+        let since_ms = self.course.stamper.unix_ms(self.now);
+        self.course.loans_due.remove(&loan_id);
+        self.edit_lent(loan_id, |it| {
+            (it.state, it.since_ms, it.owes_notice) = (state, since_ms, state == LoanState::Closed)
+        });
+    }
+
+    /// Handles `confirm_loan`.
+    pub(super) fn confirm_loan(&mut self, asker: Asker, loan_id: Uuid, epoch: u64, now: Time) {
+        let (code, detail) = match self.course.book().lent(loan_id).cloned() {
+            // Not `unknown_loan`, which some programs send but cannot read.
+            None => ("invalid_state", "unknown_loan"),
+            Some(it) if it.loan.target_master.party.node_id != asker.party.node_id => {
+                ("identity_conflict", "this loan was offered to another master")
+            }
+            Some(it) if it.state == LoanState::Expired => {
+                ("reservation_expired", "the worker is free again; ask for help anew")
+            }
+            Some(it) if !it.state.is_open() => ("invalid_state", "this loan has ended; ask for help anew"),
+            Some(it) if it.loan.assignment_epoch != epoch => {
+                ("stale_epoch", "assignment_epoch differs from that of the offer")
+            }
+            Some(Record { loan, state, .. }) => {
+                if state == LoanState::Offered {
+                    self.set_lent(loan_id, LoanState::Committed);
+                }
+                self.course.answer(
+                    asker,
+                    Payload::Committed { loan: Box::new(loan), loan_state: LoanState::Committed },
+                    now,
+                );
+                return self.course.when_stored(Effect::Notice(Notice::Committed(loan_id)));
+            }
+        };
+        self.course.answer(asker, Payload::error(code, detail), now);
+    }
+
+    /// Sends the worker of a committed loan on its way.
+    pub(super) fn send_lent_worker(&mut self, loan_id: Uuid, now: Time) {
+        let Some(record) = self.course.book().lent(loan_id).filter(|it| it.state.is_open()).cloned() else { return };
+        let worker = record.worker();
+        self.loans.iter_mut().for_each(|loans| loans.commit(&worker, now));
+        if let Some(link) = self.course.link_of(&worker) {
+            // This generation cannot take an order back, so the worker counts as gone from now on.
+            self.farm.expel(link, "it is lent", now);
+            self.order_worker(link, Payload::Redirect { loan: Box::new(record.loan) }, now);
+        }
+    }
+
+    /// The loans lend a worker to a native master. Returns whether the worker speaks this generation, and so gets its order here.
+    pub(in crate::node) fn lend_enrolled(&mut self, worker: &ServerId, order: &WorkerMove) -> bool {
+        let Some(link) = self.course.link_of(worker) else { return false };
+        if let (Some(address), Some(id), None) = (&order.target, &order.target_id, self.course.book().open_loan(worker))
+        {
+            let target = self.as_master(Party::master(id, order.target_name.as_deref().unwrap_or_default()), address);
+            let own = self.directory().address_on(self.registry.link_to(id).unwrap_or(link));
+            let record = self.record_lent(worker, &own, target, LoanState::Committed);
+            self.course.when_stored(Effect::Notice(Notice::Committed(record.loan.loan_id)));
+        }
+        true
+    }
+
+    /// Sends a native worker the loan object before its order, because it must show that to its borrower.
+    pub(in crate::node) fn precede_order(&mut self, link: LinkId, order: &WorkerMove) {
+        let id = order.native.as_ref().and_then(|native| native.loan_id.as_ref()?.as_str().parse().ok());
+        if let Some(loan) = id.and_then(|id| self.course.book().lent(id)).map(|it| Box::new(it.loan.clone())) {
+            let message = self.envelope(loan.worker.clone(), Payload::Redirect { loan }).into();
+            self.outputs.push_back(Output::Send { link, message });
+        }
+    }
+
+    /// Handles `cancel_loan`. A committed loan goes on.
+    pub(super) fn cancel_offer(&mut self, from: &Party, loan_id: Uuid, now: Time) -> Payload {
+        if self.course.book().lent(loan_id).is_some_and(|it| it.loan.target_master.party.node_id == from.node_id) {
+            self.end_offer(loan_id, LoanState::Cancelled, "the borrower has cancelled the offer", now);
+        }
+        self.loan_status(loan_id)
+    }
+
+    pub(super) fn end_offer(&mut self, loan_id: Uuid, state: LoanState, why: &str, now: Time) {
+        if let Some(worker) =
+            self.course.book().lent(loan_id).filter(|it| it.state == LoanState::Offered).map(Record::worker)
+        {
+            self.set_lent(loan_id, state);
+            self.loans.iter_mut().for_each(|loans| loans.withdraw_offer(&worker, why, now));
+            self.farm.reserve(&worker, false, now);
+        }
+    }
+
+    /// The answer to `get_loan_status`. An ended loan shows the epoch that the worker had afterwards.
+    pub(super) fn loan_status(&self, loan_id: Uuid) -> Payload {
+        let record = self.course.book().lent(loan_id);
+        let loan = record.map(|Record { loan, state, .. }| {
+            let change = if *state == LoanState::Closed { 1 } else { -i64::from(!state.is_open()) };
+            Box::new(Loan { assignment_epoch: loan.assignment_epoch.saturating_add_signed(change), ..loan.clone() })
+        });
+        Payload::Status { loan_id, loan_state: record.map_or(LoanState::Unknown, |it| it.state), loan }
+    }
+
+    pub(super) fn close_lent(&mut self, loan: &Loan, is_native: bool) {
+        self.set_lent(loan.loan_id, LoanState::Closed);
+        self.course.edit().seat(Seat {
+            party: loan.worker.clone(),
+            epoch: loan.assignment_epoch.saturating_add(1),
+            is_native,
+        });
+    }
+
+    /// Lets offers expire, follows the loans where they have ended one, and tells borrowers of returns.
+    pub(super) fn check_lent(&mut self, now: Time) {
+        let unsettled = self.course.book().lent.iter().filter(|it| it.state.is_open() || it.owes_notice);
+        for record in unsettled.cloned().collect::<Vec<_>>() {
+            let (worker, Record { loan, state, native, .. }) = (record.worker(), record);
+            let (loan_id, is_over) =
+                (loan.loan_id, !self.loans.as_ref().is_some_and(|loans| loans.has_loan(&loan.id())));
+            let is_told = |it: &mut Purpose| matches!(it, Purpose::Notify(id) if *id == loan_id);
+            match state {
+                LoanState::Offered if self.course.loans_due.get(&loan_id).is_none_or(|due| *due <= now) => {
+                    self.end_offer(loan_id, LoanState::Expired, "the offer was not confirmed in time", now);
+                }
+                LoanState::Offered if is_over => self.end_offer(loan_id, LoanState::Cancelled, "it was withdrawn", now),
+                // The worker may have connected anew.
+                LoanState::Offered => self.farm.reserve(&worker, true, now),
+                LoanState::Committed if is_over && native.is_some() => {
+                    self.close_lent(&loan, true);
+                    self.course.check_later(now);
+                }
+                LoanState::Closed if !self.course.purposes().any(is_told) => {
+                    let Loan { loan_label, worker, target_master, assignment_epoch, .. } = loan;
+                    let assignment_epoch = assignment_epoch.saturating_add(1);
+                    let notice = Payload::Returned { loan_id, loan_label, worker, assignment_epoch, loan_state: state };
+                    self.ask_master(&target_master, notice, Purpose::Notify(loan_id));
+                }
+                _ => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Finds out which peers speak generation 2026/2, and watches them.
+//!
+//! Its masters ignore lines of other generations, and have no heartbeat among themselves. So a peer that leaves its first
+//! heartbeat unanswered is asked for the status of a random loan on the same connection. Any answer shows who it is. From then on
+//! that question is its heartbeat.
+
+use std::time::Duration;
+
+use super::Node;
+use mutirao_farm::course::Neighbour;
+use mutirao_machine::{LinkId, LogLevel};
+use mutirao_wire::course::{Envelope, Party, Payload};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, HeartbeatAnswer, MAX_QUOTE, Status, quote};
+
+/// How long a first heartbeat may be unanswered before this generation is tried.
+const PROBE_AFTER: Duration = Duration::from_secs(1);
+
+impl Node {
+    /// A heartbeat is due on this link. Returns whether the peer speaks this generation, and so has got it here.
+    pub(in crate::node) fn beat_in_course(&mut self, link: LinkId, now: Time) -> bool {
+        let Some(row) = self.registry.row_on(link) else { return false };
+        if row.status != Status::Alive {
+            // Another program may be there now.
+            self.course.neighbours.remove(&row.address);
+        }
+        let speaks = self.course.neighbours.contains_key(&row.address) || self.course.settings.speaks(&row.address);
+        if speaks {
+            self.send_probe(link, &row.address.clone());
+        } else if let Some(probes) = self.course.probes.as_mut().filter(|_| row.status != Status::Alive) {
+            probes.insert(link, now + PROBE_AFTER.min(self.config.timeout / 3));
+            self.course.check_later(now);
+        }
+        speaks
+    }
+
+    pub(super) fn probe_peers(&mut self, now: Time) {
+        for (link, due) in self.course.probes.as_mut().map(std::mem::take).unwrap_or_default() {
+            match self.registry.row_on(link).filter(|row| row.status != Status::Alive) {
+                Some(row) if self.worker.as_ref().is_some_and(|it| it.has_joined(&row.address)) => {}
+                Some(row) if due <= now => self.send_probe(link, &row.address.clone()),
+                Some(_) => _ = self.course.probes.get_or_insert_default().insert(link, due),
+                None => {}
+            }
+        }
+    }
+
+    fn send_probe(&mut self, link: LinkId, address: &Address) {
+        let listed = self.course.settings.master_at(address).map(|it| &it.party);
+        let to =
+            self.course.neighbours.get(address).map(|it| &it.party).or(listed).cloned().unwrap_or_else(Party::unknown);
+        let loan_id = self.course.stamper.id();
+        let probe = self.envelope(to, Payload::GetStatus { loan_id });
+        self.send(link, probe.into());
+    }
+
+    pub(super) fn peer_answered(&mut self, link: LinkId, answer: &Envelope, now: Time) {
+        let Some(row) = self.registry.row_on(link).filter(|_| answer.source != Party::unknown()) else { return };
+        let (address, party) = (row.address.clone(), answer.source.clone());
+        let was_known = self.course.neighbours.contains_key(&address) || self.course.settings.speaks(&address);
+        // A slow native peer answers the heartbeat first, and then the probe.
+        if row.status == Status::Alive && !row.is_stranger() && !was_known || row.is_self {
+            return;
+        }
+        if let Some(worker) = &mut self.worker {
+            return worker.meets_course_master(party.at(&address), now);
+        }
+        let own = self.directory().address_on(link);
+        let trouble = match (&answer.payload, self.course.settings.master_at(&address)) {
+            (_, Some(listed)) if listed.party != party => {
+                Some(format!("it is {party} ({}), but the manifest has {listed}", party.node_id))
+            }
+            (error, _) if was_known && error.is_error("identity_conflict") => {
+                Some(format!("it refuses this master; its list of peers must have exactly {}", self.own_master(&own)))
+            }
+            (Payload::Error { error_message, .. }, _) if was_known => {
+                Some(format!("it refuses get_loan_status: {}", quote(error_message, MAX_QUOTE)))
+            }
+            _ => None,
+        };
+        if let Some(news) = trouble.as_ref().filter(|_| trouble != row.remark) {
+            self.log_limited(LogLevel::Warn, "peers that refuse this master", format!("peer {address}: {news}"), now);
+        }
+        let server_id = party.server_id();
+        self.loans.iter_mut().for_each(|loans| loans.peer_alive(&server_id, now));
+        self.registry.answered(link, None, HeartbeatAnswer { server_id, presence: None }, now);
+        self.registry.describe(link, party.node_label.clone(), trouble);
+        self.course.neighbours.insert(address, Neighbour { party, own });
+    }
+}

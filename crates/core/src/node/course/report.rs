@@ -1,0 +1,96 @@
+//! `performance_report`, which a master sends to the collector every 10 s.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use super::Node;
+use mutirao_farm::course::{BEAT, Purpose, Record};
+use mutirao_wire::course::{Master, Party, Payload};
+use mutirao_wire::time::{Time, micros};
+use mutirao_wire::{EventKind, ServerId, Status};
+
+/// The most loans in a report, and the most neighbours, so that it fits on a line.
+const MAX_LISTED: usize = 48;
+
+impl Node {
+    pub(super) fn report_to_collector(&mut self, now: Time) {
+        let is_due = self.course.next_report <= now && self.worker.is_none();
+        if let Some(collector) = self.course.settings.collector.as_ref().filter(|_| is_due).cloned() {
+            self.course.next_report = now + BEAT;
+            self.ask_master(&collector, Payload::Report(self.performance(now)), Purpose::Report);
+        }
+    }
+
+    pub(super) fn collector_told(&mut self, failure: Option<String>) {
+        if self.course.was_reported.replace(failure.is_none()) != Some(failure.is_none()) {
+            let (kind, detail) = match failure {
+                None => (EventKind::SupervisorReached, "reports reach the collector, one every 10 s".to_owned()),
+                Some(why) => (
+                    EventKind::SupervisorUnreachable,
+                    format!("reports do not reach the collector: {why}; retrying every 10 s"),
+                ),
+            };
+            self.event(kind, None, self.course.settings.collector.as_ref().map(Master::address), detail);
+        }
+    }
+
+    fn performance(&self, now: Time) -> Value {
+        let (book, config, (completed, failed)) = (self.course.book(), self.load.config(), self.queue.ended());
+        let (here, is_open) = (self.farm.attendance(), |it: &&Record| it.state.is_open());
+        let in_loans = self.loans.iter().flat_map(|loans| loans.lent()).map(|(worker, _)| worker.clone());
+        let away = in_loans.chain(book.lent.iter().filter(is_open).map(Record::worker));
+        let is_absent = |worker: &ServerId| self.farm.is_borrowed(worker).is_none();
+        let lent: BTreeSet<ServerId> = away.filter(is_absent).collect();
+        let registered = book.workers.iter().filter(|seat| !seat.is_native).map(|seat| seat.party.server_id());
+        let (lost, lent) =
+            (registered.filter(|it| is_absent(it) && !lent.contains(it)).count() as u64, lent.len() as u64);
+        let loans = book.lent.iter().chain(&book.borrowed).filter(is_open).take(MAX_LISTED).map(|Record { loan, state, .. }| {
+            json!({"loan_id": loan.loan_id, "loan_label": loan.loan_label, "worker": loan.worker, "home_master": loan.home_master,
+                "target_master": loan.target_master, "loan_state": state})
+        });
+        let saturation = config.capacity.max(1);
+        json!({
+            "uptime_seconds": now.since(self.started).as_secs(),
+            "tasks_pending": self.queue.pending(),
+            "tasks_running": self.queue.running(),
+            "tasks_completed": completed,
+            "tasks_failed": failed,
+            "workers_owned": self.farm.own_and_borrowed().0 + lent + lost,
+            "workers_active_here": here.busy + here.idle,
+            "workers_busy": here.busy,
+            "workers_idle": here.idle,
+            "workers_reserved": here.reserved,
+            "workers_lent": lent,
+            "workers_received": here.guests,
+            "workers_unavailable": here.away + lost,
+            "thresholds": {
+                "saturation_threshold": saturation,
+                // The course releases at the threshold, this node below `--release`.
+                "release_threshold": config.release.min(saturation).saturating_sub(1),
+                "stable_samples": config.hold.as_secs() + 1,
+                "monitor_interval_ms": 1000,
+            },
+            "loans": loans.collect::<Vec<_>>(),
+            "neighbors": self.neighbours_for_collector(now),
+        })
+    }
+
+    /// The peers that have an identity in this generation.
+    fn neighbours_for_collector(&self, now: Time) -> Vec<Value> {
+        let rows = self.registry.rows().filter(|row| !row.is_self).filter_map(|row| {
+            let met = self.course.neighbours.get(&row.address).map(|it| it.party.clone());
+            let met = met.or_else(|| row.presence.as_ref().map(|it| Party::master(&it.server_id, &it.name)));
+            let node = self.course.settings.master_at(&row.address).cloned().or_else(|| Some(met?.at(&row.address)))?;
+            let status = match row.status {
+                Status::Alive => "available",
+                Status::Unknown if row.trouble.is_none() => "unknown",
+                _ => "unavailable",
+            };
+            let seen =
+                row.seen.map(|seen| self.course.stamper.unix_ms(now).saturating_sub(micros(now.since(seen)) / 1000));
+            Some(json!({"node": node, "status": status, "last_seen_ms": seen}))
+        });
+        rows.take(MAX_LISTED).collect()
+    }
+}

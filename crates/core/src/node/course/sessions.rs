@@ -1,0 +1,189 @@
+//! Registers workers, exchanges heartbeats with them, and gives them orders. A worker is in the farm as long as its connection
+//! lasts. If it registers on a second one, the newer one counts.
+
+use uuid::Uuid;
+
+use super::{Node, sum_range};
+use mutirao_farm::course::{ANSWER_WITHIN, Asker, BEAT, SILENCE, Seat, Session};
+use mutirao_machine::{Effect, LinkId, LogLevel};
+use mutirao_wire::course::{Loan, LoanState, Master, Party, Payload};
+use mutirao_wire::time::Time;
+
+/// The most workers of this generation that are connected at a time.
+const MAX_SESSIONS: usize = 1024;
+
+pub(super) fn registered(assignment_epoch: u64, refusal: Option<String>) -> Payload {
+    Payload::Registered { accepted: refusal.is_none(), assignment_epoch, reason: refusal }
+}
+
+impl Node {
+    /// Handles `register_worker`.
+    pub(super) fn register_own(&mut self, asker: Asker, home: &Master, epoch: u64, proof: Option<Uuid>, now: Time) {
+        let (link, party, worker) = (asker.reply.link, asker.party.clone(), asker.party.server_id());
+        let (book, refusal) = (self.course.book(), self.wrong_home(&party, home).or_else(|| self.clash(&party)));
+        let (known, open) = (book.epoch_of(&party), book.open_loan(&worker).cloned());
+        if refusal.is_some() {
+            return self.course.answer(asker, registered(known, refusal), now);
+        }
+        let at_home = epoch.saturating_add(u64::from(proof.is_some()));
+        match open.map(|record| (record.state, record.loan)) {
+            // It has not read its order. A proof can then only be a repeated one of the loan before.
+            Some((LoanState::Committed, loan))
+                if proof.is_none() || (at_home == known && proof != Some(loan.loan_id)) =>
+            {
+                self.course.answer(asker, registered(known, Some("redirect_pending".to_owned())), now);
+                let order = self.envelope(party, Payload::Redirect { loan: Box::new(loan) });
+                return self.course.send(link, order);
+            }
+            Some((LoanState::Committed, loan)) if (proof, epoch) != (Some(loan.loan_id), loan.assignment_epoch) => {
+                let detail =
+                    format!("expected the loan_id {} and assignment_epoch {}", loan.loan_id, loan.assignment_epoch);
+                return self.course.answer(asker, Payload::error("invalid_state", &detail), now);
+            }
+            Some((LoanState::Committed, loan)) => self.close_lent(&loan, false),
+            _ if at_home < known => {
+                return self.course.answer(
+                    asker,
+                    Payload::error("stale_epoch", &format!("expected epoch {known}")),
+                    now,
+                );
+            }
+            Some((_, offer)) if at_home > known => {
+                self.end_offer(offer.loan_id, LoanState::Cancelled, "the worker has a newer epoch", now);
+            }
+            _ => {}
+        }
+        let seat = Seat { party, epoch: at_home, is_native: false };
+        if !self.course.book().workers.contains(&seat) {
+            self.course.edit().seat(seat);
+        }
+        self.warn_of_mismatch(home, &self.own_master(&home.address()), now);
+        self.open_session(asker, at_home, None, now);
+        self.loans.iter_mut().for_each(|loans| loans.home(&worker, None, 0, now));
+        self.check_lent(now);
+    }
+
+    /// Why a worker belongs to another master. A master without a label takes every worker.
+    fn wrong_home(&self, worker: &Party, home: &Master) -> Option<String> {
+        let own = Some(self.own_party()).filter(|own| own.node_label == self.identity.name)?;
+        if home.party.node_id != own.node_id && home.party.node_label != own.node_label {
+            return Some(format!("home_master mismatch: this is {own} ({})", own.node_id));
+        }
+        (worker.group_label != own.group_label).then(|| format!("group_label mismatch: this is {}", own.group_label))
+    }
+
+    /// Why a worker cannot be here beside the others. An identity is free again once its worker is neither connected nor lent.
+    pub(super) fn clash(&self, party: &Party) -> Option<String> {
+        let worker = party.server_id();
+        let lent = self.course.book().lent.iter().filter(|it| it.state.is_open());
+        let is_native =
+            self.farm.is_native(&worker) || self.loans.as_ref().is_some_and(|it| it.has_lent_native(&worker));
+        let mut others = self.course.sessions.values().map(|it| &it.party).chain(lent.map(|it| &it.loan.worker));
+        match others.find(|other| (other.node_id == party.node_id) != (other.node_label == party.node_label)) {
+            Some(other) if other.node_id == party.node_id => {
+                Some(format!("identity_conflict: this node_id is that of {other}"))
+            }
+            Some(other) => Some(format!("identity_conflict: this node_label is that of {}", other.node_id)),
+            None if is_native => Some("identity_conflict: this node_id is that of a native worker".to_owned()),
+            None => (self.course.sessions.len() >= MAX_SESSIONS)
+                .then(|| "this master has no room for more workers".to_owned()),
+        }
+    }
+
+    /// Explains a difference that this node tolerates, but that would make a strict program refuse the message.
+    pub(super) fn warn_of_mismatch(&mut self, said: &Master, known: &Master, now: Time) {
+        if said != known {
+            let text = format!(
+                "a message names {said}, but it is known here as {known}. Other programs compare these as text and refuse the \
+                 message; give all nodes the same manifests"
+            );
+            self.log_limited(LogLevel::Warn, "messages that differ from the manifest", text, now);
+        }
+    }
+
+    /// Takes a worker into the farm, and answers its registration. Returns whether it is there.
+    pub(super) fn open_session(&mut self, asker: Asker, epoch: u64, loan: Option<&Loan>, now: Time) -> bool {
+        let (link, party, loan_id) = (asker.reply.link, asker.party.clone(), loan.map(|loan| loan.loan_id));
+        let Some(host) = self.links.get(link).map(|link| link.remote.ip()) else { return false };
+        if self
+            .course
+            .sessions
+            .get(&link)
+            .is_some_and(|it| (&it.party, it.epoch, it.loan_id) == (&party, epoch, loan_id))
+        {
+            self.course.answer(asker, registered(epoch, None), now);
+            return true;
+        }
+        self.end_session(link, "it has registered anew", now);
+        if let Some(old) = self.course.link_of(&party.server_id()) {
+            self.close_session(old, "it has registered on another connection", now);
+        }
+        // The loans must hear of the end of the old stay before the new one begins.
+        self.carry_out_farm(now);
+        let owner = loan.map(|loan| loan.home_master.party.node_id.to_string());
+        let has_joined =
+            self.farm.enrol(link, host, (party.server_id(), party.node_label.clone()), owner, Some(sum_range()), now);
+        if has_joined {
+            let (heard, next_beat, rests_until) = (now, now + BEAT, now);
+            let session =
+                Session { party, epoch, loan_id, heard, next_beat, beats: 0, attempt: None, rests_until, order: None };
+            self.course.sessions.insert(link, session);
+            self.course.check_later(now);
+        }
+        self.course.answer(asker, registered(epoch, (!has_joined).then(|| "the farm is full".to_owned())), now);
+        has_joined
+    }
+
+    fn carry_out_farm(&mut self, now: Time) {
+        while let Some(effect) = mutirao_machine::Machine::poll_effect(&mut self.farm) {
+            self.apply(effect, Node::on_farm, now);
+        }
+    }
+
+    /// Removes the worker of this link, if there is one. Its task is free at once, and the attempt does not count.
+    pub(in crate::node) fn end_session(&mut self, link: LinkId, why: &str, now: Time) {
+        if self.course.sessions.remove(&link).is_some() {
+            self.farm.expel(link, why, now);
+        }
+    }
+
+    pub(super) fn close_session(&mut self, link: LinkId, why: &str, now: Time) {
+        self.end_session(link, why, now);
+        self.apply(Effect::Close { link }, Node::on_course, now);
+    }
+
+    /// Sends an order to leave, and repeats it until the worker does. It gets no more tasks.
+    pub(super) fn order_worker(&mut self, link: LinkId, order: Payload, now: Time) {
+        let Some(party) = self.course.sessions.get(&link).map(|session| session.party.clone()) else { return };
+        let order = self.envelope(party, order);
+        self.course
+            .sessions
+            .entry(link)
+            .and_modify(|session| session.order = Some((order.clone(), now + ANSWER_WITHIN)));
+        self.course.send(link, order);
+    }
+
+    pub(super) fn check_sessions(&mut self, now: Time) {
+        for link in self.course.sessions.keys().copied().collect::<Vec<_>>() {
+            let Some(session) = self.course.sessions.get_mut(&link) else { continue };
+            // A busy worker may read nothing until its task is done.
+            if session.heard + SILENCE <= now && session.attempt.is_none() {
+                self.close_session(link, "it has not answered three heartbeats", now);
+            } else if let Some((attempt, _)) = session.attempt.take_if(|(_, due)| *due <= now) {
+                session.heard = now;
+                self.spare_job(link, &attempt, "it has sent no result in time", now);
+            } else if session.next_beat <= now {
+                (session.next_beat, session.beats) = (now + BEAT, session.beats + 1);
+                let (to, sequence, assignment_epoch) = (session.party.clone(), session.beats, session.epoch);
+                let beat = self.envelope(to, Payload::Heartbeat { sequence, assignment_epoch });
+                self.course.send(link, beat);
+            } else if let Some((order, due)) =
+                session.order.as_mut().filter(|(_, due)| *due <= now && session.attempt.is_none())
+            {
+                *due = now + ANSWER_WITHIN;
+                let order = order.clone();
+                self.course.send(link, order);
+            }
+        }
+    }
+}

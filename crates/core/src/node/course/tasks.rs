@@ -1,0 +1,206 @@
+//! Tasks, which are jobs of the service `sum_range`.
+//!
+//! A submitted task is a job with the key `task "ID" START-END`, so it is recognised after it has ended and after a restart. It has
+//! the course's three attempts of 30 s. Any other job uses its job id as `task_id`, and the attempts that a worker of this
+//! generation spoils do not count for it.
+
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::{Node, sum_range};
+use mutirao_farm::course::{ANSWER_WITHIN, Asker, Pending, TASK_TIME};
+use mutirao_machine::{JobNumber, LinkId};
+use mutirao_wire::course::{Assignment, Payload, Range, SUM_RANGE, TaskResult, derived_id};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Attempt, Body, JobId, JobRef, JobStatus, Json, MAX_ID_BYTES, MAX_QUOTE, ResultQuery, ServerId, ServiceName, Submit,
+    Watch, WorkerStatus, quote,
+};
+
+const ATTEMPTS: u32 = 3;
+
+const NO_TASK: Payload = Payload::NoTask { retry_after_ms: 1000 };
+
+fn key_prefix(task_id: &str) -> String {
+    format!("task {} ", Json::string(task_id))
+}
+
+fn label(number: JobNumber) -> String {
+    format!("task-{:04}", number.count() + 1)
+}
+
+fn attempt_id(Attempt { job_id, attempt }: &Attempt) -> String {
+    format!("attempt-{}", derived_id(&format!("{job_id}/{attempt}")))
+}
+
+fn submitted(task_id: String, number: JobNumber, refusal: Option<String>) -> Payload {
+    let (accepted, reason) = (refusal.is_none(), refusal.or_else(|| Some("queued".to_owned())));
+    Payload::Submitted { task_id, task_label: label(number), accepted, reason }
+}
+
+impl Node {
+    /// The `task_id` under which a job was submitted, if it was.
+    fn submitted_id(&self, job: &JobId) -> Option<String> {
+        let key = self.queue.key_of(self.queue.number(job)?)?;
+        serde_json::from_str(key.strip_prefix("task ")?.rsplit_once(' ')?.0).ok()
+    }
+
+    pub(super) fn submit_task(&mut self, asker: Asker, task_id: String, kind: &str, parameters: &Value, now: Time) {
+        let prefix = key_prefix(&task_id);
+        let checked = Range::of(parameters).and_then(|range| match format!("{prefix}{}-{}", range.start, range.end) {
+            _ if kind != SUM_RANGE => Err("expected the task_kind sum_range"),
+            key if key.len() > MAX_ID_BYTES => Err("the task_id is longer than 100 bytes"),
+            key => Ok((range, key)),
+        });
+        let refusal = match (checked, self.queue.with_key_prefix(&prefix)) {
+            (Err(why), _) => Payload::error("invalid_message", why),
+            (Ok((_, key)), Some(number)) if self.queue.key_of(number) != Some(&key) => {
+                submitted(task_id, number, Some("task_id conflict".to_owned()))
+            }
+            (Ok((range, key)), _) => {
+                let job = Submit::new(sum_range(), ServiceName::run(), Json::of(&json!(range)));
+                let job = Submit { key: Some(key), timeout: Some(TASK_TIME), attempts: Some(ATTEMPTS), ..job };
+                let reply = self.course.suspend(asker.reply.link, Pending::Submit(asker, task_id));
+                return self.submit(reply, job, None, now);
+            }
+        };
+        self.course.answer(asker, refusal, now);
+    }
+
+    pub(super) fn request_task(&mut self, asker: Asker, epoch: u64, loan_id: Option<Uuid>, now: Time) {
+        let (link, worker) = (asker.reply.link, asker.party.server_id());
+        let is_here = self.farm.worker_on(link) == Some(&worker);
+        let answer = match self.course.sessions.get(&link).filter(|it| it.party.node_id == asker.party.node_id) {
+            Some(session) if session.order.is_some() || self.course.book().open_loan(&worker).is_some() => NO_TASK,
+            Some(session) if session.epoch != epoch => {
+                Payload::error("stale_epoch", &format!("expected epoch {}", session.epoch))
+            }
+            Some(session) if session.loan_id != loan_id => {
+                Payload::error("invalid_state", &format!("expected the loan_id {}", json!(session.loan_id)))
+            }
+            Some(session) if session.rests_until > now || self.farm.awaited_on(link).is_some() => NO_TASK,
+            Some(_) if is_here => {
+                let reply = self.course.suspend(link, Pending::Task(asker));
+                return self.farm.enrolled_asks(reply, now);
+            }
+            _ => Payload::error("invalid_state", "this worker has not registered on this connection"),
+        };
+        self.course.answer(asker, answer, now);
+    }
+
+    /// The task that the farm has just given to the worker on this link.
+    fn assigned_task(&mut self, link: LinkId, now: Time) -> Option<Assignment> {
+        let order = self.farm.awaited_on(link)?.clone();
+        let job = &order.attempt.job_id;
+        let range = Range::of(&order.params.value());
+        // A strict worker would drop the message, so the job fails here, as it would at a native worker.
+        let range = range.map_err(|why| self.end_attempt(link, Err(why.to_owned()), now)).ok()?;
+        let (task_id, number) = (self.submitted_id(job).unwrap_or_else(|| job.to_string()), self.queue.number(job)?);
+        let session = self.course.sessions.get_mut(&link)?;
+        session.attempt = Some((order.attempt.clone(), now + TASK_TIME));
+        Some(Assignment {
+            task_id,
+            task_label: label(number),
+            attempt_id: attempt_id(&order.attempt),
+            task_kind: SUM_RANGE.to_owned(),
+            parameters: json!(range),
+            assignment_epoch: session.epoch,
+            loan_id: session.loan_id,
+        })
+    }
+
+    /// Handles `task_result`, which may come on another connection than the task.
+    pub(super) fn task_result(&mut self, asker: Asker, result: TaskResult, now: Time) {
+        let verdict = self.take_result(&asker.party.server_id(), &result, now);
+        let (Ok((reason, _)) | Err(reason)) = verdict;
+        let TaskResult { task_id, attempt_id, .. } = result;
+        let ack = Payload::TaskAck { task_id, attempt_id, accepted: verdict.is_ok(), reason: Some(reason.to_owned()) };
+        let Ok((_, job)) = verdict else { return self.course.answer(asker, ack, now) };
+        let reply = self.course.suspend(asker.reply.link, Pending::Ack(asker, Box::new(ack)));
+        self.result(reply, &ResultQuery { job: JobRef::Id(job), wait: None, output: Watch::No }, now);
+    }
+
+    /// Returns the `reason` of the answer, and the job if the result is accepted.
+    fn take_result(
+        &mut self,
+        worker: &ServerId,
+        said: &TaskResult,
+        now: Time,
+    ) -> Result<(&'static str, JobId), &'static str> {
+        let by_id = || self.queue.number(&JobId::new(&said.task_id)?);
+        let number = self.queue.with_key_prefix(&key_prefix(&said.task_id)).or_else(by_id);
+        let job = number.and_then(|number| self.queue.view(number, now, false)).ok_or("unknown task")?;
+        let attempt = Attempt { job_id: job.job_id.clone(), attempt: job.attempt };
+        match job.status {
+            _ if attempt_id(&attempt) != said.attempt_id => return Err("stale_attempt"),
+            JobStatus::Running | JobStatus::Ok if job.worker.as_ref() != Some(worker) => return Err("wrong_worker"),
+            JobStatus::Ok => return Ok(("duplicate result", job.job_id)),
+            _ => {}
+        }
+        let link = self.course.link_of(worker).ok_or("stale_attempt")?;
+        let order = self.farm.awaited_on(link).filter(|order| order.attempt == attempt).ok_or("stale_attempt")?;
+        let right = Range::of(&order.params.value()).ok().map(Range::sum);
+        let session = self.course.sessions.get_mut(&link).ok_or("stale_attempt")?;
+        if session.epoch != said.assignment_epoch {
+            return Err("stale_assignment_epoch");
+        } else if session.loan_id != said.loan_id {
+            return Err("invalid_loan_id");
+        }
+        session.attempt = None;
+        let sum =
+            said.result.as_ref().and_then(|it| it["sum"].as_u64()).filter(|_| said.status.eq_ignore_ascii_case("ok"));
+        let why = match sum {
+            Some(sum) => format!("its sum {sum} is wrong"),
+            None => {
+                format!("it has sent no sum: {}", quote(said.error_code.as_deref().unwrap_or(&said.status), MAX_QUOTE))
+            }
+        };
+        // The course's masters do not check the sum of a submitted task.
+        let is_spared = sum != right && self.spare_job(link, &attempt, &why, now);
+        if !is_spared {
+            self.end_attempt(link, sum.ok_or(why), now);
+        }
+        Ok((if is_spared || sum.is_none() { "attempt_failed" } else { "completed" }, job.job_id))
+    }
+
+    fn end_attempt(&mut self, link: LinkId, sum: Result<u64, String>, now: Time) {
+        let result = sum.as_ref().ok().map(|sum| Json::of(&json!({ "sum": sum })));
+        let status =
+            WorkerStatus { worker: None, attempt: None, ok: sum.is_ok(), result, detail: sum.err(), retry: true };
+        let reply = self.course.suspend(link, Pending::Nobody);
+        self.status(reply, status, now);
+    }
+
+    /// Takes an attempt from the worker on this link without counting it, and lets the others go first. Returns false, and does
+    /// nothing, for a submitted task.
+    pub(super) fn spare_job(&mut self, link: LinkId, attempt: &Attempt, why: &str, now: Time) -> bool {
+        let is_spared = self.submitted_id(&attempt.job_id).is_none();
+        if is_spared {
+            self.course.sessions.entry(link).and_modify(|session| session.rests_until = now + ANSWER_WITHIN);
+            self.farm.take_away(link, why);
+        }
+        is_spared
+    }
+
+    /// Answers a request for which the farm or the queue has given this answer.
+    pub(super) fn resume_request(&mut self, pending: Pending, body: Option<Body>, now: Time) {
+        let (answer, asker) = match (pending, body) {
+            (Pending::Nobody, _) => return,
+            (Pending::Task(asker), Some(Body::Query { .. })) => {
+                (self.assigned_task(asker.reply.link, now).map_or(NO_TASK, Payload::Assignment), asker)
+            }
+            (Pending::Task(asker), _) => (NO_TASK, asker),
+            (Pending::Submit(asker, task_id), Some(Body::JobAnswer(answer))) => {
+                (submitted(task_id, self.queue.number(&answer.job.job_id).unwrap_or(JobNumber(0)), None), asker)
+            }
+            (Pending::Submit(asker, task_id), Some(Body::Error(error))) => {
+                (submitted(task_id, JobNumber(0), Some(error.detail)), asker)
+            }
+            // The result is not durable. Without an answer, the worker sends it again.
+            (Pending::Ack(asker, _), Some(Body::Error(error))) if error.retry => return self.unanswered(&asker.reply),
+            (Pending::Ack(asker, ack), _) => (*ack, asker),
+            (Pending::Submit(asker, _), _) => return self.unanswered(&asker.reply),
+        };
+        self.course.answer(asker, answer, now);
+    }
+}

@@ -1,0 +1,183 @@
+//! A node in virtual time, which reads and writes bytes. Its disk is instant.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::super::sum_range;
+use super::recording::{Run, kind};
+use crate::Node;
+use mutirao_farm::LoanConfig;
+use mutirao_farm::course::{BEAT, Book, Settings};
+use mutirao_machine as core;
+use mutirao_machine::{Config, Identity, Input, LinkId, LoadConfig, Outcome, Output, WorkerConfig};
+use mutirao_wire::course::{Master, Party, Range};
+use mutirao_wire::time::{Time, micros};
+use mutirao_wire::{Address, Decoded, Json, Prepared, Role, ServerId, ServiceName, ServiceOffer, Session};
+
+/// Three samples, a second apart.
+pub(super) const HOLD: Duration = Duration::from_secs(2);
+
+/// A line that the node has written.
+pub(super) struct Sent {
+    pub(super) link: LinkId,
+    pub(super) at: Time,
+    pub(super) json: Value,
+}
+
+pub(super) struct Host<'a> {
+    pub(super) run: &'a Run,
+    pub(super) node: Node,
+    pub(super) now: Time,
+    /// The lines that nobody has taken yet.
+    pub(super) sent: Vec<Sent>,
+    /// The addresses that have refused the node.
+    pub(super) refused: BTreeSet<String>,
+    /// The open connections, with the address of those that the node has opened.
+    pub(super) links: BTreeMap<LinkId, (Session, Option<Address>)>,
+    accepted: u64,
+    task: Option<Box<core::Run>>,
+    /// Every line so far, by its `message_id`.
+    lines: BTreeMap<String, String>,
+}
+
+impl<'a> Host<'a> {
+    /// Starts a node that has the name of this place, and takes its identity from a manifest.
+    pub(super) fn start(run: &'a Run, place: &str) -> Host<'a> {
+        let first = run.lines_of(place).next().unwrap();
+        let own = Party::deserialize(&first.json["source"]).unwrap();
+        let identity = Identity { server_id: ServerId::new("ours").unwrap(), name: own.node_label.clone() };
+        let mut settings = Settings { masters: run.masters(), ..Settings::default() };
+        let load = LoadConfig { capacity: 10, release: 4, hold: HOLD, ..LoadConfig::default() };
+        let (mut config, mut now) = (Config { load, ..Config::default() }, Time::ZERO);
+        config.queue.retry_pause = Duration::ZERO;
+        if let Some(home) = settings.masters.iter().find(|it| own.node_label.starts_with(&format!("{}_", it.party))) {
+            config.worker = Some(WorkerConfig { masters: vec![home.address()], slots: 1, grace: BEAT });
+            (config.role, now) = (Role::Worker, first.at());
+            settings.workers.push(own);
+        } else {
+            config.peers = settings.masters.iter().filter(|it| it.party != own).map(Master::address).collect();
+            if config.peers.len() == settings.masters.len() {
+                settings.masters.push(own.at(&Address::of(config.bind)));
+            }
+        }
+        if let Some(report) = run.lines_of(place).find(|it| kind(&it.json) == "performance_report") {
+            settings.collector = Some(Party::collector().at(&report.dst.parse().unwrap()));
+            // The first report comes 250 ms after the start, so each one is due when the recorded one was sent.
+            now = Time::from_micros(report.at().as_micros() % micros(BEAT) - 250_000);
+        }
+        let mut node = Node::new(config, identity, 1, now).unwrap();
+        if node.worker.is_none() {
+            node.lend(LoanConfig::default(), 1, 2, now).unwrap();
+        }
+        let wall = Duration::from_millis(first.json["timestamp_ms"].as_u64().unwrap());
+        node.start_course(settings, Some(Book::default()), 3, wall, now);
+        let (sent, refused, links, lines) = Default::default();
+        let mut host = Host { run, node, now, sent, refused, links, accepted: 0, task: None, lines };
+        let offer = ServiceOffer { name: sum_range(), methods: vec![ServiceName::run()], idempotent: Vec::new() };
+        host.give(Input::Offers(vec![offer]));
+        host
+    }
+
+    /// Goes on to the node's next deadline, or to `limit`. Returns false if that is reached and nothing is due.
+    pub(super) fn step(&mut self, limit: Time) -> bool {
+        let due = self.node.deadline().filter(|due| *due <= limit);
+        self.now = self.now.max(due.unwrap_or(limit));
+        due.inspect(|_| self.give(Input::Tick)).is_some()
+    }
+
+    pub(super) fn accept(&mut self) -> LinkId {
+        self.accepted += 2;
+        let (link, local) = (LinkId(self.accepted), self.node.config.bind);
+        self.links.insert(link, (Session::accepted(), None));
+        self.give(Input::LinkOpened { link, local, remote: (local.ip(), 40_000).into() });
+        link
+    }
+
+    pub(super) fn close(&mut self, link: LinkId) {
+        if self.links.remove(&link).is_some() {
+            self.give(Input::LinkClosed { link, reason: "closed by the other side".to_owned() });
+        }
+    }
+
+    /// Passes bytes to the node, unless it has closed the connection.
+    pub(super) fn receive(&mut self, link: LinkId, text: &str) {
+        let (prepared, mut bytes) = (Prepared::new(&self.node.identity.server_id), text.as_bytes());
+        while let Some((session, _)) = self.links.get_mut(&link) {
+            let mut out = Vec::new();
+            let input = session.poll(&prepared, &mut bytes, self.now, &mut out).map(|decoded| {
+                let Decoded::Message(message) = decoded else { panic!("{decoded:?} for {text}") };
+                match session.take_turn(&message) {
+                    Some(turn) => Input::Request { link, turn, message },
+                    None => Input::Message { link, message },
+                }
+            });
+            self.write(link, |_, written| *written = out);
+            let Some(input) = input else { return };
+            self.give(input);
+        }
+    }
+
+    /// Ends the task that a worker runs, if there is one.
+    pub(super) fn finish_task(&mut self) {
+        if let Some(task) = self.task.take() {
+            let sum = Range::of(&task.params.value()).unwrap().sum();
+            self.give(Input::Finished { run: task.run, outcome: Outcome::Ok(Json::of(&json!({ "sum": sum }))) });
+        }
+    }
+
+    fn give(&mut self, input: Input) {
+        let mut inputs = VecDeque::from([input]);
+        while let Some(input) = inputs.pop_front() {
+            self.node.handle(input, self.now);
+            while self.node.poll_book().is_some() {
+                self.node.book_stored(Ok(()), self.now);
+            }
+            while let Some(output) = self.node.poll_output() {
+                inputs.extend(self.carry_out(output));
+            }
+        }
+    }
+
+    fn carry_out(&mut self, output: Output) -> Option<Input> {
+        match output {
+            Output::Open { link, address, .. } if self.run.refuses(&address.to_string(), self.now) => {
+                self.refused.insert(address.to_string());
+                return Some(Input::LinkRefused { link, reason: "connection refused".to_owned() });
+            }
+            Output::Open { link, address, .. } => {
+                let (local, remote) = (self.node.config.bind, address.to_string().parse().unwrap());
+                self.links.insert(link, (Session::opened(None), Some(address)));
+                return Some(Input::LinkOpened { link, local, remote });
+            }
+            Output::Write { ticket, .. } => return Some(Input::Written { through: ticket }),
+            Output::Send { link, message } => self.write(link, |session, out| session.send(&message, out)),
+            Output::Answer { link, turn, message } => {
+                self.write(link, |it, out| it.answer(turn, message.as_ref(), out))
+            }
+            Output::Postpone { link, turn } => self.write(link, |session, out| session.postpone(turn, out)),
+            Output::Close { link } => drop(self.links.remove(&link)),
+            Output::Start(task) => self.task = Some(task),
+            _ => {}
+        }
+        None
+    }
+
+    fn write(&mut self, link: LinkId, write: impl FnOnce(&mut Session, &mut Vec<u8>)) {
+        let Some((session, address)) = self.links.get_mut(&link) else { return };
+        let mut out = Vec::new();
+        write(session, &mut out);
+        for line in String::from_utf8(out).unwrap().lines() {
+            let json: Value = serde_json::from_str(line).unwrap();
+            if let Some(id) = json["message_id"].as_str() {
+                assert_eq!(self.lines.entry(id.to_owned()).or_insert(line.to_owned()), line, "one id, one line");
+                let Settings { masters, collector, .. } = &self.node.course.settings;
+                let to = masters.iter().chain(collector).find(|it| json!(it.party) == json["destination"]);
+                assert!(address.is_none() || *address == to.map(Master::address), "sent to {address:?}: {line}");
+            }
+            self.sent.push(Sent { link, at: self.now, json });
+        }
+    }
+}

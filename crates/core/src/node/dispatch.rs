@@ -1,0 +1,175 @@
+//! Connects the queue with the farm: assigns jobs to workers, records their results, and explains why a job waits.
+
+use std::sync::Arc;
+
+use super::Node;
+use mutirao_farm::farm::{Ended, WorkerKey};
+use mutirao_machine::JobNumber;
+use mutirao_machine::links::Reply;
+use mutirao_queue::queue;
+use mutirao_queue::queue::{Cause, Finish};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
+
+impl Node {
+    /// Assigns jobs to idle workers, the most urgent first.
+    pub(super) fn dispatch(&mut self, now: Time) {
+        if !(std::mem::take(&mut self.may_assign) | self.farm.changed()) || self.stopped {
+            return;
+        }
+        // If the next job is of the same kind as the last one and the same worker is still the best choice, the search
+        // is skipped.
+        let mut row: Option<(queue::Pair, WorkerKey, usize)> = None;
+        loop {
+            let again = row.as_mut().filter(|(.., left)| *left > 0).and_then(|(pair, worker, left)| {
+                let (_, number) = self.queue.most_urgent().filter(|(first, _)| first == pair)?;
+                *left -= 1;
+                Some((number, *worker))
+            });
+            let (number, worker) = match again {
+                Some(found) => found,
+                None if self.queue.is_shared() => {
+                    self.farm.settle_loose();
+                    let ready: Vec<_> = self.ready().collect();
+                    let Some(found) = self.queue.fairest(&ready) else { break };
+                    found
+                }
+                None => {
+                    self.farm.settle_loose();
+                    let Some((number, worker)) = self.next_assignment() else { break };
+                    row = self
+                        .queue
+                        .pair_of(number)
+                        .map(|(pair, service, method)| (pair, worker, self.farm.in_a_row(worker, service, method) - 1));
+                    (number, worker)
+                }
+            };
+            let Some(id) = self.farm.id_of(worker) else { break };
+            let Some(mut order) = self.queue.start(number, id, now) else { break };
+            order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
+            let order = Arc::new(order);
+            if let Some(link) = self.farm.assign(worker, &order, now) {
+                self.send(link, Message::plain(Body::Job(order)));
+            }
+        }
+        let cause_of = |service: &_, method: &_| match self.farm.census(service, method) {
+            census if census.offering == 0 => Cause::NoWorker,
+            census if census.quarantined + census.draining + census.promised >= census.alive => Cause::Unavailable,
+            _ => Cause::Busy,
+        };
+        self.queue.note_stalls(cause_of, now);
+    }
+
+    /// The most urgent job for which a worker has room, and that worker. Searches either the services with waiting jobs
+    /// or those with idle workers, whichever are fewer, because thousands of jobs may wait for workers that never come.
+    pub(super) fn next_assignment(&self) -> Option<(JobNumber, WorkerKey)> {
+        if self.queue.waiting_lanes() <= self.farm.kinds_with_room() {
+            self.next_by_waiting()
+        } else {
+            self.next_by_room()
+        }
+    }
+
+    pub(super) fn next_by_waiting(&self) -> Option<(JobNumber, WorkerKey)> {
+        self.queue.waiting().find_map(|(service, method, number)| self.assignment(service, method, number))
+    }
+
+    pub(super) fn next_by_room(&self) -> Option<(JobNumber, WorkerKey)> {
+        self.ready().min_by_key(|(urgency, _)| *urgency).map(|(_, found)| found)
+    }
+
+    /// The first job of each lane for which a worker has room, with its urgency and that worker.
+    fn ready(&self) -> impl Iterator<Item = (queue::Urgency, (JobNumber, WorkerKey))> {
+        self.farm.services_with_room().flat_map(move |service| {
+            let heads = self.queue.heads_of(service);
+            heads
+                .filter_map(move |(method, urgency, number)| Some((urgency, self.assignment(service, method, number)?)))
+        })
+    }
+
+    fn assignment(
+        &self,
+        service: &ServiceName,
+        method: &ServiceName,
+        number: JobNumber,
+    ) -> Option<(JobNumber, WorkerKey)> {
+        Some((number, self.farm.pick(service, method)?))
+    }
+
+    /// Records the end of an attempt, as reported by its worker. The worker gets its ACK when the record is durable.
+    pub(super) fn status(&mut self, reply: Reply, status: WorkerStatus, now: Time) {
+        if self.worker.is_some() || self.links.get(reply.link).is_none() {
+            return self.unanswered(&reply);
+        }
+        let Some(Ended { attempt, outcome, ack }) = self.farm.status(reply, status, now) else { return };
+        if let Some(loans) = self.loans.as_mut().filter(|loans| loans.counts().1 > 0) {
+            loans.done(&ack.worker, now);
+        }
+        match self.queue.finish(&attempt, &ack.worker, outcome, now) {
+            Finish::Recorded(number) if !self.queue.is_settled(number) => {
+                self.unacknowledged.entry(number).or_default().push(attempt.clone());
+                self.farm.await_record(attempt, ack);
+            }
+            // The ACK changes nothing in the farm for a native worker.
+            _ if ack.native => {
+                let answer = StatusAck { worker: Some(ack.worker), attempt: Some(attempt) };
+                self.reply(&ack.reply, Body::StatusAck(Box::new(answer)));
+            }
+            _ => self.farm.acknowledge(attempt, ack),
+        }
+        self.may_assign = true;
+    }
+
+    /// Why a job waits for a worker, in one sentence. `None` if it does not.
+    pub(super) fn why_queued(&self, number: JobNumber) -> Option<String> {
+        let ahead = self.queue.ahead_of(number)?;
+        let (_, service, method) = self.queue.pair_of(number)?;
+        Some(self.queue.explain_share(number, self.why_waits(service, method, ahead)))
+    }
+
+    /// Why a job of this method waits, with `ahead` jobs before it.
+    pub(super) fn why_waits(&self, service: &ServiceName, method: &ServiceName, ahead: usize) -> String {
+        let census = self.farm.census(service, method);
+        let ahead = match ahead {
+            0 => "it is next".to_owned(),
+            1 => "1 job ahead of it".to_owned(),
+            more => format!("{more} jobs ahead of it"),
+        };
+        match (census.offering, census.alive, census.idle) {
+            (0, _, _) => format!("waits: no worker offers the service `{service}`"),
+            (1, 0, _) => format!("waits: the only worker that offers `{service}` is not ALIVE"),
+            (offering, 0, _) => format!("waits: {offering} workers offer `{service}`, none of them is ALIVE"),
+            (_, 1, 0) if census.draining == 1 => {
+                format!("waits: the only worker that offers `{service}` is draining")
+            }
+            (_, alive, 0) if census.draining == alive => {
+                format!("waits: all {alive} workers that offer `{service}` are draining")
+            }
+            (_, 1, 0) if census.promised == 1 => {
+                format!("waits: the only worker that offers `{service}` is promised to another master")
+            }
+            (_, alive, 0) if census.promised == alive => {
+                format!("waits: all {alive} workers that offer `{service}` are promised to other masters")
+            }
+            (_, alive, 0) if census.quarantined >= alive => {
+                format!("waits: all {alive} workers that offer `{service}` are quarantined")
+            }
+            (_, alive, 0) if census.quarantined + census.draining >= alive => {
+                format!("waits: all {alive} workers that offer `{service}` are quarantined or draining")
+            }
+            (_, alive, 0) if census.quarantined + census.draining + census.promised >= alive => format!(
+                "waits: all {alive} workers that offer `{service}` are quarantined, draining or promised to other masters"
+            ),
+            (_, 1, 0) => format!("waits: the only worker that offers `{service}` is busy; {ahead}"),
+            (_, alive, 0) if census.promised > 0 => format!(
+                "waits: {alive} workers offer `{service}`; those that are not quarantined, draining or promised to other masters are busy; {ahead}"
+            ),
+            (_, alive, 0) if census.quarantined + census.draining > 0 => format!(
+                "waits: {alive} workers offer `{service}`; those that are not quarantined or draining are busy; {ahead}"
+            ),
+            (_, 2, 0) => format!("waits: 2 workers offer `{service}`, both busy; {ahead}"),
+            (_, alive, 0) => format!("waits: {alive} workers offer `{service}`, all busy; {ahead}"),
+            (..) => "waits: a worker is about to get it".to_owned(),
+        }
+    }
+}

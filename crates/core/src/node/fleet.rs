@@ -1,0 +1,133 @@
+//! Connects the services with the node: a master passes requests and reports to its group, and a worker keeps its
+//! instances.
+//!
+//! A worker reports only to a master that has asked for that. So workers of a group without services send nothing, and
+//! older masters get no message that they do not know.
+
+use super::Node;
+use mutirao_agree::fleet::{Keeper, ProcessNews, ProcessOrder, is_report};
+use mutirao_machine::LinkId;
+use mutirao_wire::fleet::{Endpoint, FleetChange};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, ServiceName};
+
+impl Node {
+    /// Declares that the event loop can run processes under guards. `session` must be random.
+    #[doc(hidden)]
+    pub fn run_instances(&mut self, session: u64) {
+        // Other programs read numbers exactly only up to 2^53.
+        self.instance_session = Some(session >> 16);
+    }
+
+    /// The next thing to do with a process.
+    #[inline]
+    #[doc(hidden)]
+    pub fn poll_process(&mut self) -> Option<(u64, ProcessOrder)> {
+        self.keeper.as_mut()?.processes.pop_front()
+    }
+
+    #[doc(hidden)]
+    pub fn process_news(&mut self, process: u64, news: ProcessNews, now: Time) {
+        self.settle(now);
+        let now = self.begin_input(now);
+        if let Some(keeper) = self.keeper.as_mut().filter(|_| !self.stopped) {
+            keeper.heard(process, news, now);
+        }
+        self.settle(now);
+    }
+
+    /// The instances that get requests, each with its service.
+    #[doc(hidden)]
+    pub fn ready_instances(&self) -> impl Iterator<Item = (&ServiceName, &Endpoint)> {
+        self.group.iter().map(|group| group.services()).flat_map(|services| {
+            services.records.keys().flat_map(|name| services.ready(name).iter().map(move |it| (name, it)))
+        })
+    }
+
+    /// Asks the native worker on this link for reports, if there are services.
+    pub(super) fn invite(&mut self, link: LinkId, now: Time) {
+        let has_services = self.group.as_ref().is_some_and(|group| !group.services().records.is_empty());
+        if has_services && self.farm.native_on(link).is_some() {
+            // Its welcome comes first.
+            while let Some(effect) = mutirao_machine::Machine::poll_effect(&mut self.farm) {
+                self.apply(effect, Node::on_farm, now);
+            }
+            self.send(link, Message::plain(Body::FleetOrders(Box::default())));
+        }
+    }
+
+    /// Passes a request about services to the group, with what only this master knows about its sender.
+    pub(super) fn fleet_request(&mut self, link: LinkId, id: Option<RequestId>, mut body: Body, now: Time) {
+        let is_member = self.group.as_ref().is_some_and(|group| group.proved_on(link).is_some());
+        let is_open = self.config.is_open() && !self.protected;
+        match &mut body {
+            Body::FleetChange(change) => {
+                if let FleetChange::Run(it) | FleetChange::Update(it) | FleetChange::Apply(it) = &mut **change {
+                    it.open |= is_open;
+                }
+            }
+            Body::FleetSync(said) if self.farm.native_on(link) == Some(&said.worker) => {
+                // A guest from another group would lose its instances when it goes home.
+                let loan = self.loans.iter().flat_map(|loans| loans.guests()).find(|(id, _)| **id == said.worker);
+                let is_stranger =
+                    loan.zip(self.group.as_ref()).is_some_and(|((_, owner), group)| !group.has_member(owner));
+                said.drained = is_stranger || self.farm.is_drained(&said.worker);
+                // Anybody who reaches an unprotected member can join the group, and then lead it.
+                said.open |= !self.protected && self.group.as_ref().is_some_and(|group| group.has_far_member());
+            }
+            Body::FleetSync(_) if !is_member => {
+                let detail = "only a worker may report its instances, on the connection on which it has registered";
+                let error = ErrorAnswer::new("FLEET", ErrorCode::NotNative, detail);
+                return self.answer(link, id, Body::Error(Box::new(error)));
+            }
+            _ => {}
+        }
+        self.group_says(link, id, body, now);
+    }
+
+    /// Handles what a master says to this worker about instances. Returns any other message.
+    pub(super) fn unless_for_keeper(
+        &mut self,
+        link: LinkId,
+        id: Option<&RequestId>,
+        body: Body,
+        now: Time,
+    ) -> Option<Body> {
+        let orders = match body {
+            Body::FleetOrders(orders) => orders,
+            // The next report is due soon anyway.
+            Body::Error(_) if id.is_some_and(is_report) => return None,
+            other => return Some(other),
+        };
+        let worker = self.worker.as_mut().filter(|worker| worker.native_link() == Some(link))?;
+        let session = self.instance_session.filter(|_| self.offers.iter().any(|it| it.name.as_str() == "shell"))?;
+        if self.keeper.is_none() && worker.is_draining() {
+            return None;
+        }
+        let new = || Box::new(Keeper::new(&self.identity, session, self.config.commands_for_anybody));
+        let keeper = self.keeper.get_or_insert_with(new);
+        keeper.own.open = self.master_is_open;
+        match id {
+            Some(id) => keeper.answered(id, *orders, now),
+            None => {
+                let bound = Some(self.config.bind.ip()).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
+                keeper.invited(link, bound.unwrap_or(self.links.get(link)?.local.ip()).to_canonical(), now);
+            }
+        }
+        worker.hurries_until = keeper.holds_until();
+        None
+    }
+
+    /// This worker is told to stop. It waits for its jobs and for its instances to move.
+    pub(super) fn stop_worker(&mut self, now: Time) {
+        let waits = self.keeper.as_mut().is_some_and(|keeper| keeper.leave(now));
+        if let Some(worker) = &mut self.worker {
+            worker.linger(waits, now);
+            worker.drain(now);
+        }
+    }
+
+    pub(super) fn on_keeper(&mut self, (): (), now: Time) {
+        self.worker.iter_mut().for_each(|worker| worker.linger(false, now));
+    }
+}

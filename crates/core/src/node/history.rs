@@ -1,0 +1,66 @@
+//! HISTORY: records ended jobs and events, and chooses the masters for a search.
+
+use super::Node;
+use mutirao_machine::links::Reply;
+use mutirao_queue::history::search::Peer;
+use mutirao_queue::history::{History, classify};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, Event, HistoryKind, HistoryQuery, Role, ServerId, Status, Unreached};
+
+impl Node {
+    /// The history, for storing and restoring it. That of a worker stays empty.
+    #[doc(hidden)]
+    pub fn history(&mut self) -> &mut History {
+        &mut self.history
+    }
+
+    #[inline]
+    pub(super) fn record_jobs(&mut self) {
+        self.queue.move_ends(&mut self.history, self.now);
+    }
+
+    pub(super) fn record_event(&mut self, event: &Event) {
+        let (kind, is_worker) = classify(event.kind);
+        if self.worker.is_some() || kind == HistoryKind::Job {
+            return;
+        }
+        self.record_jobs();
+        let Node { history, farm, registry, identity, .. } = self;
+        // A peer that has never answered is known by its address.
+        let node = event.server_id.clone().or_else(|| ServerId::new(event.address.as_ref()?.to_string()));
+        if let Some(node) = &node {
+            let is_here = |id: &ServerId| farm.is_borrowed(id).is_some();
+            let name = if is_worker { is_here(node).then(|| farm.name_of(node)) } else { registry.name_of(node) };
+            if let Some(name) = name.or((*node == identity.server_id).then_some(&identity.name)) {
+                history.learn_name(node, name, is_here);
+            }
+        }
+        history.add_event(event.kind, node, &event.detail, self.now);
+    }
+
+    /// Answers HISTORY.
+    pub(super) fn search(&mut self, reply: Reply, query: HistoryQuery, now: Time) {
+        if let Some(error) = self.not_a_master("HISTORY") {
+            return self.reply_error(&reply, error);
+        }
+        let page = self.history.page(&query, &self.identity, &|number| self.queue.id(number), now);
+        if query.local || query.since.is_some() {
+            return self.reply(&reply, Body::HistoryAnswer(Box::new(page)));
+        }
+        let alive = self.registry.masters();
+        let peers = self.registry.view(now).into_iter().filter(|peer| peer.role != Some(Role::Worker)).map(|peer| {
+            let native = alive.iter().find(|it| Some(&it.presence.server_id) == peer.server_id.as_ref());
+            let reason = match (peer.status, peer.role) {
+                (Status::Unknown, _) => "it has never answered",
+                (Status::Timeout, _) => "it does not answer heartbeats",
+                (Status::Left, _) => "it has left",
+                (Status::Alive, None) => "it is another program, which does not know HISTORY",
+                (Status::Alive, Some(_)) => "there is no connection to it",
+            };
+            let (name, address) = (peer.name.unwrap_or(peer.key), peer.address);
+            let link = peer.server_id.zip(native.map(|native| native.link));
+            Peer { link, unreached: Unreached { name, address, reason: reason.to_owned() } }
+        });
+        self.searches.begin(reply, query, (self.identity.server_id.clone(), page), peers.collect(), now);
+    }
+}

@@ -1,0 +1,577 @@
+//! Connects the state machine for loans with the node: passes on what other masters say, and tells the farm and the
+//! group what the loans need of them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::Node;
+use super::ownership::ADOPTION;
+use mutirao_farm::loans::{Asked, Counts, LoanConfig, Loans, LocalMaster, Notice, Party, Proposal, Unagreed};
+use mutirao_machine::links::Reply;
+use mutirao_machine::{LinkId, LogLevel};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Body, ErrorAnswer, ErrorCode, EventKind, LoanAction, LoanAnswer, LoanView, MAX_QUOTE, Message, ReleaseAnswer,
+    RequestId, ServerId, StatusAck, WorkerMove, quote,
+};
+
+/// Time from a change of the loans in the ledger until they are checked. Changes come in bursts, and the leader may
+/// confirm an entry before this member has applied it.
+const CHECK_AFTER: Duration = Duration::from_secs(1);
+
+impl Node {
+    /// Enables lending and borrowing with these settings. Call it once, on a master, before the first input. `boot` is the one
+    /// of [`Node::restored`].
+    ///
+    /// # Errors
+    /// If the settings are out of range. The node then lends and borrows nothing.
+    pub fn lend(&mut self, settings: LoanConfig, boot: u32, seed: u64, now: Time) -> Result<(), String> {
+        settings.check().map_err(|error| error.to_string())?;
+        let loans = Loans::new(self.loan_own(), settings.clone(), u64::from(boot), seed, now);
+        (self.loans, self.loan_options) = (Some(Box::new(loans)), settings);
+        self.ledger_check.due = self.group.is_some().then_some(now);
+        Ok(())
+    }
+
+    /// The number of own workers that are lent or promised, and of borrowed workers.
+    #[doc(hidden)]
+    pub fn loan_counts(&self) -> (u64, u64) {
+        self.loans.as_ref().map_or((0, 0), |loans| loans.counts())
+    }
+
+    /// All current loans in both directions, for invariant checks.
+    #[doc(hidden)]
+    pub fn loan_views(&self, now: Time) -> Vec<LoanView> {
+        self.loans.as_ref().map_or_else(Vec::new, |loans| loans.views(now))
+    }
+
+    /// Own workers that get no jobs because they are promised to a borrower, for invariant checks.
+    #[doc(hidden)]
+    pub fn spoken_for(&self) -> impl Iterator<Item = &ServerId> {
+        self.farm.spoken_for()
+    }
+
+    fn loan_own(&self) -> LocalMaster {
+        LocalMaster {
+            server_id: self.identity.server_id.clone(),
+            name: self.identity.name.clone(),
+            group: self.config.group.clone(),
+            address: self.directory().own_address(),
+        }
+    }
+
+    pub(super) fn check_ledger_soon(&mut self, now: Time) {
+        self.ledger_check.due.get_or_insert(now + CHECK_AFTER);
+    }
+
+    /// Finds loans of this master that only the ledger knows, because they are from before a restart.
+    pub(super) fn check_ledger(&mut self, (): (), now: Time) {
+        let (Some(loans), Some(group)) = (&mut self.loans, &self.group) else { return };
+        let own = group.loans_of(&self.identity.server_id);
+        // Masters outside the group do not renew leases, so the ledger cannot tell whether their borrowed workers are
+        // still on the way.
+        let of_member: BTreeSet<&ServerId> =
+            own.iter().filter(|loan| group.has_member(&loan.borrower)).map(|loan| &loan.worker).collect();
+        let here = |worker: &ServerId| !of_member.contains(worker) || self.farm.is_borrowed(worker) == Some(false);
+        loans.in_ledger(&own, here, now);
+    }
+
+    /// Passes the known neighbours to the state machine if it wants to ask for workers.
+    pub(super) fn offer_neighbours(&mut self, now: Time) {
+        let wanted = |node: &Node| node.loans.as_ref().is_some_and(|loans| loans.wants_neighbours(now));
+        if self.stopped || !wanted(self) {
+            return;
+        }
+        self.tell_loans_load_now(now);
+        if !wanted(self) {
+            return;
+        }
+        let mut known = self.directory().neighbours();
+        known.retain(|neighbour| !self.marks.has_master(&neighbour.peer));
+        for neighbour in &mut known {
+            if let Some(it) = self.course.neighbours.get(&neighbour.address) {
+                (neighbour.name, neighbour.services) = (it.party.node_label.clone(), vec![super::course::sum_range()]);
+            }
+        }
+        let own = self.loan_own();
+        if let Some(loans) = &mut self.loans {
+            loans.rename(own);
+            loans.neighbours(known, now);
+        }
+    }
+
+    /// Handles a request about loans.
+    pub(super) fn loan_request(&mut self, reply: Reply, body: Body, now: Time) {
+        let Some(from) = self.links.get(reply.link).map(|link| link.remote.ip()) else {
+            return self.unanswered(&reply);
+        };
+        if self.loans.is_none() || self.stopped || (self.is_retiring() && matches!(body, Body::LoanRequest(_))) {
+            return self.no_loans(&reply, &body);
+        }
+        let speaker = self.directory().speaker(reply.link);
+        match body {
+            Body::LoanRequest(request) => {
+                let (known, trusted) = self.directory().borrower(&request, from, speaker);
+                let candidates = self.farm.own(&self.links).collect();
+                let Some(loans) = &mut self.loans else { return };
+                loans.asked(Asked { reply, from, request: *request, known, trusted, candidates }, now);
+            }
+            Body::Release(release) => {
+                let Some(loans) = &mut self.loans else { return };
+                loans.released(reply, speaker.as_ref(), from, *release, now);
+            }
+            Body::Returned(returned) => {
+                let worker = returned.loan_id.is_some().then(|| returned.worker.clone());
+                let Some(loans) = &mut self.loans else { return };
+                loans.returned(speaker.as_ref(), from, *returned, reply.id.as_ref(), now);
+                // Only native masters name the loan. For others the protocol defines no answer, but a sender that sets
+                // a request ID may wait for one.
+                match worker.is_some() || reply.id.is_some() {
+                    true => self.reply(&reply, Body::StatusAck(Box::new(StatusAck { worker, attempt: None }))),
+                    false => self.unanswered(&reply),
+                }
+            }
+            Body::LoanAction(action) => {
+                let Some(peer) = speaker else {
+                    let detail = "only a native master that has identified itself on this connection may send this";
+                    return self.reply_error(&reply, ErrorAnswer::new("LOANS", ErrorCode::NotAMember, detail));
+                };
+                let member = self.directory().is_fellow(&peer);
+                let Some(loans) = &mut self.loans else { return };
+                match *action {
+                    LoanAction::Renew { loans: ids } => loans.renew(reply, &peer, member, ids, now),
+                    other => loans.recalled(reply, &peer, other, now),
+                }
+            }
+            Body::Loans { after } => {
+                self.tell_loans_load_now(now);
+                let counts = self.roster().counts();
+                let Some(loans) = &self.loans else { return };
+                let mut answer = loans.answer(after.as_ref(), counts, now);
+                // A borrower that was restarted does not know whether the group agreed. The ledger does.
+                if let Some(group) = &self.group {
+                    let guests = answer.loans.iter_mut().filter(|view| !view.out && !view.agreed);
+                    guests.for_each(|view| view.agreed = group.holds(&view.loan_id));
+                }
+                self.reply(&reply, Body::LoansAnswer(Box::new(answer)));
+            }
+            _ => self.unanswered(&reply),
+        }
+    }
+
+    /// Refuses a request because this node is a worker, is stopping, or lends nothing. Foreign masters get a refusal in
+    /// their own protocol.
+    fn no_loans(&mut self, reply: &Reply, body: &Body) {
+        match body {
+            Body::LoanRequest(_) => {
+                let master = Some(self.identity.server_id.clone());
+                let answer = LoanAnswer::Rejected { master, reason: "refused".to_owned() };
+                self.reply(reply, Body::LoanAnswer(Box::new(answer)));
+            }
+            Body::Loans { .. } | Body::LoanAction(_) => {
+                let error = if self.stopped {
+                    Self::stopping("LOANS")
+                } else {
+                    let none =
+                        || ErrorAnswer::new("LOANS", ErrorCode::NotAMaster, "this node lends and borrows no workers");
+                    self.not_a_master("LOANS").unwrap_or_else(none)
+                };
+                self.reply_error(reply, error);
+            }
+            _ => self.unanswered(reply),
+        }
+    }
+
+    /// Logs that an owner with protocol version 2025/2 confirms the return of workers. Nothing depends on it.
+    pub(super) fn release_told(&mut self, link: LinkId, id: Option<&RequestId>, answer: &ReleaseAnswer, now: Time) {
+        let Some(remote) = self.links.get(link).map(|link| link.remote).filter(|_| self.loans.is_some()) else {
+            return;
+        };
+        let kind = if answer.completed { "release_completed" } else { "release_ack" };
+        let who = answer.master.as_ref().map_or_else(|| remote.to_string(), |master| quote(master.as_str(), MAX_QUOTE));
+        self.trace(false, kind, id, &who, now);
+    }
+
+    /// Adds a request ID to an order for a foreign worker. Strict programs ignore envelopes without one.
+    pub(super) fn mark_order(&mut self, id: &mut Option<RequestId>, body: &Body) {
+        if matches!(body, Body::Move(order) if order.native.is_none()) && id.is_none() {
+            *id = self.loans.as_mut().map(|loans| loans.mark());
+        }
+    }
+
+    /// Passes the group's answer to a loan proposal on.
+    pub(super) fn proposal_answered(&mut self, mark: u64, body: &Body, now: Time) {
+        let Some(loans) = &mut self.loans else { return };
+        let outcome = match body {
+            Body::LoanDone(done) => Ok(done.index.unwrap_or_default()),
+            Body::Error(error) => {
+                let why = format!("{}: {}", error.code.as_str(), error.detail);
+                Err(match error.code {
+                    ErrorCode::NoGroup | ErrorCode::BadField | ErrorCode::WrongState => Unagreed::Never(why),
+                    _ => Unagreed::Unknown(why),
+                })
+            }
+            _ => Err(Unagreed::Unknown("the group gave another answer".to_owned())),
+        };
+        loans.agreed(Proposal(mark - ADOPTION), outcome, now);
+    }
+
+    pub(super) fn on_loans(&mut self, notice: Notice, now: Time) {
+        match notice {
+            Notice::Ask { token, to: Party { address: Some(to), .. }, request, .. }
+                if self.ask_for_help(token, &to, request.load) => {}
+            Notice::Order { worker, order } if self.lend_enrolled(&worker, &order) => {}
+            Notice::Release { worker, .. } if self.release_enrolled(&worker, now) => {}
+            Notice::Notify { returned, .. }
+                if returned.loan_id.is_none() && self.was_enrolled_guest(&returned.worker) => {}
+            Notice::Ask { token, to, link, request_id, request } => {
+                let message = Message { id: Some(request_id), body: Body::LoanRequest(Box::new(request)) };
+                // If this fails, the state machine learns it by the token.
+                let _ = self.send_to_master(Some(token), &to, link, message, now);
+            }
+            Notice::Act { token, to, request_id, action } => {
+                let message = Message { id: Some(request_id), body: Body::LoanAction(Box::new(action)) };
+                let _ = self.send_to_master(Some(token), &to, None, message, now);
+            }
+            Notice::GiveBack { token, to, release } => {
+                let message = Message::plain(Body::Release(Box::new(release)));
+                let _ = self.send_to_master(Some(token), &to, None, message, now);
+            }
+            Notice::Notify { to, request_id, returned } => {
+                let worker = returned.worker.clone();
+                let message = Message { id: request_id, body: Body::Returned(Box::new(returned)) };
+                if let Err(why) = self.send_to_master(None, &to, None, message, now) {
+                    let text = format!("{} is not told that its worker {worker} returns: {why}", to.peer);
+                    self.log(LogLevel::Warn, text);
+                }
+            }
+            Notice::Drop { token } => {
+                if let Some(link) = self.outgoing.drop(token) {
+                    self.hang_up(link);
+                }
+            }
+            Notice::Completed { link, to, answer } => {
+                let message = Message::plain(Body::ReleaseAnswer(Box::new(answer)));
+                match to {
+                    _ if self.links.get(link).is_some() => self.send(link, message),
+                    Some(peer) => {
+                        let _ = self.send_to_master(None, &Party { peer, address: None }, None, message, now);
+                    }
+                    None => {}
+                }
+            }
+            Notice::Reserve { worker } => self.farm.reserve(&worker, true, now),
+            Notice::Free { worker } => self.farm.reserve(&worker, false, now),
+            Notice::Order { worker, order } | Notice::Release { worker, order } => {
+                let target = order.target.map(|target| self.directory().address_for_workers(target));
+                self.farm.send_off(&worker, WorkerMove { target, ..order }, now);
+            }
+            Notice::TakeBack { worker, epoch, reason } => {
+                self.log(LogLevel::Info, format!("worker {worker} is not lent: {reason}"));
+                self.farm.take_back(&worker, epoch, now);
+            }
+            Notice::Stop { worker, reason } => self.farm.cut_off(&worker, &reason, now),
+            Notice::Changed { kind, worker, peer, detail } => {
+                let Counts { local, lent, borrowed } = self.roster().counts();
+                let detail = format!("{detail}; {local} own workers here, {lent} lent, {borrowed} borrowed");
+                match (kind, worker, peer) {
+                    (EventKind::LoanRefused, None, Some(peer)) => self.refusal(peer, detail, now),
+                    (kind, worker, peer) => self.event(kind, worker.or(peer), None, detail),
+                }
+            }
+            Notice::Trace { out, kind, request_id, peer } => self.trace(out, kind, request_id.as_ref(), &peer, now),
+            Notice::Propose { proposal, record } => match (&mut self.group, &mut self.loans) {
+                (Some(group), _) => group.ask(ADOPTION + proposal.0, LoanAction::Record(record), now),
+                (None, Some(loans)) => {
+                    let why = "this master is not part of a group that agrees on loans".to_owned();
+                    loans.agreed(proposal, Err(Unagreed::Never(why)), now);
+                }
+                (None, None) => {}
+            },
+            // Only the welcome of a native worker has an epoch, and `worker_seen` takes the notice for that.
+            Notice::AtHome { .. } => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mutirao_farm::loans::Saturation;
+    use mutirao_machine::masters::Neighbour;
+    use mutirao_machine::{Config, Effect, Identity, Input, Machine, Output};
+    use mutirao_wire::{
+        Epoch, GroupId, LentWorker, LoanId, LoanRecord, LoanRequest, MoveKind, NativeWorker, OfferTerms, OfferedWorker,
+        ServiceName, ServiceOffer, WorkerAlive,
+    };
+    use std::net::SocketAddr;
+    use std::time::Duration;
+
+    fn id(text: &str) -> ServerId {
+        ServerId::new(text).unwrap()
+    }
+
+    fn master() -> Node {
+        let identity = Identity { server_id: id("A"), name: "a".to_owned() };
+        let mut node = Node::new(Config::default(), identity, 1, Time::ZERO).unwrap();
+        node.lend(LoanConfig { keep: 0, ..LoanConfig::default() }, 1, 1, Time::ZERO).unwrap();
+        let at = SocketAddr::from(([127, 0, 0, 1], 9101));
+        for link in [2, 4] {
+            node.handle(Input::LinkOpened { link: LinkId(link), local: at, remote: at }, Time::ZERO);
+        }
+        node
+    }
+
+    /// The messages to a native worker that says ALIVE on this link.
+    fn alive_on(
+        node: &mut Node,
+        link: u64,
+        worker: &str,
+        owner: Option<&str>,
+        loan: Option<&LoanId>,
+        now: Time,
+    ) -> Vec<Body> {
+        let link = LinkId(link);
+        let services = vec![ServiceOffer {
+            name: ServiceName::new("query").unwrap(),
+            methods: vec![ServiceName::new("run").unwrap()],
+            idempotent: Vec::new(),
+        }];
+        let epoch = loan.map(|_| Epoch { generation: 0, counter: 7 });
+        let native = NativeWorker {
+            name: worker.to_owned(),
+            slots: 1,
+            services,
+            epoch,
+            loan_id: loan.cloned(),
+            jobs: Vec::new(),
+        };
+        let (worker, owner) = (id(worker), owner.map(str::to_owned));
+        let alive = WorkerAlive { worker, owner, listens: None, native: Some(Box::new(native)) };
+        let message = Message::plain(Body::WorkerAlive(Box::new(alive)));
+        node.handle(Input::Message { link, message }, now);
+        let outputs = std::iter::from_fn(|| node.poll_output());
+        let said = outputs.filter_map(|output| match output {
+            Output::Send { link: to, message } if to == link => Some(message.body),
+            _ => None,
+        });
+        said.collect()
+    }
+
+    /// Puts the state machine in need of workers, with B as the only neighbour.
+    fn needs(loans: &mut Loans) -> Saturation {
+        let saturated = Saturation {
+            saturated: true,
+            pending: 150,
+            capacity: 100,
+            release: 60,
+            workers: 1,
+            ..Saturation::default()
+        };
+        loans.load(saturated.clone(), Time::ZERO);
+        let known = Neighbour {
+            peer: id("B"),
+            name: "b".into(),
+            address: "127.0.0.1:9102".parse().unwrap(),
+            link: None,
+            native: true,
+            alive: true,
+            saturated: false,
+            score: 1,
+            member: false,
+            services: Vec::new(),
+            asks_back: false,
+        };
+        loans.neighbours(vec![known], Time::ZERO);
+        saturated
+    }
+
+    /// A sends a request to B on a connection of its own. Returns the connection and the request ID.
+    fn asks(node: &mut Node) -> (LinkId, RequestId) {
+        let loans = node.loans.as_mut().unwrap();
+        needs(loans);
+        node.carry_out_effects(Time::ZERO);
+        let link = std::iter::from_fn(|| node.poll_output()).find_map(|output| match output {
+            Output::Open { link, .. } => Some(link),
+            _ => None,
+        });
+        let (link, at) = (link.unwrap(), SocketAddr::from(([127, 0, 0, 1], 9102)));
+        node.handle(Input::LinkOpened { link, local: at, remote: at }, Time::ZERO);
+        let mark = std::iter::from_fn(|| node.poll_output()).find_map(|output| match output {
+            Output::Send { link: to, message } if to == link => message.id,
+            _ => None,
+        });
+        (link, mark.unwrap())
+    }
+
+    /// The events about refusals, and whether the connection was closed.
+    fn told(node: &mut Node, link: LinkId) -> (Vec<String>, bool) {
+        let (mut refusals, mut closed) = (Vec::new(), false);
+        while let Some(output) = node.poll_output() {
+            match output {
+                Output::Event(event) if event.kind == EventKind::LoanRefused => refusals.push(event.detail),
+                Output::Close { link: which } => closed |= which == link,
+                _ => {}
+            }
+        }
+        (refusals, closed)
+    }
+
+    #[test]
+    fn an_answer_that_cannot_be_read_fails_the_request_at_once_and_one_that_bears_another_mark_counts() {
+        let mut node = master();
+        let (link, _) = asks(&mut node);
+        node.handle(Input::Stray { link, line: "hm".to_owned(), wrong: None }, Time::ZERO);
+        assert_eq!(told(&mut node, link), (Vec::new(), false), "the answer may come yet");
+        let wrong = Some("a response_accepted whose `worker_details` is no list of workers");
+        node.handle(Input::Stray { link, line: "{..}".to_owned(), wrong }, Time::ZERO);
+        let (refusals, closed) = told(&mut node, link);
+        assert!(closed && refusals.len() == 1 && refusals[0].contains("is no list of workers: `{..}`"), "{refusals:?}");
+
+        let answer = LoanAnswer::Rejected { master: Some(id("B")), reason: "high_load".to_owned() };
+        let body = Body::LoanAnswer(Box::new(answer));
+        for echo in [Some(None), Some(RequestId::new("another")), None] {
+            let mut node = master();
+            let (link, mark) = asks(&mut node);
+            let message = Message { id: echo.unwrap_or(Some(mark)), body: body.clone() };
+            node.handle(Input::Message { link, message }, Time::ZERO);
+            let (refusals, closed) = told(&mut node, link);
+            assert!(closed && refusals[0].contains("b refuses: high_load"), "{refusals:?}");
+        }
+    }
+
+    #[test]
+    fn an_answer_that_comes_too_late_is_in_the_log_with_its_mark() {
+        let mut node = master();
+        let body = Body::LoanDone(Box::new(mutirao_wire::LoanDone {
+            action: "RENEW".to_owned(),
+            index: None,
+            renewed: Vec::new(),
+        }));
+        let message = Message { id: RequestId::new("late-1"), body };
+        node.handle(Input::Message { link: LinkId(1), message }, Time::ZERO);
+        let log = std::iter::from_fn(|| node.poll_output()).filter_map(|output| match output {
+            Output::Log { text, .. } => Some(text),
+            _ => None,
+        });
+        let log: Vec<String> = log.collect();
+        assert!(
+            log.iter().any(|text| text.contains("loans_renewed") && text.ends_with("request_id late-1")),
+            "{log:?}"
+        );
+    }
+
+    /// B lends the worker `w` to A, which then no longer needs it.
+    fn promised_for_nothing(node: &mut Node, loan: &LoanId) {
+        let loans = node.loans.as_mut().unwrap();
+        let saturated = needs(loans);
+        let token = std::iter::from_fn(|| loans.poll_effect()).find_map(|effect| match effect {
+            Effect::Notice(Notice::Ask { token, .. }) => Some(token),
+            _ => None,
+        });
+        let epoch = Epoch { generation: 0, counter: 7 };
+        let terms = OfferTerms { loan_id: loan.clone(), epoch, lease: Duration::from_secs(30), agreed: true };
+        let workers = vec![OfferedWorker { worker: id("w"), address: None, terms: Some(terms) }];
+        let answer = LoanAnswer::Accepted { master: Some(id("B")), offered: 1, workers, dialect: None };
+        loans.answered(token.unwrap(), answer, Time::ZERO);
+        loans.load(Saturation { saturated: false, released: true, pending: 0, ..saturated }, Time::ZERO);
+        while loans.poll_effect().is_some() {}
+    }
+
+    #[test]
+    fn who_comes_when_it_is_not_needed_any_more_is_sent_home_behind_its_welcome() {
+        let (mut node, loan) = (master(), LoanId::new("B-1").unwrap());
+        promised_for_nothing(&mut node, &loan);
+        let told = alive_on(&mut node, 2, "w", Some("B"), Some(&loan), Time::ZERO);
+        let [_, Body::Move(order)] = told.as_slice() else { panic!("{told:?}") };
+        assert_eq!(order.kind, MoveKind::Return);
+        assert_eq!(order.native.as_ref().unwrap().loan_id.as_ref(), Some(&loan));
+    }
+
+    #[test]
+    fn a_worker_is_counted_once_wherever_it_is() {
+        let (mut node, loan) = (master(), LoanId::new("B-1").unwrap());
+        let comes = |node: &mut Node, link: u64, worker: &str, owner: Option<&str>, loan: Option<&LoanId>| {
+            alive_on(node, link, worker, owner, loan, Time::ZERO)
+        };
+        comes(&mut node, 2, "own", None, None);
+        assert_eq!(node.roster().counts(), Counts { local: 1, lent: 0, borrowed: 0 });
+        // The worker has its order but has not left yet.
+        let request = LoanRequest {
+            master: Some(id("C")),
+            name: None,
+            address: Some("127.0.0.1:9103".parse().unwrap()),
+            port: None,
+            load: 150,
+            capacity: 100,
+            needed: 1,
+            native: None,
+            dialect: None,
+        };
+        let message = Message { id: RequestId::new("r"), body: Body::LoanRequest(Box::new(request)) };
+        node.handle(Input::Message { link: LinkId(4), message }, Time::ZERO);
+        assert!(node.farm.link_of(&id("own")).is_some(), "it is here");
+        assert_eq!(node.roster().counts(), Counts { local: 0, lent: 1, borrowed: 0 });
+        node.handle(Input::LinkClosed { link: LinkId(2), reason: "gone".to_owned() }, Time::ZERO);
+        assert_eq!(node.roster().counts(), Counts { local: 0, lent: 1, borrowed: 0 });
+
+        let mut node = master();
+        promised_for_nothing(&mut node, &loan);
+        comes(&mut node, 4, "w", Some("B"), Some(&loan));
+        assert_eq!(node.roster().counts(), Counts { local: 0, lent: 0, borrowed: 1 });
+    }
+
+    #[test]
+    fn a_loan_that_only_the_ledger_knows_is_ended_there_and_a_quiet_ledger_is_not_checked() {
+        let run = |node: &mut Node, span: Duration| {
+            let until = node.now + span;
+            while let Some(due) = node.deadline().filter(|due| *due <= until) {
+                node.handle(Input::Tick, due);
+                while let Some(output) = node.poll_output() {
+                    if let Output::WriteGroup { ticket, .. } = output {
+                        node.handle(Input::GroupWritten { through: ticket }, due);
+                    }
+                }
+            }
+        };
+        let [owner, borrower, worker] = ["A", "B", "w"].map(|id| ServerId::new(id).unwrap());
+        let identity = Identity { server_id: owner.clone(), name: "a".to_owned() };
+        let mut node = Node::new(Config::default(), identity, 1, Time::ZERO).unwrap();
+        let stored = mutirao_machine::StoredGroup::fresh(GroupId::new("12345678").unwrap());
+        node.agree(Default::default(), stored, [7; 32], 1, Time::ZERO).unwrap();
+        node.lend(LoanConfig::default(), 2, 1, Time::ZERO).unwrap();
+        run(&mut node, CHECK_AFTER * 5);
+        assert_eq!(node.ledger_check.due, None);
+
+        // A proposal from before the restart is committed late.
+        let (loan_id, lease) = (LoanId::new("A-1").unwrap(), Duration::from_secs(30));
+        let epoch = Epoch { generation: 0, counter: 1 };
+        let loan = LentWorker { loan_id: loan_id.clone(), worker, owner, borrower, epoch, lease };
+        node.group.as_mut().unwrap().ask(99, LoanAction::Record(LoanRecord::Lend(loan)), node.now);
+        run(&mut node, CHECK_AFTER / 2);
+        assert!(node.group.as_ref().unwrap().holds(&loan_id));
+        run(&mut node, CHECK_AFTER * 5);
+        assert!(!node.group.as_ref().unwrap().holds(&loan_id));
+        assert_eq!(node.ledger_check.due, None);
+    }
+
+    #[test]
+    fn a_guest_is_an_orphan_only_without_a_loan() {
+        let mut node = master();
+        alive_on(&mut node, 2, "lent", Some("B"), LoanId::new("B-7").as_ref(), Time::ZERO);
+        alive_on(&mut node, 4, "orphan", Some("B"), None, Time::ZERO);
+        assert_eq!(node.roster().orphans(), [(id("orphan"), id("B"), Epoch::default())]);
+    }
+
+    #[test]
+    fn a_worker_that_comes_home_gets_a_higher_epoch_and_keeps_it() {
+        let mut node = master();
+        let mut welcome = || match alive_on(&mut node, 2, "w", None, LoanId::new("A-7").as_ref(), Time::ZERO).pop() {
+            Some(Body::WorkerWelcome(welcome)) => welcome.terms.unwrap().epoch,
+            other => panic!("{other:?}"),
+        };
+        let first = welcome();
+        assert!(first > Epoch { generation: 0, counter: 7 });
+        assert_eq!(welcome(), first, "it asks again before it has read the first welcome");
+    }
+}

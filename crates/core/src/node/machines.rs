@@ -1,0 +1,119 @@
+//! Drives all state machines of a node in the same way, from one table.
+
+use super::Node;
+use mutirao_machine::{Effect, Machine, Output};
+use mutirao_wire::Body;
+use mutirao_wire::time::Time;
+
+/// The most rounds in which the state machines may react to each other's effects after one input.
+pub(super) const ROUNDS: u32 = 1000;
+
+/// Declares [`Node`] from its state machines and its other fields, with the methods that visit every machine.
+macro_rules! node {
+    (
+        |$config:ident, $identity:ident, $boot:ident, $seed:ident, $now:ident|
+        machines { $($(#[$about:meta])* $name:ident: $machine:ty = $new:expr => $handler:path,)+ }
+        state { $($(#[$doc:meta])* $field:ident: $type:ty $(= $value:expr)?,)+ }
+    ) => {
+        /// A node with all its state. See the documentation of the parent module for how to drive it.
+        // Not Clone, Eq or Hash, because the Raft engine is not.
+        #[derive(Debug)]
+        pub struct Node {
+            $($(#[$about])* $name: $machine,)+
+            $($(#[$doc])* $field: $type,)+
+        }
+
+        impl Node {
+            const MACHINES: usize = [$(stringify!($name)),+].len();
+
+            fn assemble($config: &Config, $identity: &Identity, $boot: u32, $seed: u64, $now: Time) -> Node {
+                Node { $($name: $new,)+ $($field: machines::node!(@value $($value)?),)+ }
+            }
+
+            /// The deadline of each machine that runs, by name.
+            #[inline]
+            fn deadlines(&self) -> [(&'static str, Option<Time>); Node::MACHINES] {
+                [$((stringify!($name), self.$name.deadline().filter(|_| self.runs::<$machine>()))),+]
+            }
+
+            fn tick_machines(&mut self, now: Time) {
+                $(if self.runs::<$machine>() { self.$name.tick(now); })+
+            }
+
+            fn excuse_machines(&mut self, lost: std::time::Duration, now: Time) {
+                $(self.$name.excuse(lost, now);)+
+            }
+
+            fn check_machines(&self) {
+                $(self.$name.check_invariants();)+
+            }
+
+            #[inline]
+            fn has_effects(&mut self) -> bool {
+                $(self.$name.outbox().is_some_and(|outbox| !outbox.is_empty()))||+
+            }
+
+            /// Carries out the effects of one machine after the other.
+            fn round(&mut self, now: Time) {
+                $(while self.$name.outbox().is_some_and(|outbox| !outbox.is_empty()) {
+                    if let Some(effect) = self.$name.poll_effect() {
+                        self.apply(effect, $handler, now);
+                    }
+                })+
+            }
+        }
+    };
+    (@value) => { Default::default() };
+    (@value $value:expr) => { $value };
+}
+pub(super) use node;
+
+impl Node {
+    pub(super) fn runs<M: Machine>(&self) -> bool {
+        !self.stopped || (M::RUNS_WHILE_STOPPING && !self.ended)
+    }
+
+    /// Carries out the effects of all state machines until none is left. Returns whether there were any.
+    pub(super) fn carry_out_effects(&mut self, now: Time) -> bool {
+        for round in 0..ROUNDS {
+            if !self.has_effects() {
+                return round > 0;
+            }
+            self.round(now);
+        }
+        // Normally a few rounds are enough. Beyond the limit, the rest waits for the next input.
+        debug_assert!(false, "the state machines of this node trigger each other without end");
+        true
+    }
+
+    /// Carries out one effect of any machine.
+    pub(super) fn apply<N>(&mut self, effect: Effect<N>, handler: impl Fn(&mut Node, N, Time), now: Time) {
+        match effect {
+            Effect::Notice(notice) => handler(self, notice, now),
+            Effect::Output(Output::Send { link, mut message }) => {
+                if let Body::Move(order) = &message.body {
+                    self.precede_order(link, order);
+                }
+                self.mark_order(&mut message.id, &message.body);
+                self.send(link, message);
+            }
+            Effect::Output(output) => self.outputs.push_back(output),
+            Effect::Answer { mut reply, body } => {
+                self.mark_order(&mut reply.id, &body);
+                self.reply(&reply, body);
+            }
+            Effect::Unanswered { reply } => self.unanswered(&reply),
+            Effect::Close { link } => {
+                self.forget_link(link, "closed here", now);
+                self.outputs.push_back(Output::Close { link });
+            }
+            Effect::Event { kind, server_id, address, detail } => self.event(kind, server_id, address, detail),
+            Effect::LogLimited { level, subject, text } => self.log_limited(level, &subject, text, now),
+            Effect::Decision { about, text, folds: true } => self.decisions.fold(about, text, now),
+            Effect::Decision { about, text, folds: false } => self.decisions.note(about, text, now),
+        }
+    }
+
+    /// The handler for a machine that has nothing to tell the others.
+    pub(super) fn nothing(&mut self, (): (), _: Time) {}
+}

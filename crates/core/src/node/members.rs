@@ -1,0 +1,268 @@
+//! Joins the peers that this node calls and the members of gossip to one registry, in which each change is one event.
+//!
+//! Up to [`FEW_MASTERS`], heartbeats decide the status of a peer, and gossip only adds the masters that are not called. Above
+//! that, gossip decides, and the registry spares members their heartbeats.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Node;
+use mutirao_machine::{FEW_MASTERS, LinkId};
+use mutirao_peers::gossip::Member;
+use mutirao_peers::peer::Hearsay;
+use mutirao_wire::gossip::{State, WebServer};
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{Address, DRAINED, EventKind, Learnt, NodeEntry, Role, ServerId, ServiceName, ServiceOffer, Status};
+
+/// What the node remembers for this.
+#[derive(Debug, Default)]
+pub(super) struct Cluster {
+    is_large: bool,
+    /// The status of each member, as events have told it.
+    told: BTreeMap<ServerId, Status>,
+    next_turn: Time,
+    /// What only heartbeats tell, as peers last heard it: whether this node leads, and the methods of its services.
+    announced: (bool, Vec<ServiceOffer>),
+}
+
+const EVENTS: [(Status, EventKind); 3] = [
+    (Status::Alive, EventKind::PeerAlive),
+    (Status::Timeout, EventKind::PeerTimeout),
+    (Status::Left, EventKind::PeerLeft),
+];
+
+fn status_of(member: &Member) -> Status {
+    match member.state {
+        State::Alive | State::Suspect | State::Refused => Status::Alive,
+        State::Timeout => Status::Timeout,
+        State::Left => Status::Left,
+    }
+}
+
+impl Node {
+    /// The known nodes, as `NODES` reports them, ordered by key.
+    pub fn registry(&self, now: Time) -> Vec<NodeEntry> {
+        let mut entries = self.registry.view(now);
+        let Some(gossip) = &self.gossip else { return entries };
+        for entry in entries.iter_mut().filter(|_| self.cluster.is_large) {
+            let member = entry.server_id.as_ref().and_then(|id| self.member(id));
+            if let Some(member) = member.filter(|member| status_of(member) == entry.status) {
+                let heard = gossip.contact(&member.server_id).map(|contact| now.since(contact.heard));
+                entry.last_seen = entry.last_seen.into_iter().chain(heard).min();
+                entry.reason = self.reason_for(member, now);
+            }
+        }
+        // A row counts once its first call has an outcome, unless that is a failure which gossip explains. Of the nodes that have
+        // had an address, only the last is shown.
+        let is_gone = |address: &Address| {
+            self.other_members().filter(|it| it.profile.address == *address).map(|it| it.state.is_live()).max()
+                == Some(false)
+        };
+        let rows = || {
+            self.registry
+                .rows()
+                .filter(|row| row.status != Status::Unknown || (row.trouble.is_some() && !is_gone(&row.address)))
+        };
+        let called: BTreeSet<&ServerId> = rows().flat_map(|row| &row.server_id).collect();
+        let mut taken: BTreeSet<&Address> = rows().map(|row| &row.address).collect();
+        taken.insert(&gossip.own().profile.address);
+        let mut added: Vec<&Member> = self.other_members().filter(|it| !called.contains(&it.server_id)).collect();
+        added.sort_by_key(|member| (!member.state.is_live(), now.since(member.since)));
+        added.retain(|member| taken.insert(&member.profile.address));
+        entries.retain(|row| {
+            let is_it = |it: &&Member| it.profile.address == row.address || it.server_id.as_str() == row.key;
+            row.status != Status::Unknown || !added.iter().any(is_it)
+        });
+        entries.extend(added.into_iter().map(|member| self.entry_of(member, now)));
+        entries.sort_by(|one, other| one.key.cmp(&other.key));
+        for entry in entries.iter_mut().filter(|it| it.server_id.as_ref().is_some_and(|id| self.marks.has_master(id))) {
+            // Without a score, no client is sent there.
+            (entry.score, entry.reason) = (None, format!("{DRAINED}; {}", entry.reason));
+        }
+        entries
+    }
+
+    /// Whether gossip has replaced the heartbeats between masters.
+    #[doc(hidden)]
+    pub fn is_in_large_cluster(&self) -> bool {
+        self.cluster.is_large
+    }
+
+    /// Whether there are signs that a native master is gone: a suspicion, or the loss of the connection to it.
+    #[doc(hidden)]
+    pub fn doubts(&self, master: &ServerId) -> bool {
+        let was_connected = self.registry.rows_of(master).any(|row| row.seen.is_some());
+        let is_suspected = self.member(master).is_some_and(|member| member.state != State::Alive);
+        (was_connected && self.link_to(master).is_none()) || (is_suspected && (self.cluster.is_large || !was_connected))
+    }
+
+    /// The healthy web servers of the other live masters, but for those on the loopback of another machine.
+    #[doc(hidden)]
+    pub fn remote_servers(&self) -> impl Iterator<Item = &WebServer> {
+        let own = self.gossip.as_ref().map(|gossip| &gossip.own().profile.address.host);
+        self.other_members().filter(|member| member.state.is_live()).flat_map(move |Member { profile, .. }| {
+            let is_here = profile.address.is_loopback() || Some(&profile.address.host) == own;
+            profile.servers.iter().filter(move |server| is_here || !server.address.is_loopback())
+        })
+    }
+
+    /// Whether a native node or one of its workers offers this service.
+    pub(super) fn is_offered_by(&self, id: &ServerId, service: &ServiceName) -> bool {
+        let offered = self.member(id).map(|member| member.profile.services.contains(service)).or_else(|| {
+            let presence = self.registry.rows_of(id).find_map(|row| row.presence.as_ref())?;
+            Some(presence.services.iter().any(|offer| offer.name == *service))
+        });
+        offered.is_some_and(|offered| offered || service.as_str() == "system")
+    }
+
+    pub(super) fn member_changed(&mut self, before: Option<&Member>, member: &Member, now: Time) {
+        let (id, status) = (&member.server_id, status_of(member));
+        if before.map_or(State::Alive, |before| before.state) != member.state && status != Status::Left {
+            self.note_suspicion(before, member, now);
+        }
+        self.pass_hearsay(id, now);
+        if before.is_some_and(|before| status_of(before) == status && before.profile.run == member.profile.run) {
+            return;
+        }
+        let (address, reason) = (&member.profile.address, self.reason_for(member, now));
+        let answered = || self.registry.rows().filter(|row| row.status != Status::Unknown);
+        if let Some(row) = answered().find(|row| row.server_id.as_ref() == Some(id)) {
+            self.cluster.told.entry(id.clone()).or_insert(row.status);
+        } else if answered().all(|row| row.address != *address)
+            && self.cluster.told.insert(id.clone(), status) != Some(status)
+            && let Some((_, kind)) = EVENTS.into_iter().find(|(of, _)| *of == status)
+        {
+            self.event(kind, Some(id.clone()), Some(address.clone()), reason.clone());
+        }
+        if self.cluster.is_large {
+            match status {
+                Status::Timeout => self.registry.time_out(id, &reason, now),
+                Status::Left => self.registry.left(id, now),
+                _ => self.registry.call(id, Some(address), now),
+            }
+            self.group_may_see(now);
+        }
+        let is_large = self.gossip.as_ref().is_some_and(|gossip| gossip.members().live() > FEW_MASTERS);
+        if std::mem::replace(&mut self.cluster.is_large, is_large) != is_large {
+            let peers: Vec<ServerId> = self.registry.rows().filter_map(|row| row.server_id.clone()).collect();
+            peers.iter().for_each(|peer| self.pass_hearsay(peer, now));
+        }
+    }
+
+    pub(super) fn member_forgotten(&mut self, Member { server_id, profile, .. }: &Member) {
+        let has_row =
+            self.registry.rows().any(|row| row.server_id.as_ref() == Some(server_id) || row.address == profile.address);
+        if self.cluster.told.remove(server_id).is_some() && !has_row {
+            let detail = format!("gone for {} s", Seconds(self.config.forget));
+            self.event(EventKind::PeerForgotten, Some(server_id.clone()), Some(profile.address.clone()), detail);
+        }
+    }
+
+    /// Takes note of an event about a row. Returns whether it tells something that gossip has not told.
+    pub(super) fn is_news(&mut self, kind: EventKind, peer: &ServerId) -> bool {
+        let Some(told) = self.cluster.told.get_mut(peer) else { return true };
+        match EVENTS.into_iter().find(|(_, of)| *of == kind) {
+            Some((status, _)) => std::mem::replace(told, status) != status,
+            None => kind == EventKind::PeerReplaced,
+        }
+    }
+
+    /// Tells the registry what gossip says about a peer.
+    pub(super) fn pass_hearsay(&mut self, peer: &ServerId, now: Time) {
+        let member = self.member(peer).filter(|_| self.cluster.is_large);
+        let hearsay = member.map(|member| Hearsay { is_live: member.state.is_live(), load: member.profile.load });
+        self.registry.set_hearsay(peer, hearsay, now);
+    }
+
+    /// The other side has closed this link. If it led to a spared member, that is probed at once.
+    pub(super) fn doubt_peer_on(&mut self, link: LinkId, now: Time) {
+        let peer = self.registry.peer_of(link).filter(|_| self.cluster.is_large && !self.stopped);
+        if let (Some(peer), Some(gossip)) = (peer, &mut self.gossip) {
+            gossip.doubt(peer, now);
+        }
+    }
+
+    /// Sends the heartbeats that remain in a large cluster. Called with each probe, so that they need no wake-up.
+    pub(super) fn call_spared(&mut self, now: Time) {
+        if !self.cluster.is_large {
+            return;
+        }
+        let current = (self.group_presence().leader.as_ref() == Some(&self.identity.server_id), self.known_services());
+        if self.cluster.announced != current {
+            self.cluster.announced = current;
+            self.registry.hurry(now);
+        }
+        if self.cluster.next_turn <= now {
+            self.cluster.next_turn = now + self.config.interval;
+            self.registry.call_next(now);
+            // Heartbeats renew the loans between groups.
+            let partners = self.loans.iter().flat_map(|loans| loans.lent().chain(loans.guests()));
+            for partner in partners.map(|(_, master)| master).collect::<BTreeSet<_>>() {
+                self.registry.call(partner, None, now);
+            }
+        }
+    }
+
+    pub(super) fn member(&self, id: &ServerId) -> Option<&Member> {
+        self.gossip.as_ref()?.members().get(id).map(|member| &**member)
+    }
+
+    fn other_members(&self) -> impl Iterator<Item = &Member> {
+        let all = self.gossip.iter().flat_map(|gossip| gossip.members().iter());
+        all.map(|member| &**member).filter(|member| member.server_id != self.identity.server_id)
+    }
+
+    fn entry_of(&self, member: &Member, now: Time) -> NodeEntry {
+        let Member { server_id, profile, .. } = member;
+        let contact = self.gossip.as_ref().and_then(|gossip| gossip.contact(server_id));
+        NodeEntry {
+            key: server_id.to_string(),
+            server_id: Some(server_id.clone()),
+            name: Some(profile.name.clone()),
+            address: profile.address.clone(),
+            role: Some(Role::Master),
+            group: Some(profile.group.clone()),
+            group_id: None,
+            leads: false,
+            status: status_of(member),
+            last_seen: Some(now.since(contact.map_or(member.since, |contact| contact.heard))),
+            rtt: contact.and_then(|contact| contact.rtt),
+            load: Some(profile.load),
+            // Clients are redirected only to masters that this node calls.
+            score: None,
+            learnt: Learnt::Heartbeat,
+            reason: self.reason_for(member, now),
+        }
+    }
+
+    fn reason_for(&self, member: &Member, now: Time) -> String {
+        let rest = match member.state {
+            State::Alive => return "alive according to gossip".to_owned(),
+            State::Left => return format!("said goodbye {} s ago", Seconds(now.since(member.since))),
+            State::Suspect | State::Refused => "it may still refute that",
+            State::Timeout => "it did not refute that in time",
+        };
+        let when = member.suspicion.as_ref().map_or(member.since, |(_, when)| *when);
+        format!("suspected by {} {} s ago; {rest}", self.accuser_of(member), Seconds(now.since(when)))
+    }
+
+    /// Keeps the steps of a suspicion for `WHY`, because the member itself forgets one that is refuted.
+    fn note_suspicion(&mut self, before: Option<&Member>, member: &Member, now: Time) {
+        let (name, by) = (&member.profile.name, self.accuser_of(member));
+        let text = match (member.state, before) {
+            (State::Suspect, _) => format!("{name} is suspected by {by}: it did not answer a probe"),
+            (State::Refused, _) => format!("{name} is suspected by {by}: it no longer listens at its address"),
+            (State::Timeout, _) => format!("{name} did not refute the suspicion of {by} in time"),
+            (State::Alive, Some(before)) if before.state != State::Left => {
+                format!("{name} has refuted the suspicion of {}", self.accuser_of(before))
+            }
+            _ => return,
+        };
+        self.decisions.note(member.server_id.to_string(), text, now);
+    }
+
+    fn accuser_of(&self, member: &Member) -> String {
+        let Some((by, _)) = &member.suspicion else { return "another master".to_owned() };
+        self.member(by)
+            .map_or_else(|| by.tag().to_owned(), |it| format!("{} at {}", it.profile.name, it.profile.address))
+    }
+}

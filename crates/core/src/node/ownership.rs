@@ -1,0 +1,95 @@
+//! Ownership of workers: sends orphans home, or finds new owners for them.
+//!
+//! ```text
+//!   an orphan registers here          its owner is TIMEOUT for --forget-owner      the ledger has it
+//!   ───────────────────────> guest ─────────────────────────────────────────> ADOPT ─────────────> sent to its new owner
+//!                             │ its owner is ALIVE again
+//!                             └──────────────────────────> sent home
+//! ```
+
+use std::time::Duration;
+
+use super::Node;
+use mutirao_machine::LogLevel;
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{Adoption, Body, Epoch, EventKind, LoanAction, MAX_ADOPTED, Orphan, Status};
+
+/// Pause after the group has refused an adoption.
+const AGAIN: Duration = Duration::from_secs(5);
+
+/// The mark of a request to the group for new owners. There is one at a time. Higher marks are proposals of loans.
+pub(super) const ADOPTION: u64 = 1;
+
+impl Node {
+    /// Sends guests home whose owner is back. Asks the group to adopt those whose owner is gone for good.
+    pub(super) fn check_orphans(&mut self, (): (), now: Time) {
+        self.orphan_check.due = self.farm.has_guests().then(|| now + self.config.interval);
+        self.dismiss_drained(now);
+        let mut orphans = Vec::new();
+        for (worker, owner, epoch) in self.roster().orphans() {
+            match self.directory().standing_of(&owner) {
+                // A drained master keeps its workers, however long it is switched off.
+                _ if self.marks.has_master(&owner) => {}
+                Some((Status::Alive, _, address)) => self.farm.send_to_owner(&worker, &owner, epoch, address, now),
+                Some((_, silent, _)) if silent >= self.config.forget_owner && self.directory().is_member(&owner) => {
+                    orphans.push(Orphan { worker, owner, generation: epoch.generation });
+                }
+                _ => {}
+            }
+        }
+        if orphans.is_empty() || std::mem::replace(&mut self.adopting, true) {
+            return;
+        }
+        orphans.truncate(MAX_ADOPTED);
+        let (count, span) = (orphans.len(), Seconds(self.config.forget_owner));
+        let Orphan { worker, owner, .. } = &orphans[0];
+        let text = format!(
+            "{count} workers here have had no owner for {span} s, the first is {worker} of {owner}: asking the group \
+             for new owners"
+        );
+        self.log(LogLevel::Info, text);
+        let master = self.identity.server_id.clone();
+        if let Some(group) = &mut self.group {
+            group.ask(ADOPTION, LoanAction::Adopt { master, workers: orphans }, now);
+        }
+    }
+
+    /// Handles the group's answer to the request for new owners.
+    pub(super) fn adoption_answered(&mut self, body: &Body, now: Time) {
+        self.adopting = false;
+        if let Body::Error(error) = body {
+            self.orphan_check.due = self.orphan_check.due.max(Some(now + AGAIN));
+            let (code, detail) = (error.code.as_str(), &error.detail);
+            self.log(
+                LogLevel::Info,
+                format!("the group has not assigned new owners to orphaned workers yet: {code}: {detail}"),
+            );
+        }
+    }
+
+    /// The ledger has recorded new owners for these workers.
+    pub(super) fn adopted(&mut self, adoptions: Vec<Adoption>, now: Time) {
+        let own_id = self.identity.server_id.clone();
+        for Adoption { worker, from, owner, generation } in adoptions {
+            let here = self.farm.is_native(&worker);
+            if owner != own_id && from != own_id && !here {
+                continue;
+            }
+            let detail = format!("worker {worker} of {from} belongs to {owner} now, generation {generation}");
+            self.decisions.note(worker.as_str().to_owned(), detail.clone(), now);
+            self.event(EventKind::WorkerAdopted, Some(worker.clone()), None, detail);
+            if let Some(loans) = self.loans.as_mut().filter(|_| from == own_id) {
+                loans.disowned(&worker, now);
+            }
+            if !here {
+                continue;
+            }
+            let epoch = Epoch { generation, counter: 0 };
+            if owner == own_id {
+                self.farm.rebind(&worker, &owner, epoch, now);
+            } else if let Some(address) = self.directory().address_of(&owner) {
+                self.farm.send_to_owner(&worker, &owner, epoch, address, now);
+            }
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Forwards the output of jobs from workers to the clients that watch them, at the pace of the slowest client.
+//!
+//! ```text
+//!   worker ── OUTPUT ──> master ── OUTPUT ──> client       a worker prints 256 KiB beyond what was taken, and waits
+//!          <── TAKEN ──         (its link has room again)
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Node;
+use mutirao_machine::{JobNumber, LinkId};
+use mutirao_wire::{Attempt, Body, JobOutput, Message, OutputTaken, Stream, Watch};
+
+/// A worker gets an acknowledgement after this many bytes: a quarter of what it may send ahead.
+const TELL_EVERY: u64 = 64 * 1024;
+
+/// The state of clients that watch jobs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Readers {
+    /// Links of clients that have fallen behind.
+    slow: BTreeSet<LinkId>,
+    /// Acknowledgements that are held back because a client is slow, with the link of the worker.
+    held: BTreeMap<JobNumber, (LinkId, OutputTaken)>,
+    /// Jobs whose text-only clients were told that some bytes are replaced.
+    told: BTreeSet<JobNumber>,
+}
+
+/// Shown on standard error by programs of version 0.1, which take text only.
+const REPLACED: &str = "\n[bytes that are not UTF-8 are replaced: this client takes text only]\n";
+
+impl Node {
+    /// Forwards the output of a job to the clients that watch it.
+    pub(super) fn printed(&mut self, worker: LinkId, output: &JobOutput) {
+        let Some(number) = self.queue.number(&output.job_id) else { return };
+        let watchers: Vec<(LinkId, _, Watch)> = (self.waiters.of(number))
+            .filter(|waiter| waiter.output.is_wanted())
+            .map(|waiter| (waiter.reply.link, waiter.reply.id.clone(), waiter.output))
+            .collect();
+        let is_news = !self.readers.told.contains(&number);
+        for (link, id, watch) in watchers {
+            let output = if watch == Watch::Bytes { output.clone() } else { output.as_text() };
+            if output.altered && is_news {
+                let (at, stream, data, altered) = (None, Stream::Err, REPLACED.into(), false);
+                let note = JobOutput { at, stream, data, altered, ..output.clone() };
+                self.send(link, Message { id: id.clone(), body: Body::JobOutput(Box::new(note)) });
+                self.readers.told.insert(number);
+            }
+            self.send(link, Message { id, body: Body::JobOutput(Box::new(output)) });
+        }
+        // A worker of version 0.1 does not wait for acknowledgements.
+        let (Some(at), Some(through)) = (output.at, output.end()) else { return };
+        let attempt = Attempt { job_id: output.job_id.clone(), attempt: output.attempt };
+        let taken = OutputTaken { attempt, through };
+        if self.has_slow_reader(number) {
+            self.readers.held.insert(number, (worker, taken));
+        } else if self.readers.held.remove(&number).is_some() || at / TELL_EVERY != through / TELL_EVERY {
+            self.send(worker, Message::plain(Body::OutputTaken(Box::new(taken))));
+        }
+    }
+
+    /// Notes that a client that watches output has fallen behind or caught up.
+    pub(super) fn reader(&mut self, link: LinkId, slow: bool) {
+        if slow && self.links.get(link).is_some() {
+            self.readers.slow.insert(link);
+        } else {
+            self.readers.slow.remove(&link);
+        }
+    }
+
+    /// Sends the acknowledgements that no slow client holds back any more.
+    pub(super) fn release_output(&mut self) {
+        if !self.readers.told.is_empty() {
+            let waiters = &self.waiters;
+            self.readers.told.retain(|number| waiters.of(*number).next().is_some());
+        }
+        if self.readers.held.is_empty() {
+            return;
+        }
+        let free = |number: &JobNumber| !self.has_slow_reader(*number);
+        let free: Vec<JobNumber> = self.readers.held.keys().copied().filter(free).collect();
+        for number in free {
+            if let Some((worker, taken)) = self.readers.held.remove(&number) {
+                self.send(worker, Message::plain(Body::OutputTaken(Box::new(taken))));
+            }
+        }
+    }
+
+    fn has_slow_reader(&self, number: JobNumber) -> bool {
+        let slow = &self.readers.slow;
+        !slow.is_empty() && self.waiters.of(number).any(|it| it.output.is_wanted() && slow.contains(&it.reply.link))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mutirao_machine::{Config, Identity, Input, Output, QueueConfig};
+    use mutirao_wire::time::Time;
+    use mutirao_wire::{Durability, JobId, NativeWorker, ServerId, ServiceName, ServiceOffer, Submit, WorkerAlive};
+
+    const WORKER: LinkId = LinkId(0);
+    const CLIENT: LinkId = LinkId(2);
+    const PERSON: LinkId = LinkId(4);
+
+    struct Bench(Node);
+
+    impl Bench {
+        /// The messages that the node sends after this input, by link.
+        fn tell(&mut self, input: Input) -> Vec<(LinkId, Body)> {
+            self.0.handle(input, Time::ZERO);
+            let outputs = std::iter::from_fn(|| self.0.poll_output());
+            let said = outputs.filter_map(|output| match output {
+                Output::Send { link, message } => Some((link, message.body)),
+                _ => None,
+            });
+            said.collect()
+        }
+
+        fn says(&mut self, link: LinkId, body: Body) -> Vec<(LinkId, Body)> {
+            self.tell(Input::Message { link, message: Message::plain(body) })
+        }
+    }
+
+    /// A master, a worker, and two clients that watch its job, one of which takes text only.
+    fn watched() -> (Bench, JobId) {
+        let config = Config {
+            queue: QueueConfig { durability: Durability::Memory, ..QueueConfig::default() },
+            ..Config::default()
+        };
+        let identity = Identity { server_id: ServerId::new("master").unwrap(), name: "m".to_owned() };
+        let mut bench = Bench(Node::new(config, identity, 1, Time::ZERO).unwrap());
+        for link in [WORKER, CLIENT, PERSON] {
+            let at = std::net::SocketAddr::from(([127, 0, 0, 1], 9101));
+            bench.tell(Input::LinkOpened { link, local: at, remote: at });
+        }
+        let name = ServiceName::new("shell").unwrap();
+        let services = vec![ServiceOffer { name: name.clone(), methods: vec![ServiceName::run()], idempotent: vec![] }];
+        let (jobs, epoch, loan_id) = (Vec::new(), None, None);
+        let native = NativeWorker { name: "w".to_owned(), slots: 1, services, jobs, epoch, loan_id };
+        let worker = ServerId::new("w").unwrap();
+        let alive = WorkerAlive { worker, owner: None, listens: None, native: Some(Box::new(native)) };
+        bench.says(WORKER, Body::WorkerAlive(Box::new(alive)));
+        let submit = |output| {
+            let job = Submit::new(name.clone(), ServiceName::run(), mutirao_wire::Json::null());
+            let wait = Some(std::time::Duration::from_secs(9));
+            Body::Submit(Box::new(Submit { key: Some("k".to_owned()), wait, output, ..job }))
+        };
+        let said = bench.says(CLIENT, submit(Watch::Bytes));
+        let [(WORKER, Body::Job(order))] = said.as_slice() else { panic!("{said:?}") };
+        assert_eq!(order.output, Watch::Bytes);
+        assert_eq!(bench.says(PERSON, submit(Watch::Text)), []);
+        let job = order.attempt.job_id.clone();
+        (bench, job)
+    }
+
+    fn output(job_id: &JobId, at: u64, data: Vec<u8>) -> JobOutput {
+        JobOutput { job_id: job_id.clone(), attempt: 1, at: Some(at), stream: Stream::Out, data, altered: false }
+    }
+
+    /// The acknowledged position, if the worker gets an acknowledgement.
+    fn taken(said: &[(LinkId, Body)]) -> Option<u64> {
+        said.iter().find_map(|(link, body)| match body {
+            Body::OutputTaken(taken) if *link == WORKER => Some(taken.through),
+            _ => None,
+        })
+    }
+
+    #[test]
+    fn each_gets_what_a_job_prints_in_the_form_that_it_takes() {
+        let (mut bench, job) = watched();
+        let binary = output(&job, 0, vec![b'a', 0xff]);
+        let said = bench.says(WORKER, Body::JobOutput(Box::new(binary.clone())));
+        let text = JobOutput { data: "a\u{fffd}".into(), altered: true, ..binary.clone() };
+        let note = JobOutput { at: None, stream: Stream::Err, data: REPLACED.into(), ..binary.clone() };
+        let to = |link, output: &JobOutput| (link, Body::JobOutput(Box::new(output.clone())));
+        // The worker gets no acknowledgement for so few bytes.
+        assert_eq!(said, [to(CLIENT, &binary), to(PERSON, &note), to(PERSON, &text)]);
+        let again = bench.says(WORKER, Body::JobOutput(Box::new(binary.clone())));
+        assert_eq!(again, [to(CLIENT, &binary), to(PERSON, &text)], "said once");
+        for link in [CLIENT, PERSON] {
+            bench.tell(Input::LinkClosed { link, reason: "gone".to_owned() });
+        }
+        assert_eq!(bench.0.readers, Readers::default());
+    }
+
+    #[test]
+    fn a_job_prints_on_when_the_slowest_of_its_readers_has_taken_what_it_printed_or_is_gone() {
+        let (mut bench, job) = watched();
+        let mut at = 0;
+        let mut print = |bench: &mut Bench| {
+            let piece = output(&job, at, vec![b'x'; 65_536]);
+            at += 65_536;
+            taken(&bench.says(WORKER, Body::JobOutput(Box::new(piece))))
+        };
+        assert_eq!(print(&mut bench), Some(65_536));
+        for link in [CLIENT, PERSON] {
+            bench.tell(Input::Reader { link, slow: true });
+        }
+        assert_eq!((print(&mut bench), print(&mut bench)), (None, None));
+        assert_eq!(taken(&bench.tell(Input::Reader { link: CLIENT, slow: false })), None, "the other is as slow");
+        let gone = Input::LinkClosed { link: PERSON, reason: "gone".to_owned() };
+        assert_eq!(taken(&bench.tell(gone)), Some(3 * 65_536));
+        assert_eq!(print(&mut bench), Some(4 * 65_536));
+        assert_eq!(bench.0.readers, Readers::default());
+    }
+}

@@ -1,0 +1,61 @@
+//! Answers RECORDS, BATCHES and QUEUES, and passes the shares of queues from the shared values to the queue.
+
+use std::ops::Bound;
+
+use super::Node;
+use mutirao_machine::links::Reply;
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Body, ErrorAnswer, ErrorCode, JobId, RecordsAnswer, RecordsQuery, SHARE_PREFIX, ServerId, ServiceName, Share, quote,
+};
+
+impl Node {
+    pub(super) fn records_request(&mut self, reply: &Reply, request: &Body, now: Time) {
+        let after = if let Body::Records(query) = request { query.after.as_ref() } else { None };
+        if let Some(error) = self.cannot_list(request.task(), after) {
+            return self.reply_error(reply, error);
+        }
+        let answer = match request {
+            Body::Records(query) => Body::RecordsAnswer(Box::new(self.records(query, now))),
+            Body::Batches(query) => Body::BatchesAnswer(Box::new(self.queue.batches(query, now))),
+            Body::Queues(query) => Body::QueuesAnswer(Box::new(self.queue.queues(query))),
+            _ => unreachable!("only requests for records are routed here"),
+        };
+        self.reply(reply, answer);
+    }
+
+    /// The error for a listing at a worker, or after a job of another master.
+    pub(super) fn cannot_list(&self, task: &str, after: Option<&JobId>) -> Option<ErrorAnswer> {
+        self.not_a_master(task).or_else(|| {
+            let after = quote(after.filter(|after| !self.queue.is_id(after))?.as_str(), 80);
+            let detail = format!("`AFTER` is `{after}`; expected the JOB_ID of a job of this master");
+            Some(ErrorAnswer::new(task, ErrorCode::BadField, detail))
+        })
+    }
+
+    fn records(&self, query: &RecordsQuery, now: Time) -> RecordsAnswer {
+        let name_of = |worker: &ServerId| self.history.known_name(worker);
+        let mut page = self.queue.records(query, &name_of, now);
+        for view in page.jobs.iter_mut().map(|record| &mut record.view) {
+            if let Some(why) = self.queue.number(&view.job_id).and_then(|number| self.why_queued(number)) {
+                view.reason = Some(why);
+            }
+        }
+        page
+    }
+
+    /// Must be called when shared values have changed. A value that is no valid share counts as none.
+    pub(super) fn read_shares(&mut self) {
+        let Some(values) = &self.values else { return };
+        let records = values.table().live().range::<str, _>((Bound::Included(SHARE_PREFIX), Bound::Unbounded));
+        let records = records.map_while(|(key, record)| Some((key.strip_prefix(SHARE_PREFIX)?, record)));
+        let shares = records
+            .take(MAX_SHARES)
+            .filter_map(|(name, record)| Some((ServiceName::new(name)?, Share::parse(record.value.as_ref()?)?)));
+        self.queue.set_shares(shares);
+        self.may_assign = true;
+    }
+}
+
+/// The most queues with a weight or a limit of their own.
+const MAX_SHARES: usize = 1000;

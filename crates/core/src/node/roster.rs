@@ -1,0 +1,92 @@
+//! The roster: who owns a worker, where it is, and under which epoch and loan.
+//!
+//! Each fact is stored by the machine that decides it, and they are joined here when they are read:
+//!
+//! ```text
+//!   farm     the workers that are here, with the owner and the epoch that each was told
+//!   loans    loans and their leases, of own workers and of guests
+//!   ledger   adoptions
+//! ```
+
+use std::collections::BTreeMap;
+
+use super::Node;
+use super::directory::Directory;
+use mutirao_agree::group::Group;
+use mutirao_farm::farm::Farm;
+use mutirao_farm::loans::{Counts, Loans};
+use mutirao_wire::time::Time;
+use mutirao_wire::{BorrowedWorker, Epoch, ServerId, Terms, WorkerAlive, WorkersReport};
+
+/// All workers that a master owns or hosts, at one moment.
+pub(super) struct Roster<'a> {
+    own_id: &'a ServerId,
+    farm: &'a Farm,
+    loans: Option<&'a Loans>,
+    group: Option<&'a Group>,
+    directory: Directory<'a>,
+    now: Time,
+}
+
+impl Node {
+    pub(super) fn roster(&self) -> Roster<'_> {
+        let (own_id, loans, group) = (&self.identity.server_id, self.loans.as_deref(), self.group.as_deref());
+        Roster { own_id, farm: &self.farm, loans, group, directory: self.directory(), now: self.now }
+    }
+}
+
+impl Roster<'_> {
+    /// The owner and epoch that a native worker gets in the answer to ALIVE.
+    pub(super) fn terms_for(&self, alive: &WorkerAlive) -> Option<Terms> {
+        let seen = alive.native.as_ref()?.epoch.unwrap_or_default();
+        let own_id = self.own_id;
+        let adoption = self.group.and_then(|group| group.adoption(&alive.worker));
+        // The worker may have seen a later adoption than this node. Then its own report counts.
+        let (owner, epoch) = match adoption.filter(|it| it.generation >= seen.generation) {
+            Some(it) => (it.owner.clone(), seen.max(Epoch { generation: it.generation, counter: 0 })),
+            None => {
+                let said = alive.owner.as_deref().and_then(ServerId::new);
+                (said.unwrap_or_else(|| own_id.clone()), seen)
+            }
+        };
+        let owner_address = if owner == *own_id { None } else { self.directory.address_of(&owner) };
+        Some(Terms { owner, owner_address, epoch, loan_id: None, lease: None })
+    }
+
+    /// Counts each own worker and each guest once, by where it is.
+    pub(super) fn counts(&self) -> Counts {
+        let (own, guests) = self.farm.own_and_borrowed();
+        let leaving = self.lent().filter(|(worker, _)| self.farm.is_borrowed(worker) == Some(false)).count() as u64;
+        Counts {
+            local: own - leaving,
+            lent: self.lent().count() as u64,
+            borrowed: guests + self.arriving().count() as u64,
+        }
+    }
+
+    /// The native guests without a loan that have no order to go, each with its owner and epoch.
+    pub(super) fn orphans(&self) -> Vec<(ServerId, ServerId, Epoch)> {
+        let loan = |worker: &ServerId| self.loans?.terms(worker, self.now)?.loan_id;
+        self.farm.staying_guests().filter(|(worker, ..)| loan(worker).is_none()).collect()
+    }
+
+    /// The figures for the supervisor.
+    pub(super) fn report(&self) -> WorkersReport {
+        let lent = self.lent().map(|(_, borrower)| BorrowedWorker { out: true, peer: borrower.to_string() });
+        let guests: BTreeMap<&ServerId, &str> = self.farm.owners().chain(self.arriving()).collect();
+        let guests = guests.into_values().map(|owner| BorrowedWorker { out: false, peer: owner.to_owned() });
+        let away_from_home = lent.chain(guests).collect();
+        WorkersReport { home: self.counts().local, away_from_home, ..self.farm.figures(self.now) }
+    }
+
+    /// Own workers that are reserved, on their way or at a borrower, each with its borrower.
+    fn lent(&self) -> impl Iterator<Item = (&ServerId, &ServerId)> {
+        self.loans.into_iter().flat_map(Loans::lent)
+    }
+
+    /// Guests that have registered but not asked for work yet, each with its owner. The farm does not know them.
+    fn arriving(&self) -> impl Iterator<Item = (&ServerId, &str)> {
+        let guests = self.loans.into_iter().flat_map(Loans::guests).map(|(worker, owner)| (worker, owner.as_str()));
+        guests.filter(|(worker, _)| self.farm.is_borrowed(worker).is_none())
+    }
+}

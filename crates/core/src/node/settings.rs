@@ -1,0 +1,151 @@
+//! Settings of the group. They override this node's own options.
+
+use std::time::Duration;
+
+use super::Node;
+use mutirao_farm::loans::{Lend, LoanConfig};
+use mutirao_machine::{LoadConfig, LogLevel};
+use mutirao_wire::{Permille, SettingName, for_each_setting};
+
+/// The options of a node that the group can override.
+struct Options {
+    load: LoadConfig,
+    loans: LoanConfig,
+    /// A member that is gone for this long is removed.
+    forget: Duration,
+}
+
+macro_rules! declare_set {
+    ($( $(#[$about:meta])+ $setting:ident $form:tt => $($option:ident).+; )+) => {
+        impl Options {
+            /// Sets an option to a number that the group has agreed on: see [`SettingName::read`].
+            fn set(&mut self, name: SettingName, number: u64) {
+                match name {
+                    $(SettingName::$setting => Agreed::set(&mut self.$($option).+, number)),+
+                }
+            }
+        }
+    };
+}
+for_each_setting!(declare_set);
+
+/// An option that can be set to an agreed number.
+trait Agreed {
+    fn set(&mut self, number: u64);
+}
+
+impl Agreed for u64 {
+    fn set(&mut self, number: u64) {
+        *self = number;
+    }
+}
+
+impl Agreed for u32 {
+    fn set(&mut self, number: u64) {
+        *self = u32::try_from(number).unwrap_or(u32::MAX);
+    }
+}
+
+/// 0 stands for no limit.
+impl Agreed for Option<u32> {
+    fn set(&mut self, number: u64) {
+        *self = Some(u32::try_from(number).unwrap_or(u32::MAX)).filter(|limit| *limit > 0);
+    }
+}
+
+impl Agreed for Duration {
+    fn set(&mut self, number: u64) {
+        *self = Duration::from_millis(number);
+    }
+}
+
+impl Agreed for Permille {
+    fn set(&mut self, number: u64) {
+        *self = Permille::new(number);
+    }
+}
+
+impl Agreed for Lend {
+    /// A number that only a later version knows changes nothing.
+    fn set(&mut self, number: u64) {
+        *self = usize::try_from(number).ok().and_then(|at| Lend::ALL.get(at).copied()).unwrap_or(*self);
+    }
+}
+
+impl Node {
+    /// Applies a setting of the group. `None`: the group has none any more, and this node's own option applies again.
+    pub(super) fn apply_setting(&mut self, name: SettingName, value: Option<u64>) {
+        match value {
+            Some(value) => drop(self.agreed.insert(name, value)),
+            None => drop(self.agreed.remove(&name)),
+        }
+        // Computed from all settings each time, so that all members get the same result whatever the order of changes
+        // and restarts.
+        let loans = self.loan_options.clone();
+        let mut options = Options { load: self.config.load.clone(), loans, forget: self.config.forget };
+        self.agreed.iter().for_each(|(name, number)| options.set(*name, *number));
+        // The agreed capacity may be below this node's own release threshold.
+        options.load.release = options.load.release.min(options.load.capacity);
+        if let Err(error) = options.load.check().and_then(|()| options.loans.check()) {
+            let what = format!("the group's setting {name} does not fit this master and is ignored: {error}");
+            return self.log(LogLevel::Warn, what);
+        }
+        self.load.configure(options.load);
+        if let Some(loans) = &mut self.loans {
+            loans.configure(options.loans);
+        }
+        if let Some(group) = &mut self.group {
+            group.forget_after(options.forget.max(self.config.timeout));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use mutirao_farm::{Lend, LoanConfig};
+    use mutirao_machine::LoadConfig;
+    use mutirao_wire::{Permille, SettingName};
+
+    #[test]
+    fn what_may_be_agreed_is_what_a_node_may_be_told() {
+        // Finds the largest accepted number, bit by bit.
+        let most = |name: SettingName| {
+            let bits = (0..64).rev().map(|bit| 1u64 << bit);
+            bits.fold(0, |sum, bit| if name.read(&name.value(sum + bit)).is_ok() { sum + bit } else { sum })
+        };
+        let config = |capacity, release, hold, cpu| LoadConfig {
+            capacity,
+            release,
+            hold: Duration::from_millis(hold),
+            cpu_threshold: Permille::new(cpu),
+        };
+        let (capacity, release) = (most(SettingName::Capacity), most(SettingName::Release));
+        let (hold, cpu) = (most(SettingName::Hold), most(SettingName::CpuThreshold));
+        assert!(config(capacity, release, hold, cpu).check().is_ok());
+        assert!(config(capacity + 1, release, hold, cpu).check().is_err());
+        assert!(config(capacity, release, hold + 1, cpu).check().is_err());
+        assert_eq!(cpu, 1000);
+        let span = |name| Duration::from_millis(most(name));
+        let workers = |name| u32::try_from(most(name)).unwrap();
+        let loans = LoanConfig {
+            keep: workers(SettingName::Keep),
+            cap: Some(workers(SettingName::Cap)),
+            cooldown: span(SettingName::Cooldown),
+            lease: span(SettingName::Lease),
+            grace: span(SettingName::Grace),
+            ..LoanConfig::default()
+        };
+        let ms = Duration::from_millis(1);
+        assert_eq!(loans.check(), Ok(()));
+        assert!(LoanConfig { keep: loans.keep + 1, ..loans.clone() }.check().is_err());
+        assert!(LoanConfig { cap: loans.cap.map(|cap| cap + 1), ..loans.clone() }.check().is_err());
+        assert!(LoanConfig { cooldown: loans.cooldown + ms, ..loans.clone() }.check().is_err());
+        assert!(LoanConfig { lease: loans.lease + ms, ..loans.clone() }.check().is_err());
+        assert!(LoanConfig { grace: loans.grace + ms, ..loans.clone() }.check().is_err());
+        for (number, lend) in (0..).zip(Lend::ALL) {
+            assert_eq!(SettingName::Lend.value(number).as_str(), format!("\"{}\"", lend.as_str()));
+        }
+    }
+}

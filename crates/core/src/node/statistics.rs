@@ -1,0 +1,119 @@
+//! The figures of a node for monitoring. The time to read them grows with peers, workers and methods, but not with jobs.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::Node;
+use mutirao_machine::links::Reply;
+use mutirao_queue::queue::{Queue, ServiceCounts};
+use mutirao_wire::doctor::{DoctorAnswer, UdpState};
+use mutirao_wire::gossip::State;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, ElectAnswer, JobStatus, LedgerAnswer, ServiceStats, StatsAnswer, WorkersReport};
+
+/// The figures that [`Node::load`] and [`Node::registry`] do not have.
+pub struct Statistics<'a> {
+    pub uptime: Duration,
+    /// Heartbeats answered since the start.
+    pub heartbeats: u64,
+    pub workers: WorkersReport,
+    pub jobs: &'a [ServiceCounts],
+    /// The size of all jobs and results, as `--max-bytes` counts it.
+    pub job_bytes: u64,
+    /// How long the oldest QUEUED job has waited. Zero if there is none.
+    pub oldest_job: Duration,
+    /// False while writes of jobs or of the ledger fail or are slow.
+    pub disk_works: bool,
+    /// `None` if this node takes no part in agreement.
+    pub group: Option<(ElectAnswer, LedgerAnswer)>,
+}
+
+/// Seconds for which the throughput is kept.
+const THROUGHPUT_SECONDS: usize = 300;
+
+/// How many jobs ended in each of the last seconds. It needs no timer, because jobs end only with an input.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Throughput {
+    second: u64,
+    /// All jobs that ended before `second`.
+    before: u64,
+    /// The seconds before `second`, the latest first.
+    past: VecDeque<u64>,
+}
+
+impl Throughput {
+    /// Closes the seconds that have passed. Call it before an input is handled.
+    #[inline]
+    pub(super) fn advance(&mut self, now: Time, queue: &Queue) {
+        let second = now.as_micros() / 1_000_000;
+        for _ in (std::mem::replace(&mut self.second, second)..second).take(THROUGHPUT_SECONDS) {
+            let ended = self.current(queue);
+            self.before += ended;
+            self.past.push_front(ended);
+            self.past.truncate(THROUGHPUT_SECONDS - 1);
+        }
+    }
+
+    fn current(&self, queue: &Queue) -> u64 {
+        let ends =
+            |jobs: &ServiceCounts| [JobStatus::Ok, JobStatus::Nok, JobStatus::Buried].map(|end| jobs.reached(end));
+        queue.counts_by_service().iter().flat_map(ends).sum::<u64>() - self.before
+    }
+}
+
+impl Node {
+    /// Answers STATS.
+    pub(super) fn stats(&mut self, reply: &Reply, now: Time) {
+        if let Some(error) = self.not_a_master("STATS") {
+            return self.reply_error(reply, error);
+        }
+        let services = self.queue.counts_by_service().iter().map(|jobs| ServiceStats {
+            name: jobs.service.as_ref().map_or("(other)", |name| name.as_str()).to_owned(),
+            waiting: jobs.current(JobStatus::Queued) + jobs.current(JobStatus::Delayed),
+            running: jobs.current(JobStatus::Running),
+            failed: jobs.current(JobStatus::Nok) + jobs.current(JobStatus::Buried),
+        });
+        let ended = [self.throughput.current(&self.queue)].into_iter().chain(self.throughput.past.clone()).collect();
+        let answer = StatsAnswer { oldest: self.queue.oldest_queued(now), ended, services: services.collect() };
+        self.reply(reply, Body::StatsAnswer(Box::new(answer)));
+    }
+
+    /// Answers DOCTOR. The event loop adds the clock and the secrets, and why it has no UDP socket.
+    pub(super) fn doctor(&mut self, reply: &Reply) {
+        let gossip = self.gossip.as_ref().filter(|gossip| gossip.members().live() > 1);
+        let answer = DoctorAnswer {
+            server_id: self.identity.server_id.clone(),
+            address: gossip
+                .map_or_else(|| self.directory().address_on(reply.link), |it| it.own().profile.address.clone()),
+            clock: Duration::ZERO,
+            udp: if gossip.is_none_or(|it| it.has_udp()) { UdpState::On } else { UdpState::Unanswered },
+            secrets: Vec::new(),
+        };
+        self.reply(reply, Body::DoctorAnswer(Box::new(answer)));
+    }
+
+    #[doc(hidden)]
+    pub fn gossips_over_udp(&self) -> bool {
+        self.gossip.as_ref().is_some_and(|gossip| gossip.has_udp())
+    }
+
+    #[doc(hidden)]
+    pub fn count_members(&self, state: State) -> usize {
+        self.gossip.iter().flat_map(|gossip| gossip.members().iter()).filter(|member| member.state == state).count()
+    }
+
+    #[doc(hidden)]
+    pub fn statistics(&self, now: Time) -> Statistics<'_> {
+        let group = self.group.as_deref();
+        Statistics {
+            uptime: now.since(self.started),
+            heartbeats: self.heartbeats,
+            workers: self.roster().report(),
+            jobs: self.queue.counts_by_service(),
+            job_bytes: self.queue.bytes(),
+            oldest_job: self.queue.oldest_queued(now).unwrap_or_default(),
+            disk_works: self.queue.disk_trouble(now).or_else(|| group?.disk_trouble(now)).is_none(),
+            group: group.map(|group| (group.elect_answer(now), group.ledger_answer())),
+        }
+    }
+}

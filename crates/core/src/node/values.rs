@@ -1,0 +1,288 @@
+//! Serves `PUBLISH`, `READ`, `KEYS`, `WATCH` and `REPLICATE`, and connects the shared values with gossip and the disk.
+//!
+//! The requests of a link take effect in their order, so a client reads its own writes without waiting for their answers.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+use std::time::Duration;
+
+use super::Node;
+use super::gossip::Purpose;
+use mutirao_machine::LinkId;
+use mutirao_machine::links::Reply;
+use mutirao_peers::values::{Batch, Notice, Refusal, Table, Values};
+use mutirao_wire::shared::{
+    Change, Entry, KeyPage, Keys, MAX_TTL, MAX_VALUE_BYTES, PIECE_BYTES, Publish, Published, is_valid_key,
+};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, ControlAnswer, ErrorAnswer, ErrorCode, MAX_QUOTE, quote};
+
+const KEYS_PAGE: usize = 500;
+const MAX_WATCHERS: usize = 1024;
+const MAX_UPLOADS: usize = 128;
+
+/// Requests of all links that may wait for an earlier write of their link.
+const MAX_HELD: usize = 4096;
+
+/// An upload may be dropped after this long without a piece.
+const UPLOAD_PAUSE: Duration = Duration::from_secs(60);
+
+/// What the links are doing with shared values.
+#[derive(Debug, Default)]
+pub(super) struct Clients {
+    /// Who waits for each write that is not durable yet, in their order. A drain brings its own answer.
+    writers: VecDeque<(Reply, Option<Box<ControlAnswer>>)>,
+    /// For each link among them: the number of its writes, and its later requests.
+    writing: BTreeMap<LinkId, (usize, Vec<(Reply, Body)>)>,
+    held: usize,
+    /// The key, the pieces so far, and when the last one came.
+    uploads: BTreeMap<LinkId, (String, Vec<u8>, Time)>,
+    watchers: BTreeMap<LinkId, Watcher>,
+}
+
+/// A position in the changes of the table. Nothing is queued, so a slow reader costs no memory.
+#[derive(Debug)]
+struct Watcher {
+    prefix: String,
+    /// The latest change at its start. Removals up to there are not sent.
+    begun: u64,
+    sent: u64,
+    /// Whether it has been sent `CURRENT`.
+    is_current: bool,
+}
+
+impl Node {
+    /// Makes this master keep shared values. Call it once, after [`Node::start_gossip`]. See [`Values::new`].
+    #[doc(hidden)]
+    pub fn start_values(&mut self, stored: Vec<(Duration, Entry)>, wall: Duration, now: Time) {
+        let values = Values::new(self.identity.server_id.clone(), stored, wall, now);
+        self.gossip.iter_mut().for_each(|gossip| gossip.set_values_digest(values.table().digest));
+        self.values = Some(Box::new(values));
+        self.read_shares();
+        self.read_marks(now);
+        self.check_value_sources();
+    }
+
+    /// Ends the wait for values if all peers are down, foreign or too old for gossip.
+    pub(super) fn check_value_sources(&mut self) {
+        if let Some(values) = self.values.as_mut().filter(|values| !values.is_ready())
+            && self.gossip.as_ref().is_none_or(|gossip| gossip.members().iter().len() == 1 && !gossip.is_pulling())
+            && !self.registry.has_untried_peer()
+        {
+            values.stop_waiting();
+        }
+    }
+
+    pub(super) fn on_values(&mut self, notice: Notice, now: Time) {
+        let (Some(values), Some(gossip), false) = (&self.values, &mut self.gossip, self.stopped) else { return };
+        match notice {
+            Notice::Changed(note) => {
+                gossip.set_values_digest(values.table().digest);
+                note.into_iter().for_each(|note| gossip.spread_value(note, now));
+                self.read_shares();
+                self.read_marks(now);
+            }
+            Notice::Ask { to, request } => {
+                self.requests.ask(to, Body::Replicate(Box::new(request)), Purpose::Values, now)
+            }
+        }
+    }
+
+    pub(super) fn values_request(&mut self, reply: Reply, request: Body, now: Time) {
+        let task = request.task();
+        if self.stopped {
+            return self.reply_error(&reply, Self::stopping(task));
+        }
+        let result = match &mut self.values {
+            Some(values) => self.value_clients.serve(values, &reply, request, now),
+            None => Err((ErrorCode::NotAMaster, "this node keeps no shared values; ask a master".to_owned())),
+        };
+        match result {
+            Ok(None) => {}
+            Ok(Some(answer)) => self.reply(&reply, answer),
+            Err((code, detail)) => self.reply_error(&reply, ErrorAnswer::new(task, code, detail)),
+        }
+    }
+
+    /// What to store next, and the table for a compaction. Report the result to [`Node::values_stored`].
+    #[doc(hidden)]
+    pub fn poll_values_batch(&mut self) -> Option<(Batch, &Table)> {
+        let values = self.values.as_mut()?;
+        Some((values.poll_batch()?, values.table()))
+    }
+
+    /// Like [`Node::handle`]: the batch is durable, or has failed for this reason.
+    #[doc(hidden)]
+    pub fn values_stored(&mut self, result: &Result<(), String>, now: Time) {
+        self.settle(now);
+        let now = self.begin_input(now);
+        for record in self.values.as_mut().map(|values| values.stored(result.is_ok(), now)).unwrap_or_default() {
+            let (reply, control) = self.value_clients.writers.pop_front().expect("each write has a writer");
+            if let Some(answer) = control {
+                self.answer_control(&reply, answer, result.as_ref().err());
+            } else if let Err(reason) = result {
+                let detail = format!("the value is not published: {reason}");
+                self.reply_error(&reply, ErrorAnswer::new("PUBLISH", ErrorCode::StoreFailed, detail));
+            } else {
+                let (key, version) = (record.key.to_string(), Some(record.version.clone()));
+                self.reply(
+                    &reply,
+                    Body::PublishAnswer(Box::new(Published { key, version, size: record.size() as u64 })),
+                );
+            }
+            for (reply, request) in self.value_clients.written(reply.link) {
+                self.values_request(reply, request, now);
+            }
+        }
+        self.settle(now);
+    }
+
+    /// The links for which [`Node::poll_change`] may have something.
+    #[doc(hidden)]
+    pub fn watchers_behind(&self) -> Vec<LinkId> {
+        let latest = self.values.as_ref().map_or(0, |values| values.table().latest);
+        let behind = self.value_clients.watchers.iter().filter(|(_, it)| it.sent < latest || !it.is_current);
+        behind.map(|(link, _)| *link).collect()
+    }
+
+    /// The next line of a `WATCH`. Call it while the link has room. After an error, close the link.
+    #[doc(hidden)]
+    pub fn poll_change(&mut self, link: LinkId, now: Time) -> Option<Body> {
+        let (values, watcher) = (self.values.as_ref()?, self.value_clients.watchers.get_mut(&link)?);
+        let table = values.table();
+        if table.lost > watcher.sent.max(watcher.begun) {
+            let detail = "this stream was read too slowly and has missed removals; watch again";
+            return Some(Body::Error(Box::new(ErrorAnswer::new("WATCH", ErrorCode::Busy, detail))));
+        }
+        let next = table.after(watcher.sent).find(|(number, record)| {
+            record.key.starts_with(&watcher.prefix) && (record.value.is_some() || **number > watcher.begun)
+        });
+        watcher.sent = next.map_or(table.latest, |(number, _)| *number);
+        Some(Body::Change(Box::new(match next.map(|(_, record)| record.entry(now)) {
+            Some(Entry { key, version, value: None, .. }) => Change::Removed { key, version },
+            Some(entry) => {
+                Change::Published(Entry { value: entry.value.filter(|it| it.len() <= PIECE_BYTES), ..entry })
+            }
+            None if !values.is_ready() || std::mem::replace(&mut watcher.is_current, true) => return None,
+            None => Change::Current,
+        })))
+    }
+
+    pub(super) fn values_link_gone(&mut self, link: LinkId) {
+        let clients = &mut self.value_clients;
+        clients.uploads.remove(&link);
+        clients.watchers.remove(&link);
+        clients.held -= clients.writing.remove(&link).map_or(0, |(_, held)| held.len());
+        self.values.iter_mut().for_each(|values| _ = values.unpin(link));
+    }
+}
+
+impl Clients {
+    /// `None`: the answer comes later.
+    fn serve(&mut self, values: &mut Values, reply: &Reply, request: Body, now: Time) -> Result<Option<Body>, Refusal> {
+        if let Some((_, held)) = self.writing.get_mut(&reply.link)
+            && !(held.is_empty() && matches!(request, Body::Publish(_)))
+        {
+            below(self.held, MAX_HELD, "requests wait for the disk")?;
+            self.held += 1;
+            held.push((reply.clone(), request));
+            return Ok(None);
+        }
+        values.expire(now);
+        Ok(Some(match request {
+            Body::Publish(publish) => return self.publish(values, reply, *publish, now),
+            Body::Read(read) => {
+                let entry = match read.whole {
+                    true => values.table().live().get(read.key.as_str()).map(|record| record.entry(now)),
+                    false => values.read(reply.link, &read.key, read.offset, now),
+                };
+                let hint = if values.is_ready() { "" } else { " yet; this master is still fetching values" };
+                let missing =
+                    || (ErrorCode::NotFound, format!("there is no value `{}`{hint}", quote(&read.key, MAX_QUOTE)));
+                Body::ReadAnswer(Box::new(entry.ok_or_else(missing)?))
+            }
+            Body::Keys(query) => Body::KeysAnswer(Box::new(page(values.table(), &query, now))),
+            Body::Watch { prefix } => {
+                if self.watchers.contains_key(&reply.link) {
+                    return Err((ErrorCode::WrongState, "this connection watches already; open another".to_owned()));
+                }
+                below(self.watchers.len(), MAX_WATCHERS, "clients watch already")?;
+                self.watchers
+                    .insert(reply.link, Watcher { prefix, begun: values.table().latest, sent: 0, is_current: false });
+                Body::WatchAnswer
+            }
+            Body::Replicate(request) => values.asked(reply.link, &request, now)?,
+            _ => unreachable!("only requests about values are routed here"),
+        }))
+    }
+
+    fn publish(
+        &mut self,
+        values: &mut Values,
+        reply: &Reply,
+        publish: Publish,
+        now: Time,
+    ) -> Result<Option<Body>, Refusal> {
+        let Publish { key, mut value, ttl, offset, more } = publish;
+        let upload = self.uploads.remove(&reply.link).filter(|(begun, ..)| offset > 0 && *begun == key);
+        let mut bytes = upload.map(|(_, bytes, _)| bytes).unwrap_or_default();
+        let (piece, is_piece) = (value.as_deref().unwrap_or_default(), more || offset > 0);
+        let bad = |what: &str| Err((ErrorCode::BadField, format!("{what}; nothing is published")));
+        if !is_valid_key(&key) {
+            return bad("a key must have 1 to 128 bytes without control characters");
+        } else if ttl.is_some_and(|ttl| ttl.as_millis() == 0 || ttl > MAX_TTL) {
+            return bad("the time to live must be between 1 ms and 365 days");
+        } else if value.is_none() && (is_piece || ttl.is_some()) {
+            return bad("`DELETE` takes no `TTL_MS`, `OFFSET` or `MORE`");
+        } else if offset != bytes.len() as u64 {
+            return bad(&format!("`OFFSET` is {offset}, but {} bytes have come on this connection", bytes.len()));
+        } else if bytes.len() + piece.len() > MAX_VALUE_BYTES {
+            return bad("the value is longer than 1 MiB");
+        }
+        if is_piece {
+            bytes.extend_from_slice(piece);
+            if more {
+                self.uploads.retain(|_, (.., last)| now < *last + UPLOAD_PAUSE);
+                below(self.uploads.len(), MAX_UPLOADS, "values are arriving in pieces")?;
+                let answer = Published { key: key.clone(), version: None, size: bytes.len() as u64 };
+                self.uploads.insert(reply.link, (key, bytes, now));
+                return Ok(Some(Body::PublishAnswer(Box::new(answer))));
+            }
+            value = Some(bytes.into());
+        }
+        values.publish(&key, value, ttl, now)?;
+        self.await_write(reply, None);
+        Ok(None)
+    }
+
+    /// Lets a request wait for the write that was just accepted.
+    pub(super) fn await_write(&mut self, reply: &Reply, control: Option<Box<ControlAnswer>>) {
+        self.writers.push_back((reply.clone(), control));
+        self.writing.entry(reply.link).or_default().0 += 1;
+    }
+
+    /// Counts off a write of this link. After its last one, returns the requests that have waited.
+    fn written(&mut self, link: LinkId) -> Vec<(Reply, Body)> {
+        if let Some((writes @ 2.., _)) = self.writing.get_mut(&link) {
+            *writes -= 1;
+            return Vec::new();
+        }
+        let (_, held) = self.writing.remove(&link).unwrap_or_default();
+        self.held -= held.len();
+        held
+    }
+}
+
+fn below(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
+    if count < limit { Ok(()) } else { Err((ErrorCode::Busy, format!("{limit} {what}; try again later"))) }
+}
+
+fn page(table: &Table, Keys { prefix, after }: &Keys, now: Time) -> KeyPage {
+    let after = after.as_deref().filter(|after| *after >= prefix.as_str());
+    let rest = table
+        .live()
+        .range::<str, _>((after.map_or(Bound::Included(prefix.as_str()), Bound::Excluded), Bound::Unbounded));
+    let mut rest = rest.take_while(|(key, _)| key.starts_with(prefix));
+    let keys = rest.by_ref().take(KEYS_PAGE).map(|(_, record)| Entry { value: None, ..record.entry(now) }).collect();
+    KeyPage { keys, more: rest.next().is_some() }
+}

@@ -1,0 +1,177 @@
+//! This node as master and as peer in the dialects of docs/protocol/variants.md.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::Node;
+use mutirao_machine::{Effect, LinkId, Machine, Outbox};
+use mutirao_wire::time::Time;
+use mutirao_wire::version1::{Line, OFFLINE_AFTER, Said, accepted, error};
+use mutirao_wire::{Body, HeartbeatAnswer, Piggyback, ServerId, WorkerStatus};
+
+/// The most workers whose reconnections are counted.
+const MAX_REMEMBERED: usize = 4096;
+
+/// The shortest time between two searches for silent workers.
+const CHECK_PAUSE: Duration = Duration::from_millis(250);
+
+/// The workers of version 1.0. A notice is the link of one that has become offline.
+#[derive(Debug, Default)]
+pub(super) struct Registrations {
+    /// Each registered worker, and when it becomes offline.
+    online: BTreeMap<LinkId, (ServerId, Time)>,
+    reconnections: BTreeMap<ServerId, u64>,
+    check: Option<Time>,
+    out: Outbox<LinkId>,
+}
+
+impl Machine for Registrations {
+    type Notice = LinkId;
+
+    fn deadline(&self) -> Option<Time> {
+        self.check
+    }
+
+    fn tick(&mut self, now: Time) {
+        if self.check.is_some_and(|check| check <= now) {
+            self.online.iter().filter(|(_, (_, due))| *due <= now).for_each(|(link, _)| self.out.notice(*link));
+            self.check = self.online.values().map(|(_, due)| (now + CHECK_PAUSE).max(*due)).min();
+        }
+    }
+
+    fn excuse(&mut self, lost: Duration, _: Time) {
+        self.online.values_mut().for_each(|(_, due)| *due = *due + lost);
+    }
+
+    fn outbox(&mut self) -> Option<&mut Outbox<LinkId>> {
+        Some(&mut self.out)
+    }
+}
+
+impl Node {
+    pub(super) fn version1_says(&mut self, link: LinkId, line: &Line, now: Time) {
+        let (sender, said) = line.read();
+        if link.is_outbound() {
+            self.nameless_peer_answered(link, now);
+            let remark = "it speaks version 1.0, which has no loans".to_owned();
+            return self.registry.describe(link, sender.label, Some(remark));
+        }
+        let answer = match said {
+            Ok(Said::Register { worker, label }) => self.register_version1(link, worker, label, now),
+            Ok(Said::Heartbeat { worker, seq }) => match self.registered_on(link) {
+                Some(known) if *known == worker => ("heartbeat_ack", json!({"status": "ok", "seq": seq})),
+                Some(known) => error("identity_mismatch", &format!("this connection belongs to {known}")),
+                None => error("not_registered", "send register_worker on this connection first"),
+            },
+            Ok(_) => return,
+            Err((code, detail)) => error(code, &detail),
+        };
+        if let Some((_, due)) = self.version1.as_mut().and_then(|it| it.online.get_mut(&link)) {
+            *due = now + OFFLINE_AFTER;
+            self.farm.pong(link, None, now);
+        }
+        let (id, unix_ms) = (self.course.stamper.id(), self.course.stamper.unix_ms(now));
+        self.answer(link, None, sender.message(&self.identity.name, answer, id, unix_ms).body);
+    }
+
+    /// The worker of version 1.0 on this link, unless a worker of another dialect has taken its id or its link.
+    fn registered_on(&self, link: LinkId) -> Option<&ServerId> {
+        let (worker, _) = self.version1.as_ref()?.online.get(&link)?;
+        self.farm.worker_on(link).filter(|here| *here == worker)
+    }
+
+    fn register_version1(&mut self, link: LinkId, worker: ServerId, label: String, now: Time) -> (&'static str, Value) {
+        let is_repeated = self.registered_on(link) == Some(&worker);
+        if !is_repeated && let Err((reason, detail)) = self.admit_version1(link, &worker, &label, now) {
+            let payload =
+                json!({"status": "rejected", "reason": reason, "worker_id": worker.as_str(), "detail": detail});
+            return ("registration_ack", payload);
+        }
+        let Registrations { online, reconnections, check, .. } = &mut **self.version1.get_or_insert_default();
+        online.insert(link, (worker.clone(), now + OFFLINE_AFTER));
+        check.get_or_insert(now + OFFLINE_AFTER);
+        let count = *reconnections.entry(worker.clone()).and_modify(|it| *it += u64::from(!is_repeated)).or_default();
+        if reconnections.len() > MAX_REMEMBERED {
+            reconnections.pop_first();
+        }
+        let status = match count {
+            _ if is_repeated => "already_registered",
+            0 => "registered",
+            _ => "reconnected",
+        };
+        accepted(status, &worker, &label, &self.identity.server_id, count)
+    }
+
+    /// Takes a worker into the farm, or returns the `reason` and `detail` of the rejection.
+    fn admit_version1(
+        &mut self,
+        link: LinkId,
+        id: &ServerId,
+        label: &str,
+        now: Time,
+    ) -> Result<(), (&'static str, &'static str)> {
+        let open = self.links.get(link).filter(|_| self.worker.is_none() && !self.stopped);
+        let host = open.ok_or(("unavailable", "this node is a worker, or it stops; ask another"))?.remote.ip();
+        if self.farm.worker_on(link).is_some() {
+            return Err(("connection_already_bound", "this connection belongs to another worker; open a new one"));
+        }
+        if self.farm.is_borrowed(id).is_some() || self.loans.as_ref().is_some_and(|it| it.has_lent_native(id)) {
+            return Err(("duplicate_identity", "a worker with this id is here; try again when it is offline"));
+        }
+        if !self.farm.enrol(link, host, (id.clone(), label.to_owned()), None, None, now) {
+            return Err(("unavailable", "the farm is full; try again later"));
+        }
+        self.farm.only_answer(id);
+        Ok(())
+    }
+
+    pub(super) fn on_offline(&mut self, link: LinkId, now: Time) {
+        self.unregister(link, "it has sent no heartbeat for 15 s", now);
+        self.apply(Effect::Close { link }, Node::nothing, now);
+    }
+
+    /// Removes the worker of version 1.0 on this link, if there is one.
+    pub(super) fn unregister(&mut self, link: LinkId, why: &str, now: Time) {
+        if self.registered_on(link).is_some() {
+            self.farm.expel(link, why, now);
+        }
+        self.version1.iter_mut().for_each(|it| _ = it.online.remove(&link));
+    }
+
+    pub(super) fn piggyback_says(&mut self, link: LinkId, line: Piggyback, now: Time) {
+        let reply = self.links.take(link, None);
+        let host = self.links.get(link).filter(|_| self.worker.is_none()).map(|link| link.remote.ip());
+        match (line, link.is_outbound(), host) {
+            (Piggyback::Heartbeat(worker), false, Some(host)) => self.farm.polls(reply, host, worker, now),
+            (Piggyback::Heartbeat(_), false, None) => self.reply(&reply, Body::NoTask),
+            (Piggyback::Result(worker, result), false, Some(_)) => {
+                let (worker, result) = (Some(worker), Some(result));
+                self.status(
+                    reply,
+                    WorkerStatus { worker, attempt: None, ok: true, result, detail: None, retry: true },
+                    now,
+                );
+            }
+            (Piggyback::Ack(task), true, _) => {
+                if let (Some(worker), Some(row)) = (&mut self.worker, self.registry.row_on(link))
+                    && worker.meets_piggyback(&row.address, task, now)
+                {
+                    return;
+                }
+                self.nameless_peer_answered(link, now);
+                // Each further heartbeat could take a task away from its workers.
+                self.registry.gives_tasks(link);
+            }
+            _ => self.unanswered(&reply),
+        }
+    }
+
+    /// A peer has answered its heartbeat without an id, so its address stands for one.
+    fn nameless_peer_answered(&mut self, link: LinkId, now: Time) {
+        if let Some(server_id) = self.registry.row_on(link).and_then(|row| ServerId::new(row.address.to_string())) {
+            self.registry.answered(link, None, HeartbeatAnswer { server_id, presence: None }, now);
+        }
+    }
+}

@@ -1,0 +1,333 @@
+//! CALL runs a method at once, on one healthy instance. If that fails, another one is tried, but only if that is safe.
+//!
+//! ```text
+//!   asker ── CALL ──> Calls ── try ──> here, a worker, a peer
+//!                       │  <── ended ─── result: the asker has it
+//!                       │  <── ended ─── error: the asker has it, or the next is tried if the method is idempotent
+//!                       │  <── lost ──── the same
+//!                       └ time-out: the asker learns which instance did not answer
+//! ```
+//!
+//! The executor, the farm and the registry know who offers a service. The node collects the candidates and passes them
+//! in. This state machine tracks the current calls, and the instances that failed recently.
+
+mod breaker;
+mod broadcast;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::farm::WorkerKey;
+use mutirao_machine::links::Reply;
+use mutirao_machine::{LinkId, Machine, Outbox, Outcome, RunId};
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{Body, Broadcast, Call, CallAnswer, ErrorAnswer, ErrorCode, JobId, ServerId};
+
+use breaker::Breakers;
+use broadcast::Gathering;
+
+/// Maximum number of calls at a time. Each holds its parameters in memory.
+const MAX_CALLS: usize = 65_536;
+
+/// Maximum number of instances that one call tries.
+const MAX_TRIES: usize = 4;
+
+/// Identifies a current call. Keys are never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CallKey(u64);
+
+impl CallKey {
+    /// The run for this call on this node itself. It is odd; the runs of a worker's jobs are even.
+    pub fn run(self) -> RunId {
+        RunId(self.0 * 2 + 1)
+    }
+
+    /// The call of a run. `None`: the run is not a call.
+    pub fn of_run(run: RunId) -> Option<CallKey> {
+        (run.0 % 2 == 1).then_some(CallKey(run.0 / 2))
+    }
+
+    /// The job id with which workers get this call: `call-<n>`.
+    pub fn job_id(self) -> JobId {
+        JobId::new(format!("call-{}", self.0)).expect("short and without blanks")
+    }
+
+    /// The call with this job id.
+    pub fn of_job(id: &JobId) -> Option<CallKey> {
+        id.as_str().strip_prefix("call-")?.parse().ok().map(CallKey)
+    }
+
+    /// The `ID` with which a peer is asked: `c<n>`. The `ID`s of heartbeats are plain numbers.
+    pub fn id(self) -> String {
+        format!("c{}", self.0)
+    }
+
+    /// The call with this `ID`.
+    pub fn of_id(id: &str) -> Option<CallKey> {
+        id.strip_prefix('c')?.parse().ok().map(CallKey)
+    }
+}
+
+/// An instance that can serve a call.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Candidate {
+    pub server_id: ServerId,
+    pub at: Place,
+    /// The instance says that the method is idempotent, so it may run twice.
+    pub idempotent: bool,
+}
+
+/// How an instance is reached.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Place {
+    Here,
+    Worker(WorkerKey),
+    /// A native peer, on the registry's link to it.
+    Peer(LinkId),
+}
+
+/// What [`Calls`] tells the rest of the node.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Notice {
+    /// Send the call to this instance. The node reports the result with [`Calls::ended`], [`Calls::lost`] or
+    /// [`Calls::refused`].
+    Try { call: CallKey, at: Place, request: Call },
+    /// Pass a broadcast on to the peer on this link. The node reports its answer with [`Calls::gathered`], and failures
+    /// like those of a call.
+    Pass { call: CallKey, link: LinkId, request: Broadcast },
+    /// Stop the call, because nobody waits for it any more.
+    Stop { call: CallKey, at: Place },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Pending {
+    reply: Reply,
+    request: Call,
+    begun: Time,
+    deadline: Time,
+    /// The instance that has the call now.
+    at: Candidate,
+    /// The instances to try next, best first.
+    next: Vec<Candidate>,
+    tries: usize,
+}
+
+/// The current calls.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Calls {
+    pending: BTreeMap<CallKey, Box<Pending>>,
+    agenda: BTreeSet<(Time, CallKey)>,
+    /// The calls by the links of their clients and instances, so that a closed link finds its calls quickly.
+    on_links: BTreeSet<(LinkId, CallKey)>,
+    breakers: Breakers,
+    broadcasts: Vec<Gathering>,
+    next: u64,
+    out: Outbox<Notice>,
+}
+
+impl Calls {
+    /// Starts a call. `candidates`: the instances that offer the method, best first. `missing`: explains why there are
+    /// none.
+    pub fn begin(&mut self, reply: Reply, request: Call, candidates: Vec<Candidate>, missing: String, now: Time) {
+        if self.pending.len() >= MAX_CALLS {
+            let detail = format!("{MAX_CALLS} calls are under way; try again later");
+            return self.out.error(reply, ErrorAnswer::new("CALL", ErrorCode::Busy, detail));
+        }
+        if candidates.is_empty() {
+            return self.out.error(reply, ErrorAnswer::new("CALL", ErrorCode::NoService, missing));
+        }
+        // Instances that failed recently are tried last. If all did, they are still better than none.
+        let (mut order, failing): (Vec<Candidate>, Vec<Candidate>) =
+            candidates.into_iter().partition(|who| self.breakers.is_closed(&who.server_id, now));
+        order.extend(failing);
+        order.truncate(MAX_TRIES);
+        let at = order.remove(0);
+        let call = self.new_key();
+        let deadline = now + request.timeout;
+        self.out.notice(Notice::Try { call, at: at.at.clone(), request: request.clone() });
+        self.agenda.insert((deadline, call));
+        self.on_links.insert((reply.link, call));
+        if let Place::Peer(link) = at.at {
+            self.on_links.insert((link, call));
+        }
+        self.pending
+            .insert(call, Box::new(Pending { reply, request, begun: now, deadline, at, next: order, tries: 1 }));
+    }
+
+    /// Handles the answer of an instance. `by`: the instance that served the call, if it is not the one that was asked.
+    pub fn ended(&mut self, call: CallKey, by: Option<ServerId>, outcome: Outcome, now: Time) {
+        if matches!(outcome, Outcome::Failed { .. }) && self.time_out_if_due(call, now) {
+            return;
+        }
+        let Some(pending) = self.pending.get(&call) else {
+            return match outcome {
+                Outcome::Ok(result) => self.part_ended(call, Ok(result)),
+                Outcome::Failed { detail, .. } => self.part_ended(call, Err(&detail)),
+            };
+        };
+        match outcome {
+            Outcome::Ok(result) => {
+                self.breakers.succeeded(&pending.at.server_id);
+                let Some(pending) = self.finish(call) else { return };
+                let served_by = by.unwrap_or(pending.at.server_id);
+                let answer = CallAnswer { result, served_by, reason: pending.request.ignored };
+                self.out.answer(pending.reply, Body::CallAnswer(Box::new(answer)));
+            }
+            Outcome::Failed { detail, retry, .. } => {
+                if retry {
+                    self.breakers.failed(&pending.at.server_id, now);
+                }
+                if retry && pending.at.idempotent && self.try_next(call, now) {
+                    return;
+                }
+                let Some(pending) = self.finish(call) else { return };
+                // A field that was ignored may be the cause.
+                let ignored = pending.request.ignored.map(|ignored| format!("; {ignored}")).unwrap_or_default();
+                let mut error = ErrorAnswer::new("CALL", ErrorCode::Failed, detail + &ignored);
+                error.retry = retry && pending.at.idempotent;
+                self.out.error(pending.reply, error);
+            }
+        }
+    }
+
+    /// Handles a refusal: the instance did not run the call, because it is full, is stopping or does not offer the
+    /// method any more. So it is safe to try another one.
+    pub fn refused(&mut self, call: CallKey, error: ErrorAnswer, now: Time) {
+        let Some(pending) = self.pending.get(&call) else {
+            return match error.code {
+                ErrorCode::UnknownTask => self.part_ended(call, Err("not called: it is too old to know BROADCAST")),
+                _ => self.part_ended(call, Err(&format!("not called: {}", error.detail))),
+            };
+        };
+        self.breakers.failed(&pending.at.server_id, now);
+        if self.try_next(call, now) {
+            return;
+        }
+        let Some(pending) = self.finish(call) else { return };
+        self.out.error(pending.reply, ErrorAnswer { task: "CALL".to_owned(), ..error });
+    }
+
+    /// The instance is lost. The call may have been carried out.
+    pub fn lost(&mut self, call: CallKey, reason: &str, now: Time) {
+        if self.time_out_if_due(call, now) {
+            return;
+        }
+        let Some(pending) = self.pending.get(&call) else {
+            return self.part_ended(call, Err(&format!("lost during the call, which may have run: {reason}")));
+        };
+        self.breakers.failed(&pending.at.server_id, now);
+        if pending.at.idempotent && self.try_next(call, now) {
+            return;
+        }
+        let Some(pending) = self.finish(call) else { return };
+        let detail = format!("{} was lost while it served the call: {reason}", pending.at.server_id.tag());
+        let mut error = ErrorAnswer::new("CALL", ErrorCode::Lost, detail);
+        error.retry = pending.at.idempotent;
+        self.out.error(pending.reply, error);
+    }
+
+    /// Handles the end of a link. Calls that were sent on it are lost, and calls that came on it are stopped.
+    pub fn link_gone(&mut self, link: LinkId, reason: &str, now: Time) {
+        let range = (link, CallKey(0))..=(link, CallKey(u64::MAX));
+        let mut keys = self.unlink_broadcasts(link);
+        keys.extend(self.on_links.range(range).map(|(_, key)| *key));
+        for key in keys {
+            if self.pending.get(&key).is_some_and(|pending| pending.reply.link == link) {
+                self.give_up(key);
+            } else {
+                self.lost(key, reason, now);
+            }
+        }
+    }
+
+    fn new_key(&mut self) -> CallKey {
+        self.next += 1;
+        CallKey(self.next - 1)
+    }
+
+    fn try_next(&mut self, call: CallKey, now: Time) -> bool {
+        let Some(pending) = self.pending.get_mut(&call) else { return false };
+        if pending.next.is_empty() || pending.deadline <= now {
+            return false;
+        }
+        if let Place::Peer(link) = pending.at.at
+            && link != pending.reply.link
+        {
+            self.on_links.remove(&(link, call));
+        }
+        pending.at = pending.next.remove(0);
+        if let Place::Peer(link) = pending.at.at {
+            self.on_links.insert((link, call));
+        }
+        pending.tries += 1;
+        let mut request = pending.request.clone();
+        request.timeout = pending.deadline.since(now);
+        self.out.notice(Notice::Try { call, at: pending.at.at.clone(), request });
+        true
+    }
+
+    /// Ends a call whose time is over, and returns whether it was. The instance gives up at the same deadline, rounded
+    /// down to a millisecond, so its failure can arrive before the tick. The caller gets `TIMED_OUT` in either order.
+    fn time_out_if_due(&mut self, call: CallKey, now: Time) -> bool {
+        let due = now + std::time::Duration::from_millis(1);
+        let Some(pending) = self.pending.get(&call).filter(|pending| pending.deadline <= due) else { return false };
+        self.breakers.failed(&pending.at.server_id, now);
+        let waited = Seconds(now.since(pending.begun));
+        let detail = format!("no answer from {} within {waited} s", pending.at.server_id.tag());
+        let reply = pending.reply.clone();
+        self.give_up(call);
+        self.out.error(reply, ErrorAnswer::new("CALL", ErrorCode::TimedOut, detail));
+        true
+    }
+
+    fn give_up(&mut self, call: CallKey) {
+        if let Some(pending) = self.finish(call) {
+            self.out.notice(Notice::Stop { call, at: pending.at.at });
+        }
+    }
+
+    fn finish(&mut self, call: CallKey) -> Option<Box<Pending>> {
+        let pending = self.pending.remove(&call)?;
+        self.agenda.remove(&(pending.deadline, call));
+        self.on_links.remove(&(pending.reply.link, call));
+        if let Place::Peer(link) = pending.at.at {
+            self.on_links.remove(&(link, call));
+        }
+        Some(pending)
+    }
+}
+
+impl Machine for Calls {
+    type Notice = Notice;
+    const RUNS_WHILE_STOPPING: bool = true;
+
+    fn deadline(&self) -> Option<Time> {
+        let broadcasts = self.broadcasts.iter().map(|gathering| gathering.deadline);
+        broadcasts.chain(self.agenda.first().map(|(due, _)| *due)).min()
+    }
+
+    fn tick(&mut self, now: Time) {
+        self.expire_broadcasts(now);
+        while let Some(&(_, call)) = self.agenda.first().filter(|(due, _)| *due <= now) {
+            if !self.time_out_if_due(call, now) {
+                break;
+            }
+        }
+    }
+
+    fn check_invariants(&self) {
+        assert_eq!(self.agenda.len(), self.pending.len(), "each call has its deadline once");
+        assert!(self.on_links.len() <= 2 * self.pending.len(), "ended calls are removed from `on_links`");
+        for (call, pending) in self.pending.iter().take(64) {
+            assert!(self.agenda.contains(&(pending.deadline, *call)));
+            assert!(pending.tries <= MAX_TRIES);
+            assert!(self.on_links.contains(&(pending.reply.link, *call)));
+        }
+    }
+
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
+        Some(&mut self.out)
+    }
+}
+
+#[cfg(test)]
+mod tests;

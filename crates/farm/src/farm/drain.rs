@@ -1,0 +1,79 @@
+//! Workers that an operator has drained. The mark belongs to the id, so it outlasts the worker's connections.
+
+use super::MAX_WORKERS;
+use super::machine::Farm;
+use mutirao_wire::{ServerId, ServiceName};
+
+impl Farm {
+    /// Drains a worker, or undoes that. The worker need not be here.
+    pub fn set_drained(&mut self, id: &ServerId, drained: bool) {
+        self.drained.remove(id);
+        self.drained_everywhere.remove(id);
+        if drained {
+            if self.drained.len() >= MAX_WORKERS {
+                self.drained.retain(|id| self.by_id.contains_key(id));
+                self.drained_everywhere.retain(|id| self.by_id.contains_key(id));
+            }
+            self.drained.insert(id.clone());
+        }
+        self.remember_name(id);
+        if let Some(key) = self.key_of(id) {
+            self.workers.entry(key).and_modify(|worker| worker.drained = drained);
+            self.settle(key);
+        }
+    }
+
+    /// Drains a worker of which all masters know that. It may never have been here.
+    pub fn drain_everywhere(&mut self, id: &ServerId, name: &str) {
+        self.set_drained(id, true);
+        self.drained_everywhere.insert(id.clone());
+        self.names.insert(id.clone(), name.to_owned());
+    }
+
+    pub fn is_drained(&self, id: &ServerId) -> bool {
+        self.drained.contains(id)
+    }
+
+    pub fn is_drained_everywhere(&self, id: &ServerId) -> bool {
+        self.drained_everywhere.contains(id)
+    }
+
+    /// How many jobs and calls a worker runs. `None`: it is not here.
+    pub fn runs_of(&self, id: &ServerId) -> Option<usize> {
+        self.get(id).map(|worker| worker.running.len() + worker.native().map_or(0, |native| native.calls.len()))
+    }
+
+    /// Whether a worker here offers this service and takes jobs.
+    pub fn serves(&self, service: &ServiceName) -> bool {
+        let mut serving = self.workers.values().filter(|worker| !worker.is_draining() && !worker.is_left_behind());
+        serving.any(|worker| worker.services.iter().any(|offer| offer.name == *service))
+    }
+
+    /// The connected native workers of this master that could work elsewhere, each with whether it has its order to go.
+    pub fn movable(&self) -> impl Iterator<Item = (&ServerId, bool)> {
+        let own = self.workers.values().filter(|it| it.owner.is_none() && it.link.is_some() && it.native().is_some());
+        own.filter(|worker| worker.goes() || !(worker.is_draining() || worker.reserved)).map(|it| (&it.id, it.goes()))
+    }
+
+    /// The drained workers, including those that are not here.
+    pub fn drained(&self) -> impl Iterator<Item = &ServerId> {
+        self.drained.iter()
+    }
+
+    /// The workers that are here.
+    pub fn ids(&self) -> impl Iterator<Item = &ServerId> {
+        self.by_id.keys()
+    }
+
+    /// The name of a worker that is here, was drained or was lent. For any other one, its id.
+    pub fn name_of<'a>(&'a self, id: &'a ServerId) -> &'a str {
+        self.get(id).map(|worker| &worker.name).or_else(|| self.names.get(id)).map_or(id.as_str(), String::as_str)
+    }
+
+    pub(super) fn remember_name(&mut self, id: &ServerId) {
+        if self.names.len() >= MAX_WORKERS {
+            self.names.pop_first();
+        }
+        self.names.insert(id.clone(), self.name_of(id).to_owned());
+    }
+}

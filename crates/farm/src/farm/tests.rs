@@ -1,0 +1,232 @@
+//! Tests of the farm: single conversations, and random inputs.
+
+mod calls;
+mod classroom;
+mod native;
+mod random;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Effect, Ended, Farm, Notice, WorkerKey};
+use mutirao_machine::links::Reply;
+use mutirao_machine::{Config, Identity, LinkId, Machine, Outcome, Output};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Attempt, Body, EventKind, JobId, JobOrder, Json, Message, NativeWorker, ServerId, ServiceName, ServiceOffer, Turn,
+    Watch, WorkerAlive, WorkerState, WorkerStatus, WorkerView, WorkerWelcome,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(6);
+
+fn id(text: &str) -> ServerId {
+    ServerId::new(text).unwrap()
+}
+
+fn service(text: &str) -> ServiceName {
+    ServiceName::new(text).unwrap()
+}
+
+fn offer(text: &str) -> ServiceOffer {
+    ServiceOffer { name: service(text), methods: Vec::new(), idempotent: Vec::new() }
+}
+
+fn attempt(job: &str, attempt: u32) -> Attempt {
+    Attempt { job_id: JobId::new(job).unwrap(), attempt }
+}
+
+fn order(job: &str, of: &str, params: &str) -> JobOrder {
+    JobOrder {
+        call: false,
+        attempt: attempt(job, 1),
+        service: service(of),
+        method: ServiceName::run(),
+        params: Json::new(params).unwrap(),
+        timeout: Duration::from_secs(60),
+        output: Watch::No,
+    }
+}
+
+fn query(user: &str) -> Body {
+    Body::Query { user: Json::new(user).unwrap() }
+}
+
+/// A farm with a simplified node, which keeps track of replies and carries out the effects.
+struct World {
+    farm: Farm,
+    now: Time,
+    turn: u64,
+    /// Replies that the farm has not given back yet.
+    held: BTreeSet<Reply>,
+    /// The attempt that the last STATUS has ended.
+    ended: Option<(Attempt, ServerId, Outcome)>,
+}
+
+impl World {
+    fn new() -> World {
+        let farm = Farm::new(
+            &Identity { server_id: id("master"), name: "m".to_owned() },
+            &Config { timeout: TIMEOUT, ..Config::default() },
+        );
+        World { farm, now: Time::ZERO, turn: 0, held: BTreeSet::new(), ended: None }
+    }
+
+    fn reply(&mut self, link: u64) -> Reply {
+        self.turn += 1;
+        let reply = Reply { link: LinkId(link), id: None, turn: Turn::new(self.turn) };
+        self.held.insert(reply.clone());
+        reply
+    }
+
+    /// The effects so far, without events and log lines.
+    fn effects(&mut self) -> Vec<Effect> {
+        let all = self.all_effects();
+        all.into_iter()
+            .filter(|effect| {
+                !matches!(effect, Effect::Event { .. } | Effect::Output(Output::Log { .. }) | Effect::LogLimited { .. })
+            })
+            .filter(|effect| {
+                !matches!(
+                    effect,
+                    Effect::Decision { .. }
+                        | Effect::Notice(Notice::Gone { .. })
+                        | Effect::Notice(Notice::ForeignJoined { .. })
+                )
+            })
+            .collect()
+    }
+
+    fn all_effects(&mut self) -> Vec<Effect> {
+        self.farm.check_invariants();
+        let effects: Vec<Effect> = std::iter::from_fn(|| self.farm.poll_effect()).collect();
+        for effect in &effects {
+            if let Effect::Answer { reply, .. } | Effect::Unanswered { reply } = effect {
+                assert!(self.held.remove(reply), "a reply came back twice, or was never given: {effect:?}");
+            }
+        }
+        effects
+    }
+
+    fn wait(&mut self, time: Duration) {
+        self.now = self.now + time;
+        self.farm.tick(self.now);
+        assert!(self.farm.deadline().is_none_or(|due| due > self.now), "something due was not done");
+    }
+
+    fn alive_from(&mut self, host: IpAddr, link: u64, worker: &str, owner: Option<&str>) {
+        let reply = self.reply(link);
+        let alive = WorkerAlive { worker: id(worker), owner: owner.map(str::to_owned), listens: None, native: None };
+        self.farm.alive(reply, host, alive, self.now);
+    }
+
+    /// An ALIVE from a foreign worker that gets no job.
+    fn alive(&mut self, link: u64, worker: &str) -> Vec<Effect> {
+        self.alive_from(here(), link, worker, None);
+        self.end()
+    }
+
+    fn end(&mut self) -> Vec<Effect> {
+        self.farm.end_of_input(self.now);
+        self.effects()
+    }
+
+    fn request(&mut self, link: u64, worker: Option<&str>) {
+        let reply = self.reply(link);
+        self.farm.request(reply, here(), worker.map(id), self.now);
+    }
+
+    fn native(&mut self, link: u64, worker: &str, slots: u32, services: &[&str], jobs: &[Attempt]) -> Vec<Effect> {
+        let reply = self.reply(link);
+        let services = services.iter().map(|text| offer(text)).collect();
+        let said = NativeWorker {
+            name: format!("{worker}!"),
+            slots,
+            services,
+            jobs: jobs.to_vec(),
+            epoch: None,
+            loan_id: None,
+        };
+        let alive = WorkerAlive { worker: id(worker), owner: None, listens: None, native: Some(Box::new(said)) };
+        self.farm.alive(reply, here(), alive, self.now);
+        self.effects()
+    }
+
+    fn status(&mut self, link: u64, worker: Option<&str>, attempt: Option<Attempt>, ok: bool) -> Vec<Effect> {
+        let reply = self.reply(link);
+        let status = WorkerStatus { worker: worker.map(id), attempt, ok, result: None, detail: None, retry: true };
+        self.report(reply, status);
+        self.effects()
+    }
+
+    /// Passes a STATUS to the farm, as a node does whose disk takes some time.
+    fn report(&mut self, reply: Reply, status: WorkerStatus) {
+        self.ended = self.farm.status(reply, status, self.now).map(|Ended { attempt, outcome, ack }| {
+            let worker = ack.worker.clone();
+            self.farm.await_record(attempt.clone(), ack);
+            (attempt, worker, outcome)
+        });
+    }
+
+    fn ended(&self) -> Vec<(&Attempt, &str, &Outcome)> {
+        self.ended.iter().map(|(attempt, worker, outcome)| (attempt, worker.as_str(), outcome)).collect()
+    }
+
+    /// Picks a worker for this order and assigns it, as the node does.
+    fn give(&mut self, order: JobOrder) -> Option<WorkerKey> {
+        self.farm.settle_loose();
+        let worker = self.farm.pick(&order.service, &order.method)?;
+        let order = Arc::new(order);
+        if let Some(link) = self.farm.assign(worker, &order, self.now) {
+            self.farm.out.send(link, Message::plain(Body::Job(order)));
+        }
+        Some(worker)
+    }
+
+    fn recorded(&mut self, job: &str) -> Vec<Effect> {
+        self.farm.recorded(&attempt(job, 1));
+        self.effects()
+    }
+
+    fn closed(&mut self, link: u64) -> Vec<Effect> {
+        self.farm.closed(LinkId(link), self.now);
+        self.effects()
+    }
+
+    fn view(&self, worker: &str) -> WorkerView {
+        let (views, _) = self.farm.view(None, self.now);
+        views.into_iter().find(|view| view.worker == id(worker)).expect("it is known")
+    }
+}
+
+fn here() -> IpAddr {
+    IpAddr::V4(Ipv4Addr::LOCALHOST)
+}
+
+/// All answers and messages in order. `None`: a reply that was given back without an answer.
+fn said(effects: &[Effect]) -> Vec<Option<&Body>> {
+    effects
+        .iter()
+        .filter_map(|effect| match effect {
+            Effect::Answer { body, .. } => Some(Some(body)),
+            Effect::Output(Output::Send { message, .. }) => Some(Some(&message.body)),
+            Effect::Unanswered { .. } => Some(None),
+            _ => None,
+        })
+        .collect()
+}
+
+fn lost(effects: &[Effect]) -> Vec<&Attempt> {
+    effects
+        .iter()
+        .filter_map(|effect| match effect {
+            Effect::Notice(Notice::Lost { attempt, .. }) => Some(attempt),
+            _ => None,
+        })
+        .collect()
+}
+
+fn is_ack(body: Option<&Body>) -> bool {
+    matches!(body, Some(Body::StatusAck(_)))
+}

@@ -1,0 +1,91 @@
+//! Queries on the owner's side.
+
+use std::time::Duration;
+
+use super::{Lent, Owner, Record, Renewal, Stage};
+use crate::loans::context::Context;
+use crate::loans::{Loans, MAX_DEALS, MAX_LOANS};
+use mutirao_wire::time::Time;
+use mutirao_wire::{LoanState, LoanView, ServerId};
+
+impl Owner {
+    /// The number of lent workers: reserved, on their way, or at a borrower.
+    pub(in crate::loans) fn count(&self) -> usize {
+        self.lent.len()
+    }
+
+    /// All loans, in any order.
+    pub(in crate::loans) fn views(&self, now: Time) -> Vec<LoanView> {
+        let live = self.lent.iter().map(|(worker, loan)| loan.view(worker, now));
+        live.chain(self.over.views().cloned()).collect()
+    }
+
+    /// How many more loans can begin, and the reason if none can.
+    pub(in crate::loans) fn room(&self, ctx: &Context) -> (usize, &'static str) {
+        let orders = usize::try_from(ctx.orders_left() / 2).unwrap_or(usize::MAX);
+        let loans = MAX_LOANS.saturating_sub(self.lent.len());
+        match (self.deals.len() < MAX_DEALS, loans, orders) {
+            (_, _, 0) => (0, "this master can give no more orders before its next start"),
+            (_, 0, _) => (0, "this master has lent as many workers as it can keep track of"),
+            (false, _, _) => (0, "too many requests wait here for the agreement of the group"),
+            (true, loans, orders) => (loans.min(orders), ""),
+        }
+    }
+
+    /// The result of the last request, and how long ago it was.
+    pub(in crate::loans) fn last_asked(&self, now: Time) -> Option<(&str, Duration)> {
+        self.last_asked.as_ref().map(|(text, at)| (text.as_str(), now.since(*at)))
+    }
+
+    /// The borrowers that are cooling down, each with the remaining time.
+    pub(in crate::loans) fn all_cooling(&self, now: Time) -> impl Iterator<Item = (&ServerId, Duration)> {
+        let waits = self.cooling.iter().filter(move |(_, until)| **until > now);
+        waits.map(move |(who, until)| (who, until.since(now)))
+    }
+}
+
+impl Loans {
+    /// Whether this worker is lent: reserved, on its way or at a borrower.
+    pub fn has_lent(&self, worker: &ServerId) -> bool {
+        self.owner.lent.contains_key(worker)
+    }
+
+    /// Whether this worker is lent and native. Then only messages of a native worker can come from it.
+    pub fn has_lent_native(&self, worker: &ServerId) -> bool {
+        self.owner.lent.get(worker).is_some_and(|loan| loan.native)
+    }
+
+    /// The lent workers, each with its borrower.
+    pub fn lent(&self) -> impl Iterator<Item = (&ServerId, &ServerId)> {
+        self.owner.lent.iter().map(|(worker, loan)| (worker, &loan.borrower.peer))
+    }
+}
+
+impl Lent {
+    fn state(&self) -> LoanState {
+        match self.stage {
+            Stage::Proposed { .. } | Stage::Offered => LoanState::Proposed,
+            Stage::Moving { .. } => LoanState::Moving,
+            Stage::Active => LoanState::Active,
+            Stage::Recalled { .. } => LoanState::Recalled,
+            Stage::Returning { .. } => LoanState::Returning,
+        }
+    }
+
+    pub(super) fn view(&self, worker: &ServerId, now: Time) -> LoanView {
+        let peer = self.borrower.peer.to_string();
+        LoanView {
+            loan_id: self.loan_id.clone(),
+            worker: worker.clone(),
+            out: true,
+            peer,
+            status: self.state(),
+            epoch: (self.stage != Stage::Offered).then_some(self.epoch),
+            lease: (self.renewal != Renewal::Unheard).then(|| self.lease.since(now)),
+            agreed: self.record == Record::Agreed,
+            age: now.since(self.since),
+            done: 0,
+            reason: self.reason.clone(),
+        }
+    }
+}

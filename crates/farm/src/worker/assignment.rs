@@ -1,0 +1,517 @@
+//! Which master a worker belongs to, and where it currently works: its owner, the highest epoch that it has seen, and
+//! its loan.
+//!
+//! ```text
+//!   home ── REDIRECT of its owner, a higher epoch ──> moving ──> at the borrower, for a lease ──┐
+//!    ^                                                  what runs is finished first            │
+//!    └──────── RETURN, the lease is over, or the borrower cannot be reached ────────────────────┘
+//!
+//!   the owner is gone: try the configured masters, then the failover list. There the worker is a guest until a master adopts it
+//!   the owner is drained: a REDIRECT without a loan names another master. There the worker is a guest until it is sent home
+//! ```
+//!
+//! - An order counts only if its epoch is higher than every epoch that the worker has seen.
+//! - A borrower may always send the worker home. Running jobs are finished, or stopped after a grace period.
+//! - The worker enforces its lease itself. It counts the lease from when it *asked*, so it stops before its owner
+//!   expects it to.
+//!
+//! What a worker obeys and believes depends on where it is:
+//!
+//! - **At home, or without an owner**, it obeys every order with a higher epoch. It believes what a welcome says about
+//!   the owner, its address and the epoch.
+//! - **At a borrower**, it only obeys a RETURN that names its loan and is not lower than the order that it obeyed. It
+//!   goes to the home address that it already knows. It believes the remaining lease, within what its owner allowed.
+//! - **At a master that took it as an orphan**, it obeys a RETURN without a loan, and a REDIRECT of a higher
+//!   generation, which means that it was adopted. It believes in a new owner of a higher generation. It believes a new
+//!   address of its owner only from the owner itself.
+//!
+//! So only the owner can raise the counter of the epoch. Only the owner, or the group's ledger, can change the owner; a
+//! borrower cannot report such a change. A worker that is adopted while it is lent learns of it after its lease, at
+//! home or as an orphan.
+
+use std::time::Duration;
+
+use super::Standing;
+use super::phases::{Owner, Place, Worker};
+use crate::loans::longest_stay;
+use mutirao_machine::{LogLevel, Machine};
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{Address, Epoch, LoanId, MoveKind, NativeMove, ServerId, Terms, WorkerMove};
+
+/// How long a worker may finish its jobs after its lease has ended, so that jobs that are almost done are not repeated.
+const GRACE: Duration = Duration::from_secs(10);
+
+/// Where a worker belongs and works, as seen from outside.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct AssignmentView {
+    /// The highest epoch that it has seen.
+    pub epoch: Option<Epoch>,
+    /// Its native owner, if known.
+    pub owner: Option<ServerId>,
+    /// The loan on which it is at its master.
+    pub loan_id: Option<LoanId>,
+    /// The master that it works for.
+    pub at: Option<Address>,
+}
+
+/// Where a worker belongs, and where it is sent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Assignment {
+    /// The highest epoch that it has seen.
+    pub(super) epoch: Option<Epoch>,
+    /// Its native owner, if known.
+    pub(super) owner: Option<ServerId>,
+    /// The address of its owner.
+    pub(super) home: Option<Address>,
+    /// Its current loan, or the one that it is moving for.
+    pub(super) loan: Option<Loan>,
+    /// A move that it starts when its jobs are done.
+    pub(super) moving: Option<Moving>,
+    /// The master to connect to next, before all others.
+    pub(super) next: Option<Address>,
+}
+
+/// A loan, as the worker sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Loan {
+    /// `None` if the owner is foreign.
+    pub(super) id: Option<LoanId>,
+    /// The length of each lease. `None` if the owner is foreign: then the loan does not end by itself.
+    lease: Option<Duration>,
+    /// When the lease ends. [`Time::FAR`]: never.
+    pub(super) until: Time,
+    /// A stranger cannot extend the loan beyond this time.
+    last: Time,
+    /// The native owner considers the borrower a stranger, whatever it tells the worker.
+    stranger: bool,
+    /// The borrower's address.
+    pub(super) at: Address,
+    /// The worker still has to register there before it asks for work.
+    pub(super) registers: bool,
+}
+
+/// A move that waits for the running jobs.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Moving {
+    target: Address,
+    loan: Option<Loan>,
+    /// When the jobs that still run are stopped.
+    until: Time,
+}
+
+impl Assignment {
+    /// When the lease ends or a move is due.
+    pub(super) fn deadline(&self) -> Time {
+        let loan = self.loan.as_ref().filter(|_| self.moving.is_none()).map_or(Time::FAR, |loan| loan.until);
+        loan.min(self.moving.as_ref().map_or(Time::FAR, |moving| moving.until))
+    }
+
+    /// The remaining lease. `None`: the worker has none that ends by itself.
+    pub(super) fn rest_of_lease(&self, now: Time) -> Option<Duration> {
+        self.loan.as_ref().filter(|loan| loan.until < Time::FAR).map(|loan| loan.until.since(now))
+    }
+
+    /// The owner that the worker names to the master at `address`. `None` at home.
+    pub(super) fn owner_said_at(&self, address: &Address) -> Option<String> {
+        let owner = || self.owner.as_ref().map(|owner| owner.as_str().to_owned());
+        match &self.home {
+            Some(home) if home == address => None,
+            Some(home) => owner().or_else(|| Some(home.to_string())),
+            None => owner(),
+        }
+    }
+
+    pub(super) fn has_registered(&mut self) {
+        if let Some(loan) = &mut self.loan {
+            loan.registers = false;
+        }
+    }
+
+    /// The loan for which the worker is at `address`.
+    pub(super) fn loan_at(&self, address: &Address) -> Option<LoanId> {
+        self.loan.as_ref().filter(|loan| loan.at == *address).and_then(|loan| loan.id.clone())
+    }
+
+    /// Whether the worker was lent to the master at `address`, which is not its home.
+    pub(super) fn is_lent_to(&self, address: &Address) -> bool {
+        self.loan.as_ref().is_some_and(|loan| loan.at == *address) && self.home.as_ref() != Some(address)
+    }
+
+    /// Whether the master at `address` is a borrower that its owner considers a stranger.
+    pub(super) fn is_lent_to_stranger(&self, address: &Address) -> bool {
+        self.is_lent_to(address) && self.loan.as_ref().is_some_and(|loan| loan.stranger)
+    }
+
+    /// Whether the master at `address` is the worker's owner, or may become it. `master`: its id, if it is native.
+    fn is_home(&self, address: &Address, master: Option<&ServerId>) -> bool {
+        match &self.home {
+            Some(home) => home == address,
+            None => self.owner.is_none() || self.owner.as_ref() == master,
+        }
+    }
+
+    /// Applies what the borrower says about the stay, in answer to a message sent at `said`. It can extend a lease by
+    /// the longest stay at most. At a stranger, the whole stay is limited to that.
+    fn goes_on(&mut self, terms: &Terms, said: Time) {
+        let Some(loan) = &mut self.loan else { return };
+        let Some(lease) = loan.lease.filter(|_| terms.loan_id.is_none() || terms.loan_id == loan.id) else { return };
+        loan.until = match terms.lease {
+            Some(rest) if terms.loan_id.is_some() => said + rest.min(longest_stay(lease)),
+            // A stranger says nothing about leases, so any answer counts as a sign of life.
+            _ if loan.stranger => said + lease,
+            _ => return,
+        };
+        if loan.stranger {
+            loan.until = loan.until.min(loan.last);
+        }
+    }
+}
+
+impl Worker {
+    /// Why the worker is not at home. `None`: it is at home, or has no home yet.
+    pub fn away_from_home(&self) -> Option<String> {
+        let home = self.assignment.home.as_ref()?;
+        match &self.place {
+            Place::Tied(tie) if tie.address == *home && tie.joined => None,
+            Place::Tied(tie) => Some(format!("it is with {}, but belongs to {home}", tie.address)),
+            Place::Gone => None,
+            Place::Nowhere { .. } | Place::Seeking => Some(format!("it has no master, but belongs to {home}")),
+        }
+    }
+
+    /// Explains where the worker is: its state, master, owner, loan and remaining lease.
+    pub fn why(&self, now: Time) -> String {
+        let Standing { phase, master, running, reason } = self.state();
+        let mut why = format!("{}: {reason}", phase.as_str());
+        if let Some(master) = &master {
+            why.push_str(&format!("; its master is {master}, for which it runs {running}"));
+        }
+        match (&self.assignment.owner, &self.assignment.home) {
+            (_, Some(home)) if master.as_ref() == Some(home) => why.push_str("; it is at home there"),
+            (Some(owner), Some(home)) => why.push_str(&format!("; it belongs to {owner}, at home at {home}")),
+            (Some(owner), None) => why.push_str(&format!("; it belongs to {owner}")),
+            (None, Some(home)) => why.push_str(&format!("; it is at home at {home}")),
+            (None, None) => {}
+        }
+        if let Some(loan) = &self.assignment.loan {
+            let id = loan.id.as_ref().map_or(String::new(), |id| format!(" {id}"));
+            let rest = match self.assignment.rest_of_lease(now) {
+                Some(rest) => format!("{} s of its lease left", Seconds(rest)),
+                None => "open-ended".to_owned(),
+            };
+            why.push_str(&format!("; lent to {} on loan{id}, {rest}", loan.at));
+        }
+        if let Some(moving) = &self.assignment.moving {
+            why.push_str(&format!("; about to go to {}", moving.target));
+        }
+        why
+    }
+
+    /// Where the worker belongs and works, for tests of the rules of loans.
+    pub fn assignment_view(&self) -> AssignmentView {
+        let tie = self.tied();
+        AssignmentView {
+            epoch: self.assignment.epoch,
+            owner: self.assignment.owner.clone(),
+            loan_id: tie.and_then(|tie| self.assignment.loan_at(&tie.address)),
+            at: tie.filter(|tie| tie.joined).map(|tie| tie.address.clone()),
+        }
+    }
+
+    /// Whether the worker takes no new jobs, because it drains or is about to move.
+    pub(super) fn takes_nothing(&self) -> bool {
+        self.draining.is_some() || self.assignment.moving.is_some()
+    }
+
+    /// Applies the terms from the native master `server_id`, in answer to a message sent at `said`.
+    pub(super) fn bound(&mut self, server_id: &ServerId, terms: Option<Terms>, said: Time) {
+        let Some(address) = self.tie().map(|tie| tie.address.clone()) else { return };
+        // A master that names no owner lends no workers, so every worker there is its own.
+        let terms = terms.unwrap_or_else(|| Terms {
+            owner: server_id.clone(),
+            owner_address: None,
+            epoch: self.assignment.epoch.unwrap_or_default(),
+            loan_id: None,
+            lease: None,
+        });
+        let seen = self.assignment.epoch.unwrap_or_default();
+        if terms.epoch < seen {
+            // This master does not know the latest order yet.
+            return;
+        }
+        if self.assignment.is_lent_to(&address) {
+            return self.assignment.goes_on(&terms, said);
+        }
+        let itself = terms.owner == *server_id;
+        let is_home = self.assignment.is_home(&address, Some(server_id))
+            || (itself && self.assignment.owner == Some(terms.owner.clone()));
+        let adopted = terms.epoch.generation > seen.generation;
+        if !is_home && !adopted && self.assignment.owner.is_some() {
+            // A master that hosts an orphan knows no more about its owner than the worker does.
+            return;
+        }
+        self.assignment.epoch = Some(terms.epoch);
+        if itself {
+            // The owner has given a newer epoch since its order to leave, so that order is cancelled.
+            if is_home && terms.epoch > seen && self.assignment.moving.take().is_some() {
+                let text = format!(
+                    "it stays with this master: a newer order, epoch {}, replaces the order to leave",
+                    terms.epoch
+                );
+                self.out.log(LogLevel::Info, text.clone());
+                self.out.decision(&self.me, text);
+            }
+            (self.assignment.owner, self.assignment.home, self.assignment.loan) =
+                (Some(terms.owner), Some(address), None);
+            return;
+        }
+        self.assignment.owner = Some(terms.owner);
+        if let Some(home) = terms.owner_address {
+            self.assignment.home = Some(home);
+        } else if self.assignment.home.as_ref() == Some(&address) {
+            // The master here is not the worker's owner any more.
+            self.assignment.home = None;
+        }
+    }
+
+    /// The master at `address` is alive. If it is a stranger, this renews the lease, because strangers say nothing
+    /// about leases.
+    pub(super) fn renewed_by_life(&mut self, address: &Address, now: Time) {
+        let stranger = matches!(&self.owner, Some(Owner::Foreign(at)) if at == address);
+        if let Some(loan) = self.assignment.loan.as_mut().filter(|loan| stranger && loan.at == *address)
+            && let Some(lease) = loan.lease
+        {
+            loan.until = (now + lease).min(loan.last);
+        }
+    }
+
+    /// Handles an order from the master of the session.
+    pub(super) fn moved(&mut self, order: WorkerMove, now: Time) {
+        let Place::Tied(tie) = &self.place else { return };
+        let here = tie.address.clone();
+        let Some(native) = order.native.clone() else {
+            let is_home = self.assignment.home.as_ref().is_none_or(|home| *home == here);
+            return self.moved_by_stranger(&here, is_home, order, now);
+        };
+        let is_home = self.assignment.is_home(&here, self.native_owner());
+        let seen = self.assignment.epoch.unwrap_or_default();
+        let until = native.grace.map_or(Time::FAR, |grace| now + grace);
+        if native.epoch < seen {
+            let text = format!("an order with epoch {} is ignored: epoch {seen} was seen", native.epoch);
+            return self.disobeys(text);
+        }
+        if order.kind == MoveKind::Return && !is_home {
+            return self.let_go(&here, order.target, &native, until, now);
+        }
+        if native.epoch == seen {
+            // A repeated order.
+            return;
+        }
+        // Away from home, only an adoption can move the worker, and a borrower cannot report one.
+        let adopted = native.loan_id.is_none() && native.epoch.generation > seen.generation;
+        if !is_home && (!adopted || self.assignment.is_lent_to(&here)) {
+            let text = format!(
+                "REDIRECT from the master at {here}, epoch {}, is ignored: this worker belongs to another master and was not adopted",
+                native.epoch
+            );
+            return self.disobeys(text);
+        }
+        self.assignment.epoch = Some(native.epoch);
+        self.assignment.owner = Some(native.owner.clone());
+        let stays = match order.kind {
+            MoveKind::Return => order.target.as_ref().is_none_or(|target| *target == here),
+            MoveKind::Redirect => self.native_owner().is_some_and(|id| order.target_id.as_ref() == Some(id)),
+        };
+        if stays {
+            // The worker is already there. Either only its owner has changed, or it was about to leave and now stays.
+            (self.assignment.home, self.assignment.loan, self.assignment.moving) = (Some(here), None, None);
+            let text = format!("it belongs to the master here now, epoch {}", native.epoch);
+            self.out.log(LogLevel::Info, text.clone());
+            self.out.decision(&self.me, text);
+            return self.refresh(now);
+        }
+        let Some(target) = order.target else { return };
+        if order.kind == MoveKind::Return {
+            self.assignment.home = Some(target.clone());
+            return self.begin_move(target, None, until, "it is sent home", now);
+        }
+        let loan = native.loan_id.map(|id| {
+            let lease = native.lease.unwrap_or_default();
+            let last = now + native.stay.unwrap_or_else(|| longest_stay(lease));
+            let stranger = native.stay.is_some() || order.registers;
+            let until = native.lease.map_or(last, |lease| now + lease);
+            let (lease, at, registers) = (native.lease, target.clone(), order.registers);
+            Loan { id: Some(id), lease, until, last, stranger, at, registers }
+        });
+        let is_hosted = is_home && order.target_id.is_some_and(|host| host != native.owner);
+        let (home, why) = match &loan {
+            Some(_) => (here, "it is lent"),
+            None if is_hosted => (here, "its master hands it over"),
+            None => (target.clone(), "it has another owner"),
+        };
+        self.assignment.home = Some(home);
+        self.begin_move(target, loan, until, why, now);
+    }
+
+    /// Handles a return that another master than the owner orders. Its epoch must not be lower than the highest that
+    /// was seen, but it is not recorded: the borrower only passes on its owner's recall, and the welcome at home has a
+    /// higher epoch.
+    fn let_go(&mut self, here: &Address, target: Option<Address>, native: &NativeMove, until: Time, now: Time) {
+        let loan = self.assignment.loan_at(here);
+        if native.loan_id != loan {
+            let named = |loan: &Option<LoanId>| loan.as_ref().map_or("no loan".to_owned(), |id| format!("loan {id}"));
+            let (told, is) = (named(&native.loan_id), named(&loan));
+            let text = format!(
+                "RETURN from the master at {here} is ignored: it names {told}, but this worker is there on {is}"
+            );
+            return self.disobeys(text);
+        }
+        if let Some(moving) = &mut self.assignment.moving {
+            // A repeated order, which may have an earlier deadline.
+            moving.until = moving.until.min(until);
+            return;
+        }
+        // The host of an orphan knows the current address of its owner. A borrower does not, so there the known address
+        // comes first.
+        let home = match self.assignment.is_lent_to(here) {
+            true => self.assignment.home.clone().or(target),
+            false => target.or(self.assignment.home.clone()),
+        };
+        let Some(home) = home else {
+            return self.disobeys("it is sent home, but the order does not say where that is".to_owned());
+        };
+        self.assignment.home = Some(home.clone());
+        self.begin_move(home, None, until, "it is sent home", now);
+    }
+
+    /// Handles an order from a foreign master that connected to this worker to give it. Returns false if the worker
+    /// does not work for that master.
+    pub fn called(&mut self, order: WorkerMove, now: Time) -> bool {
+        let Place::Tied(tie) = &self.place else { return false };
+        // Native masters give their orders on the session link, with an epoch.
+        if order.native.is_some() || !tie.joined || self.native_owner().is_some() {
+            return false;
+        }
+        self.moved(order, now);
+        self.tick(now);
+        true
+    }
+
+    /// Handles an order without an epoch, from a foreign master. It may send its own workers anywhere, and other
+    /// workers only home.
+    fn moved_by_stranger(&mut self, here: &Address, is_home: bool, order: WorkerMove, now: Time) {
+        match (order.kind, order.target) {
+            (MoveKind::Redirect, Some(target)) if is_home && target != *here => {
+                self.assignment.home = Some(here.clone());
+                let (lease, registers) = (None, order.registers);
+                let (until, last, stranger, at) = (Time::FAR, Time::FAR, false, target.clone());
+                let loan = Loan { id: None, lease, until, last, stranger, at, registers };
+                self.begin_move(target, Some(loan), Time::FAR, "its master lends it", now);
+            }
+            (MoveKind::Return, target) if !is_home => {
+                if let Some(home) = self.assignment.home.clone().or(target) {
+                    self.begin_move(home, None, Time::FAR, "it is sent home", now);
+                }
+            }
+            (MoveKind::Redirect, _) => {
+                let text = format!(
+                    "REDIRECT from the master at {here} is ignored: this worker belongs to another master, or is there already"
+                );
+                self.disobeys(text);
+            }
+            (MoveKind::Return, _) => {
+                self.disobeys(format!("RETURN from the master at {here} is ignored: this worker is at home there"));
+            }
+        }
+    }
+
+    /// Follows the order of an owner of generation 2026/2 to go to a borrower.
+    pub(super) fn go_on_loan(&mut self, id: LoanId, at: Address, now: Time) {
+        self.assignment.home = self.tied().map(|tie| tie.address.clone());
+        let (id, until, last) = (Some(id), Time::FAR, Time::FAR);
+        let loan = Loan { id, lease: None, until, last, stranger: true, at: at.clone(), registers: true };
+        self.begin_move(at, Some(loan), Time::FAR, "its master lends it", now);
+    }
+
+    /// Follows the order of a borrower of that generation to go home.
+    pub(super) fn go_home(&mut self, now: Time) {
+        if let Some(home) = self.assignment.home.clone().filter(|_| self.assignment.moving.is_none()) {
+            self.begin_move(home, None, Time::FAR, "it is sent home", now);
+        }
+    }
+
+    /// Logs why an order is ignored, and records it for `WHY`.
+    fn disobeys(&mut self, text: String) {
+        self.out.log(LogLevel::Warn, text.clone());
+        self.out.decision(&self.me, text);
+    }
+
+    /// Takes no new jobs, finishes the running ones, and then moves.
+    fn begin_move(&mut self, target: Address, loan: Option<Loan>, until: Time, why: &str, now: Time) {
+        let running = self.jobs.running();
+        let rest = if running > 0 { format!(", once its running jobs ({running}) are done") } else { String::new() };
+        self.out.log(LogLevel::Info, format!("goes to {target}{rest}: {why}"));
+        let text = format!("it goes to {target}{rest}: {why}");
+        self.reason = text.clone();
+        self.out.decision(&self.me, text);
+        self.assignment.moving = Some(Moving { target, loan, until });
+        if !self.jobs.is_idle() {
+            self.refresh(now);
+        }
+    }
+
+    /// Ends leases and starts moves that are due. Returns whether there was one.
+    pub(super) fn tick_assignment(&mut self, now: Time) -> bool {
+        if self.draining.is_some() {
+            return false;
+        }
+        if let Some(moving) = &self.assignment.moving {
+            if self.jobs.is_idle() || moving.until <= now {
+                self.go(now);
+                return true;
+            }
+            return false;
+        }
+        let Some(loan) = self.assignment.loan.as_ref().filter(|loan| loan.until <= now) else { return false };
+        let lease = Seconds(loan.lease.unwrap_or_default());
+        let at_borrower = matches!(&self.place, Place::Tied(tie) if tie.address == loan.at);
+        let Some(home) = self.assignment.home.clone() else {
+            self.assignment.loan = None;
+            return true;
+        };
+        if at_borrower {
+            let why = format!("its lease of {lease} s is over and was not renewed");
+            if let Some(loan) = &mut self.assignment.loan {
+                loan.until = Time::FAR;
+            }
+            self.begin_move(home, None, now + GRACE, &why, now);
+        } else {
+            let text = format!("it goes home to {home}: its lease of {lease} s ended before {} accepted it", loan.at);
+            (self.assignment.loan, self.assignment.next) = (None, Some(home));
+            self.out.decision(&self.me, text);
+        }
+        true
+    }
+
+    /// Leaves the current master, and connects to the target of the move.
+    fn go(&mut self, now: Time) {
+        let Some(Moving { target, loan, .. }) = self.assignment.moving.take() else { return };
+        self.assignment.loan = loan;
+        self.say_goodbye(Place::Nowhere { due: now }, format!("goes to {target}"));
+        self.choose(target, None, now);
+    }
+
+    /// Decides where to go after a master was given up. If it was the borrower, the loan is over. A move that waited
+    /// for jobs starts now.
+    pub(super) fn lost_master(&mut self, address: &Address) {
+        if let Some(moving) = self.assignment.moving.take() {
+            (self.assignment.loan, self.assignment.next) = (moving.loan, Some(moving.target));
+            return;
+        }
+        let away = self.assignment.home.as_ref().is_some_and(|home| home != address);
+        if away && self.assignment.loan.take().is_some() {
+            self.assignment.next = self.assignment.home.clone();
+            self.out.decision(&self.me, format!("it goes home: its borrower at {address} is lost"));
+        }
+    }
+}

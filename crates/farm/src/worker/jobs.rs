@@ -1,0 +1,510 @@
+//! What a worker holds: attempts of its owner that run or are not acknowledged yet, calls, and the one task of a
+//! foreign master.
+//!
+//! ```text
+//!             take                   finished                  acknowledged
+//!   (nothing) ────> Running(run id) ──────────> Done(STATUS) ───────────────> (nothing)
+//!                       │ stopped, dropped           │ stopped, dropped           ^
+//!                       └────────────────────────────┴────────────────────────────┘
+//! ```
+//!
+//! A stopped run is forgotten at once. Run ids are never reused, so its end is ignored when the executor reports it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use super::unread::Unread;
+use mutirao_machine::{LinkId, Outcome, Run, RunId};
+use mutirao_wire::{
+    Attempt, GIVEN_UP, JobOrder, Json, MAX_ID_BYTES, MAX_JSON_BYTES, OutputTaken, ServerId, ServiceName, StatusAck,
+    Watch, WorkerStatus,
+};
+
+/// Maximum number of calls that run at a time. Calls use no slot; each is a thread or a process of the executor.
+pub(super) const MAX_CALLS: usize = 256;
+
+/// Maximum number of bytes for the list of held attempts in an ALIVE, so that it fits on a line with the services. That
+/// is enough for a thousand job ids of this program.
+const MAX_JOBS_BYTES: usize = 40 * 1024;
+
+/// The size of a listed attempt without its job id: quotes, comma, slash and ten digits.
+const LISTED: usize = 14;
+
+/// The longest `DETAIL`, in characters. Even if every character is escaped, it fits on a line with the longest result.
+const MAX_DETAIL: usize = 400;
+
+/// The time limit for a foreign master's task, which names none. It is the default of a job.
+const TASK_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Maximum number of attempts that are remembered after another master has taken the worker. If the old master gets the
+/// worker back and sends them again, they are not repeated. This is as many as one worker can hold.
+const MAX_RETIRED: usize = 1024;
+
+/// An attempt or a task that the worker holds.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Held {
+    Running(RunId),
+    /// It has ended, but the result is not reported or not acknowledged.
+    Done(Box<WorkerStatus>),
+}
+
+/// The result of taking an order.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Taken {
+    Start(Box<Run>),
+    /// Send this status: the job is refused, or has already ended.
+    Say(Box<WorkerStatus>),
+    /// The job is already running.
+    Known,
+}
+
+/// What to do after a run has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Ended {
+    /// Send this status on the session link, if it is open. The result is kept until it is acknowledged.
+    Job(Box<WorkerStatus>),
+    /// Send this status on this link.
+    Call(LinkId, Box<WorkerStatus>),
+    /// Report the foreign master's task.
+    Task,
+    /// Do nothing: the run was stopped.
+    Nothing,
+}
+
+/// A running call, and the link for its answer.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Call {
+    link: LinkId,
+    /// `None`: it is a task of a foreign master.
+    attempt: Option<Attempt>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Jobs {
+    me: ServerId,
+    pub(super) slots: u32,
+    held: BTreeMap<Attempt, Held>,
+    /// The running attempts by run.
+    runs: BTreeMap<RunId, Attempt>,
+    calls: BTreeMap<RunId, Call>,
+    task: Option<Held>,
+    /// Output of held attempts that nobody has received yet.
+    pub(super) unread: Unread,
+    /// Attempts that were given up when another master took the worker, oldest first.
+    retired: VecDeque<Attempt>,
+    /// The size of `held` in an ALIVE, in bytes.
+    listed: usize,
+    pub(super) next_run: u64,
+}
+
+impl Jobs {
+    pub(super) fn new(me: ServerId, slots: u32) -> Jobs {
+        Jobs {
+            me,
+            slots,
+            held: BTreeMap::new(),
+            runs: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            task: None,
+            unread: Unread::default(),
+            retired: VecDeque::new(),
+            listed: 0,
+            next_run: 0,
+        }
+    }
+
+    /// Takes an order that came on `link`. `closed`: why the worker takes no new jobs, if so.
+    pub(super) fn take(&mut self, order: JobOrder, link: LinkId, closed: Option<&str>) -> Taken {
+        let JobOrder { attempt, call, service, method, params, timeout, output, .. } = order;
+        match self.held.get(&attempt).filter(|_| !call) {
+            Some(Held::Running(_)) => return Taken::Known,
+            Some(Held::Done(status)) => return Taken::Say(status.clone()),
+            None if call && self.call_of(&attempt, link).is_some() => return Taken::Known,
+            None => {}
+        }
+        let bytes = attempt.job_id.as_str().len() + LISTED;
+        let refusal = if !call && self.retired.contains(&attempt) {
+            Some(GIVEN_UP.to_owned())
+        } else if let Some(why) = closed {
+            Some(why.to_owned())
+        } else if call {
+            (self.calls.len() >= MAX_CALLS).then(|| format!("{MAX_CALLS} calls run here already"))
+        } else if self.runs.len() >= self.slots as usize {
+            Some(format!("all {} slots are busy", self.slots))
+        } else {
+            let (is_full, done) = (self.listed + bytes > MAX_JOBS_BYTES, self.held.len() - self.runs.len());
+            is_full.then(|| format!("{done} results are not acknowledged; expected ACK of some first"))
+        };
+        if let Some(why) = refusal {
+            return Taken::Say(self.refusal(Some(attempt), &why));
+        }
+        let run = self.new_run();
+        let attempt = if call {
+            self.calls.insert(run, Call { link, attempt: Some(attempt) });
+            None
+        } else {
+            self.listed += bytes;
+            self.held.insert(attempt.clone(), Held::Running(run));
+            self.runs.insert(run, attempt.clone());
+            Some(attempt)
+        };
+        Taken::Start(Box::new(Run { run, service, method, params, timeout, attempt, output }))
+    }
+
+    /// The run of a call that came on this link.
+    fn call_of(&self, attempt: &Attempt, link: LinkId) -> Option<RunId> {
+        let call = self.calls.iter().find(|(_, call)| call.link == link && call.attempt.as_ref() == Some(attempt));
+        call.map(|(run, _)| *run)
+    }
+
+    /// Takes the task of a foreign master, which is a run of the service `query`. It replaces any earlier task.
+    pub(super) fn take_task(&mut self, user: &Json) -> Run {
+        let run = self.new_run();
+        self.task = Some(Held::Running(run));
+        query(run, user)
+    }
+
+    /// Takes a task that a foreign master gives on another link than the session's. Its status is sent there. `None`:
+    /// too many calls are running.
+    pub(super) fn take_task_on(&mut self, link: LinkId, user: &Json) -> Option<Run> {
+        if self.calls.len() >= MAX_CALLS {
+            return None;
+        }
+        let run = self.new_run();
+        self.calls.insert(run, Call { link, attempt: None });
+        Some(query(run, user))
+    }
+
+    /// Handles the end of a run.
+    pub(super) fn finished(&mut self, run: RunId, outcome: Outcome) -> Ended {
+        if let Some(attempt) = self.runs.remove(&run) {
+            let status = Box::new(self.status(Some(attempt.clone()), outcome));
+            self.held.insert(attempt, Held::Done(status.clone()));
+            return Ended::Job(status);
+        }
+        if let Some(Call { link, attempt }) = self.calls.remove(&run) {
+            return Ended::Call(link, Box::new(self.status(attempt, outcome)));
+        }
+        if self.task == Some(Held::Running(run)) {
+            self.task = Some(Held::Done(Box::new(self.status(None, outcome))));
+            return Ended::Task;
+        }
+        Ended::Nothing
+    }
+
+    /// The attempt of this run, if it belongs to a job or a call.
+    pub(super) fn attempt_of(&self, run: RunId) -> Option<&Attempt> {
+        self.runs.get(&run).or_else(|| self.calls.get(&run).and_then(|call| call.attempt.as_ref()))
+    }
+
+    /// Forgets an acknowledged result. An attempt that is still running is kept.
+    pub(super) fn acknowledged(&mut self, ack: &StatusAck) {
+        let Some(attempt) = &ack.attempt else { return };
+        if let Some(Held::Done(_)) = self.held.get(attempt) {
+            self.forget(attempt);
+        }
+    }
+
+    /// Forgets output that was received. Returns the attempt's run, if it is still running.
+    pub(super) fn taken(&mut self, taken: &OutputTaken) -> Option<RunId> {
+        self.unread.taken(taken);
+        match self.held.get(&taken.attempt) {
+            Some(Held::Running(run)) => Some(*run),
+            _ => None,
+        }
+    }
+
+    /// Forgets a call of this link, or else an attempt. Returns the run to stop, if it is running.
+    #[must_use]
+    pub(super) fn stop(&mut self, attempt: &Attempt, link: LinkId) -> Option<RunId> {
+        let Some(run) = self.call_of(attempt, link) else { return self.drop_attempt(attempt) };
+        self.calls.remove(&run);
+        Some(run)
+    }
+
+    /// Forgets an attempt. Returns the run to stop, if it is running.
+    #[must_use]
+    pub(super) fn drop_attempt(&mut self, attempt: &Attempt) -> Option<RunId> {
+        let Held::Running(run) = self.forget(attempt)? else { return None };
+        self.runs.remove(&run);
+        Some(run)
+    }
+
+    /// Forgets everything but calls, because another master has taken this worker. Returns the runs to stop.
+    #[must_use]
+    pub(super) fn abandon(&mut self) -> Vec<RunId> {
+        let attempts: Vec<Attempt> = self.held.keys().cloned().collect();
+        let mut runs: Vec<RunId> = attempts.iter().filter_map(|attempt| self.drop_attempt(attempt)).collect();
+        self.retired.extend(attempts);
+        self.retired.drain(..self.retired.len().saturating_sub(MAX_RETIRED));
+        if let Some(Held::Running(run)) = self.task.take() {
+            runs.push(run);
+        }
+        runs
+    }
+
+    /// Forgets the calls of a closed link. Returns the runs to stop.
+    #[must_use]
+    pub(super) fn link_gone(&mut self, link: LinkId) -> Vec<RunId> {
+        let runs: Vec<RunId> = self.calls.iter().filter(|(_, call)| call.link == link).map(|(run, _)| *run).collect();
+        self.calls.retain(|_, call| call.link != link);
+        runs
+    }
+
+    /// All held attempts, for ALIVE.
+    pub(super) fn attempts(&self) -> Vec<Attempt> {
+        self.held.keys().cloned().collect()
+    }
+
+    /// All results that are not acknowledged.
+    pub(super) fn results(&self) -> Vec<WorkerStatus> {
+        let done = |held: &Held| if let Held::Done(status) = held { Some((**status).clone()) } else { None };
+        self.held.values().filter_map(done).collect()
+    }
+
+    pub(super) fn task(&self) -> Option<&Held> {
+        self.task.as_ref()
+    }
+
+    /// Forgets the foreign master's task if it has ended.
+    pub(super) fn task_reported(&mut self) {
+        if let Some(Held::Done(_)) = self.task {
+            self.task = None;
+        }
+    }
+
+    /// The status of work that is refused or given up, and may be tried again. A task has no `attempt`.
+    pub(super) fn refusal(&self, attempt: Option<Attempt>, why: &str) -> Box<WorkerStatus> {
+        Box::new(self.status(attempt, Outcome::Failed { detail: why.to_owned(), result: None, retry: true }))
+    }
+
+    /// How many attempts, calls and tasks are running.
+    pub(super) fn running(&self) -> usize {
+        self.runs.len() + self.calls.len() + usize::from(matches!(self.task, Some(Held::Running(_))))
+    }
+
+    /// Whether nothing is running and every result is acknowledged.
+    pub(super) fn is_idle(&self) -> bool {
+        self.held.is_empty() && self.calls.is_empty() && self.task.is_none()
+    }
+
+    pub(super) fn holds_attempts(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Panics if the tables contradict each other.
+    pub(super) fn check_invariants(&self) {
+        assert!(self.runs.len() <= self.slots as usize, "more attempts are running than there are slots");
+        assert!(self.calls.len() <= MAX_CALLS);
+        let running = self.held.values().filter(|held| matches!(held, Held::Running(_))).count();
+        assert_eq!(running, self.runs.len());
+        for (run, attempt) in &self.runs {
+            assert_eq!(self.held.get(attempt), Some(&Held::Running(*run)));
+        }
+        let task = if let Some(Held::Running(run)) = &self.task { Some(run) } else { None };
+        let mut live = self.runs.keys().chain(self.calls.keys()).chain(task);
+        assert!(live.all(|run| run.0 < self.next_run * 2 && run.0 % 2 == 0), "runs of a worker are even");
+        let listed: usize = self.held.keys().map(|attempt| attempt.job_id.as_str().len() + LISTED).sum();
+        assert_eq!(listed, self.listed);
+        assert!(self.unread.attempts().all(|attempt| self.held.contains_key(attempt)));
+        assert!(self.retired.len() <= MAX_RETIRED);
+        assert!(self.held.keys().all(|attempt| !self.retired.contains(attempt)));
+        assert!(listed <= MAX_JOBS_BYTES + MAX_ID_BYTES);
+    }
+
+    fn forget(&mut self, attempt: &Attempt) -> Option<Held> {
+        let held = self.held.remove(attempt)?;
+        self.unread.forget(attempt);
+        self.listed -= attempt.job_id.as_str().len() + LISTED;
+        Some(held)
+    }
+
+    fn new_run(&mut self) -> RunId {
+        let run = RunId(self.next_run * 2);
+        self.next_run += 1;
+        run
+    }
+
+    /// The status for an outcome. A result that is too long becomes a failure without a retry, because a retry would
+    /// fail, too.
+    fn status(&self, attempt: Option<Attempt>, outcome: Outcome) -> WorkerStatus {
+        let too_long = |json: &Json| json.as_str().len() > MAX_JSON_BYTES;
+        let (ok, result, detail, retry) = match outcome {
+            Outcome::Ok(result) if too_long(&result) => {
+                let bytes = result.as_str().len();
+                (false, None, Some(format!("the result has {bytes} bytes; expected at most {MAX_JSON_BYTES}")), false)
+            }
+            Outcome::Ok(result) => (true, Some(result), None, false),
+            Outcome::Failed { detail, result, retry } => {
+                let detail = detail.chars().take(MAX_DETAIL).collect();
+                (false, result.filter(|json| !too_long(json)), Some(detail), retry)
+            }
+        };
+        WorkerStatus { worker: Some(self.me.clone()), attempt, ok, result, detail, retry }
+    }
+}
+
+fn query(run: RunId, user: &Json) -> Run {
+    Run {
+        run,
+        service: ServiceName::new("query").expect("a name of letters"),
+        method: ServiceName::run(),
+        params: Json::trusted(format!("{{\"USER\":{user}}}")),
+        timeout: TASK_TIMEOUT,
+        attempt: None,
+        output: Watch::No,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use mutirao_wire::JobId;
+
+    const LINK: LinkId = LinkId(3);
+
+    fn attempt(job: u32, attempt: u32) -> Attempt {
+        Attempt { job_id: JobId::new(format!("3fa9c1d2-1-{job}")).unwrap(), attempt }
+    }
+
+    fn order(attempt: Attempt, call: bool) -> JobOrder {
+        let service = ServiceName::new("sleep").unwrap();
+        let (method, params, timeout) = (ServiceName::run(), Json::null(), Duration::from_secs(1));
+        JobOrder { attempt, call, service, method, params, timeout, output: Watch::No }
+    }
+
+    fn jobs(slots: u32) -> Jobs {
+        Jobs::new(ServerId::new("W").unwrap(), slots)
+    }
+
+    fn run_of(taken: Taken) -> RunId {
+        let Taken::Start(run) = taken else { panic!("{taken:?}") };
+        run.run
+    }
+
+    #[test]
+    fn an_attempt_that_is_held_is_not_started_again() {
+        let mut jobs = jobs(2);
+        let run = run_of(jobs.take(order(attempt(1, 1), false), LINK, None));
+        assert_eq!(jobs.take(order(attempt(1, 1), false), LINK, None), Taken::Known);
+        let Ended::Job(status) = jobs.finished(run, Outcome::Ok(Json::null())) else { panic!() };
+        assert!(status.ok);
+        assert_eq!(jobs.take(order(attempt(1, 1), false), LINK, None), Taken::Say(status));
+        jobs.acknowledged(&StatusAck { worker: None, attempt: Some(attempt(1, 1)) });
+        assert!(jobs.is_idle());
+        jobs.check_invariants();
+    }
+
+    #[test]
+    fn more_than_the_slots_is_refused_and_a_call_takes_none() {
+        let mut jobs = jobs(1);
+        run_of(jobs.take(order(attempt(1, 1), false), LINK, None));
+        let Taken::Say(status) = jobs.take(order(attempt(2, 1), false), LINK, None) else { panic!() };
+        assert!(!status.ok && status.retry && status.attempt == Some(attempt(2, 1)), "{status:?}");
+        for n in 0..MAX_CALLS as u32 {
+            run_of(jobs.take(order(attempt(n, 1), true), LINK, None));
+        }
+        assert!(matches!(jobs.take(order(attempt(9999, 1), true), LINK, None), Taken::Say(status) if status.retry));
+        assert_eq!(jobs.link_gone(LinkId(7)), []);
+        assert_eq!(jobs.link_gone(LINK).len(), MAX_CALLS);
+        assert_eq!(jobs.running(), 1, "the attempt outlives the link");
+        jobs.check_invariants();
+    }
+
+    #[test]
+    fn an_ack_of_what_runs_forgets_nothing() {
+        let mut jobs = jobs(1);
+        run_of(jobs.take(order(attempt(1, 1), false), LINK, None));
+        jobs.acknowledged(&StatusAck { worker: None, attempt: Some(attempt(1, 1)) });
+        jobs.acknowledged(&StatusAck::default());
+        assert_eq!(jobs.attempts(), [attempt(1, 1)]);
+    }
+
+    #[test]
+    fn unacknowledged_results_end_somewhere() {
+        let mut jobs = jobs(2);
+        let mut taken = 0;
+        for n in 0..100_000 {
+            match jobs.take(order(attempt(n, 1), false), LINK, None) {
+                Taken::Start(run) => jobs.finished(run.run, Outcome::Ok(Json::null())),
+                Taken::Say(status) if status.retry => break,
+                other => panic!("{other:?}"),
+            };
+            taken += 1;
+        }
+        assert!((1000..3000).contains(&taken), "{taken}");
+        jobs.check_invariants();
+    }
+
+    #[test]
+    fn what_fits_no_line_is_a_failure_that_would_come_again() {
+        let mut jobs = jobs(1);
+        let run = run_of(jobs.take(order(attempt(1, 1), false), LINK, None));
+        let long = Json::string(&"x".repeat(MAX_JSON_BYTES));
+        let Ended::Job(status) = jobs.finished(run, Outcome::Ok(long)) else { panic!() };
+        assert!(!status.ok && !status.retry && status.result.is_none());
+        assert!(status.detail.unwrap().contains("61442 bytes"));
+    }
+
+    #[derive(Clone, Debug)]
+    enum Op {
+        Take(u32, bool),
+        Finish(usize),
+        Ack(u32),
+        Stop(u32),
+        Gone,
+        Abandon,
+    }
+
+    fn op() -> impl Strategy<Value = Op> {
+        prop_oneof![
+            4 => (0..6u32, any::<bool>()).prop_map(|(n, call)| Op::Take(n, call)),
+            4 => (0..8usize).prop_map(Op::Finish),
+            2 => (0..6u32).prop_map(Op::Ack),
+            2 => (0..6u32).prop_map(Op::Stop),
+            1 => Just(Op::Gone),
+            1 => Just(Op::Abandon),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn every_run_that_is_started_ends_once_and_the_tables_agree(ops in prop::collection::vec(op(), 0..200)) {
+            let mut jobs = jobs(3);
+            let mut live: Vec<(RunId, bool)> = Vec::new();
+            for op in ops {
+                let stopped = match op {
+                    Op::Take(n, call) => {
+                        if let Taken::Start(run) = jobs.take(order(attempt(n, 1), call), LINK, None) {
+                            live.push((run.run, false));
+                        }
+                        Vec::new()
+                    }
+                    Op::Finish(nth) if nth < live.len() => {
+                        let (run, stopped) = live.remove(nth);
+                        let ended = jobs.finished(run, Outcome::Ok(Json::null()));
+                        prop_assert_eq!(ended == Ended::Nothing, stopped, "only what was stopped is swallowed");
+                        prop_assert_eq!(jobs.finished(run, Outcome::Ok(Json::null())), Ended::Nothing);
+                        Vec::new()
+                    }
+                    Op::Finish(_) => Vec::new(),
+                    Op::Ack(n) => {
+                        jobs.acknowledged(&StatusAck { worker: None, attempt: Some(attempt(n, 1)) });
+                        Vec::new()
+                    }
+                    Op::Stop(n) => jobs.stop(&attempt(n, 1), LINK).into_iter().collect(),
+                    Op::Gone => jobs.link_gone(LINK),
+                    Op::Abandon => jobs.abandon(),
+                };
+                for run in stopped {
+                    let entry = live.iter_mut().find(|(one, _)| *one == run);
+                    prop_assert_eq!(entry.map(|entry| std::mem::replace(&mut entry.1, true)), Some(false));
+                }
+                prop_assert_eq!(jobs.running(), live.iter().filter(|(_, stopped)| !stopped).count());
+                jobs.check_invariants();
+            }
+        }
+    }
+}

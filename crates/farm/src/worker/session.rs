@@ -1,0 +1,734 @@
+//! The conversation on the session link. A native master pushes jobs; a foreign one is asked for one task at a time.
+//! The first answer to ALIVE shows which kind it is.
+//!
+//! ```text
+//!             ACCEPTED, silence                welcome
+//!   Electing ───────────────────> Asked ───────────────────> Native: JOB, STOP ─>  <─ STATUS; ALIVE again as refresh
+//!                 QUERY           │ ^ │ ACK
+//!        ┌────────────────────────┤ │ └────> Requested (TASK REQUEST) ──┐ silence
+//!        v              NO_TASK,  │ │   interval is over               │ NO_TASK
+//!     Working          KEEPALIVE  └─────────> Resting <─────────────────┘
+//!        │ done   ACK, silence: ALIVE │  ^
+//!        └─────> Reported ────────────┘  │ NO_TASK      A pushed QUERY is taken in every state, and waits in Working.
+//! ```
+//!
+//! Many foreign masters read only the first line of what arrives together. So the worker never sends them two lines
+//! without an answer or five seconds of silence in between. The exceptions are PONG, and 250 ms if the master has
+//! pushed several tasks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::jobs::{Held, Taken};
+use super::phases::{Line, Owner, Place, Source, Worker};
+use super::variants::{Beat, Variant};
+use super::{Effect, Notice};
+use mutirao_machine::worker_timing::refresh_within;
+use mutirao_machine::{LinkId, LogLevel, Machine, Output};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Address, Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, Json, MAX_METHODS, MAX_NAME_BYTES, MAX_QUOTE,
+    MAX_SERVICES, Message, NativeWorker, Piggyback, Registration, RequestId, ServiceOffer, WorkerAlive, WorkerWelcome,
+    quote,
+};
+
+/// How long the worker waits for an answer. The course's protocol requires 5 s.
+pub(super) const ANSWER: Duration = Duration::from_secs(5);
+
+/// Pause between a STATUS and the next task if the master has already pushed that one. Such masters often send no ACK,
+/// and the next STATUS must not arrive together with this one.
+const BETWEEN: Duration = Duration::from_millis(250);
+
+/// How long to wait for the answer to a registration. Many masters never send one. The others wait a quarter of a
+/// second for an ALIVE before they answer. A later answer does not matter, because ALIVE brings another one.
+const REGISTERED: Duration = Duration::from_secs(1);
+
+/// How long a master that only pushes may be silent. It sends KEEPALIVE every 10 s, so two of them may be late.
+const PUSHES_WITHIN: Duration = Duration::from_secs(30);
+
+/// Maximum number of pushed tasks that wait for the running one. More than one is rare.
+const MAX_PUSHED: usize = 64;
+
+/// Maximum number of bytes for `SERVICES` in an ALIVE, so that it fits on a line with the held attempts.
+const MAX_SERVICES_BYTES: usize = 16 * 1024;
+
+/// Maximum number of bytes for `SERVICES` in the first ALIVE to an unknown master. Many programs read 1024 bytes and
+/// take them for a line. A native master is told the rest after its welcome.
+const FIRST_SERVICES_BYTES: usize = 520;
+
+/// What a session waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Stage {
+    /// Nothing was sent yet. This state never lasts.
+    Fresh,
+    /// Waits for the master to accept its election.
+    Electing { until: Time },
+    /// Waits for an answer to the registration of a borrowed worker, if there is one.
+    Registering { until: Time },
+    /// Waits for the answer to ALIVE.
+    Asked { until: Time },
+    /// Takes orders from a native master. At `refresh` the worker sends ALIVE again; at `asked` the answer to the last
+    /// one is late.
+    Native { refresh: Time, asked: Option<Time> },
+    /// Waits for the answer to TASK REQUEST. `first`: that was the first line on this link.
+    Requested { until: Time, first: bool },
+    /// There was no task. The worker sends ALIVE again at `until`.
+    Resting { until: Time },
+    /// Waits for the running task to end.
+    Working,
+    /// Waits for the ACK of a STATUS.
+    Reported { until: Time },
+    /// The master does not answer ALIVE, but answers heartbeats or pushes tasks. It may be one that only pushes. The
+    /// worker sends ALIVE again at `until`.
+    Listening { until: Time },
+    /// The master speaks generation 2026/2, and `course` has the state.
+    Course { until: Time },
+    /// The master speaks version 1.0.
+    Version1(Beat),
+}
+
+impl Stage {
+    /// When the wait is over.
+    pub(super) fn deadline(&self) -> Time {
+        match self {
+            Stage::Fresh | Stage::Working => Time::FAR,
+            Stage::Version1(beat) => beat.deadline(),
+            Stage::Native { refresh, asked } => asked.unwrap_or(Time::FAR).min(*refresh),
+            Stage::Electing { until }
+            | Stage::Registering { until }
+            | Stage::Asked { until }
+            | Stage::Requested { until, .. }
+            | Stage::Resting { until }
+            | Stage::Listening { until }
+            | Stage::Course { until }
+            | Stage::Reported { until } => *until,
+        }
+    }
+}
+
+/// Messages from a foreign master.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Said {
+    Query(Json),
+    NoTask,
+    Ack,
+    KeepAlive,
+    Refused,
+}
+
+impl Worker {
+    /// Handles a message. Returns false, without any change, if the message is not for a session or did not come on the
+    /// session link.
+    pub fn message(&mut self, link: LinkId, id: Option<RequestId>, body: Body, now: Time) -> bool {
+        if self.session().is_none_or(|(session, _)| session != link) {
+            return false;
+        }
+        if let Some((_, Stage::Course { .. })) = self.session() {
+            return false;
+        }
+        let native = self.native_link().is_some();
+        match body {
+            Body::WorkerWelcome(welcome) => {
+                self.heard(now);
+                self.welcomed(link, *welcome, now);
+            }
+            Body::Job(order) => {
+                self.heard(now);
+                self.order(link, Arc::unwrap_or_clone(order));
+            }
+            Body::JobStop(stop) => {
+                self.heard(now);
+                if native && let Some(run) = self.jobs.stop(&stop.attempt, link) {
+                    let Attempt { job_id, attempt } = stop.attempt;
+                    let reason = quote(&stop.reason, MAX_QUOTE);
+                    self.out.log(LogLevel::Debug, format!("{job_id}, attempt {attempt}, is stopped: {reason}"));
+                    self.out.output(Output::StopRun { run });
+                }
+            }
+            Body::StatusAck(ack) => {
+                self.heard(now);
+                if native {
+                    self.jobs.acknowledged(&ack);
+                } else {
+                    self.foreign(link, Said::Ack, now);
+                }
+            }
+            Body::OutputTaken(taken) => {
+                self.heard(now);
+                if native && let Some(run) = self.jobs.taken(&taken) {
+                    self.out.output(Output::Taken { run, through: taken.through });
+                }
+            }
+            Body::Move(order) => {
+                self.heard(now);
+                self.moved(*order, now);
+            }
+            Body::Query { user } => {
+                self.heard(now);
+                self.foreign(link, Said::Query(user), now);
+            }
+            Body::NoTask => {
+                self.heard(now);
+                self.foreign(link, Said::NoTask, now);
+            }
+            Body::Version1(line) => self.version1_says(link, &line, now),
+            Body::Piggyback(line) if !native => {
+                let Piggyback::Ack(task) = *line else { return false };
+                self.heard(now);
+                self.adopt_variant(Variant::Piggyback);
+                self.foreign(link, task.map_or(Said::NoTask, Said::Query), now);
+            }
+            Body::KeepAlive => {
+                self.heard(now);
+                let pong = Body::Pong { worker: Some(self.me.clone()) };
+                self.out.send(link, Message { id, body: pong });
+                if let Some(tie) = self.tie() {
+                    tie.pushes = true;
+                }
+                self.foreign(link, Said::KeepAlive, now);
+            }
+            Body::ElectionAccepted { master } => {
+                self.heard(now);
+                if let Some((_, Stage::Electing { .. })) = self.session() {
+                    let text = format!("{} accepted its election", quote(&master, MAX_NAME_BYTES));
+                    self.out.log(LogLevel::Info, text);
+                    self.begin_cycle(link, now);
+                }
+            }
+            Body::Error(error) => {
+                self.heard(now);
+                self.error(link, &error, now);
+            }
+            _ => return false,
+        }
+        self.tick(now);
+        true
+    }
+
+    /// The link is open: reports the election, or starts to ask for work.
+    pub(super) fn open_session(&mut self, link: LinkId, now: Time) {
+        if self.open_course(now) {
+            return;
+        }
+        let election =
+            self.tie().and_then(|tie| tie.elected.clone().filter(|_| std::mem::take(&mut tie.tell_election)));
+        let Some(selected) = election else { return self.begin_cycle(link, now) };
+        self.send(link, Body::ElectionAck { worker: self.me.clone(), selected });
+        self.turn(Stage::Electing { until: now + ANSWER });
+    }
+
+    /// Sends the first line on a link: the STATUS of a task that is done, or else ALIVE.
+    fn begin_cycle(&mut self, link: LinkId, now: Time) {
+        let here = self.is_foreign_owner();
+        let Some(tie) = self.tie() else { return };
+        let (ask_task, address) = (std::mem::take(&mut tie.ask_task), tie.address.clone());
+        if tie.variant != Some(Variant::Piggyback) && !std::mem::replace(&mut tie.watched, true) {
+            self.out.notice(Notice::Watch(address));
+        }
+        if self.register(link, now) {
+            return;
+        }
+        match self.jobs.task() {
+            Some(Held::Done(_)) if here => self.report(link, now),
+            Some(Held::Running(_)) if here => self.turn(Stage::Working),
+            _ if ask_task => self.request(link, true, now),
+            _ => self.say_alive(link, now),
+        }
+    }
+
+    /// Sends ALIVE to a master that is foreign, or not known yet on this link.
+    fn say_alive(&mut self, link: LinkId, now: Time) {
+        let joined = self.tie().is_some_and(|tie| tie.joined);
+        let room = match &self.owner {
+            Some(Owner::Foreign(_)) if joined && self.is_foreign_owner() => None,
+            Some(Owner::Native(_)) if joined => Some(MAX_SERVICES_BYTES),
+            _ => Some(FIRST_SERVICES_BYTES),
+        };
+        let services = room.map(|room| fitting(&self.services, room));
+        let abridged = services.as_ref().is_some_and(|told| told.len() < self.services.len());
+        if let Some(tie) = self.tie() {
+            tie.abridged = abridged;
+            // Answers to an ALIVE on another link will not come any more.
+            tie.said = None;
+        }
+        self.send_alive(link, services, now);
+        let wait = if self.is_native_owner() { self.answer_due() } else { ANSWER };
+        self.turn(Stage::Asked { until: now + wait });
+    }
+
+    /// Registers a borrowed worker if its order says so. The answer is not specified: ACK, QUERY, NO_TASK, or none.
+    /// Returns false if the worker need not register, or has done so.
+    fn register(&mut self, link: LinkId, now: Time) -> bool {
+        let Place::Tied(tie) = &self.place else { return false };
+        if !self.assignment.loan.as_ref().is_some_and(|loan| loan.at == tie.address && loan.registers) {
+            return false;
+        }
+        let (home, owner) = (self.assignment.home.clone(), self.assignment.owner_said_at(&tie.address));
+        let (worker, listens) = (self.me.clone(), self.listens.clone());
+        // All kinds of masters are understood, but one that is asked for an ACK answers sooner.
+        let wants_ack = owner.is_some() || listens.is_some();
+        let body = Body::Register(Box::new(Registration { worker, home, owner, listens, wants_ack }));
+        let id = Some(self.mark());
+        self.out.send(link, Message { id, body });
+        self.turn(Stage::Registering { until: now + REGISTERED });
+        true
+    }
+
+    /// A request id for strangers: a uuid v4.
+    fn mark(&mut self) -> RequestId {
+        let mut bytes = [0; 16];
+        bytes[..8].copy_from_slice(&self.rng.next().to_be_bytes());
+        bytes[8..].copy_from_slice(&self.rng.next().to_be_bytes());
+        RequestId::new(uuid::Builder::from_random_bytes(bytes).into_uuid().to_string()).expect("36 characters")
+    }
+
+    /// The worker has registered and asks for work on a new connection. Many masters take one message for each
+    /// connection, and some never answer a registration.
+    fn registered(&mut self, link: LinkId, now: Time) {
+        self.assignment.has_registered();
+        self.out.push(Effect::Close { link });
+        self.set_due(now);
+    }
+
+    /// Sends TASK REQUEST. `first`: this is the first line on the link.
+    fn request(&mut self, link: LinkId, first: bool, now: Time) {
+        self.send(link, Body::TaskRequest { worker: Some(self.me.clone()) });
+        self.turn(Stage::Requested { until: now + ANSWER, first });
+    }
+
+    /// Sends the STATUS of the task that is done.
+    fn report(&mut self, link: LinkId, now: Time) {
+        let Some(Held::Done(status)) = self.jobs.task() else { return };
+        let status = status.clone();
+        self.send(link, Body::WorkerStatus(status));
+        let more = self.piggybacks() || self.tie().is_some_and(|tie| !tie.pushed.is_empty());
+        self.turn(Stage::Reported { until: now + if more { BETWEEN } else { ANSWER } });
+    }
+
+    /// Sends ALIVE to a native master, with the held attempts and the services.
+    pub(super) fn refresh(&mut self, now: Time) {
+        let Some(link) = self.native_link() else { return };
+        if let Some(tie) = self.tie() {
+            tie.abridged = false;
+        }
+        self.send_alive(link, Some(fitting(&self.services, MAX_SERVICES_BYTES)), now);
+        let late = match self.session() {
+            Some((_, Stage::Native { asked: Some(late), .. })) => late,
+            _ => now + self.answer_due(),
+        };
+        self.turn(Stage::Native { refresh: self.next_refresh(now), asked: Some(late) });
+    }
+
+    /// When to send ALIVE again, at the latest. Soon enough to learn of each renewal before the lease ends.
+    fn next_refresh(&self, now: Time) -> Time {
+        now + refresh_within(self.patience, self.assignment.rest_of_lease(now))
+    }
+
+    /// Sends ALIVE. Without `services`, it has none of the fields for native masters.
+    fn send_alive(&mut self, link: LinkId, services: Option<Vec<ServiceOffer>>, now: Time) {
+        if self.piggybacks() {
+            return self.send(link, Piggyback::Heartbeat(self.me.clone()).into());
+        }
+        // With an `ID`, the answer of a native master need not wait for results that are still being recorded.
+        let id = if self.is_native_owner() { RequestId::new("alive") } else { None };
+        if let Some(tie) = self.tie() {
+            tie.said.get_or_insert(now);
+        }
+        let here = self.tied().map(|tie| &tie.address);
+        let native = services.map(|services| NativeWorker {
+            name: self.name.clone(),
+            slots: if self.takes_nothing() { 0 } else { self.jobs.slots },
+            services,
+            jobs: self.jobs.attempts(),
+            epoch: self.assignment.epoch,
+            loan_id: here.and_then(|here| self.assignment.loan_at(here)),
+        });
+        let owner = here.and_then(|here| self.assignment.owner_said_at(here));
+        let listens = self.listens.clone().filter(|_| self.native_owner().is_none()).map(Into::into);
+        let alive = WorkerAlive { worker: self.me.clone(), owner, listens, native: native.map(Box::new) };
+        self.out.send(link, Message { id, body: Body::WorkerAlive(Box::new(alive)) });
+    }
+
+    /// How long the native owner has to answer.
+    fn answer_due(&mut self) -> Duration {
+        self.tie().map_or(ANSWER, |tie| tie.patience())
+    }
+
+    /// Does what is due for the session.
+    pub(super) fn session_tick(&mut self, now: Time) {
+        let Some((link, stage)) = self.session() else { return };
+        match stage {
+            Stage::Fresh | Stage::Working => {}
+            Stage::Course { .. } => self.course_tick(now),
+            Stage::Version1(beat) => self.version1_tick(link, beat, now),
+            Stage::Electing { .. } => self.begin_cycle(link, now),
+            Stage::Registering { .. } => self.registered(link, now),
+            Stage::Asked { .. } => match self.may_only_push(now) {
+                Some(until) => {
+                    self.join_foreign();
+                    self.turn(Stage::Listening { until });
+                }
+                None if self.is_native_owner() => self.suspect(now),
+                None => self.give_up("did not answer ALIVE within 5 s", now),
+            },
+            Stage::Native { asked: Some(late), .. } if late <= now => self.suspect(now),
+            Stage::Native { .. } => self.refresh(now),
+            Stage::Requested { .. } => self.rest(now),
+            Stage::Resting { .. } | Stage::Listening { .. } => self.say_alive(link, now),
+            Stage::Reported { .. } => {
+                if let Some(tie) = self.tie() {
+                    tie.pushes = tie.variant != Some(Variant::Piggyback);
+                }
+                self.go_on(false, link, now);
+            }
+        }
+    }
+
+    /// The link to a master that had accepted this worker is closed.
+    pub(super) fn session_closed(&mut self, stage: Stage, reason: &str, now: Time) {
+        match stage {
+            Stage::Resting { until } => self.set_due(until),
+            // There is nothing to send before the task is done.
+            Stage::Working => self.set_due(Time::FAR),
+            // Many masters close the link instead of sending ACK. They would count a repeated STATUS twice, so it is
+            // not repeated.
+            Stage::Reported { .. } => {
+                self.jobs.task_reported();
+                self.set_due(now);
+            }
+            Stage::Requested { first: true, .. } => self.set_due(now + self.interval),
+            Stage::Requested { first: false, .. } => {
+                self.set_due(now);
+                if let Some(tie) = self.tie() {
+                    tie.ask_task = true;
+                }
+            }
+            Stage::Fresh
+            | Stage::Electing { .. }
+            | Stage::Registering { .. }
+            | Stage::Asked { .. }
+            | Stage::Native { .. }
+            | Stage::Course { .. }
+            | Stage::Version1(_)
+            | Stage::Listening { .. } => {
+                self.redial_later(now, now);
+                self.reason = format!("the link to its master dropped: {reason}");
+            }
+        }
+    }
+
+    /// The task of a foreign master is done. Reports it, on a new link if the old one is gone.
+    pub(super) fn task_done(&mut self, now: Time) {
+        if !self.is_foreign_owner() {
+            return;
+        }
+        if let Some((link, Stage::Working)) = self.session() {
+            self.report(link, now);
+        } else if let Some((_, Stage::Course { .. })) = self.session() {
+            self.course_task_done(now);
+        } else if self.tie().is_some_and(|tie| tie.joined && tie.away.is_none() && tie.link().is_none()) {
+            self.set_due(now);
+        }
+    }
+
+    /// A native master accepts this worker, or confirms it.
+    fn welcomed(&mut self, link: LinkId, welcome: WorkerWelcome, now: Time) {
+        let known = self.native_link().is_some();
+        let name = quote(&welcome.name, MAX_NAME_BYTES);
+        let said = self.tie().and_then(|tie| tie.said).unwrap_or(now);
+        self.assignment.has_registered();
+        // A borrower's failover list does not say where to go when the owner is gone.
+        let lent = self.tied().is_some_and(|tie| self.assignment.is_lent_to(&tie.address));
+        let failover = Some(&welcome.failover[..]).filter(|_| !lent);
+        self.join(Owner::Native(welcome.server_id.clone()), Some(&name), failover);
+        let was_to_go = self.assignment.moving.is_some();
+        self.bound(&welcome.server_id, welcome.terms.map(|terms| *terms), said);
+        self.patience = welcome.timeout;
+        if let Some(tie) = self.tie() {
+            tie.answered(now);
+        }
+        for attempt in &welcome.drop {
+            if let Some(run) = self.jobs.drop_attempt(attempt) {
+                self.out.output(Output::StopRun { run });
+            }
+        }
+        let next = self.next_refresh(now);
+        let refresh = match self.session() {
+            // The lease may be shorter than when ALIVE was last sent.
+            Some((_, Stage::Native { refresh, .. })) => next.min(refresh),
+            _ => next,
+        };
+        self.turn(Stage::Native { refresh, asked: None });
+        if known && was_to_go && self.assignment.moving.is_none() {
+            // The master was told that the worker takes no new jobs. That has changed.
+            self.refresh(now);
+        }
+        if !known {
+            // Repeat what may have been lost with earlier links.
+            for output in self.jobs.unread.all() {
+                self.send(link, Body::JobOutput(Box::new(output)));
+            }
+            for status in self.jobs.results() {
+                self.send(link, Body::WorkerStatus(Box::new(status)));
+            }
+            if self.tie().is_some_and(|tie| std::mem::take(&mut tie.abridged)) {
+                self.refresh(now);
+            }
+        }
+    }
+
+    fn order(&mut self, link: LinkId, order: JobOrder) {
+        let Attempt { job_id, attempt } = order.attempt.clone();
+        if self.native_link().is_none() {
+            let text = format!("{job_id}, attempt {attempt}, came before the welcome and is ignored");
+            return self.out.log(LogLevel::Warn, text);
+        }
+        let closed = match (self.draining, &self.assignment.moving) {
+            (Some(_), _) => Some("the worker is draining"),
+            (None, Some(_)) => Some("the worker is about to go to another master"),
+            (None, None) => None,
+        };
+        match self.jobs.take(order, link, closed) {
+            Taken::Start(run) => self.out.notice(Notice::Start(run)),
+            Taken::Say(status) => self.send(link, Body::WorkerStatus(status)),
+            Taken::Known => self.out.log(LogLevel::Debug, format!("{job_id}, attempt {attempt}, is already running")),
+        }
+    }
+
+    /// Handles a message from a foreign master.
+    fn foreign(&mut self, link: LinkId, said: Said, now: Time) {
+        let Some((_, mut stage)) = self.session() else { return };
+        match (stage, &said) {
+            (Stage::Native { .. }, Said::Query(_) | Said::NoTask) => {
+                return self.out.log(LogLevel::Debug, "QUERY or NO_TASK from a native master is ignored".to_owned());
+            }
+            (Stage::Native { .. }, _) => return,
+            (Stage::Registering { .. }, Said::Ack | Said::Refused) => return self.registered(link, now),
+            // A master that pushes keeps its connection, and will answer the registration soon.
+            (Stage::Registering { .. }, Said::KeepAlive) => return,
+            // Treat it like an answer to ALIVE.
+            (Stage::Registering { until }, Said::Query(_) | Said::NoTask) => {
+                self.assignment.has_registered();
+                stage = Stage::Asked { until };
+                self.turn(stage);
+            }
+            // This does not answer the election.
+            (Stage::Electing { .. }, Said::KeepAlive) => return,
+            // Any other message but a task counts as the answer to the election.
+            (Stage::Electing { .. }, Said::NoTask | Said::Ack | Said::Refused) => return self.begin_cycle(link, now),
+            _ => {}
+        }
+        self.join_foreign();
+        // Many masters close each link after one answer. Those links do not count as dropped.
+        if let (Said::Query(_) | Said::NoTask | Said::Ack, Some(tie)) = (&said, self.tie()) {
+            tie.drops = 0;
+        }
+        match (stage, said) {
+            (_, Said::Query(_)) if self.takes_nothing() => {
+                self.out.log(LogLevel::Info, "QUERY is ignored: this worker is draining or about to leave".to_owned());
+            }
+            (_, Said::Query(user)) if matches!(self.jobs.task(), Some(Held::Running(_))) => {
+                self.put_behind(user);
+                self.turn(Stage::Working);
+            }
+            (_, Said::Query(user)) => {
+                if matches!(self.jobs.task(), Some(Held::Done(_))) && !matches!(stage, Stage::Reported { .. }) {
+                    return self.report(link, now);
+                }
+                self.put_behind(user);
+                self.reported();
+            }
+            (Stage::Reported { .. }, Said::Ack | Said::Refused) => self.go_on(false, link, now),
+            (Stage::Reported { .. }, Said::NoTask) => self.go_on(true, link, now),
+            (Stage::Asked { .. }, Said::Ack) => self.request(link, false, now),
+            (
+                Stage::Asked { .. } | Stage::Requested { .. } | Stage::Listening { .. },
+                Said::NoTask | Said::KeepAlive,
+            ) => {
+                self.rest(now);
+            }
+            (Stage::Requested { .. }, Said::Refused) => self.rest(now),
+            // A late or unrequested message.
+            _ => {}
+        }
+    }
+
+    /// The master answered with an error.
+    fn error(&mut self, link: LinkId, error: &ErrorAnswer, now: Time) {
+        let (code, detail) = (quote(error.code.as_str(), 40), quote(&error.detail, MAX_QUOTE));
+        match self.session() {
+            Some((_, Stage::Asked { .. })) => {
+                let joined = self.tie().is_some_and(|tie| tie.joined);
+                if joined && error.retry {
+                    self.out.push(Effect::Close { link });
+                    self.redial_later(now, now);
+                    self.reason = format!("its master answered ALIVE with {code}: {detail}");
+                } else {
+                    self.give_up(&format!("answered ALIVE with {code}: {detail}"), now);
+                }
+            }
+            Some((_, Stage::Native { .. })) if error.code == ErrorCode::NotAMaster => {
+                self.give_up(&format!("is not a master any more: {detail}"), now);
+            }
+            _ => {
+                self.out.log(LogLevel::Warn, format!("the master answered with {code}: {detail}"));
+                self.foreign(link, Said::Refused, now);
+            }
+        }
+    }
+
+    /// Queues a pushed task.
+    fn put_behind(&mut self, user: Json) {
+        let Some(tie) = self.tie() else { return };
+        if tie.pushed.len() < MAX_PUSHED {
+            tie.pushed.push_back(user);
+        } else {
+            self.out.log(LogLevel::Warn, format!("QUERY is ignored: {MAX_PUSHED} tasks are already waiting"));
+        }
+    }
+
+    /// The task is reported, so the next pushed one begins. Returns false if there is none.
+    fn reported(&mut self) -> bool {
+        self.jobs.task_reported();
+        let closed = self.takes_nothing();
+        let Some(user) = self.tie().filter(|_| !closed).and_then(|tie| tie.pushed.pop_front()) else { return false };
+        let run = self.jobs.take_task(&user);
+        self.out.notice(Notice::Start(Box::new(run)));
+        self.turn(Stage::Working);
+        true
+    }
+
+    /// Continues after a report: with the next pushed task, or else with ALIVE. `rests`: pause first, because the
+    /// master has said that it has no task.
+    fn go_on(&mut self, rests: bool, link: LinkId, now: Time) {
+        match (self.reported(), rests) {
+            (true, _) => {}
+            (false, true) => self.rest(now),
+            // A worker that drains or is about to leave does not ask for more.
+            (false, false) if self.takes_nothing() => self.turn(Stage::Listening { until: Time::FAR }),
+            (false, false) => self.say_alive(link, now),
+        }
+    }
+
+    fn rest(&mut self, now: Time) {
+        let until = now + self.rng.shortened(self.interval);
+        self.turn(Stage::Resting { until });
+    }
+
+    /// Whether a master that did not answer ALIVE may be one that only pushes, and how long to wait before the next
+    /// ALIVE. Either it answers heartbeats, and has given a task before or is the only known master; or it has pushed
+    /// something recently.
+    fn may_only_push(&mut self, now: Time) -> Option<Time> {
+        let single = matches!(&self.source, Source::List(masters) if masters.is_single());
+        let (foreign, native) = (self.is_foreign_owner(), self.native_owner().is_some());
+        let tie = self.tie()?;
+        let here = tie.joined && foreign;
+        if tie.beats == Some(true) && (here || (single && !native)) {
+            return Some(Time::FAR);
+        }
+        Some(tie.contact + PUSHES_WITHIN).filter(|until| here && tie.pushes && *until > now)
+    }
+
+    /// Takes a task that a foreign master at `address` gives after its answer to a heartbeat, on that link. The STATUS
+    /// is sent there. Returns false if the task is not taken and no STATUS will follow.
+    pub fn task_after_heartbeat(&mut self, link: LinkId, address: &Address, user: &Json) -> bool {
+        if self.tied().is_none_or(|tie| tie.address != *address) || self.native_owner().is_some() {
+            return false;
+        }
+        let run = if self.takes_nothing() { None } else { self.jobs.take_task_on(link, user) };
+        match run {
+            Some(run) => self.out.notice(Notice::Start(Box::new(run))),
+            // The master may give the task to another worker.
+            None => self.send(link, Body::WorkerStatus(self.jobs.refusal(None, "the worker takes no jobs now"))),
+        }
+        true
+    }
+
+    pub(super) fn join_foreign(&mut self) {
+        if let Some(address) = self.tie().map(|tie| tie.address.clone()) {
+            let elected = self.tie().and_then(|tie| tie.elected.as_ref()).map(|name| quote(name, MAX_NAME_BYTES));
+            self.join(Owner::Foreign(address), elected.as_deref(), None);
+        }
+    }
+
+    /// The master has accepted this worker. If another master owns the running jobs, they are stopped, because a worker
+    /// never works for two masters.
+    fn join(&mut self, owner: Owner, name: Option<&str>, failover: Option<&[mutirao_wire::Address]>) {
+        if self.owner.as_ref() != Some(&owner) {
+            let running = self.jobs.running();
+            if running > 0 {
+                let text = format!("stops {running} jobs of its former master, which will run them again");
+                self.out.log(LogLevel::Warn, text);
+            }
+            self.stop_all();
+            self.owner = Some(owner.clone());
+            if let Some(tie) = self.tie() {
+                tie.pushed.clear();
+            }
+        }
+        let Some(tie) = self.tie() else { return };
+        tie.away = None;
+        let (news, address) = (!std::mem::replace(&mut tie.joined, true), tie.address.clone());
+        if let Source::List(masters) = &mut self.source
+            && !self.assignment.is_lent_to_stranger(&address)
+        {
+            masters.joined(&address, failover);
+        }
+        if news {
+            let (server_id, form) = match owner {
+                Owner::Native(id) => (Some(id), "native"),
+                Owner::Foreign(_) => (None, "foreign"),
+            };
+            let name = name.map(|name| format!("{name}, ")).unwrap_or_default();
+            let detail = format!("works for {name}a {form} master at {address}");
+            self.reason = format!("it {detail}");
+            self.out.push(Effect::Event { kind: EventKind::WorkerJoined, server_id, address: Some(address), detail });
+        }
+    }
+
+    pub(super) fn heard(&mut self, now: Time) {
+        let Some(tie) = self.tie() else { return };
+        tie.contact = now;
+        if let Line::Up { stage: Stage::Native { asked, .. }, .. } = &mut tie.line {
+            *asked = None;
+        }
+    }
+
+    /// Whether the chosen master is foreign and owns what the worker holds.
+    fn is_foreign_owner(&self) -> bool {
+        let Place::Tied(tie) = &self.place else { return false };
+        matches!(&self.owner, Some(Owner::Foreign(address)) if *address == tie.address)
+    }
+
+    /// The session link, if the master on it is native.
+    pub fn native_link(&self) -> Option<LinkId> {
+        if let (link, Stage::Native { .. }) = self.session()? { Some(link) } else { None }
+    }
+
+    /// The session link and its stage, if it is open.
+    pub(super) fn session(&self) -> Option<(LinkId, Stage)> {
+        if let Line::Up { link, stage, .. } = self.tied()?.line { Some((link, stage)) } else { None }
+    }
+
+    pub(super) fn turn(&mut self, next: Stage) {
+        if let Some(Line::Up { stage, .. }) = self.tie().map(|tie| &mut tie.line) {
+            *stage = next;
+        }
+    }
+}
+
+/// The services that fit into `room` bytes.
+fn fitting(services: &[ServiceOffer], mut room: usize) -> Vec<ServiceOffer> {
+    let bytes = |offer: &ServiceOffer| {
+        let names = offer.methods.iter().chain(&offer.idempotent).map(|name| name.as_str().len() + 3);
+        offer.name.as_str().len() + 48 + names.sum::<usize>()
+    };
+    let fits = |offer: &&ServiceOffer| match room.checked_sub(bytes(offer)) {
+        Some(rest) if offer.methods.len() <= MAX_METHODS => {
+            room = rest;
+            true
+        }
+        _ => false,
+    };
+    services.iter().filter(fits).take(MAX_SERVICES).cloned().collect()
+}

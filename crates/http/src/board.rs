@@ -1,0 +1,33 @@
+//! The routes of the dashboard. A worker knows only its master, so it sends viewers there.
+
+use serde_json::json;
+
+use super::answers::Form;
+use super::context::{Action, Context, Handled, respond};
+use super::{Need, Response, documents};
+use mutirao_wire::{ErrorCode, Role};
+
+/// The page. Somebody who opens a busy node wants to see that node, so it only links to the `better` one.
+pub(super) fn page(context: &Context<'_>, better: Option<&str>) -> Handled {
+    on_master(context)?;
+    // Addresses have no characters that mean something in HTML.
+    let notice = better.map(|url| format!(r#"This node is busy. <a href="{url}/">{url}</a> has less to do."#));
+    respond(documents::dashboard(&notice.unwrap_or_default()))
+}
+
+pub(super) fn state(context: &mut Context<'_>) -> Handled {
+    on_master(context).map(|()| Action::Wait(Need::Board { streams: false }, Form::Line))
+}
+
+pub(super) fn stream(context: &mut Context<'_>) -> Handled {
+    on_master(context).map(|()| Action::Wait(Need::Board { streams: true }, Form::Line))
+}
+
+fn on_master(context: &Context<'_>) -> Result<(), Response> {
+    if context.view.node.config().role == Role::Master {
+        return Ok(());
+    }
+    let alone = || Response::error(ErrorCode::NotAMaster, "this worker has no master now, so it knows no cluster");
+    let master = context.caller.url_of(&context.view.node.master_address().ok_or_else(alone)?);
+    Err(Response::json(&json!({ "redirected_to": master })).status(307).with("Location", &(master + context.head.path)))
+}

@@ -1,0 +1,181 @@
+//! What the handler of a route gets and returns, and how it reads parameters. Invalid ones give a response with 400.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use super::answers::Form;
+use super::framing::Head;
+use super::{Api, Caller, Need, Response, View};
+use mutirao_wire::{Address, Body, ErrorCode, MAX_QUOTE, json_mistake, quote};
+
+/// Most entries on one page of a list.
+const PAGE: usize = mutirao_wire::WORKERS_PAGE;
+
+/// One request.
+pub(super) struct Context<'a> {
+    pub(super) api: &'a mut Api,
+    pub(super) view: View<'a>,
+    pub(super) caller: &'a Caller,
+    pub(super) head: &'a Head<'a>,
+    pub(super) body: &'a [u8],
+    /// The segments of the path that the route has in braces, not decoded.
+    pub(super) arguments: [&'a str; 2],
+}
+
+/// What a handler has decided.
+pub(super) enum Action {
+    Respond(Response),
+    /// The event loop must do something first. An answer of the core is then sent in this form.
+    Wait(Need, Form),
+}
+
+/// The result of a handler. The error is sent like any other response.
+pub(super) type Handled = Result<Action, Response>;
+
+pub(super) fn respond(response: Response) -> Handled {
+    Ok(Action::Respond(response))
+}
+
+pub(super) fn ask(request: Body, form: Form) -> Handled {
+    Ok(Action::Wait(Need::Core(request), form))
+}
+
+/// The error for a parameter or field with an invalid value.
+pub(super) fn invalid(name: &str, value: &str, expected: &str) -> Response {
+    Response::error(ErrorCode::BadField, format!("`{name}` is `{}`; expected {expected}", quote(value, MAX_QUOTE)))
+}
+
+impl<'a> Context<'a> {
+    pub(super) fn argument(&self, nth: usize) -> Cow<'a, str> {
+        percent_encoding::percent_decode_str(self.arguments[nth]).decode_utf8_lossy()
+    }
+
+    pub(super) fn parameters(&self) -> form_urlencoded::Parse<'a> {
+        form_urlencoded::parse(self.head.query.as_bytes())
+    }
+
+    pub(super) fn parameter(&self, name: &str) -> Option<Cow<'a, str>> {
+        self.parameters().find(|(key, _)| key == name).map(|(_, value)| value)
+    }
+
+    /// A parameter as `read` understands it. `None` if it is absent.
+    pub(super) fn read<T>(
+        &self,
+        name: &str,
+        expected: &str,
+        read: impl Fn(&str) -> Option<T>,
+    ) -> Result<Option<T>, Response> {
+        self.parameter(name).map(|value| read(&value).ok_or_else(|| invalid(name, &value, expected))).transpose()
+    }
+
+    /// The number of redirects that the client has followed.
+    pub(super) fn hops(&self) -> Result<u32, Response> {
+        let in_field = self.head.field("x-redirect-count").and_then(|count| count.parse().ok());
+        Ok(self.read("hops", "a whole number", |hops| hops.parse().ok())?.max(in_field).unwrap_or(0))
+    }
+
+    /// The body as a JSON value; `empty` if there is none. Its content type is ignored, because `curl -d` sends a wrong one.
+    pub(super) fn json<T: Deserialize<'a>>(&self, empty: &'a str) -> Result<T, Response> {
+        let body = Some(self.json_bytes()).filter(|body| !body.is_empty()).unwrap_or(empty.as_bytes());
+        serde_json::from_slice(body).map_err(|error| match json_mistake(body) {
+            _ if error.is_data() => Response::error(ErrorCode::BadField, format!("the body is invalid: {error}")),
+            Some(cause) => Response::error(ErrorCode::BadJson, format!("the body is not JSON: {cause}")),
+            None => Response::error(ErrorCode::BadJson, format!("the body is not JSON: {error}")),
+        })
+    }
+
+    /// Like [`Context::json`], for a body that must be an object.
+    pub(super) fn object<T: Deserialize<'a>>(&self) -> Result<T, Response> {
+        if self.json_bytes().first().is_some_and(|first| *first != b'{') {
+            self.json::<serde::de::IgnoredAny>("")?;
+            return Err(Response::error(ErrorCode::NotAnObject, "the body is JSON, but not an object"));
+        }
+        self.json("{}")
+    }
+
+    fn json_bytes(&self) -> &'a [u8] {
+        self.body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(self.body).trim_ascii()
+    }
+
+    /// Responds with the page of `entries` that `after` and `limit` select, in the order of their keys. `more`: there are
+    /// further entries behind these.
+    pub(super) fn page<T>(
+        &self,
+        mut entries: Vec<(String, T)>,
+        more: bool,
+        show: impl FnOnce(Vec<T>) -> serde_json::Value,
+    ) -> Handled {
+        let limit = self.read("limit", "1 to 100", |limit| limit.parse().ok().filter(|it| (1..=PAGE).contains(it)))?;
+        let (limit, after) = (limit.unwrap_or(PAGE), self.parameter("after").unwrap_or_default());
+        entries.retain(|(key, _)| **key > *after);
+        entries.sort_by(|one, other| one.0.cmp(&other.0));
+        entries.dedup_by(|one, other| one.0 == other.0);
+        let more = more || entries.len() > limit;
+        entries.truncate(limit);
+        let (keys, entries): (Vec<String>, Vec<T>) = entries.into_iter().unzip();
+        let response = Response::json(&show(entries));
+        respond(match keys.last().filter(|_| more) {
+            Some(last) => Target::of(self.head).link_next(response, "after", last),
+            None => response,
+        })
+    }
+
+    /// Where others reach this node.
+    pub(super) fn own_address(&self) -> Address {
+        self.view.node.config().advertise.clone().unwrap_or_else(|| Address::of(self.caller.local))
+    }
+
+    pub(super) fn own_url(&self) -> String {
+        self.caller.url_of(&self.own_address())
+    }
+}
+
+/// The path and query of a request, from which links are made.
+#[derive(Default)]
+pub(super) struct Target(String, String);
+
+impl Target {
+    pub(super) fn of(head: &Head<'_>) -> Target {
+        Target(head.path.to_owned(), head.query.to_owned())
+    }
+
+    /// The same target with another value for one parameter.
+    pub(super) fn with(&self, name: &str, value: &str) -> String {
+        let others = form_urlencoded::parse(self.1.as_bytes()).filter(|(key, _)| !key.eq_ignore_ascii_case(name));
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        format!("{}?{}", self.0, query.extend_pairs(others).append_pair(name, value).finish())
+    }
+
+    /// A query with only this parameter, or nothing if it is absent.
+    pub(super) fn only(&self, name: &str) -> String {
+        let found = self.1.split('&').find(|pair| pair.split_once('=').is_some_and(|(key, _)| key == name));
+        found.map(|pair| format!("?{pair}")).unwrap_or_default()
+    }
+
+    /// Adds the link to the next page, which has another value for one parameter.
+    pub(super) fn link_next(&self, response: Response, name: &str, value: &str) -> Response {
+        response.with("Link", &format!("<{}>; rel=\"next\"", self.with(name, value)))
+    }
+}
+
+/// Reads a duration such as `500ms`, `5s`, `2m` or `1h`. A number alone means seconds.
+pub(super) fn duration(text: &str) -> Option<Duration> {
+    let units = [("ms", 0.001), ("s", 1.0), ("m", 60.0), ("h", 3600.0), ("", 1.0)];
+    let (number, unit) = units.into_iter().find_map(|(name, unit)| Some((text.strip_suffix(name)?, unit)))?;
+    let is_plain = number.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    Duration::try_from_secs_f64(number.parse::<f64>().ok().filter(|_| is_plain)? * unit).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_have_a_unit_or_are_seconds() {
+        let millis = |text| duration(text).map(|duration| duration.as_millis());
+        assert_eq!(["500ms", "5s", "1.5", "2m", "1h"].map(millis), [500, 5000, 1500, 120_000, 3_600_000].map(Some));
+        assert_eq!(["", "s", "-1", "inf", "1e3", "5x", "99999999999999999999h"].map(millis), [None; 7]);
+    }
+}

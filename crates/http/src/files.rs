@@ -1,0 +1,143 @@
+//! The routes `/files` and `/results`. They check a request, and describe it as a [`Transfer`], which the event loop hands
+//! to a thread together with the connection.
+
+use std::time::Duration;
+
+use super::answers::Form;
+use super::context::{Action, Context, Handled, invalid};
+use super::framing::{Head, Length};
+use super::response::DateField;
+use super::{Caller, Delivery, Need, Response, View};
+use mutirao_auth::{Rights, forbidden};
+use mutirao_wire::files::{FILE_NAME, INPUTS, folder_of, is_file_name, is_optional};
+use mutirao_wire::{ErrorCode, JobId, JobRef, Role, ServiceName};
+
+const ID: &str = "1 to 64 letters, digits, _ and -";
+
+/// A request for stored files. Its names are valid, and its caller may make it.
+pub struct Transfer {
+    pub set: String,
+    pub folder: String,
+    /// Empty if the request is about no single file.
+    pub name: String,
+    pub operation: Operation,
+    pub(super) delivery: Delivery,
+}
+
+pub enum Operation {
+    List,
+    Delete,
+    /// `range`: the two numbers of `Range: bytes=FIRST-LAST`.
+    Get {
+        range: (Option<u64>, Option<u64>),
+        head_only: bool,
+    },
+    /// The body belongs at byte `from` of a file with `total` bytes.
+    Put {
+        body: Length,
+        from: u64,
+        total: Option<u64>,
+        expects_continue: bool,
+    },
+}
+
+impl Transfer {
+    /// The bytes of the response. `wall`: the time since 1970.
+    pub fn render(&self, mut response: Response, wall: Duration) -> Vec<u8> {
+        let mut out = Vec::new();
+        response.write(&self.delivery, DateField::default().at(wall), &mut out);
+        out
+    }
+}
+
+/// Whether the body of a request is a file, which the session must not collect.
+pub(super) fn is_upload(head: &Head<'_>) -> bool {
+    head.method == "PUT" && head.path.starts_with("/files/")
+}
+
+/// The folder that a node names. Clients name none.
+fn folder<'a>(head: &Head<'a>) -> Option<&'a str> {
+    head.field("file-folder")
+}
+
+/// Whether a request has a ticket that allows it. It then needs no token.
+pub(super) fn has_ticket(head: &Head<'_>, set: &str, caller: &Caller, view: View<'_>) -> bool {
+    head.path.starts_with("/files/")
+        && head.method != "DELETE"
+        && caller.rights != Rights::Unencrypted
+        && head.field("file-ticket").zip(view.authority.secret.as_ref()).is_some_and(|(ticket, secret)| {
+            secret.admits(ticket, set, folder(head).unwrap_or(INPUTS), head.method != "PUT", view.wall.as_secs())
+        })
+}
+
+pub(super) fn of_set(context: &mut Context<'_>) -> Handled {
+    let Context { head, caller, view, arguments: [set, _], .. } = *context;
+    let id = ServiceName::new(set).ok_or_else(|| invalid("set", set, ID))?;
+    if folder(head).is_some() && !caller.rights.has_all_methods() && !has_ticket(head, set, caller, view) {
+        return Err(forbidden("File-Folder is for nodes; the outputs of a job are under /results").into());
+    }
+    if head.method == "DELETE" || (head.method == "PUT" && folder(head).is_none()) {
+        if is_optional(set) {
+            return Err(invalid("set", set, "a name that does not begin with _"));
+        }
+        if view.node.file_sets_in_use().any(|used| *used == id) {
+            let detail = format!("a job uses the set `{set}`, so it cannot change; it is deleted with that job");
+            return Err(Response::error(ErrorCode::WrongState, detail));
+        }
+    }
+    transfer(context, set, folder(head).unwrap_or(INPUTS))
+}
+
+pub(super) fn of_job(context: &mut Context<'_>) -> Handled {
+    let node = context.view.node;
+    let unknown = || Response::error(ErrorCode::NotFound, "this master has no such job, or the job has no FILES");
+    let job_id = JobId::new(&*context.argument(0)).ok_or_else(unknown)?;
+    let (service, method) = node.method_of(&JobRef::Id(job_id.clone())).ok_or_else(unknown)?;
+    context.caller.rights.require_method(service.as_str(), method.as_str())?;
+    let (set, job) = node.files_of(&job_id, context.view.now).ok_or_else(unknown)?;
+    if !job.status.is_ended() {
+        return Err(Response::error(ErrorCode::WrongState, format!("job {job_id} has not ended; wait for it first")));
+    }
+    transfer(context, set.as_str(), &folder_of(&job))
+}
+
+fn transfer(context: &Context<'_>, set: &str, folder: &str) -> Handled {
+    let (head, name) = (context.head, context.argument(1).into_owned());
+    if context.view.node.config().role != Role::Master {
+        return Err(Response::error(ErrorCode::NotAMaster, "a worker stores no files; ask its master"));
+    }
+    ServiceName::new(folder).ok_or_else(|| invalid("File-Folder", folder, ID))?;
+    let operation = match head.method {
+        "DELETE" => Operation::Delete,
+        _ if name.is_empty() => Operation::List,
+        _ if !is_file_name(&name) => return Err(invalid("name", &name, FILE_NAME)),
+        "PUT" => put(head)?,
+        method => Operation::Get { range: range(head).unwrap_or_default(), head_only: method == "HEAD" },
+    };
+    let transfer = Transfer { set: set.into(), folder: folder.into(), name, operation, delivery: Delivery::default() };
+    Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
+}
+
+/// A single range. A server may ignore others, and must ignore one whose condition it cannot check.
+fn range(head: &Head<'_>) -> Option<(Option<u64>, Option<u64>)> {
+    let range = head.field("range").filter(|_| head.field("if-range").is_none())?;
+    let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
+    let number = |text: &str| if text.is_empty() { Some(None) } else { text.parse().ok().map(Some) };
+    number(first).zip(number(last))
+}
+
+fn put(head: &Head<'_>) -> Result<Operation, Response> {
+    let length = if let Length::Fixed(length) = head.length { Some(length) } else { None };
+    let part = |text: &str| {
+        let (range, total) = text.strip_prefix("bytes ")?.split_once('/')?;
+        let (first, last) = range.split_once('-')?;
+        let (first, last, total): (u64, u64, u64) = (first.parse().ok()?, last.parse().ok()?, total.parse().ok()?);
+        (first <= last && last < total && length == Some(last - first + 1)).then_some((first, Some(total)))
+    };
+    let expected = "`bytes FIRST-LAST/TOTAL` that fits Content-Length";
+    let (from, total) = match head.field("content-range") {
+        Some(text) => part(text).ok_or_else(|| invalid("Content-Range", text, expected))?,
+        None => (0, length),
+    };
+    Ok(Operation::Put { body: head.length, from, total, expects_continue: head.expects_continue })
+}

@@ -1,0 +1,175 @@
+//! Collects whole requests from the bytes of a connection. A request that arrives in one piece is not copied.
+
+use std::time::Duration;
+
+use super::{BodyDecoder, Head, Length, MAX_BODY_BYTES, MAX_HEAD_BYTES, Violation, field_space};
+use mutirao_wire::HEAD_DEADLINE;
+use mutirao_wire::shared::MAX_VALUE_BYTES;
+use mutirao_wire::time::Time;
+
+/// Time from the first byte of a request to the end of its body. The longest value then needs 35 KiB/s.
+const BODY_DEADLINE: Duration = Duration::from_secs(30);
+
+/// Takes a request from a [`Reader`].
+pub(crate) trait Receiver {
+    type Output;
+    type Error: From<Violation>;
+
+    /// Whether the body may have 1 MiB. Asked before a body that is chunked or longer than [`MAX_BODY_BYTES`].
+    fn allows_long_body(&mut self, _: &Head<'_>) -> Result<bool, Self::Error> {
+        Ok(false)
+    }
+
+    /// Whether the receiver reads the body itself. It then gets the head at once, and the reader must not be used again.
+    fn streams_body(&self, _: &Head<'_>) -> bool {
+        false
+    }
+
+    fn handle(self, head: &Head<'_>, body: &[u8]) -> Self::Output;
+}
+
+impl<T, F: FnOnce(&Head<'_>, &[u8]) -> T> Receiver for F {
+    type Output = T;
+    type Error = Violation;
+
+    fn handle(self, head: &Head<'_>, body: &[u8]) -> T {
+        self(head, body)
+    }
+}
+
+/// Reads the requests of one connection. Between requests it holds no memory.
+#[derive(Debug, Default)]
+pub struct Reader(Option<Box<Partial>>);
+
+/// A request that has begun.
+#[derive(Debug)]
+struct Partial {
+    begun: Time,
+    head: Vec<u8>,
+    /// `None` until the head is complete.
+    decoder: Option<BodyDecoder>,
+    body: Vec<u8>,
+    may_be_long: bool,
+}
+
+impl Reader {
+    /// Takes bytes from the front of `input` until a request is complete, and passes its head and body to `handle`.
+    /// `None` if `input` is used up before that. Appends `100 Continue` to `out` if the client waits for it.
+    ///
+    /// # Errors
+    /// The request is malformed, ambiguous or too large. The reader must not be used again.
+    pub fn read<T>(
+        &mut self,
+        input: &mut &[u8],
+        now: Time,
+        out: &mut Vec<u8>,
+        handle: impl FnOnce(&Head<'_>, &[u8]) -> T,
+    ) -> Result<Option<T>, Violation> {
+        self.read_for(input, now, out, handle)
+    }
+
+    /// Like [`Reader::read`], for a receiver that may allow long bodies.
+    pub(crate) fn read_for<R: Receiver>(
+        &mut self,
+        input: &mut &[u8],
+        now: Time,
+        out: &mut Vec<u8>,
+        mut receiver: R,
+    ) -> Result<Option<R::Output>, R::Error> {
+        if self.0.is_none() {
+            // Some clients send an empty line after a body. It does not begin a request.
+            while let [b'\r' | b'\n', rest @ ..] = *input {
+                *input = rest;
+            }
+            if input.is_empty() {
+                return Ok(None);
+            }
+            if let Some(head) = Head::parse(input, &mut field_space())?
+                && !receiver.streams_body(&head)
+                && let Some(length) = short_length(&head)
+                && let Some((body, rest)) = input[head.bytes..].split_at_checked(length)
+            {
+                *input = rest;
+                return Ok(Some(receiver.handle(&head, body)));
+            }
+        }
+        let begin =
+            || Box::new(Partial { begun: now, head: Vec::new(), decoder: None, body: Vec::new(), may_be_long: false });
+        let mut partial = self.0.take().unwrap_or_else(begin);
+        if !partial.extend(input, out, &mut receiver)? {
+            self.0 = Some(partial);
+            return Ok(None);
+        }
+        Ok(Head::parse(&partial.head, &mut field_space())?.map(|head| receiver.handle(&head, &partial.body)))
+    }
+
+    /// When the request that has begun must be complete. `None` between requests.
+    pub fn deadline(&self) -> Option<Time> {
+        self.0.as_ref().map(|it| it.begun + if it.decoder.is_some() { BODY_DEADLINE } else { HEAD_DEADLINE })
+    }
+}
+
+impl Partial {
+    /// Takes what belongs to this request, and returns whether it is complete.
+    fn extend<R: Receiver>(
+        &mut self,
+        input: &mut &[u8],
+        out: &mut Vec<u8>,
+        receiver: &mut R,
+    ) -> Result<bool, R::Error> {
+        if self.decoder.is_none() {
+            self.extend_head(input, out, receiver)?;
+        }
+        let Some(decoder) = &mut self.decoder else { return Ok(false) };
+        while let Some(content) = decoder.next(input)? {
+            check_length((self.body.len() + content.len()) as u64, self.may_be_long)?;
+            self.body.extend_from_slice(content);
+        }
+        Ok(decoder.is_done())
+    }
+
+    fn extend_head<R: Receiver>(
+        &mut self,
+        input: &mut &[u8],
+        out: &mut Vec<u8>,
+        receiver: &mut R,
+    ) -> Result<(), R::Error> {
+        let before = self.head.len();
+        let new = &input[..input.len().min(MAX_HEAD_BYTES - before)];
+        self.head.extend_from_slice(new);
+        // Parsing once for each line, not for each byte, bounds the work that a slow client causes.
+        let may_end = new.contains(&b'\n') || self.head.len() == MAX_HEAD_BYTES;
+        if may_end && let Some(head) = Head::parse(&self.head, &mut field_space())? {
+            *input = &input[head.bytes - before..];
+            if receiver.streams_body(&head) {
+                self.decoder = Some(BodyDecoder::new(Length::Fixed(0)));
+                return Ok(());
+            }
+            self.may_be_long = short_length(&head).is_none() && receiver.allows_long_body(&head)?;
+            if let Length::Fixed(length) = head.length {
+                check_length(length, self.may_be_long)?;
+            }
+            if head.length != Length::Fixed(0) && head.expects_continue {
+                out.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
+            }
+            self.decoder = Some(BodyDecoder::new(head.length));
+        } else {
+            *input = &input[new.len()..];
+        }
+        Ok(())
+    }
+}
+
+/// The length of the body. `None` if it is chunked or long.
+fn short_length(head: &Head<'_>) -> Option<usize> {
+    let Length::Fixed(length) = head.length else { return None };
+    length.try_into().ok().filter(|length| *length <= MAX_BODY_BYTES)
+}
+
+fn check_length(length: u64, may_be_long: bool) -> Result<(), Violation> {
+    let (most, detail) = match may_be_long {
+        true => (MAX_VALUE_BYTES, "the body is longer than 1 MiB"),
+        false => (MAX_BODY_BYTES, "the body is longer than 64 KiB"),
+    };
+    if length > most as u64 { Err(Violation { status: 413, detail }) } else { Ok(()) }
+}

@@ -1,0 +1,78 @@
+//! Decides who may use the own routes of a proxy, whose port may be public.
+//!
+//! With a secret, every caller needs a token. Without one, only direct callers on this machine get in.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::framing::Head;
+use super::response::{DateField, Delivery};
+use super::tokens::{refuse, token_of};
+use super::{Response, Sites};
+use mutirao_auth::{Authority, Revocations, Secret, unauthorized};
+use mutirao_wire::Permission;
+
+/// The beginnings of field names that show that the caller only passes the request on.
+const FORWARDING: [&str; 4] = ["forwarded", "x-forwarded-", "x-real-ip", "via"];
+
+pub struct Gate(Authority);
+
+impl Gate {
+    pub fn new(secret: Option<Secret>) -> Gate {
+        Gate(Authority { secret, token: None, revoked: Revocations::default() })
+    }
+
+    /// Whether callers need a token.
+    pub fn is_protected(&self) -> bool {
+        self.0.is_protected()
+    }
+
+    /// Checks a request. The refusal says how to get access. `wall`: the time since 1970.
+    pub fn admit(&self, head: &Head<'_>, peer: IpAddr, needs: Permission, wall: Duration) -> Result<(), Response> {
+        let foreign = |_| Response::refusal(403, "pages of other sites may not use this proxy's routes; open /proxy/");
+        Sites::default().check_origin(head).map_err(foreign)?;
+        if !self.is_protected() {
+            return admit_local(head, peer);
+        }
+        let missing = || unauthorized("this proxy is protected; send a token from `node token` as a bearer token");
+        let token = head.field("authorization").and_then(token_of).ok_or_else(missing);
+        token.and_then(|token| self.0.check(&token, wall.as_secs())?.require(needs)).map_err(|it| refuse(head, it))
+    }
+}
+
+fn admit_local(head: &Head<'_>, peer: IpAddr) -> Result<(), Response> {
+    let mut names = head.fields.iter().map(|field| field.name.to_ascii_lowercase());
+    let cause = if !peer.to_canonical().is_loopback() {
+        "does not come from a loopback address"
+    } else if names.any(|name| FORWARDING.iter().any(|start| name.starts_with(start))) {
+        "has passed another proxy"
+    } else if Sites::default().check_host(head).is_err() {
+        "names another host than localhost or an IP address"
+    } else {
+        return Ok(());
+    };
+    let advice = "ask 127.0.0.1 on the proxy's machine, or start the proxy with --secret-file and send a token";
+    Err(Response::refusal(403, format!("this request {cause}; {advice}")))
+}
+
+/// Appends the response to a request, as the last one of its connection.
+pub fn write_last(mut response: Response, head: &Head<'_>, wall: Duration, out: &mut Vec<u8>) {
+    let mut delivery = Delivery::of(head);
+    delivery.keep_alive = false;
+    response.write(&delivery, DateField::default().at(wall), out);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::framing::field_space;
+
+    #[test]
+    fn without_a_secret_only_loopback_addresses_get_in() {
+        let mut space = field_space();
+        let head = Head::parse(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", &mut space).unwrap().unwrap();
+        let admits =
+            |ip: &str| Gate::new(None).admit(&head, ip.parse().unwrap(), Permission::Read, Duration::ZERO).is_ok();
+        assert_eq!(["::1", "::ffff:127.0.0.1", "192.0.2.1", "2001:db8::1"].map(admits), [true, true, false, false]);
+    }
+}

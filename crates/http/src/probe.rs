@@ -1,0 +1,54 @@
+//! A cache for the last response to `/health`. Load balancers send the same bytes again and again.
+
+use std::time::Duration;
+
+use super::Caller;
+use mutirao_auth::Rights;
+use mutirao_wire::time::Time;
+
+const LIFETIME: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(super) struct ProbeCache {
+    request: Vec<u8>,
+    /// What the response depends on besides the request: the rights of the connection, and whether it is encrypted.
+    caller: Option<(Rights, bool)>,
+    response: Vec<u8>,
+    until: Time,
+}
+
+impl ProbeCache {
+    #[inline]
+    pub(super) fn response_to(&self, request: &[u8], caller: &Caller, now: Time) -> Option<&[u8]> {
+        let (rights, encrypted) = self.caller.as_ref().filter(|_| now < self.until)?;
+        let is_same = *rights == caller.basic_rights && *encrypted == caller.encrypted && request == self.request;
+        is_same.then_some(&self.response)
+    }
+
+    /// Requests with a token are not kept, because they must not be compared in variable time.
+    pub(super) fn keep(&mut self, request: &[u8], response: &[u8], caller: &Caller, now: Time) {
+        if caller.credential.is_none() {
+            request.clone_into(&mut self.request);
+            response.clone_into(&mut self.response);
+            (self.caller, self.until) = (Some((caller.basic_rights.clone(), caller.encrypted)), now + LIFETIME);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_same_request_of_an_equal_caller_is_answered_and_only_briefly() {
+        let caller =
+            |encrypted, rights| Caller::new([127, 0, 0, 1].into(), ([127, 0, 0, 1], 1).into(), encrypted, rights);
+        let (mut cache, first, now) = (ProbeCache::default(), caller(true, Rights::Anonymous), Time::ZERO);
+        cache.keep(b"a", b"b", &first, now);
+        assert_eq!(cache.response_to(b"a", &first, now), Some(&b"b"[..]));
+        assert_eq!(cache.response_to(b"aa", &first, now), None);
+        assert_eq!(cache.response_to(b"a", &first, now + LIFETIME), None);
+        assert_eq!(cache.response_to(b"a", &caller(false, Rights::Anonymous), now), None);
+        assert_eq!(cache.response_to(b"a", &caller(true, Rights::Open), now), None);
+    }
+}

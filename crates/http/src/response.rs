@@ -1,0 +1,265 @@
+//! Responses, and how they are written: security fields, validators and compression.
+
+use std::borrow::Cow;
+use std::io::Write;
+use std::time::{Duration, UNIX_EPOCH};
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use serde_json::{Value, json};
+
+use super::framing::{Head, Violation};
+use mutirao_wire::{ErrorAnswer, ErrorCode, push_number};
+
+pub const JSON: &str = "application/json";
+pub(super) const HTML: &str = "text/html; charset=utf-8";
+pub(super) const TEXT: &str = "text/plain; charset=utf-8";
+pub(super) const BYTES: &str = "application/octet-stream";
+pub(super) const EVENT_STREAM: &str = "text/event-stream";
+
+const DATA_POLICY: &str = "default-src 'none'; frame-ancestors 'none'";
+const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// Shorter bodies fit into one packet anyway.
+const COMPRESSED_FROM: usize = 1024;
+
+/// A response, before it is adapted to the request.
+#[derive(Debug)]
+pub struct Response {
+    pub(super) status: u16,
+    pub(super) content_type: &'static str,
+    body: Cow<'static, [u8]>,
+    /// Bytes of a file that the caller sends as the body.
+    file_bytes: u64,
+    /// Further fields, each with its CR LF.
+    fields: Vec<u8>,
+    /// The code of an error, for the metrics.
+    pub(super) code: Option<ErrorCode>,
+}
+
+/// What a request says about the form of its response.
+#[derive(Clone, Debug, Default)]
+pub struct Delivery {
+    pub(super) head_only: bool,
+    pub keep_alive: bool,
+    pub(super) is_http_10: bool,
+    /// Whether the response gets an `ETag`.
+    pub(super) validates: bool,
+    /// The foreign origin that may read the response.
+    pub(super) origin: Option<String>,
+    gzip: bool,
+    if_none_match: Vec<String>,
+}
+
+impl Delivery {
+    pub fn of(head: &Head<'_>) -> Delivery {
+        Delivery {
+            head_only: head.method == "HEAD",
+            keep_alive: head.keep_alive,
+            is_http_10: head.is_http_10,
+            validates: matches!(head.method, "GET" | "HEAD"),
+            origin: None,
+            gzip: accepts(head, "accept-encoding", "gzip"),
+            if_none_match: head.list("if-none-match").map(|tag| tag.trim_start_matches("W/").to_owned()).collect(),
+        }
+    }
+}
+
+/// Whether a field such as `Accept` names this value with a weight above 0.
+pub(super) fn accepts(head: &Head<'_>, field: &str, value: &str) -> bool {
+    head.list(field).any(|item| {
+        let mut parts = item.split(';').map(str::trim_ascii);
+        let refuses = |(key, weight): (&str, &str)| key.eq_ignore_ascii_case("q") && weight.parse() == Ok(0.0);
+        parts.next().is_some_and(|name| name.eq_ignore_ascii_case(value))
+            && !parts.filter_map(|part| part.split_once('=')).any(refuses)
+    })
+}
+
+/// The value of `Date`, formatted once a second.
+#[derive(Default)]
+pub(super) struct DateField(Option<u64>, String);
+
+impl DateField {
+    pub(super) fn at(&mut self, wall: Duration) -> &str {
+        if self.0.replace(wall.as_secs()) != self.0 {
+            self.1 = httpdate::fmt_http_date(UNIX_EPOCH + wall);
+        }
+        &self.1
+    }
+}
+
+impl Response {
+    /// A response with status 200.
+    pub fn new(content_type: &'static str, body: impl Into<Cow<'static, [u8]>>) -> Response {
+        Response { status: 200, content_type, body: body.into(), file_bytes: 0, fields: Vec::new(), code: None }
+    }
+
+    pub fn json(value: &Value) -> Response {
+        Response::new(JSON, format!("{value}\n").into_bytes())
+    }
+
+    /// The head for this many bytes of a file.
+    pub fn file(file_bytes: u64) -> Response {
+        Response { file_bytes, ..Response::new(BYTES, &[]) }.with("Accept-Ranges", "bytes")
+    }
+
+    /// The head of a stream of server-sent events. nginx is asked not to hold them back.
+    pub fn event_stream() -> Response {
+        Response::new(EVENT_STREAM, &[]).with("X-Accel-Buffering", "no")
+    }
+
+    /// An error with a code of the line protocol.
+    pub fn error(code: ErrorCode, detail: impl Into<String>) -> Response {
+        ErrorAnswer::new("", code, detail).into()
+    }
+
+    /// An error that only HTTP has. Its code is the name of the status, such as `METHOD_NOT_ALLOWED`.
+    pub fn refusal(status: u16, detail: impl Into<String>) -> Response {
+        let code = ErrorCode::parse(&reason(status).to_ascii_uppercase().replace(' ', "_"));
+        Response::from(ErrorAnswer { retry: status == 408, ..ErrorAnswer::new("", code, detail) }).status(status)
+    }
+
+    pub fn status(self, status: u16) -> Response {
+        Response { status, ..self }
+    }
+
+    /// Adds a field. Control characters are percent-encoded, so that no value can end the field.
+    pub fn with(mut self, name: &str, value: &str) -> Response {
+        let value: Cow<'_, str> = percent_encoding::utf8_percent_encode(value, percent_encoding::CONTROLS).into();
+        push_field(&mut self.fields, name, &value);
+        self
+    }
+
+    /// Appends the response in the form that the request asks for. That may change its status.
+    pub fn write(&mut self, delivery: &Delivery, date: &str, out: &mut Vec<u8>) {
+        let streams = self.content_type == EVENT_STREAM;
+        let validates = delivery.validates && self.status == 200 && !streams;
+        if validates {
+            let tag = format!("\"{:x}-{:08x}\"", self.body.len(), crc32fast::hash(&self.body));
+            if delivery.if_none_match.iter().any(|known| *known == tag || known == "*") {
+                self.status = 304;
+            }
+            // The tag is weak, because the compressed body has the same one.
+            push_field(&mut self.fields, "ETag", &format!("W/{tag}"));
+            push_field(&mut self.fields, "Vary", "Accept, Accept-Encoding, Origin");
+        }
+        out.extend_from_slice(b"HTTP/1.1 ");
+        push_number(out, self.status.into());
+        out.push(b' ');
+        out.extend_from_slice(reason(self.status).as_bytes());
+        out.extend_from_slice(b"\r\n");
+        push_field(out, "Date", date);
+        push_field(out, "Cache-Control", if validates { "no-cache" } else { "no-store" });
+        push_field(out, "X-Content-Type-Options", "nosniff");
+        push_field(out, "Content-Security-Policy", if self.content_type == HTML { PAGE_POLICY } else { DATA_POLICY });
+        out.extend_from_slice(&self.fields);
+        if let Some(origin) = &delivery.origin {
+            push_field(out, "Access-Control-Allow-Origin", origin);
+            push_field(out, "Access-Control-Expose-Headers", "*");
+        }
+        if !delivery.keep_alive || delivery.is_http_10 {
+            push_field(out, "Connection", if delivery.keep_alive { "keep-alive" } else { "close" });
+        }
+        if matches!(self.status, 204 | 304) {
+            return out.extend_from_slice(b"\r\n");
+        }
+        push_field(out, "Content-Type", self.content_type);
+        if streams {
+            let end = if delivery.is_http_10 { "\r\n" } else { "Transfer-Encoding: chunked\r\n\r\n" };
+            return out.extend_from_slice(end.as_bytes());
+        }
+        self.write_body(delivery, out);
+    }
+
+    fn write_body(&mut self, delivery: &Delivery, out: &mut Vec<u8>) {
+        // Compressing a long shared value would hold up the event loop.
+        if delivery.gzip && self.content_type != BYTES && self.body.len() >= COMPRESSED_FROM {
+            let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+            let compressed = encoder.write_all(&self.body).and_then(|()| encoder.finish());
+            self.body = compressed.expect("writing to memory does not fail").into();
+            push_field(out, "Content-Encoding", "gzip");
+        }
+        out.extend_from_slice(b"Content-Length: ");
+        push_number(out, self.body.len() as u64 + self.file_bytes);
+        out.extend_from_slice(b"\r\n\r\n");
+        if !delivery.head_only {
+            out.extend_from_slice(&self.body);
+        }
+    }
+}
+
+impl From<ErrorAnswer> for Response {
+    fn from(ErrorAnswer { code, detail, retry, .. }: ErrorAnswer) -> Response {
+        let body = Response::json(&json!({ "error": code.as_str(), "detail": detail, "retry": retry }));
+        let response = Response { status: status_of(&code), code: Some(code), ..body };
+        match response.status {
+            401 => response.with("WWW-Authenticate", "Bearer realm=\"mutirao\""),
+            503 => response.with("Retry-After", "1"),
+            _ => response,
+        }
+    }
+}
+
+impl From<Violation> for Response {
+    fn from(violation: Violation) -> Response {
+        Response::refusal(violation.status, violation.detail)
+    }
+}
+
+#[inline(always)]
+fn push_field(out: &mut Vec<u8>, name: &str, value: &str) {
+    out.extend_from_slice(name.as_bytes());
+    out.extend_from_slice(b": ");
+    out.extend_from_slice(value.as_bytes());
+    out.extend_from_slice(b"\r\n");
+}
+
+fn status_of(code: &ErrorCode) -> u16 {
+    use ErrorCode::*;
+    match code {
+        BadJson | NotAnObject | MissingField | BadField => 400,
+        Unauthorized => 401,
+        Forbidden | NotNative | NotAMember => 403,
+        UnknownTask | NotFound | NoService => 404,
+        LineTooSlow => 408,
+        WrongState | NotAMaster | Held | Over | Claimed => 409,
+        LineTooLong => 413,
+        Failed => 422,
+        Lost | Other(_) => 502,
+        Busy | Stopping | QueueFull | StoreFailed | NoQuorum | NoLeader | NoGroup => 503,
+        TimedOut | StoreSlow => 504,
+    }
+}
+
+pub fn reason(status: u16) -> &'static str {
+    match status {
+        200 => "OK",
+        202 => "Accepted",
+        204 => "No Content",
+        206 => "Partial Content",
+        304 => "Not Modified",
+        307 => "Temporary Redirect",
+        400 => "Bad Request",
+        401 => "Unauthorized",
+        403 => "Forbidden",
+        404 => "Not Found",
+        405 => "Method Not Allowed",
+        408 => "Request Timeout",
+        409 => "Conflict",
+        412 => "Precondition Failed",
+        413 => "Content Too Large",
+        414 => "URI Too Long",
+        415 => "Unsupported Media Type",
+        416 => "Range Not Satisfiable",
+        417 => "Expectation Failed",
+        422 => "Unprocessable Content",
+        431 => "Request Header Fields Too Large",
+        502 => "Bad Gateway",
+        503 => "Service Unavailable",
+        504 => "Gateway Timeout",
+        505 => "HTTP Version Not Supported",
+        507 => "Insufficient Storage",
+        _ => "",
+    }
+}

@@ -1,0 +1,127 @@
+//! The table of all routes, and the choice of the route for a request.
+
+use super::context::{Context, Handled};
+use super::framing::Head;
+use super::response::{Response, TEXT};
+use super::{board, documents, files, redirect, rpc, servers, status, tasks, tokens, values};
+use mutirao_wire::{MAX_QUOTE, Permission, quote};
+
+/// One method on one path.
+pub(super) struct Route {
+    /// `GET` includes `HEAD`.
+    pub(super) method: &'static str,
+    /// A segment in braces stands for any text. There are at most two. `{key}` stands for the rest of the path.
+    pub(super) path: &'static str,
+    /// What the caller needs at least. A request for the core also needs the permission of its task. `None`: any token.
+    pub(super) permission: Option<Permission>,
+    pub(super) summary: &'static str,
+    pub(super) handle: fn(&mut Context<'_>) -> Handled,
+}
+
+macro_rules! routes {
+    (@needs AnyToken) => { None };
+    (@needs $permission:ident) => { Some(Permission::$permission) };
+    ($($method:ident $path:literal $permission:ident $handle:path, $summary:literal;)+) => {
+        /// All routes. They are searched in this order, so the busiest come first.
+        pub(super) const ROUTES: &[Route] = &[$( Route {
+            method: stringify!($method),
+            path: $path,
+            permission: routes!(@needs $permission),
+            summary: $summary,
+            handle: $handle,
+        } ),+];
+    };
+}
+
+/// The number of the route `/health`.
+pub(super) const HEALTH: usize = 0;
+
+routes! {
+    GET "/health" Public status::health, "Whether the node is running";
+    POST "/rpc/{service}/{method}" Submit rpc::call, "Call a method anywhere in the cluster";
+    POST "/jobs" Submit tasks::submit, "Submit a job";
+    GET "/jobs" Read tasks::jobs, "List the jobs";
+    GET "/jobs/{id}" Read tasks::result, "Read a job, or wait for its end";
+    DELETE "/jobs/{id}" Submit tasks::cancel, "Cancel a job";
+    GET "/events" Read tasks::events, "Follow the events of the node";
+    GET "/values/{key}" Read values::get, "Read a shared value";
+    PUT "/values/{key}" Submit values::put, "Set a shared value";
+    DELETE "/values/{key}" Submit values::delete, "Delete a shared value";
+    GET "/values" Read tasks::keys, "List the keys of the shared values";
+    GET "/watch" Read tasks::watch, "Follow the shared values";
+    PUT "/files/{set}/{name}" Submit files::of_set, "Upload an input for a job";
+    GET "/files/{set}/{name}" Submit files::of_set, "Download an input";
+    GET "/files/{set}" Submit files::of_set, "List the inputs in a set";
+    DELETE "/files/{set}" Submit files::of_set, "Delete a set that no job uses";
+    GET "/results/{id}/{name}" Read files::of_job, "Download a file that a job has written";
+    GET "/results/{id}" Read files::of_job, "List the files that a job has written";
+    GET "/tasks/{task}" Public tasks::any, "Send a task that changes nothing";
+    POST "/tasks/{task}" Public tasks::any, "Send a task";
+    GET "/" Read redirect::home, "The dashboard for browsers; for others this node, or a redirect if it is busy";
+    GET "/livez" Public status::live, "Liveness probe";
+    GET "/healthz" Public status::live, "Liveness probe, under its older name";
+    GET "/readyz" Public status::ready, "Readiness probe";
+    GET "/metrics" Read status::metrics, "Metrics for Prometheus";
+    GET "/ping" Read status::ping, "The address of this node";
+    GET "/load" Read status::load, "The load of this node";
+    GET "/redirect" Read redirect::to_best, "Redirect to the best peer";
+    GET "/nodes" Read servers::list, "List the healthy masters and registered servers";
+    POST "/register" Work servers::register, "Register an HTTP server for 15 seconds";
+    GET "/cluster/status" Read status::cluster, "Count the nodes that this node knows";
+    GET "/cluster/nodes" Read status::nodes, "List this node, its live peers and its workers";
+    GET "/cluster/state" Read board::state, "All masters, workers, queues and events, as the dashboard shows them";
+    GET "/cluster/stream" Read board::stream, "Follow that state: a snapshot, then patches";
+    GET "/local/services" Read rpc::services, "List the services of this node and its workers";
+    GET "/local/services/{service}" Read rpc::service, "Show one of these services";
+    POST "/local/call/{service}/{method}" Submit rpc::call_here, "Call a method on this node or its workers";
+    GET "/debug/registry" Read rpc::methods, "List the methods of this node and its workers";
+    POST "/admin/broadcast" Admin rpc::broadcast, "Call a method on every node";
+    DELETE "/cache" Admin rpc::invalidate, "Drop cached results on every node";
+    POST "/auth/token" AnyToken tokens::exchange, "Exchange a token for one with equal or fewer rights";
+    POST "/auth/revoke" Admin tokens::revoke, "Revoke a token on every node";
+    GET "/openapi.json" Read documents::serve, "This API as OpenAPI";
+    GET "/docs" Read documents::serve, "This API as a page";
+    GET "/redoc" Read documents::serve, "The same page";
+    GET "/assets/{file}" Read documents::serve, "Styles and scripts of the pages";
+}
+
+impl Route {
+    /// The segments of `path` that stand in the places of braces. `None` if the path is another one.
+    fn arguments<'p>(&self, path: &'p str) -> Option<[&'p str; 2]> {
+        let Some((fixed, open)) = self.path.split_once('{') else { return (self.path == path).then_some(["", ""]) };
+        let mut segments = path.strip_prefix(fixed)?.split(|letter| letter == '/' && open != "key}");
+        let mut next = || segments.next().filter(|segment| !segment.is_empty());
+        let arguments = [next()?, if open.contains('{') { next()? } else { "" }];
+        let needs_post = (self.method, fixed) == ("GET", "/tasks/") && tasks::is_never_safe(arguments[0]);
+        (segments.next().is_none() && !needs_post).then_some(arguments)
+    }
+}
+
+/// The number of the route for a request, and the arguments in its path.
+pub(super) fn find<'p>(head: &Head<'p>) -> Option<(usize, [&'p str; 2])> {
+    let method = if head.method == "HEAD" { "GET" } else { head.method };
+    let mut candidates = ROUTES.iter().enumerate().filter(|(_, route)| route.method == method);
+    candidates.find_map(|(number, route)| Some((number, route.arguments(head.path)?)))
+}
+
+/// The response to `OPTIONS`, and to any other request that has no route. `shared`: a foreign origin is allowed.
+pub(super) fn without_route(head: &Head<'_>, shared: bool) -> Response {
+    let has =
+        |method| ROUTES.iter().any(|it| it.method == method && (head.path == "*" || it.arguments(head.path).is_some()));
+    let methods = [("GET", "GET, HEAD, "), ("POST", "POST, "), ("PUT", "PUT, "), ("DELETE", "DELETE, ")];
+    let allowed: String = methods.into_iter().filter(|(method, _)| has(*method)).map(|(_, names)| names).collect();
+    let path = quote(head.path, MAX_QUOTE);
+    if allowed.is_empty() {
+        return Response::refusal(404, format!("there is no `{path}` here; /docs lists all paths"));
+    }
+    let allowed = allowed + "OPTIONS";
+    let response = match head.method {
+        "OPTIONS" if shared => Response::new(TEXT, &[])
+            .status(204)
+            .with("Access-Control-Allow-Methods", &allowed)
+            .with("Access-Control-Allow-Headers", "Authorization, Content-Type, If-None-Match"),
+        "OPTIONS" => Response::new(TEXT, &[]).status(204),
+        _ => Response::refusal(405, format!("`{path}` allows only {allowed}")),
+    };
+    response.with("Allow", &allowed)
+}

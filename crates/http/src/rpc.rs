@@ -1,0 +1,121 @@
+//! Routes that list and call services, with the paths and fields of P2P Core.
+
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use super::Response;
+use super::answers::Form;
+use super::context::{Context, Handled, ask, duration, invalid, respond};
+use mutirao_wire::{
+    Body, Broadcast, Call, DEFAULT_CALL, ErrorCode, Json, MAX_CALL, MAX_HOPS, MAX_JSON_BYTES, Role, ServiceName,
+    ServiceOffer,
+};
+
+pub(super) fn call(context: &mut Context<'_>) -> Handled {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Request<'a> {
+        #[serde(borrow)]
+        params: Option<&'a RawValue>,
+        id: Option<&'a RawValue>,
+        /// Clients repeat the method of the path here.
+        #[serde(rename = "method")]
+        _method: Option<&'a RawValue>,
+        #[serde(rename = "jsonrpc")]
+        _version: Option<&'a RawValue>,
+    }
+    let Request { params, id, .. } = context.object()?;
+    let call = read_call(context, &context.argument(0), &context.argument(1), or_null(params))?;
+    ask(Body::Call(Box::new(call)), Form::Rpc(or_null(id)))
+}
+
+pub(super) fn call_here(context: &mut Context<'_>) -> Handled {
+    let call = read_call(context, &context.argument(0), &context.argument(1), or_null(context.json("null")?))?;
+    // A call with all its hops used is neither redirected nor passed to a peer.
+    ask(Body::Call(Box::new(Call { hops: MAX_HOPS, ..call })), Form::LocalCall)
+}
+
+pub(super) fn broadcast(context: &mut Context<'_>) -> Handled {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Request<'a> {
+        method: String,
+        #[serde(borrow)]
+        params: Option<&'a RawValue>,
+        target_role: Option<String>,
+    }
+    let Request { method, params, target_role } = context.object()?;
+    let names = method.split_once(['/', '.']).ok_or_else(|| invalid("method", &method, "service/method"))?;
+    let role = match target_role.as_deref() {
+        None => None,
+        Some("coordinator" | "master") => Some(Role::Master),
+        Some("worker") => Some(Role::Worker),
+        Some(other) => return Err(invalid("target_role", other, "coordinator, master or worker")),
+    };
+    to_all(read_call(context, names.0, names.1, or_null(params))?, role)
+}
+
+pub(super) fn invalidate(context: &mut Context<'_>) -> Handled {
+    let mut scope = json!({});
+    for key in ["service", "method"] {
+        if let Some(value) = context.parameter(key) {
+            scope[key] = name(key, &value)?.as_str().into();
+        }
+    }
+    to_all(read_call(context, "system", "invalidate", Json::of(&scope))?, None)
+}
+
+fn to_all(Call { service, method, params, timeout, .. }: Call, role: Option<Role>) -> Handled {
+    let broadcast = Broadcast { service, method, params, timeout, role, local: false, ignored: None };
+    ask(Body::Broadcast(Box::new(broadcast)), Form::Broadcast)
+}
+
+fn read_call(context: &Context<'_>, service: &str, method: &str, params: Json) -> Result<Call, Response> {
+    if params.as_str().len() > MAX_JSON_BYTES {
+        return Err(Response::refusal(413, format!("the parameters are longer than {MAX_JSON_BYTES} bytes")));
+    }
+    let within_limits = |text: &str| duration(text).filter(|it| it.as_millis() > 0 && *it <= MAX_CALL);
+    let timeout = context.read("timeout", "a duration from 1ms to 1h", within_limits)?.unwrap_or(DEFAULT_CALL);
+    let (service, method) = (name("service", service)?, name("method", method)?);
+    Ok(Call { service, method, params, timeout, hops: context.hops()?, ignored: None })
+}
+
+pub(super) fn name(key: &str, text: &str) -> Result<ServiceName, Response> {
+    ServiceName::new(text).ok_or_else(|| invalid(key, text, "1 to 64 letters, digits, `_` and `-`"))
+}
+
+fn or_null(value: Option<&RawValue>) -> Json {
+    Json::trusted(value.map_or("null", RawValue::get))
+}
+
+pub(super) fn services(context: &mut Context<'_>) -> Handled {
+    let offers = context.view.node.local_services().into_iter().map(|offer| (offer.name.to_string(), offer));
+    context.page(offers.collect(), false, |offers| {
+        let services: Value = offers.iter().map(|offer| (offer.name.as_str(), describe(offer))).collect();
+        json!({ "services": services, "registry_methods": paths(&offers) })
+    })
+}
+
+pub(super) fn service(context: &mut Context<'_>) -> Handled {
+    let name = name("service", &context.argument(0))?;
+    let offer = context.view.node.local_services().into_iter().find(|offer| offer.name == name);
+    let missing = || Response::error(ErrorCode::NoService, format!("neither this node nor its workers offer `{name}`"));
+    respond(Response::json(&describe(&offer.ok_or_else(missing)?)))
+}
+
+pub(super) fn methods(context: &mut Context<'_>) -> Handled {
+    let all = paths(&context.view.node.local_services());
+    let entries = all.iter().map(|path| (path.clone(), path)).collect();
+    context.page(entries, false, |page| json!({ "registered_methods": page, "total_methods": all.len() }))
+}
+
+fn describe(offer: &ServiceOffer) -> Value {
+    let methods: Vec<&str> = offer.methods.iter().map(ServiceName::as_str).collect();
+    json!({ "name": offer.name.as_str(), "methods": methods, "status": "running" })
+}
+
+/// Each method as `service/method`.
+fn paths(offers: &[ServiceOffer]) -> Vec<String> {
+    offers.iter().flat_map(|offer| offer.methods.iter().map(|method| format!("{}/{method}", offer.name))).collect()
+}

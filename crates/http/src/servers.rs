@@ -1,0 +1,258 @@
+//! Other HTTP servers that have registered here: `POST /register` and `GET /nodes`, with the fields of DiNC.
+//!
+//! The event loop polls the servers that [`Servers::due`] names and reports with [`Servers::polled`]. Only an admin may
+//! register another machine than its own, so nobody else can make this node call a third one or send clients there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use serde_json::{Map, Value, json};
+
+use super::answers::{Form, done};
+use super::context::{Action, Context, Handled, invalid, respond};
+use super::status::{date, percent, points};
+use super::{Need, Response, followers, rpc};
+use mutirao_auth::TokenRole;
+use mutirao_core::Node;
+use mutirao_machine::MEMBERS_GROUP;
+use mutirao_wire::gossip::WebServer;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, ErrorCode, NodeEntry, Permille, Role, Score, ServiceName, Status};
+
+/// A registration lasts this long. DiNC nodes repeat theirs every 5 s.
+const LIFETIME: Duration = Duration::from_secs(15);
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A server is no longer listed after this many failed polls in a row. It gets no redirects after the first.
+const MAX_FAILURES: u32 = 3;
+
+const MAX_SERVERS: usize = 256;
+
+/// A request to register, before its host is looked up.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Registration {
+    pub address: Address,
+    /// The machine that the host must be. `None`: any.
+    pub from: Option<IpAddr>,
+    service: Option<ServiceName>,
+}
+
+/// The answer of a server to `GET /load`.
+#[derive(Clone, Copy)]
+pub struct Polled {
+    /// `None` if it does not say its load, as an ordinary web server.
+    pub cpu: Option<Permille>,
+    /// The time that connecting took. The answer itself may take long, because DiNC measures its load meanwhile.
+    pub rtt: Duration,
+}
+
+struct Server {
+    registration: Registration,
+    /// Looked up once, so that a name cannot be pointed at another machine later.
+    socket: SocketAddr,
+    seen: Time,
+    /// `None` while a poll is running.
+    next_poll: Option<Time>,
+    last_poll: Option<Polled>,
+    failures: u32,
+}
+
+impl Server {
+    fn is_healthy(&self, now: Time) -> bool {
+        now < self.seen + LIFETIME && self.failures < MAX_FAILURES
+    }
+}
+
+/// The registered servers.
+#[derive(Default)]
+pub struct Servers(BTreeMap<Address, Server>);
+
+impl Servers {
+    /// Completes a registration. `socket`: where the server is, or why it is refused.
+    pub fn resolved(
+        &mut self,
+        registration: Registration,
+        socket: Result<SocketAddr, Response>,
+        now: Time,
+    ) -> Response {
+        match socket {
+            Err(refusal) => refusal,
+            Ok(_) if self.0.len() >= MAX_SERVERS && !self.0.contains_key(&registration.address) => {
+                Response::error(ErrorCode::Busy, format!("{MAX_SERVERS} servers are registered already"))
+            }
+            Ok(socket) => {
+                let server =
+                    Server { registration, socket, seen: now, next_poll: Some(now), last_poll: None, failures: 0 };
+                self.0.insert(server.registration.address.clone(), server);
+                done()
+            }
+        }
+    }
+
+    /// When the next poll is due.
+    pub fn deadline(&self) -> Option<Time> {
+        self.0.values().filter_map(|server| server.next_poll).min()
+    }
+
+    /// Forgets expired registrations, and takes the server whose poll is the most overdue.
+    pub fn due(&mut self, now: Time) -> Option<(Address, SocketAddr)> {
+        self.0.retain(|_, server| now < server.seen + LIFETIME);
+        let first = self.deadline().filter(|first| *first <= now)?;
+        let (address, server) = self.0.iter_mut().find(|(_, server)| server.next_poll == Some(first))?;
+        server.next_poll = None;
+        Some((address.clone(), server.socket))
+    }
+
+    /// Notes the end of a poll. `None`: it failed.
+    pub fn polled(&mut self, address: &Address, polled: Option<Polled>, now: Time) {
+        let Some(server) = self.0.get_mut(address) else { return };
+        server.failures = if polled.is_some() { 0 } else { server.failures.saturating_add(1) };
+        (server.last_poll, server.next_poll) = (polled, Some(now + POLL_INTERVAL));
+    }
+
+    /// The number of healthy servers of a service in the whole cluster.
+    pub(super) fn count(&self, node: &Node, service: &ServiceName, now: Time) -> usize {
+        let servers = self.healthy(now).chain(remote(node)).filter(|server| server.service.as_ref() == Some(service));
+        servers.map(|server| server.url).collect::<BTreeSet<_>>().len()
+    }
+
+    /// The healthy servers that name a service, for the other masters.
+    pub fn to_announce(&self, now: Time) -> Vec<WebServer> {
+        let healthy = self.0.values().filter(|server| server.is_healthy(now)).map(|server| server.registration.clone());
+        healthy.filter_map(|it| Some(WebServer { service: it.service?, address: it.address })).collect()
+    }
+
+    fn healthy(&self, now: Time) -> impl Iterator<Item = Listed> {
+        let healthy = self.0.iter().filter(move |(_, it)| it.is_healthy(now));
+        healthy.map(move |(address, server)| Listed {
+            url: format!("http://{address}"),
+            ago: now.since(server.seen),
+            service: server.registration.service.clone(),
+            load: server.last_poll.and_then(|Polled { cpu, rtt }| Some((cpu?, Score::of(cpu?, rtt)))),
+            saturated: false,
+            managed: false,
+        })
+    }
+}
+
+/// A healthy node that serves HTTP.
+pub(super) struct Listed {
+    pub(super) url: String,
+    ago: Duration,
+    pub(super) service: Option<ServiceName>,
+    pub(super) load: Option<(Permille, Score)>,
+    pub(super) saturated: bool,
+    /// It is an instance of `node run`.
+    managed: bool,
+}
+
+/// The servers that have registered with other masters. Only these poll them, so their load is not known here. Also
+/// the ready instances of the group's services.
+fn remote(node: &Node) -> impl Iterator<Item = Listed> {
+    let registered = node.remote_servers().map(|server| (&server.service, &server.address, false));
+    let instances = node.ready_instances().map(|(service, instance)| (service, &instance.address, true));
+    registered.chain(instances).map(|(service, address, managed)| Listed {
+        url: format!("http://{address}"),
+        ago: Duration::ZERO,
+        service: Some(service.clone()),
+        load: None,
+        saturated: false,
+        managed,
+    })
+}
+
+/// The native masters that are alive, and the healthy servers.
+pub(super) fn others(context: &Context<'_>) -> Vec<Listed> {
+    let peers = context.view.node.registry(context.view.now).into_iter();
+    let masters = peers.filter(|peer| peer.status == Status::Alive && peer.role == Some(Role::Master));
+    let runs_jobs = |peer: &NodeEntry| peer.group.as_deref() != Some(MEMBERS_GROUP) || peer.group_id.is_some();
+    let masters = masters.map(|peer| Listed {
+        url: context.caller.url_of(&peer.address),
+        ago: peer.last_seen.unwrap_or_default(),
+        service: None,
+        load: peer.load.map(|load| load.cpu).zip(peer.score).filter(|_| runs_jobs(&peer)),
+        saturated: peer.load.is_some_and(|load| load.saturated),
+        managed: false,
+    });
+    masters.chain(context.api.servers.healthy(context.view.now)).chain(remote(context.view.node)).collect()
+}
+
+pub(super) fn list(context: &mut Context<'_>) -> Handled {
+    let own = context.view.node.load();
+    let (load, saturated) = (Some((own.load.cpu, own.score)), own.load.saturated);
+    let own = Listed { url: context.own_url(), ago: Duration::ZERO, service: None, load, saturated, managed: false };
+    let service = context.parameter("service").map(|name| rpc::name("service", &name)).transpose()?;
+    followers::note(context, service.as_ref())?;
+    let nodes = [own].into_iter().chain(others(context)).filter(|node| service.is_none() || node.service == service);
+    let entries = nodes.map(|node| {
+        let entry = json!({
+            "address": node.url,
+            "lastSeen": date(context.view, node.ago),
+            "isHealthy": true,
+            "service": node.service.as_ref().map(ServiceName::as_str),
+            "cpuLoad": node.load.map(|(cpu, _)| percent(cpu)),
+            "managed": node.managed,
+            "score": node.load.map(|(_, score)| points(score)),
+        });
+        (node.url, entry)
+    });
+    context.page(entries.collect(), false, Value::Array)
+}
+
+pub(super) fn register(context: &mut Context<'_>) -> Handled {
+    const URL: &str = "a URL such as http://host:8081";
+    let fields: Map<String, Value> = context.object()?;
+    // DiNC reads keys in any letter case.
+    let text = |name: &str| match fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)) {
+        None | Some((_, Value::Null)) => Ok(None),
+        Some((_, value)) => value.as_str().map(Some).ok_or_else(|| invalid(name, &value.to_string(), "a string")),
+    };
+    let missing = || Response::error(ErrorCode::MissingField, format!("`address` is missing; expected {URL}"));
+    let url = text("address")?.ok_or_else(missing)?;
+    let is_admin = context.caller.rights.claims().is_some_and(|claims| claims.role == TokenRole::Admin);
+    let registration = Registration {
+        address: address_of(url).ok_or_else(|| invalid("address", url, URL))?,
+        from: (!is_admin).then_some(context.caller.ip),
+        service: text("service")?.map(|name| rpc::name("service", name)).transpose()?,
+    };
+    let known = context.api.servers.0.get_mut(&registration.address);
+    match known.filter(|server| server.registration == registration) {
+        Some(server) => {
+            server.seen = context.view.now;
+            respond(done())
+        }
+        None => Ok(Action::Wait(Need::Resolve(Box::new(registration)), Form::Done)),
+    }
+}
+
+fn address_of(url: &str) -> Option<Address> {
+    let authority = url.strip_suffix('/').unwrap_or(url).strip_prefix("http://")?;
+    authority.parse().or_else(|_| format!("{authority}:80").parse()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_is_polled_while_it_is_registered_and_listed_while_it_answers() {
+        let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
+        let (mut servers, address) = (Servers::default(), address_of("http://127.0.0.1/").unwrap());
+        let registration = Registration { address: address.clone(), from: None, service: None };
+        servers.resolved(registration, Ok(address.socket().unwrap()), at(0));
+        let good = Some(Polled { cpu: Some(Permille::new(500)), rtt: Duration::from_millis(10) });
+        let (scored, unscored) = (Some(Some(Score(38_000))), Some(None));
+        for (now, poll, listed) in
+            [(0, good, scored), (2, None, unscored), (4, None, unscored), (6, None, None), (8, good, scored)]
+        {
+            assert_eq!(servers.deadline(), Some(at(now)));
+            assert!(servers.due(at(now)).is_some() && servers.due(at(now)).is_none());
+            servers.polled(&address, poll, at(now));
+            assert_eq!(servers.healthy(at(now)).next().map(|it| it.load.map(|load| load.1)), listed, "at {now} s");
+        }
+        assert_eq!(servers.healthy(at(15)).count(), 0);
+        assert_eq!((servers.due(at(15)), servers.deadline()), (None, None));
+    }
+}

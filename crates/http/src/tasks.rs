@@ -1,0 +1,155 @@
+//! Routes that send a task of the line protocol: `/tasks/{task}`, `/jobs`, `/values`, `/watch` and `/events`.
+//!
+//! The path alone chooses the task. The body is one JSON object with its fields, so lines in a body are never run.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde_json::value::RawValue;
+
+use super::answers::Form;
+use super::context::{Action, Context, Handled, ask, duration, invalid};
+use super::{Need, Response, tokens};
+use mutirao_wire::{
+    Auth, Body, ErrorCode, Json, MAX_QUOTE, Message, Permission, ServerId, Undecoded, decode, http_task, is_text_field,
+    quote,
+};
+
+/// The tasks that `at` can pass on to another master. They have one answer, and tie nothing to their connection.
+pub(super) const RELAYED: [&str; 10] =
+    ["SUBMIT", "RESULT", "CANCEL", "BURY", "KICK", "JOBS", "WHY", "WORKERS", "LOANS", "CONTROL"];
+
+/// How long such a request may wait for its job. The other master does not learn that the client has gone.
+pub const MAX_RELAYED_WAIT: Duration = Duration::from_secs(20);
+
+pub(super) fn any(context: &mut Context<'_>) -> Handled {
+    let name = context.argument(0);
+    let unknown = || format!("there is no task `{}` here; /docs lists them", quote(&name, MAX_QUOTE));
+    let task = http_task(&name).ok_or_else(|| Response::error(ErrorCode::UnknownTask, unknown()))?;
+    // A caller without a token hears that first, not what is wrong with its fields.
+    if !read(task, BTreeMap::new()).is_ok_and(|bare| bare.permission() == Permission::Public) {
+        tokens::authorize(context.caller, context.head, None)?;
+    }
+    send(context, task, None)
+}
+
+pub(super) fn submit(context: &mut Context<'_>) -> Handled {
+    send(context, "SUBMIT", None)
+}
+
+pub(super) fn jobs(context: &mut Context<'_>) -> Handled {
+    send(context, "JOBS", Some(("LIST", Json::trusted("true"))))
+}
+
+pub(super) fn result(context: &mut Context<'_>) -> Handled {
+    send(context, "RESULT", Some(("JOB_ID", Json::string(&context.argument(0)))))
+}
+
+pub(super) fn cancel(context: &mut Context<'_>) -> Handled {
+    send(context, "CANCEL", Some(("JOB_ID", Json::string(&context.argument(0)))))
+}
+
+pub(super) fn events(_: &mut Context<'_>) -> Handled {
+    ask(Body::Events, Form::Line)
+}
+
+pub(super) fn keys(context: &mut Context<'_>) -> Handled {
+    send(context, "KEYS", None)
+}
+
+pub(super) fn watch(context: &mut Context<'_>) -> Handled {
+    send(context, "WATCH", None)
+}
+
+/// Whether every request of this task changes something. Except for `READ`, the others are questions when they have no fields.
+pub(super) fn is_never_safe(name: &str) -> bool {
+    http_task(name).is_some_and(|task| task != "READ" && read(task, BTreeMap::new()).is_err())
+}
+
+fn is_safe(context: &Context<'_>) -> bool {
+    matches!(context.head.method, "GET" | "HEAD")
+}
+
+/// Sends a task with the fields of the request. `fixed`: a field that the route sets.
+fn send(context: &Context<'_>, task: &str, fixed: Option<(&str, Json)>) -> Handled {
+    let mut fields = fields(context, task)?;
+    fields.extend(fixed.map(|(key, value)| (key.to_owned(), value)));
+    let request = read(task, fields)?;
+    let is_safe = is_safe(context);
+    let is_handshake = matches!(&request, Body::Auth(auth) if !matches!(**auth, Auth::Revoke { .. }));
+    let no_output = || invalid("OUTPUT", "true", "false, because only a line connection carries the output of jobs");
+    match (request.permission(), request) {
+        (permission, _) if is_handshake || matches!(permission, Permission::Work | Permission::Node) => {
+            Err(Response::refusal(403, "this message belongs to a connection between nodes, not to HTTP"))
+        }
+        (Permission::Submit | Permission::Admin, _) if is_safe => {
+            Err(Response::refusal(405, "this request changes something; use POST").with("Allow", "POST, OPTIONS"))
+        }
+        (_, Body::Login(_)) => Err(Response::error(ErrorCode::BadField, "over HTTP, the token goes in Authorization")),
+        (_, Body::Usage(_)) if !is_safe => {
+            let needed = if task == "SUBMIT" { "SERVICE" } else { "JOB_ID" };
+            Err(Response::error(ErrorCode::MissingField, format!("`{needed}` is missing in the body")))
+        }
+        (_, request) if request.as_submit().is_some_and(|submit| submit.output.is_wanted()) => Err(no_output()),
+        (_, Body::Result(query)) if query.output.is_wanted() => Err(no_output()),
+        (_, request) => {
+            Ok(Action::Wait(receiver(context, task, request)?, if is_safe { Form::Page } else { Form::Line }))
+        }
+    }
+}
+
+/// Addresses a request to this node, or to the master that `at` names.
+fn receiver(context: &Context<'_>, task: &str, request: Body) -> Result<Need, Response> {
+    let at = context.read("at", "the id of a master", |id| ServerId::new(id))?;
+    let Some(master) = at.filter(|id| *id != context.view.node.identity().server_id) else {
+        return Ok(Need::Core(request));
+    };
+    let wait = match &request {
+        Body::Submit(submit) => submit.wait,
+        Body::SubmitWith(with) => with.submit.wait,
+        Body::Result(query) => query.wait,
+        _ => None,
+    };
+    if !RELAYED.contains(&task) || wait > Some(MAX_RELAYED_WAIT) {
+        let detail = format!("`at` works only with {}, and with waits of at most 20 s", RELAYED.join(", "));
+        return Err(Response::error(ErrorCode::BadField, detail));
+    }
+    Ok(Need::Peer(master, request))
+}
+
+/// The fields of the body and of the query, with keys in upper case. The query wins.
+fn fields(context: &Context<'_>, task: &str) -> Result<BTreeMap<String, Json>, Response> {
+    let mut fields = BTreeMap::new();
+    for (key, value) in context.object::<BTreeMap<String, &RawValue>>()? {
+        if fields.insert(key.to_ascii_uppercase(), Json::trusted(value.get())).is_some() {
+            let detail = format!("`{}` appears twice in the body", quote(&key, MAX_QUOTE));
+            return Err(Response::error(ErrorCode::BadJson, detail));
+        }
+    }
+    for (key, value) in context.parameters().filter(|(key, _)| key != "wait" && key != "at") {
+        let typed = Json::new(&*value).filter(|_| !is_text_field(task, &key) && (value != "null" || !is_safe(context)));
+        fields.insert(key.to_ascii_uppercase(), typed.unwrap_or_else(|| Json::string(&value)));
+    }
+    if let Some(wait) = context.read("wait", "a duration such as 5s or 500ms", duration)? {
+        fields.insert("WAIT_MS".to_owned(), Json::trusted(wait.as_millis().to_string()));
+    }
+    Ok(fields)
+}
+
+/// Reads the fields as the line protocol does, so that both have the same rules and errors.
+fn read(task: &str, mut fields: BTreeMap<String, Json>) -> Result<Body, Response> {
+    let name = Json::string(task);
+    if let Some(other) = fields.remove("TASK").filter(|other| !other.as_str().eq_ignore_ascii_case(name.as_str())) {
+        return Err(invalid("TASK", other.as_str(), &format!("{name}, as in the path")));
+    }
+    let rest: String = fields.iter().map(|(key, value)| format!(",{}:{value}", Json::string(key))).collect();
+    let no_request = || Response::error(ErrorCode::BadField, format!("the fields are not those of a {task} request"));
+    match decode(format!("{{\"TASK\":{name}{rest}}}").as_bytes()) {
+        Ok(Message { body, .. }) if !fields.contains_key("RESPONSE") => Ok(body),
+        Err(Undecoded::Refused(answer)) => match answer.body {
+            Body::Error(error) => Err((*error).into()),
+            _ => Err(no_request()),
+        },
+        _ => Err(no_request()),
+    }
+}

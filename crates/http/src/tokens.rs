@@ -1,0 +1,119 @@
+//! Tokens over HTTP: `Authorization`, `/auth/token` and `/auth/revoke`.
+
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::Deserialize;
+use serde_json::json;
+use subtle::ConstantTimeEq;
+
+use super::answers::Form;
+use super::context::{Context, Handled, ask, respond};
+use super::framing::Head;
+use super::response::accepts;
+use super::{Caller, Response, View};
+use mutirao_auth::{Claims, Rights, Secret, TokenError, TokenRequest, TokenRole, forbidden, inspect, unauthorized};
+use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Permission, ServerId, Token};
+
+/// Sets the rights of the caller for this request. Those of earlier requests do not count, because a proxy may send the
+/// requests of many users on one connection.
+pub(super) fn authenticate(caller: &mut Caller, head: &Head<'_>, view: View<'_>) -> Result<(), Response> {
+    let now = view.wall.as_secs();
+    let takes_tokens = matches!(caller.basic_rights, Rights::Anonymous | Rights::Open) && view.authority.is_protected();
+    let shown = head.field("authorization").filter(|_| takes_tokens);
+    if let (Some(shown), Some(known)) = (shown, &caller.credential)
+        && bool::from(shown.as_bytes().ct_eq(known.expose().as_bytes()))
+    {
+        return view.authority.recheck(&caller.rights, now).map_err(|error| refuse(head, error));
+    }
+    (caller.rights, caller.credential) = (caller.basic_rights.clone(), None);
+    if let Some(shown) = shown {
+        let token = token_of(shown).ok_or_else(|| unauthorized("Authorization is invalid; expected `Bearer TOKEN`"));
+        caller.rights = token.and_then(|token| view.authority.check(&token, now)).map_err(|it| refuse(head, it))?;
+        caller.credential = Some(Token::new(shown));
+    }
+    Ok(())
+}
+
+/// A bearer token, or the password of basic authentication.
+pub(super) fn token_of(authorization: &str) -> Option<Token> {
+    let (scheme, value) = authorization.split_once(' ')?;
+    if scheme.eq_ignore_ascii_case("basic") {
+        let pair = String::from_utf8(BASE64_STANDARD.decode(value.trim()).ok()?).ok()?;
+        return pair.split_once(':').map(|(_, password)| Token::new(password));
+    }
+    scheme.eq_ignore_ascii_case("bearer").then(|| Token::new(value))
+}
+
+/// Checks that the caller has the permission of a route. `None`: any token will do.
+pub(super) fn authorize(caller: &Caller, head: &Head<'_>, permission: Option<Permission>) -> Result<(), Response> {
+    let any = if caller.rights.claims().is_some() { Permission::Public } else { Permission::Read };
+    caller.rights.require(permission.unwrap_or(any)).map_err(|error| refuse(head, error))
+}
+
+/// A browser cannot send a bearer token when it opens a page, so it is told to ask its user for a password.
+pub(super) fn refuse(head: &Head<'_>, error: ErrorAnswer) -> Response {
+    let response = Response::from(error);
+    if response.status == 401 && (accepts(head, "accept", "text/html") || head.path.contains("/assets/")) {
+        return response.with("WWW-Authenticate", "Basic realm=\"Enter a token as the password\"");
+    }
+    response
+}
+
+/// The secret of this node, and the claims of the caller.
+fn credentials<'a>(context: &Context<'a>) -> Result<(&'a Secret, &'a Claims), Response> {
+    let detail = "this node has no secret, so it needs no tokens; --secret-file protects it";
+    let secret =
+        context.view.authority.secret.as_ref().ok_or_else(|| Response::error(ErrorCode::WrongState, detail))?;
+    let claims = context.caller.rights.claims();
+    Ok((secret, claims.ok_or_else(|| unauthorized("this needs a token; the first one comes from `node token`"))?))
+}
+
+fn bad_field(error: TokenError) -> Response {
+    Response::error(ErrorCode::BadField, error.to_string())
+}
+
+pub(super) fn exchange(context: &mut Context<'_>) -> Handled {
+    // A misspelt restriction must not give a token without it.
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Request {
+        node_id: Option<String>,
+        role: Option<TokenRole>,
+        /// Seconds.
+        ttl: Option<u64>,
+        methods: Option<Vec<String>>,
+    }
+    let (secret, held) = credentials(context)?;
+    let Request { node_id, role, ttl, methods } = context.object()?;
+    let mut request = TokenRequest::new(role.unwrap_or(held.role));
+    request.subject = node_id.or_else(|| held.subject.clone());
+    request.ttl = ttl.map_or(request.ttl, Duration::from_secs);
+    request.methods = methods.unwrap_or_else(|| held.methods.clone());
+    let now = context.view.wall.as_secs();
+    let claims = held.narrow(request.claims(now).map_err(bad_field)?).map_err(|error| forbidden(error.to_string()))?;
+    respond(Response::json(&json!({
+        "access_token": secret.sign(&claims).map_err(bad_field)?.expose(),
+        "token_type": "bearer",
+        "expires_in": claims.expires.saturating_sub(now),
+        "token_id": claims.id,
+    })))
+}
+
+pub(super) fn revoke(context: &mut Context<'_>) -> Handled {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Request {
+        token: Option<String>,
+        token_id: Option<String>,
+    }
+    credentials(context)?;
+    let (token_id, expires) = match context.object()? {
+        Request { token: Some(token), token_id: None } => {
+            inspect(&Token::new(token)).map(|claims| (claims.id, Some(claims.expires))).map_err(bad_field)?
+        }
+        Request { token: None, token_id: Some(id) } if ServerId::new(&*id).is_some() => (id, None),
+        _ => return Err(Response::error(ErrorCode::BadField, "expected `token`, or `token_id` with 1 to 128 bytes")),
+    };
+    ask(Body::Auth(Box::new(Auth::Revoke { token_id, expires })), Form::Done)
+}

@@ -1,0 +1,59 @@
+//! `/values/{key}`: shared values as raw bodies. The key is the rest of the path.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Response;
+use super::answers::Form;
+use super::context::{Context, Handled, ask, duration, invalid};
+use super::response::BYTES;
+use mutirao_wire::shared::{Entry, MAX_TTL, Publish, Read, is_valid_key};
+use mutirao_wire::{Body, ErrorCode};
+
+/// Long bodies that are collected or stored at the same time, each of at most 1 MiB.
+const MAX_UPLOADS: usize = 32;
+
+/// Counts the uploads. Each holds a clone, so it is counted no longer however its connection ends.
+#[derive(Clone, Default)]
+pub(super) struct Uploads(Arc<()>);
+
+impl Uploads {
+    pub(super) fn begin(&self) -> Result<Uploads, Response> {
+        let busy = || format!("{MAX_UPLOADS} long values are being uploaded already; nothing was stored");
+        (Arc::strong_count(&self.0) <= MAX_UPLOADS)
+            .then(|| self.clone())
+            .ok_or_else(|| Response::error(ErrorCode::Busy, busy()))
+    }
+}
+
+pub(super) fn put(context: &mut Context<'_>) -> Handled {
+    if context.head.field("content-range").is_some() {
+        return Err(Response::refusal(400, "a value is replaced as a whole; expected no Content-Range"));
+    }
+    let ttl = |text: &str| duration(text).filter(|ttl| (Duration::from_millis(1)..=MAX_TTL).contains(ttl));
+    write(context, Some(context.body.into()), context.read("ttl", "a duration from 1ms to 8760h", ttl)?)
+}
+
+pub(super) fn delete(context: &mut Context<'_>) -> Handled {
+    write(context, None, None)
+}
+
+pub(super) fn get(context: &mut Context<'_>) -> Handled {
+    ask(Body::Read(Box::new(Read { key: key(context)?, offset: 0, whole: true })), Form::Value)
+}
+
+/// The response to GET. Its type is fixed, so that a browser never runs a value as a page or script of this node.
+pub(super) fn response(entry: &Entry) -> Response {
+    let response = Response::new(BYTES, entry.value.as_deref().unwrap_or_default().to_vec());
+    response.with("Value-Version", &entry.version.to_string())
+}
+
+fn write(context: &Context<'_>, value: Option<Arc<[u8]>>, ttl: Option<Duration>) -> Handled {
+    ask(Body::Publish(Box::new(Publish { key: key(context)?, value, ttl, offset: 0, more: false })), Form::Line)
+}
+
+fn key(context: &Context<'_>) -> Result<String, Response> {
+    let encoded = context.arguments[0];
+    let key = percent_encoding::percent_decode_str(encoded).decode_utf8().ok().filter(|key| is_valid_key(key));
+    key.map(Into::into).ok_or_else(|| invalid("key", encoded, "1 to 128 bytes of UTF-8 without control characters"))
+}

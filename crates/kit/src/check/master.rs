@@ -1,0 +1,241 @@
+//! The cases for a master before 2026/2. Those that need a full queue come first, and those that need an empty one last.
+
+use serde_json::{Value, json};
+
+use super::Role::{Master, Peer};
+use super::caller::Caller;
+use super::dialect::{NAME, address, compare, field, kind, text, usable};
+use super::*;
+use crate::socket::{Udp, pause};
+
+pub(super) const CASES: &[Case] = &[
+    case("S1", SINCE_SEED, Master, heartbeats),
+    case("R-SPLIT", SINCE_SEED, Master, |run| framed(run, "split-line", 1, |line| line.replacen(':', "\0:", 1))),
+    case("R-JOINED", SINCE_SEED, Master, |run| framed(run, "joined-lines", 2, |line| line.repeat(2))),
+    case("R-LONG", SINCE_SEED, Master, |run| framed(run, "split-line", 1, |line| insert(line, &" ".repeat(9000)))),
+    case("R-EXTRA", SINCE_SEED, Master, |run| framed(run, "unknown-key", 1, |line| insert(line, r#""X":["é"],"#))),
+    case("R-REUSE", SINCE_SEED, Master, |run| beat(run, &mut living(run)?)),
+    case("R-SILENCE", SINCE_SEED, Master, silence),
+    case("R-RECONNECT", SINCE_SEED, Master, reconnect),
+    case("R-HEARTBEAT", &[Generation::Seed, Generation::G2025_2], Peer, peer::sends_heartbeats),
+    case("S21-CT01", ONLY_2026_1, Master, discovery),
+    case("S4", ONLY_2026_1, Master, supervisor),
+    case("S3-CT02", SINCE_2025_2, Peer, peer::refuses),
+    case("S3-CT03", ONLY_2026_1, Peer, peer::two_requests),
+    case("S3-CT07", SINCE_2025_2, Peer, peer::silent_neighbour),
+    case("S2-CT01", SINCE_2025_2, Master, |run| gives_task(run, Caller::worker(run, 1)?)),
+    case("S2-CT02", SINCE_2025_2, Master, |run| gives_task(run, peer::guest(run)?)),
+    case("S2-CT04", SINCE_2025_2, Master, |run| confirms(run, "OK").map(drop)),
+    case("S2-CT05", SINCE_2025_2, Master, |run| confirms(run, "NOK").map(drop)),
+    case("R-DUPLICATE", SINCE_2025_2, Master, duplicate),
+    case("S3-CT04", SINCE_2025_2, Peer, |run| peer::registered(run)?.work(|_| true).map(drop)),
+    case("S3-CT05", SINCE_2025_2, Peer, peer::employs),
+    case("R-LOST-TASK", SINCE_2025_2, Master, lost_task),
+    case("S3-CT06", SINCE_2025_2, Peer, peer::releases),
+    case("S2-CT03", SINCE_2025_2, Master, empty_queue),
+    case("S3-CT01", SINCE_2025_2, Peer, |run| peer::loan(run, 2, true).map(drop)),
+    case("S3-CT08", SINCE_2025_2, Peer, peer::dead_borrower),
+    case("R-IDLE", SINCE_2025_2, Peer, peer::stays_quiet),
+    // These may end a fragile program.
+    case("S3-CT09", ONLY_2026_1, Peer, |run| survives(run, &unknown_type(run).to_string(), true)),
+    case("R-CASE", SINCE_SEED, Master, |run| survives(run, r#"{"Task":"Heartbeat"}"#, false)),
+    case("R-MISSING", SINCE_SEED, Master, |run| survives(run, r#"{"WORKER":"ALIVE"}"#, false)),
+    case("R-GARBAGE", SINCE_SEED, Master, |run| survives(run, "this is not JSON", false)),
+];
+
+pub(super) fn unknown_type(run: &Run) -> Value {
+    json!({"type": "not_in_the_plan", "request_id": run.uuid(), "payload": {}})
+}
+
+pub(super) fn heartbeat(run: &Run) -> Value {
+    match run.generation() {
+        Generation::Seed => json!({"TASK": "HEARTBEAT"}),
+        _ => run.style.get().write(json!({"SERVER_UUID": NAME, "TASK": "HEARTBEAT"})),
+    }
+}
+
+fn beat(run: &Run, caller: &mut Caller) -> Outcome {
+    caller.ask(heartbeat(run), &["heartbeat"]).map(drop)
+}
+
+/// A connection on which a heartbeat has been answered.
+pub(super) fn living(run: &Run) -> Outcome<Caller<'_>> {
+    let mut caller = Caller::client(run)?;
+    beat(run, &mut caller).map_err(Finding::blocks)?;
+    Ok(caller)
+}
+
+fn heartbeats(run: &Run) -> Outcome {
+    let ask = |message| Caller::client(run)?.ask(message, &["heartbeat"]);
+    let serves_workers = || Caller::worker(run, 1).and_then(|mut worker| worker.work(|_| true));
+    let answer = ask(heartbeat(run)).map_err(|finding| match finding.key {
+        "closed" | "no-answer" if run.is_lenient() && serves_workers().is_ok_and(|answer| answer.is_object()) => {
+            not_reached("workers-only")
+        }
+        _ => finding,
+    })?;
+    let key = if run.generation() == Generation::Seed { "SERVER_ID" } else { "SERVER_UUID" };
+    if text(&answer, "response") != "alive" {
+        let named = ask(json!({"SERVER_UUID": field(&answer, key), "TASK": "HEARTBEAT"}))?;
+        require(text(&named, "response") == "alive", failed("wrong-answer").with(answer))?;
+        return Err(differs("heartbeat-refused"));
+    }
+    require(answer[key].is_string(), differs("other-keys").with(key))?;
+    require(answer["RESPONSE"] == "ALIVE", differs("other-keys").with("RESPONSE=ALIVE"))
+}
+
+fn insert(line: &str, text: &str) -> String {
+    format!("{{{text}{}", &line[1..])
+}
+
+/// Sends a heartbeat in another shape, in which NUL stands for a pause.
+fn framed(run: &Run, mistake: &'static str, answers: usize, shape: fn(&str) -> String) -> Outcome {
+    living(run)?;
+    run.log.take();
+    let mut caller = Caller::client(run)?;
+    for (at, piece) in shape(&format!("{}\n", heartbeat(run))).split('\0').enumerate() {
+        pause(MOMENT * at as u32);
+        caller.link.send_raw(piece);
+    }
+    for count in 0..answers {
+        let cause = |end: Finding| {
+            if count > 0 && end.key == "closed" { differs("one-per-connection") } else { failed(mistake) }
+        };
+        caller.hear(&["heartbeat"], run.options.timeout).map_err(cause)?;
+    }
+    Ok(())
+}
+
+fn silence(run: &Run) -> Outcome {
+    living(run)?;
+    let _silent = run.connect().inspect(|link| link.send_raw("{"))?;
+    living(run).map(drop).map_err(|_| failed("one-at-a-time"))
+}
+
+fn reconnect(run: &Run) -> Outcome {
+    let mut caller = living(run)?;
+    caller.link.send_raw("{\"TASK\":");
+    caller.reconnect()?;
+    beat(run, &mut caller)
+}
+
+/// The program must outlive `line`. If the plan says to ignore it, so must the connection.
+fn survives(run: &Run, line: &str, ignored: bool) -> Outcome {
+    let lasts = |mut caller: Caller| {
+        caller.link.send(&heartbeat(run));
+        caller.hear(&["heartbeat"], run.options.timeout).is_ok()
+    };
+    let keeps_connections = lasts(living(run)?);
+    run.log.take();
+    let caller = Caller::client(run)?;
+    caller.link.send_raw(&format!("{line}\n"));
+    caller.link.receive(MOMENT);
+    let lasted = lasts(caller);
+    living(run).map_err(|_| failed("crashed"))?;
+    if lasted || !keeps_connections {
+        return Ok(());
+    }
+    if ignored { run.mistake_of_2026("unknown-type") } else { Err(differs("closes-on-error")) }
+}
+
+fn gives_task(run: &Run, mut worker: Caller) -> Outcome {
+    let answer = worker.poll()?;
+    if worker.borrowed && answer.is_null() && kind(&Caller::worker(run, 1)?.work(|_| true)?) == "task" {
+        return Err(run.unless_guessed(failed("no-answer")));
+    }
+    require(kind(&answer) == "task", not_reached("no-tasks"))?;
+    // The confirmation has cases of its own.
+    let _ = worker.finish(&answer, "OK");
+    require(!field(&answer, "user").is_null(), failed("missing-key").with("USER"))
+}
+
+fn confirms<'a>(run: &'a Run, status: &str) -> Outcome<(Caller<'a>, Value)> {
+    let mut worker = Caller::worker(run, 1)?;
+    let task = worker.task().map_err(Finding::blocks)?;
+    worker.finish(&task, status).map(|()| (worker, task))
+}
+
+fn duplicate(run: &Run) -> Outcome {
+    let (mut worker, task) = confirms(run, "OK").map_err(Finding::blocks)?;
+    // The plan does not say whether it is confirmed again.
+    worker.link.send(&run.style.get().write(worker.result(&task, "OK")));
+    let _ = worker.hear(&["ack"], MOMENT);
+    worker.work(|_| true).map(drop)
+}
+
+fn lost_task(run: &Run) -> Outcome {
+    let mut victim = Caller::worker(run, 2)?;
+    let task = victim.task().map_err(Finding::blocks)?;
+    victim.link.close();
+    drop(victim);
+    let mut heir = Caller::worker(run, 1)?;
+    let same = |other: &Value| kind(other) == "task" && field(other, "user") == field(&task, "user");
+    let again = within(run.options.wait, || {
+        pause(MOMENT);
+        Ok(Some(heir.work(same)?).filter(same))
+    })?;
+    require(again.is_some(), run.unless_guessed(failed("task-lost").with(field(&task, "user"))))
+}
+
+fn empty_queue(run: &Run) -> Outcome {
+    let answer = Caller::worker(run, 1)?.work(|_| false)?;
+    if answer.is_null() {
+        return run.mistake_of_2026("silent-when-idle");
+    }
+    require(kind(&answer) == "idle", not_reached("wrong-answer").with(answer))
+}
+
+fn discovery(run: &Run) -> Outcome {
+    let port = run.options.discovery.ok_or(not_reached("needs-discovery"))?;
+    let (local, id) = ((run.ip.get(), 0).into(), run.uuid());
+    let udp = Udp::bind(local, &run.log).map_err(|error| cannot_listen(local, &error))?;
+    let searches = [json!({"TYPE": "DISCOVERY", "WORKER_UUID": id}), json!({"TASK": "FIND_MASTER", "WORKER_UUID": id})];
+    let reply = searches.into_iter().find_map(|search| {
+        udp.send(&run.style.get().write(search), (run.options.target.ip(), port).into());
+        udp.receive(run.options.timeout)
+    });
+    let (reply, _) = reply.ok_or(failed("no-discovery").with(port))?;
+    compare(run, &reply);
+    usable(run, &address(&reply, "master").ok_or(failed("missing-key").with("MASTER_IP, MASTER_PORT"))?)?;
+    require(field(&reply, "task").is_null(), differs("other-message").with(field(&reply, "task")))?;
+    let choice = json!({"TYPE": "ELECTION_ACK", "WORKER_UUID": Caller::worker(run, 1)?.id, "SELECTED_MASTER": field(&reply, "master_name")});
+    let answer = Caller::client(run)?.ask(choice, &["elected"])?;
+    require(text(&answer, "status") == "accepted", failed("wrong-answer").with(answer))
+}
+
+/// The objects of a report, and the keys of each.
+const REPORT: &str = ": server_uuid hostname role task timestamp message_id payload_version
+/system: uptime_seconds load_average_1m load_average_5m cpu/usage_percent cpu/count_logical cpu/count_physical
+/system/memory: total_mb available_mb percent_used memory_used
+/system/disk: total_gb free_gb percent_used
+/farm_state/workers: total_registered workers_utilization workers_alive workers_idle workers_borrowed workers_received
+/farm_state/workers: workers_failed workers_home workers_available_capacity borrowed_workers
+/farm_state/tasks: tasks_pending tasks_running tasks_completed tasks_failed oldest_task_age_s
+/config_thresholds: max_task warn_cpu_percent warn_memory_percent release_task
+/.: neighbors";
+
+fn supervisor(run: &Run) -> Outcome {
+    let at = run.options.supervisor.ok_or(not_reached("needs-supervisor"))?;
+    let server = run.listen(Some(at), |_, _| false)?;
+    let report = within(run.options.wait, || match server.next(MOMENT).map(|(_, heard)| heard) {
+        Some(Heard::Garbage(line)) if line.contains(" HTTP/1.") => Err(differs("http-report")),
+        Some(Heard::Garbage(line)) if line.starts_with('\x16') => Err(not_reached("needs-supervisor")),
+        None | Some(Heard::Closed) => Ok(None),
+        Some(heard) => object(heard).map(Some),
+    });
+    let report = report?.ok_or(failed("no-report").with(at))?;
+    let find = |path: &str| report["performance"].pointer(path).or(report.pointer(path));
+    let mut missing = Vec::new();
+    for (object, keys) in REPORT.lines().filter_map(|line| line.split_once(": ")) {
+        for path in keys.split(' ').map(|key| format!("{object}/{key}").replace("/.", "")) {
+            let official = if object.is_empty() { path.clone() } else { format!("/performance{path}") };
+            if find(&path).or(find(&path.replace("message", "mensage").replace("received", "recieved"))).is_none() {
+                missing.push(path[1..].to_owned());
+            } else if report.pointer(&official).is_none() {
+                run.note(differs("other-keys").with(&official[1..]));
+            }
+        }
+    }
+    require(missing.is_empty(), failed("missing-key").with(missing.join(", ")))?;
+    peer::hysteresis(find("/config_thresholds").unwrap_or(&report))
+}

@@ -1,0 +1,339 @@
+//! The conformance checker: plays the other side of a classroom program, runs cases against it, and explains the results.
+//!
+//! A case is a function that talks through a [`Run`] and returns the [`Finding`] that ended it. Cases run one at a time, in
+//! the order of their tables, and each also works alone. A known dialect never fails. Nor does a case whose precondition the
+//! checker cannot create: it is not reached.
+
+mod caller;
+pub mod course;
+mod detect;
+mod dialect;
+mod master;
+mod netcat;
+mod peer;
+pub mod report;
+mod stage;
+mod worker;
+
+use std::any::Any;
+use std::cell::{Cell, RefCell};
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use clap::ValueEnum;
+use serde::Serialize;
+use serde_json::Value;
+use uuid::Uuid;
+
+use super::socket::{Event, Heard, Link, Log, Server, Step, Way};
+
+/// The tables of cases.
+const TABLES: &[&[Case]] = &[master::CASES, worker::CASES, course::CASES];
+
+/// The titles of the cases and the explanations of the findings.
+const TEXTS: &[&str] = &[include_str!("texts.toml"), include_str!("course/texts.toml")];
+
+const SINCE_SEED: &[Generation] = &[Generation::Seed, Generation::G2025_2, Generation::G2026_1];
+const SINCE_2025_2: &[Generation] = &[Generation::G2025_2, Generation::G2026_1];
+const ONLY_2026_1: &[Generation] = &[Generation::G2026_1];
+
+/// The pause between two writes or attempts. No correct program fails because it is too short.
+const MOMENT: Duration = Duration::from_millis(250);
+/// How long the course lets a program wait for an answer.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A generation of the classroom protocol.
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+pub enum Generation {
+    Auto,
+    Seed,
+    #[value(name = "2025-2")]
+    G2025_2,
+    #[value(name = "2026-1")]
+    G2026_1,
+    #[value(name = "2026-2")]
+    G2026_2,
+}
+
+/// The role of the checked program.
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+pub enum Role {
+    Master,
+    Worker,
+    Peer,
+}
+
+/// The word for a value on the command line.
+pub fn word(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
+/// The result of a case. The greatest verdict among its findings counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Verdict {
+    Passed,
+    Differs,
+    NotApplicable,
+    NotReached,
+    Failed,
+}
+
+/// An observation. `key` is stable, and names its texts. `detail` replaces `{}` in them, so it must need no translation.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Finding {
+    verdict: Verdict,
+    key: &'static str,
+    detail: String,
+}
+
+impl Finding {
+    fn with(self, detail: impl ToString) -> Finding {
+        Finding { detail: detail.to_string(), ..self }
+    }
+
+    /// The same finding, as the reason why a case could not begin.
+    fn blocks(self) -> Finding {
+        Finding { verdict: Verdict::NotReached, ..self }
+    }
+}
+
+fn failed(key: &'static str) -> Finding {
+    Finding { verdict: Verdict::Failed, key, detail: String::new() }
+}
+
+fn differs(key: &'static str) -> Finding {
+    Finding { verdict: Verdict::Differs, ..failed(key) }
+}
+
+fn not_reached(key: &'static str) -> Finding {
+    failed(key).blocks()
+}
+
+fn not_applicable(key: &'static str) -> Finding {
+    Finding { verdict: Verdict::NotApplicable, ..failed(key) }
+}
+
+type Outcome<T = ()> = Result<T, Finding>;
+
+fn require(holds: bool, otherwise: Finding) -> Outcome {
+    if holds { Ok(()) } else { Err(otherwise) }
+}
+
+/// A row of a table of cases. Id and role together are unique.
+pub struct Case {
+    pub id: &'static str,
+    pub generations: &'static [Generation],
+    pub role: Role,
+    play: fn(&Run) -> Outcome,
+}
+
+const fn case(id: &'static str, generations: &'static [Generation], role: Role, play: fn(&Run) -> Outcome) -> Case {
+    Case { id, generations, role, play }
+}
+
+impl Case {
+    /// Whether `name` is this case's id or its group, such as `S3`. Letter case and `_` for `-` do not matter.
+    pub fn is_named(&self, name: &str) -> bool {
+        let plain = |text: &str| text.to_uppercase().replace('_', "-") + "-";
+        plain(self.id).starts_with(&plain(name))
+    }
+}
+
+/// All cases.
+pub fn cases() -> impl Iterator<Item = &'static Case> {
+    TABLES.iter().copied().flatten()
+}
+
+/// What to check. `node check --help` describes the fields.
+pub struct Options {
+    pub target: SocketAddr,
+    pub worker_port: Option<u16>,
+    pub role: Option<Role>,
+    pub generation: Generation,
+    pub neighbours: Vec<SocketAddr>,
+    pub supervisor: Option<SocketAddr>,
+    pub discovery: Option<u16>,
+    pub seed: u64,
+    pub timeout: Duration,
+    pub wait: Duration,
+}
+
+impl Options {
+    fn for_workers(&self) -> SocketAddr {
+        SocketAddr::new(self.target.ip(), self.worker_port.unwrap_or(self.target.port()))
+    }
+}
+
+/// What the cases of one check share.
+pub struct Run {
+    options: Options,
+    log: Log,
+    /// The address of this machine that the program reaches.
+    ip: Cell<IpAddr>,
+    /// The running case, and how many ids it has drawn.
+    drawn: Cell<(&'static str, u32)>,
+    style: Cell<dialect::Style>,
+    /// Whether nothing has told 2026/1 from 2025/2, which only loans do.
+    guessed: Cell<bool>,
+    notes: RefCell<Vec<Finding>>,
+    kept: RefCell<Vec<Rc<dyn Any>>>,
+    /// Why no further case can run.
+    blocked: RefCell<Option<Finding>>,
+}
+
+/// A case that has run.
+pub struct Checked {
+    case: &'static Case,
+    pub verdict: Verdict,
+    findings: Vec<Finding>,
+    steps: Vec<Step>,
+    took: Duration,
+}
+
+impl Run {
+    /// Contacts the program, and detects its generation if that is `Auto`. The error is why nothing can be checked.
+    pub fn start(options: Options) -> Outcome<Run> {
+        let (log, style, guessed, drawn, notes, kept, blocked) = Default::default();
+        let ip = Cell::new(options.target.ip());
+        let mut run = Run { ip, options, log, style, guessed, drawn, notes, kept, blocked };
+        run.options.generation = detect::generation(&run)?;
+        Ok(run)
+    }
+
+    /// Never `Auto`.
+    pub fn generation(&self) -> Generation {
+        self.options.generation
+    }
+
+    /// Runs one case.
+    pub fn check(&self, case: &'static Case) -> Checked {
+        let (start, blocked) = (Instant::now(), self.blocked.borrow().clone());
+        self.drawn.set((case.id, 0));
+        self.notes.take();
+        // What a worker has said meanwhile is answered in this case.
+        if case.role != Role::Worker {
+            self.log.take();
+        }
+        let outcome = match blocked {
+            _ if !case.generations.contains(&self.generation()) => Err(not_applicable("other-generation")),
+            Some(cause) => Err(cause.blocks()),
+            None => (case.play)(self),
+        };
+        let steps = self.log.take();
+        let is_line =
+            |step: &&Step| step.event == Event::Received && matches!(step.channel.way, Way::Dialled | Way::Accepted);
+        // A report to the supervisor ends with its connection.
+        if case.id != "S4" && steps.iter().filter(is_line).any(|step| step.text.ends_with('}')) {
+            self.note(differs("no-newline"));
+        }
+        outcome.unwrap_or_else(|finding| self.note(finding));
+        let mut findings = self.notes.take();
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
+        let verdict = findings.first().map_or(Verdict::Passed, |finding| finding.verdict);
+        Checked { case, verdict, findings, steps, took: start.elapsed() }
+    }
+
+    /// Records a finding, once for each key. The case goes on.
+    fn note(&self, finding: Finding) {
+        let mut notes = self.notes.borrow_mut();
+        if !notes.iter().any(|known| known.key == finding.key && known.verdict >= finding.verdict) {
+            notes.retain(|known| known.key != finding.key);
+            notes.push(finding);
+        }
+    }
+
+    /// Whether the program may be of 2025/2, which has fewer rules.
+    fn is_lenient(&self) -> bool {
+        self.guessed.get() || self.generation() == Generation::G2025_2
+    }
+
+    /// A failure in 2026/1, but a dialect in 2025/2.
+    fn mistake_of_2026(&self, key: &'static str) -> Outcome {
+        require(self.is_lenient(), failed(key)).map(|()| self.note(differs(key)))
+    }
+
+    /// A program without loans is still in an early sprint, and does not fail the later ones.
+    fn unless_guessed(&self, finding: Finding) -> Finding {
+        if self.guessed.get() { finding.blocks() } else { finding }
+    }
+
+    /// A listening address as the program must dial it.
+    fn reachable(&self, address: SocketAddr) -> SocketAddr {
+        if address.ip().is_unspecified() { (self.ip.get(), address.port()).into() } else { address }
+    }
+
+    /// Makes `finding` the reason why all later cases are not reached.
+    fn give_up(&self, finding: Finding) -> Finding {
+        self.blocked.borrow_mut().get_or_insert(finding).clone()
+    }
+
+    /// A UUID4 that depends only on the seed, the case and the number of earlier calls in it.
+    fn uuid(&self) -> String {
+        let (case, count) = self.drawn.get();
+        self.drawn.set((case, count + 1));
+        let hash = Uuid::new_v5(&Uuid::nil(), format!("{} {case} {count}", self.options.seed).as_bytes());
+        uuid::Builder::from_random_bytes(hash.into_bytes()).into_uuid().to_string()
+    }
+
+    /// The one value of this type that lives from case to case. `make` creates it at the first use.
+    fn keep<T: Any>(&self, make: impl FnOnce() -> Outcome<T>) -> Outcome<Rc<T>> {
+        if let Some(kept) = self.kept.borrow().iter().find_map(|kept| kept.clone().downcast().ok()) {
+            return Ok(kept);
+        }
+        let made = Rc::new(make()?);
+        self.kept.borrow_mut().push(made.clone());
+        Ok(made)
+    }
+
+    /// Connects to the checked master.
+    fn connect(&self) -> Outcome<Link> {
+        self.connect_to(self.options.target)
+    }
+
+    fn connect_to(&self, target: SocketAddr) -> Outcome<Link> {
+        Link::connect(target, self.options.timeout, &self.log)
+            .map_err(|error| self.give_up(failed("unreachable").with(format!("{target}: {error}"))))
+    }
+
+    /// Listens at `address`, or on a free port that the program can reach. See [`Server::bind`] for `reflex`.
+    fn listen(
+        &self,
+        address: Option<SocketAddr>,
+        reflex: impl Fn(&Link, &Value) -> bool + Send + Sync + 'static,
+    ) -> Outcome<Server> {
+        let address = address.unwrap_or((self.ip.get(), 0).into());
+        Server::bind(address, &self.log, reflex).map_err(|error| cannot_listen(address, &error))
+    }
+
+    /// The next object, within `--timeout`.
+    fn answer(&self, link: &Link) -> Outcome<Value> {
+        object(link.receive(self.options.timeout))
+    }
+}
+
+fn cannot_listen(address: SocketAddr, error: &std::io::Error) -> Finding {
+    not_reached("cannot-listen").with(format!("{address}: {error}"))
+}
+
+fn object(heard: Heard) -> Outcome<Value> {
+    match heard {
+        Heard::Object(object) => Ok(object),
+        Heard::Garbage(_) => Err(failed("not-json")),
+        Heard::Silence => Err(failed("no-answer")),
+        Heard::Closed => Err(failed("closed")),
+    }
+}
+
+/// Repeats `attempt`, which must wait a little itself, until it finds something or `limit` is over.
+fn within<T>(limit: Duration, mut attempt: impl FnMut() -> Outcome<Option<T>>) -> Outcome<Option<T>> {
+    let start = Instant::now();
+    loop {
+        // One attempt begins after the limit, so that a stall of this process is not blamed on the program.
+        let (last, found) = (start.elapsed() >= limit, attempt()?);
+        if last || found.is_some() {
+            return Ok(found);
+        }
+    }
+}

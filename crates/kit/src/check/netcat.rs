@@ -1,0 +1,89 @@
+//! Turns the steps of a case into one shell line that sends the same bytes in the same order, with one netcat per connection.
+
+use crate::socket::{Channel, Event, Step, Way};
+
+/// A longer conversation is cut after this many writes.
+const MAX_WRITES: usize = 16;
+
+/// A `printf` command for exactly this text. It has only printable ASCII, and writes a long run of blanks or `x` briefly.
+fn printf(text: &str) -> String {
+    let (mut format, mut arguments) = (String::new(), String::new());
+    for run in text.as_bytes().chunk_by(|a, b| a == b) {
+        format += &match run[0] {
+            byte @ (b'x' | b' ') if run.len() > 100 => {
+                arguments += &format!(" \"$(printf %0{}d 0 | tr 0 '{}')\"", run.len(), char::from(byte));
+                "%s".to_owned()
+            }
+            b'\n' => "\\n".repeat(run.len()),
+            b'%' => "%%".repeat(run.len()),
+            byte @ (b'\'' | b'\\' | b'`' | ..b' ' | 127..) => format!("\\{byte:03o}").repeat(run.len()),
+            byte => char::from(byte).to_string().repeat(run.len()),
+        };
+    }
+    format!("printf '{format}'{arguments}")
+}
+
+/// Defines `n`, which waits for the next line and shows it. It answers heartbeats, since they come at any time.
+const NEXT: &str = r#"n() { while read -r l; do printf '%s\n' "$l" | cat -v >&2; case $l in *HEARTBEAT*) echo '{"SERVER_UUID":"CHECKER","TASK":"HEARTBEAT","RESPONSE":"ALIVE"}';; *) return;; esac; done; }"#;
+
+/// Plays a listening port for 15 s. It goes by the lines that arrive, because the program decides when it calls.
+fn listener(steps: &[&Step], port: Channel) -> String {
+    let own = steps.iter().filter(|step| step.channel.address == port.address && step.channel.way == port.way);
+    let turns = own.take(2 * MAX_WRITES).map(|step| match step.event {
+        Event::Sent => format!("{}; sleep 0.3; ", printf(&step.text)),
+        _ => "n; ".to_owned(),
+    });
+    let (turns, flags) = (turns.collect::<String>(), if port.way == Way::Accepted { "-lk" } else { "-lu" });
+    let netcat = format!("timeout 15 nc {flags} {} {}", port.address.ip(), port.address.port());
+    let turns = turns.strip_prefix("n; ").unwrap_or(&turns);
+    format!("{NEXT}; d=$(mktemp -d); mkfifo $d/f; {netcat} <$d/f | (n; {turns}n) >$d/f; rm -r $d")
+}
+
+/// `None` if nothing was exchanged.
+pub(super) fn line(steps: &[Step]) -> Option<String> {
+    let listens = |step: &&Step| matches!(step.channel.way, Way::Accepted | Way::UdpAnswered);
+    let matters = |step: &&Step| !step.text.is_empty() && !step.text.contains("HEARTBEAT");
+    let heard: Vec<&Step> = steps.iter().filter(listens).filter(matters).collect();
+    let mut jobs: Vec<String> = heard.iter().map(|step| listener(&heard, step.channel)).collect();
+    jobs.sort();
+    jobs.dedup();
+    // The writes of each connection, with their times in tenths of a second.
+    let mut talks: Vec<(Channel, Vec<(u128, &str)>)> = Vec::new();
+    let mut writes: Vec<&Step> = steps.iter().filter(|step| step.event == Event::Sent && !listens(step)).collect();
+    // Polling is shortened to its first two rounds and its last.
+    let same = |a: &Step, b: &Step| a.text == b.text && a.channel.address == b.channel.address;
+    for at in (2..writes.len().saturating_sub(1)).rev() {
+        if writes[at - 2..=at + 1].iter().all(|other| same(other, writes[at])) {
+            writes.remove(at);
+        }
+    }
+    let (mut clock, mut last) = (0, None);
+    for step in writes.into_iter().take(MAX_WRITES) {
+        clock += last.replace(step.at).map_or(0, |last| ((step.at - last).as_millis() / 100).max(3));
+        match talks.iter_mut().find(|(channel, _)| *channel == step.channel) {
+            Some((_, writes)) => writes.push((clock, &step.text)),
+            None => talks.push((step.channel, vec![(clock, &step.text)])),
+        }
+    }
+    if talks.is_empty() && jobs.is_empty() {
+        return steps.iter().find(listens).map(|step| listener(&[], step.channel));
+    }
+    let sleep = |tenths| if tenths == 0 { String::new() } else { format!("sleep {}.{}; ", tenths / 10, tenths % 10) };
+    for (channel, writes) in talks {
+        let start = writes.first().map_or(0, |write| write.0);
+        let (mut input, mut now) = (String::new(), start);
+        for (at, text) in writes {
+            input += &format!("{}{}; ", sleep(at - now), printf(text));
+            now = at;
+        }
+        let hung_up = steps.iter().any(|step| step.channel == channel && step.event == Event::HungUp);
+        let idle = if hung_up { (now - start) / 10 + 1 } else { (clock - start) / 10 + 2 };
+        let flags = if channel.way == Way::UdpAsked { " -u" } else { "" };
+        let (ip, port) = (channel.address.ip(), channel.address.port());
+        jobs.push(format!("{}({input}sleep 1) | nc{flags} -w {idle} {ip} {port}", sleep(start)));
+    }
+    Some(match jobs.as_slice() {
+        [only] => only.clone(),
+        _ => format!("( {}wait )", jobs.iter().map(|job| format!("{{ {job}; }} & ")).collect::<String>()),
+    })
+}

@@ -1,0 +1,265 @@
+//! The cases for a worker before 2026/2. Each leaves the worker at home.
+
+use serde_json::json;
+
+use super::Role::Worker;
+use super::dialect::{Style, ack, address, field, kind, text};
+use super::stage::{AWAY, HOME, ONE_MASTER, stage};
+use super::*;
+use crate::socket::pause;
+
+/// This many connections or searches within [`WINDOW`] show that the worker does not pause.
+const STORM: u32 = 15;
+/// How long a worker collects replies to a search.
+const WINDOW: Duration = Duration::from_secs(3);
+const TASK: &str = "{\"TASK\":\"QUERY\",\"USER\":\"11111111111\"}\n";
+
+pub(super) const CASES: &[Case] = &[
+    case("S1", SINCE_SEED, Worker, heartbeats),
+    case("S2-CT01", SINCE_2025_2, Worker, |run| does_task(run, HOME)),
+    case("S2-CT03", SINCE_2025_2, Worker, |run| goes_on(run, json!({"TASK": "NO_TASK"}), "stops")),
+    case("S2-CT04", SINCE_2025_2, Worker, |run| ready(run).and_then(|()| result(run, HOME, TASK, "stops"))),
+    case("R-EXTRA", SINCE_2025_2, Worker, |run| shaped(run, &TASK.replace('}', r#","X":["é"]}"#), "unknown-key")),
+    case("S3-CT04", SINCE_2025_2, Worker, |run| lend(run).map(|dial| drop(release(run, dial)))),
+    case("S2-CT02", SINCE_2025_2, Worker, |run| on_loan(run, names_owner)),
+    case("S3-CT05", SINCE_2025_2, Worker, |run| on_loan(run, |run| does_task(run, AWAY))),
+    case("S3-CT06", SINCE_2025_2, Worker, |run| release(run, lent(run)?)),
+    case("R-BUSY", SINCE_2025_2, Worker, busy),
+    case("S21-CT01", ONLY_2026_1, Worker, |run| searching(run).and_then(|()| confirms_choice(run))),
+    case("S21-CT04", ONLY_2026_1, Worker, |run| elects(run, ONE_MASTER)),
+    case("S21-CT02", ONLY_2026_1, Worker, |run| elects(run, &[SECOND, FIRST, ("MASTER_3", Some(AWAY))])),
+    case("S21-CT05", ONLY_2026_1, Worker, |run| elects(run, &[("MASTER_0", None), FIRST])),
+    case("S21-CT03", ONLY_2026_1, Worker, |run| elects(run, &[])),
+    // These may end a fragile program, or lose it.
+    case("S3-CT09", ONLY_2026_1, Worker, |run| goes_on(run, master::unknown_type(run), "unknown-type")),
+    case("R-SPLIT", SINCE_2025_2, Worker, |run| shaped(run, &TASK.replace(',', ",\0"), "split-line")),
+    case("R-SILENCE", ONLY_2026_1, Worker, |run| stage(run)?.falls_silent(run)),
+    case("S2-CT05", SINCE_2025_2, Worker, fails_task),
+    case("S3-CT08", SINCE_2025_2, Worker, dead_borrower),
+    case("R-RECONNECT", SINCE_2025_2, Worker, reconnects),
+];
+
+const FIRST: (&str, Option<usize>) = ONE_MASTER[0];
+const SECOND: (&str, Option<usize>) = ("MASTER_2", Some(AWAY));
+
+fn heartbeats(run: &Run) -> Outcome {
+    let verdict = if run.generation() == Generation::Seed { failed } else { differs };
+    require(stage(run)?.until(run, HOME, &["heartbeat"], run.options.wait)?.is_some(), verdict("no-heartbeat"))
+}
+
+/// Gives the worker a task, in which NUL stands for a pause, and waits for the result.
+fn unconfirmed(run: &Run, master: usize, task: &str, limit: Duration) -> Outcome<Option<(Link, Value)>> {
+    let (link, request) = stage(run)?.turn(run, master)?;
+    if field(&request, "worker_uuid worker_id").is_null() {
+        run.note(failed("missing-key").with("WORKER_UUID"));
+    }
+    for (at, piece) in task.split('\0').enumerate() {
+        pause(MOMENT * at as u32);
+        link.send_raw(&if run.style.get() == Style::Lower { piece.to_lowercase() } else { piece.to_owned() });
+    }
+    stage(run)?.until(run, master, &["result"], limit)
+}
+
+fn result(run: &Run, master: usize, task: &str, mistake: &'static str) -> Outcome {
+    let (link, result) = unconfirmed(run, master, task, run.options.wait)?.ok_or(failed(mistake))?;
+    stage(run).map(|stage| stage.reply(run, &link, ack(&result)))
+}
+
+fn does_task(run: &Run, master: usize) -> Outcome {
+    let stage = stage(run)?;
+    result(run, master, TASK, "no-result").or_else(|finding| {
+        require(finding.key == "no-result" && !stage.pulls.replace(true), finding.clone())?;
+        stage.pulls.set(stage.comes(run, master, run.options.timeout * 2)?);
+        if stage.pulls.get() { result(run, master, TASK, "no-result") } else { Err(finding) }
+    })
+}
+
+fn ready(run: &Run) -> Outcome {
+    does_task(run, HOME).map_err(Finding::blocks)
+}
+
+fn shaped(run: &Run, task: &str, mistake: &'static str) -> Outcome {
+    ready(run)?;
+    run.log.take();
+    result(run, HOME, task, mistake)
+}
+
+fn goes_on(run: &Run, message: Value, mistake: &'static str) -> Outcome {
+    let stage = stage(run)?;
+    stage.turn(run, HOME)?.0.send(&run.style.get().write(message));
+    let Ok((link, request)) = stage.turn(run, HOME) else { return run.mistake_of_2026(mistake) };
+    stage.unread.replace(Some((HOME, link, request)));
+    Ok(())
+}
+
+fn fails_task(run: &Run) -> Outcome {
+    let result = unconfirmed(run, HOME, "{\"TASK\":\"QUERY\",\"USER\":\"\"}\n", run.options.timeout * 2)?;
+    let (link, result) = result.ok_or(not_reached("no-failure"))?;
+    stage(run)?.reply(run, &link, ack(&result));
+    require(text(&result, "status") == "nok", not_reached("no-failure"))
+}
+
+fn reconnects(run: &Run) -> Outcome {
+    let (stage, mut count) = (stage(run)?, 0);
+    stage.turn(run, HOME)?.0.close();
+    if !stage.comes(run, HOME, run.options.wait)? {
+        return run.mistake_of_2026("no-reconnect");
+    }
+    let storm = within(WINDOW, || {
+        count += stage.until(run, HOME, &["alive"], Duration::ZERO)?.map(|(link, _)| link.close()).map_or(0, |()| 1);
+        Ok((count >= STORM).then_some(()))
+    })?;
+    require(storm.is_none(), failed("no-pause"))
+}
+
+/// Gives an order as the answer to a request, or at the worker's own port. Returns whether it comes to the other master.
+fn moves(run: &Run, from: usize, dial: bool, order: &Value, limit: Duration) -> Outcome<bool> {
+    let stage = stage(run)?;
+    let link = match stage.port.get().filter(|_| dial) {
+        Some(port) => Link::connect(port, run.options.timeout, &run.log).ok(),
+        None if dial => None,
+        None => Some(stage.turn(run, from)?.0),
+    };
+    link.inspect(|link| link.send(order)).map_or(Ok(false), |_open| stage.comes(run, 1 - from, limit))
+}
+
+/// Sends the worker away, in each known way until one works. Returns whether it has to be dialled.
+fn lend(run: &Run) -> Outcome<bool> {
+    struct Ways(RefCell<Vec<(Style, bool)>>);
+    let (stage, own) = (stage(run)?, run.style.get());
+    let styles = [(own, true), (Style::Older, run.guessed.get()), (Style::Upper, own == Style::Official)];
+    let all = styles.into_iter().filter(|style| style.1).flat_map(|(style, _)| [(style, false), (style, true)]);
+    let ways = run.keep(|| Ok(Ways(RefCell::new(all.collect()))))?;
+    stage.open(run, AWAY, None)?;
+    for (style, dial) in ways.0.take() {
+        if moves(run, HOME, dial, &style.redirect(run.uuid(), stage.address(run, AWAY)), run.options.timeout * 2)? {
+            ways.0.replace(vec![(style, dial)]);
+            run.style.set(style);
+            dial.then(|| run.note(differs("dialled")));
+            return welcome(run).map(|()| dial);
+        }
+    }
+    Err(run.unless_guessed(failed("stays-home")))
+}
+
+/// [`lend`] as a precondition. What is wrong with the registration has a case of its own.
+fn lent(run: &Run) -> Outcome<bool> {
+    lend(run).map_err(Finding::blocks).inspect(|_| run.notes.borrow_mut().clear())
+}
+
+/// Answers the registration of a worker that has come, in the way that the most workers understand.
+fn welcome(run: &Run) -> Outcome {
+    let stage = stage(run)?;
+    if run.style.get() == Style::Older {
+        return Ok(());
+    }
+    let (link, first) = stage.turn(run, AWAY)?;
+    let idle = json!({"TASK": "NO_TASK"});
+    if kind(&first) != "register" {
+        stage.reply(run, &link, idle);
+        let late = stage.until(run, AWAY, &["register"], run.options.timeout)?;
+        match late {
+            Some((link, register)) => link.send(&ack(&register)),
+            None => run.note(if run.is_lenient() { differs("no-register") } else { failed("no-register") }),
+        }
+        return Ok(());
+    }
+    run.guessed.set(false);
+    if address(&first, "original_master").is_some_and(|owner| owner.port != stage.address(run, HOME).port()) {
+        run.note(failed("wrong-way-home").with(stage.address(run, HOME)));
+    }
+    if stage.comes(run, AWAY, MOMENT)? {
+        run.note(differs("asks-before-answer"));
+    } else {
+        stage.reply(
+            run,
+            &link,
+            if field(&first, "worker_address original_master_id").is_null() { idle } else { ack(&first) },
+        );
+    }
+    Ok(())
+}
+
+fn release(run: &Run, dial: bool) -> Outcome {
+    let stage = stage(run)?;
+    let order = run.style.get().release(run.uuid(), stage.address(run, HOME));
+    let home = moves(run, AWAY, dial, &order, run.options.wait);
+    stage.masters[AWAY].take();
+    if home != Ok(true) && !stage.comes(run, HOME, run.options.wait)? {
+        run.note(run.give_up(failed("ignores-release")));
+    }
+    require(home?, failed("ignores-release"))
+}
+
+fn on_loan(run: &Run, play: fn(&Run) -> Outcome) -> Outcome {
+    let dial = lent(run)?;
+    (play(run), release(run, dial)).0
+}
+
+fn names_owner(run: &Run) -> Outcome {
+    let (link, request) = stage(run)?.turn(run, AWAY)?;
+    stage(run)?.reply(run, &link, json!({"TASK": "NO_TASK"}));
+    let named = kind(&request) == "register" || !field(&request, "server_uuid task").is_null();
+    if named { Ok(()) } else { run.mistake_of_2026("no-owner") }
+}
+
+fn busy(run: &Run) -> Outcome {
+    let (stage, dial) = (stage(run)?, lent(run)?);
+    release(run, dial).map_err(Finding::blocks)?;
+    require(!dial, not_applicable("dialled"))?;
+    stage.open(run, AWAY, None)?;
+    let (link, result) = unconfirmed(run, HOME, TASK, run.options.wait)?.ok_or(not_reached("no-result"))?;
+    link.send(&run.style.get().redirect(run.uuid(), stage.address(run, AWAY)));
+    pause(MOMENT);
+    stage.reply(run, &link, ack(&result));
+    require(stage.comes(run, AWAY, run.options.timeout * 2)?, differs("missed-redirect"))?;
+    welcome(run)?;
+    run.notes.take();
+    release(run, dial)
+}
+
+fn dead_borrower(run: &Run) -> Outcome {
+    let stage = stage(run)?;
+    lent(run).and_then(|_| stage.turn(run, AWAY)).map_err(Finding::blocks)?;
+    stage.masters[AWAY].take();
+    if stage.comes(run, HOME, run.options.wait + PLAN_TIMEOUT)? {
+        return Ok(());
+    }
+    run.mistake_of_2026(run.give_up(failed("stays-away")).key)
+}
+
+fn searching(run: &Run) -> Outcome {
+    require(stage(run)?.searches.get() > 0, not_reached("needs-discovery"))
+}
+
+fn confirms_choice(run: &Run) -> Outcome {
+    let stage = stage(run)?;
+    require(stage.comes(run, HOME, run.options.wait)? || heartbeats(run).is_ok(), failed("no-request"))?;
+    require(stage.elected.get(), differs("other-keys").with("TYPE=ELECTION_ACK"))
+}
+
+/// The master dies. The next search gets these replies, and must lead to the new home.
+fn elects(run: &Run, replies: &'static [(&str, Option<usize>)]) -> Outcome {
+    let stage = searching(run).and_then(|()| stage(run))?;
+    stage.turn(run, HOME)?;
+    let searches = || {
+        let before = stage.searches.get();
+        let again =
+            within(run.options.wait, || stage.next(run).map(|_| (stage.searches.get() > before).then_some(())))?;
+        again.ok_or_else(|| run.give_up(failed("no-new-search")))
+    };
+    stage.replies.set(replies);
+    stage.open(run, HOME, None).and(stage.open(run, AWAY, None))?;
+    if replies.is_empty() {
+        let before = searches().map(|()| stage.searches.get())?;
+        stage.until(run, HOME, &[], WINDOW)?;
+        (stage.searches.get() > before + 2 * STORM).then(|| run.note(failed("no-pause")));
+        stage.replies.set(ONE_MASTER);
+    }
+    searches()?;
+    let choice = within(run.options.wait, || stage.next(run))?;
+    stage.unread.replace(choice.clone());
+    stage.replies.set(ONE_MASTER);
+    stage.masters[AWAY].take();
+    require(choice.is_some_and(|(master, ..)| master == HOME), failed("wrong-choice"))
+}

@@ -1,0 +1,177 @@
+//! Sequence diagrams of a recording. Each form escapes the text of the recorded programs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Event, Record, clipped, kind, parties};
+
+/// Further programs share one lane.
+const MAX_LANES: usize = 16;
+/// The longest exchange that is recognised as repeated, in arrows.
+const MAX_PERIOD: usize = 12;
+
+/// Lanes, and the rows that cross them.
+#[derive(Default)]
+pub struct Diagram {
+    lanes: Vec<String>,
+    rows: Vec<Row>,
+}
+
+struct Row {
+    t: f64,
+    /// From lane to lane; `None` for a note.
+    arrow: Option<[usize; 2]>,
+    label: String,
+}
+
+impl Diagram {
+    /// The diagram of these records, if they have anything to show. With `all`, it has each repeat and the ends of connections.
+    pub fn of(records: &[Record], all: bool) -> Option<Diagram> {
+        let (mut diagram, parties, mut closed) = (Diagram::default(), parties(records), BTreeSet::new());
+        for Record { t, event } in records {
+            let (names, label) = match event {
+                Event::Data(data) if data.raw.trim().is_empty() => continue,
+                Event::Data(data) => (Some(data.dir.order(parties[&data.conn])), kind(&data.raw)),
+                Event::Udp { from, to, raw } => (Some([&**from, to]), format!("UDP {}", kind(raw))),
+                Event::Close { conn, by } if all && parties.contains_key(conn) && closed.insert(conn) => {
+                    let [client, server] = parties[conn];
+                    (Some(if by == server { [server, client] } else { [client, server] }), "(closes)".to_owned())
+                }
+                Event::Refused { from, to, .. } => (Some([&**from, "(nobody)"]), format!("(calls {to})")),
+                Event::Killed { label } => (None, format!("{label} is killed")),
+                Event::Note { text } => (None, text.clone()),
+                Event::Close { .. } | Event::Proc { .. } => continue,
+            };
+            let arrow = names.map(|names| names.map(|name| diagram.lane(name)));
+            diagram.rows.push(Row { t: *t, arrow, label: clipped(&label, 100) });
+        }
+        if !all {
+            diagram.fold();
+        }
+        (!diagram.lanes.is_empty()).then_some(diagram)
+    }
+
+    fn lane(&mut self, name: &str) -> usize {
+        let name = clipped(name, 40);
+        self.lanes.iter().position(|lane| *lane == name).unwrap_or_else(|| {
+            self.lanes.truncate(MAX_LANES);
+            self.lanes.push(if self.lanes.len() < MAX_LANES { name } else { "(others)".to_owned() });
+            self.lanes.len() - 1
+        })
+    }
+
+    /// Keeps the first round of each exchange that two programs repeat, with a count. Only a note interrupts it, not other programs.
+    fn fold(&mut self) {
+        let (mut pairs, mut section) = (BTreeMap::<_, Vec<&mut Row>>::new(), 0);
+        for row in &mut self.rows {
+            match row.arrow {
+                Some([from, to]) => pairs.entry((section, from.min(to), from.max(to))).or_default().push(row),
+                None => section += 1,
+            }
+        }
+        for mut rows in pairs.values_mut().map(Vec::as_mut_slice) {
+            while !rows.is_empty() {
+                let rounds = |period: usize| {
+                    let shifted = rows.iter().zip(rows.iter().skip(period));
+                    1 + shifted.take_while(|(a, b)| (a.arrow, &a.label) == (b.arrow, &b.label)).count() / period
+                };
+                let choices = (1..=MAX_PERIOD).rev().map(|period| (period, rounds(period)));
+                let (period, count) = choices.max_by_key(|(period, count)| period * (count - 1)).unwrap_or((1, 1));
+                let (run, rest) = rows.split_at_mut(period * count);
+                for (index, row) in run.iter_mut().enumerate().filter(|_| count > 1) {
+                    row.label = if index < period { format!("{} ×{count}", row.label) } else { String::new() };
+                }
+                rows = rest;
+            }
+        }
+        self.rows.retain(|row| !row.label.is_empty());
+    }
+
+    /// The column of each lane and of the right edge, in characters, with room for all names and labels.
+    fn columns(&self) -> Vec<usize> {
+        let mut columns = vec![0];
+        for (lane, name) in self.lanes.iter().enumerate() {
+            let ends = self.rows.iter().filter_map(|row| {
+                let [from, to] = row.arrow.filter(|[from, to]| *from.max(to) == lane + usize::from(from != to))?;
+                Some(columns[from.min(to)] + row.label.chars().count() + 7)
+            });
+            columns.push(ends.fold(columns[lane] + name.chars().count() + 4, usize::max));
+        }
+        columns
+    }
+
+    /// For a terminal.
+    pub fn text(&self) -> String {
+        let columns = self.columns();
+        let draw = |margin: &str, pieces: Vec<(usize, String)>| {
+            let mut line = vec![' '; columns[self.lanes.len()]];
+            columns[..self.lanes.len()].iter().for_each(|column| line[*column] = '|');
+            for (column, text) in pieces {
+                line.splice(column..line.len().min(column + text.chars().count()), text.chars());
+            }
+            format!("{margin:>9}  {}\n", String::from_iter(line).trim_end())
+        };
+        let mut text = draw("seconds", columns.iter().copied().zip(self.lanes.clone()).collect());
+        for Row { t, arrow, label } in &self.rows {
+            let label = format!(" {label} ");
+            let piece = match arrow.map(|lanes| lanes.map(|lane| columns[lane])) {
+                Some([from, to]) if from < to => (from + 1, format!("{label:-^0$}>", to - from - 2)),
+                Some([from, to]) => (to + 1, format!("<{label:-^0$}", (from - to).saturating_sub(2))),
+                None => (0, format!("=={label}==")),
+            };
+            text += &draw(&format!("{t:.3}"), vec![piece]);
+        }
+        text
+    }
+
+    /// For a block of `mermaid` in Markdown.
+    pub fn mermaid(&self) -> String {
+        let mut text = "sequenceDiagram\n".to_owned();
+        for (lane, name) in self.lanes.iter().enumerate() {
+            text += &format!("    participant p{lane} as {}\n", escaped(name, "#"));
+        }
+        for Row { arrow, label, .. } in &self.rows {
+            let note = format!("Note over p0,p{}", self.lanes.len() - 1);
+            let head = arrow.map_or(note, |[from, to]| format!("p{from}->>p{to}"));
+            text += &format!("    {head}: {}\n", escaped(label, "#"));
+        }
+        text
+    }
+
+    /// A picture that needs no other file.
+    pub fn svg(&self) -> String {
+        let xs: Vec<usize> = self.columns().iter().map(|column| 100 + 8 * column).collect();
+        let width = self.rows.iter().map(|row| 110 + 8 * row.label.chars().count()).fold(xs[xs.len() - 1], usize::max);
+        let height = 60 + 26 * self.rows.len();
+        let text =
+            |x, y, class, text: &str| format!("<text x='{x}' y='{y}' class='{class}'>{}</text>\n", escaped(text, "&#"));
+        let mut svg = format!(
+            "<svg xmlns='http://www.w3.org/2000/svg' width='{width}' height='{height}' viewBox='0 0 {width} {height}'>\n\
+             <title>Sequence diagram</title><style>text{{font:13px monospace;stroke:#fff;stroke-width:4;paint-order:stroke}}\
+             .name{{font-weight:bold}}.time{{fill:#666;text-anchor:end}}.label{{text-anchor:middle}}.note{{fill:#a40}}</style>\n\
+             <rect width='100%' height='100%' fill='#fff'/>\n"
+        );
+        for (name, x) in self.lanes.iter().zip(&xs) {
+            svg += &format!("<path d='M{x} 32V{height}' stroke='#bbb'/>{}", text(x - 8, 24, "name", name));
+        }
+        for (Row { t, arrow, label }, y) in self.rows.iter().zip((60..).step_by(26)) {
+            svg += &text(84, y + 4, "time", &format!("{t:.3}"));
+            let Some([from, to]) = arrow.map(|lanes| lanes.map(|lane| xs[lane])) else {
+                svg += &text(104, y + 4, "note", label);
+                continue;
+            };
+            let (back, colour) = (if from < to { -8 } else { 8 }, if label.starts_with('(') { "#aaa" } else { "#26b" });
+            svg += &text((from + to) / 2, y - 6, "label", label);
+            svg += &format!("<path d='M{from} {y}H{to}m0 0l{back} -3v6z' stroke='{colour}' fill='{colour}'/>\n");
+        }
+        svg + "</svg>\n"
+    }
+}
+
+/// Writes ASCII punctuation as numeric entities, which begin with `prefix`. Drops the two characters that XML forbids even so.
+fn escaped(text: &str, prefix: &str) -> String {
+    let escape = |c: char| match c.is_ascii_punctuation() && !"_-.,()".contains(c) {
+        true => format!("{prefix}{};", u32::from(c)),
+        false => c.to_string(),
+    };
+    text.chars().filter(|c| !matches!(c, '\u{fffe}' | '\u{ffff}')).map(escape).collect()
+}

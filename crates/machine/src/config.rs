@@ -1,0 +1,255 @@
+//! The settings of a node, with their defaults and ranges.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::net::SocketAddr;
+use std::ops::RangeBounds;
+use std::time::Duration;
+
+use mutirao_wire::{Address, Durability, MAX_ATTEMPTS, MAX_SLOTS, Permille, Role, is_valid_name};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// The settings of a node. [`Config::check`] verifies that they fit together.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Config {
+    /// Time between two heartbeats to one peer. Default 2 s, range 10 ms to 1 h, below `timeout`. If unsure, a third
+    /// of the timeout.
+    pub interval: Duration,
+    /// Silence after which a peer is TIMEOUT, counted from its last answer. Default 6 s, above `interval`, at most
+    /// 24 h. If unsure, three intervals.
+    pub timeout: Duration,
+    /// The peers to call. May be empty. May include this node itself, which is noticed and left out.
+    pub peers: Vec<Address>,
+    /// What the operator knows about masters of other implementations, by the address at which they are called. Default
+    /// none. Missing facts are detected at run time.
+    pub hints: BTreeMap<Address, PeerHint>,
+    /// Where the listener is bound. Wildcard addresses are allowed.
+    pub bind: SocketAddr,
+    /// The address that others are told to call, instead of the bound address. If unsure, `None`.
+    pub advertise: Option<Address>,
+    /// Master or worker. Default master.
+    pub role: Role,
+    /// The name of the group of masters that this node belongs to, 1 to 64 bytes. Default `default`.
+    pub group: String,
+    /// Time after which a discovered (not configured) peer is forgotten while it is TIMEOUT, LEFT or UNKNOWN. Default
+    /// 10 min, above `timeout`. If unsure, the default.
+    pub forget: Duration,
+    /// Thresholds for the load of this master.
+    pub load: LoadConfig,
+    /// The job queue of a master.
+    pub queue: QueueConfig,
+    /// Whether [`super::Output::Event`] also reports jobs that end OK. Failed jobs are always reported, and `EVENTS` streams
+    /// get all of them. Default true. If unsure, true, unless nobody reads the events.
+    pub tell_ends: bool,
+    /// Settings of a worker. Present exactly if `role` is worker.
+    pub worker: Option<WorkerConfig>,
+    /// Whether this worker runs the service `shell` even if its master is reachable from other machines, so that
+    /// anybody may have submitted the command. Default false. If unsure, false.
+    pub commands_for_anybody: bool,
+    /// `--forget-owner`: how long the owner of an orphaned worker must be gone before the group assigns a new owner.
+    /// Default 60 s, above `timeout`, at most 48 h. If unsure, longer than a restart of a master takes.
+    pub forget_owner: Duration,
+    /// `--supervisor`: receives a report of this master every ten seconds. Default none. Not allowed on a worker. If
+    /// unsure, `None`.
+    pub supervisor: Option<Address>,
+}
+
+/// What the operator knows about a master of another implementation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct PeerHint {
+    /// The master speaks protocol version 2025/2: it expects `COMMAND_RELEASE` before its workers go home, and its
+    /// workers do not understand envelopes. Default false. If unsure, false: the version is detected from its offers.
+    pub older: bool,
+    /// The port on which it serves workers, if that differs from the port for masters. Default none, range 1 to 65535.
+    /// If unsure, none.
+    pub workers: Option<u16>,
+}
+
+/// Settings of a master's job queue.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct QueueConfig {
+    /// When a job counts as accepted. Default fsync. If unsure, the default.
+    pub durability: Durability,
+    /// The most jobs that may be waiting or running. Default 1,000,000, range 1 to 100,000,000. If unsure, the default.
+    pub max_jobs: u64,
+    /// The most bytes that all jobs and kept results may use, as counted by `JOBS`. Default 1 GiB, range 64 KiB to 1
+    /// TiB. If unsure, a quarter of the memory.
+    pub max_bytes: u64,
+    /// Attempts for a job that does not set them. Default 3, range 1 to 100.
+    pub attempts: u32,
+    /// Time limit of one attempt for a job that does not set it. Default 10 min, range 1 ms to 24 h.
+    pub job_timeout: Duration,
+    /// Pause after the first failed attempt. It doubles after each further failure, up to 5 min. Default 1 s, range 0
+    /// to 5 min.
+    pub retry_pause: Duration,
+    /// The most ended jobs whose results are kept; the oldest go first. Default 100,000, range 0 to 100,000,000.
+    pub keep_results: u64,
+    /// How long results are kept. Default 24 h, range 1 s to 365 days. Buried jobs are kept ten times as long.
+    pub keep_for: Duration,
+}
+
+impl Default for QueueConfig {
+    fn default() -> QueueConfig {
+        QueueConfig {
+            durability: Durability::Fsync,
+            max_jobs: 1_000_000,
+            max_bytes: 1 << 30,
+            attempts: 3,
+            job_timeout: Duration::from_secs(600),
+            retry_pause: Duration::from_secs(1),
+            keep_results: 100_000,
+            keep_for: Duration::from_secs(24 * 3600),
+        }
+    }
+}
+
+impl QueueConfig {
+    /// Checks that the settings are within their ranges. The error names the first one that is not.
+    pub fn check(&self) -> Result<(), ConfigError> {
+        within("max-jobs", self.max_jobs, 1..=100_000_000, "1 to 100000000 jobs")?;
+        within("max-bytes", self.max_bytes, 64 << 10..=1 << 40, "65536 to 1099511627776 bytes")?;
+        within("attempts", self.attempts, 1..=MAX_ATTEMPTS, "1 to 100")?;
+        within("job-timeout", self.job_timeout, Duration::from_millis(1)..=24 * HOUR, "1 ms to 24 h")?;
+        within("retry-pause", self.retry_pause, ..=Duration::from_secs(300), "0 to 5 min")?;
+        within("keep-results", self.keep_results, ..=100_000_000, "0 to 100000000 jobs")?;
+        within("keep-for", self.keep_for, Duration::from_secs(1)..=365 * 24 * HOUR, "1 s to 365 days")
+    }
+}
+
+/// Settings of a worker.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct WorkerConfig {
+    /// The masters to work for, in order of preference: the first that answers is used. If empty, the worker discovers
+    /// one.
+    pub masters: Vec<Address>,
+    /// Jobs that run at the same time. Default one per core, range 1 to 1024.
+    pub slots: u32,
+    /// How long a stopping worker may go on with its running jobs. Default 30 s, range 0 to 24 h.
+    pub grace: Duration,
+}
+
+impl WorkerConfig {
+    /// Checks that the settings are within their ranges. The error names the first one that is not.
+    pub fn check(&self) -> Result<(), ConfigError> {
+        within("slots", self.slots, 1..=MAX_SLOTS, "1 to 1024")?;
+        within("grace", self.grace, ..=24 * HOUR, "0 to 24 h")
+    }
+}
+
+impl Default for Config {
+    /// The defaults of the command line: 127.0.0.1:9101, no peers.
+    fn default() -> Config {
+        Config {
+            interval: Duration::from_secs(2),
+            timeout: Duration::from_secs(6),
+            peers: Vec::new(),
+            hints: BTreeMap::new(),
+            bind: SocketAddr::from(([127, 0, 0, 1], 9101)),
+            advertise: None,
+            role: Role::Master,
+            group: "default".to_owned(),
+            forget: Duration::from_secs(600),
+            load: LoadConfig::default(),
+            queue: QueueConfig::default(),
+            tell_ends: true,
+            worker: None,
+            commands_for_anybody: false,
+            forget_owner: Duration::from_secs(60),
+            supervisor: None,
+        }
+    }
+}
+
+impl Config {
+    /// Whether this node is reachable from other machines.
+    #[doc(hidden)]
+    pub fn is_open(&self) -> bool {
+        let told = self.advertise.as_ref().is_some_and(|address| !address.is_loopback());
+        told || !self.bind.ip().to_canonical().is_loopback()
+    }
+
+    /// Checks that the settings are within their ranges and fit together. The error names the first one that does not.
+    pub fn check(&self) -> Result<(), ConfigError> {
+        let Config { interval, timeout, forget, forget_owner, role, .. } = *self;
+        within("interval", interval, Duration::from_millis(10)..=HOUR, "10 ms to 1 h")?;
+        let expected = format!("more than the interval of {interval:?}, and at most 24 h");
+        ensure(interval < timeout && timeout <= 24 * HOUR, "timeout", timeout, &expected)?;
+        let expected = format!("more than the timeout of {timeout:?}");
+        ensure(timeout < forget, "forget", forget, &expected)?;
+        let fits = role != Role::Master || (timeout < forget_owner && forget_owner <= 48 * HOUR);
+        ensure(fits, "forget-owner", forget_owner, &format!("{expected}, and at most 48 h"))?;
+        ensure(is_valid_name(&self.group), "group", &self.group, "1 to 64 bytes without control characters")?;
+        let works = role == Role::Worker;
+        ensure(works == self.worker.is_some(), "role", role, "worker exactly if there are worker settings")?;
+        if let Some(supervisor) = &self.supervisor {
+            let expected = "no supervisor on a worker, because its master reports for it";
+            ensure(!works, "supervisor", format_args!("{supervisor}"), expected)?;
+        }
+        self.worker.as_ref().map_or(Ok(()), WorkerConfig::check)?;
+        self.queue.check()?;
+        self.load.check()
+    }
+}
+
+/// Why the settings were rejected. Nothing was started.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigError {
+    /// A setting is outside its range.
+    #[error("{setting} is {value}; expected {expected}")]
+    Range {
+        /// Name of the option on the command line, without dashes.
+        setting: &'static str,
+        /// The rejected value.
+        value: String,
+        /// The allowed values.
+        expected: String,
+    },
+}
+
+/// Rejects the value of a setting unless it fits.
+pub(crate) fn ensure(fits: bool, setting: &'static str, value: impl Debug, expected: &str) -> Result<(), ConfigError> {
+    let error = || ConfigError::Range { setting, value: format!("{value:?}"), expected: expected.to_owned() };
+    fits.then_some(()).ok_or_else(error)
+}
+
+/// Rejects the value of a setting unless it is in the range, which `expected` describes.
+pub fn within<T: Debug + PartialOrd>(
+    setting: &'static str,
+    value: T,
+    range: impl RangeBounds<T>,
+    expected: &str,
+) -> Result<(), ConfigError> {
+    ensure(range.contains(&value), setting, value, expected)
+}
+
+/// Load thresholds of a master.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct LoadConfig {
+    /// The node becomes saturated above this number of pending jobs. Default 100, range 1 to 1,000,000,000. If unsure,
+    /// the number of jobs that the workers finish in the time that users are willing to wait.
+    pub capacity: u64,
+    /// The node stops being saturated below this number of pending jobs. Default 60 % of `capacity`, range 1 to
+    /// `capacity`. If unsure, the default.
+    pub release: u64,
+    /// How long the number must stay above or below the threshold. Default 2 s, range 0 to 1 h. If unsure, the default.
+    pub hold: Duration,
+    /// The node is hot above this CPU use of the machine, and cool again ten points below. Default 70 %, range 0 to 100
+    /// %, where 0 means never. If unsure, the default.
+    pub cpu_threshold: Permille,
+}
+
+impl Default for LoadConfig {
+    fn default() -> LoadConfig {
+        LoadConfig { capacity: 100, release: 60, hold: Duration::from_secs(2), cpu_threshold: Permille::new(700) }
+    }
+}
+
+impl LoadConfig {
+    /// Checks that the thresholds are within their ranges. The error names the first one that is not.
+    pub fn check(&self) -> Result<(), ConfigError> {
+        within("capacity", self.capacity, 1..=1_000_000_000, "1 to 1000000000 jobs")?;
+        within("release", self.release, 1..=self.capacity, &format!("1 to the capacity of {} jobs", self.capacity))?;
+        ensure(self.hold <= Duration::from_secs(3600), "hold", format_args!("{} s", self.hold.as_secs()), "0 to 3600 s")
+    }
+}

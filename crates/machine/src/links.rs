@@ -1,0 +1,89 @@
+//! The open links: their addresses, and the nodes at their other ends.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use super::LinkId;
+use mutirao_wire::{RequestId, ServerId, Turn};
+
+/// The right to answer one request. Its owner must use it exactly once, to answer or to give it back without an answer.
+/// The session of the connection keeps the answers in order.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Reply {
+    /// The link of the request.
+    pub link: LinkId,
+    /// The `ID` of the request, which the answer repeats.
+    pub id: Option<RequestId>,
+    /// The turn of the answer. `None` if no session counts the requests of this link.
+    pub turn: Option<Turn>,
+}
+
+/// An open link.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Link {
+    /// The address of this end.
+    pub local: SocketAddr,
+    /// The address of the other end.
+    pub remote: SocketAddr,
+    /// The native node at the other end, from its heartbeats. Known only for accepted links. For others, the registry
+    /// knows the peer.
+    pub speaker: Option<ServerId>,
+    /// Lines that got no answer.
+    ignored: u32,
+}
+
+/// All open links.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Links {
+    table: BTreeMap<LinkId, Link>,
+    /// The turn of the request that is being handled, until it is taken for the answer.
+    asked: Option<(LinkId, Turn)>,
+}
+
+impl Links {
+    pub fn opened(&mut self, link: LinkId, local: SocketAddr, remote: SocketAddr) {
+        self.table.insert(link, Link { local, remote, speaker: None, ignored: 0 });
+    }
+
+    pub fn closed(&mut self, link: LinkId) {
+        self.table.remove(&link);
+    }
+
+    pub fn get(&self, link: LinkId) -> Option<&Link> {
+        self.table.get(&link)
+    }
+
+    /// Counts a line that got no answer. Returns the count and the address of the sender.
+    pub fn ignored(&mut self, link: LinkId) -> Option<(u32, SocketAddr)> {
+        let link = self.table.get_mut(&link)?;
+        link.ignored = link.ignored.saturating_add(1);
+        Some((link.ignored, link.remote))
+    }
+
+    pub fn speaks(&mut self, link: LinkId, speaker: ServerId) {
+        if let Some(link) = self.table.get_mut(&link) {
+            link.speaker = Some(speaker);
+        }
+    }
+
+    /// Accepted links with a native node at the other end.
+    pub fn native(&self) -> impl Iterator<Item = LinkId> + '_ {
+        self.table.iter().filter(|(_, link)| link.speaker.is_some()).map(|(id, _)| *id)
+    }
+
+    /// Notes the turn of the request that is handled next.
+    pub fn asked(&mut self, link: LinkId, turn: Option<Turn>) {
+        self.asked = turn.map(|turn| (link, turn));
+    }
+
+    /// The right to answer the request that is being handled.
+    pub fn take(&mut self, link: LinkId, id: Option<RequestId>) -> Reply {
+        let turn = self.asked.take_if(|(from, _)| *from == link).map(|(_, turn)| turn);
+        Reply { link, id, turn }
+    }
+
+    /// The turn of the request that was handled, if nobody took it, because there is no answer.
+    pub fn left(&mut self) -> Option<(LinkId, Turn)> {
+        self.asked.take()
+    }
+}

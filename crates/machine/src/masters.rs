@@ -1,0 +1,72 @@
+//! What the registry knows about other masters, in the forms that the group and the loans read.
+
+use super::LinkId;
+use mutirao_wire::{Address, GroupPresence, ServerId, ServiceName};
+
+/// A master, as seen by this node.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Sight {
+    pub server_id: ServerId,
+    pub name: String,
+    /// The address at which this node calls it.
+    pub address: Address,
+    /// The open link that this node dialled, if any.
+    pub link: Option<LinkId>,
+    pub alive: bool,
+    /// The name of its group.
+    pub group: String,
+    /// What its heartbeats say about its group.
+    pub presence: GroupPresence,
+    /// Its waiting jobs and its workers, from its last heartbeat.
+    pub load: (u64, u64),
+}
+
+/// The state of the registry at a check.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct View {
+    /// The known native masters, ordered by id.
+    pub masters: Vec<Sight>,
+    /// Links that this node dialled and on which its own id answers: this node itself, or a copy of it.
+    pub doubles: Vec<LinkId>,
+    /// Configured peers that have not answered yet. They may be masters.
+    pub unanswered: usize,
+    /// Waiting jobs and workers of this node.
+    pub own_load: (u64, u64),
+}
+
+impl View {
+    /// Whether a master is ALIVE.
+    pub fn is_alive(&self, server_id: &ServerId) -> bool {
+        self.master(server_id).is_some_and(|sight| sight.alive)
+    }
+
+    /// The master with this id.
+    pub fn master(&self, server_id: &ServerId) -> Option<&Sight> {
+        self.masters.binary_search_by(|sight| sight.server_id.cmp(server_id)).ok().map(|at| &self.masters[at])
+    }
+}
+
+/// What is known about another master.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Neighbour {
+    pub peer: ServerId,
+    pub name: String,
+    /// Where this node connects to it.
+    pub address: Address,
+    /// The native link to it, if one is open.
+    pub link: Option<LinkId>,
+    /// It understands `LOANS` with `ACTION`: leases, renewals and recalls.
+    pub native: bool,
+    /// Its status is ALIVE.
+    pub alive: bool,
+    /// It has reported that it is saturated.
+    pub saturated: bool,
+    /// Its score in thousandths. Lower is better.
+    pub score: u64,
+    /// It is a member of the same group. The ids of the groups are equal, not only the names.
+    pub member: bool,
+    /// What its workers can run. Empty: unknown, or only the classroom's service for a stranger.
+    pub services: Vec<ServiceName>,
+    /// It expects a `COMMAND_RELEASE` before its workers go home (protocol 2025/2).
+    pub asks_back: bool,
+}

@@ -1,0 +1,392 @@
+//! The stored form of jobs and of the group's state: the contract between core and store.
+//!
+//! A job is stored as one [`StoredJob`], followed by states that replace each other. The store keeps only the last state of
+//! each job, and interprets neither.
+
+use std::time::Duration;
+
+use mutirao_wire::{GroupId, Json, LedgerEntry, RaftId, ServiceName, SnapshotHead};
+
+/// The number of a write of the group's state: 1, 2, 3 ..., counted over all engines since the node was started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct LogTicket(pub u64);
+
+/// The number of a job on its master: `boot` in the upper 24 bits, a counter in the lower 40. Numbers are never reused,
+/// and grow in the order of acceptance. A million jobs a second use up the counter in twelve days; 32 bits would last
+/// an hour.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct JobNumber(pub u64);
+
+impl JobNumber {
+    const COUNT_BITS: u32 = 40;
+
+    /// The first number after this start of the master.
+    pub const fn first(boot: u32) -> JobNumber {
+        JobNumber((boot as u64) << JobNumber::COUNT_BITS)
+    }
+
+    /// Combines a start and a counter. `None` if either is too large.
+    pub const fn new(boot: u32, count: u64) -> Option<JobNumber> {
+        if boot >> (64 - JobNumber::COUNT_BITS) != 0 || count >> JobNumber::COUNT_BITS != 0 {
+            return None;
+        }
+        Some(JobNumber(JobNumber::first(boot).0 | count))
+    }
+
+    /// How many times the master had been started.
+    pub const fn boot(self) -> u32 {
+        (self.0 >> JobNumber::COUNT_BITS) as u32
+    }
+
+    /// The counter within that start.
+    pub const fn count(self) -> u64 {
+        self.0 & ((1 << JobNumber::COUNT_BITS) - 1)
+    }
+}
+
+/// The description of a job. It never changes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct JobSpec {
+    /// The service.
+    pub service: ServiceName,
+    /// The method of the service.
+    pub method: ServiceName,
+    /// The parameters.
+    pub params: Json,
+    /// 0 to 9, higher first.
+    pub priority: u8,
+    /// The job starts at the earliest this long after its acceptance.
+    pub delay: Duration,
+    /// The time limit of one attempt.
+    pub timeout: Duration,
+    /// The most attempts.
+    pub attempts: u32,
+    /// The client's key for the job, if any. A line break and the job's options as JSON may follow.
+    pub key: Option<Box<str>>,
+}
+
+/// The state of a job, as far as a restart needs it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum StoredState {
+    /// The job waits or runs. After a crash, `attempt` may lack the last one.
+    Open {
+        /// Started attempts.
+        attempt: u32,
+        /// Attempts that do not count, because their workers were recalled.
+        spared: u8,
+    },
+    /// A worker has run the job for a while, and probably still does.
+    Begun {
+        /// Started attempts including the current one: 1 or more.
+        attempt: u32,
+        /// Earlier attempts that do not count.
+        spared: u8,
+        /// The id of the worker.
+        worker: Box<str>,
+    },
+    /// The job has ended.
+    Ended(Box<JobEnd>),
+}
+
+/// How a job ended.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct JobEnd {
+    /// OK, NOK, CANCELLED or BURIED.
+    pub status: mutirao_wire::JobStatus,
+    /// Started attempts.
+    pub attempt: u32,
+    /// The worker that finished it. Lines about the last attempt may follow: its milliseconds, a code for why it had
+    /// waited, and why the attempt before it failed.
+    pub worker: Option<Box<str>>,
+    /// The result.
+    pub result: Option<Json>,
+    /// The reason in one sentence, if the status is not OK.
+    pub reason: Option<Box<str>>,
+}
+
+/// A change of a job that must be stored.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum JobWrite {
+    /// A new job.
+    Put {
+        /// Its number, larger than all before.
+        number: JobNumber,
+        /// Its description.
+        spec: JobSpec,
+    },
+    /// A new state of a job.
+    State {
+        /// The number of the job.
+        number: JobNumber,
+        /// The state.
+        state: StoredState,
+    },
+    /// Forget a job.
+    Remove {
+        /// The number of the job.
+        number: JobNumber,
+    },
+}
+
+impl JobWrite {
+    /// The number of the job that changes.
+    pub const fn number(&self) -> JobNumber {
+        match self {
+            JobWrite::Put { number, .. } | JobWrite::State { number, .. } | JobWrite::Remove { number } => *number,
+        }
+    }
+}
+
+/// A job as restored after a restart.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct StoredJob {
+    /// Its number.
+    pub number: JobNumber,
+    /// Its description.
+    pub spec: JobSpec,
+    /// Its last state.
+    pub state: StoredState,
+    /// The time since its acceptance by the wall clock. Zero if the clock was set back.
+    pub age: Duration,
+    /// The time since its state was stored.
+    pub state_age: Duration,
+}
+
+/// The state of a master's group, as restored after a restart.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct StoredGroup {
+    /// A UUID that was created with the data directory. A node that has lost its state has a new one.
+    pub state_id: GroupId,
+    /// Its membership in a group, if any.
+    pub membership: Option<Membership>,
+    /// The latest known term.
+    pub term: u64,
+    /// Its vote in that term.
+    pub vote: Option<RaftId>,
+    /// The commit index, at least that of the snapshot. After a crash it may be larger than the last entry. Then the
+    /// last entry counts.
+    pub commit: u64,
+    /// The ledger at an index, as text that only the ledger interprets.
+    pub snapshot: Option<(SnapshotHead, String)>,
+    /// The entries after the snapshot, without gaps.
+    pub entries: Vec<LedgerEntry>,
+}
+
+impl StoredGroup {
+    /// The content of a new data directory.
+    pub fn fresh(state_id: GroupId) -> StoredGroup {
+        let entries = Vec::new();
+        StoredGroup { state_id, membership: None, term: 0, vote: None, commit: 0, snapshot: None, entries }
+    }
+
+    /// The index of the last entry, or of the snapshot if no entry follows it; 0 if there is neither.
+    pub fn last(&self) -> u64 {
+        self.entries.last().map_or(self.snapshot_index(), |entry| entry.index)
+    }
+
+    /// The index of the snapshot; 0 if there is none.
+    pub fn snapshot_index(&self) -> u64 {
+        self.snapshot.as_ref().map_or(0, |(head, _)| head.index)
+    }
+
+    /// Applies a write.
+    ///
+    /// # Errors
+    /// If the write contradicts the stored state. A correct engine never makes such a write. Nothing is changed then.
+    pub fn apply(&mut self, write: GroupWrite) -> Result<(), &'static str> {
+        match write {
+            GroupWrite::Belong { state_id, membership } => {
+                *self = StoredGroup { membership, ..StoredGroup::fresh(state_id) };
+            }
+            GroupWrite::Begin(stored) => *self = *stored,
+            GroupWrite::Vote { term, vote, commit } => {
+                if term < self.term {
+                    return Err("the term goes back");
+                }
+                if term == self.term && self.vote.is_some() && vote != self.vote {
+                    return Err("a vote is changed within its term");
+                }
+                (self.term, self.vote, self.commit) = (term, vote, commit.max(self.snapshot_index()));
+            }
+            GroupWrite::Append(entries) => {
+                let Some(first) = entries.first().map(|entry| entry.index) else { return Ok(()) };
+                if entries.iter().zip(first..).any(|(entry, index)| entry.index != index) {
+                    return Err("there is a gap between the entries");
+                }
+                let begin = self.snapshot_index();
+                if first <= begin {
+                    return Err("the entries precede the snapshot");
+                }
+                if first > self.last() + 1 {
+                    return Err("there is a gap before the entries");
+                }
+                self.entries.truncate((first - begin - 1) as usize);
+                self.entries.extend(entries);
+            }
+            GroupWrite::Snapshot { head, text } => {
+                let begin = self.snapshot.as_ref().map_or((0, 0), |(head, _)| (head.index, head.term));
+                if head.index < begin.0 || head.index == 0 {
+                    return Err("the snapshot goes back");
+                }
+                // Keep only entries that continue this snapshot.
+                let known = self.entries.iter().find(|entry| entry.index == head.index).map(|entry| entry.term);
+                let known = known.or((begin.0 == head.index).then_some(begin.1));
+                if known == Some(head.term) {
+                    self.entries.retain(|entry| entry.index > head.index);
+                } else {
+                    self.entries.clear();
+                }
+                self.commit = self.commit.max(head.index);
+                self.snapshot = Some((head, text));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The membership of a master in a group.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct Membership {
+    /// The group.
+    pub group_id: GroupId,
+    /// Its member number.
+    pub raft_id: RaftId,
+    /// The key of the group: 64 hexadecimal digits. Must be kept secret.
+    pub key: String,
+}
+
+impl std::fmt::Debug for Membership {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Membership { group_id, raft_id, .. } = self;
+        f.debug_struct("Membership").field("group_id", group_id).field("raft_id", raft_id).finish_non_exhaustive()
+    }
+}
+
+/// A change of the group's stored state. It must be synced to disk before it is reported as written, whatever
+/// durability is configured for jobs.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum GroupWrite {
+    /// The node now belongs to this group, or to none. Everything stored for the old group (term, vote, commit index,
+    /// snapshot, entries) is deleted, and `state_id` is replaced. So a node that leaves and joins again is a new
+    /// member.
+    Belong {
+        /// The new state id.
+        state_id: GroupId,
+        /// The group.
+        membership: Option<Membership>,
+    },
+    /// Replaces the whole stored state in one step. Used when a node founds a group, or continues one alone.
+    Begin(Box<StoredGroup>),
+    /// The hard state of Raft, which must be stored before an answer is sent.
+    Vote {
+        /// The term.
+        term: u64,
+        /// The vote in this term.
+        vote: Option<RaftId>,
+        /// The commit index. An older value does no harm.
+        commit: u64,
+    },
+    /// Append these entries. Stored entries from the first new index on are replaced.
+    Append(Vec<LedgerEntry>),
+    /// The ledger at an index. The entries up to it are deleted, or all entries if the stored log has no entry with
+    /// this index and term. The commit index becomes at least this index.
+    Snapshot {
+        /// The index and the voters of the snapshot.
+        head: SnapshotHead,
+        /// The ledger.
+        text: String,
+    },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mutirao_wire::{LedgerItem, VoterSets};
+
+    fn group() -> StoredGroup {
+        StoredGroup::fresh(GroupId::new("3fa9c1d2").unwrap())
+    }
+
+    fn append(entries: &[(u64, u64)]) -> GroupWrite {
+        let entry = |(index, term): &(u64, u64)| LedgerEntry { index: *index, term: *term, what: LedgerItem::Empty };
+        GroupWrite::Append(entries.iter().map(entry).collect())
+    }
+
+    fn snapshot(index: u64, term: u64) -> GroupWrite {
+        let head = SnapshotHead { index, term, members: VoterSets::default() };
+        GroupWrite::Snapshot { head, text: format!("ledger at {index}") }
+    }
+
+    fn vote(term: u64, vote: Option<u64>, commit: u64) -> GroupWrite {
+        GroupWrite::Vote { term, vote: vote.map(RaftId), commit }
+    }
+
+    fn terms(group: &StoredGroup) -> Vec<(u64, u64)> {
+        group.entries.iter().map(|entry| (entry.index, entry.term)).collect()
+    }
+
+    #[test]
+    fn entries_replace_what_is_stored_from_the_first_on_and_leave_no_gap() {
+        let mut group = group();
+        group.apply(append(&[(1, 1), (2, 1), (3, 1)])).unwrap();
+        group.apply(append(&[(2, 2)])).unwrap();
+        assert_eq!(terms(&group), [(1, 1), (2, 2)]);
+        let before = group.clone();
+        assert_eq!(group.apply(append(&[(4, 2)])), Err("there is a gap before the entries"));
+        assert_eq!(group.apply(append(&[(3, 2), (5, 2)])), Err("there is a gap between the entries"));
+        assert_eq!(group.apply(append(&[(0, 2)])), Err("the entries precede the snapshot"));
+        group.apply(append(&[])).unwrap();
+        assert_eq!(group, before);
+    }
+
+    #[test]
+    fn a_snapshot_keeps_what_continues_it_and_nothing_else() {
+        let log = append(&[(1, 1), (2, 1), (3, 2)]);
+        for (index, term, kept) in [(2, 1, vec![(3, 2)]), (2, 2, vec![]), (3, 2, vec![]), (9, 2, vec![])] {
+            let mut group = group();
+            group.apply(log.clone()).unwrap();
+            group.apply(snapshot(index, term)).unwrap();
+            assert_eq!((terms(&group), group.commit, group.snapshot_index()), (kept, index, index));
+            group.apply(snapshot(index, term)).unwrap();
+            assert_eq!(group.apply(snapshot(index - 1, term)), Err("the snapshot goes back"));
+            assert_eq!(group.apply(append(&[(index, 9)])), Err("the entries precede the snapshot"));
+            let next = group.last() + 1;
+            group.apply(append(&[(next, 9)])).unwrap();
+            assert_eq!(group.last(), next);
+        }
+        assert_eq!(group().apply(snapshot(0, 0)), Err("the snapshot goes back"));
+    }
+
+    #[test]
+    fn there_is_one_vote_a_term() {
+        let mut group = group();
+        group.apply(vote(3, None, 0)).unwrap();
+        group.apply(vote(3, Some(2), 0)).unwrap();
+        group.apply(vote(3, Some(2), 7)).unwrap();
+        let before = group.clone();
+        assert_eq!(group.apply(vote(3, Some(1), 7)), Err("a vote is changed within its term"));
+        assert_eq!(group.apply(vote(3, None, 7)), Err("a vote is changed within its term"));
+        assert_eq!(group.apply(vote(2, Some(2), 7)), Err("the term goes back"));
+        assert_eq!(group, before);
+        group.apply(vote(4, Some(1), 6)).unwrap();
+        assert_eq!((group.term, group.vote, group.commit), (4, Some(RaftId(1)), 6));
+    }
+
+    #[test]
+    fn who_belongs_elsewhere_has_forgotten_everything() {
+        let mut stored = group();
+        for write in [append(&[(1, 1)]), snapshot(1, 1), vote(3, Some(2), 1)] {
+            stored.apply(write).unwrap();
+        }
+        let state_id = GroupId::new("00000000").unwrap();
+        let membership = Membership { group_id: group().state_id, raft_id: RaftId(4), key: "secret".to_owned() };
+        stored.apply(GroupWrite::Belong { state_id: state_id.clone(), membership: Some(membership.clone()) }).unwrap();
+        assert_eq!(stored, StoredGroup { membership: Some(membership), ..StoredGroup::fresh(state_id) });
+        assert!(!format!("{stored:?}").contains("secret"), "a key is not shown");
+        let mut other = group();
+        for write in [append(&[(1, 1), (2, 1)]), vote(9, Some(2), 1), GroupWrite::Begin(Box::new(stored.clone()))] {
+            other.apply(write).unwrap();
+        }
+        assert_eq!(other, stored, "what begins is all there is");
+    }
+}

@@ -1,0 +1,258 @@
+//! Lists, uploads and downloads the files of one folder on a master. Everything blocks.
+//!
+//! A transfer that is cut continues where it was. It fails when the master refuses it, or after [`AWAY`] without progress.
+
+use std::cell::Cell;
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError, never};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+
+use crate::Certificates;
+use crate::tls::handshake;
+use mutirao_http::framing::MAX_HEAD_BYTES;
+use mutirao_wire::Address;
+use mutirao_wire::files::{Listing, is_file_name};
+use mutirao_wire::text::printable;
+
+/// Bytes of a file that a transfer holds in memory.
+pub(super) const BUFFER: usize = 128 * 1024;
+
+/// A connection that moves nothing for this long counts as cut.
+pub(super) const STALLED: Duration = Duration::from_secs(30);
+
+/// How long a master may be unreachable. A restarted one is back within seconds.
+const AWAY: Duration = Duration::from_secs(60);
+
+/// More than the longest listing.
+const MAX_JSON_BYTES: u64 = 1 << 20;
+
+trait Socket: Read + Write {}
+impl<T: Read + Write> Socket for T {}
+type Link = BufReader<Box<dyn Socket>>;
+
+/// A folder on a master.
+#[derive(Clone)]
+pub struct Remote {
+    address: Address,
+    certificates: Option<Certificates>,
+    path: String,
+    /// Makes the header fields with the credentials, anew for each request because tokens expire.
+    fields: Arc<dyn Fn() -> String + Send + Sync>,
+    /// Whether the master is known to exist. If not, its address is probably wrong, and nothing is repeated.
+    pub is_known: Cell<bool>,
+    /// The time limit for a connection.
+    pub patience: Duration,
+    /// Transfers end when the sender is dropped.
+    pub(super) stop: Receiver<()>,
+    /// Gets the position in the current file.
+    pub progress: Arc<dyn Fn(u64) + Send + Sync>,
+    /// The furthest such position.
+    reached: Cell<u64>,
+}
+
+/// Why a request has failed.
+enum Fault {
+    Cut(io::Error),
+    Busy,
+    /// Repeating it does not help.
+    Final(io::Error),
+}
+
+impl From<io::Error> for Fault {
+    fn from(error: io::Error) -> Fault {
+        // These are the errors of TLS.
+        if error.kind() == ErrorKind::InvalidData { Fault::Final(error) } else { Fault::Cut(error) }
+    }
+}
+
+impl Remote {
+    /// `path` is `/files/SET` or `/results/JOB`. Each line of `fields` ends with CR LF.
+    pub fn new(
+        address: Address,
+        certificates: Option<Certificates>,
+        path: String,
+        fields: impl Fn() -> String + Send + Sync + 'static,
+    ) -> Remote {
+        let (fields, progress, (is_known, reached)) = (Arc::new(fields), Arc::new(drop::<u64>), Default::default());
+        Remote { address, certificates, path, fields, is_known, patience: STALLED, stop: never(), progress, reached }
+    }
+
+    /// The inputs of a set, as a node reaches them.
+    pub(super) fn of_node(address: Address, tls: Option<Certificates>, set: &str, ticket: Option<String>) -> Remote {
+        let field = ticket.map(|ticket| format!("File-Ticket: {ticket}\r\n")).unwrap_or_default();
+        Remote::new(address, tls, format!("/files/{set}"), move || field.clone())
+    }
+
+    /// Another folder of the same set.
+    pub(super) fn in_folder(&self, folder: &str) -> Remote {
+        let (others, field) = (Arc::clone(&self.fields), format!("File-Folder: {folder}\r\n"));
+        Remote { fields: Arc::new(move || others() + &field), ..self.clone() }
+    }
+
+    /// The content of the folder. All names are safe to use in a directory.
+    pub fn list(&self) -> io::Result<Listing> {
+        self.persist("the list of files", || self.list_once())
+    }
+
+    fn list_once(&self) -> Result<Listing, Fault> {
+        let mut link = self.request("GET", "", "")?;
+        let length = self.response(&mut link, 200)?;
+        let listing = serde_json::from_slice::<Listing>(&body(&mut link, length)?).ok();
+        listing.filter(|it| it.files.keys().all(|name| is_file_name(name))).ok_or_else(strange)
+    }
+
+    /// Uploads a file, and returns when it is durable. `resumes`: what the master has under this name is from this file.
+    pub fn upload(&self, name: &str, file: &mut (impl Read + Seek), mut resumes: bool) -> io::Result<()> {
+        let total = file.seek(SeekFrom::End(0))?;
+        self.persist(name, || {
+            let has = if resumes { self.list_once()? } else { Listing::default() };
+            if has.files.get(name) == Some(&total) && !has.partial.contains_key(name) {
+                return Ok(());
+            }
+            // A range cannot be empty, so the last byte may be sent again.
+            let from = has.partial.get(name).map_or(0, |bytes| total.saturating_sub(1).min(*bytes));
+            let mut fields = format!("Expect: 100-continue\r\nContent-Length: {}\r\n", total - from);
+            if from > 0 {
+                fields += &format!("Content-Range: bytes {from}-{}/{total}\r\n", total - 1);
+            }
+            let mut link = self.request("PUT", name, &fields)?;
+            self.response(&mut link, 100)?;
+            resumes = true;
+            let mut at = file.seek(SeekFrom::Start(from)).map_err(Fault::Final)?;
+            let send = |piece: &[u8]| {
+                link.get_mut().write_all(piece)?;
+                self.advance(&mut at, piece)
+            };
+            pass_on(file.by_ref().take(total - from), send).map_err(Fault::Final)??;
+            link.get_mut().flush()?;
+            self.response(&mut link, 200).map(drop)
+        })
+    }
+
+    /// Writes a file to `out`, from byte `at` on, which must be 0 or inside the file.
+    pub fn download(&self, name: &str, mut at: u64, out: &mut dyn Write) -> io::Result<()> {
+        self.persist(name, || {
+            let (range, status) = if at > 0 { (format!("Range: bytes={at}-\r\n"), 206) } else { (String::new(), 200) };
+            let mut link = self.request("GET", name, &range)?;
+            let length = self.response(&mut link, status)?;
+            pass_on(link.take(length), |piece| {
+                out.write_all(piece).map_err(Fault::Final)?;
+                self.advance(&mut at, piece)
+            })?
+        })
+    }
+
+    fn advance(&self, at: &mut u64, piece: &[u8]) -> Result<(), Fault> {
+        *at += piece.len() as u64;
+        self.reached.set(self.reached.get().max(*at));
+        (self.progress)(*at);
+        if self.stop.try_recv() == Err(TryRecvError::Disconnected) { Err(Fault::Final(stopped())) } else { Ok(()) }
+    }
+
+    /// Repeats `request` until it succeeds or is given up. The error names `what` and the master.
+    fn persist<T>(&self, what: &str, mut request: impl FnMut() -> Result<T, Fault>) -> io::Result<T> {
+        let (mut since, mut pause) = (Instant::now(), Duration::from_millis(10));
+        self.reached.set(0);
+        let error = loop {
+            let before = self.reached.get();
+            match request() {
+                Ok(done) => return Ok(done),
+                Err(Fault::Busy) => since = Instant::now(),
+                Err(Fault::Cut(_)) if self.reached.get() > before => since = Instant::now(),
+                Err(Fault::Cut(_)) if self.is_known.get() && since.elapsed() < AWAY => {}
+                Err(Fault::Cut(error) | Fault::Final(error)) => break error,
+            }
+            if self.stop.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected) {
+                break stopped();
+            }
+            pause = (pause * 2).min(Duration::from_secs(1));
+        };
+        Err(io::Error::new(error.kind(), format!("cannot transfer {what} (master {}): {error}", self.address)))
+    }
+
+    /// Connects, and sends the head of a request for this file, or for the folder if `name` is empty.
+    fn request(&self, method: &str, name: &str, fields: &str) -> io::Result<Link> {
+        let mut stream = Err(ErrorKind::AddrNotAvailable.into());
+        for socket in self.address.to_string().to_socket_addrs()? {
+            stream = stream.or_else(|_: io::Error| TcpStream::connect_timeout(&socket, self.patience));
+        }
+        let stream = stream?;
+        stream.set_nodelay(true)?;
+        let mut socket: Box<dyn Socket> = match &self.certificates {
+            Some(own) => handshake(own, &stream, &self.address.host, self.patience)?,
+            None => Box::new(stream.try_clone()?),
+        };
+        stream.set_read_timeout(Some(STALLED))?;
+        stream.set_write_timeout(Some(STALLED))?;
+        let target = format!("{}/{}", self.path, utf8_percent_encode(name, NON_ALPHANUMERIC));
+        // A master accepts any IP address as its host, but only the names that it knows.
+        let (target, host) = (target.trim_end_matches('/'), Address::of(stream.peer_addr()?));
+        let head = format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\n{}{fields}\r\n", (self.fields)());
+        socket.write_all(head.as_bytes()).and_then(|()| socket.flush())?;
+        Ok(BufReader::new(socket))
+    }
+
+    /// Reads the head of a response with the expected status, and returns the length of its body.
+    fn response(&self, link: &mut Link, expected: u16) -> Result<u64, Fault> {
+        let (mut text, mut limited) = (Vec::new(), link.take(MAX_HEAD_BYTES as u64));
+        let (status, length) = loop {
+            if limited.read_until(b'\n', &mut text)? == 0 {
+                return Err(Fault::Cut(io::Error::other("the connection was closed")));
+            }
+            let mut fields = [httparse::EMPTY_HEADER; 32];
+            let mut head = httparse::Response::new(&mut fields);
+            if head.parse(&text).map_err(|_| strange())?.is_complete() {
+                let length = head.headers.iter().find(|field| field.name.eq_ignore_ascii_case("content-length"));
+                let length = length.and_then(|field| str::from_utf8(field.value).ok()?.parse().ok());
+                break (head.code.unwrap_or(0), length.or((head.code == Some(100)).then_some(0)).ok_or_else(strange)?);
+            }
+        };
+        self.is_known.set(true);
+        if status == expected {
+            return Ok(length);
+        }
+        let error: Value = serde_json::from_slice(&body(link, length)?).unwrap_or_default();
+        let detail = printable(error["detail"].as_str().ok_or_else(strange)?);
+        Err(match status {
+            503 => Fault::Busy,
+            408 => Fault::Cut(io::Error::other(detail)),
+            413 => Fault::Final(io::Error::new(ErrorKind::FileTooLarge, detail)),
+            _ => Fault::Final(io::Error::other(detail)),
+        })
+    }
+}
+
+/// Passes all of `from` to `take`, in pieces. The outer error is that of reading, and includes an early end.
+pub(super) fn pass_on<E>(
+    mut from: io::Take<impl Read>,
+    mut take: impl FnMut(&[u8]) -> Result<(), E>,
+) -> io::Result<Result<(), E>> {
+    let mut buffer = vec![0; BUFFER];
+    while from.limit() > 0 {
+        match from.read(&mut buffer).map(|count| (count > 0).then(|| take(&buffer[..count]))) {
+            Ok(None) => return Err(io::Error::other(format!("it ended {} bytes too early", from.limit()))),
+            Ok(Some(Err(error))) => return Ok(Err(error)),
+            Err(error) if error.kind() != ErrorKind::Interrupted => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(Ok(()))
+}
+
+fn body(link: &mut Link, length: u64) -> io::Result<Vec<u8>> {
+    let mut body = vec![0; length.min(MAX_JSON_BYTES) as usize];
+    link.read_exact(&mut body).map(|()| body)
+}
+
+fn strange() -> Fault {
+    Fault::Final(io::Error::other("its answer is not that of a master that stores files"))
+}
+
+fn stopped() -> io::Error {
+    io::Error::other("the job was stopped")
+}

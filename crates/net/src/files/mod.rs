@@ -1,0 +1,175 @@
+//! Moves the files of jobs. Each transfer has a connection and a thread of its own, so the event loop sees none of the bytes.
+//!
+//! ```text
+//!   mod      the master's part: orders, pushes to other masters, and deleting sets
+//!   server   serves one request for a file
+//!   client   uploads and downloads, and resumes them; also for the command line
+//!   worker   fetches the inputs before a run, and delivers the outputs after it
+//! ```
+
+mod client;
+mod server;
+mod worker;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io, mem};
+
+use super::Security;
+use super::clock::wall_clock;
+use super::reactor::Reactor;
+pub use client::Remote;
+use mutirao_auth::{Rights, nonce};
+use mutirao_machine::{Config, RunId};
+use mutirao_store::Seal;
+use mutirao_store::files::{FILES, FileStore, WORK};
+use mutirao_wire::files::{FileOrder, folder_of};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Durability, JobOrder, Role, ServiceName};
+
+const DEFAULT_MAX_BYTES: u64 = 1 << 30;
+
+/// A set that no job uses is deleted after this time. Until then its upload can be resumed.
+const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
+
+/// How often such sets are searched for. Also how much longer than needed a ticket lasts, because clocks differ.
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// Released sets are collected for this long, because each sweep looks at all jobs with files.
+const SWEEP_PAUSE: Duration = Duration::from_secs(1);
+
+const MAX_PUSHES: usize = 8;
+
+/// The state of all transfers of a node.
+pub(super) struct Files {
+    store: Arc<FileStore>,
+    /// Holds the files of runs, and the store of a master without a state directory. Deleted when the node ends.
+    scratch: PathBuf,
+    serving: usize,
+    pushing: usize,
+    pushes: VecDeque<(ServiceName, Address)>,
+    sweep_at: Time,
+    search_at: Time,
+    runs: BTreeMap<RunId, worker::FileRun>,
+}
+
+impl Files {
+    pub(super) fn new(security: &Security, config: &Config) -> Files {
+        let temporary = || std::env::temp_dir().join(format!("mutirao-{}", nonce()));
+        let scratch = security.state_dir.as_ref().map_or_else(temporary, |dir| dir.join(WORK));
+        // Commands run in other directories.
+        let scratch = std::path::absolute(&scratch).unwrap_or(scratch);
+        // A node that was killed has left it behind.
+        let _ = fs::remove_dir_all(&scratch);
+        let (dir, seal) = match &security.state_dir {
+            Some(dir) => (dir.join(FILES), dir.seal.clone()),
+            None if security.seal_key.is_some() => (scratch.join(FILES), Seal::temporary()),
+            None => (scratch.join(FILES), Seal::default()),
+        };
+        let max_bytes = security.max_file_bytes.unwrap_or(DEFAULT_MAX_BYTES);
+        Files {
+            store: Arc::new(FileStore::new(dir, seal, max_bytes, config.queue.durability == Durability::Fsync)),
+            scratch,
+            serving: 0,
+            pushing: 0,
+            pushes: VecDeque::new(),
+            sweep_at: if config.role == Role::Master { Time::ZERO } else { Time::FAR },
+            // With jobs in memory, stored sets may belong to a job log that this start has left alone.
+            search_at: match (&security.state_dir, config.queue.durability) {
+                (Some(dir), Durability::Memory) if dir.join("jobs").exists() => Time::FAR,
+                (Some(dir), _) if dir.join(FILES).exists() => Time::ZERO,
+                _ => super::now() + HOUR,
+            },
+            runs: BTreeMap::new(),
+        }
+    }
+}
+
+impl Drop for Files {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.scratch);
+    }
+}
+
+impl Reactor {
+    /// Tells the worker that gets this order about the files of its job, if it has any.
+    pub(super) fn add_files(&self, order: &mut Arc<JobOrder>) {
+        let Some((set, job)) = self.node.files_of(&order.attempt.job_id, self.now) else { return };
+        let folder = folder_of(&job);
+        let ticket = self.ticket(set, &folder, order.timeout);
+        let (service, max_bytes) = (order.service.to_string(), self.files.store.max_bytes);
+        FileOrder { set: set.to_string(), folder, service, max_bytes, ticket }.wrap(Arc::make_mut(order));
+    }
+
+    fn ticket(&self, set: &ServiceName, folder: &str, time: Duration) -> Option<String> {
+        let expires = (wall_clock() + time + HOUR).as_secs();
+        self.guard.authority.secret.as_ref().map(|secret| secret.ticket(set.as_str(), folder, expires))
+    }
+
+    /// Starts the pushes and deletions that the core has asked for. Called at the end of each turn.
+    pub(super) fn serve_files(&mut self) {
+        self.files.pushes.extend(self.node.take_file_pushes());
+        while self.files.pushing < MAX_PUSHES
+            && let Some((set, to)) = self.files.pushes.pop_front()
+        {
+            self.push_set(set, to);
+        }
+        if self.files.sweep_at <= self.now {
+            self.files.sweep_at = self.now + SWEEP_PAUSE;
+            self.sweep();
+        }
+    }
+
+    fn push_set(&mut self, set: ServiceName, to: Address) {
+        let is_open = to.socket().is_some_and(|socket| self.guard.basic_rights(socket.ip(), false) == Rights::Open);
+        let tls = self.guard.certificates.clone().filter(|own| own.has_authority() && !is_open);
+        let remote = Remote::of_node(to.clone(), tls, set.as_str(), self.ticket(&set, "*", HOUR));
+        let (store, id) = (Arc::clone(&self.files.store), set.to_string());
+        let push = move || {
+            for (folder, listing) in store.list(&id)? {
+                let remote = remote.in_folder(&folder);
+                for name in listing.files.keys() {
+                    remote.upload(name, &mut store.read(&id, &folder, name)?, true)?;
+                }
+            }
+            Ok(())
+        };
+        self.files.pushing += 1;
+        self.in_background(push, move |reactor, result| {
+            reactor.files.pushing -= 1;
+            reactor.node.files_pushed(&set, &to, result.map_err(|error| error.to_string()), reactor.now);
+            reactor.unsettled = true;
+            reactor.settle_node();
+        });
+    }
+
+    /// Deletes the sets that were released or abandoned, except those in use. One sweep runs at a time.
+    fn sweep(&mut self) {
+        let (released, searches) = (self.node.take_released_files(), self.files.search_at <= self.now);
+        if searches {
+            self.files.search_at = self.now + HOUR;
+        } else if released.is_empty() {
+            return;
+        }
+        let (store, next) = (Arc::clone(&self.files.store), mem::replace(&mut self.files.sweep_at, Time::FAR));
+        let find = move || {
+            let idle = if searches { store.idle_sets(ABANDONED_AFTER) } else { Vec::new() };
+            Ok(released.iter().map(ToString::to_string).filter(|set| store.has(set)).chain(idle).collect())
+        };
+        self.in_background(find, move |reactor, found: io::Result<BTreeSet<String>>| {
+            let (mut unused, store) = (found.unwrap_or_default(), Arc::clone(&reactor.files.store));
+            if !unused.is_empty() {
+                reactor.node.file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
+            }
+            let remove = move || {
+                for error in unused.iter().filter_map(|set| store.remove(set).err()) {
+                    log::warn!(target: super::LOG, "cannot delete files that no job uses: {error}");
+                }
+                Ok(())
+            };
+            reactor.in_background(remove, move |reactor, _| reactor.files.sweep_at = next);
+        });
+    }
+}

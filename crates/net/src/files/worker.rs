@@ -1,0 +1,196 @@
+//! A run with files: download the inputs, run the service, upload the outputs. The core learns of the end only after that,
+//! so the files of a job that has ended are durable.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use crossbeam_channel::{Sender, bounded};
+
+use super::Remote;
+use crate::reactor::Reactor;
+use mutirao_auth::nonce;
+use mutirao_machine::{Input, Outcome, Run, RunId};
+use mutirao_service::{Failure, Workspace};
+use mutirao_store::create_dir;
+use mutirao_store::files::check_room;
+use mutirao_wire::files::{
+    FILE_NAME, FileOrder, MAX_FILES, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, is_file_name, is_optional,
+};
+use mutirao_wire::{Json, MAX_JSON_BYTES, ServiceName};
+
+/// A longer file of parameters is not read into memory. The service gets only its path.
+const MAX_READ_PARAMS: u64 = 16 << 20;
+
+/// The inputs of a run, each with its time of modification.
+type Inputs = BTreeMap<String, SystemTime>;
+
+pub(super) struct FileRun {
+    workspace: Arc<Workspace>,
+    outputs: Remote,
+    inputs: Inputs,
+    /// Dropped to stop the transfers.
+    wanted: Option<Sender<()>>,
+}
+
+impl Reactor {
+    /// Starts a run that has files. Returns any other.
+    pub(crate) fn start_with_files(&mut self, run: Run) -> Option<Run> {
+        let Some((order, params)) = run.attempt.as_ref().and_then(|_| FileOrder::of(&run.service, &run.params)) else {
+            return Some(run);
+        };
+        let (Some(service), Some((master, link))) = (ServiceName::new(&order.service), self.node.current_master())
+        else {
+            return Some(run);
+        };
+        let (id, is_optional) = (run.run, is_optional(&order.set));
+        let Some(params) = params else {
+            let detail = format!("PARAMS is too long for a job with files; upload it as {PARAMS_FILE}");
+            self.later.push(Input::Finished { run: id, outcome: Failure::refused(detail).into() });
+            return None;
+        };
+        let slot = link.and_then(|link| self.connections.find(link));
+        let is_plain = slot.and_then(|slot| self.connections.get(slot)).is_some_and(|it| !it.stream.is_encrypted());
+        let tls = self.guard.certificates.clone().filter(|_| !is_plain);
+        let (mut remote, (wanted, stop)) = (Remote::of_node(master.clone(), tls, &order.set, order.ticket), bounded(0));
+        (remote.stop, remote.is_known) = (stop, true.into());
+        let workspace = Arc::new(Workspace::new(self.files.scratch.join(nonce()), order.max_bytes));
+        let outputs = remote.in_folder(&order.folder);
+        let entry = FileRun { workspace: Arc::clone(&workspace), outputs, inputs: Inputs::new(), wanted: Some(wanted) };
+        self.files.runs.insert(id, entry);
+        let (run, begun) = (Run { service, params, ..run }, self.now);
+        if is_optional {
+            self.run_with_files(run, Inputs::new());
+            return None;
+        }
+        self.in_background(
+            move || fetch(&remote, &workspace),
+            move |reactor, fetched| match fetched {
+                Ok((inputs, params)) => {
+                    let timeout = run.timeout.saturating_sub(reactor.now.since(begun));
+                    reactor.run_with_files(Run { params: params.unwrap_or(run.params), timeout, ..run }, inputs);
+                }
+                Err(error) => reactor.end_with_files(id, failure(&error)),
+            },
+        );
+        None
+    }
+
+    fn run_with_files(&mut self, run: Run, inputs: Inputs) {
+        let Some(entry) = self.files.runs.get_mut(&run.run) else { return };
+        entry.inputs = inputs;
+        let (id, services) = (run.run, self.services.as_ref().filter(|_| entry.wanted.is_some()));
+        if !services.is_some_and(|services| services.run_in(run, Arc::clone(&entry.workspace))) {
+            self.end_with_files(id, Failure::broken("this worker cannot give files to its services").into());
+        }
+    }
+
+    pub(crate) fn stop_transfers(&mut self, run: RunId) {
+        self.files.runs.entry(run).and_modify(|entry| entry.wanted = None);
+    }
+
+    /// Takes the end of a run that may have outputs. Returns any other input.
+    pub(crate) fn keep_outputs(&mut self, input: Input) -> Option<Input> {
+        let Input::Finished { run, outcome } = input else { return Some(input) };
+        if self.files.runs.get(&run).is_some_and(|entry| entry.workspace.is_used()) {
+            self.end_with_files(run, outcome);
+            return None;
+        }
+        self.files.runs.remove(&run);
+        Some(Input::Finished { run, outcome })
+    }
+
+    fn end_with_files(&mut self, run: RunId, mut outcome: Outcome) {
+        let Some(entry) = self.files.runs.get(&run) else { return };
+        let (workspace, remote, inputs) = (Arc::clone(&entry.workspace), entry.outputs.clone(), entry.inputs.clone());
+        let delivers = entry.wanted.is_some() && workspace.is_used();
+        let step = move || {
+            if delivers && let Err(error) = deliver(&remote, &workspace, &inputs, &mut outcome) {
+                log::warn!(target: crate::LOG, "outputs of a job are lost: {error}");
+                // A command that only printed too much is not repeated. Its result says what was left out.
+                if workspace.files().is_some() && matches!(outcome, Outcome::Ok(_)) {
+                    outcome = failure(&error);
+                }
+            }
+            // What remains is deleted when the node ends.
+            let _ = fs::remove_dir_all(&workspace.root);
+            Ok(outcome)
+        };
+        self.in_background(step, move |reactor, outcome| {
+            reactor.files.runs.remove(&run);
+            let outcome = outcome.unwrap_or_else(|error| failure(&error));
+            if let Some(input) = reactor.run_output.admit(Input::Finished { run, outcome }) {
+                reactor.tell(input);
+            }
+        });
+    }
+}
+
+fn failure(error: &io::Error) -> Outcome {
+    let retry = !matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::FileTooLarge);
+    Outcome::Failed { detail: error.to_string(), result: None, retry }
+}
+
+/// An error that another attempt would have, too.
+fn refused(detail: impl Into<String>) -> io::Error {
+    io::Error::new(ErrorKind::InvalidInput, detail.into())
+}
+
+/// Downloads the inputs. Also returns the parameters, if they are among them.
+fn fetch(remote: &Remote, workspace: &Workspace) -> io::Result<(Inputs, Option<Json>)> {
+    let (listing, dir, mut inputs) = (remote.list()?, workspace.dir(), Inputs::new());
+    if let Some(name) = listing.partial.keys().next() {
+        return Err(refused(format!("the upload of `{name}` was not complete when the job began")));
+    }
+    if listing.files.is_empty() {
+        return Err(refused("the master has no files in the set that FILES names; upload them before the job"));
+    }
+    let bytes = listing.files.values().copied().fold(0, u64::saturating_add);
+    let prepared = create_dir(&dir).and_then(|()| check_room(&dir, bytes, 0));
+    prepared.map_err(|error| io::Error::other(format!("the worker cannot store the inputs: {error}")))?;
+    for name in listing.files.keys() {
+        let mut file = File::create(dir.join(name))?;
+        remote.download(name, 0, &mut file)?;
+        // Times are coarse. With an earlier one, any change by the service shows.
+        file.set_modified(SystemTime::now() - Duration::from_secs(5))?;
+        inputs.insert(name.clone(), file.metadata()?.modified()?);
+    }
+    let mut params = None;
+    if listing.files.get(PARAMS_FILE).is_some_and(|bytes| *bytes <= MAX_READ_PARAMS) {
+        let text = fs::read(dir.join(PARAMS_FILE))?;
+        let json = serde_json::from_slice::<&serde_json::value::RawValue>(&text);
+        params =
+            Some(Json::compact(json.map_err(|error| refused(format!("{PARAMS_FILE} is not JSON: {error}")))?.get()));
+    }
+    workspace.set_inputs(inputs.keys());
+    Ok((inputs, params))
+}
+
+/// Uploads the files that are new or changed, and what is too long for the result.
+fn deliver(remote: &Remote, workspace: &Workspace, inputs: &Inputs, outcome: &mut Outcome) -> io::Result<()> {
+    if let Outcome::Ok(result) = outcome
+        && result.as_str().len() > MAX_JSON_BYTES
+    {
+        fs::write(workspace.root.join(RESULT_FILE), format!("{result}\n"))?;
+        *result = Json::trusted(RESULT_IN_FILE);
+    }
+    let mut outputs = BTreeMap::new();
+    for dir in [workspace.dir(), workspace.root.clone()].iter().filter(|dir| dir.exists()) {
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            let (name, metadata) = (entry.file_name().to_string_lossy().into_owned(), entry.metadata()?);
+            if metadata.is_file() && inputs.get(&name) != Some(&metadata.modified()?) {
+                outputs.insert(name, entry.path());
+            }
+        }
+    }
+    if let Some(name) = outputs.keys().find(|name| !is_file_name(name)) {
+        return Err(refused(format!("the job wrote {name:?}; expected {FILE_NAME}")));
+    }
+    if outputs.len() > MAX_FILES {
+        return Err(refused(format!("the job wrote {} files; expected at most {MAX_FILES}", outputs.len())));
+    }
+    outputs.iter().try_for_each(|(name, path)| remote.upload(name, &mut File::open(path)?, false))
+}

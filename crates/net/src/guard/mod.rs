@@ -1,0 +1,250 @@
+//! Stands between the connections of a protected node and its core. The core sees only messages that their senders may
+//! send, over lines and over HTTP alike. Others are answered `UNAUTHORIZED` or `FORBIDDEN` and change nothing.
+//!
+//! `handshake` authenticates connections between nodes, and `revoke` stores and spreads revocations.
+
+mod handshake;
+mod revoke;
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+
+use super::clock::wall_clock;
+use super::reactor::Reactor;
+use super::{Certificates, Security};
+use mutirao_auth::{Authority, Key, Rights, unauthorized};
+use mutirao_core::Node;
+use mutirao_machine::{LinkId, Output};
+use mutirao_store::revocations;
+use mutirao_wire::course::{Payload, SUM_RANGE};
+use mutirao_wire::gossip::Bits;
+use mutirao_wire::{
+    Auth, AuthAnswer, Body, ErrorAnswer, JobRef, JobView, Message, Permission, RequestId, ServiceName, Turn,
+};
+
+pub(super) use handshake::Handshake;
+
+/// The security state of the event loop.
+pub(super) struct Guard {
+    /// Whether any connection can lack a permission. If not, messages are not checked.
+    pub(super) is_active: bool,
+    pub(super) authority: Authority,
+    pub(super) certificates: Option<Certificates>,
+    allow_open: Vec<IpNet>,
+    saves: revoke::Saves,
+    /// The accepted secrets, as of the last check of all connections.
+    keys: Arc<[Key]>,
+}
+
+/// The security state of a line connection.
+pub(super) struct Access {
+    rights: Rights,
+    /// The fingerprint of the secret that the other side has proved.
+    proved: Option<Bits>,
+    pub(super) handshake: Handshake,
+}
+
+/// Where the answer to a request goes.
+#[derive(Clone)]
+struct Asker {
+    link: LinkId,
+    turn: Option<Turn>,
+    id: Option<RequestId>,
+    task: &'static str,
+}
+
+impl Guard {
+    /// Fails if the stored revocations cannot be read.
+    pub(super) fn new(security: Security) -> io::Result<Guard> {
+        let Security { secret, token, allow_open, certificates, state_dir, .. } = security;
+        let dir = state_dir.filter(|_| secret.is_some());
+        let revoked = dir.as_ref().map(revocations::load).transpose()?.unwrap_or_default();
+        let authority = Authority { secret, token, revoked };
+        let is_active = authority.is_protected() || certificates.as_ref().is_some_and(Certificates::has_authority);
+        Ok(Guard {
+            is_active,
+            authority,
+            certificates,
+            allow_open,
+            saves: revoke::Saves::new(dir),
+            keys: Arc::default(),
+        })
+    }
+
+    /// What a caller may do before it has shown a token.
+    pub(super) fn basic_rights(&self, ip: IpAddr, encrypted: bool) -> Rights {
+        let lacks_tls = !encrypted && self.certificates.as_ref().is_some_and(Certificates::has_authority);
+        match (lacks_tls, self.authority.is_protected()) {
+            (false, false) => Rights::All,
+            _ if self.allow_open.iter().any(|net| net.contains(&ip.to_canonical())) => Rights::Open,
+            (true, _) => Rights::Unencrypted,
+            (false, true) => Rights::Anonymous,
+        }
+    }
+}
+
+impl Reactor {
+    /// The security state of a line connection, which is made when it is first needed.
+    fn access(&mut self, slot: usize) -> Option<&mut Access> {
+        let connection = self.connections.get(slot)?;
+        Some(connection.access.get_or_insert_with(|| {
+            let (encrypted, remote) = (connection.stream.is_encrypted(), connection.stream.socket().peer_addr());
+            let rights = remote.map_or(Rights::Unencrypted, |remote| self.guard.basic_rights(remote.ip(), encrypted));
+            Box::new(Access { rights, proved: None, handshake: Handshake::None })
+        }))
+    }
+
+    /// What a connection may do now.
+    pub(super) fn rights(&mut self, slot: usize) -> Rights {
+        match self.connections.get(slot).and_then(|connection| connection.http.as_ref()) {
+            Some(session) => session.caller.rights.clone(),
+            None => self.access(slot).map_or(Rights::Anonymous, |access| access.rights.clone()),
+        }
+    }
+
+    /// Returns whether a message goes on to the core. If not, it is answered here.
+    #[inline(never)]
+    pub(super) fn admit(&mut self, slot: usize, turn: Option<Turn>, message: &mut Message) -> bool {
+        let Some(link) = self.connections.get(slot).map(|connection| connection.link) else { return false };
+        let (rights, now) = (self.rights(slot), wall_clock().as_secs());
+        let asker = Asker { link, turn, id: message.id.clone(), task: message.body.task() };
+        if let Err(error) = self.guard.authority.recheck(&rights, now) {
+            self.reply(&asker, Err(error));
+            self.hang_up_later(slot, "its token is no longer valid");
+            return false;
+        }
+        let is_protected = self.guard.authority.is_protected();
+        let answer = match (permits(&rights, &message.body, &self.node), &mut message.body) {
+            // Everybody gets an answer, but the core must not take a stranger for a peer.
+            (Err(_), Body::Heartbeat(heartbeat)) => Ok(Some(self.node.heartbeat_answer(link, heartbeat))),
+            (Err(_), Body::Piggyback(line)) if matches!(**line, mutirao_wire::Piggyback::Heartbeat(_)) => {
+                Ok(Some(Body::NoTask))
+            }
+            (Err(_), Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_)) => Ok(None),
+            (Err(error), Body::Course(request)) => Ok(self.node.refuse_envelope(request, &error)),
+            (Err(error), _) => Err(error),
+            (Ok(()), Body::Login(token)) if is_protected => match self.guard.authority.check(token, now) {
+                Ok(rights) => return self.grant(slot, rights, None),
+                Err(error) => Err(error),
+            },
+            (Ok(()), Body::AuthQuestion) => Ok(Some(describe(&rights))),
+            (Ok(()), Body::Auth(auth)) if is_protected => match &**auth {
+                Auth::Challenge { nonce, claims, to } => self.challenged(slot, nonce, claims.as_deref(), to),
+                Auth::Prove { proof } => self.proved(slot, proof),
+                Auth::Revoked { token_id, expires } => self.revoke(link, token_id, *expires).map(|()| None),
+                Auth::Revoke { token_id, expires } => match self.revoke(link, token_id, *expires) {
+                    Ok(()) => {
+                        self.save_revocations(Some((asker, describe(&rights))));
+                        return false;
+                    }
+                    Err(error) => Err(error),
+                },
+            },
+            (Ok(()), Body::WorkerWelcome(welcome)) if rights != Rights::All => {
+                welcome.open = Some(true);
+                return true;
+            }
+            (Ok(()), _) => return true,
+        };
+        self.reply(&asker, answer);
+        false
+    }
+
+    /// Gives rights to a line connection. Returns whether it still exists.
+    fn grant(&mut self, slot: usize, rights: Rights, proved: Option<Bits>) -> bool {
+        let (Some(access), is_node) = (self.access(slot), rights == Rights::All) else { return false };
+        (access.rights, access.proved) = (rights, proved);
+        if is_node {
+            self.share_revocations(slot);
+        }
+        true
+    }
+
+    fn reply(&mut self, asker: &Asker, answer: Result<Option<Body>, ErrorAnswer>) {
+        let named = |error| Some(Body::Error(Box::new(ErrorAnswer { task: asker.task.to_owned(), ..error })));
+        let message = answer.unwrap_or_else(named).map(|body| Message { id: asker.id.clone(), body });
+        match (asker.link, asker.turn, message) {
+            (link, Some(turn), message) => self.perform(Output::Answer { link, turn, message }),
+            (link, None, Some(message)) => self.perform(Output::Send { link, message }),
+            (_, None, None) => {}
+        }
+    }
+
+    /// Removes the results from a list of jobs that the client on this link could not ask for.
+    pub(super) fn hide_results_from(&mut self, link: LinkId, page: &mut Body) {
+        if let Some(slot) = self.connections.find(link).filter(|_| self.guard.is_active) {
+            hide_results(page, &self.rights(slot));
+        }
+    }
+
+    /// Ends a line connection whose token has expired or was revoked, so that it gets no more events or jobs.
+    pub(super) fn expel_if_invalid(&mut self, link: LinkId) {
+        let Some(slot) = self.connections.find(link) else { return };
+        let Some(access) = self.connections.get(slot).and_then(|connection| connection.access.as_ref()) else { return };
+        if let Err(error) = self.guard.authority.recheck(&access.rights, wall_clock().as_secs()) {
+            self.send(link, &Message::plain(Body::Error(Box::new(error))));
+            self.hang_up_later(slot, "its token is no longer valid");
+        }
+    }
+}
+
+/// Checks the permission of a message, and the method that it uses.
+fn permits(rights: &Rights, body: &Body, node: &Node) -> Result<(), ErrorAnswer> {
+    if *rights == Rights::All {
+        return Ok(());
+    }
+    rights.require(body.permission())?;
+    let method = |service: &ServiceName, name: &ServiceName| rights.require_method(service.as_str(), name.as_str());
+    let job = |job: &JobRef| node.method_of(job).map_or(Ok(()), |(service, name)| method(service, name));
+    match body {
+        Body::Login(_) | Body::Auth(_) | Body::Doctor if *rights == Rights::Unencrypted => {
+            rights.require(Permission::Read)
+        }
+        Body::Auth(_) if *rights == Rights::Open && body.permission() != Permission::Public => {
+            Err(unauthorized("revoking needs an admin token, even with --allow-open"))
+        }
+        Body::Submit(_) | Body::SubmitWith(_) => body.as_submit().map_or(Ok(()), |submit| {
+            method(&submit.service, &submit.method)?;
+            // A key that is in use gives the result of its job.
+            submit.key.clone().map_or(Ok(()), |key| job(&JobRef::Key(key)))
+        }),
+        Body::Call(call) => method(&call.service, &call.method),
+        Body::Broadcast(call) => method(&call.service, &call.method),
+        Body::FleetChange(_) | Body::FleetLogs(_) => rights.require_method("shell", "run"),
+        // The answer has the environment of services.
+        Body::FleetSync(_) if *rights == Rights::Open => rights.require_method("shell", "run"),
+        Body::Query { .. } => rights.require_method("query", "run"),
+        Body::Course(it) if matches!(it.payload, Payload::Submit { .. }) => rights.require_method(SUM_RANGE, "run"),
+        Body::Result(query) => job(&query.job),
+        Body::Cancel(named) | Body::Bury(named) | Body::Kick(named) => job(named),
+        _ => Ok(()),
+    }
+}
+
+/// Removes the results and parameters of the methods that these rights do not allow.
+pub(super) fn hide_results(page: &mut Body, rights: &Rights) {
+    let is_hidden = |job: &JobView| {
+        let names = job.service.as_ref().zip(job.method.as_ref());
+        names.is_none_or(|(service, method)| rights.require_method(service.as_str(), method.as_str()).is_err())
+    };
+    match page {
+        Body::JobsAnswer(page) => {
+            page.jobs.iter_mut().flatten().filter(|job| is_hidden(job)).for_each(|job| job.result = None)
+        }
+        Body::RecordsAnswer(page) => {
+            for job in page.jobs.iter_mut().filter(|job| is_hidden(&job.view)) {
+                (job.view.result, job.params, job.key, job.exit) = (None, None, None, None);
+            }
+        }
+        _ => {}
+    }
+}
+
+fn describe(rights: &Rights) -> Body {
+    let permissions = Permission::ALL.into_iter().filter(|permission| rights.has(*permission)).collect();
+    let subject = rights.claims().and_then(|claims| claims.subject.clone());
+    Body::AuthAnswer(Box::new(AuthAnswer { permissions, subject }))
+}

@@ -1,0 +1,53 @@
+//! Passes new records of the history to its store, at most once a second.
+
+use std::io;
+use std::time::Duration;
+
+use super::clock::wall_clock;
+use super::os;
+use super::timers::{TimerOwner, Timers};
+use mutirao_core::Node;
+use mutirao_queue::history::{History, millis};
+use mutirao_store::Dir;
+use mutirao_store::history::HistoryStore;
+use mutirao_wire::time::Time;
+
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Keeps the history of a master on disk.
+pub(super) struct HistorySaver {
+    store: HistoryStore,
+    /// The store has all records up to this number.
+    saved: u64,
+    /// Set while there are newer records.
+    due: Option<Time>,
+}
+
+impl HistorySaver {
+    /// Gives a new node the history from its state directory.
+    pub(super) fn open(dir: &Dir, node: &mut Node, boot: u32, now: Time) -> io::Result<HistorySaver> {
+        let (store, found) = HistoryStore::open(dir, &node.identity().server_id, epoch())?;
+        *node.history() = History::restored(found, boot, now);
+        Ok(HistorySaver { store, saved: node.history().seq(), due: None })
+    }
+
+    /// Called at the end of each turn.
+    pub(super) fn turn(&mut self, history: &History, timers: &mut Timers, now: Time) {
+        if self.due.take_if(|due| *due <= now).is_some() && !self.store.is_busy() {
+            self.save(history);
+        }
+        if self.due.is_none() && self.saved < history.seq() {
+            timers.arm(*self.due.insert(now + PAUSE), TimerOwner::History);
+        }
+    }
+
+    /// Queues all new records now.
+    pub(super) fn save(&mut self, history: &History) {
+        self.store.save(history.after(std::mem::replace(&mut self.saved, history.seq())), epoch());
+    }
+}
+
+/// The zero of the node's clock, in milliseconds since 1970.
+fn epoch() -> i64 {
+    wall_clock().as_millis() as i64 - millis(os::now())
+}

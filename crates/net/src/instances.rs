@@ -1,0 +1,111 @@
+//! Starts, checks and stops the processes of instances, as the core orders.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use crossbeam_channel::bounded;
+
+use super::background::Continuation;
+use super::mailbox::Note;
+use super::reactor::Reactor;
+use mutirao_agree::fleet::{Launch, Limits, ProcessNews, ProcessOrder};
+use mutirao_wire::time::Time;
+
+/// The time for each step of a health check.
+const CHECK_WITHIN: Duration = Duration::from_secs(2);
+
+/// A process under a guard. The guard ends it if this process ends.
+pub trait Guarded: Send {
+    fn extend(&mut self, limits: Limits);
+    fn stop(&mut self, kill_at: Time);
+}
+
+/// Passes news of a process to the event loop, and blocks until that has taken them.
+pub type Tell = Arc<dyn Fn(ProcessNews) + Send + Sync>;
+
+/// Starts a process with this port. Unless it fails, it reports the output and the end from other threads.
+pub(crate) type Launcher = fn(&Launch, u16, Tell) -> io::Result<Box<dyn Guarded>>;
+
+/// Only the command line sets it, because a guard is a second process of this program. Without it, a worker gets no
+/// instances.
+pub static LAUNCHER: OnceLock<Launcher> = OnceLock::new();
+
+/// The running processes, by their numbers.
+pub(super) type Processes = BTreeMap<u64, Box<dyn Guarded>>;
+
+impl Reactor {
+    #[inline]
+    pub(super) fn order_processes(&mut self) {
+        while let Some((process, order)) = self.node.poll_process() {
+            self.order_process(process, order);
+        }
+    }
+
+    fn order_process(&mut self, process: u64, order: ProcessOrder) {
+        match (order, self.processes.get_mut(&process)) {
+            (ProcessOrder::Start(launch), _) => {
+                let news = self.launch(process, &launch).map(ProcessNews::Started);
+                let news = news.unwrap_or_else(|error| ProcessNews::Ended(format!("it cannot be started: {error}")));
+                self.node.process_news(process, news, self.now);
+            }
+            (ProcessOrder::Extend(limits), Some(guarded)) => guarded.extend(limits),
+            (ProcessOrder::Stop(kill_at), Some(guarded)) => guarded.stop(kill_at),
+            (ProcessOrder::Check(address, path), Some(_)) => self.in_background(
+                move || check(address, &path),
+                move |reactor, result| {
+                    reactor.tell_of_process(process, ProcessNews::Checked(result.map_err(|error| error.to_string())));
+                },
+            ),
+            (_, None) => {}
+        }
+    }
+
+    fn launch(&mut self, process: u64, launch: &Launch) -> io::Result<u16> {
+        let launcher = LAUNCHER.get().ok_or(io::ErrorKind::Unsupported)?;
+        let port = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0))?.local_addr()?.port();
+        let post = self.mailbox.post.clone();
+        let tell = move |news| {
+            // Waiting keeps a process that prints without end from filling the mailbox.
+            let (taken, wait) = bounded::<()>(0);
+            post.send(Note::Continue(Continuation(Box::new(move |reactor| {
+                reactor.tell_of_process(process, news);
+                drop(taken);
+            }))));
+            let _ = wait.recv();
+        };
+        self.processes.insert(process, launcher(launch, port, Arc::new(tell))?);
+        Ok(port)
+    }
+
+    fn tell_of_process(&mut self, process: u64, news: ProcessNews) {
+        if matches!(news, ProcessNews::Ended(_)) {
+            self.processes.remove(&process);
+        }
+        self.worked = true;
+        self.node.process_news(process, news, self.now);
+        self.carry_out();
+    }
+}
+
+/// Requests a path. A status from 200 to 399 is a success.
+fn check(address: SocketAddr, path: &str) -> io::Result<()> {
+    let mut stream = TcpStream::connect_timeout(&address, CHECK_WITHIN)?;
+    stream.set_read_timeout(Some(CHECK_WITHIN)).and(stream.set_write_timeout(Some(CHECK_WITHIN)))?;
+    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").as_bytes())?;
+    let (mut answer, mut line) = (BufReader::new((&stream).take(64 << 10)), Vec::new());
+    answer.read_until(b'\n', &mut line).map_err(|error| match error.kind() {
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => io::Error::other("no answer in time"),
+        _ => error,
+    })?;
+    // Servers log an error if the client hangs up before the response is written.
+    let _ = stream.set_read_timeout(Some(CHECK_WITHIN / 20)).and(io::copy(&mut answer, &mut io::sink()));
+    let line = String::from_utf8_lossy(&line);
+    match line.strip_prefix("HTTP/").and_then(|rest| rest.split_whitespace().nth(1)?.parse::<u16>().ok()) {
+        Some(200..400) => Ok(()),
+        Some(status) => Err(io::Error::other(format!("status {status}"))),
+        None => Err(io::Error::other("the answer is not HTTP")),
+    }
+}

@@ -1,0 +1,281 @@
+//! The metrics of a node in the Prometheus text format. `docs/metrics.md` describes them.
+//!
+//! Recording adds to plain integers, and allocates only for the first use of a route, a status or an error code. The
+//! state of the core is read when a scrape arrives. The event loop calls:
+//!
+//! ```text
+//!   turn                loop_delay(now - deadline) for the earliest deadline that is due, before the timers fire
+//!   received, decoded   lines_received(1) for each message, stray line and ignored line of a line connection
+//!   tell_heartbeats     lines_received(count) and lines_sent(count)
+//!   collect_from_edge   edge_errors(session); also before a connection is dropped
+//!   write_to            lines_sent(1) for each message on a line connection
+//!   any error answer    error(code), for lines and HTTP, unless the session wrote it by itself
+//!   perform             event(event) for Output::Event
+//!   any HTTP response   http(..)
+//!   GET /metrics        tell_heartbeats and settle_node, then cache(counts) and render
+//! ```
+
+mod gossip;
+pub mod page;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mutirao_core::{Node, Statistics};
+use mutirao_queue::ServiceCounts;
+use mutirao_service::CacheCounts;
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    ElectAnswer, ErrorCode, ErrorCounts, Event, EventKind, GroupRole, JobStatus, LedgerAnswer, Role, Session, Status,
+    WorkersReport,
+};
+
+use page::Value::{Counter, Durations, Gauge, Ratio, Seconds};
+use page::{Histogram, Page};
+
+/// The values of the label `outcome` of loans, and the events that they count.
+const LOAN_OUTCOMES: [(&str, EventKind); 8] = [
+    ("asked", EventKind::LoanAsked),
+    ("accepted", EventKind::LoanAccepted),
+    ("refused", EventKind::LoanRefused),
+    ("lent", EventKind::WorkerLent),
+    ("borrowed", EventKind::WorkerBorrowed),
+    ("recalled", EventKind::WorkerRecalled),
+    ("returned", EventKind::WorkerReturned),
+    ("ended", EventKind::LoanEnded),
+];
+
+/// What the event loop has counted since the start.
+#[derive(Default)]
+pub struct Metrics {
+    loop_delay: Histogram,
+    lines_received: u64,
+    lines_sent: u64,
+    errors: ErrorCounts,
+    events: EventCounts,
+    routes: Vec<Route>,
+    cache: CacheCounts,
+    pub(super) packets: gossip::PacketCounts,
+}
+
+struct EventCounts([u64; EventKind::ALL.len()]);
+
+impl Default for EventCounts {
+    fn default() -> EventCounts {
+        EventCounts([0; EventKind::ALL.len()])
+    }
+}
+
+#[derive(Default)]
+struct Route {
+    path: &'static str,
+    /// The statuses that have occurred, each with its count.
+    statuses: Vec<(u16, u64)>,
+    took: Histogram,
+}
+
+impl Metrics {
+    /// The media type of [`Metrics::render`].
+    pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+    /// Records how late a deadline was handled.
+    pub(super) fn loop_delay(&mut self, delay: Duration) {
+        self.loop_delay.record(delay);
+    }
+
+    #[inline]
+    pub(super) fn lines_received(&mut self, count: u64) {
+        self.lines_received += count;
+    }
+
+    #[inline]
+    pub(super) fn lines_sent(&mut self, count: u64) {
+        self.lines_sent += count;
+    }
+
+    /// Counts an error answer.
+    pub(super) fn error(&mut self, code: &ErrorCode) {
+        self.errors.add(code, 1);
+    }
+
+    /// Counts the errors that a session has answered by itself, each with one line received and one sent.
+    #[inline]
+    pub(super) fn edge_errors(&mut self, session: &mut Session) {
+        let Some(errors) = session.take_errors() else { return };
+        for (code, count) in errors.iter() {
+            self.errors.add(code, count);
+            self.lines_received(count);
+            self.lines_sent(count);
+        }
+    }
+
+    pub(super) fn event(&mut self, event: &Event) {
+        self.events.0[event.kind as usize] += 1;
+    }
+
+    /// Counts an HTTP response. `route` is a small index that always comes with the same `path`. Routes with equal paths
+    /// are reported together.
+    #[inline]
+    pub(super) fn http(&mut self, route: usize, path: &'static str, status: u16, took: Duration) {
+        if route >= self.routes.len() {
+            self.routes.resize_with(route + 1, Route::default);
+        }
+        let route = &mut self.routes[route];
+        route.path = path;
+        route.took.record(took);
+        match route.statuses.iter_mut().find(|(known, _)| *known == status) {
+            Some((_, count)) => *count += 1,
+            None => route.statuses.push((status, 1)),
+        }
+    }
+
+    /// Sets the counts of the result cache, which counts for itself.
+    pub(super) fn cache(&mut self, counts: CacheCounts) {
+        self.cache = counts;
+    }
+
+    /// The body of the response to a scrape.
+    pub(super) fn render(&self, node: &Node, connections: usize, now: Time) -> String {
+        let (mut page, statistics) = (Page::default(), node.statistics(now));
+        add_node(&mut page, node, &statistics, now);
+        page.one("connections", "Open inbound connections.", Gauge(connections as u64));
+        self.add_traffic(&mut page);
+        self.add_http(&mut page);
+        self.add_cache(&mut page);
+        if node.config().role == Role::Master {
+            add_jobs(&mut page, node, &statistics);
+            self.add_workers(&mut page, &statistics.workers);
+            self.packets.add_to(&mut page, node);
+        }
+        if let Some((election, ledger)) = &statistics.group {
+            self.add_consensus(&mut page, election, ledger);
+        }
+        page.into_text()
+    }
+
+    fn count_of(&self, kind: EventKind) -> page::Value {
+        Counter(self.events.0[kind as usize])
+    }
+
+    fn add_traffic(&self, page: &mut Page) {
+        let delay = Durations(self.loop_delay.clone().into());
+        page.one("event_loop_delay_seconds", "How late the event loop handled its deadlines.", delay);
+        page.one("lines_received", "Lines received.", Counter(self.lines_received));
+        page.one("lines_sent", "Lines sent.", Counter(self.lines_sent));
+        let errors = page.metric("errors", "Error answers sent.");
+        for (code, count) in self.errors.iter() {
+            errors.add(&[("code", code.as_str())], Counter(count));
+        }
+        let events = page.metric("events", "Events on this node.");
+        // The core leaves out most JOB_ENDED events while nobody listens, so their count would be wrong.
+        for kind in EventKind::ALL.into_iter().filter(|kind| *kind != EventKind::JobEnded) {
+            events.add(&[("event", kind.as_str())], self.count_of(kind));
+        }
+    }
+
+    fn add_http(&self, page: &mut Page) {
+        let (mut counts, mut took) = (BTreeMap::new(), BTreeMap::<_, Box<Histogram>>::new());
+        for route in self.routes.iter().filter(|route| !route.statuses.is_empty()) {
+            took.entry(route.path).or_default().merge(&route.took);
+            for (status, count) in &route.statuses {
+                *counts.entry((route.path, status)).or_default() += count;
+            }
+        }
+        let requests = page.metric("http_requests", "HTTP requests answered.");
+        for ((path, status), count) in counts {
+            requests.add(&[("route", path), ("code", &status.to_string())], Counter(count));
+        }
+        let durations = page.metric("http_request_duration_seconds", "Time from an HTTP request to its response.");
+        for (path, histogram) in took {
+            durations.add(&[("route", path)], Durations(histogram));
+        }
+    }
+
+    fn add_cache(&self, page: &mut Page) {
+        page.metric("cache_lookups", "Calls of methods that have a cache time.")
+            .add(&[("result", "memory_hit")], Counter(self.cache.memory_hits))
+            .add(&[("result", "redis_hit")], Counter(self.cache.redis_hits))
+            .add(&[("result", "miss")], Counter(self.cache.misses));
+        page.one("cache_redis_errors", "Failed requests to Redis.", Counter(self.cache.redis_errors));
+    }
+
+    fn add_workers(&self, page: &mut Page, workers: &WorkersReport) {
+        let away = |out| Gauge(workers.away_from_home.iter().filter(|worker| worker.out == out).count() as u64);
+        page.metric("workers", "Workers that this master owns or has borrowed.")
+            .add(&[("kind", "local")], Gauge(workers.home))
+            .add(&[("kind", "lent")], away(true))
+            .add(&[("kind", "borrowed")], away(false));
+        page.one("workers_failed", "Workers that are silent or quarantined.", Gauge(workers.failed));
+        page.one("worker_slots_free", "Jobs that the workers could start now.", Gauge(workers.available));
+        page.one("worker_utilization_ratio", "Share of the workers' slots in use.", Ratio(workers.utilization));
+        let loans = page.metric("loans", "Steps of loans, as the owner or as the borrower.");
+        for (outcome, kind) in LOAN_OUTCOMES {
+            loans.add(&[("outcome", outcome)], self.count_of(kind));
+        }
+    }
+
+    fn add_consensus(&self, page: &mut Page, election: &ElectAnswer, ledger: &LedgerAnswer) {
+        for (name, help, value) in [
+            ("consensus_term", "The latest known term.", election.term),
+            ("consensus_is_leader", "1 if this node leads.", (election.state == GroupRole::Leader).into()),
+            ("consensus_has_leader", "1 if this node knows a leader.", election.leader.is_some().into()),
+            ("consensus_has_quorum", "1 if a majority of the voters answers.", election.quorum.into()),
+            ("consensus_voters", "Members that vote.", election.voters.len() as u64),
+            ("consensus_spare_voters", "Voters that may fail without a loss of the quorum.", election.spare),
+            ("consensus_commit_index", "Index of the last committed entry.", ledger.committed),
+            ("consensus_applied_index", "Index of the last applied entry.", ledger.applied),
+        ] {
+            page.one(name, help, Gauge(value));
+        }
+        page.one(
+            "consensus_leader_changes",
+            "Terms in which this node saw a leader.",
+            self.count_of(EventKind::Leader),
+        );
+    }
+}
+
+fn add_node(page: &mut Page, node: &Node, statistics: &Statistics, now: Time) {
+    let (config, identity, load) = (node.config(), node.identity(), node.load().load);
+    page.metric("build_info", "The version of the program.").add(&[("version", env!("CARGO_PKG_VERSION"))], Gauge(1));
+    let (id, role) = (identity.server_id.as_str(), config.role.as_str());
+    let labels = [("server_id", id), ("name", &identity.name), ("role", role), ("group", &config.group)];
+    page.metric("node_info", "The identity of this node.").add(&labels, Gauge(1));
+    page.one("uptime_seconds", "Time since the start.", Seconds(statistics.uptime));
+    page.one("load_cpu_ratio", "CPU use of the whole machine.", Ratio(load.cpu));
+    page.one("load_memory_ratio", "Memory use of the whole machine.", Ratio(load.memory));
+    page.one("load_pending_jobs", "Jobs that wait for a worker.", Gauge(load.pending));
+    page.one("load_running_jobs", "Jobs that run.", Gauge(load.running));
+    page.one("load_saturated", "1 if this node is saturated.", Gauge(load.saturated.into()));
+    page.one("heartbeats", "Heartbeats answered.", Counter(statistics.heartbeats));
+    let (registry, peers) = (node.registry(now), page.metric("peers", "Nodes in the registry."));
+    for status in Status::ALL {
+        let count = registry.iter().filter(|peer| peer.status == status).count();
+        peers.add(&[("status", status.as_str())], Gauge(count as u64));
+    }
+}
+
+fn add_jobs(page: &mut Page, node: &Node, statistics: &Statistics) {
+    /// No service can have a name with brackets.
+    fn labels(counts: &ServiceCounts, status: JobStatus) -> [(&'static str, &str); 2] {
+        [("service", counts.service.as_ref().map_or("(other)", |name| name.as_str())), ("state", status.as_str())]
+    }
+    let all = || statistics.jobs.iter().flat_map(|counts| JobStatus::ALL.map(|status| (counts, status)));
+    let jobs = page.metric("jobs", "Jobs that this master keeps.");
+    for (counts, status) in all() {
+        jobs.add(&labels(counts, status), Gauge(counts.current(status)));
+    }
+    let ended = page.metric("jobs_ended", "Jobs that have ended.");
+    for (counts, status) in all().filter(|(_, status)| status.is_ended()) {
+        ended.add(&labels(counts, status), Counter(counts.reached(status)));
+    }
+    let limits = &node.config().queue;
+    page.one("oldest_job_age_seconds", "How long the oldest QUEUED job has waited.", Seconds(statistics.oldest_job));
+    page.one("queue_bytes", "Size of all jobs and results.", Gauge(statistics.job_bytes));
+    page.one("queue_max_bytes", "The value of --max-bytes.", Gauge(limits.max_bytes));
+    page.one("queue_max_jobs", "The value of --max-jobs.", Gauge(limits.max_jobs));
+    page.one("disk_healthy", "0 while writes fail or are slow.", Gauge(statistics.disk_works.into()));
+}
+
+#[cfg(test)]
+mod tests;

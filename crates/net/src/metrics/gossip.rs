@@ -1,0 +1,46 @@
+//! The metrics of gossip: datagrams and members.
+
+use super::page::Page;
+use super::page::Value::{Counter, Gauge};
+use mutirao_core::Node;
+use mutirao_wire::gossip::State;
+
+/// The datagrams on the port of gossip since the start.
+#[derive(Default)]
+pub(crate) struct PacketCounts {
+    pub(crate) accepted: u64,
+    /// Replayed, overtaken by a later one, or not from a member.
+    pub(crate) rejected: u64,
+    /// Malformed, or not sealed with an accepted secret.
+    pub(crate) unreadable: u64,
+    pub(crate) echoes: u64,
+    pub(crate) received_bytes: u64,
+    sent: u64,
+    sent_bytes: u64,
+    unsent: u64,
+}
+
+impl PacketCounts {
+    /// Counts a packet of this length. `None`: it could not be sent.
+    pub(crate) fn count_sent(&mut self, bytes: Option<usize>) {
+        *(if bytes.is_some() { &mut self.sent } else { &mut self.unsent }) += 1;
+        self.sent_bytes += bytes.unwrap_or(0) as u64;
+    }
+
+    pub(super) fn add_to(&self, page: &mut Page, node: &Node) {
+        page.metric("gossip_packets_received", "Datagrams received on the port of gossip.")
+            .add(&[("result", "accepted")], Counter(self.accepted))
+            .add(&[("result", "rejected")], Counter(self.rejected))
+            .add(&[("result", "unreadable")], Counter(self.unreadable))
+            .add(&[("result", "echo")], Counter(self.echoes));
+        page.one("gossip_packets_sent", "Packets sent over UDP.", Counter(self.sent));
+        page.one("gossip_send_errors", "Packets that could not be sent over UDP.", Counter(self.unsent));
+        page.one("gossip_received_bytes", "Size of the datagrams received.", Counter(self.received_bytes));
+        page.one("gossip_sent_bytes", "Size of the packets sent over UDP.", Counter(self.sent_bytes));
+        page.one("gossip_udp", "0 while gossip uses only TCP.", Gauge(node.gossips_over_udp().into()));
+        let members = page.metric("gossip_members", "Masters known by gossip, including this one.");
+        for state in State::ALL {
+            members.add(&[("state", state.as_str())], Gauge(node.count_members(state) as u64));
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! The samples of one scrape, and their encoding in the Prometheus text format.
+
+use std::fmt;
+use std::time::Duration;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
+
+use mutirao_wire::Permille;
+use mutirao_wire::time::micros;
+
+/// The upper bounds of the buckets, in microseconds. One more bucket takes everything above.
+const BOUNDS: [u64; 12] =
+    [250, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000, 5_000_000, 30_000_000];
+
+/// A histogram of durations.
+#[derive(Clone, Debug, Default)]
+pub struct Histogram {
+    buckets: [u64; BOUNDS.len() + 1],
+    /// In microseconds.
+    sum: u64,
+}
+
+impl Histogram {
+    #[inline]
+    pub(crate) fn record(&mut self, duration: Duration) {
+        let duration = micros(duration);
+        self.buckets[BOUNDS.iter().take_while(|bound| **bound < duration).count()] += 1;
+        self.sum = self.sum.saturating_add(duration);
+    }
+
+    pub(crate) fn merge(&mut self, other: &Histogram) {
+        self.buckets.iter_mut().zip(other.buckets).for_each(|(own, other)| *own += other);
+        self.sum = self.sum.saturating_add(other.sum);
+    }
+}
+
+/// The value of a sample. All samples of a metric have the same variant.
+#[derive(Debug)]
+pub enum Value {
+    Counter(u64),
+    Gauge(u64),
+    Seconds(Duration),
+    Ratio(Permille),
+    Durations(Box<Histogram>),
+}
+
+#[derive(Debug)]
+pub struct Metric {
+    name: &'static str,
+    help: &'static str,
+    samples: Vec<(Vec<(&'static str, String)>, Value)>,
+}
+
+impl Metric {
+    /// Adds a sample. No two samples may have the same labels.
+    pub fn add(&mut self, labels: &[(&'static str, &str)], value: Value) -> &mut Metric {
+        self.samples.push((labels.iter().map(|(name, value)| (*name, (*value).to_owned())).collect(), value));
+        self
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Page(Vec<Metric>);
+
+impl Page {
+    /// Begins a metric. Its name gets the prefix `mutirao_`, and the suffix `_total` if it is a counter. It is left out
+    /// if it gets no sample.
+    pub fn metric(&mut self, name: &'static str, help: &'static str) -> &mut Metric {
+        self.0.push(Metric { name, help, samples: Vec::new() });
+        self.0.last_mut().expect("it was just pushed")
+    }
+
+    /// Adds a metric without labels.
+    pub fn one(&mut self, name: &'static str, help: &'static str, value: Value) {
+        self.metric(name, help).add(&[], value);
+    }
+
+    pub fn into_text(self) -> String {
+        let (mut registry, mut text) = (Registry::with_prefix("mutirao"), String::new());
+        registry.register_collector(Box::new(self));
+        prometheus_text::encode(&mut text, &registry).expect("writing to a string does not fail");
+        text
+    }
+}
+
+impl Collector for Page {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
+        let seconds = |micros: u64| micros as f64 / 1e6;
+        for Metric { name, help, samples } in &self.0 {
+            let kind = match samples.first() {
+                None => continue,
+                Some((_, Value::Counter(_))) => MetricType::Counter,
+                Some((_, Value::Durations(_))) => MetricType::Histogram,
+                Some(_) => MetricType::Gauge,
+            };
+            let mut metric = encoder.encode_descriptor(name, help, None, kind)?;
+            for (labels, value) in samples {
+                let mut sample = metric.encode_family(labels)?;
+                match value {
+                    Value::Counter(count) => sample.encode_counter::<NoLabelSet, _, u64>(count, None),
+                    Value::Gauge(count) => sample.encode_gauge(count),
+                    Value::Seconds(duration) => sample.encode_gauge(&seconds(micros(*duration))),
+                    Value::Ratio(share) => sample.encode_gauge(&(share.get() as f64 / 1e3)),
+                    Value::Durations(histogram) => {
+                        let bounds = BOUNDS.into_iter().map(seconds).chain([f64::INFINITY]);
+                        let buckets: Vec<_> = bounds.zip(histogram.buckets).collect();
+                        let count = histogram.buckets.iter().sum();
+                        sample.encode_histogram::<NoLabelSet>(seconds(histogram.sum), count, &buckets, None)
+                    }
+                }?;
+            }
+        }
+        Ok(())
+    }
+}

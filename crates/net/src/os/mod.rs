@@ -1,0 +1,34 @@
+//! All differences between operating systems. Each file offers the same names:
+//!
+//! | name | what |
+//! |---|---|
+//! | `now` | a clock that counts suspension, if there is one |
+//! | `raise_descriptor_limit` | lets the process open as many sockets as allowed; returns how many |
+//! | `out_of_descriptors` | whether accepting failed because descriptors or buffers have run out |
+//! | `keepalive` | the TCP keepalive settings that the system supports |
+//! | `SHORT_READ_DRAINS` | whether a read that does not fill the buffer has emptied the socket |
+//! | `ACCEPTED_INHERIT` | whether accepted sockets inherit the options of their listener |
+//! | `REUSE_ADDRESS` | whether the option SO_REUSEADDR has the same meaning as on Unix |
+//! | `share_port` | lets several programs of this machine receive the same datagrams |
+//! | `Signals` | requests to stop from outside |
+//! | `Alarm` | wakes the poll at a given time |
+
+#[cfg(unix)]
+mod unix;
+#[cfg(unix)]
+pub use unix::*;
+
+#[cfg(not(unix))]
+mod other;
+#[cfg(not(unix))]
+pub use other::*;
+
+#[cfg(any(target_os = "linux", target_os = "android"))]
+mod alarm_linux;
+#[cfg(any(target_os = "linux", target_os = "android"))]
+pub use alarm_linux::Alarm;
+
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+mod alarm_other;
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+pub use alarm_other::Alarm;

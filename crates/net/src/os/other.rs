@@ -1,0 +1,65 @@
+//! Windows, and other systems that are not Unix.
+
+use std::io;
+use std::sync::LazyLock;
+use std::time::Instant;
+
+use mio::{Registry, Token};
+use socket2::{Socket, TcpKeepalive};
+
+use mutirao_wire::time::{Time, micros};
+
+use super::super::limits::{CONNECTIONS, KEEPALIVE_IDLE};
+use super::super::mailbox::Stopper;
+
+/// Here, mio rearms a socket only after it has returned `WouldBlock`.
+pub(crate) const SHORT_READ_DRAINS: bool = false;
+
+/// Not guaranteed here.
+pub(crate) const ACCEPTED_INHERIT: bool = false;
+
+/// On Windows the option of this name lets another process steal the port.
+pub(crate) const REUSE_ADDRESS: bool = false;
+
+static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+/// Time since the first call, plus a microsecond.
+pub(crate) fn now() -> Time {
+    Time::from_micros(1 + micros(START.elapsed()))
+}
+
+/// Allows several programs to use a UDP port. This is the only option for it here.
+pub(crate) fn share_port(socket: &Socket) -> io::Result<()> {
+    socket.set_reuse_address(true)
+}
+
+/// There is no limit to raise.
+pub fn raise_descriptor_limit() -> usize {
+    CONNECTIONS
+}
+
+/// Whether accepting failed because of too few sockets (WSAEMFILE) or too little memory (WSAENOBUFS).
+pub fn out_of_descriptors(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(10_024 | 10_055))
+}
+
+/// TCP keepalive, with the times that can be set here.
+pub(crate) fn keepalive() -> TcpKeepalive {
+    TcpKeepalive::new().with_time(KEEPALIVE_IDLE)
+}
+
+/// Handles Ctrl-C and the closing of the console.
+pub(crate) struct Signals;
+
+impl Signals {
+    /// Installs the handler. It reports through `stopper` on its own thread.
+    pub(crate) fn watch(_registry: &Registry, _token: Token, stopper: Stopper) -> io::Result<Signals> {
+        ctrlc::set_handler(move || stopper.stop()).map_err(io::Error::other)?;
+        Ok(Signals)
+    }
+
+    /// Requests to stop never arrive through the poll here.
+    pub(crate) fn pending(&mut self) -> Option<bool> {
+        None
+    }
+}

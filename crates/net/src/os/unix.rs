@@ -1,0 +1,113 @@
+//! Linux, macOS and the BSDs.
+
+use std::io;
+
+use mio::{Registry, Token};
+use rustix::io::Errno;
+use rustix::time::{ClockId, clock_gettime};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use socket2::{Socket, TcpKeepalive};
+
+use mutirao_wire::time::Time;
+
+pub use mutirao_service::tree::raise_descriptor_limit;
+
+use super::super::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
+use super::super::mailbox::Stopper;
+
+/// Edge-triggered epoll and kqueue report bytes that arrive after a short read.
+pub(crate) const SHORT_READ_DRAINS: bool = true;
+
+/// Linux copies TCP_NODELAY and keepalive from the listener. Other systems do not guarantee that.
+pub(crate) const ACCEPTED_INHERIT: bool = cfg!(target_os = "linux");
+
+/// On Unix, this lets a node restart on its port while old connections are in TIME_WAIT. It never takes a port from
+/// another process.
+pub(crate) const REUSE_ADDRESS: bool = true;
+
+#[cfg(any(target_os = "linux", target_os = "android"))]
+const CLOCK: ClockId = ClockId::Boottime;
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+const CLOCK: ClockId = ClockId::Monotonic;
+
+/// Time since the machine started, including suspension if the system counts it.
+pub(crate) fn now() -> Time {
+    let time = clock_gettime(CLOCK);
+    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
+    let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
+    Time::from_micros(seconds.saturating_mul(1_000_000).saturating_add(nanos / 1_000))
+}
+
+/// Allows several programs to use a UDP port. The BSDs need the second option for multicast. Linux needs it for
+/// sharing with programs that set only that one.
+pub(crate) fn share_port(socket: &Socket) -> io::Result<()> {
+    socket.set_reuse_address(true)?;
+    #[cfg(not(any(target_os = "solaris", target_os = "illumos", target_os = "cygwin")))]
+    socket.set_reuse_port(true)?;
+    Ok(())
+}
+
+/// Whether accepting failed because of too few descriptors or too little memory, which may be temporary.
+pub fn out_of_descriptors(error: &io::Error) -> bool {
+    let code = error.raw_os_error();
+    [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM].iter().any(|want| code == Some(want.raw_os_error()))
+}
+
+/// TCP keepalive, with the times that can be set here.
+pub(crate) fn keepalive() -> TcpKeepalive {
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE);
+    #[cfg(any(target_os = "linux", target_os = "android", target_os = "macos", target_os = "freebsd"))]
+    let keepalive = keepalive.with_interval(KEEPALIVE_INTERVAL).with_retries(KEEPALIVE_PROBES);
+    keepalive
+}
+
+/// The signals that ask a node to stop.
+pub(crate) struct Signals(signal_hook_mio::v1_0::Signals);
+
+impl Signals {
+    /// Handles SIGINT and SIGTERM from now on, and SIGHUP unless it is ignored, so that `nohup` works.
+    pub(crate) fn watch(registry: &Registry, token: Token, _stopper: Stopper) -> io::Result<Signals> {
+        let mut wanted = vec![SIGINT, SIGTERM];
+        if !is_ignored(SIGHUP) {
+            wanted.push(SIGHUP);
+        }
+        let mut signals = signal_hook_mio::v1_0::Signals::new(wanted)?;
+        registry.register(&mut signals, token, mio::Interest::READABLE)?;
+        Ok(Signals(signals))
+    }
+
+    /// Whether a request to stop came since the last call, and if so, whether a second one like it ends the node at
+    /// once. SIGHUP does not, because service managers send it together with SIGTERM.
+    pub(crate) fn pending(&mut self) -> Option<bool> {
+        let mut request = None;
+        for signal in self.0.pending() {
+            request = Some(signal != SIGHUP || request == Some(true));
+        }
+        request
+    }
+}
+
+/// Whether a signal was ignored when this process started. Without unsafe code, only Linux tells. On other systems
+/// SIGHUP counts as ignored, so its default action stays in effect.
+pub(crate) fn is_ignored(signal: i32) -> bool {
+    if !cfg!(target_os = "linux") {
+        return signal == SIGHUP;
+    }
+    let Ok(status) = std::fs::read_to_string("/proc/self/status") else { return false };
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
+    mask & (1 << (signal - 1)) != 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_out_of_descriptors_is_told_from_other_errors() {
+        assert!(out_of_descriptors(&io::Error::from(Errno::MFILE)));
+        assert!(out_of_descriptors(&io::Error::from(Errno::NFILE)));
+        assert!(!out_of_descriptors(&io::Error::from(Errno::CONNABORTED)));
+        assert!(!out_of_descriptors(&io::Error::other("no number")));
+    }
+}

@@ -1,0 +1,152 @@
+//! Requests that the event loop itself sends to masters: for the dashboard, and for HTTP clients that name a master with `at`.
+//!
+//! They use the links of the heartbeats, which are authenticated already. Each gets its answer once, or none if the link
+//! ends or the time is over. The core sees neither requests to peers nor their answers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::guard::hide_results;
+use super::reactor::Reactor;
+use mutirao_auth::{Rights, forbidden};
+use mutirao_http::{MAX_RELAYED_WAIT, Response};
+use mutirao_machine::{Input, LinkId};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, ServerId};
+
+/// The link on which this node asks its own core. No connection has this id.
+pub(super) const OWN_LINK: LinkId = LinkId(u64::MAX - 3);
+
+/// The beginning of the `ID` of these requests.
+const MARK: &str = "ask-";
+
+const ANSWER_WITHIN: Duration = MAX_RELAYED_WAIT.saturating_add(Duration::from_secs(5));
+
+/// Requests of clients that may be passed on at a time. More could delay the heartbeats on the same link.
+const MAX_RELAYED: usize = 64;
+
+/// Who gets the answer.
+pub(super) enum Purpose {
+    /// The dashboard, which asks this master.
+    Board(ServerId),
+    /// The HTTP client on this link.
+    Relay(LinkId),
+}
+
+struct Question {
+    link: LinkId,
+    until: Time,
+    purpose: Purpose,
+}
+
+#[derive(Default)]
+pub(super) struct Questions {
+    /// By their numbers, and so by their deadlines.
+    open: BTreeMap<u64, Question>,
+    next: u64,
+    ended: Vec<(Purpose, Option<Body>)>,
+}
+
+impl Questions {
+    /// Takes the answer to one of these requests, even a late one. Returns `false` for other messages.
+    pub(super) fn take_answer(&mut self, link: LinkId, message: &Message) -> bool {
+        let Some(number) = message.id.as_ref().and_then(|id| id.as_str().strip_prefix(MARK)?.parse().ok()) else {
+            return false;
+        };
+        if self.open.get(&number).is_some_and(|question| question.link == link) {
+            self.ended.extend(self.open.remove(&number).map(|question| (question.purpose, Some(message.body.clone()))));
+        }
+        true
+    }
+
+    /// Gives up the requests on a link that has ended.
+    pub(super) fn link_ended(&mut self, link: LinkId) {
+        self.give_up(|question| question.link == link);
+    }
+
+    fn give_up(&mut self, is_lost: impl Fn(&Question) -> bool) {
+        let (lost, open): (BTreeMap<_, _>, _) =
+            std::mem::take(&mut self.open).into_iter().partition(|(_, it)| is_lost(it));
+        self.open = open;
+        self.ended.extend(lost.into_values().map(|question| (question.purpose, None)));
+    }
+
+    /// When [`Reactor::deliver_answers`] has something to do.
+    pub(super) fn deadline(&self) -> Time {
+        let first = self.open.first_key_value().map_or(Time::FAR, |(_, question)| question.until);
+        if self.ended.is_empty() { first } else { Time::ZERO }
+    }
+}
+
+impl Reactor {
+    /// The link to a master that can be asked, which may be this node.
+    pub(super) fn link_to(&self, master: &ServerId) -> Option<LinkId> {
+        if *master == self.node.identity().server_id { Some(OWN_LINK) } else { self.node.link_to(master) }
+    }
+
+    /// Sends a request. Without a link it ends without an answer.
+    pub(super) fn ask(&mut self, link: Option<LinkId>, body: Body, purpose: Purpose) {
+        if self.questions.next == 0 && link.is_some() {
+            let here = self.node.config().bind;
+            self.tell(Input::LinkOpened { link: OWN_LINK, local: here, remote: here });
+        }
+        let questions = &mut self.questions;
+        let Some(link) = link else { return questions.ended.push((purpose, None)) };
+        questions.next += 1;
+        questions.open.insert(questions.next, Question { link, until: self.now + ANSWER_WITHIN, purpose });
+        let message = Message { id: RequestId::new(format!("{MARK}{}", questions.next)), body };
+        if link == OWN_LINK { self.tell(Input::Message { link, message }) } else { self.send(link, &message) }
+    }
+
+    /// Passes on the answers that have come, and gives up those that are late.
+    pub(super) fn deliver_answers(&mut self) {
+        let now = self.now;
+        if self.questions.deadline() > now {
+            return;
+        }
+        self.worked = true;
+        self.questions.give_up(|question| question.until <= now);
+        for ended in std::mem::take(&mut self.questions.ended) {
+            match ended {
+                (Purpose::Board(master), answer) => self.board_answered(master, answer),
+                (Purpose::Relay(client), mut answer) => {
+                    if let Some(page) = &mut answer {
+                        // What commands have printed is not passed on in lists, whoever asks.
+                        hide_results(page, &Rights::Open);
+                        self.hide_results_from(client, page);
+                    }
+                    if let Some(slot) = self.connections.find(client) {
+                        self.write_http(slot, answer.map(Message::plain).as_ref());
+                    }
+                }
+            }
+        }
+    }
+
+    /// Passes the request of an HTTP client on to another master. The client has the permission of the request.
+    pub(super) fn relay(&mut self, slot: usize, client: LinkId, master: &ServerId, request: Body) {
+        match self.relay_link(slot, master, &request) {
+            Ok(link) => self.ask(Some(link), request, Purpose::Relay(client)),
+            Err(error) => self.respond(client, Response::from(error)),
+        }
+    }
+
+    fn relay_link(&mut self, slot: usize, master: &ServerId, request: &Body) -> Result<LinkId, ErrorAnswer> {
+        let unknown =
+            || ErrorAnswer::new("", ErrorCode::NotFound, format!("this node is not connected to a master `{master}`"));
+        let link = self.node.link_to(master).ok_or_else(unknown)?;
+        // The other master trusts this node, which cannot see whether a job there is a command.
+        let may_touch_commands = match request {
+            Body::SubmitWith(_) => true,
+            Body::Submit(submit) => submit.key.is_some() || submit.service.as_str() == "shell",
+            other => matches!(other, Body::Result(_) | Body::Kick(_) | Body::Cancel(_) | Body::Bury(_)),
+        };
+        if may_touch_commands && (!self.rights(slot).has_all_methods() || self.node.would_expose(link)) {
+            return Err(forbidden("only an admin may do this through another node; ask that master directly"));
+        }
+        if self.questions.open.values().filter(|it| matches!(it.purpose, Purpose::Relay(_))).count() >= MAX_RELAYED {
+            return Err(ErrorAnswer::new("", ErrorCode::Busy, "too many requests to other masters are waiting"));
+        }
+        Ok(link)
+    }
+}

@@ -1,0 +1,95 @@
+//! Measures the machine for a report. Some measurements may block, for example on a network disk, but no other thread
+//! waits for this one.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use sysinfo::{CpuRefreshKind, DiskRefreshKind, Disks, MemoryRefreshKind, RefreshKind, System};
+
+use mutirao_wire::MachineReport;
+
+/// The machine to be measured, with its constant values.
+pub(super) struct Machine {
+    system: System,
+    hostname: String,
+    logical_cores: u64,
+    physical_cores: u64,
+    directory: PathBuf,
+}
+
+impl Machine {
+    /// `directory` selects the disk to measure.
+    pub(super) fn new(directory: PathBuf) -> Machine {
+        let system = System::new_with_specifics(RefreshKind::nothing().with_cpu(CpuRefreshKind::nothing()));
+        let count = |cores: usize| u64::try_from(cores).unwrap_or(u64::MAX);
+        let logical_cores = count(system.cpus().len()).max(1);
+        Machine {
+            hostname: System::host_name().unwrap_or_default(),
+            logical_cores,
+            physical_cores: System::physical_core_count().map_or(logical_cores, count),
+            // Mount points are absolute paths without links.
+            directory: directory.canonicalize().unwrap_or(directory),
+            system,
+        }
+    }
+
+    pub(super) fn measure(&mut self) -> MachineReport {
+        self.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
+        let load = System::load_average();
+        let (disk_total, disk_free) = disk(&self.directory).unwrap_or_default();
+        MachineReport {
+            hostname: self.hostname.clone(),
+            uptime: Duration::from_secs(System::uptime()),
+            load_1m: thousandths(load.one),
+            load_5m: thousandths(load.five),
+            logical_cores: self.logical_cores,
+            physical_cores: self.physical_cores,
+            memory_total: self.system.total_memory(),
+            memory_available: self.system.available_memory(),
+            disk_total,
+            disk_free,
+        }
+    }
+}
+
+/// Total and free bytes of the disk that holds this directory.
+fn disk(directory: &Path) -> Option<(u64, u64)> {
+    // Select the disk first and measure only that one, because others may not respond, such as network disks.
+    let mut disks = Disks::new_with_refreshed_list_specifics(DiskRefreshKind::nothing());
+    let holds = disks.iter_mut().filter(|disk| directory.starts_with(disk.mount_point()));
+    // The most specific mount point holds the directory; of equal ones, the last mounted hides the others.
+    let disk = holds.max_by_key(|disk| disk.mount_point().components().count())?;
+    disk.refresh_specifics(DiskRefreshKind::nothing().with_storage());
+    Some((disk.total_space(), disk.available_space()))
+}
+
+fn thousandths(load: f64) -> u64 {
+    (load * 1000.0).round() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_machine_is_measured() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut machine = Machine::new(directory.path().to_owned());
+        let measured = machine.measure();
+        assert!(measured.uptime > Duration::ZERO && !measured.hostname.is_empty(), "{measured:?}");
+        assert!(measured.logical_cores >= measured.physical_cores.min(1), "{measured:?}");
+        assert!(measured.memory_total > measured.memory_available && measured.memory_available > 0, "{measured:?}");
+        // In a container the file system may be missing in the list of disks. Then nothing is reported; otherwise the
+        // values must be plausible.
+        assert!(measured.disk_total >= measured.disk_free, "{measured:?}");
+        assert_eq!(thousandths(1.2345), 1235);
+        assert_eq!(thousandths(f64::NAN), 0);
+    }
+
+    #[test]
+    fn the_disk_is_that_of_the_directory() {
+        let Some((total, free)) = disk(Path::new("/")) else { return };
+        assert!(total > 0 && free <= total, "{free} of {total}");
+        assert_eq!(disk(Path::new("relative")), None);
+    }
+}

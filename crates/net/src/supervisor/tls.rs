@@ -1,0 +1,120 @@
+//! TLS to the supervisor: which certificates are trusted, and clear messages for failures.
+
+use std::fmt;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::{ClientConfig, ClientConnection, Error, RootCertStore};
+
+use crate::tls::{add_authorities, client_builder, explain, read, server_name};
+use mutirao_wire::Host;
+
+use super::delivery::{DeadlineStream, unsent};
+
+/// The certificates that are accepted from a supervisor.
+#[derive(Clone)]
+pub struct Tls(Arc<ClientConfig>);
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Tls")
+    }
+}
+
+/// Why TLS cannot be set up. Nothing was started.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    /// The given certificate file cannot be used. Name another one.
+    #[error("{}: {what}; expected certificates in PEM form", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        what: String,
+    },
+    /// This system has no trusted authorities, and none was named. Name one.
+    #[error("this system has no trusted certificate authorities{what}; name one with --supervisor-ca FILE")]
+    NoRoots {
+        /// The error that occurred when they were loaded, if there was one.
+        what: String,
+    },
+    /// The TLS library rejects its settings.
+    #[error("TLS cannot be set up: {0}")]
+    Unusable(String),
+}
+
+impl Tls {
+    /// Trusts the authorities of this system and those in `own`, a file of certificates in PEM format.
+    ///
+    /// # Errors
+    /// `own` cannot be used, or there is no trusted authority at all.
+    pub fn new(own: Option<&Path>) -> Result<Tls, TlsError> {
+        let system = rustls_native_certs::load_native_certs();
+        let mut roots = RootCertStore::empty();
+        // Some systems have a broken certificate among good ones: ignore it.
+        roots.add_parsable_certificates(system.certs);
+        if let Some(path) = own {
+            let added = read(path).and_then(|pem| add_authorities(&mut roots, &pem));
+            added.map_err(|what| TlsError::File { path: path.to_owned(), what })?;
+        }
+        if roots.is_empty() {
+            let what = system.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+            return Err(TlsError::NoRoots { what });
+        }
+        Ok(Tls(Arc::new(client_builder().with_root_certificates(roots).with_no_client_auth())))
+    }
+
+    /// Sends the line to the host, which must show a certificate for its name or address, and then closes the TLS
+    /// session.
+    pub(super) fn send(&self, stream: &mut DeadlineStream, host: &Host, line: &[u8]) -> Result<(), String> {
+        let connection = ClientConnection::new(Arc::clone(&self.0), server_name(host)?);
+        let mut connection = connection.map_err(|error| format!("cannot start TLS: {error}"))?;
+        connection.set_buffer_limit(None);
+        while connection.is_handshaking() {
+            connection.complete_io(stream).map_err(|error| unagreed(&error))?;
+        }
+        connection.writer().write_all(line).map_err(|error| unsent(&error))?;
+        connection.send_close_notify();
+        while connection.wants_write() {
+            if connection.write_tls(stream).map_err(|error| unsent(&error))? == 0 {
+                return Err(unsent(&std::io::ErrorKind::WriteZero.into()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Explains a failed TLS handshake, for people.
+fn unagreed(error: &io::Error) -> String {
+    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
+    match inner {
+        Some(error) => explain(error, "--supervisor-ca"),
+        None if error.kind() == io::ErrorKind::UnexpectedEof => {
+            "it closed the connection during the TLS handshake".to_owned()
+        }
+        None => unsent(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_file_that_holds_no_authority_is_named() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("ca.pem");
+        let refusal = || Tls::new(Some(&path)).unwrap_err().to_string();
+        assert!(refusal().contains("ca.pem") && refusal().contains("expected certificates in PEM form"));
+        fs::write(&path, "certainly none").unwrap();
+        assert!(refusal().contains("it contains no certificate"), "{}", refusal());
+        fs::write(&path, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").unwrap();
+        assert!(refusal().contains("ca.pem"), "{}", refusal());
+        let key = rcgen::generate_simple_self_signed(vec!["lab".to_owned()]).unwrap();
+        fs::write(&path, key.cert.pem()).unwrap();
+        Tls::new(Some(&path)).unwrap();
+    }
+}

@@ -1,0 +1,213 @@
+//! TLS for the connections of nodes and their clients.
+//!
+//! [`Certificates`] holds what was last read from the files. A thread reads them again, so that the event loop never
+//! waits for a disk. New connections use the new certificates; open ones stay as they are.
+//!
+//! - `configs`: reads the files, and decides which certificates are accepted.
+//! - `stream`: one encrypted connection, and the explanations of its failures.
+
+mod configs;
+mod one_way;
+mod stream;
+
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
+use std::{fmt, thread};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use mio::net::TcpStream;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConnection, ServerConnection};
+
+use super::transport::Transport;
+pub use configs::ANY_MASTER;
+pub use configs::read;
+use configs::{Configs, Contents};
+pub use configs::{add_authorities, client_builder};
+use mutirao_wire::Host;
+pub use stream::{TlsStream, explain};
+
+/// Time between two looks at the files. A change counts once two looks agree, since files are replaced one by one.
+const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The files of [`Certificates`], all in PEM form.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[must_use = "it does nothing until it is loaded"]
+pub struct CertificateFiles {
+    /// The certificate chain and its key.
+    #[doc(hidden)]
+    pub identity: Option<(PathBuf, PathBuf)>,
+    #[doc(hidden)]
+    pub authority: Option<PathBuf>,
+    #[doc(hidden)]
+    pub clients_optional: bool,
+}
+
+impl CertificateFiles {
+    /// The certificate that this side shows, followed by any intermediate ones, and its unencrypted private key.
+    pub fn identity(self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> CertificateFiles {
+        CertificateFiles { identity: Some((certificate.into(), key.into())), ..self }
+    }
+
+    /// The certificate authorities (CA) of which the other side must show a certificate. No others are trusted.
+    pub fn authority(self, certificates: impl Into<PathBuf>) -> CertificateFiles {
+        CertificateFiles { authority: Some(certificates.into()), ..self }
+    }
+
+    /// Lets clients connect without a certificate, although there is an authority.
+    pub fn optional_client_certificates(self) -> CertificateFiles {
+        CertificateFiles { clients_optional: true, ..self }
+    }
+
+    /// Reads the files now, and again within about a second whenever they change.
+    ///
+    /// # Errors
+    /// A file cannot be read or used, or the key does not belong to the certificate.
+    pub fn load(self) -> Result<Certificates, CertificateError> {
+        let contents = Contents::read(&self)?;
+        let (_end, ended) = bounded(0);
+        let shared = Arc::new(Shared { configs: Mutex::new(Configs::new(&self, &contents)?), files: self, _end });
+        let weak = Arc::downgrade(&shared);
+        let thread = thread::Builder::new().name("certificates".into()).spawn(move || reload(&weak, &ended, contents));
+        thread.map_err(|error| CertificateError(format!("cannot watch the certificate files: {error}")))?;
+        Ok(Certificates(shared))
+    }
+}
+
+/// Why certificates cannot be loaded. It names the file by its option of the command line. Nothing was changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct CertificateError(String);
+
+/// The certificates of a node or a client. Clones share them.
+#[derive(Clone)]
+pub struct Certificates(Arc<Shared>);
+
+struct Shared {
+    files: CertificateFiles,
+    configs: Mutex<Configs>,
+    /// Dropped to end the thread.
+    _end: Sender<()>,
+}
+
+impl fmt::Debug for Certificates {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Certificates").field(&self.0.files).finish()
+    }
+}
+
+impl Certificates {
+    /// Begins to name the files.
+    pub fn files() -> CertificateFiles {
+        CertificateFiles::default()
+    }
+
+    /// For calling web servers. Their certificates must come from `authority`, or else from one that the system trusts.
+    #[doc(hidden)]
+    pub fn for_servers(authority: Option<PathBuf>) -> Result<Certificates, CertificateError> {
+        let configs = Mutex::new(Configs::for_servers(authority.as_deref())?);
+        let files = CertificateFiles { authority, ..CertificateFiles::default() };
+        Ok(Certificates(Arc::new(Shared { files, configs, _end: bounded(0).0 })))
+    }
+
+    /// Whether there is a certificate, so that a node can accept TLS.
+    pub fn serves(&self) -> bool {
+        self.0.files.identity.is_some()
+    }
+
+    /// Whether there is a certificate authority, so that a node calls others with TLS.
+    pub fn has_authority(&self) -> bool {
+        self.0.files.authority.is_some()
+    }
+
+    /// Whether everybody who connects with TLS must show a certificate of the authority.
+    pub fn authenticates_clients(&self) -> bool {
+        self.serves() && self.has_authority() && !self.0.files.clients_optional
+    }
+
+    /// Serves TLS on an accepted socket, from which `first` was read already. The caller must then read and flush
+    /// without waiting for an event.
+    #[doc(hidden)]
+    pub fn accept(&self, socket: TcpStream, first: &[u8]) -> io::Result<Box<dyn Transport>> {
+        let config = self.configs().server.ok_or_else(|| io::Error::other("serving TLS needs --tls-cert"))?;
+        let mut stream = TlsStream::new(socket, ServerConnection::new(config).map_err(io::Error::other)?.into());
+        stream.decrypt(first)?;
+        Ok(Box::new(stream))
+    }
+
+    /// Begins TLS on a socket that is connected to `host`. The first flush starts the handshake.
+    #[doc(hidden)]
+    pub fn connect(&self, socket: TcpStream, host: &Host) -> io::Result<Box<dyn Transport>> {
+        Ok(Box::new(self.client(socket, host)?))
+    }
+
+    /// Like `connect`, for any socket.
+    pub(crate) fn client<S: Read + Write>(&self, socket: S, host: &Host) -> io::Result<TlsStream<S>> {
+        let config = self.configs().client.ok_or_else(|| invalid("calling a node with TLS needs --tls-ca".into()))?;
+        let connection = ClientConnection::new(config, server_name(host).map_err(invalid)?);
+        Ok(TlsStream::new(socket, connection.map_err(io::Error::other)?.into()))
+    }
+
+    fn configs(&self) -> Configs {
+        self.0.configs.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// Follows changes of the files until nobody uses the certificates any more.
+fn reload(shared: &Weak<Shared>, ended: &Receiver<()>, loaded: Contents) {
+    let (mut seen, mut is_handled) = (Ok(loaded), true);
+    while ended.recv_timeout(RELOAD_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        let Some(shared) = shared.upgrade() else { return };
+        let contents = Contents::read(&shared.files);
+        if contents != seen {
+            (seen, is_handled) = (contents, false);
+        } else if !std::mem::replace(&mut is_handled, true) {
+            match contents.and_then(|contents| Configs::new(&shared.files, &contents)) {
+                Ok(configs) => {
+                    *shared.configs.lock().unwrap_or_else(PoisonError::into_inner) = configs;
+                    log::info!(target: super::LOG, "tls: reloaded the certificates");
+                }
+                Err(error) => log::warn!(target: super::LOG, "tls: {error}; the previous certificates stay in use"),
+            }
+        }
+    }
+}
+
+/// The name that the certificate of a host is checked for.
+pub fn server_name(host: &Host) -> Result<ServerName<'static>, String> {
+    match host {
+        Host::Ip(ip) => Ok(ip.to_canonical().into()),
+        Host::Name(name) => ServerName::try_from(name.clone())
+            .map_err(|_| format!("the name {name} cannot be checked against a certificate")),
+    }
+}
+
+/// A failure of TLS itself, which another attempt would repeat.
+fn invalid(text: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
+/// Completes the TLS handshake within `wait`.
+pub fn handshake(
+    own: &Certificates,
+    stream: &std::net::TcpStream,
+    host: &Host,
+    wait: Duration,
+) -> io::Result<Box<TlsStream<std::net::TcpStream>>> {
+    let (mut tls, deadline) = (own.client(stream.try_clone()?, host)?, Instant::now() + wait);
+    stream.set_write_timeout(Some(wait))?;
+    while tls.is_handshaking() {
+        let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
+        stream.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
+        match tls.flush().and_then(|()| tls.receive(&mut [0; 4096])) {
+            Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(Box::new(tls))
+}
+
+#[cfg(test)]
+mod tests;

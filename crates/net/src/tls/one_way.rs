@@ -1,0 +1,19 @@
+//! Serves TLS to clients that send, close, and never read.
+
+use std::io::{self, Read, Write};
+
+use rustls::{ServerConfig, ServerConnection};
+
+use super::{Certificates, TlsStream, invalid};
+
+impl Certificates {
+    /// Serves TLS on a socket from which `first` was read already. The caller must flush before each read.
+    pub(crate) fn accept_one_way<S: Read + Write>(&self, socket: S, first: &[u8]) -> io::Result<TlsStream<S>> {
+        let config = self.configs().server.ok_or_else(|| invalid("serving TLS needs --tls-cert".into()))?;
+        let mut config = ServerConfig::clone(&config);
+        // A client that closes with an unread ticket resets the connection, which discards what it has not sent yet.
+        config.send_tls13_tickets = 0;
+        let mut stream = TlsStream::new(socket, ServerConnection::new(config.into()).map_err(io::Error::other)?.into());
+        stream.decrypt(first).map(|()| stream)
+    }
+}

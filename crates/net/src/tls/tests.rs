@@ -1,0 +1,117 @@
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::Instant;
+
+use mio::{Events, Interest, Poll, Token};
+
+use super::*;
+use crate::limits::READ_BUFFER;
+use crate::outbox::{Outbox, Pool};
+
+/// Writes a certificate for `name` that is its own authority.
+fn files(dir: &Path, name: &str) -> CertificateFiles {
+    let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
+    let (certificate, key) = (dir.join(format!("{name}.pem")), dir.join(format!("{name}.key")));
+    fs::write(&certificate, made.cert.pem()).unwrap();
+    fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+    Certificates::files().identity(&certificate, key).authority(certificate)
+}
+
+/// Sends bytes from a client to a server as the event loop would: it reads only after an event, and stops at a short
+/// read if it may. Returns what the server has read at the end of its input.
+fn transfer(client: &Certificates, server: &Certificates, host: &str, bytes: &[u8]) -> io::Result<Vec<u8>> {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let unblocked = |socket: std::net::TcpStream| socket.set_nonblocking(true).map(|()| TcpStream::from_std(socket));
+    let socket = std::net::TcpStream::connect(listener.local_addr()?)?;
+    // This keeps the socket open, so that only `close_notify` ends the input.
+    let _open = socket.try_clone()?;
+    let mut client = client.connect(unblocked(socket)?, &host.parse().unwrap())?;
+    let (mut out, mut pool) = (Outbox::default(), Pool::default());
+    out.buffer(&mut pool).extend_from_slice(bytes);
+    assert!(!out.flush(&mut client, &mut pool)?.all, "nothing is sent before the handshake");
+    let (mut accepted, mut first) = (listener.accept()?.0, [0; 7]);
+    accepted.read_exact(&mut first)?;
+    let mut sides = vec![server.accept(unblocked(accepted)?, &first)?, client];
+    let (mut poll, mut events) = (Poll::new()?, Events::with_capacity(2));
+    for (at, side) in sides.iter_mut().enumerate() {
+        poll.registry().register(side.socket(), Token(at), Interest::READABLE | Interest::WRITABLE)?;
+    }
+    let (mut got, mut buffer, deadline) = (Vec::new(), vec![0; READ_BUFFER], Instant::now() + Duration::from_secs(60));
+    while Instant::now() < deadline {
+        let _ = poll.poll(&mut events, Some(Duration::from_secs(1)));
+        for Token(at) in events.iter().map(|event| event.token()) {
+            let Some(side) = sides.get_mut(at) else { continue };
+            loop {
+                let drains = side.short_read_drains();
+                match side.read(&mut buffer) {
+                    Ok(0) => return Ok(got),
+                    Ok(count) => {
+                        got.extend_from_slice(&buffer[..count]);
+                        if drains && count < buffer.len() {
+                            break;
+                        }
+                    }
+                    Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                    Err(error) if error.kind() == ErrorKind::WouldBlock => break,
+                    Err(error) => return Err(error),
+                }
+            }
+            if at == 0 {
+                side.flush()?;
+            } else if out.flush(side, &mut pool)?.all {
+                sides.pop();
+            }
+        }
+    }
+    panic!("the transfer stalled after {} bytes", got.len());
+}
+
+#[test]
+fn input_of_any_size_and_its_end_arrive_without_further_events() {
+    let dir = tempfile::tempdir().unwrap();
+    let both = files(dir.path(), "lab").load().unwrap();
+    for size in [1, 4096, 16_384, 65_000, 65_536, 65_537, 6_000_000] {
+        let bytes: Vec<u8> = (0..size).map(|at| (at % 251) as u8).collect();
+        assert!(transfer(&both, &both, "lab", &bytes).unwrap() == bytes, "{size}");
+    }
+}
+
+#[test]
+fn only_the_certificate_of_a_master_is_accepted_at_any_address() {
+    let dir = tempfile::tempdir().unwrap();
+    let [lab, master] = ["lab", ANY_MASTER].map(|name| files(dir.path(), name).load().unwrap());
+    let refusal = |client, server| transfer(client, server, "127.0.0.1", b"x").unwrap_err().to_string();
+    assert_eq!(transfer(&master, &master, "127.0.0.1", b"x").unwrap(), b"x");
+    assert!(refusal(&lab, &lab).contains("not valid for name"));
+    assert!(refusal(&lab, &master).contains("name the authority with --tls-ca"));
+}
+
+#[test]
+fn clients_need_a_certificate_unless_it_is_optional() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = files(dir.path(), "lab");
+    let client = CertificateFiles { identity: None, ..server.clone() }.load().unwrap();
+    let error = transfer(&client, &server.clone().load().unwrap(), "lab", b"x").unwrap_err();
+    assert!(error.to_string().contains("--tls-client-auth optional"), "{error}");
+    assert_eq!(transfer(&client, &server.optional_client_certificates().load().unwrap(), "lab", b"x").unwrap(), b"x");
+}
+
+#[test]
+fn a_file_that_cannot_be_used_is_named_with_the_reason() {
+    let dir = tempfile::tempdir().unwrap();
+    let _ = ["a", "b"].map(|name| files(dir.path(), name));
+    let path = |name: &str| dir.path().join(name);
+    fs::write(path("half.pem"), &fs::read(path("a.pem")).unwrap()[..200]).unwrap();
+    for (certificate, key, authority, expected) in [
+        ("a.pem", "b.key", "a.pem", "b.key: the key does not match"),
+        ("a.key", "a.pem", "a.pem", "a.key: it contains no certificate"),
+        ("a.pem", "a.pem", "a.pem", "a.pem: it contains no private key"),
+        ("a.pem", "a.key", "half.pem", "half.pem: it is incomplete"),
+        ("a.pem", "a.key", "none.pem", "none.pem: cannot read"),
+    ] {
+        let files = Certificates::files().identity(path(certificate), path(key)).authority(path(authority));
+        let error = files.load().unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}

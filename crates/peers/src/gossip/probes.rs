@@ -1,0 +1,240 @@
+//! Detects failures. In each period one member is pinged: in turn the next in the ring of ids, so that every member is
+//! watched, and a random one. While a large cluster is calm, periods are four times as long.
+//!
+//! Without an answer within half a period, three other members ping it too, and it is pinged over TCP. Without an answer
+//! a period later, it is suspected.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Gossip, Member, Notice, Purpose};
+use mutirao_machine::FEW_MASTERS;
+use mutirao_wire::ServerId;
+use mutirao_wire::gossip::{Kind, Packet, Rumor, State};
+use mutirao_wire::time::{Time, micros};
+
+const RELAYS: usize = 3;
+
+/// With this many probes running, only the one of each period still begins.
+const MAX_PROBES: usize = 32;
+
+/// Reports of `TIMEOUT` that wait to be verified. The next pull brings the others again.
+const MAX_UNVERIFIED: usize = 64;
+const VERIFIED_PER_PERIOD: usize = 4;
+
+/// Periods between two attempts to reach a member that is gone.
+const RECONNECT_PERIODS: u64 = 10;
+
+/// How many members call each one that is gone in that time, on average.
+const RECONNECTS_PER_MEMBER: usize = 3;
+
+/// UDP counts as blocked after this many probes in a row that only TCP has answered.
+const UDP_FAILURES: u8 = 3;
+
+#[derive(Debug, Default)]
+pub(super) struct Probes {
+    /// By their numbers.
+    running: BTreeMap<u64, Probe>,
+    last_number: u64,
+    next_period: Option<Time>,
+    periods: u64,
+    unverified: Vec<Rumor>,
+    udp_failures: u8,
+}
+
+#[derive(Debug)]
+struct Probe {
+    target: Arc<Member>,
+    stage: Stage,
+    begun: Time,
+    due: Time,
+}
+
+#[derive(Debug)]
+enum Stage {
+    Direct,
+    /// Through relays and over TCP.
+    Indirect,
+    TcpOnly,
+    /// For this member, whose own probe has this number.
+    Relayed(Arc<Member>, u64),
+}
+
+impl Probes {
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.running.values().map(|probe| probe.due).chain(self.next_period).min()
+    }
+}
+
+impl Gossip {
+    /// Whether datagrams seem to get through.
+    pub fn has_udp(&self) -> bool {
+        self.probes.udp_failures < UDP_FAILURES
+    }
+
+    /// Uses TCP for rumors from the start, instead of finding out that UDP is blocked.
+    pub fn expect_no_udp(&mut self) {
+        self.probes.udp_failures = UDP_FAILURES;
+    }
+
+    /// Probes a member at once, for example because a connection to it has ended.
+    pub fn doubt(&mut self, member: &ServerId, now: Time) {
+        self.advance(now);
+        if let Some(member) =
+            self.members.get(member).filter(|it| it.state < State::Refused && *member != self.own.server_id)
+        {
+            self.probe_over_tcp(Arc::clone(member), None);
+        }
+    }
+
+    pub(super) fn start_probing(&mut self) {
+        if self.probes.next_period.is_none() && self.members.live() > 1 {
+            let phase = Duration::from_micros(1 + self.rng.below(micros(self.timing.period)));
+            (self.probes.next_period, self.probes.periods) =
+                (Some(self.clock + phase), self.rng.below(RECONNECT_PERIODS));
+        }
+    }
+
+    /// Notes that another node has a member as `TIMEOUT` that is live here.
+    pub(super) fn verify_later(&mut self, rumor: Rumor) {
+        let unverified = &mut self.probes.unverified;
+        unverified.retain(|known| known.server_id != rumor.server_id);
+        // In a random order, so that the nodes share the work.
+        let at = self.rng.below(unverified.len() as u64 + 1) as usize;
+        unverified.insert(at, Rumor { profile: None, ..rumor });
+        unverified.truncate(MAX_UNVERIFIED);
+    }
+
+    pub(super) fn run_probes(&mut self) {
+        while let Some((&number, probe)) = self.probes.running.iter_mut().find(|(_, probe)| probe.due <= self.clock) {
+            if !matches!(probe.stage, Stage::Direct) {
+                self.fail_probe(number, State::Suspect);
+                continue;
+            }
+            (probe.stage, probe.due) = (Stage::Indirect, self.clock + self.timing.period);
+            let target = Arc::clone(&probe.target);
+            for relay in self.others(RELAYS, Some(&target)) {
+                let packet = self.packet(Kind::Relay, relay.profile.run, number);
+                self.send(&relay, Packet { target: Some(target.server_id.clone()), ..packet });
+            }
+            let ping = self.ping(&target, number);
+            self.send_over_tcp(&target, ping, Purpose::Probe(number));
+        }
+        if self.probes.next_period.is_some_and(|due| due <= self.clock) {
+            self.begin_period();
+        }
+    }
+
+    /// Up to `count` other `ALIVE` members, at random.
+    pub(super) fn others(&mut self, count: usize, except: Option<&Member>) -> Vec<Arc<Member>> {
+        let is_other = |id: &ServerId| *id != self.own.server_id && except.is_none_or(|it| it.server_id != *id);
+        self.members.sample(count, &mut self.rng, |it| it.state == State::Alive && is_other(&it.server_id))
+    }
+
+    /// Whether all members of a large cluster are alive, and there is nothing to spread or to repair.
+    fn is_calm(&self) -> bool {
+        let is_idle = self.agenda.is_empty() && self.probes.unverified.is_empty() && self.rumors.deadline().is_none();
+        is_idle && self.members.live() > FEW_MASTERS && !self.is_repairing()
+    }
+
+    fn begin_period(&mut self) {
+        self.probes.next_period = Some(self.clock + self.timing.period * if self.is_calm() { 4 } else { 1 });
+        self.probes.periods += 1;
+        self.out.notice(Notice::Describe);
+        let target = match self.probes.periods % 2 {
+            0 => self.members.successor(&self.own.server_id),
+            _ => self.others(1, None).pop(),
+        };
+        match target {
+            Some(target) if [&target, &self.own].iter().all(|it| it.profile.address.socket().is_some()) => {
+                let ping = self.begin_probe(&target, Stage::Direct);
+                self.send(&target, ping);
+            }
+            Some(target) => self.probe_over_tcp(target, None),
+            None => {}
+        }
+        for _ in 0..VERIFIED_PER_PERIOD {
+            let Some(rumor) = self.probes.unverified.pop() else { break };
+            let is_open = |it: &&Arc<Member>| it.state == State::Alive && it.incarnation <= rumor.incarnation;
+            if let Some(member) = self.members.get(&rumor.server_id).filter(is_open) {
+                self.probe_over_tcp(Arc::clone(member), Some(rumor));
+            }
+        }
+        if self.probes.periods.is_multiple_of(RECONNECT_PERIODS) {
+            self.reconnect();
+        }
+    }
+
+    fn reconnect(&mut self) {
+        let watched = self.agenda.keys().filter_map(|(_, id)| self.members.get(id));
+        let gone: Vec<_> = watched.filter(|it| it.state == State::Timeout).chain(&self.lost).collect();
+        let drawn = self.rng.below(gone.len().max(self.members.live() / RECONNECTS_PER_MEMBER) as u64);
+        if let Some(member) = gone.get(drawn as usize).copied().cloned() {
+            let ping = self.ping(&member, 0);
+            self.send_over_tcp(&member, ping, Purpose::Reconnect(member.server_id.clone()));
+        }
+    }
+
+    /// Returns the ping to send.
+    fn begin_probe(&mut self, target: &Arc<Member>, stage: Stage) -> Packet {
+        let time = if let Stage::Direct = stage { self.timing.period / 2 } else { self.timing.period * 3 / 2 };
+        self.probes.last_number += 1;
+        let probe = Probe { target: Arc::clone(target), stage, begun: self.clock, due: self.clock + time };
+        self.probes.running.insert(self.probes.last_number, probe);
+        self.ping(target, self.probes.last_number)
+    }
+
+    /// `claim`: what others say about the target, so that it can refute that.
+    pub(super) fn probe_over_tcp(&mut self, target: Arc<Member>, claim: Option<Rumor>) {
+        if self.probes.running.len() < MAX_PROBES {
+            let mut ping = self.begin_probe(&target, Stage::TcpOnly);
+            ping.rumors.extend(claim);
+            self.send_over_tcp(&target, ping, Purpose::Probe(self.probes.last_number));
+        }
+    }
+
+    /// Handles `RELAY`.
+    pub(super) fn probe_for(&mut self, asker: Arc<Member>, relay: &Packet) {
+        let target = relay.target.as_ref().and_then(|target| self.members.get(target)).cloned();
+        // Half of the room stays for this node's own probes.
+        if let Some(target) = target.filter(|_| self.probes.running.len() < MAX_PROBES / 2) {
+            let ping = self.begin_probe(&target, Stage::Relayed(asker, relay.probe));
+            self.send(&target, ping);
+        }
+    }
+
+    /// Handles a datagram `ACK`, from the target or from a relay.
+    pub(super) fn acked(&mut self, ack: &Packet) {
+        self.probes.udp_failures = 0;
+        let Some(probe) = self.probes.running.remove(&ack.probe) else { return };
+        if let Stage::Relayed(asker, number) = probe.stage {
+            let ack = self.packet(Kind::Ack, asker.profile.run, number);
+            self.send(&asker, ack);
+        } else if ack.from == probe.target.server_id {
+            self.contacts.entry(ack.from.clone()).or_default().rtt = Some(self.clock.since(probe.begun));
+            self.compare(&probe.target.profile.address, ack);
+        }
+    }
+
+    pub(super) fn acked_over_tcp(&mut self, number: u64, mut ack: Packet) {
+        // Even a late answer may refute a suspicion.
+        if self.is_from_member(&ack) {
+            self.absorb(&mut ack);
+        }
+        if self.probes.running.get(&number).is_some_and(|probe| probe.target.server_id != ack.from) {
+            return self.fail_probe(number, State::Refused);
+        }
+        let Some(probe) = self.probes.running.remove(&number) else { return };
+        if let Stage::Indirect = probe.stage {
+            self.probes.udp_failures = self.probes.udp_failures.saturating_add(1);
+        }
+        self.compare(&probe.target.profile.address, &ack);
+    }
+
+    pub(super) fn fail_probe(&mut self, number: u64, state: State) {
+        if let Some(probe) = self.probes.running.remove(&number).filter(|it| !matches!(it.stage, Stage::Relayed(..))) {
+            self.merge(Rumor { state, by: Some(self.own.server_id.clone()), ..probe.target.rumor(false) }, true);
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! One peer: what is known about it, and whether it is alive.
+//!
+//! ```text
+//!                 answer                     silent for the timeout
+//!   UNKNOWN ───────────────> ALIVE ────────────────────────────────> TIMEOUT
+//!                            ^  │ goodbye                               │
+//!                            │  └────────> LEFT                         │
+//!                            └── answer ────┴───────────────────────────┘
+//! ```
+
+use std::time::Duration;
+
+use super::heartbeat::Heartbeat;
+use mutirao_wire::time::{Seconds, Time, micros};
+use mutirao_wire::{Address, Learnt, LoadReport, NodeEntry, Presence, Score, ServerId, Status};
+
+/// A new round-trip time has a weight of one part in this many (RFC 6298, section 2).
+const RTT_WEIGHT: u64 = 8;
+
+/// What gossip says about a peer in a large cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Hearsay {
+    pub is_live: bool,
+    pub load: LoadReport,
+}
+
+/// A peer in the registry.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Peer {
+    /// The address at which this node calls it.
+    pub address: Address,
+    pub(crate) learnt: Learnt,
+    /// The id in its last answer.
+    pub server_id: Option<ServerId>,
+    /// What a native peer says about itself.
+    pub presence: Option<Box<Presence>>,
+    pub status: Status,
+    /// Whether this peer is this node itself. If so, it is neither called nor shown.
+    pub is_self: bool,
+    /// The time of its last answer.
+    pub seen: Option<Time>,
+    /// The start of its silence, for the timeout: the last answer, or later if this process was suspended.
+    pub(crate) silent: Time,
+    /// Since when it is not ALIVE.
+    pub(crate) gone: Time,
+    /// The smoothed round-trip time in microseconds.
+    pub(crate) rtt_us: Option<u64>,
+    /// The last problem with this peer, until it answers.
+    pub trouble: Option<String>,
+    /// Whether it accepted the last connection but did not answer the heartbeat.
+    pub(crate) mute: bool,
+    /// The label of a master of generation 2026/2.
+    pub(crate) label: Option<String>,
+    /// Why loans with such a master will fail, although it answers.
+    pub remark: Option<String>,
+    pub(crate) beat: Heartbeat,
+    pub(crate) hearsay: Option<Hearsay>,
+    /// When the registry checks it next. Always equal to its time in the registry's agenda.
+    pub(crate) armed: Time,
+}
+
+impl Peer {
+    pub(crate) fn new(address: Address, learnt: Learnt, beat: Heartbeat, now: Time) -> Peer {
+        Peer {
+            address,
+            learnt,
+            server_id: None,
+            presence: None,
+            status: Status::Unknown,
+            is_self: false,
+            seen: None,
+            silent: now,
+            gone: now,
+            rtt_us: None,
+            trouble: None,
+            mute: false,
+            label: None,
+            remark: None,
+            beat,
+            hearsay: None,
+            armed: Time::FAR,
+        }
+    }
+
+    /// Records an answer that came `rtt` after its request. Returns whether the peer was not ALIVE before.
+    pub(crate) fn answered(&mut self, rtt: Duration, now: Time) -> bool {
+        let sample = micros(rtt);
+        // The last sample of a spared peer may be minutes old.
+        self.rtt_us = Some(match self.rtt_us.filter(|_| !self.beat.is_spared()) {
+            None => sample,
+            Some(old) => (old.saturating_mul(RTT_WEIGHT - 1).saturating_add(sample)) / RTT_WEIGHT,
+        });
+        (self.seen, self.silent, self.trouble, self.mute) = (Some(now), now, None, false);
+        (self.label, self.remark) = (None, None);
+        std::mem::replace(&mut self.status, Status::Alive) != Status::Alive
+    }
+
+    /// Spares it the heartbeats if gossip agrees with its status. The load is then that of gossip, because one from a rare
+    /// heartbeat would stay long after it has changed.
+    pub(crate) fn follow_hearsay(&mut self) {
+        let agreed = self.hearsay.filter(|it| !self.is_self && it.is_live == (self.status == Status::Alive));
+        self.beat.spare(agreed.map(|it| it.is_live));
+        if let (Some(hearsay), Some(presence)) = (agreed, &mut self.presence) {
+            presence.load = hearsay.load;
+        }
+    }
+
+    /// Whether it has not identified itself as a native node.
+    pub fn is_stranger(&self) -> bool {
+        self.presence.is_none()
+    }
+
+    /// Whether it is a configured peer that accepts connections but has never answered a heartbeat. It may still
+    /// understand other messages.
+    pub(crate) fn answers_no_heartbeat(&self) -> bool {
+        self.mute && self.learnt == Learnt::Configured && self.server_id.is_none() && !self.is_self
+    }
+
+    /// Records that the peer is gone, with this status.
+    pub(crate) fn lost(&mut self, status: Status, now: Time) {
+        debug_assert_ne!(status, Status::Alive);
+        self.gone = now;
+        self.status = status;
+    }
+
+    /// When its silence makes it TIMEOUT.
+    pub(crate) fn timeout_due(&self, timeout: Duration) -> Time {
+        let is_asked = !self.beat.is_quiet() && !self.beat.is_spared();
+        if self.status == Status::Alive && is_asked { self.silent + timeout } else { Time::FAR }
+    }
+
+    /// When to forget it. Only discovered peers that are not ALIVE are forgotten.
+    pub(crate) fn forget_due(&self, forget: Duration) -> Time {
+        let may = self.learnt != Learnt::Configured && self.status != Status::Alive;
+        if may { self.gone + forget } else { Time::FAR }
+    }
+
+    /// When the registry must check it next.
+    pub(crate) fn due(&self, timeout: Duration, forget: Duration) -> Time {
+        self.timeout_due(timeout).min(self.forget_due(forget)).min(self.beat.deadline())
+    }
+
+    /// Its key in the registry: its id, or its address if the id is unknown.
+    pub(crate) fn key(&self) -> String {
+        self.server_id.as_ref().map_or_else(|| self.address.to_string(), |id| id.as_str().to_owned())
+    }
+
+    pub(crate) fn view(&self, timeout: Duration, now: Time) -> NodeEntry {
+        let presence = self.presence.as_deref();
+        let load = presence.map(|presence| presence.load);
+        let rtt = self.rtt_us.map(Duration::from_micros);
+        NodeEntry {
+            key: self.key(),
+            server_id: self.server_id.clone(),
+            name: presence.map(|presence| presence.name.clone()).or_else(|| self.label.clone()),
+            address: self.address.clone(),
+            role: presence.map(|presence| presence.role),
+            group: presence.map(|presence| presence.group.clone()),
+            group_id: presence.and_then(|presence| presence.group_presence.group_id.clone()),
+            leads: presence
+                .is_some_and(|presence| presence.group_presence.leader.as_ref() == Some(&presence.server_id)),
+            status: self.status,
+            last_seen: self.seen.map(|seen| now.since(seen)),
+            rtt,
+            load,
+            score: load.zip(rtt).map(|(load, rtt)| Score::of(load.cpu, rtt)),
+            learnt: self.learnt,
+            reason: self.reason(timeout, now),
+        }
+    }
+
+    /// Explains its status in one sentence.
+    fn reason(&self, timeout: Duration, now: Time) -> String {
+        let since = self.seen.map(|seen| Seconds(now.since(seen)));
+        let trouble = match (&self.trouble, self.beat.link()) {
+            (Some(trouble), _) => trouble.as_str(),
+            (None, Some(_)) => "connecting",
+            (None, None) => "not called yet",
+        };
+        match (self.status, since) {
+            (Status::Alive, Some(_)) if self.beat.is_quiet() => {
+                "connected; it gets no heartbeats, because it answers them with tasks".to_owned()
+            }
+            // Any answer shows that a foreign program is alive. Users see what is wrong with it.
+            (Status::Alive, Some(since)) if self.is_stranger() && self.trouble.is_some() => {
+                format!("answered {since} s ago; {trouble}")
+            }
+            (Status::Alive, Some(since)) => match &self.remark {
+                Some(remark) => format!("answered {since} s ago; {remark}"),
+                None => format!("answered {since} s ago"),
+            },
+            (Status::Timeout, Some(since)) => {
+                format!("no answer for {since} s, the timeout is {} s; {trouble}", Seconds(timeout))
+            }
+            (Status::Left, _) => format!("said goodbye {} s ago", Seconds(now.since(self.gone))),
+            _ => format!("has never answered; {trouble}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn second(n: u64) -> Time {
+        Time::ZERO + Duration::from_secs(n)
+    }
+
+    fn peer() -> Peer {
+        let timeout = Duration::from_secs(6);
+        let beat = Heartbeat::new(Duration::from_secs(2), timeout, Time::ZERO);
+        Peer::new("127.0.0.1:9102".parse().unwrap(), Learnt::Configured, beat, Time::ZERO)
+    }
+
+    #[test]
+    fn the_round_trip_is_smoothed_by_an_eighth() {
+        let mut peer = peer();
+        assert!(peer.answered(Duration::from_millis(80), second(1)));
+        assert_eq!(peer.rtt_us, Some(80_000), "the first sample stands alone");
+        assert!(!peer.answered(Duration::from_millis(160), second(2)));
+        assert_eq!(peer.rtt_us, Some(90_000));
+        peer.answered(Duration::from_millis(10), second(3));
+        assert_eq!(peer.rtt_us, Some(80_000));
+    }
+
+    #[test]
+    fn each_status_has_its_own_true_reason() {
+        let timeout = Duration::from_secs(6);
+        let mut peer = peer();
+        assert_eq!(peer.reason(timeout, second(0)), "has never answered; not called yet");
+        peer.trouble = Some("connection refused".to_owned());
+        assert_eq!(peer.reason(timeout, second(0)), "has never answered; connection refused");
+        peer.answered(Duration::ZERO, second(1));
+        assert_eq!(peer.reason(timeout, second(3)), "answered 2.0 s ago");
+        peer.lost(Status::Timeout, second(7));
+        peer.trouble = Some("connection refused".to_owned());
+        let expected = "no answer for 7.0 s, the timeout is 6.0 s; connection refused";
+        assert_eq!(peer.reason(timeout, second(8)), expected);
+        peer.lost(Status::Left, second(9));
+        assert_eq!(peer.reason(timeout, second(12)), "said goodbye 3.0 s ago");
+    }
+
+    #[test]
+    fn only_who_was_learnt_and_is_gone_is_forgotten_counted_from_when_it_went() {
+        let forget = Duration::from_secs(600);
+        let mut peer = peer();
+        assert_eq!(peer.forget_due(forget), Time::FAR, "configured");
+        peer.learnt = Learnt::Heartbeat;
+        assert_eq!(peer.forget_due(forget), second(600));
+        peer.answered(Duration::ZERO, second(1));
+        assert_eq!(peer.forget_due(forget), Time::FAR, "ALIVE");
+        peer.lost(Status::Timeout, second(7));
+        assert_eq!(peer.forget_due(forget), second(607));
+    }
+}

@@ -1,0 +1,117 @@
+//! The proxy's own routes: its status, its metrics, its page, and changes to its backends. Nothing here blocks.
+//! `docs/proxy-operations.md` describes them for users.
+
+mod report;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{ChangeError, LocalRoutes, Shared};
+use mutirao_auth::Secret;
+use mutirao_http::framing::Head;
+use mutirao_http::gate::{Gate, write_last};
+use mutirao_http::{JSON, Response, asset, proxy_page};
+use mutirao_net::metrics::Metrics;
+use mutirao_net::wall_clock;
+use mutirao_wire::{ErrorCode, Permission};
+
+pub struct Admin {
+    shared: Arc<Shared>,
+    gate: Gate,
+}
+
+enum Resource {
+    Status,
+    Metrics,
+    Backends,
+    Document(Response),
+}
+
+impl Resource {
+    fn at(path: &str) -> Option<Resource> {
+        Some(match path.strip_prefix("/proxy")? {
+            "/status" => Resource::Status,
+            "/metrics" => Resource::Metrics,
+            "/backends" => Resource::Backends,
+            "/" => Resource::Document(proxy_page()),
+            other => Resource::Document(asset(other)?),
+        })
+    }
+}
+
+/// The body of `POST /proxy/backends`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "an object with `action` and `url`")]
+struct Change {
+    action: String,
+    url: String,
+    weight: Option<u32>,
+    route: Option<String>,
+}
+
+impl Admin {
+    /// Without a secret, it serves only callers on this machine.
+    pub fn new(shared: Arc<Shared>, secret: Option<Secret>) -> Admin {
+        Admin { shared, gate: Gate::new(secret) }
+    }
+
+    fn handle(&self, head: &Head<'_>, body: &[u8], peer: IpAddr) -> Result<Response, Response> {
+        let resource = Resource::at(head.path).ok_or_else(|| Response::refusal(404, "the proxy has no such page"))?;
+        let (permission, methods) = match resource {
+            Resource::Backends => (Permission::Admin, "POST"),
+            _ => (Permission::Read, "GET, HEAD"),
+        };
+        self.gate.admit(head, peer, permission, wall_clock())?;
+        if methods.split(", ").all(|method| method != head.method) {
+            return Err(Response::refusal(405, format!("`{}` allows only {methods}", head.path)).with("Allow", methods));
+        }
+        let now = Instant::now();
+        Ok(match resource {
+            Resource::Status => {
+                let status = report::status(&self.shared, self.gate.is_protected(), now);
+                Response::new(JSON, format!("{status:#}\n").into_bytes())
+            }
+            Resource::Metrics => Response::new(Metrics::CONTENT_TYPE, report::metrics(&self.shared, now).into_bytes()),
+            Resource::Backends => self.change(body, peer, now)?,
+            Resource::Document(document) => document,
+        })
+    }
+
+    fn change(&self, body: &[u8], peer: IpAddr, now: Instant) -> Result<Response, Response> {
+        let refusal = |code, cause: &str| Response::error(code, format!("{cause}; nothing was changed"));
+        let Change { action, url, weight, route } = serde_json::from_slice(body).map_err(|error| {
+            let code = if error.is_data() { ErrorCode::BadField } else { ErrorCode::BadJson };
+            refusal(code, &format!("the body is invalid: {error}"))
+        })?;
+        let changed = match &*action {
+            "add" => self.shared.add(route.as_deref(), &url, weight),
+            "drain" | "remove" if weight.is_some() || route.is_some() => {
+                Err(ChangeError::Invalid(format!("{action} applies to all routes, and takes no `route` or `weight`")))
+            }
+            "drain" => self.shared.drain(&url),
+            "remove" => self.shared.remove(&url),
+            _ => Err(ChangeError::Invalid("`action` is unknown; expected add, drain or remove".to_owned())),
+        };
+        let backend = changed.map_err(|error| match error {
+            ChangeError::Unknown(cause) => Response::refusal(404, cause),
+            ChangeError::Invalid(cause) => refusal(ErrorCode::BadField, &cause),
+        })?;
+        log::info!("{peer} asked to {action} backend {}", backend.url);
+        Ok(Response::json(&json!({ "url": backend.url, "backend": backend.report(now) })))
+    }
+}
+
+impl LocalRoutes for Admin {
+    fn serves(&self, path: &str) -> bool {
+        Resource::at(path).is_some()
+    }
+
+    fn respond(&self, head: &Head<'_>, body: &[u8], peer: IpAddr, _encrypted: bool, out: &mut Vec<u8>) {
+        let (Ok(response) | Err(response)) = self.handle(head, body, peer);
+        write_last(response, head, wall_clock(), out);
+    }
+}

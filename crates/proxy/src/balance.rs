@@ -1,0 +1,155 @@
+//! The algorithms that choose a backend. They know only numbers, and the same seed gives the same choices.
+
+use std::net::IpAddr;
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+use mutirao_machine::rng::Rng;
+
+/// Added to a score of the registry, so that the noise between idle machines does not count.
+const BASE_SCORE: f64 = 10.0;
+
+/// Added to a latency in microseconds, for the same reason.
+const BASE_LATENCY: f64 = 1000.0;
+
+/// With `least_score`, the worst backend keeps this share of the traffic of the best, so that its recovery is noticed.
+const LEAST_SHARE: f64 = 0.01;
+
+/// How a route chooses among its healthy backends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[value(rename_all = "snake_case")]
+pub enum Algorithm {
+    /// Each in turn, whatever its weight
+    #[default]
+    RoundRobin,
+    /// The one with the fewest running requests
+    LeastConnections,
+    /// Always the same one for a client's address
+    IpHash,
+    /// Each in turn, as often as its weight says
+    Weighted,
+    /// Mostly those with a low score in the registry, or else with a low latency
+    LeastScore,
+    /// The less busy of two random ones
+    P2c,
+}
+
+/// A backend that may get the request.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Candidate {
+    /// Its place in the route.
+    pub(super) index: usize,
+    pub(super) id: u64,
+    /// Above 0, and already reduced by slow start.
+    pub(super) weight: f64,
+    pub(super) active: u32,
+    pub(super) score: Option<f64>,
+    /// A moving average in microseconds.
+    pub(super) latency: Option<f64>,
+}
+
+impl Candidate {
+    fn load(&self) -> f64 {
+        f64::from(self.active) / self.weight
+    }
+}
+
+/// What a route remembers between two choices.
+pub(super) struct Balancer {
+    /// The caller fills this before each choice. It is kept here so that nothing is allocated.
+    pub(super) candidates: Vec<Candidate>,
+    /// For each backend of the route, how far it is behind its share.
+    credits: Vec<f64>,
+    rng: Rng,
+}
+
+impl Balancer {
+    pub(super) fn new(backends: usize, seed: u64) -> Balancer {
+        Balancer { candidates: Vec::with_capacity(backends), credits: vec![0.0; backends], rng: Rng::new(seed) }
+    }
+
+    /// The `index` of the chosen candidate. `None` if there are none.
+    pub(super) fn choose(&mut self, algorithm: Algorithm, client: IpAddr) -> Option<usize> {
+        match algorithm {
+            Algorithm::RoundRobin | Algorithm::Weighted => self.in_turn(),
+            Algorithm::LeastConnections => {
+                let least = self.candidates.iter().map(Candidate::load).reduce(f64::min)?;
+                self.candidates.retain(|it| it.load() <= least);
+                self.in_turn()
+            }
+            Algorithm::IpHash => self.rendezvous(client),
+            Algorithm::LeastScore => self.by_score(),
+            Algorithm::P2c => {
+                let first = self.draw()?;
+                Some(self.draw().filter(|second| second.load() < first.load()).unwrap_or(first).index)
+            }
+        }
+    }
+
+    /// Smooth weighted round robin: the turns of a heavy backend are spread between those of the others.
+    fn in_turn(&mut self) -> Option<usize> {
+        let (mut best, mut total) = (self.candidates.first()?.index, 0.0);
+        for candidate in &self.candidates {
+            self.credits[candidate.index] += candidate.weight;
+            total += candidate.weight;
+            if self.credits[candidate.index] > self.credits[best] {
+                best = candidate.index;
+            }
+        }
+        self.credits[best] -= total;
+        Some(best)
+    }
+
+    /// Weighted rendezvous hashing. A rank depends only on the client and one backend, so other backends may come and go.
+    fn rendezvous(&self, client: IpAddr) -> Option<usize> {
+        let bits = match client {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
+            IpAddr::V6(ip) => ip.to_bits(),
+        };
+        let client = mix(mix((bits >> 64) as u64) ^ bits as u64);
+        let ranks = self.candidates.iter().map(|it| (fraction(mix(client ^ it.id)).ln() / it.weight, it.index));
+        ranks.max_by(|one, other| one.0.total_cmp(&other.0)).map(|(_, index)| index)
+    }
+
+    /// Half the cost gets four times the traffic. Scores are seconds old, so always taking the best would overload it.
+    fn by_score(&mut self) -> Option<usize> {
+        let mean = |value: fn(&Candidate) -> Option<f64>| {
+            let values = self.candidates.iter().filter_map(value);
+            values.clone().sum::<f64>() / values.count().max(1) as f64
+        };
+        let (score, latency) = (mean(|it| it.score), mean(|it| it.latency));
+        // Relative to their means, scores and latencies can be compared.
+        let cost = |it: &Candidate| match it.score {
+            Some(own) => (own + BASE_SCORE) / (score + BASE_SCORE),
+            None => (it.latency.unwrap_or(latency) + BASE_LATENCY) / (latency + BASE_LATENCY),
+        };
+        let least = self.candidates.iter().map(cost).reduce(f64::min)?;
+        for candidate in &mut self.candidates {
+            candidate.weight *= (least / cost(candidate)).powi(2).max(LEAST_SHARE) / (1.0 + candidate.load());
+        }
+        self.draw().map(|it| it.index)
+    }
+
+    /// Takes out a random candidate, in proportion to the weights.
+    fn draw(&mut self) -> Option<Candidate> {
+        let last = self.candidates.len().checked_sub(1)?;
+        let mut left = fraction(self.rng.next()) * self.candidates.iter().map(|it| it.weight).sum::<f64>();
+        let at = self.candidates.iter().position(|it| {
+            left -= it.weight;
+            left < 0.0
+        });
+        Some(self.candidates.swap_remove(at.unwrap_or(last)))
+    }
+}
+
+/// A hash that is the same in every process.
+pub(super) fn mix(bits: u64) -> u64 {
+    Rng::new(bits).next()
+}
+
+/// A number from 0 to 1.
+fn fraction(bits: u64) -> f64 {
+    (bits >> 11) as f64 / (1_u64 << 53) as f64
+}

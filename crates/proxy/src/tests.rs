@@ -1,0 +1,210 @@
+//! The algorithms, health, routes and cookies, without sockets.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clap::ValueEnum;
+
+use super::balance::{Algorithm, Balancer, Candidate};
+use super::health::{Health, Input, Standing};
+use super::table::NoBackend;
+use super::{Checks, Config, RouteConfig, Shared};
+use mutirao_auth::Secret;
+use mutirao_http::framing::{Head, field_space};
+
+const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+fn weighing(weights: &[f64]) -> Vec<Candidate> {
+    let candidate = |(index, &weight)| Candidate { index, id: index as u64, weight, ..Candidate::default() };
+    weights.iter().enumerate().map(candidate).collect()
+}
+
+/// The choices for 12,000 neighbouring clients. `holds`: no request ends.
+fn choices(algorithm: Algorithm, candidates: &[Candidate], holds: bool) -> Vec<usize> {
+    let (mut balancer, mut candidates) = (Balancer::new(10, 7), candidates.to_vec());
+    let choose = |client| {
+        balancer.candidates.clone_from(&candidates);
+        let index = balancer.choose(algorithm, Ipv4Addr::from_bits(client).into()).unwrap();
+        if holds {
+            candidates[index].active += 1;
+        }
+        index
+    };
+    (0..12_000).map(choose).collect()
+}
+
+/// Each count must be within `sigmas` standard deviations of what independent draws in these proportions would give.
+#[track_caller]
+fn assert_shares(choices: &[usize], parts: &[f64], sigmas: f64) {
+    for (index, part) in parts.iter().enumerate() {
+        let (share, count) = (part / parts.iter().sum::<f64>(), choices.iter().filter(|it| **it == index).count());
+        let mean = share * choices.len() as f64;
+        assert!((count as f64 - mean).abs() <= sigmas * (mean * (1.0 - share)).sqrt(), "{index}: {count} for {mean}");
+    }
+}
+
+#[test]
+fn idle_backends_get_traffic_by_weight() {
+    for algorithm in Algorithm::value_variants() {
+        for weights in [[1.0; 4], [4.0, 2.0, 1.0, 0.1]] {
+            assert_shares(&choices(*algorithm, &weighing(&weights), false), &weights, 4.0);
+        }
+    }
+}
+
+#[test]
+fn turns_are_exact_and_smooth() {
+    for algorithm in [Algorithm::RoundRobin, Algorithm::LeastConnections] {
+        assert!(choices(algorithm, &weighing(&[1.0; 3]), false).chunks(3).all(|it| it == [0, 1, 2]));
+    }
+    let turns = choices(Algorithm::Weighted, &weighing(&[5.0, 1.0, 1.0]), false);
+    assert!(turns.chunks_exact(7).all(|it| it == [0, 0, 1, 0, 2, 0, 0]));
+}
+
+#[test]
+fn running_requests_are_spread_far_more_evenly_than_by_chance() {
+    for algorithm in [Algorithm::LeastConnections, Algorithm::P2c] {
+        let mut candidates = weighing(&[1.0, 1.0, 1.0, 2.0]);
+        assert_shares(&choices(algorithm, &candidates, true), &[1.0, 1.0, 1.0, 2.0], 0.1);
+        candidates[1].active = 1;
+        assert!(!choices(algorithm, &candidates, false).contains(&1));
+    }
+}
+
+#[test]
+fn removing_one_of_n_backends_moves_only_its_clients_and_spreads_them() {
+    for n in [2, 5, 10] {
+        let (mut parts, all) = (vec![1.0; n], weighing(&vec![1.0; n]));
+        let [before, after] = [&all[..], &all[1..]].map(|it| choices(Algorithm::IpHash, it, false));
+        assert_shares(&before, &parts, 4.0);
+        let (from, to): (Vec<_>, Vec<_>) = before.into_iter().zip(after).filter(|(from, to)| from != to).unzip();
+        assert!(from.iter().all(|it| *it == 0));
+        parts[0] = 0.0;
+        assert_shares(&to, &parts, 4.0);
+    }
+}
+
+#[test]
+fn least_score_prefers_the_best_without_herding() {
+    let mut all = weighing(&[1.0; 3]);
+    [all[0].latency, all[1].latency, all[2].latency] = [1e3, 3e3, 1e6].map(Some);
+    assert_shares(&choices(Algorithm::LeastScore, &all, false), &[100.0, 25.0, 1.0], 4.0);
+    [all[0].score, all[1].score, all[2].score] = [70.0, 30.0, 10.0].map(Some);
+    assert_shares(&choices(Algorithm::LeastScore, &all, false), &[1.0, 4.0, 16.0], 4.0);
+    all[2].active = 7;
+    assert_shares(&choices(Algorithm::LeastScore, &all, false), &[1.0, 4.0, 2.0], 4.0);
+}
+
+#[test]
+fn checks_rise_and_fall_and_only_a_return_is_slow() {
+    let (mut health, now) = (Health::new(Checks::default(), false), Instant::now());
+    let (pass, fail, up, down) = (Input::CheckPassed, Input::CheckFailed("refused"), Standing::Up(1.0), Standing::Down);
+    let start = [(fail, down, 1), (pass, up, 10), (fail, up, 1), (pass, up, 10), (fail, up, 1), (fail, down, 1)];
+    let back = [(pass, down, 1), (fail, down, 1), (pass, down, 1), (pass, Standing::Up(0.1), 10)];
+    for (input, standing, wait) in start.into_iter().chain(back) {
+        health.handle(input, now);
+        assert_eq!((health.standing(now), health.next_check(now).as_secs()), (standing, wait));
+    }
+    assert_eq!([2500, 5000].map(|ms| health.standing(now + Duration::from_millis(ms))), [Standing::Up(0.5), up]);
+}
+
+#[test]
+fn ejections_double_until_a_request_succeeds() {
+    let (mut health, mut now) = (Health::new(Checks::default(), false), Instant::now());
+    health.handle(Input::CheckPassed, now);
+    for lengths in [&[0, 0][..], &[0, 0, 1, 2, 4, 8, 16, 30, 30], &[0, 0, 1]] {
+        for seconds in lengths {
+            let began = now;
+            health.handle(Input::RequestFailed("reset"), now);
+            while health.standing(now) == Standing::Ejected {
+                health.handle(Input::RequestFailed("reset"), now);
+                health.handle(Input::CheckPassed, now);
+                now += Duration::from_secs(1);
+            }
+            assert_eq!((now - began).as_secs(), *seconds);
+        }
+        health.handle(Input::RequestSucceeded, now);
+    }
+    assert_eq!(health.ejections, 8);
+}
+
+/// A route named by its host and path. It has no active checks, so nothing connects to its backends.
+fn route(name: &str) -> RouteConfig {
+    let (host, path) = name.split_at(name.find('/').unwrap_or(name.len()));
+    RouteConfig {
+        name: name.to_owned(),
+        host: host.to_owned(),
+        path: path.to_owned(),
+        backends: ["127.0.0.1:1", "127.0.0.1:2"].map(|it| it.parse().unwrap()).into(),
+        checks: Checks { path: None, ..Checks::default() },
+        ..RouteConfig::default()
+    }
+}
+
+fn shared(routes: &[RouteConfig]) -> Arc<Shared> {
+    Shared::new(Config { routes: routes.into(), ..Config::default() }).unwrap()
+}
+
+#[test]
+fn the_most_specific_route_wins_and_no_path_escapes_it() {
+    let table = shared(&["", "/api", "/api/v2", "*.test", "a.test/b"].map(route)).table();
+    let name = |host, path| table.route(host, path).map(|it| it.name.as_str());
+    for path in ["/api", "/api/", "/api/v22", "//api", "/%61pi/x", "/api/.../..x/.git"] {
+        assert_eq!(name("x", path), Some("/api"), "{path}");
+    }
+    for path in ["/api/../x", "/x/../api", "/./api", "/api/%2e%2E", "/api/..%2fx", "/api/a\\..\\x", "/api/..;/x"] {
+        assert_eq!(name("x", path), None, "{path}");
+    }
+    assert_eq!([name("test", "/apiary"), name("", "*"), name("x", "/api/v2/a")], ["", "", "/api/v2"].map(Some));
+    assert_eq!(name("A.Test.", "/b"), Some("a.test/b"));
+    assert_eq!([name("a.test", "/api"), name("c.b.test", "/../b")], [Some("*.test"); 2]);
+}
+
+#[test]
+fn ejected_backends_are_the_last_resort_and_drained_ones_are_none() {
+    let shared = shared(&[RouteConfig { max_connections: Some(1), ..route("") }]);
+    let (table, now) = (shared.table(), Instant::now());
+    let pick = |pinned, tried: &[u64]| table.routes[0].pick(CLIENT, pinned, tried, now).map(|it| it.id);
+    let [one, other] = &table.backends[..] else { panic!("the route has two backends") };
+    let held = one.lease(1);
+    assert_eq!([pick(None, &[]), pick(Some(one.id), &[])], [Ok(other.id), Err(NoBackend::Busy)]);
+    (0..3).for_each(|_| other.failed("reset", now));
+    assert_eq!([pick(None, &[]), pick(None, &[one.id])], [Err(NoBackend::Busy), Ok(other.id)]);
+    drop(held);
+    assert_eq!(pick(Some(other.id), &[]), Ok(one.id));
+    shared.drain(&one.url).unwrap();
+    assert_eq!(pick(Some(one.id), &[]), Ok(other.id));
+    shared.drain(&other.url).unwrap();
+    assert_eq!(pick(None, &[]), Err(NoBackend::None("all backends are draining")));
+}
+
+#[test]
+fn a_reload_keeps_counters_and_the_changes_of_the_operator() {
+    let (shared, now) = (shared(&[route("")]), Instant::now());
+    let drained = shared.drain("127.0.0.1:1").unwrap();
+    (1..=100).for_each(|ms| drained.responded(200, Duration::from_millis(ms), now));
+    shared.remove("127.0.0.1:2").unwrap();
+    shared.add(None, "127.0.0.1:3", Some(4)).unwrap();
+    shared.add(None, "127.0.0.1:3", None).unwrap();
+    shared.reload(Config { routes: vec![route("")], ..Config::default() }).unwrap();
+    let table = shared.table();
+    let reports: Vec<_> = table.backends.iter().map(|it| it.report(now)).collect();
+    let seen: Vec<_> = reports.iter().map(|it| (&*it.state, it.weight, it.latency_ms.map(|it| it.p99))).collect();
+    assert_eq!(seen, [("draining", 1, Some(99.0)), ("healthy", 4, None)]);
+    shared.add(None, "127.0.0.1:2", None).unwrap();
+    assert_eq!(shared.table().backends.len(), 3);
+}
+
+#[test]
+fn a_cookie_is_valid_for_one_key_and_one_route() {
+    let sticky = |name, key| shared(&[RouteConfig { sticky: Secret::new([key; 32]).ok(), ..route(name) }]).table();
+    let (table, mut line) = (sticky("/a", b'k'), Vec::new());
+    table.routes[0].write_cookie(&table.backends[1], true, &mut line);
+    let cookie = line.strip_prefix(b"Set-Cookie: ").unwrap().strip_suffix(b"; Path=/a; HttpOnly; Secure\r\n").unwrap();
+    let request = [b"GET / HTTP/1.0\r\nCookie: a=\xff; SERVERID=; SERVERID=a_b_c; ", cookie, b"\r\n\r\n"].concat();
+    let mut space = field_space();
+    let head = Head::parse(&request, &mut space).unwrap().unwrap();
+    let pins = [("/a", b'k'), ("/b", b'k'), ("/a", b'x')].map(|(name, key)| sticky(name, key).routes[0].pinned(&head));
+    assert_eq!(pins, [Some(table.backends[1].id), None, None]);
+}

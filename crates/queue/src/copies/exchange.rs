@@ -1,0 +1,304 @@
+//! Sends and receives `COPY`. A request is answered when all its jobs are on the receiver's disk.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::partner::{Flight, Partner, Push, Stage};
+use super::{Copies, Notice};
+use crate::queue::{Merged, Queue};
+use mutirao_machine::links::Reply;
+use mutirao_machine::{Effect, JobNumber, LogLevel};
+use mutirao_wire::files::is_optional;
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Address, Body, COPY_JOBS, COPY_ROOM, CopyAnswer, CopyRequest, JobCopy, JobId, JobStatus, MAX_MEMBERS, MAX_QUOTE,
+    Original, ServerId, ServiceName, literal, quote,
+};
+
+/// The pause after a failed request while jobs wait for the partner.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// A request that waits for the disk: first its new jobs are stored, then the states.
+#[derive(Debug)]
+pub(super) struct Incoming {
+    reply: Reply,
+    jobs: Vec<JobNumber>,
+    /// The states that are not merged yet.
+    states: Vec<(JobNumber, JobCopy)>,
+    missing: bool,
+    indirect: Vec<JobId>,
+}
+
+impl Copies {
+    /// Sends a partner as many changes as fit into a line.
+    pub(super) fn send(&mut self, id: &ServerId, queue: &mut Queue) {
+        let (mut flight, mut jobs, mut room) = (Flight::default(), Vec::new(), COPY_ROOM);
+        let Some(partner) = self.partners.get_mut(id) else { return };
+        let had_news = partner.has_news();
+        while had_news
+            && flight.forget.len() < COPY_JOBS / 4
+            && let Some(job) = partner.forget.pop_first()
+        {
+            // Each character may need an escape.
+            room -= 2 * job.as_str().len() + 3;
+            flight.forget.push(job);
+        }
+        let unsent: Vec<JobNumber> =
+            partner.unsent.iter().copied().take(if had_news { COPY_JOBS } else { 0 }).collect();
+        let mut started = BTreeSet::new();
+        for number in unsent {
+            // A job that is given back must be parked before its primary is told that it waits.
+            if self.unreviewed.contains(&number) {
+                self.review(number, queue);
+            }
+            let Some(partner) = self.partners.get_mut(id) else { return };
+            let Some(shared) = partner.jobs.get(&number).copied() else { continue };
+            let Some(mut copy) = queue.copy_of(number, shared.lacks_spec, self.now) else { continue };
+            copy.from_backup = self.jobs[&number].primary.as_ref() == Some(id);
+            let has_files =
+                |set: &&ServiceName| copy.status.is_ended() || shared.lacks_spec && !is_optional(set.as_str());
+            let files = queue.options_of(number).and_then(|options| options.files.as_ref()).filter(has_files);
+            if let Some(set) = files.filter(|_| shared.stage != Stage::Pushed) {
+                partner.set(number, Stage::Pushing);
+                match partner.pushes.get_mut(set) {
+                    Some(push) if !started.contains(set) => push.later.insert(number),
+                    Some(push) => push.jobs.insert(number),
+                    None => {
+                        let (to, jobs) = (partner.address.clone(), [number].into());
+                        partner.pushes.insert(set.clone(), Push { to: to.clone(), jobs, later: BTreeSet::new() });
+                        self.out.notice(Notice::Push { to, set: set.clone() });
+                        started.insert(set.clone())
+                    }
+                };
+                continue;
+            }
+            let is_partial = copy.fit();
+            let Some(left) = room.checked_sub(copy.size()) else { break };
+            room = left;
+            if !is_partial {
+                partner.set(number, Stage::Flying);
+            }
+            flight.jobs.push(number);
+            jobs.push(copy);
+        }
+        let Some(partner) = self.partners.get_mut(id) else { return };
+        if had_news && jobs.is_empty() && flight.forget.is_empty() && partner.failing.is_none() {
+            return;
+        }
+        self.seq += 1;
+        let (master, address, to) = (self.own_id.clone(), self.address.clone(), id.clone());
+        let (session, seq, forget) = (partner.session, self.seq, flight.forget.clone());
+        let request = Box::new(literal!(CopyRequest { master, address, to, session, seq, forget, jobs }));
+        partner.flight = Some(flight);
+        self.out.notice(Notice::Ask { to: partner.address.clone(), request });
+    }
+
+    /// Takes the outcome of a [`Notice::Push`].
+    pub fn pushed(&mut self, set: &ServiceName, to: &Address, result: Result<(), String>, now: Time) {
+        self.now = now;
+        let is_it = |partner: &Partner| partner.pushes.get(set).is_some_and(|push| push.to == *to);
+        let Some((id, partner)) = self.partners.iter_mut().find(|(_, partner)| is_it(partner)) else { return };
+        let Some(Push { jobs, later, .. }) = partner.pushes.remove(set) else { return };
+        let stage = if result.is_ok() { Stage::Pushed } else { Stage::Dirty };
+        jobs.difference(&later).for_each(|number| partner.advance(*number, Stage::Pushing, stage));
+        later.iter().for_each(|number| partner.advance(*number, Stage::Pushing, Stage::Dirty));
+        if let (id, Err(why)) = (id.clone(), result) {
+            self.refused(&id, format!("its files cannot be copied: {why}"));
+        }
+    }
+
+    /// Takes the outcome of a [`Notice::Ask`].
+    pub fn answered(&mut self, id: &ServerId, answer: Option<Body>, queue: &mut Queue, now: Time) {
+        self.now = now;
+        let Some(partner) = self.partners.get_mut(id) else { return };
+        let Some(flight) = partner.flight.take() else { return };
+        let (answer, refusal) = match answer {
+            Some(Body::CopyAnswer(answer)) if answer.master == *id => (Some(answer.clone()), answer.refused),
+            Some(Body::CopyAnswer(_)) => (None, Some("another master has its address now".to_owned())),
+            Some(Body::Error(error)) if !error.retry => (None, Some(error.detail)),
+            _ => (None, None),
+        };
+        let missing = answer.as_ref().is_some_and(|answer| answer.missing);
+        let is_stored = answer.is_some() && refusal.is_none() && !missing;
+        let indirect: BTreeSet<JobNumber> =
+            answer.iter().flat_map(|answer| &answer.indirect).filter_map(|job| queue.number(job)).collect();
+        for number in &flight.jobs {
+            partner.advance(*number, Stage::Flying, if is_stored { Stage::Synced } else { Stage::Dirty });
+            // A backup never sends descriptions: a job that its primary does not know is forgotten.
+            let is_backup = self.jobs.get(number).is_some_and(|job| job.backups.contains(id));
+            partner.jobs.entry(*number).and_modify(|job| {
+                job.is_indirect = indirect.contains(number);
+                job.lacks_spec = is_backup && !is_stored && (job.lacks_spec || missing);
+            });
+        }
+        if !is_stored {
+            let is_shared = |job: &JobId| queue.number(job).is_some_and(|number| partner.jobs.contains_key(&number));
+            let again: Vec<JobId> = flight.forget.into_iter().filter(|job| !is_shared(job)).collect();
+            partner.forget.extend(again);
+        }
+        let since = partner.failing.map_or(now, |(since, _)| since);
+        let pause = if partner.has_news() { RETRY } else { self.interval / 2 };
+        partner.failing = answer.is_none().then_some((since, now + pause));
+        let is_unreachable = answer.is_none() && since + self.timeout <= now;
+        if std::mem::replace(&mut partner.is_unreachable, is_unreachable) != is_unreachable {
+            self.unreviewed.extend(partner.jobs.keys());
+        }
+        if let Some(answer) = answer {
+            self.hear(id, answer.session);
+        }
+        if let Some(why) = refusal {
+            self.refused(id, why);
+        }
+        flight.jobs.into_iter().for_each(|number| self.review(number, queue));
+    }
+
+    fn refused(&mut self, id: &ServerId, why: String) {
+        let Some(partner) = self.partners.get_mut(id).filter(|partner| partner.refusal.is_none()) else { return };
+        let why = quote(&why, 2 * MAX_QUOTE);
+        if !partner.is_lost {
+            self.out.log_limited(LogLevel::Warn, "refused copies", format!("master {id} stores no copies: {why}"));
+        }
+        partner.refusal = Some((why, self.now + self.timeout));
+        self.unreviewed.extend(partner.jobs.keys());
+    }
+
+    /// A partner has shown that it lives. After an absence or a restart it is told everything again.
+    fn hear(&mut self, id: &ServerId, session: u64) {
+        let Some(partner) = self.partners.get_mut(id) else { return };
+        let was_lost = std::mem::take(&mut partner.is_lost);
+        let is_new = partner.their_session.replace(session).is_some_and(|known| known != session);
+        partner.heard = self.now;
+        if is_new {
+            partner.their_seq = 0;
+        }
+        if was_lost || is_new {
+            (partner.failing, partner.is_unreachable, partner.refusal) = (None, false, None);
+            partner.resend();
+            self.unreviewed.extend(partner.jobs.keys());
+        }
+        if was_lost && !partner.jobs.is_empty() {
+            self.out.log(LogLevel::Info, format!("master {id} is back; comparing {} jobs with it", partner.jobs.len()));
+        }
+    }
+
+    /// Takes a request. Its address must be one that this master can call.
+    pub fn asked(&mut self, reply: Reply, request: CopyRequest, queue: &mut Queue, now: Time) {
+        self.now = now;
+        let CopyRequest { master, address, to, session, seq, forget, jobs, .. } = request;
+        let known = self.partners.get(&master);
+        if to != self.own_id || master == self.own_id {
+            return self.answer(reply, &master, Err("the request is for another master"));
+        } else if known.is_some_and(|partner| seq < partner.their_seq) {
+            return self.answer(reply, &master, Err("a later request has arrived already"));
+        } else if known.is_none() && self.partners.len() >= 2 * MAX_MEMBERS {
+            return self.answer(reply, &master, Err("it shares jobs with too many masters"));
+        }
+        self.partner(&master, &address).address = address.clone();
+        self.hear(&master, session);
+        self.partner(&master, &address).their_seq = seq;
+        if let Some(Incoming { reply, .. }) = self.incoming.remove(&master) {
+            self.out.push(Effect::Unanswered { reply });
+        }
+        forget.iter().for_each(|job| self.forget(&master, job, queue));
+        self.follow(queue);
+        let mut incoming =
+            Incoming { reply, jobs: Vec::new(), states: Vec::new(), missing: false, indirect: Vec::new() };
+        for mut copy in jobs {
+            if let Some(spec) = copy.spec.take().filter(|_| !copy.from_backup && queue.number(&copy.job_id).is_none()) {
+                let (job_id, age) = (copy.job_id.clone(), spec.age);
+                let original = Original { master: master.clone(), address: address.clone(), job_id, age };
+                if let Err(why) = queue.add_copy(original, spec, now) {
+                    return self.answer(incoming.reply, &master, Err(&why));
+                }
+            }
+            match queue.number(&copy.job_id).filter(|number| queue.has_copies(*number)) {
+                Some(number) => {
+                    if !copy.from_backup && queue.original(number).is_some_and(|it| it.master != master) {
+                        incoming.indirect.push(copy.job_id.clone());
+                    }
+                    incoming.jobs.push(number);
+                    incoming.states.push((number, copy));
+                }
+                None if copy.from_backup => _ = self.partner(&master, &address).forget.insert(copy.job_id),
+                None => incoming.missing = true,
+            }
+        }
+        self.incoming.insert(master, incoming);
+    }
+
+    /// Removes a copy on the word of its primary.
+    fn forget(&mut self, from: &ServerId, id: &JobId, queue: &mut Queue) {
+        let Some((number, job)) = queue.number(id).and_then(|it| Some((it, self.jobs.get(&it)?))) else { return };
+        if job.primary.as_ref() != Some(from) {
+            return;
+        }
+        // A new session makes the other masters that count on this copy send the job again.
+        for partner in job.also_from.iter().filter(|id| *id != from) {
+            self.seq += 1;
+            self.partners.entry(partner.clone()).and_modify(|partner| partner.session = self.seq);
+        }
+        queue.remove_copy(number, self.now);
+    }
+
+    /// Takes each waiting request as far as the disk allows.
+    pub(super) fn store_incoming(&mut self, queue: &mut Queue) {
+        let is_stored = |jobs: &[JobNumber], queue: &Queue| -> Result<bool, String> {
+            // A job that is gone was refused by the disk, unless it was simply too old to keep.
+            let mut kept = jobs.iter().filter(|number| queue.has(**number) || queue.is_failing());
+            kept.try_fold(true, |all, number| Ok(queue.is_stored(*number).map_err(str::to_owned)? && all))
+        };
+        for (id, mut incoming) in std::mem::take(&mut self.incoming) {
+            if is_stored(&incoming.jobs, queue) == Ok(true) {
+                incoming.states.drain(..).for_each(|(number, copy)| self.merge(&id, number, copy, queue));
+            }
+            match is_stored(&incoming.jobs, queue) {
+                Ok(false) => _ = self.incoming.insert(id, incoming),
+                Ok(true) => self.answer(incoming.reply, &id, Ok((incoming.missing, incoming.indirect))),
+                Err(why) => self.answer(incoming.reply, &id, Err(&format!("its disk refuses to write: {why}"))),
+            }
+        }
+    }
+
+    fn merge(&mut self, from: &ServerId, number: JobNumber, copy: JobCopy, queue: &mut Queue) {
+        let (Some(job), Some(partner)) = (self.jobs.get_mut(&number), self.partners.get_mut(from)) else { return };
+        let is_primary = job.primary.as_ref() == Some(from);
+        if !copy.from_backup && !is_primary && !job.also_from.contains(from) {
+            job.also_from.push(from.clone());
+        }
+        if copy.from_backup && !is_primary {
+            if !job.backups.contains(from) {
+                job.backups.insert(0, from.clone());
+                partner.forget.remove(&job.id);
+                partner.share(number, Stage::Dirty, false);
+            }
+            job.is_unclaimed = false;
+            partner.jobs.entry(number).and_modify(|job| job.runs = copy.status == JobStatus::Running);
+            // More may follow, and the other jobs should wait for that.
+            self.starting = self.starting.map(|until| until.max(self.now + self.interval));
+        }
+        // Of two results the backup's counts, because it may have reported it while the primary was away. Once the
+        // primary has that, its word counts. Two masters that are each other's backup go by their ids.
+        let is_synced = partner.is_synced(number);
+        let wins_tie = match (copy.from_backup, is_primary) {
+            (true, _) => true,
+            (_, true) => is_synced,
+            _ => !job.backups.contains(from) || *from < self.own_id,
+        };
+        match queue.merge(number, copy, wins_tie, self.now) {
+            // An older state may be on its way to the sender.
+            Merged::Taken => self.tell_all(number, Some(from).filter(|_| is_synced)),
+            Merged::Ahead if is_synced => partner.set(number, Stage::Dirty),
+            _ => {}
+        }
+        self.review(number, queue);
+    }
+
+    /// `outcome`: `MISSING` and `INDIRECT`, or why the request is refused.
+    fn answer(&mut self, reply: Reply, to: &ServerId, outcome: Result<(bool, Vec<JobId>), &str>) {
+        let session = self.partners.get(to).map_or(0, |partner| partner.session);
+        let refused = outcome.as_ref().err().map(|why| (*why).to_owned());
+        let (missing, indirect) = outcome.unwrap_or_default();
+        let answer = literal!(CopyAnswer { master: self.own_id.clone(), session, missing, indirect, refused });
+        self.out.answer(reply, Body::CopyAnswer(Box::new(answer)));
+    }
+}

@@ -1,0 +1,361 @@
+//! Keeps jobs with `COPIES` 2 on two masters, so that the loss of one disk loses nothing.
+//!
+//! The master that has sent a job to another one is its *primary* there, and the receiver is its *backup*. Both send each
+//! other every change (`exchange`), and the queue merges them. For each job, [`Copies::review`] applies these rules:
+//!
+//! - While its primary lives, a copy is parked. When the primary has been silent for the timeout, the job runs here.
+//!   When the primary is back, the job is parked again; an attempt that has begun here goes on.
+//! - A job that may run here has one usable backup. A former backup keeps its copy until the new one has stored it.
+//! - A state is reported only when the other master has it too. If no other master can be used, it is reported all the
+//!   same, but no job is accepted.
+//! - After a restart, jobs wait until their backups have reported, or would have if they lived.
+//!
+//! Only the primary of a copy is stored. Everything else follows from who is heard, so two masters that are cut off from
+//! each other both run a job.
+//!
+//! Inputs are the changes of the queue, requests, answers and ticks. [`Copies::step`] must follow each of them.
+
+mod exchange;
+mod partner;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::queue::Queue;
+use exchange::Incoming;
+use mutirao_machine::{Config, JobNumber, LogLevel, Machine, Outbox};
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{Address, BEING_COPIED, CopyRequest, JobId, ServerId, ServiceName};
+use partner::{Partner, Stage};
+
+/// The most jobs that one step reviews because a partner has come or gone. The next step follows a millisecond later.
+const REVIEW_BATCH: usize = 2000;
+
+/// What [`Copies`] needs from the node.
+#[derive(Debug)]
+pub enum Notice {
+    /// Call [`Copies::step`].
+    Due,
+    /// Send this, and pass the outcome to [`Copies::answered`].
+    Ask { to: Address, request: Box<CopyRequest> },
+    /// Copy these files, and pass the outcome to [`Copies::pushed`].
+    Push { to: Address, set: ServiceName },
+}
+
+/// The other masters that have a job.
+#[derive(Debug)]
+struct Holders {
+    id: JobId,
+    primary: Option<ServerId>,
+    /// The last one is the current backup.
+    backups: Vec<ServerId>,
+    /// Other masters that have sent it too. That happens when two masters have run it at the same time.
+    also_from: Vec<ServerId>,
+    /// It was restored from the disk, and no backup has reported it or stored it since.
+    is_unclaimed: bool,
+}
+
+/// See the documentation of the module.
+#[derive(Debug)]
+pub struct Copies {
+    own_id: ServerId,
+    /// The address of this master for others.
+    address: Address,
+    interval: Duration,
+    timeout: Duration,
+    /// Numbers requests and sessions. It is larger after each restart.
+    seq: u64,
+    jobs: BTreeMap<JobNumber, Holders>,
+    partners: BTreeMap<ServerId, Partner>,
+    incoming: BTreeMap<ServerId, Incoming>,
+    /// The masters that may become backups, the best first.
+    candidates: Vec<(ServerId, Address)>,
+    /// Until when restored jobs wait for their backups.
+    starting: Option<Time>,
+    /// When to look for a backup again, while a job has none.
+    lacking: Option<Time>,
+    unreviewed: BTreeSet<JobNumber>,
+    /// The time of the last step or tick.
+    now: Time,
+    out: Outbox<Notice>,
+}
+
+impl Copies {
+    /// Takes charge of the jobs that the queue has restored.
+    pub fn new(own_id: ServerId, config: &Config, queue: &mut Queue, now: Time) -> Copies {
+        let mut copies = Copies {
+            own_id,
+            address: Address::of(config.bind),
+            interval: config.interval,
+            timeout: config.timeout,
+            seq: u64::from(queue.boot()) << 32,
+            jobs: BTreeMap::new(),
+            partners: BTreeMap::new(),
+            incoming: BTreeMap::new(),
+            candidates: Vec::new(),
+            starting: None,
+            lacking: None,
+            unreviewed: BTreeSet::new(),
+            now,
+            out: Outbox::default(),
+        };
+        for number in queue.take_changed() {
+            copies.starting = Some(now + config.timeout + config.interval);
+            copies.track(number, true, queue);
+            copies.review(number, queue);
+        }
+        copies
+    }
+
+    /// Sets the address of this master, and the masters that may become backups.
+    pub fn set_masters(&mut self, own: Address, candidates: Vec<(ServerId, Address)>) {
+        for (id, address) in &candidates {
+            self.partners.entry(id.clone()).and_modify(|partner| partner.address = address.clone());
+        }
+        (self.address, self.candidates) = (own, candidates);
+    }
+
+    /// The master that the next job is copied to. The error says why there is none.
+    pub fn next_backup(&self) -> Result<&(ServerId, Address), String> {
+        let usable = self.candidates.iter().filter(|(id, _)| self.partners.get(id).is_none_or(Partner::is_usable));
+        let best = usable.min_by_key(|(id, _)| self.partners.get(id).is_some_and(|it| it.failing.is_some()));
+        best.ok_or_else(|| {
+            let refusal = |(id, _): &(ServerId, Address)| Some((id.clone(), self.partners.get(id)?.refusal.as_ref()?));
+            match self.candidates.iter().find_map(refusal) {
+                Some((id, (why, _))) => format!("master {id} stores no copies: {why}"),
+                None => "no other master of this group is ALIVE".to_owned(),
+            }
+        })
+    }
+
+    /// Where else a job is stored, as a clause for people. `None` if it has no copies.
+    pub fn describe(&self, number: JobNumber) -> Option<String> {
+        let job = self.jobs.get(&number)?;
+        let taken = job.primary.as_ref().map(|id| format!("it was taken over from master {id}; ")).unwrap_or_default();
+        Some(match (self.living_primary(job), self.usable_backup(job)) {
+            (Some(id), _) => format!("it is a copy of a job of master {id}"),
+            (_, Some(id)) if self.partners[id].is_synced(number) => format!("{taken}master {id} has a copy"),
+            (_, Some(id)) => format!("{taken}{BEING_COPIED} to master {id}"),
+            _ => format!("{taken}it has no current copy: {}", self.next_backup().err().unwrap_or_default()),
+        })
+    }
+
+    /// Whether a job of this master was restored, and no other master is known to have had it.
+    pub fn is_unconfirmed(&self, number: JobNumber) -> bool {
+        self.jobs.get(&number).is_some_and(|job| job.is_unclaimed && job.primary.is_none())
+    }
+
+    /// Whether changes of jobs are on their way to another master.
+    pub fn is_sending(&self) -> bool {
+        let is_busy = |partner: &Partner| {
+            let is_flying = partner.flight.as_ref().is_some_and(|flight| !flight.jobs.is_empty());
+            is_flying || !partner.unsent.is_empty() || !partner.pushes.is_empty()
+        };
+        self.partners.values().any(|partner| partner.is_usable() && is_busy(partner))
+    }
+
+    /// Follows the queue, and sends what is due.
+    pub fn step(&mut self, queue: &mut Queue, now: Time) {
+        self.now = now;
+        self.follow(queue);
+        self.store_incoming(queue);
+        self.follow(queue);
+        if self.lacking.take_if(|due| *due <= now).is_some() {
+            match self.next_backup() {
+                Ok(_) => self.unreviewed.extend(self.jobs.keys()),
+                Err(_) => self.lacking = Some(now + self.interval),
+            }
+        }
+        for _ in 0..REVIEW_BATCH {
+            let Some(number) = self.unreviewed.first().copied() else { break };
+            self.review(number, queue);
+        }
+        let is_due = |partner: &Partner| partner.next_request(self.interval).is_some_and(|due| due <= now);
+        let due: Vec<ServerId> = self.partners.iter().filter(|(_, it)| is_due(it)).map(|(id, _)| id.clone()).collect();
+        due.iter().for_each(|id| self.send(id, queue));
+    }
+
+    fn follow(&mut self, queue: &mut Queue) {
+        for number in queue.take_changed() {
+            if !queue.has(number) {
+                self.untrack(number);
+            } else if self.jobs.contains_key(&number) {
+                self.tell_all(number, None);
+            } else {
+                self.track(number, false, queue);
+            }
+            self.review(number, queue);
+        }
+    }
+
+    fn track(&mut self, number: JobNumber, is_restored: bool, queue: &Queue) {
+        let original = queue.original(number);
+        if let Some(original) = original {
+            let stage = if is_restored { Stage::Dirty } else { Stage::Synced };
+            self.partner(&original.master, &original.address).share(number, stage, false);
+        }
+        let (id, primary) = (queue.id(number), original.map(|original| original.master.clone()));
+        self.jobs.insert(
+            number,
+            Holders { id, primary, backups: Vec::new(), also_from: Vec::new(), is_unclaimed: is_restored },
+        );
+    }
+
+    fn untrack(&mut self, number: JobNumber) {
+        self.dismiss_backups(number, 0);
+        if let Some(partner) = self.jobs.remove(&number).and_then(|job| self.partners.get_mut(&job.primary?)) {
+            partner.unshare(number);
+        }
+    }
+
+    /// Tells the backups of a job to forget it, except for the last `kept` ones.
+    fn dismiss_backups(&mut self, number: JobNumber, kept: usize) {
+        let Some(job) = self.jobs.get_mut(&number) else { return };
+        for id in job.backups.drain(..job.backups.len().saturating_sub(kept)) {
+            self.partners.entry(id).and_modify(|partner| {
+                partner.unshare(number);
+                partner.forget.insert(job.id.clone());
+            });
+        }
+    }
+
+    /// Has the state of a job sent to all masters that have it, except to the one that it came from.
+    fn tell_all(&mut self, number: JobNumber, source: Option<&ServerId>) {
+        let Some(job) = self.jobs.get(&number) else { return };
+        for id in job.primary.iter().chain(&job.backups).filter(|id| Some(*id) != source) {
+            self.partners.entry(id.clone()).and_modify(|partner| partner.set(number, Stage::Dirty));
+        }
+    }
+
+    fn partner(&mut self, id: &ServerId, address: &Address) -> &mut Partner {
+        self.partners.entry(id.clone()).or_insert_with(|| {
+            self.seq += 1;
+            Partner::new(address.clone(), self.seq, self.now)
+        })
+    }
+
+    fn living_primary<'j>(&self, job: &'j Holders) -> Option<&'j ServerId> {
+        job.primary.as_ref().filter(|id| !self.partners[*id].is_lost)
+    }
+
+    fn usable_backup<'j>(&self, job: &'j Holders) -> Option<&'j ServerId> {
+        job.backups.last().filter(|id| self.partners[*id].is_usable())
+    }
+
+    /// Gives a job a usable backup if there is one, preferably one that has had it before.
+    fn find_backup(&mut self, number: JobNumber) {
+        let job = &self.jobs[&number];
+        let former = job.backups.iter().find(|id| self.partners[*id].is_usable()).cloned();
+        let chosen = former.or_else(|| {
+            let ((id, address), job_id) = (self.next_backup().ok()?.clone(), self.jobs[&number].id.clone());
+            let partner = self.partner(&id, &address);
+            partner.forget.remove(&job_id);
+            partner.share(number, Stage::Dirty, true);
+            Some(id)
+        });
+        match (chosen, self.jobs.get_mut(&number)) {
+            (Some(chosen), Some(job)) => {
+                job.backups.retain(|id| *id != chosen);
+                job.backups.push(chosen);
+            }
+            _ => _ = self.lacking.get_or_insert(self.now + self.interval),
+        }
+    }
+
+    /// Applies the rules of the module to one job. Doing that again changes nothing.
+    fn review(&mut self, number: JobNumber, queue: &mut Queue) {
+        self.unreviewed.remove(&number);
+        let Some(job) = self.jobs.get(&number) else { return };
+        let primary = self.living_primary(job).cloned();
+        let waits = primary.is_none() && job.is_unclaimed && self.starting.is_some();
+        if primary.is_none() && !waits && self.usable_backup(job).is_none() {
+            self.find_backup(number);
+        }
+        let other = match &primary {
+            Some(id) => Some(id).filter(|id| self.partners[*id].is_usable()),
+            None => self.usable_backup(&self.jobs[&number]),
+        };
+        let is_synced = other.map(|id| self.partners[id].is_synced(number));
+        let is_indirect = other.is_some_and(|id| self.partners[id].jobs[&number].is_indirect);
+        if is_synced == Some(true) {
+            if !is_indirect {
+                self.dismiss_backups(number, usize::from(primary.is_none()));
+            }
+            self.jobs.entry(number).and_modify(|job| job.is_unclaimed &= job.primary.is_some());
+        }
+        let job = &self.jobs[&number];
+        let is_new = job.primary.is_none() && !queue.is_accepted(number);
+        queue.set_uncopied(number, waits || !is_synced.unwrap_or(!is_new), self.now);
+        let runs = |id: &&ServerId| !self.partners[*id].is_lost && self.partners[*id].jobs[&number].runs;
+        match primary.as_ref().or(job.backups.iter().find(runs)) {
+            None if !waits => queue.unpark(number, self.now),
+            responsible => queue.park(number, responsible),
+        }
+    }
+}
+
+impl Machine for Copies {
+    type Notice = Notice;
+
+    fn deadline(&self) -> Option<Time> {
+        let partners = self.partners.values().flat_map(|partner| {
+            let lost = (!partner.is_lost).then(|| partner.heard + self.timeout);
+            [lost, partner.refusal.as_ref().map(|(_, until)| *until), partner.next_request(self.interval)]
+        });
+        let reviews = (!self.unreviewed.is_empty()).then_some(Time::ZERO);
+        let first = partners.chain([self.starting, self.lacking, reviews]).flatten().min()?;
+        Some(first.max(self.now + Duration::from_millis(1)))
+    }
+
+    fn tick(&mut self, now: Time) {
+        if self.deadline().is_none_or(|due| due > now) {
+            return;
+        }
+        self.now = now;
+        if self.starting.take_if(|until| *until <= now).is_some() {
+            self.unreviewed.extend(self.jobs.keys());
+        }
+        for (id, partner) in &mut self.partners {
+            let is_lost = !partner.is_lost && partner.heard + self.timeout <= now;
+            partner.is_lost |= is_lost;
+            if is_lost && !partner.jobs.is_empty() {
+                let taken =
+                    partner.jobs.keys().filter(|number| self.jobs[*number].primary.as_ref() == Some(id)).count();
+                let (silence, own) = (Seconds(self.timeout), partner.jobs.len() - taken);
+                let text = format!(
+                    "master {id} has been silent for {silence} s: this master continues with {taken} of its jobs, and \
+                     looks for another backup for {own} jobs"
+                );
+                self.out.log(LogLevel::Warn, text);
+            }
+            if is_lost | partner.refusal.take_if(|(_, until)| *until <= now).is_some() {
+                self.unreviewed.extend(partner.jobs.keys());
+            }
+        }
+        // If such a partner comes back, the new session makes it list what it still has.
+        self.partners.retain(|id, it| {
+            let is_idle = it.jobs.is_empty() && it.pushes.is_empty() && it.flight.is_none();
+            !(it.is_lost && is_idle && !self.incoming.contains_key(id))
+        });
+        self.out.notice(Notice::Due);
+    }
+
+    fn excuse(&mut self, lost: Duration, now: Time) {
+        self.partners.values_mut().for_each(|partner| partner.heard = (partner.heard + lost).min(now));
+        self.starting = self.starting.map(|until| until + lost);
+    }
+
+    fn outbox(&mut self) -> Option<&mut Outbox<Notice>> {
+        Some(&mut self.out)
+    }
+
+    fn check_invariants(&self) {
+        for (number, job) in self.jobs.iter().take(256) {
+            let is_shared = |id| self.partners.get(id).is_some_and(|it: &Partner| it.jobs.contains_key(number));
+            assert!(job.primary.iter().chain(&job.backups).all(is_shared), "{job:?}");
+            assert!(job.backups.iter().all(|id| Some(id) != job.primary.as_ref()), "{job:?}");
+        }
+        let mut shared = self.partners.values().flat_map(|partner| partner.jobs.keys().take(256));
+        assert!(shared.all(|number| self.jobs.contains_key(number)), "partners share only jobs that are tracked");
+    }
+}

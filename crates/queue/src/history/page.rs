@@ -1,0 +1,154 @@
+//! Searches the history of this master, and turns records into entries.
+
+use std::time::Duration;
+
+use super::{History, Record, What, classify, millis};
+use mutirao_machine::{Identity, JobNumber};
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{
+    EventKind, HISTORY_PAGE, HistoryAnswer, HistoryEntry, HistoryKind, HistoryQuery, JobId, MAX_LINE_BYTES,
+};
+
+/// Bytes for the content of an answer. The rest of the line is for its `ID` and the other fields.
+pub(super) const ROOM: usize = MAX_LINE_BYTES - 2048;
+
+/// How far `SINCE` looks back, in milliseconds.
+const RECENT: i64 = 3_600_000;
+
+/// The most entries in the answer to this query.
+pub(super) fn limit(query: &HistoryQuery) -> usize {
+    query.limit.unwrap_or(if query.since.is_some() { HISTORY_PAGE } else { 100 }) as usize
+}
+
+impl Record {
+    /// Its `KIND` and `STATE`, and whether its node is a worker.
+    fn class(&self) -> (HistoryKind, &'static str, bool) {
+        match self.what {
+            What::Job { status, .. } => (HistoryKind::Job, status.as_str(), true),
+            What::Event { kind, .. } => (classify(kind).0, kind.as_str(), classify(kind).1),
+        }
+    }
+}
+
+impl History {
+    /// The answer to a query with `LOCAL`. It fits into a line.
+    pub fn page(
+        &self,
+        query: &HistoryQuery,
+        master: &Identity,
+        job_id: &dyn Fn(JobNumber) -> JobId,
+        now: Time,
+    ) -> HistoryAnswer {
+        let before = query.before.as_ref().and_then(|cursor| cursor.get(&master.server_id)).unwrap_or(u64::MAX);
+        let (limit, mut found) = (limit(query), Vec::new());
+        let matches = |record: &&Record| record.seq < before && self.matches(record, query, master, job_id);
+        if let Some(since) = query.since {
+            for ring in &self.rings[1..] {
+                let first = ring.partition_point(|record| record.seq <= since || record.at < millis(now) - RECENT);
+                found.extend(ring.range(first..).filter(matches).take(limit));
+            }
+            found.sort_by_key(|record| record.seq);
+        } else {
+            found.extend(self.rings.iter().flat_map(|ring| ring.iter().rev().filter(matches).take(limit + 1)));
+            found.sort_by_key(|record| std::cmp::Reverse(record.seq));
+        }
+        let (mut answer, mut bytes) = (HistoryAnswer::default(), 0);
+        let entries = found.iter().take(limit).map(|record| self.entry(record, master, job_id, now));
+        answer.entries.extend(entries.take_while(|entry| {
+            bytes += entry.size();
+            bytes <= ROOM
+        }));
+        if query.since.is_some() {
+            answer.entries.reverse();
+        } else if let Some(next) = found.get(answer.entries.len()) {
+            answer.next.get_or_insert_default().set(&master.server_id, next.seq + 1);
+        }
+        answer
+    }
+
+    fn matches(
+        &self,
+        record: &Record,
+        query: &HistoryQuery,
+        master: &Identity,
+        job_id: &dyn Fn(JobNumber) -> JobId,
+    ) -> bool {
+        let ((kind, state, is_worker), what) = (record.class(), &record.what);
+        let is_node = |text: &str| match &record.node {
+            // A name such as `a` or `w1` must not find every id that happens to begin like it.
+            Some(id) => begins(id.as_str(), text) || self.name(record).is_some_and(|name| **name == *text),
+            None => !is_worker && (begins(master.server_id.as_str(), text) || master.name == text),
+        };
+        let has_id = |text: &str| match what {
+            // Job 1 must not be buried under the jobs 10 to 19, 100 to 199, and so on.
+            What::Job { number, .. } if text.splitn(3, '-').nth(2).is_some_and(|count| !count.is_empty()) => {
+                job_id(*number).as_str() == text
+            }
+            What::Job { number, .. } => begins(job_id(*number).as_str(), text),
+            What::Event { loan, .. } => loan.as_ref().is_some_and(|loan| begins(loan.as_str(), text)),
+        };
+        query.kind.is_none_or(|wanted| wanted == kind)
+            && query.state.is_none_or(|wanted| wanted == state)
+            && query.service.as_ref().is_none_or(|it| matches!(what, What::Job { service, .. } if service == it))
+            && query.worker.as_deref().is_none_or(|text| is_worker && is_node(text))
+            && query.about.as_deref().is_none_or(|text| is_node(text) || has_id(text))
+    }
+
+    fn entry(
+        &self,
+        record: &Record,
+        master: &Identity,
+        job_id: &dyn Fn(JobNumber) -> JobId,
+        now: Time,
+    ) -> HistoryEntry {
+        let ((kind, state, is_worker), Record { node, text, .. }) = (record.class(), record);
+        let name = self.name(record).map(|name| &**name);
+        let named = node.as_ref().map(|id| (id.as_str(), name.unwrap_or(id.tag())));
+        let (about, loan, task, detail) = match &record.what {
+            What::Job { number, service, method, attempt, took_ms, .. } => {
+                let took = Seconds(Duration::from_millis(*took_ms));
+                let on = named.map(|(_, name)| format!(" on {name}, attempt {attempt},")).unwrap_or_default();
+                let colon = if text.is_empty() { "" } else { ": " };
+                let detail = format!("{service}.{method} is {state}{on} after {took} s{colon}{text}");
+                (Some(job_id(*number).to_string()), None, Some((service.clone(), method.clone())), detail)
+            }
+            What::Event { kind, loan } => {
+                let detail = match (text.strip_prefix("this node "), named) {
+                    (Some(rest), _) => format!("{} {rest}", master.name),
+                    (_, Some((_, name))) if omits_name(*kind, text) => format!("{name}: {text}"),
+                    (_, Some((id, name))) => text.replacen(id, name, 1),
+                    (_, None) => text.to_string(),
+                };
+                (named.map(|(id, _)| id.to_owned()), loan.clone(), None, detail)
+            }
+        };
+        let (service, method) = task.unzip();
+        HistoryEntry {
+            kind,
+            state: state.to_owned(),
+            age: Duration::from_millis(millis(now).abs_diff(record.at)),
+            seq: record.seq,
+            master: master.server_id.clone(),
+            master_name: master.name.clone(),
+            about,
+            loan,
+            service,
+            method,
+            worker: node.clone().filter(|_| is_worker),
+            worker_name: name.filter(|_| is_worker).map(str::to_owned),
+            detail,
+        }
+    }
+}
+
+/// Whether `text` is this id, or at least four bytes of its beginning.
+fn begins(id: &str, text: &str) -> bool {
+    id.starts_with(text) && text.len() >= id.len().min(4)
+}
+
+/// Whether the detail of an event does not say whom it is about.
+fn omits_name(kind: EventKind, detail: &str) -> bool {
+    use EventKind::*;
+    matches!(kind, PeerAlive | PeerTimeout | PeerLeft | PeerReplaced | PeerForgotten | WorkerQuarantined)
+        || detail.starts_with("and ")
+}

@@ -1,0 +1,343 @@
+//! What the queue does for jobs that two masters store. `core::copies` decides when.
+//!
+//! A copy is a job like any other, under the id that it has at its first master. It is *parked* while another master is
+//! responsible for it: it counts as DELAYED, and no worker gets it.
+//!
+//! The states of a job are ordered by [`rank`], and merging keeps the higher one. So two masters end with the same
+//! state, in whatever order they tell each other.
+
+use std::collections::BTreeMap;
+
+use super::job::{Job, Rare, State};
+use super::machine::{Queue, waits};
+use super::moment::Moment;
+use super::{Notice, Submitted};
+use mutirao_machine::{JobEnd, JobNumber, StoredState};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Attempt, CopiedSpec, JobCopy, JobOptions, JobStatus, Json, Original, ServerId, StoredOptions, Submit, literal,
+};
+
+/// The queue's tables for such jobs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Copied {
+    /// Jobs that were stored, changed or removed since [`Queue::take_changed`].
+    pub(super) changed: Vec<JobNumber>,
+    /// The parked jobs, each with its [`Job::since`] and the master that is responsible, if that is known.
+    pub(super) parked: BTreeMap<JobNumber, (Moment, Option<ServerId>)>,
+    /// How many jobs another master has ended as OK, and as NOK or BURIED.
+    pub(super) ended_elsewhere: (u64, u64),
+}
+
+/// How the state of a job here compared with the one that was merged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Merged {
+    /// It was behind, and has changed.
+    Taken,
+    Same,
+    /// It is ahead, so the sender must be told.
+    Ahead,
+}
+
+/// Orders states. OK and CANCELLED are final. Any other state is overtaken by one after more attempts.
+fn rank(status: JobStatus, attempt: u32) -> (u32, u8) {
+    match status {
+        JobStatus::Ok => (u32::MAX, 4),
+        JobStatus::Cancelled => (u32::MAX, 3),
+        JobStatus::Buried => (attempt, 2),
+        JobStatus::Nok => (attempt, 1),
+        _ => (attempt, 0),
+    }
+}
+
+impl Job {
+    #[inline]
+    pub(super) fn has_copies(&self) -> bool {
+        self.options().is_some_and(|options| options.copies == Some(2))
+    }
+
+    /// Its status, and how many attempts are over.
+    fn progress(&self) -> (JobStatus, u32) {
+        match &self.state {
+            State::Ended(end) => (end.status, self.attempt),
+            State::Running(_) => (JobStatus::Running, self.attempt.saturating_sub(1)),
+            _ => (JobStatus::Queued, self.attempt),
+        }
+    }
+}
+
+impl Queue {
+    /// Whether any job with copies was restored. [`Queue::take_changed`] returns them.
+    pub fn has_changed(&self) -> bool {
+        !self.copied.changed.is_empty()
+    }
+
+    pub(crate) fn boot(&self) -> u32 {
+        self.ids.boot()
+    }
+
+    pub(crate) fn has_copies(&self, number: JobNumber) -> bool {
+        self.table.get(number).is_some_and(Job::has_copies)
+    }
+
+    pub(crate) fn is_failing(&self) -> bool {
+        self.disk.failure().is_some()
+    }
+
+    /// How many of the DELAYED jobs are parked.
+    pub fn parked(&self) -> u64 {
+        self.copied.parked.len() as u64
+    }
+
+    pub(crate) fn take_changed(&mut self) -> Vec<JobNumber> {
+        std::mem::take(&mut self.copied.changed)
+    }
+
+    /// Notes a change of a job if it has copies. It is then unsettled until [`Queue::set_uncopied`].
+    #[inline]
+    pub(super) fn note_change(&mut self, number: JobNumber) {
+        let note = |job: &mut Job| {
+            job.uncopied |= job.has_copies();
+            job.has_copies()
+        };
+        if self.table.change_writes(number, note) == Some(true) {
+            self.copied.changed.push(number);
+        }
+    }
+
+    /// Whether the job is kept, accepted or not.
+    pub(crate) fn has(&self, number: JobNumber) -> bool {
+        self.table.get(number).is_some()
+    }
+
+    /// Where this job came from, if it is a copy.
+    pub(crate) fn original(&self, number: JobNumber) -> Option<&Original> {
+        self.table.get(number)?.rare.as_ref()?.stored.original.as_ref()
+    }
+
+    /// Whether all writes of a job to this disk are done. The error says why they fail.
+    pub(crate) fn is_stored(&self, number: JobNumber) -> Result<bool, &str> {
+        match self.table.get(number) {
+            Some(job) if !job.postponed => Ok(job.writes == 0),
+            _ => Err(self.disk.failure().unwrap_or("the job could not be written")),
+        }
+    }
+
+    pub fn is_uncopied(&self, number: JobNumber) -> bool {
+        self.table.get(number).is_some_and(|job| job.uncopied)
+    }
+
+    /// Sets whether the state of a job still has to reach another master. Until it has, it is not reported.
+    pub(crate) fn set_uncopied(&mut self, number: JobNumber, uncopied: bool, now: Time) {
+        let was = self.table.change_writes(number, |job| std::mem::replace(&mut job.uncopied, uncopied));
+        match was == Some(true) && !uncopied {
+            true if self.is_accepted(number) => self.settle(number),
+            true => self.accept(number, now),
+            false => {}
+        }
+    }
+
+    /// Keeps a waiting job from workers. An attempt that runs goes on.
+    pub(crate) fn park(&mut self, number: JobNumber, responsible: Option<&ServerId>) {
+        if let Some((_, master)) = self.copied.parked.get_mut(&number) {
+            *master = responsible.cloned();
+        } else if self.table.get(number).is_some_and(|job| matches!(job.state, State::Queued | State::Delayed)) {
+            self.withdraw(number);
+            let since = self.table.change(number, |job| {
+                job.state = State::Delayed;
+                std::mem::replace(&mut job.since, Moment::at(Time::FAR))
+            });
+            self.copied.parked.extend(since.map(|since| (number, (since, responsible.cloned()))));
+            self.admit(number);
+        }
+    }
+
+    /// Undoes [`Queue::park`].
+    pub(crate) fn unpark(&mut self, number: JobNumber, now: Time) {
+        if self.copied.parked.contains_key(&number) {
+            self.withdraw(number);
+            self.table.change(number, |job| job.state = waits(job.since, now));
+            self.admit(number);
+        }
+    }
+
+    /// Why a job is parked.
+    pub(super) fn why_parked(&self, number: JobNumber) -> Option<String> {
+        Some(match &self.copied.parked.get(&number)?.1 {
+            Some(master) => format!("waits: master {master} runs it; this master has a copy, in case that one is lost"),
+            None => {
+                "waits: the master with its copy may have run it during the restart, and has not reported yet".into()
+            }
+        })
+    }
+
+    /// The job as another master gets it.
+    pub(crate) fn copy_of(&self, number: JobNumber, with_spec: bool, now: Time) -> Option<JobCopy> {
+        let (job, now) = (self.table.get(number)?, Moment::at(now));
+        let since = self.copied.parked.get(&number).map_or(job.since, |(since, _)| *since);
+        let spec = with_spec.then(|| {
+            literal!(CopiedSpec {
+                service: self.names.service(job.pair).clone(),
+                method: self.names.method(job.pair).clone(),
+                params: job.params.clone(),
+                priority: job.priority.into(),
+                timeout: job.timeout(),
+                attempts: job.attempts,
+                age: now.since(job.accepted),
+                delay: since.since(now),
+                key: job.key.as_deref().map(str::to_owned),
+                options: job.options().cloned().unwrap_or_default(),
+            })
+        });
+        let (run, result, reason) = match job.stored() {
+            StoredState::Ended(end) => (end.worker.map(String::from), end.result, end.reason.map(String::from)),
+            _ => (None, None, None),
+        };
+        let ((status, attempt), spared) = (job.progress(), job.spared.into());
+        Some(literal!(JobCopy {
+            job_id: self.id(number),
+            from_backup: false,
+            spec,
+            status,
+            attempt,
+            spared,
+            run,
+            result,
+            reason,
+        }))
+    }
+
+    /// Begins to store a copy of a job that is not known here. The error says why it is refused.
+    pub(crate) fn add_copy(&mut self, original: Original, spec: CopiedSpec, now: Time) -> Result<(), String> {
+        // A job of this master keeps its key.
+        let key = spec.key.filter(|key| !key.contains('\n') && !self.keys.contains_key(key.as_str()));
+        let submit = Submit {
+            priority: spec.priority as u8,
+            delay: spec.delay,
+            timeout: Some(spec.timeout),
+            attempts: Some(spec.attempts),
+            key,
+            ..Submit::new(spec.service, spec.method, spec.params.unwrap_or_else(Json::null))
+        };
+        let (id, age) = (original.job_id.clone(), original.age);
+        let stored = literal!(StoredOptions {
+            options: literal!(JobOptions { copies: Some(2), ..spec.options }),
+            original: Some(original)
+        });
+        let (Submitted::New(number) | Submitted::Known(number)) =
+            self.enter_job(submit, Some(Rare::new(stored)), now).map_err(|error| error.detail)?;
+        self.table.change(number, |job| job.accepted = job.accepted.before(age));
+        self.ids.alias(number, id);
+        Ok(())
+    }
+
+    /// Takes the state of another master if it is ahead. `wins_tie`: also if both have ended the job alike, but with
+    /// different results.
+    pub(crate) fn merge(&mut self, number: JobNumber, copy: JobCopy, wins_tie: bool, now: Time) -> Merged {
+        if !self.is_accepted(number) && self.is_stored(number) == Ok(true) {
+            self.set_uncopied(number, false, now);
+        }
+        let Some(job) = self.table.get(number).filter(|job| job.state != State::Accepting) else { return Merged::Same };
+        let (status, attempt) = job.progress();
+        let (own, other) = (rank(status, attempt), rank(copy.status, copy.attempt));
+        let differs = matches!(&job.state, State::Ended(end) if end.result != copy.result);
+        if own > other {
+            return Merged::Ahead;
+        }
+        let keeps_running = status == JobStatus::Running && !copy.status.is_ended();
+        if keeps_running || own == other && !(differs && wins_tie) {
+            return Merged::Same;
+        }
+        let (pair, running) = (job.pair, job.running().map(|(attempt, worker)| (attempt, worker.clone())));
+        if let Some((attempt, worker)) = running {
+            let (attempt, reason) = (Attempt { job_id: self.id(number), attempt }, "it has ended at another master");
+            self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
+        }
+        self.withdraw(number);
+        match (status.is_ended(), copy.status.is_ended()) {
+            (true, false) => self.open_lane(pair),
+            (false, true) => self.close_lane(pair),
+            _ => {}
+        }
+        let JobCopy { status: new, attempt, spared, run, result, reason, .. } = copy;
+        self.table.change(number, |job| {
+            let untold = job.untold && new.is_ended();
+            job.spared = u8::try_from(spared).unwrap_or(u8::MAX);
+            if new.is_ended() {
+                let (worker, reason) = (run.map(Box::from), reason.map(Box::from));
+                job.restore_end(JobEnd { status: new, attempt, worker, result, reason }, Moment::at(now));
+            } else {
+                (job.state, job.since) = (State::Queued, job.since.min(Moment::at(now)));
+                (job.attempt, job.why, job.resumable) = (attempt, None, false);
+            }
+            // The master at which it has ended reports that to its history and events.
+            job.untold = untold;
+        });
+        if new.is_ended() && new != status {
+            self.table.by_service.of(pair).reached[new as usize] -= 1;
+            self.copied.ended_elsewhere.0 += u64::from(new == JobStatus::Ok);
+            self.copied.ended_elsewhere.1 += u64::from(matches!(new, JobStatus::Nok | JobStatus::Buried));
+        }
+        self.admit(number);
+        self.store(number, now);
+        Merged::Taken
+    }
+
+    /// Removes a copy that its original no longer needs.
+    pub(crate) fn remove_copy(&mut self, number: JobNumber, now: Time) {
+        let running = self.table.get(number).and_then(Job::running).map(|(nth, worker)| (nth, worker.clone()));
+        if let Some((attempt, worker)) = running {
+            let (attempt, reason) = (Attempt { job_id: self.id(number), attempt }, "its first master is back");
+            self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
+        }
+        self.withdraw(number);
+        let Some(job) = self.drop_job(number) else { return };
+        if !matches!(job.state, State::Ended(_)) {
+            self.close_lane(job.pair);
+        }
+        self.names.give_back(job.pair);
+        self.send_remove(number, now);
+        self.out.notice(Notice::Settled(number));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mutirao_machine::{Outcome, QueueConfig};
+    use mutirao_wire::{Durability, GIVEN_UP, ServiceName};
+
+    const NOW: Time = Time::ZERO;
+
+    /// A queue with one job that has two copies and one attempt, and a worker.
+    fn queue() -> (Queue, JobNumber, ServerId) {
+        let config = QueueConfig { durability: Durability::Memory, ..QueueConfig::default() };
+        let mut queue = Queue::new(config, &ServerId::new("m").unwrap(), 1);
+        let submit = Submit { attempts: Some(1), ..Submit::new(ServiceName::run(), ServiceName::run(), Json::null()) };
+        let options = literal!(JobOptions { copies: Some(2), ..JobOptions::default() });
+        let Ok(Submitted::New(number)) = queue.submit_with(submit, Some(&options), NOW) else { panic!("it is new") };
+        (queue, number, ServerId::new("w").unwrap())
+    }
+
+    fn fail(queue: &mut Queue, number: JobNumber, worker: &ServerId, detail: &str) -> JobStatus {
+        let attempt = queue.start(number, worker, NOW).unwrap().attempt;
+        queue.finish(&attempt, worker, Outcome::Failed { detail: detail.to_owned(), result: None, retry: true }, NOW);
+        queue.view(number, NOW, false).unwrap().status
+    }
+
+    #[test]
+    fn an_attempt_that_the_worker_had_from_the_other_master_does_not_count() {
+        let (mut queue, number, worker) = queue();
+        assert_eq!(fail(&mut queue, number, &worker, GIVEN_UP), JobStatus::Queued);
+        assert_eq!(fail(&mut queue, number, &worker, "it crashed"), JobStatus::Buried);
+    }
+
+    #[test]
+    fn a_kick_is_ahead_of_the_end_that_it_replaces() {
+        let (mut queue, number, worker) = queue();
+        fail(&mut queue, number, &worker, "it crashed");
+        let buried = queue.copy_of(number, false, NOW).unwrap();
+        queue.kick(number, NOW).unwrap();
+        assert_eq!(queue.merge(number, buried, true, NOW), Merged::Ahead);
+    }
+}

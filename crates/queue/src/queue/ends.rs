@@ -1,0 +1,38 @@
+//! Passes ended jobs to the history. They are copied at once, because the queue may remove a job within the same input.
+
+use super::job::{Job, State};
+use super::machine::Queue;
+use super::names::Names;
+use crate::history::{History, What, brief};
+use mutirao_machine::JobNumber;
+use mutirao_wire::ServerId;
+use mutirao_wire::time::Time;
+
+/// An ended job with its worker and its reason.
+type NotedEnd = (Option<ServerId>, What, Box<str>);
+
+/// The ends that the history has not taken yet. `None`: there is no history.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Ends(Option<Vec<NotedEnd>>);
+
+impl Ends {
+    /// Notes a job if it has ended, and that is not reported yet.
+    #[inline]
+    pub(super) fn note(&mut self, number: JobNumber, job: &Job, names: &Names) {
+        let (Some(ends), State::Ended(end), true) = (&mut self.0, &job.state, job.untold) else { return };
+        let (service, method) = (names.service(job.pair).clone(), names.method(job.pair).clone());
+        let took_ms = job.since.since(job.accepted).as_millis() as u64;
+        let what = What::Job { number, status: end.status, service, method, attempt: job.attempt, took_ms };
+        ends.push((end.worker.clone(), what, job.why.as_deref().map(brief).unwrap_or_default()));
+    }
+}
+
+impl Queue {
+    /// Adds the jobs that have ended since the last call to the history. Before the first call, none are noted.
+    #[inline]
+    pub fn move_ends(&mut self, history: &mut History, now: Time) {
+        for (worker, what, why) in self.ends.0.get_or_insert_default().drain(..) {
+            history.add(worker, what, why, now);
+        }
+    }
+}

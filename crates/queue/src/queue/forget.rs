@@ -1,0 +1,59 @@
+//! Removes ended jobs that are too old or too many. If no results are kept, a job is removed as soon as its end was
+//! reported.
+
+use std::time::Duration;
+
+use super::machine::{Queue, TICK_BATCH};
+use super::retention::Why;
+use mutirao_machine::{JobNumber, LogLevel};
+use mutirao_wire::JobStatus;
+use mutirao_wire::time::Time;
+
+/// How long to wait if the disk has not confirmed the end of the oldest job.
+const REST: Duration = Duration::from_secs(1);
+
+impl Queue {
+    /// Reports that somebody who waited for this job has got its end. If no results are kept, the job is removed now. A
+    /// job with a key stays for a moment, because a repeated SUBMIT would run it again. Jobs on disk stay, too, because
+    /// they are removed in larger batches.
+    pub fn told(&mut self, number: JobNumber) {
+        if self.config.keep_results > 0 || self.is_durable() {
+            return;
+        }
+        let delivered = |status| matches!(status, JobStatus::Ok | JobStatus::Nok | JobStatus::Cancelled);
+        let job = self.table.get(number).filter(|job| job.key.is_none());
+        if job.and_then(|job| job.status()).is_some_and(delivered) {
+            self.withdraw(number);
+            if let Some(job) = self.drop_job(number) {
+                self.names.give_back(job.pair);
+            }
+        }
+    }
+
+    /// Removes ended jobs that are too old or too many.
+    pub(super) fn forget_old(&mut self, now: Time) {
+        for _ in 0..TICK_BATCH {
+            let Some((number, why)) = self.retention.due(&self.config, self.kept_bytes(), now) else { return };
+            if self.disk.failure().is_some() || !self.is_settled(number) {
+                // Its end must be reported before it is removed.
+                return self.retention.rest(now + REST);
+            }
+            self.withdraw(number);
+            let Some(job) = self.drop_job(number) else { return };
+            if job.status() == Some(JobStatus::Buried) {
+                let reason = match why {
+                    Why::Age => "it is too old",
+                    Why::Count => "more jobs are buried than max-jobs and keep-results allow",
+                    Why::Bytes => "buried jobs hold more than half of max-bytes",
+                };
+                let (id, task) = (self.id(number), self.names.task(job.pair));
+                let text = format!("buried job {id} ({task}) is forgotten: {reason}");
+                self.out.log(LogLevel::Warn, text);
+            }
+            self.names.give_back(job.pair);
+            if self.is_durable() {
+                self.send_remove(number, now);
+            }
+        }
+    }
+}

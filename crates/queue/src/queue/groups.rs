@@ -1,0 +1,89 @@
+//! Counts jobs by batch and by queue while they change, so that reading the counts visits no job.
+//!
+//! A row exists as long as one of its jobs is kept. Jobs without options cost nothing here.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::job::Job;
+use super::machine::Queue;
+use super::moment::Moment;
+use super::table::{STATUSES, column};
+use mutirao_wire::time::Time;
+use mutirao_wire::{BatchView, BatchesAnswer, JOBS_PAGE, JobCounts, JobStatus, NamesQuery, ServiceName, literal};
+
+/// The jobs of one batch or queue.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Row {
+    pub(super) jobs: [u64; STATUSES],
+    first: Moment,
+    /// The number of ended jobs whose duration is known, and the sum of these in milliseconds.
+    timed: (u64, u64),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Groups {
+    batches: BTreeMap<ServiceName, Row>,
+    pub(super) queues: BTreeMap<ServiceName, Row>,
+    /// The jobs of all queues but the default one.
+    pub(super) named: [u64; STATUSES],
+}
+
+impl Groups {
+    /// Adds a job (`step` 1) or subtracts it (-1).
+    #[inline]
+    pub(super) fn count(&mut self, job: &Job, step: i64) {
+        let Some(options) = job.options() else { return };
+        let add = |sum: &mut u64, amount: u32| *sum = sum.saturating_add_signed(step * i64::from(amount));
+        let column = column(job.status());
+        add(&mut self.named[column], options.named_queue().is_some().into());
+        for (rows, name) in [(&mut self.batches, options.batch.as_ref()), (&mut self.queues, options.named_queue())] {
+            let Some(name) = name else { continue };
+            let row =
+                rows.entry(name.clone()).or_insert(Row { jobs: [0; STATUSES], first: job.accepted, timed: (0, 0) });
+            add(&mut row.jobs[column], 1);
+            if let Some(took) = job.took_ms() {
+                add(&mut row.timed.0, 1);
+                add(&mut row.timed.1, took);
+            }
+            if row.jobs == [0; STATUSES] {
+                rows.remove(name);
+            }
+        }
+    }
+}
+
+/// The counts of all statuses.
+pub(super) fn counts_by(count: impl Fn(JobStatus) -> u64) -> JobCounts {
+    JobCounts {
+        delayed: count(JobStatus::Delayed),
+        queued: count(JobStatus::Queued),
+        running: count(JobStatus::Running),
+        ok: count(JobStatus::Ok),
+        nok: count(JobStatus::Nok),
+        cancelled: count(JobStatus::Cancelled),
+        buried: count(JobStatus::Buried),
+    }
+}
+
+/// Whether a query asks for this name.
+pub(super) fn is_asked(query: &NamesQuery, name: &ServiceName) -> bool {
+    query.name.as_ref().is_none_or(|only| only == name) && Some(name) > query.after.as_ref()
+}
+
+impl Queue {
+    /// A page of the batches.
+    pub fn batches(&self, query: &NamesQuery, now: Time) -> BatchesAnswer {
+        let mut rows = self.table.groups.batches.iter().filter(|(name, _)| is_asked(query, name));
+        let batches = rows.by_ref().take(JOBS_PAGE).map(|(name, row)| {
+            let (counts, (timed, work)) = (counts_by(|status| row.jobs[status as usize]), row.timed);
+            // On average, a running job is half done.
+            let halves = 2 * (counts.queued + counts.delayed) + counts.running;
+            let remaining =
+                work.saturating_mul(halves).checked_div(2 * timed * counts.running).map(Duration::from_millis);
+            let (age, work) = (Moment::at(now).since(row.first), Duration::from_millis(work));
+            literal!(BatchView { name: name.clone(), counts, age, work, remaining })
+        });
+        BatchesAnswer { batches: batches.collect(), more: rows.next().is_some() }
+    }
+}

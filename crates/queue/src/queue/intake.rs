@@ -1,0 +1,165 @@
+//! How jobs enter the queue: from a client, or from the disk after a restart.
+
+use std::sync::Arc;
+
+use super::Submitted;
+use super::disk::Kind;
+use super::job::{Job, Making, Rare, State, cost_of, names_of};
+use super::lanes::MAX_LANES;
+use super::machine::{Queue, enter, refusal, unstored, waits};
+use super::moment::Moment;
+use mutirao_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, StoredJob, StoredState};
+use mutirao_wire::time::Time;
+use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobTask, ServiceName, StoredOptions, Submit, literal};
+
+impl Queue {
+    /// Restores a job from the store. Must be called in ascending order, before the first input. A job that was running
+    /// waits again. For a while it can only be claimed by its worker, then any worker can get it. The job keeps its
+    /// age.
+    pub fn restore(&mut self, stored: StoredJob, now: Time) {
+        let StoredJob { number, spec, state, age, state_age } = stored;
+        let JobSpec { service, method, params, priority, delay, timeout, attempts, key } = spec;
+        let (key, stored) = StoredOptions::split(key.as_deref());
+        let key: Option<Arc<str>> = key.map(Arc::from);
+        if self.table.get(number).is_some() {
+            return;
+        }
+        self.next = self.next.max(JobNumber(number.0.saturating_add(1)));
+        let original = stored.as_ref().and_then(|stored| stored.original.as_ref());
+        let (now, put) = (Moment::at(now), Moment::at(now).before(age));
+        let accepted = original.map_or(put, |original| put.before(original.age));
+        if let Some(original) = original {
+            self.ids.alias(number, original.job_id.clone());
+        }
+        let names = names_of(&service, &method);
+        let pair = self.take_pair(service, method, stored.as_ref().and_then(|it| it.options.named_queue()));
+        let since = put.after(delay);
+        let making =
+            Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state: State::Queued };
+        let mut job = Job::new(making);
+        (job.restored, job.rare) = (true, stored.map(Rare::new));
+        match state {
+            StoredState::Open { attempt, spared } => {
+                (job.attempt, job.spared) = (attempt, spared);
+                job.resumable = attempt > 0;
+                if attempt > 0 {
+                    let until = now.before(state_age).after(job.pause(self.config.retry_pause, attempt));
+                    job.since = if until > now { until } else { job.since };
+                }
+                job.state = if job.since > now { State::Delayed } else { State::Queued };
+            }
+            StoredState::Begun { attempt, spared, worker } => {
+                job.spared = spared;
+                self.hold(number, &mut job, attempt, &worker, now);
+            }
+            StoredState::Ended(end) => {
+                job.restore_end(*end, now.before(state_age));
+                job.untold = false;
+            }
+        }
+        if let Some(key) = &job.key {
+            self.keys.insert(key.clone(), number);
+        }
+        if !matches!(job.state, State::Ended(_)) {
+            self.open_lane(pair);
+        }
+        self.table.insert(number, job);
+        self.admit(number);
+        self.note_change(number);
+    }
+
+    /// Submits a job without options.
+    #[cfg(test)]
+    pub(crate) fn submit(&mut self, submit: Submit, now: Time) -> Result<Submitted, ErrorAnswer> {
+        self.submit_with(submit, None, now)
+    }
+
+    /// Submits a job. After an error, nothing has changed.
+    #[inline]
+    pub fn submit_with(
+        &mut self,
+        submit: Submit,
+        options: Option<&JobOptions>,
+        now: Time,
+    ) -> Result<Submitted, ErrorAnswer> {
+        let rare =
+            options.map(|options| Rare::new(literal!(StoredOptions { options: options.clone(), original: None })));
+        self.enter_job(submit, rare, now)
+    }
+
+    #[inline]
+    pub(super) fn enter_job(
+        &mut self,
+        submit: Submit,
+        rare: Option<Box<Rare>>,
+        now: Time,
+    ) -> Result<Submitted, ErrorAnswer> {
+        if let Some(number) = submit.key.as_deref().and_then(|key| self.keys.get(key)) {
+            return Ok(Submitted::Known(*number));
+        }
+        let queue = rare.as_ref().and_then(|rare| rare.stored.options.named_queue());
+        self.check_room(&submit, queue)?;
+        let number = self.next;
+        if number.boot() != self.ids.boot() {
+            let detail = "this master has used up the job numbers of this start; restart it";
+            return Err(refusal(JobTask::Submit, ErrorCode::QueueFull, detail));
+        }
+        if !self.disk.admits(now) {
+            let reason = self.disk.failure().unwrap_or_default();
+            return Err(refusal(JobTask::Submit, ErrorCode::StoreFailed, unstored(reason)));
+        }
+        let Submit { service, method, params, priority, delay, timeout, attempts, key, .. } = submit;
+        let timeout = timeout.unwrap_or(self.config.job_timeout);
+        let attempts = attempts.unwrap_or(self.config.attempts);
+        let durable = self.is_durable();
+        if durable {
+            let (service, method, params) = (service.clone(), method.clone(), params.clone());
+            let key =
+                rare.as_ref().map(|rare| rare.stored.join(key.as_deref())).or_else(|| key.as_deref().map(Box::from));
+            let spec = JobSpec { service, method, params, priority, delay, timeout, attempts, key };
+            let ticket = self.disk.send(number, Kind::Put, now);
+            self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Put { number, spec }) });
+        }
+        let names = names_of(&service, &method);
+        let pair = self.take_pair(service, method, queue);
+        let key: Option<Arc<str>> = key.map(Arc::from);
+        if let Some(key) = &key {
+            self.keys.insert(key.clone(), number);
+        }
+        self.open_lane(pair);
+        let accepted = Moment::at(now);
+        let since = accepted.after(delay);
+        let state = if durable { State::Accepting } else { waits(since, now) };
+        let making = Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state };
+        let mut job = Job::new(making);
+        (job.writes, job.rare) = (u32::from(durable), rare);
+        if !durable {
+            enter(&mut self.lanes, &mut self.agenda, &mut self.retention, number, &job);
+        }
+        self.table.insert(number, job);
+        self.next = JobNumber(number.0 + 1);
+        Ok(Submitted::New(number))
+    }
+
+    #[inline]
+    fn check_room(&self, submit: &Submit, queue: Option<&ServiceName>) -> Result<(), ErrorAnswer> {
+        let QueueConfig { max_jobs, max_bytes, .. } = self.config;
+        let full = |detail: String| Err(refusal(JobTask::Submit, ErrorCode::QueueFull, detail));
+        let open = self.table.open();
+        if open >= max_jobs {
+            return full(format!("the queue is full: {open} jobs wait or run, and --max-jobs is {max_jobs}"));
+        }
+        let key = submit.key.as_ref().map_or(0, String::len);
+        let names = names_of(&submit.service, &submit.method);
+        let (bytes, cost) = (self.bytes(), cost_of(names, submit.params.as_str().len(), key));
+        if bytes + cost > max_bytes {
+            return full(format!(
+                "the queue is full: jobs and results take {bytes} bytes, this job {cost}, and --max-bytes is {max_bytes}"
+            ));
+        }
+        if !self.lanes.has_room(None) && !self.lanes.has_room(self.names.find(&submit.service, &submit.method, queue)) {
+            return full(format!("the queue is full: jobs of {MAX_LANES} methods wait or run, which is the limit"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,546 @@
+//! A single job: its data, its state, and what is reported about it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::moment::Moment;
+use super::names::Pair;
+use super::past::Cause;
+use super::retention::Shelf;
+use mutirao_machine::{JobEnd, StoredState};
+use mutirao_wire::time::{Seconds, Time, micros};
+use mutirao_wire::{
+    JobId, JobOptions, JobStatus, JobView, Json, MAX_QUOTE, ServerId, ServiceName, StoredOptions, quote,
+};
+
+/// Extra time that the master waits after the timeout of a job. The worker enforces the timeout itself, and its report
+/// takes a moment.
+pub(super) const MARGIN: Duration = Duration::from_secs(1);
+
+/// The longest pause after a failed attempt.
+const MAX_PAUSE: Duration = Duration::from_secs(300);
+
+/// The longest reason that is kept, in bytes: room for a sentence and the end of stderr.
+const MAX_REASON: usize = 4096;
+
+/// The size of a job without its texts, in bytes. This is about what it needs in memory, with its places in the
+/// indexes.
+const JOB_BYTES: u64 = 200;
+
+/// Longer parameters are not kept once nobody can run the job again, in bytes.
+const KEPT_PARAMS: usize = 4096;
+/// The duration of a job that did not end in a known attempt.
+const UNTIMED: u32 = u32::MAX;
+
+/// The state of a job.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum State {
+    /// It is being written to the disk.
+    Accepting,
+    /// It is delayed until [`Job::since`].
+    Delayed,
+    Queued,
+    Running(Run),
+    /// It ended at [`Job::since`]. [`Job::why`] has the reason if it is not OK.
+    Ended(End),
+}
+
+/// A running attempt.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Run {
+    pub(super) worker: ServerId,
+    /// When it was started, or claimed again.
+    pub(super) begun: Moment,
+    /// When it is overdue.
+    pub(super) due: Moment,
+}
+
+/// How a job ended.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct End {
+    pub(super) status: JobStatus,
+    /// The worker that finished it.
+    pub(super) worker: Option<ServerId>,
+    pub(super) result: Option<Json>,
+    /// How long the last attempt took, or [`UNTIMED`]. An `Option` would make every job larger.
+    took_ms: u32,
+}
+
+impl End {
+    pub(super) fn new(status: JobStatus, worker: Option<ServerId>, result: Option<Json>) -> End {
+        End { status, worker, result, took_ms: UNTIMED }
+    }
+}
+
+/// Data that few jobs have.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Rare {
+    pub(super) stored: StoredOptions,
+    /// Of an ended job: why the attempt before the last one failed.
+    earlier: Option<Box<str>>,
+}
+
+impl Rare {
+    pub(super) fn new(stored: StoredOptions) -> Box<Rare> {
+        Box::new(Rare { stored, earlier: None })
+    }
+}
+
+/// A job. There may be a million in memory, so its size matters: rare data share a field, and names are stored only
+/// once.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Job {
+    pub(super) pair: Pair,
+    /// The parameters. `None`: they were longer than [`KEPT_PARAMS`], and the job is OK or CANCELLED.
+    pub(super) params: Option<Json>,
+    pub(super) rare: Option<Box<Rare>>,
+    /// Why it waited.
+    pub(super) cause: Cause,
+    pub(super) key: Option<Arc<str>>,
+    pub(super) accepted: Moment,
+    /// DELAYED: until when. QUEUED and RUNNING: since when it has waited, or had waited. Ended: when it ended.
+    pub(super) since: Moment,
+    /// The timeout of an attempt, in microseconds.
+    timeout: u64,
+    pub(super) state: State,
+    /// Why the last attempt failed, or why an ended job is not OK.
+    pub(super) why: Option<Box<str>>,
+    /// How many attempts were begun.
+    pub(super) attempt: u32,
+    /// How many attempts one round has. A job that is kicked after it has used them up gets another round.
+    pub(super) attempts: u32,
+    /// How many of the attempts do not count, because their worker was taken away. Only the first 255 are exempt.
+    pub(super) spared: u8,
+    /// The number of writes whose result is not known yet.
+    pub(super) writes: u32,
+    pub(super) priority: u8,
+    /// The length of its service and method together, in bytes.
+    names: u8,
+    /// Its state must be written again.
+    pub(super) postponed: bool,
+    /// Its state has not reached the master with its other copy.
+    pub(super) uncopied: bool,
+    /// Its end must be reported when that is durable.
+    pub(super) untold: bool,
+    /// It was restored after a restart, so attempts may have been forgotten.
+    pub(super) restored: bool,
+    /// The last attempt was lost without an answer, so its worker may come back with it.
+    pub(super) resumable: bool,
+    /// The running attempt was written to the disk.
+    pub(super) noted: bool,
+}
+
+/// The data for a new job.
+pub(super) struct Making {
+    pub(super) pair: Pair,
+    /// The length of its service and method together, in bytes: see [`names_of`].
+    pub(super) names: u8,
+    pub(super) params: Json,
+    pub(super) key: Option<Arc<str>>,
+    pub(super) priority: u8,
+    pub(super) timeout: Duration,
+    pub(super) attempts: u32,
+    pub(super) accepted: Moment,
+    pub(super) since: Moment,
+    pub(super) state: State,
+}
+
+impl Job {
+    /// A job without attempts.
+    #[inline]
+    pub(super) fn new(making: Making) -> Box<Job> {
+        let Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state } = making;
+        Box::new(Job {
+            pair,
+            names,
+            params: Some(params),
+            rare: None,
+            cause: if since > accepted { Cause::Delay } else { Cause::Unknown },
+            key,
+            accepted,
+            since,
+            timeout: micros(timeout),
+            state,
+            why: None,
+            attempt: 0,
+            attempts: attempts.max(1),
+            spared: 0,
+            writes: 0,
+            priority,
+            postponed: false,
+            uncopied: false,
+            untold: false,
+            restored: false,
+            resumable: false,
+            noted: false,
+        })
+    }
+
+    /// Its status. `None`: it is not accepted yet.
+    pub(super) fn status(&self) -> Option<JobStatus> {
+        match &self.state {
+            State::Accepting => None,
+            State::Delayed => Some(JobStatus::Delayed),
+            State::Queued => Some(JobStatus::Queued),
+            State::Running(_) => Some(JobStatus::Running),
+            State::Ended(end) => Some(end.status),
+        }
+    }
+
+    /// Whether all its writes are done, also those of its copy.
+    pub(super) fn is_settled(&self) -> bool {
+        self.writes == 0 && !self.postponed && !self.uncopied
+    }
+
+    /// Its size in bytes: [`JOB_BYTES`] and the length of each of its texts.
+    #[inline]
+    pub(super) fn cost(&self) -> u64 {
+        let text = |text: &Option<Box<str>>| text.as_ref().map_or(0, |text| text.len());
+        let state = match &self.state {
+            State::Ended(end) => {
+                let result = end.result.as_ref().map_or(0, |result| result.as_str().len());
+                result + end.worker.as_ref().map_or(0, |worker| worker.as_str().len())
+            }
+            _ => 0,
+        };
+        let rare = self.rare.as_ref().map_or(0, |rare| size_of::<Rare>() + text(&rare.earlier));
+        let key = self.key.as_ref().map_or(0, |key| key.len());
+        let params = self.params.as_ref().map_or("null", Json::as_str).len();
+        cost_of(self.names, params, key) + (text(&self.why) + state + rare) as u64
+    }
+
+    pub(super) fn params(&self) -> Json {
+        self.params.clone().unwrap_or_else(Json::null)
+    }
+
+    #[inline]
+    pub(super) fn options(&self) -> Option<&JobOptions> {
+        self.rare.as_ref().map(|rare| &rare.stored.options)
+    }
+
+    /// Which rule keeps it after its end.
+    pub(super) fn shelf(&self) -> Shelf {
+        match self.status() {
+            Some(JobStatus::Buried) => Shelf::Buried,
+            _ if self.options().is_some_and(|options| options.batch.is_some()) => Shelf::Batch,
+            _ => Shelf::Ended,
+        }
+    }
+
+    /// How long the attempt took in which it ended.
+    pub(super) fn took_ms(&self) -> Option<u32> {
+        match &self.state {
+            State::Ended(end) if end.took_ms != UNTIMED => Some(end.took_ms),
+            _ => None,
+        }
+    }
+
+    /// When the attempt began that runs or has ended the job, and how long it has taken.
+    pub(super) fn last_run(&self, now: Moment) -> Option<(Moment, Duration)> {
+        if let State::Running(run) = &self.state {
+            return Some((run.begun, now.since(run.begun)));
+        }
+        let took = Duration::from_millis(self.took_ms()?.into());
+        Some((self.since.before(took), took))
+    }
+
+    /// Why the attempt before that one failed.
+    pub(super) fn earlier_failure(&self) -> Option<&str> {
+        if self.running().is_some() { self.why.as_deref() } else { self.rare.as_ref()?.earlier.as_deref() }
+    }
+
+    /// The timeout of an attempt.
+    pub(super) fn timeout(&self) -> Duration {
+        Duration::from_micros(self.timeout)
+    }
+
+    /// The number of the last attempt in this round. That is the next multiple of `attempts` above the attempts before
+    /// this round, plus those that do not count. It only depends on stored counts, so it is the same after a restart.
+    pub(super) fn limit(&self) -> u32 {
+        let begun = match self.state {
+            // The running attempt belongs to this round.
+            State::Running(_) => self.attempt.saturating_sub(1),
+            _ => self.attempt,
+        };
+        let spared = u32::from(self.spared);
+        let rounds = begun.saturating_sub(spared) / self.attempts;
+        rounds.saturating_add(1).saturating_mul(self.attempts).saturating_add(spared)
+    }
+
+    /// How many of the first `nth` attempts count.
+    pub(super) fn counted(&self, nth: u32) -> u32 {
+        nth.saturating_sub(self.spared.into())
+    }
+
+    /// Records that attempt `nth` does not count.
+    pub(super) fn spare(&mut self, nth: u32) {
+        self.attempt = nth;
+        self.spared = self.spared.saturating_add(1);
+    }
+
+    /// The running attempt, if any, and its worker.
+    pub(super) fn running(&self) -> Option<(u32, &ServerId)> {
+        match &self.state {
+            State::Running(run) => Some((self.attempt, &run.worker)),
+            _ => None,
+        }
+    }
+
+    /// Whether attempt `nth` is running on this worker.
+    pub(super) fn is_run_by(&self, nth: u32, worker: &ServerId) -> bool {
+        matches!(&self.state, State::Running(run) if run.worker == *worker) && self.attempt == nth
+    }
+
+    /// Whether attempt `nth` may have been begun.
+    pub(super) fn may_have_begun(&self, nth: u32) -> bool {
+        nth >= 1 && (nth <= self.attempt || self.restored && nth <= self.limit())
+    }
+
+    /// Whether attempt `nth`, which a worker claims to run, may continue. Only valid if no other attempt is running.
+    pub(super) fn may_resume(&self, nth: u32) -> bool {
+        let known = nth == self.attempt && self.resumable;
+        let forgotten = nth > self.attempt && self.restored && nth <= self.limit();
+        nth >= 1 && (known || forgotten)
+    }
+
+    /// Starts attempt `nth` on `worker`. Returns when it is overdue.
+    #[inline]
+    pub(super) fn run(&mut self, nth: u32, worker: &ServerId, now: Moment) -> Moment {
+        let due = now.after(self.timeout()).after(MARGIN);
+        self.attempt = nth;
+        (self.resumable, self.noted) = (false, false);
+        self.state = State::Running(Run { worker: worker.clone(), begun: now, due });
+        due
+    }
+
+    /// The pause after attempt `nth` failed. It doubles with each attempt of a round.
+    pub(super) fn pause(&self, first: Duration, nth: u32) -> Duration {
+        let doublings = self.counted(nth).saturating_sub(1) % self.attempts;
+        first.saturating_mul(1 << doublings.min(20)).min(MAX_PAUSE)
+    }
+
+    /// Ends the job. `attempt`: how many attempts were begun. `why`: the reason if it is not OK.
+    #[inline]
+    pub(super) fn end(&mut self, mut end: End, attempt: u32, why: Option<Box<str>>, now: Moment) {
+        if matches!(end.status, JobStatus::Ok | JobStatus::Cancelled) {
+            self.params.take_if(|params| params.as_str().len() > KEPT_PARAMS);
+        }
+        if let State::Running(run) = &self.state {
+            end.took_ms = u32::try_from(now.since(run.begun).as_millis()).unwrap_or(UNTIMED);
+            if let Some(why) = &self.why {
+                self.rare.get_or_insert_default().earlier = Some(quote(why, MAX_QUOTE).into());
+            }
+        }
+        self.why = why;
+        self.attempt = attempt;
+        self.since = now;
+        self.untold = true;
+        self.resumable = false;
+        self.state = State::Ended(end);
+    }
+
+    /// Ends the job as it was stored.
+    pub(super) fn restore_end(&mut self, stored: JobEnd, at: Moment) {
+        let JobEnd { status, attempt, worker, result, reason } = stored;
+        let mut lines = worker.as_deref().unwrap_or_default().lines();
+        let mut end = End::new(status, lines.next().and_then(ServerId::new), result);
+        end.took_ms = lines.next().and_then(|ms| ms.parse().ok()).unwrap_or(UNTIMED);
+        self.cause =
+            lines.next().and_then(|code| Cause::ALL.get(code.parse::<usize>().ok()?).copied()).unwrap_or_default();
+        if let Some(earlier) = lines.next() {
+            self.rare.get_or_insert_default().earlier = Some(earlier.into());
+        }
+        self.state = State::Queued;
+        self.end(end, attempt, reason, at);
+    }
+
+    /// The text of [`JobEnd::worker`].
+    fn stored_run(&self, end: &End) -> Option<Box<str>> {
+        let worker = end.worker.as_ref().map(ServerId::as_str);
+        let Some(took) = self.took_ms() else { return worker.map(Box::from) };
+        let (worker, earlier) = (worker.unwrap_or_default(), self.earlier_failure().unwrap_or_default());
+        Some(format!("{worker}\n{took}\n{}\n{earlier}", self.cause as u8).into())
+    }
+
+    /// The state to write to the disk.
+    pub(super) fn stored(&self) -> StoredState {
+        match &self.state {
+            State::Ended(end) => StoredState::Ended(Box::new(JobEnd {
+                status: end.status,
+                attempt: self.attempt,
+                worker: self.stored_run(end),
+                result: end.result.clone(),
+                reason: self.why.clone(),
+            })),
+            State::Running(run) if self.noted => {
+                StoredState::Begun { attempt: self.attempt, spared: self.spared, worker: run.worker.as_str().into() }
+            }
+            // The start of an attempt is not written, so leave the running one out.
+            State::Running(_) => StoredState::Open { attempt: self.attempt - 1, spared: self.spared },
+            _ => StoredState::Open { attempt: self.attempt, spared: self.spared },
+        }
+    }
+
+    /// What is reported about the job. `None`: it is not accepted yet. `names`: its service and method, if these and
+    /// the age are to be included.
+    #[inline]
+    pub(super) fn view(
+        &self,
+        job_id: JobId,
+        now: Time,
+        names: Option<(&ServiceName, &ServiceName)>,
+    ) -> Option<JobView> {
+        let status = self.status()?;
+        let (worker, result, reason) = match &self.state {
+            State::Running(run) => (Some(run.worker.clone()), None, Some(self.reason(now))),
+            State::Ended(end) => (end.worker.clone(), end.result.clone(), self.why.as_deref().map(str::to_owned)),
+            _ => (None, None, Some(self.reason(now))),
+        };
+        Some(JobView {
+            job_id,
+            status,
+            service: names.map(|(service, _)| service.clone()),
+            method: names.map(|(_, method)| method.clone()),
+            attempt: self.attempt,
+            age: names.map(|_| Moment::at(now).since(self.accepted)),
+            worker,
+            result,
+            reason,
+        })
+    }
+
+    /// Why it has not ended.
+    fn reason(&self, now: Time) -> String {
+        let now = Moment::at(now);
+        match &self.state {
+            State::Running(run) => format!("on worker {} for {} s", run.worker, Seconds(now.since(run.begun))),
+            State::Delayed if self.attempt == 0 => {
+                format!("not before {} s from now, as its DELAY_MS says", Seconds(self.since.since(now)))
+            }
+            State::Delayed => {
+                let (next, limit) = (self.attempt + 1, self.limit());
+                let mut text = format!("attempt {next} of {limit} in {} s", Seconds(self.since.since(now)));
+                if let Some(last) = &self.why {
+                    text.push_str(": ");
+                    text.push_str(last);
+                }
+                text
+            }
+            _ => "waits for a worker".to_owned(),
+        }
+    }
+}
+
+/// The length of a service and a method together, in bytes. Each has at most 64.
+pub(super) fn names_of(service: &ServiceName, method: &ServiceName) -> u8 {
+    const { assert!(2 * mutirao_wire::MAX_NAME_BYTES <= u8::MAX as usize) };
+    (service.as_str().len() + method.as_str().len()) as u8
+}
+
+/// The size of a submitted job whose texts have these lengths, in bytes.
+pub(super) fn cost_of(names: u8, params: usize, key: usize) -> u64 {
+    JOB_BYTES + (usize::from(names) + params + key) as u64
+}
+
+/// Shortens a long reason.
+pub(super) fn clipped(mut reason: String) -> Box<str> {
+    if reason.len() > MAX_REASON {
+        let end = (0..=MAX_REASON).rev().find(|at| reason.is_char_boundary(*at)).unwrap_or(0);
+        reason.truncate(end);
+        reason.push('…');
+    }
+    reason.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn job(attempts: u32) -> Box<Job> {
+        let start = Moment::at(Time::ZERO);
+        Job::new(Making {
+            pair: Pair::new(0),
+            names: 8,
+            params: Json::null(),
+            key: None,
+            priority: 4,
+            timeout: Duration::from_secs(10),
+            attempts,
+            accepted: start,
+            since: start,
+            state: State::Queued,
+        })
+    }
+
+    #[test]
+    fn a_million_of_them_fit_in_what_the_manual_says() {
+        // The allocator gives 144 bytes for this, of which it uses 8 itself.
+        assert!(size_of::<Job>() <= 152, "{}", size_of::<Job>());
+    }
+
+    #[test]
+    fn rounds_of_attempts_follow_from_the_count() {
+        let mut job = job(3);
+        let worker = ServerId::new("W1").unwrap();
+        for (nth, limit) in [(1, 3), (2, 3), (3, 3), (4, 6), (6, 6), (7, 9)] {
+            job.run(nth, &worker, Moment::at(Time::ZERO));
+            assert_eq!(job.limit(), limit, "while attempt {nth} runs");
+            assert_eq!(job.stored(), StoredState::Open { attempt: nth - 1, spared: 0 });
+        }
+        job.state = State::Queued;
+        job.attempt = 3;
+        assert_eq!(job.limit(), 6, "all of the first round were begun");
+        job.attempt = u32::MAX;
+        assert_eq!(job.limit(), u32::MAX);
+    }
+
+    #[test]
+    fn attempts_that_were_taken_away_do_not_count() {
+        let mut job = job(2);
+        let worker = ServerId::new("W1").unwrap();
+        let run = |job: &mut Job, nth| {
+            job.run(nth, &worker, Moment::at(Time::ZERO));
+        };
+        for nth in 1..=7 {
+            run(&mut job, nth);
+            assert_eq!(job.limit(), nth + 1, "both are left");
+            job.spare(nth);
+            job.state = State::Queued;
+        }
+        assert_eq!(job.stored(), StoredState::Open { attempt: 7, spared: 7 }, "it is the same after a restart");
+        run(&mut job, 8);
+        assert_eq!((job.limit(), job.counted(8)), (9, 1));
+        job.state = State::Queued;
+        run(&mut job, 9);
+        assert_eq!((job.limit(), job.counted(9)), (9, 2), "the last one");
+        assert_eq!(job.pause(Duration::from_secs(1), 9).as_secs(), 2, "the second failure");
+    }
+
+    #[test]
+    fn pauses_double_up_to_five_minutes_and_begin_anew_with_a_round() {
+        let job = job(20);
+        let second = Duration::from_secs(1);
+        let pauses: Vec<_> = [1, 2, 3, 9, 10, 20, 21].map(|nth| job.pause(second, nth).as_secs()).into();
+        assert_eq!(pauses, [1, 2, 4, 256, 300, 300, 1]);
+        assert_eq!(job.pause(Duration::ZERO, 5), Duration::ZERO);
+    }
+
+    #[test]
+    fn only_attempts_that_can_have_been_begun_count() {
+        let mut job = job(3);
+        job.attempt = 1;
+        assert!(job.may_have_begun(1) && !job.may_have_begun(2) && !job.may_have_begun(0));
+        assert!(!job.may_resume(1), "it failed");
+        job.resumable = true;
+        assert!(job.may_resume(1) && !job.may_resume(2));
+        job.restored = true;
+        assert!(job.may_resume(3) && !job.may_resume(4) && job.may_have_begun(3) && !job.may_have_begun(4));
+    }
+
+    #[test]
+    fn long_reasons_are_cut_at_characters() {
+        let reason = clipped("ç".repeat(MAX_REASON));
+        assert!(reason.len() <= MAX_REASON + '…'.len_utf8() && reason.ends_with("ç…"));
+        assert_eq!(&*clipped("short".to_owned()), "short");
+    }
+}

@@ -1,0 +1,122 @@
+//! Lists jobs, one page at a time.
+
+use super::Queue;
+use super::job::{Job, State};
+use super::moment::Moment;
+use mutirao_machine::JobNumber;
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    DEFAULT_QUEUE, JOBS_PAGE, JobOptions, JobRecord, JobStatus, JobView, JobsQuery, MAX_LINE_BYTES, RecordsAnswer,
+    RecordsQuery, ServerId, ServiceName, literal,
+};
+
+/// How many jobs a listing examines after it has found one. This takes some tenths of a millisecond.
+const LOOK_AT: usize = 10_000;
+
+/// How many jobs it examines until it finds the first one, so that each page makes progress.
+const LOOK_AT_MOST: usize = 1_000_000;
+
+impl Queue {
+    /// A page of jobs in the order of their acceptance, and whether there may be more. If the job in `AFTER` is gone,
+    /// the list continues where it was. If it belongs to another master, the list is empty.
+    ///
+    /// Jobs whose end is not durable yet are listed as RUNNING. A list of a single status leaves them out.
+    pub fn list(&self, query: &JobsQuery, now: Time) -> (Vec<JobView>, bool) {
+        self.page(query, |_| true, |number, job| Some((self.listed(number, job, now)?, 0)))
+    }
+
+    /// Like [`Queue::list`], with all that is known about each job. `name_of` gives the name of a worker.
+    pub fn records<'a>(
+        &self,
+        query: &RecordsQuery,
+        name_of: &dyn Fn(&ServerId) -> Option<&'a str>,
+        now: Time,
+    ) -> RecordsAnswer {
+        let RecordsQuery { status, service, batch, queue, worker, max_age, min_age, after, .. } = query.clone();
+        let fits = |job: &Job| {
+            let age = Moment::at(now).since(job.accepted);
+            let ran =
+                if let State::Ended(end) = &job.state { end.worker.as_ref() } else { job.running().map(|run| run.1) };
+            let is_by = |text| ran.is_some_and(|id| id.as_str().starts_with(text) || name_of(id) == Some(text));
+            let its_queue = || self.names.queue(job.pair).map_or(DEFAULT_QUEUE, ServiceName::as_str);
+            (batch.is_none() || job.options().is_some_and(|options| options.batch == batch))
+                && queue.as_ref().is_none_or(|name| name.as_str() == its_queue())
+                && worker.as_deref().is_none_or(is_by)
+                && min_age <= Some(age)
+                && max_age.is_none_or(|most| age <= most)
+        };
+        let (jobs, more) = self.page(&JobsQuery { list: true, status, service, after }, fits, |number, job| {
+            let (view, run) = (self.listed(number, job, now)?, job.last_run(Moment::at(now)));
+            let mut record = literal!(JobRecord {
+                result_omitted: false,
+                params: job.params.clone(),
+                key: job.key.as_deref().map(str::to_owned),
+                priority: job.priority.into(),
+                // The id of the files gives access to them.
+                options: literal!(JobOptions { files: None, ..job.options().cloned().unwrap_or_default() }),
+                worker_name: view.worker.as_ref().and_then(name_of).map(str::to_owned),
+                started: run.map(|(begun, _)| Moment::at(now).since(begun)),
+                duration: run.map(|(_, took)| took),
+                exit: view.result.as_ref().and_then(|result| result.member("EXIT")?.as_str().parse().ok()),
+                past: self.past(number, now),
+                view,
+            });
+            let size = record.fit();
+            Some((record, size))
+        });
+        RecordsAnswer { jobs, more }
+    }
+
+    /// The jobs that match the query and `also`. `show` makes an entry, and estimates its bytes.
+    fn page<T>(
+        &self,
+        query: &JobsQuery,
+        also: impl Fn(&Job) -> bool,
+        show: impl Fn(JobNumber, &Job) -> Option<(T, usize)>,
+    ) -> (Vec<T>, bool) {
+        let after = match &query.after {
+            None => None,
+            Some(id) => match self.ids.place(id) {
+                None => return (Vec::new(), false),
+                place => place,
+            },
+        };
+        let service = query.service.as_ref();
+        if service.is_some_and(|name| !self.names.has_service(name)) {
+            return (Vec::new(), false);
+        }
+        let (mut page, mut bytes) = (Vec::new(), 0);
+        for (looked, (number, job)) in self.table.after(after, query.status).enumerate() {
+            let is_full = page.len() == JOBS_PAGE || bytes > MAX_LINE_BYTES;
+            if is_full || looked >= LOOK_AT_MOST || looked >= LOOK_AT && !page.is_empty() {
+                return (page, true);
+            }
+            let fits = service.is_none_or(|name| name == self.names.service(job.pair))
+                && query.status.is_none_or(|status| shown(job) == Some(status));
+            if fits
+                && also(job)
+                && let Some((entry, size)) = show(number, job)
+            {
+                bytes += size;
+                page.push(entry);
+            }
+        }
+        (page, false)
+    }
+
+    fn listed(&self, number: JobNumber, job: &Job, now: Time) -> Option<JobView> {
+        let view = self.view(number, now, true)?;
+        if shown(job) == Some(view.status) {
+            return Some(view);
+        }
+        let slow = self.disk_trouble(now).map(|trouble| format!("; {trouble}")).unwrap_or_default();
+        let reason = Some(format!("its end is being written to the disk{slow}"));
+        Some(JobView { status: JobStatus::Running, result: None, worker: None, reason, ..view })
+    }
+}
+
+/// The status with which a job is listed.
+fn shown(job: &Job) -> Option<JobStatus> {
+    let status = job.status()?;
+    Some(if status.is_ended() && !job.is_settled() { JobStatus::Running } else { status })
+}

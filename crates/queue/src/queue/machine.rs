@@ -1,0 +1,590 @@
+//! The state machine of the queue: its inputs, and the changes of jobs that follow from them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::disk::Disk;
+use super::holds::Holds;
+use super::ids::Ids;
+use super::job::{End, Job, State, clipped};
+use super::lanes::{Lanes, MAX_LANES};
+use super::moment::Moment;
+use super::names::{Names, Pair};
+use super::past::NO_WAIT;
+use super::retention::Retention;
+use super::table::Table;
+use super::{Finish, Notice};
+use mutirao_machine::timeline::{Timeline, earlier};
+use mutirao_machine::{JobNumber, LogLevel, Machine, Outbox, Outcome, QueueConfig};
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{
+    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, GIVEN_UP, JobId, JobOrder, JobRef, JobStatus, JobTask,
+    JobView, MAX_QUOTE, ServerId, ServiceName, Watch, quote,
+};
+
+/// Maximum number of due jobs that one tick handles. The next tick is then due at once, so other inputs need not wait
+/// long.
+pub(super) const TICK_BATCH: usize = 1000;
+
+/// How an attempt failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Failure<'a> {
+    /// This worker reported it.
+    Reported(&'a ServerId),
+    /// It took too long.
+    Overdue,
+    /// Its worker is lost, but may still be running it.
+    Lost,
+    /// Its worker was taken away. That is not the job's fault, so the attempt does not count.
+    TakenAway,
+}
+
+/// The job queue of a master.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Queue {
+    pub(super) config: QueueConfig,
+    pub(super) ids: Ids,
+    /// The number of the next job.
+    pub(super) next: JobNumber,
+    pub(super) table: Table,
+    pub(super) names: Names,
+    pub(super) keys: BTreeMap<Arc<str>, JobNumber>,
+    pub(super) lanes: Lanes,
+    /// DELAYED jobs by the end of their delay, and RUNNING jobs by when they are overdue.
+    pub(super) agenda: Timeline<(Moment, JobNumber)>,
+    pub(super) retention: Retention,
+    pub(super) disk: Disk,
+    pub(super) holds: Holds,
+    pub(super) copied: super::copies::Copied,
+    pub(super) shares: super::shares::Shares,
+    pub(super) ends: super::ends::Ends,
+    pub(super) out: Outbox<Notice>,
+    /// How many jobs were removed since the start: those that were OK, and those that were NOK or BURIED.
+    pub(super) forgotten: (u64, u64),
+    /// Nobody listens to the ends of jobs, so no text is made for them.
+    pub(super) mute: bool,
+}
+
+impl Queue {
+    /// An empty queue. `boot`: how often this master was started. Job ids begin with the first eight characters of the
+    /// master's id.
+    pub fn new(config: QueueConfig, master: &ServerId, boot: u32) -> Queue {
+        Queue {
+            config,
+            ids: Ids::new(master, boot),
+            next: JobNumber::first(boot),
+            table: Table::default(),
+            names: Names::default(),
+            keys: BTreeMap::new(),
+            lanes: Lanes::default(),
+            agenda: Timeline::default(),
+            retention: Retention::default(),
+            disk: Disk::default(),
+            holds: Holds::default(),
+            copied: Default::default(),
+            shares: Default::default(),
+            ends: Default::default(),
+            out: Outbox::default(),
+            forgotten: (0, 0),
+            mute: false,
+        }
+    }
+
+    /// Sets whether nobody listens to the ends of jobs that are OK. Then their texts are not made, because that takes
+    /// longer than the rest of a job's way through the queue.
+    pub fn mute(&mut self, mute: bool) {
+        self.mute = mute;
+    }
+
+    /// Finds a job by id or key.
+    pub fn find(&self, job: &JobRef) -> Option<JobNumber> {
+        match job {
+            JobRef::Id(id) => self.number(id),
+            JobRef::Key(key) => self.keys.get(key.as_str()).copied(),
+        }
+    }
+
+    /// The number of a job from its id. `None`: the job is not kept.
+    pub fn number(&self, id: &JobId) -> Option<JobNumber> {
+        self.ids.place(id).filter(|number| self.table.get(*number).is_some())
+    }
+
+    pub fn id(&self, number: JobNumber) -> JobId {
+        self.ids.id(number)
+    }
+
+    /// What is reported about a job. `None`: it is not kept, or not accepted yet. `long`: with service, method and age.
+    #[inline]
+    pub fn view(&self, number: JobNumber, now: Time, long: bool) -> Option<JobView> {
+        let job = self.table.get(number)?;
+        let names = long.then(|| (self.names.service(job.pair), self.names.method(job.pair)));
+        let mut view = job.view(self.id(number), now, names)?;
+        if view.status == JobStatus::Delayed {
+            self.explain_hold(number, &mut view, now);
+            view.reason = self.why_parked(number).or(view.reason);
+        }
+        Some(view)
+    }
+
+    /// Whether all writes about this job are done, so that its state may be reported. True if the job is not kept.
+    pub fn is_settled(&self, number: JobNumber) -> bool {
+        !self.is_durable() || self.table.get(number).is_none_or(Job::is_settled)
+    }
+
+    /// Cancels a job. A job that has ended stays as it is, unless it is buried. The node answers when the job is
+    /// settled.
+    pub fn cancel(&mut self, number: JobNumber, now: Time) -> Result<(), ErrorAnswer> {
+        let job = self.reach(number, JobTask::Cancel)?;
+        let status = job.status();
+        if status.is_some_and(JobStatus::is_ended) && status != Some(JobStatus::Buried) {
+            return Ok(());
+        }
+        let (attempt, status) = (job.attempt, JobStatus::Cancelled);
+        let why = Some("somebody cancelled it".into());
+        self.end(number, End::new(status, None, None), attempt, why, Some("it is cancelled"), now);
+        Ok(())
+    }
+
+    /// Buries a job until it is kicked. Only possible for jobs that are QUEUED, DELAYED or NOK.
+    pub fn bury(&mut self, number: JobNumber, now: Time) -> Result<(), ErrorAnswer> {
+        let job = self.reach(number, JobTask::Bury)?;
+        let (attempt, status) = (job.attempt, JobStatus::Buried);
+        let (worker, result, before) = match &job.state {
+            State::Queued | State::Delayed => (None, None, job.why.clone()),
+            State::Ended(end) if end.status == JobStatus::Nok => {
+                (end.worker.clone(), end.result.clone(), job.why.clone())
+            }
+            _ => return Err(wrong_state(JobTask::Bury, job, "QUEUED, DELAYED or NOK")),
+        };
+        let reason = match before {
+            Some(before) => clipped(format!("somebody buried it; before that: {before}")),
+            None => "somebody buried it".into(),
+        };
+        self.end(number, End::new(status, worker, result), attempt, Some(reason), None, now);
+        Ok(())
+    }
+
+    /// Queues a BURIED or NOK job again, with the rest of its attempts. If none are left, it gets another round.
+    pub fn kick(&mut self, number: JobNumber, now: Time) -> Result<(), ErrorAnswer> {
+        let job = self.reach(number, JobTask::Kick)?;
+        if !matches!(job.status(), Some(JobStatus::Buried | JobStatus::Nok)) {
+            return Err(wrong_state(JobTask::Kick, job, "BURIED or NOK"));
+        }
+        let full = |detail: String| Err(refusal(JobTask::Kick, ErrorCode::QueueFull, detail));
+        if self.table.open() >= self.config.max_jobs {
+            return full(format!(
+                "the queue is full: {} jobs wait or run, as many as --max-jobs allows",
+                self.config.max_jobs
+            ));
+        }
+        if !self.lanes.has_room(Some(job.pair)) {
+            return full(format!("the queue is full: jobs of {MAX_LANES} methods wait or run, which is the limit"));
+        }
+        let pair = job.pair;
+        self.withdraw(number);
+        self.open_lane(pair);
+        self.table.change(number, |job| {
+            (job.state, job.since, job.untold, job.resumable) = (State::Queued, Moment::at(now), false, false);
+            job.why = None;
+            // Copies compare states by their attempts, so this one must have more than the end that it replaces.
+            if job.has_copies() {
+                job.spare(job.attempt.saturating_add(1));
+            }
+        });
+        self.admit(number);
+        self.save(number, now);
+        Ok(())
+    }
+
+    /// Finds the job for an operator's request. It must be accepted.
+    fn reach(&self, number: JobNumber, task: JobTask) -> Result<&Job, ErrorAnswer> {
+        let Some(job) = self.table.get(number) else {
+            return Err(refusal(task, ErrorCode::NotFound, "this master has no such job"));
+        };
+        if job.state == State::Accepting {
+            let error = refusal(task, ErrorCode::WrongState, "the job is still being accepted; try again in a moment");
+            return Err(ErrorAnswer { retry: true, ..error });
+        }
+        Ok(job)
+    }
+
+    /// The most urgent waiting job of each method, the most urgent first, with its service and method.
+    pub fn waiting(&self) -> impl Iterator<Item = (&ServiceName, &ServiceName, JobNumber)> {
+        self.lanes.heads().map(|(pair, number)| (self.names.service(pair), self.names.method(pair), number))
+    }
+
+    /// Starts the next attempt at this job on `worker`. `None`: the job is not waiting.
+    #[inline]
+    pub fn start(&mut self, number: JobNumber, worker: &ServerId, now: Time) -> Option<JobOrder> {
+        let job = self.table.get(number).filter(|job| matches!(job.state, State::Queued))?;
+        self.lanes.remove(job.pair, job.priority, job.since, number);
+        let (due, pair, attempt, params, timeout) = self.table.change(number, |job| {
+            let cause = self.names.stall(job.pair).end(job.since, Moment::at(now));
+            if Moment::at(now).since(job.since) >= NO_WAIT {
+                job.cause = cause;
+            }
+            let due = job.run(job.attempt.saturating_add(1), worker, Moment::at(now));
+            (due, job.pair, job.attempt, job.params(), job.timeout())
+        })?;
+        self.agenda.insert((due, number));
+        self.holds.begins(now);
+        let job_id = self.ids.starting(number);
+        let (service, method) = (self.names.service(pair).clone(), self.names.method(pair).clone());
+        Some(JobOrder {
+            attempt: Attempt { job_id, attempt },
+            call: false,
+            service,
+            method,
+            params,
+            timeout,
+            output: Watch::No,
+        })
+    }
+
+    /// Handles a worker's claim that it runs this attempt, after a cut or a restart of this node. Returns whether the
+    /// attempt may continue.
+    pub fn claim(&mut self, attempt: &Attempt, worker: &ServerId, now: Time) -> bool {
+        let Some(number) = self.number(&attempt.job_id) else { return false };
+        let Some(job) = self.table.get(number) else { return false };
+        match &job.state {
+            State::Running(run) => run.worker == *worker && job.attempt == attempt.attempt,
+            State::Queued | State::Delayed if job.may_resume(attempt.attempt) => {
+                self.withdraw(number);
+                let due = self.table.change(number, |job| job.run(attempt.attempt, worker, Moment::at(now)));
+                due.map(|due| self.agenda.insert((due, number)));
+                self.holds.begins(now);
+                self.note_change(number);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Handles the result of an attempt. The first result of any attempt wins, even if the attempt was given up before.
+    #[inline]
+    pub fn finish(&mut self, attempt: &Attempt, worker: &ServerId, outcome: Outcome, now: Time) -> Finish {
+        let nth = attempt.attempt;
+        let Some(number) = self.ids.place(&attempt.job_id) else { return Finish::Late };
+        let Some(job) = self.table.get(number) else { return Finish::Late };
+        if matches!(job.state, State::Accepting | State::Ended(_)) || !job.may_have_begun(nth) {
+            return Finish::Late;
+        }
+        // Clients get the files of the last attempt, so the result must be from that one too.
+        if nth < job.attempt && job.options().is_some_and(|options| options.files.is_some()) {
+            return Finish::Late;
+        }
+        // The last attempt ends the job as NOK, which keeps its output.
+        let tries_again = job.options().is_some_and(|options| options.retry_on_exit) && nth < job.limit();
+        let (status, result, reason) = match outcome {
+            Outcome::Ok(result) => (JobStatus::Ok, Some(result), None),
+            Outcome::Failed { detail, result, retry: false } if !tries_again => {
+                (JobStatus::Nok, result, Some(clipped(detail)))
+            }
+            Outcome::Failed { detail, .. } => {
+                let counts = match &job.state {
+                    State::Running(_) => job.is_run_by(nth, worker),
+                    // A restart may have forgotten that the attempt was begun.
+                    _ => nth > job.attempt,
+                };
+                if !counts {
+                    return Finish::Late;
+                }
+                let is_spared = job.has_copies() && detail == GIVEN_UP;
+                self.fail(
+                    number,
+                    nth,
+                    if is_spared { Failure::TakenAway } else { Failure::Reported(worker) },
+                    detail,
+                    now,
+                );
+                return Finish::Recorded(number);
+            }
+        };
+        let end = End::new(status, Some(worker.clone()), result);
+        let unwanted = (!job.is_run_by(nth, worker)).then_some("another attempt has finished the job");
+        let begun = job.attempt.max(nth);
+        self.ids.remember(number, attempt.job_id.clone());
+        self.end(number, end, begun, reason, unwanted, now);
+        Finish::Recorded(number)
+    }
+
+    /// Reports that the worker of this attempt is lost. The job waits again at once, or is buried if that was its last
+    /// attempt. Has no effect unless the attempt is running.
+    pub fn lost(&mut self, attempt: &Attempt, reason: &str, now: Time) {
+        self.is_gone(attempt, Failure::Lost, reason, now);
+    }
+
+    /// Reports that an attempt was ended because its worker was needed elsewhere or could not be used any longer. It
+    /// does not count, and the job waits again.
+    pub fn taken_away(&mut self, attempt: &Attempt, reason: &str, now: Time) {
+        self.is_gone(attempt, Failure::TakenAway, reason, now);
+    }
+
+    /// All jobs with attempts that do not count, each with their number.
+    pub fn all_spared(&self) -> impl Iterator<Item = (JobId, u32)> {
+        let spared = self.table.after(None, None).filter(|(_, job)| job.spared > 0);
+        spared.map(|(number, job)| (self.id(number), job.spared.into()))
+    }
+
+    fn is_gone(&mut self, attempt: &Attempt, failure: Failure<'_>, reason: &str, now: Time) {
+        let Some(number) = self.number(&attempt.job_id) else { return };
+        let runs = |job: &Job| matches!(job.state, State::Running(_)) && job.attempt == attempt.attempt;
+        if self.table.get(number).is_some_and(runs) {
+            self.fail(number, attempt.attempt, failure, reason.to_owned(), now);
+        }
+    }
+
+    pub fn is_durable(&self) -> bool {
+        self.config.durability != Durability::Memory
+    }
+
+    pub(super) fn kept_bytes(&self) -> u64 {
+        let bytes = |status| self.table.tally(status).bytes;
+        bytes(JobStatus::Ok) + bytes(JobStatus::Nok) + bytes(JobStatus::Cancelled) + bytes(JobStatus::Buried)
+    }
+
+    /// A new job is durable, so it can be started.
+    pub(super) fn accept(&mut self, number: JobNumber, now: Time) {
+        let accepted = self.table.change(number, |job| job.state = waits(job.since, now));
+        if accepted.is_some() {
+            self.admit(number);
+            self.out.notice(Notice::Accepted(number));
+        }
+    }
+
+    /// Adds a job to the index for its state.
+    pub(super) fn admit(&mut self, number: JobNumber) {
+        if let Some(job) = self.table.get(number) {
+            enter(&mut self.lanes, &mut self.agenda, &mut self.retention, number, job);
+        }
+    }
+
+    /// Removes a job from the index for its state. The caller must change its state.
+    pub(super) fn withdraw(&mut self, number: JobNumber) {
+        let Some(job) = self.table.get(number) else { return };
+        match &job.state {
+            State::Queued => self.lanes.remove(job.pair, job.priority, job.since, number),
+            State::Delayed => {
+                self.agenda.remove(&(job.since, number));
+                self.holds.remove(number);
+                if let Some((since, _)) = self.copied.parked.remove(&number) {
+                    self.table.change_writes(number, |job| job.since = since);
+                }
+            }
+            State::Running(run) => _ = self.agenda.remove(&(run.due, number)),
+            State::Ended(_) => self.retention.remove(job.shelf(), job.since, number),
+            State::Accepting => {}
+        }
+    }
+
+    #[inline]
+    pub(super) fn open_lane(&mut self, pair: Pair) {
+        self.lanes.open(pair, self.names.service(pair), self.names.method(pair));
+    }
+
+    #[inline]
+    pub(super) fn close_lane(&mut self, pair: Pair) {
+        self.lanes.close(pair, self.names.service(pair));
+    }
+
+    /// Ends a job. `attempt`: how many attempts were begun. `why`: the reason if it is not OK. `unwanted`: why a
+    /// running attempt is to be stopped; `None` if its worker knows.
+    pub(super) fn end(
+        &mut self,
+        number: JobNumber,
+        end: End,
+        attempt: u32,
+        why: Option<Box<str>>,
+        unwanted: Option<&str>,
+        now: Time,
+    ) {
+        self.withdraw(number);
+        if let Some(reason) = unwanted
+            && let Some((attempt, worker)) = self.table.get(number).and_then(Job::running)
+        {
+            let (attempt, worker) = (Attempt { job_id: self.id(number), attempt }, worker.clone());
+            self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
+        }
+
+        let change = |job: &mut Job| {
+            let was_open = !matches!(job.state, State::Ended(_));
+            job.end(end, attempt, why, Moment::at(now));
+            (was_open, job.pair, job.shelf())
+        };
+        let Some((was_open, pair, shelf)) = self.table.change(number, change) else { return };
+        if was_open {
+            self.close_lane(pair);
+        }
+        self.retention.insert(shelf, Moment::at(now), number);
+        self.save(number, now);
+    }
+
+    /// Handles the failure of attempt `nth`: the job is tried again, at once or after a pause, or it is buried.
+    fn fail(&mut self, number: JobNumber, nth: u32, failure: Failure<'_>, why: String, now: Time) {
+        let Some(job) = self.table.get(number) else { return };
+        let taken = failure == Failure::TakenAway;
+        let (limit, last) = (job.limit(), nth >= job.limit() && !taken);
+        let worker: Option<ServerId> = match (&job.state, failure) {
+            (State::Running(run), _) => Some(run.worker.clone()),
+            (_, Failure::Reported(worker)) => Some(worker.clone()),
+            _ => None,
+        };
+        let lost = failure == Failure::Lost;
+        let pause = if lost || taken { Duration::ZERO } else { job.pause(self.config.retry_pause, nth) };
+        let next = match (last, taken) {
+            (true, _) => "it was the last".to_owned(),
+            (_, true) => "it does not count".to_owned(),
+            _ => format!("again in {} s", Seconds(pause)),
+        };
+        let text = format!(
+            "attempt {nth} of {limit} at job {} ({}) failed on worker {}: {}; {next}",
+            self.id(number),
+            self.names.task(job.pair),
+            worker.as_ref().map_or("unknown", ServerId::as_str),
+            quote(&why, MAX_QUOTE),
+        );
+        self.out.log(LogLevel::Debug, text);
+        if last {
+            let counted = job.counted(nth);
+            let attempts = if counted == 1 { "1 attempt".to_owned() } else { format!("{counted} attempts") };
+            let reason = Some(clipped(format!("{attempts} failed; the last: {why}")));
+            let end = End::new(JobStatus::Buried, worker, None);
+            return self.end(number, end, nth, reason, None, now);
+        }
+        self.withdraw(number);
+        self.table.change(number, |job| {
+            job.attempt = nth;
+            if taken {
+                job.spare(nth);
+            }
+            job.why = Some(clipped(why));
+            job.resumable = lost;
+            job.state = State::Queued;
+            if !lost && !taken {
+                job.since = Moment::at(now).after(pause);
+            }
+            if !pause.is_zero() {
+                job.state = State::Delayed;
+            }
+        });
+        self.admit(number);
+        self.save(number, now);
+    }
+
+    /// Removes a job from the table and the keys. It must be in no other index. The caller gives back its names.
+    #[inline]
+    pub(super) fn drop_job(&mut self, number: JobNumber) -> Option<Box<Job>> {
+        let job = self.table.remove(number)?;
+        match job.status() {
+            Some(JobStatus::Ok) => self.forgotten.0 += 1,
+            Some(JobStatus::Nok | JobStatus::Buried) => self.forgotten.1 += 1,
+            _ => {}
+        }
+        if let Some(key) = &job.key
+            && self.keys.get(key) == Some(&number)
+        {
+            self.keys.remove(key);
+        }
+        if job.has_copies() {
+            self.ids.remove_alias(number);
+            self.copied.changed.push(number);
+        }
+        if let Some(files) = job.options().and_then(|options| options.files.clone()) {
+            self.out.notice(Notice::FilesUnused(files));
+        }
+        Some(job)
+    }
+}
+
+/// The state of an accepted job.
+pub(super) fn waits(since: Moment, now: Time) -> State {
+    if since > Moment::at(now) { State::Delayed } else { State::Queued }
+}
+
+/// Adds a job to the index for its state.
+#[inline]
+pub(super) fn enter(
+    lanes: &mut Lanes,
+    agenda: &mut Timeline<(Moment, JobNumber)>,
+    retention: &mut Retention,
+    number: JobNumber,
+    job: &Job,
+) {
+    match &job.state {
+        State::Queued => lanes.insert(job.pair, job.priority, job.since, number),
+        State::Delayed => _ = agenda.insert((job.since, number)),
+        State::Ended(_) => retention.insert(job.shelf(), job.since, number),
+        State::Accepting | State::Running(_) => {}
+    }
+}
+
+pub(super) fn refusal(task: JobTask, code: ErrorCode, detail: impl Into<String>) -> ErrorAnswer {
+    ErrorAnswer::new(task.as_str(), code, detail)
+}
+
+pub(super) fn unstored(reason: &str) -> String {
+    format!("the disk refuses to write: {}; nothing was accepted", quote(reason, MAX_QUOTE))
+}
+
+fn wrong_state(task: JobTask, job: &Job, expected: &str) -> ErrorAnswer {
+    let status = job.status().map_or("being accepted", JobStatus::as_str);
+    refusal(task, ErrorCode::WrongState, format!("the job is {status}; expected {expected}"))
+}
+
+impl Machine for Queue {
+    type Notice = Notice;
+    const RUNS_WHILE_STOPPING: bool = true;
+
+    fn deadline(&self) -> Option<Time> {
+        let agenda = self.agenda.first().map(|(due, _)| due.time());
+        let retention = self.retention.deadline(&self.config, self.kept_bytes());
+        earlier(earlier(agenda, retention), earlier(self.disk.deadline(), self.notes_due()))
+    }
+
+    fn tick(&mut self, now: Time) {
+        for _ in 0..TICK_BATCH {
+            let Some((due, number)) = self.agenda.first().copied().filter(|(due, _)| *due <= Moment::at(now)) else {
+                break;
+            };
+            let Some(job) = self.table.get(number) else { break };
+            let (nth, timeout) = (job.attempt, job.timeout());
+            match &job.state {
+                State::Running(run) => {
+                    let reason = format!("no answer within {} s", Seconds(timeout));
+                    let (attempt, worker) = (Attempt { job_id: self.id(number), attempt: nth }, run.worker.clone());
+                    self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.clone() });
+                    self.fail(number, nth, Failure::Overdue, reason, now);
+                }
+                _ if self.holds.has(number) => {
+                    self.release(number, "its worker has not come back in time", now);
+                }
+                _ => {
+                    self.agenda.remove(&(due, number));
+                    self.table.change(number, |job| job.state = State::Queued);
+                    self.admit(number);
+                }
+            }
+        }
+        self.forget_old(now);
+        self.flush(now);
+        self.note_runs(now);
+        if self.disk.becomes_slow(now)
+            && let Some(detail) = self.disk_trouble(now)
+        {
+            self.out.event(EventKind::StoreSlow, None, detail);
+        }
+    }
+
+    fn excuse(&mut self, lost: Duration, _now: Time) {
+        self.disk.excuse(lost);
+    }
+
+    fn check_invariants(&self) {
+        self.check_tables();
+    }
+
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
+        Some(&mut self.out)
+    }
+}

@@ -1,0 +1,124 @@
+//! Fair shares: decides which queue gets the next free slot. Priorities count within a queue.
+//!
+//! A queue at its limit gets none. Of the others, those that run less than their weighted part of the jobs go first, so long
+//! jobs cannot crowd out short ones. Among equals, stride scheduling hands out the starts in proportion to the weights.
+//! A queue is named by an `Option`, in which `None` is the default queue.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::groups::{counts_by, is_asked};
+use super::machine::Queue;
+use mutirao_machine::JobNumber;
+use mutirao_wire::{
+    DEFAULT_QUEUE, JOBS_PAGE, JobStatus, NamesQuery, QueueView, QueuesAnswer, ServiceName, Share, literal,
+};
+
+/// What one start adds to the pass of a queue of weight 1.
+const STRIDE: u64 = 720_720;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Shares {
+    set: BTreeMap<Option<ServiceName>, Share>,
+    /// The virtual time at which each queue has its next turn.
+    passes: BTreeMap<Option<ServiceName>, u64>,
+    /// The latest pass that had its turn. A queue that was idle continues from here, so it saves up no turns.
+    floor: u64,
+}
+
+fn named(name: &ServiceName) -> Option<&ServiceName> {
+    Some(name).filter(|name| name.as_str() != DEFAULT_QUEUE)
+}
+
+impl Queue {
+    /// Replaces all weights and limits.
+    pub fn set_shares(&mut self, shares: impl Iterator<Item = (ServiceName, Share)>) {
+        self.shares.set = shares.map(|(name, share)| (named(&name).cloned(), share)).collect();
+    }
+
+    fn share(&self, queue: Option<&ServiceName>) -> Share {
+        self.shares.set.get(&queue.cloned()).copied().unwrap_or_default()
+    }
+
+    fn count_in(&self, queue: Option<&ServiceName>, status: JobStatus) -> u64 {
+        match queue {
+            Some(name) => self.table.groups.queues.get(name).map_or(0, |row| row.jobs[status as usize]),
+            None => self.table.tally(status).jobs - self.table.groups.named[status as usize],
+        }
+    }
+
+    pub(super) fn is_at_limit(&self, queue: Option<&ServiceName>) -> bool {
+        self.share(queue).limit.is_some_and(|limit| self.count_in(queue, JobStatus::Running) >= limit)
+    }
+
+    /// The QUEUED jobs that no further worker would start.
+    pub(super) fn over_limits(&self) -> u64 {
+        let full = self.shares.set.keys().map(Option::as_ref).filter(|queue| self.is_at_limit(*queue));
+        full.map(|queue| self.count_in(queue, JobStatus::Queued)).sum()
+    }
+
+    /// Whether the next job must be chosen by [`Queue::fairest`].
+    #[inline]
+    pub fn is_shared(&self) -> bool {
+        self.table.groups.named[JobStatus::Queued as usize] > 0 || self.shares.set.contains_key(&None)
+    }
+
+    /// Chooses among jobs that could start now, each with its urgency and its worker, and counts the turn.
+    pub fn fairest<U: Ord + Copy, W: Copy>(&mut self, ready: &[(U, (JobNumber, W))]) -> Option<(JobNumber, W)> {
+        let ready = ready.iter().map(|job| (self.queue_of(job.1.0), job));
+        let ready: Vec<_> = ready.filter(|(queue, _)| !self.is_at_limit(*queue)).collect();
+        let weight = |queue| u64::from(self.share(queue).weight.max(1));
+        let running = |queue| self.count_in(queue, JobStatus::Running);
+        let queues: BTreeSet<_> = ready.iter().map(|(queue, _)| *queue).collect();
+        let (weights, slots) = queues.iter().fold((0, 1), |sums, it| (sums.0 + weight(*it), sums.1 + running(*it)));
+        let pass =
+            |queue: Option<&ServiceName>| self.shares.passes.get(&queue.cloned()).copied().unwrap_or(self.shares.floor);
+        let has_its_part = |queue| running(queue) * weights >= slots * weight(queue);
+        let (queue, (_, chosen)) =
+            *ready.iter().min_by_key(|(queue, (urgency, _))| (has_its_part(*queue), pass(*queue), *urgency))?;
+
+        let floor = self.shares.floor.max(pass(queue));
+        let (next, queue) = (floor + STRIDE / weight(queue), queue.cloned());
+        self.shares.floor = floor;
+        if self.shares.passes.insert(queue, next).is_none()
+            && self.shares.passes.len() > 2 * self.table.groups.queues.len()
+        {
+            self.shares
+                .passes
+                .retain(|queue, _| queue.as_ref().is_none_or(|it| self.table.groups.queues.contains_key(it)));
+        }
+        Some(*chosen)
+    }
+
+    fn queue_of(&self, number: JobNumber) -> Option<&ServiceName> {
+        self.options_of(number)?.named_queue()
+    }
+
+    /// Completes the reason why a job waits with what its queue has to do with that.
+    pub fn explain_share(&self, number: JobNumber, reason: String) -> String {
+        let queue = self.queue_of(number);
+        let (name, Share { weight, limit }) = (queue.map_or(DEFAULT_QUEUE, ServiceName::as_str), self.share(queue));
+        let (own, all) = (self.count_in(queue, JobStatus::Running), self.running());
+        match limit {
+            Some(limit) if own >= limit => format!("waits: its queue `{name}` is at its limit of {limit} running jobs"),
+            _ if self.is_shared() => {
+                format!("{reason}; its queue `{name}` has weight {weight} and {own} of the {all} running jobs")
+            }
+            _ => reason,
+        }
+    }
+
+    /// A page of the queues.
+    pub fn queues(&self, query: &NamesQuery) -> QueuesAnswer {
+        let default = ServiceName::new(DEFAULT_QUEUE);
+        let names = self.table.groups.queues.keys().chain(self.shares.set.keys().flatten()).chain(&default);
+        let names: BTreeSet<_> = names.filter(|name| is_asked(query, name)).collect();
+        let queues = names.iter().take(JOBS_PAGE).map(|name| {
+            literal!(QueueView {
+                name: (*name).clone(),
+                share: self.share(named(name)),
+                counts: counts_by(|status| self.count_in(named(name), status)),
+            })
+        });
+        QueuesAnswer { queues: queues.collect(), more: names.len() > JOBS_PAGE }
+    }
+}

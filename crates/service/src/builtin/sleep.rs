@@ -1,0 +1,29 @@
+//! `sleep`: waits. Useful for testing queues, timeouts and stops without CPU load.
+
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::{Context, Failure, Service};
+use mutirao_wire::{MAX_WAIT, ServiceOffer};
+
+use super::{offer, whole_number};
+
+/// `sleep.run {"ms":n}`, or just the number: waits `n` milliseconds, at most 24 h, and returns `{"ms":n}`. Ends early
+/// when stopped.
+pub struct Sleep;
+
+impl Service for Sleep {
+    fn offer(&self) -> ServiceOffer {
+        offer("sleep", &["run"], &["run"])
+    }
+
+    fn call(&self, _: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
+        let ms = whole_number(params, "ms", MAX_WAIT.as_millis() as u64)?;
+        let started = Instant::now();
+        if !context.wait(Duration::from_millis(ms)) {
+            return Err(Failure::broken(format!("stopped after {} of {ms} ms", started.elapsed().as_millis())));
+        }
+        Ok(json!({ "ms": ms }))
+    }
+}

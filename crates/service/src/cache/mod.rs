@@ -1,0 +1,228 @@
+//! The cache for results of calls: in memory, and in Redis if the node has one.
+//!
+//! A call that finds no result in memory gets a [`Ticket`], which it needs to store one. An invalidation removes the
+//! entry that the ticket refers to, so a call that was running during it stores nothing. The cache time counts from the
+//! start of the call that computed the result, on both levels.
+
+mod memory;
+mod redis;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use ring::digest::{SHA256, digest};
+use serde_json::value::RawValue;
+
+use mutirao_machine::Run;
+use mutirao_wire::{Json, MAX_QUOTE, ServiceName, quote};
+
+pub use self::redis::Redis;
+use self::redis::{Lookup, RedisCache, Stamp};
+use memory::Memory;
+
+/// Longest cache time.
+pub(super) const MAX_CACHE_TIME: Duration = Duration::from_secs(24 * 3600);
+
+/// How many levels of parameters are normalised. Each level parses its text again, on the event loop.
+const NORMALISED_LEVELS: u8 = 8;
+
+/// Statistics of a cache since its start. Only calls of methods with a cache time count.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CacheCounts {
+    /// Calls that were answered from memory.
+    pub memory_hits: u64,
+    /// Calls that were answered from Redis.
+    pub redis_hits: u64,
+    /// Calls that went to their service.
+    pub misses: u64,
+    /// Failed requests to Redis, including attempts to connect.
+    pub redis_errors: u64,
+}
+
+/// Identifies a result.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    /// The service, the method and the [`fingerprint`] of the parameters.
+    path: [String; 3],
+    /// Distinguishes different programs with the same name.
+    version: String,
+}
+
+/// Selects entries by the parts of [`Key::path`]. `None` matches everything.
+#[derive(Debug, Default)]
+pub(super) struct Filter([Option<String>; 3]);
+
+impl Filter {
+    /// All entries of a service.
+    pub(super) fn service(name: &ServiceName) -> Filter {
+        Filter([Some(name.to_string()), None, None])
+    }
+
+    /// Reads the PARAMS of `system.invalidate`. The error says what was expected.
+    pub(super) fn read(params: &Json) -> Result<Filter, String> {
+        let expected = "expected an object with any of `service`, `method` and `params`";
+        let members: Option<BTreeMap<String, Option<&RawValue>>> =
+            serde_json::from_str(params.as_str()).map_err(|_| format!("PARAMS is not an object; {expected}"))?;
+        let mut filter = Filter::default();
+        for (key, value) in members.unwrap_or_default() {
+            let name = |value: &RawValue| {
+                let name =
+                    serde_json::from_str(value.get()).ok().filter(|name: &String| ServiceName::new(name).is_some());
+                name.ok_or_else(|| format!("PARAMS `{key}` is not a name of 1 to 64 letters, digits, `_` and `-`"))
+            };
+            match key.as_str() {
+                "service" => filter.0[0] = value.map(name).transpose()?,
+                "method" => filter.0[1] = value.map(name).transpose()?,
+                "params" => filter.0[2] = value.map(|value| fingerprint(value.get())),
+                _ => return Err(format!("PARAMS has the key `{}`; {expected}", quote(&key, MAX_QUOTE))),
+            }
+        }
+        Ok(filter)
+    }
+
+    fn matches(&self, key: &Key) -> bool {
+        self.0.iter().zip(&key.path).all(|(wanted, part)| wanted.as_ref().is_none_or(|wanted| wanted == part))
+    }
+}
+
+/// Allows one call to store its result.
+pub(super) struct Ticket {
+    key: Key,
+    /// The id of its entry in memory.
+    entry: u64,
+    expires: Instant,
+    /// `None` if Redis did not answer before the call. The result then stays out of Redis.
+    stamp: Option<Stamp>,
+}
+
+/// The cache of an executor. Its methods do no I/O on the calling thread.
+#[derive(Debug, Default)]
+pub(super) struct Cache {
+    memory: Mutex<Memory>,
+    redis: Option<RedisCache>,
+    memory_hits: AtomicU64,
+    redis_hits: AtomicU64,
+    misses: AtomicU64,
+}
+
+impl Cache {
+    /// Creates an empty cache. Fails only if the thread for Redis cannot be started.
+    pub(super) fn start(redis: Option<Redis>) -> io::Result<Cache> {
+        Ok(Cache { redis: redis.map(RedisCache::start).transpose()?, ..Cache::default() })
+    }
+
+    fn memory(&self) -> MutexGuard<'_, Memory> {
+        self.memory.lock().expect("no holder of this lock panics")
+    }
+
+    /// Looks for the result of a call in memory. `time` is the cache time of its method.
+    pub(super) fn in_memory(&self, run: &Run, time: Duration, version: &str) -> Result<Json, Box<Ticket>> {
+        let path = [run.service.to_string(), run.method.to_string(), fingerprint(run.params.as_str())];
+        let (key, now) = (Key { path, version: version.to_owned() }, Instant::now());
+        let found = self.memory().get(&key, now);
+        self.memory_hits.fetch_add(found.is_ok().into(), Ordering::Relaxed);
+        found.map_err(|entry| Box::new(Ticket { key, entry, expires: now + time.min(MAX_CACHE_TIME), stamp: None }))
+    }
+
+    /// Looks in Redis after a miss in memory. Calls `then` on the thread for Redis, or at once if Redis is not available.
+    pub(super) fn in_redis(
+        self: &Arc<Cache>,
+        mut ticket: Box<Ticket>,
+        then: impl FnOnce(Result<Json, Box<Ticket>>) + Send + 'static,
+    ) {
+        let Some(redis) = self.redis.as_ref().filter(|redis| redis.is_ready()) else { return then(Err(ticket)) };
+        let cache = Arc::clone(self);
+        redis.get(ticket.key.clone(), ticket.expires, move |found| match found {
+            Lookup::Hit(result, expires) => {
+                cache.redis_hits.fetch_add(1, Ordering::Relaxed);
+                ticket.expires = ticket.expires.min(expires);
+                cache.store(&ticket, &result);
+                then(Ok(result));
+            }
+            Lookup::Miss(stamp) => {
+                ticket.stamp = stamp;
+                then(Err(ticket));
+            }
+        });
+    }
+
+    /// Counts a call that goes to its service.
+    pub(super) fn missed(&self) {
+        self.misses.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Stores a result, unless its entry was invalidated or evicted since the call began.
+    pub(super) fn store(&self, ticket: &Ticket, result: &Json) {
+        let is_stored = self.memory().put(&ticket.key, ticket.entry, result, ticket.expires);
+        if let (true, Some(redis), Some(stamp)) = (is_stored, &self.redis, &ticket.stamp) {
+            redis.put(&ticket.key, stamp, result);
+        }
+    }
+
+    /// Invalidates entries: no later call on this node sees them. Returns how many results were in memory and, if there
+    /// is a Redis, a function that waits up to a second and tells whether Redis has confirmed.
+    pub(super) fn invalidate(&self, filter: &Filter) -> (usize, Option<impl FnOnce() -> bool>) {
+        // Redis comes first, so that the lookup for every ticket that stays valid is queued behind the invalidation.
+        let confirmed = self.redis.as_ref().map(|redis| redis.invalidate(filter));
+        (self.memory().remove(filter, Instant::now()), confirmed)
+    }
+
+    pub(super) fn counts(&self) -> CacheCounts {
+        CacheCounts {
+            memory_hits: self.memory_hits.load(Ordering::Relaxed),
+            redis_hits: self.redis_hits.load(Ordering::Relaxed),
+            misses: self.misses.load(Ordering::Relaxed),
+            redis_errors: self.redis.as_ref().map_or(0, RedisCache::errors),
+        }
+    }
+}
+
+/// A hash of parameters that does not depend on white space, escapes or the order of keys.
+fn fingerprint(json: &str) -> String {
+    BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, normalised(json.trim(), NORMALISED_LEVELS).as_bytes()))
+}
+
+/// Numbers keep their text, because parsing would make long ones equal.
+fn normalised(json: &str, levels: u8) -> String {
+    let inner = |value: &RawValue| normalised(value.get(), levels - 1);
+    let text = match json.as_bytes().first() {
+        Some(b'{') if levels > 0 => serde_json::from_str(json).ok().map(|members: BTreeMap<String, &RawValue>| {
+            let members = members.iter().map(|(key, value)| format!("{}:{}", Json::string(key), inner(value)));
+            format!("{{{}}}", members.collect::<Vec<_>>().join(","))
+        }),
+        Some(b'[') if levels > 0 => serde_json::from_str(json)
+            .ok()
+            .map(|items: Vec<&RawValue>| format!("[{}]", items.into_iter().map(inner).collect::<Vec<_>>().join(","))),
+        Some(b'"') => serde_json::from_str(json).ok().map(|text: String| Json::string(&text).to_string()),
+        _ => None,
+    };
+    text.unwrap_or_else(|| json.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parameters_are_equal_by_value_and_numbers_by_every_digit() {
+        assert_eq!(
+            fingerprint(r#" {"b": [{"y":1, "x":"\u00e9"}], "a":2}"#),
+            fingerprint(r#"{"a":2,"b":[{"x":"é","y":1}]}"#)
+        );
+        let deep = |inside| format!("{}{inside}{}", "[".repeat(20_000), "]".repeat(20_000));
+        for (one, other) in [
+            ("[123456789012345678901]", "[123456789012345678902]"),
+            ("[1,2]", "[2,1]"),
+            (r#"["a","b"]"#, r#"["a\",\"b"]"#),
+            (r#""\ud800""#, r#""\ud801""#),
+            (&deep(1), &deep(2)),
+        ] {
+            assert_ne!(fingerprint(one), fingerprint(other));
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Gives a service access to its current run.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mutirao_wire::{Attempt, Stream};
+
+use super::JobFiles;
+use super::running::Running;
+
+/// A run, as its service sees it. It is cheap to clone and can be passed to other threads.
+#[derive(Clone)]
+pub struct Context(pub(super) Arc<Running>);
+
+impl Context {
+    /// Job id and attempt number; `None` for a call. An attempt never runs twice, but a job may have several attempts.
+    /// A service whose work must not be repeated has to remember the ids of finished jobs.
+    pub fn attempt(&self) -> Option<&Attempt> {
+        self.0.run.attempt.as_ref()
+    }
+
+    /// The files of the job. `None` if it was submitted without any.
+    pub fn files(&self) -> Option<&JobFiles> {
+        self.0.files()
+    }
+
+    /// Time after which nobody waits for the result.
+    pub fn deadline(&self) -> Instant {
+        self.0.deadline
+    }
+
+    /// Time until the deadline; zero afterwards.
+    pub fn remaining(&self) -> Duration {
+        self.0.deadline.saturating_duration_since(Instant::now())
+    }
+
+    /// Whether nobody waits for the result any more, because the run was stopped or its time is over.
+    pub fn is_stopped(&self) -> bool {
+        self.0.why().is_some()
+    }
+
+    /// Waits for `time` and returns true. Returns false immediately when the run is stopped or its time is over.
+    pub fn wait(&self, time: Duration) -> bool {
+        self.0.wait(time)
+    }
+
+    /// Prints text to clients that watch this run. Blocks while they are more than 256 KiB behind.
+    pub fn print(&self, stream: Stream, text: &str) {
+        self.0.write(stream, text.as_bytes());
+    }
+
+    /// Like [`Context::print`], for bytes that need not be UTF-8. They arrive unchanged.
+    pub fn print_bytes(&self, stream: Stream, bytes: &[u8]) {
+        self.0.write(stream, bytes);
+    }
+}

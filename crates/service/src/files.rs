@@ -1,0 +1,87 @@
+//! The files of a run on the disk of its worker. The event loop fetches the inputs and delivers the outputs.
+
+use std::fs::{DirBuilder, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use mutirao_wire::Stream;
+use mutirao_wire::files::{OUTPUT_FILE, PARAMS_FILE, STDIN_FILE};
+
+/// Where a service finds and leaves the files of a job. All paths are absolute.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct JobFiles {
+    /// Holds the inputs. Each file that the service creates or changes directly in it is an output.
+    pub dir: PathBuf,
+    /// The input named `stdin`, or else the only one. The file of the parameters does not count.
+    pub input: Option<PathBuf>,
+    /// Where to write the output, if there is only one.
+    pub output: PathBuf,
+}
+
+impl JobFiles {
+    /// The paths with the names under which programs and commands get them.
+    pub(super) fn named(&self) -> impl Iterator<Item = (&'static str, &Path)> {
+        let input = self.input.as_deref().map(|path| ("INPUT", path));
+        [("FILES", &*self.dir), ("OUTPUT", &*self.output)].into_iter().chain(input)
+    }
+}
+
+/// The directory of one run. It is created when it is first needed.
+#[derive(Debug)]
+pub struct Workspace {
+    /// Holds [`JobFiles::dir`], and what is too long for the result.
+    #[doc(hidden)]
+    pub root: PathBuf,
+    /// The size of the largest file that the master takes.
+    pub(super) max_bytes: u64,
+    files: OnceLock<JobFiles>,
+    has_spilled: AtomicBool,
+}
+
+impl Workspace {
+    #[doc(hidden)]
+    pub fn new(root: PathBuf, max_bytes: u64) -> Workspace {
+        Workspace { root, max_bytes, files: OnceLock::new(), has_spilled: AtomicBool::new(false) }
+    }
+
+    #[doc(hidden)]
+    pub fn dir(&self) -> PathBuf {
+        self.root.join("files")
+    }
+
+    /// Notes that these inputs have arrived.
+    #[doc(hidden)]
+    pub fn set_inputs<'a>(&self, names: impl Iterator<Item = &'a String>) {
+        let (names, dir) = (Vec::from_iter(names.filter(|name| *name != PARAMS_FILE)), self.dir());
+        let input = names.iter().find(|name| **name == STDIN_FILE || names.len() == 1).map(|name| dir.join(name));
+        // The output of one job may be the input of the next, and must not be overwritten while it is read.
+        let is_taken = names.iter().any(|name| *name == OUTPUT_FILE);
+        let output = if is_taken { &self.root } else { &dir }.join(OUTPUT_FILE);
+        self.files.get_or_init(|| JobFiles { dir, input, output });
+    }
+
+    /// `None` if the run only keeps long output.
+    #[doc(hidden)]
+    pub fn files(&self) -> Option<&JobFiles> {
+        self.files.get()
+    }
+
+    /// Whether there may be outputs.
+    #[doc(hidden)]
+    pub fn is_used(&self) -> bool {
+        self.files().is_some() || self.has_spilled.load(Ordering::SeqCst)
+    }
+
+    /// Creates the file for all that a command prints on a stream.
+    pub(super) fn spill(&self, stream: Stream) -> io::Result<File> {
+        self.has_spilled.store(true, Ordering::SeqCst);
+        let mut builder = DirBuilder::new();
+        #[cfg(unix)]
+        std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+        builder.recursive(true).create(&self.root)?;
+        File::create(self.root.join(stream.as_str()))
+    }
+}

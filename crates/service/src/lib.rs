@@ -1,0 +1,265 @@
+//! Services: execute work on this node.
+//!
+//! The core decides what to run ([`Run`]). An [`Executor`] runs it on its own threads and in child processes, and sends the
+//! outcome to a [`Report`]. There are three kinds of services:
+//!
+//! - **Rust**: any implementation of [`Service`], such as the built-ins ([`builtins`]). They run on a thread pool. Cheap
+//!   methods (see [`Service::is_cheap`]) run on the calling thread.
+//! - **Programs**: a manifest `*.toml` in [`ExecutorConfig::directory`] names a program that reads requests as lines from
+//!   its standard input and writes answers as lines to its standard output. It is started with the node, monitored,
+//!   restarted after a crash, and stopped with the node. See [`manifest_help`].
+//! - **`shell`**, only with [`ExecutorConfig::allow_exec`]: any command of the operating system.
+//!
+//! ```text
+//!   core ── Run ──> Executor ──> thread pool ──> Service::call           built-ins, shell
+//!                      │   └───> one supervisor for each program ──> its process
+//!                      └── watch thread: deadlines, and runs that do not stop when told to
+//!   core <── Report: finished (once for each run), printed, offers
+//! ```
+//!
+//! Every process that is started here leads its own process group and has the limit of open files that the node was
+//! started with. When the process ends, its whole process tree is ended.
+//!
+//! After a `kill -9` of the node, nobody can end the processes. Programs notice the end of their standard input, which tells
+//! them to exit. Commands of `shell` continue until they end, or until they write to the closed output.
+
+mod builtin;
+mod cache;
+mod context;
+mod executor;
+mod files;
+mod interface;
+mod output;
+mod pool;
+mod program;
+mod running;
+mod runs;
+mod shell;
+mod spill;
+pub mod start_error;
+pub mod tree;
+
+use std::ffi::OsStr;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use mutirao_machine::{Outcome, RunId};
+use mutirao_wire::{Json, MAX_JSON_BYTES, ServiceOffer, Stream, json_mistake};
+
+#[cfg(doc)]
+use mutirao_machine::Run;
+
+pub use builtin::{Primes, Query, Sleep, SumRange, System, builtins};
+pub use cache::{CacheCounts, Redis};
+pub use context::Context;
+pub use executor::Executor;
+pub use files::{JobFiles, Workspace};
+pub use interface::{Services, ServicesAtRest};
+pub use program::manifest_help;
+pub use running::READER_GONE;
+
+/// A service written in Rust.
+pub trait Service: Send + Sync + 'static {
+    /// Name and methods of the service. Called once, at the start.
+    fn offer(&self) -> ServiceOffer;
+
+    /// Runs a method, which is one of the offered ones. May be called on several threads at a time. Work that takes
+    /// longer than about a second should regularly check [`Context::is_stopped`], which is true when nobody waits for
+    /// the result any more. A panic counts as [`Failure::broken`] with its text.
+    fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure>;
+
+    /// Like [`Service::call`], but with JSON text. The executor calls this method; the default parses PARAMS, calls
+    /// [`Service::call`] and formats the result. A [`Value`] rounds numbers of more than 64 bits or 17 digits. Services
+    /// that pass values on, or that calculate with longer numbers, should therefore implement this method, too.
+    fn call_json(&self, method: &str, params: &Json, context: &Context) -> Result<Json, Failure> {
+        call_with_values(self, method, params, context)
+    }
+
+    /// Whether a method never waits and takes at most some microseconds. It then runs on the calling thread, often the
+    /// node's event loop. This saves the two thread switches (about 10 us) of other methods.
+    fn is_cheap(&self, _method: &str) -> bool {
+        false
+    }
+
+    /// How long the result of a call may be reused for calls with equal PARAMS, counted from the start of the call. More
+    /// than 24 h counts as 24 h. The default, `None`, turns caching off. Jobs and failures are never cached, and cheap
+    /// methods only in memory. Asked before each call, on the event loop.
+    fn cache_time(&self, _method: &str) -> Option<Duration> {
+        None
+    }
+
+    /// Whether a program or another Rust service of the same name replaces this one. By default, a name can be used only once.
+    fn is_fallback(&self) -> bool {
+        false
+    }
+}
+
+/// Calls [`Service::call`] with parsed PARAMS.
+fn call_with_values<S: Service + ?Sized>(
+    service: &S,
+    method: &str,
+    params: &Json,
+    context: &Context,
+) -> Result<Json, Failure> {
+    // PARAMS were valid on the wire, where values are not parsed. They may still be nested too deeply or contain a
+    // number that is too large.
+    let text = params.as_str();
+    let params = serde_json::from_str(text).map_err(|error| {
+        let cause = json_mistake(text.as_bytes()).map_or_else(|| error.to_string(), str::to_owned);
+        Failure::refused(format!("cannot parse PARAMS: {cause}"))
+    })?;
+    service.call(method, &params, context).map(|result| Json::of(&result))
+}
+
+/// Why a run has no result.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Failure {
+    /// One sentence for people.
+    pub detail: String,
+    /// Additional data for programs.
+    pub result: Option<Value>,
+    /// Whether another attempt may succeed.
+    pub retry: bool,
+}
+
+impl Failure {
+    /// A permanent failure: the request is invalid, or it was rejected.
+    pub fn refused(detail: impl Into<String>) -> Failure {
+        Failure { detail: detail.into(), result: None, retry: false }
+    }
+
+    /// A temporary failure: another attempt may succeed.
+    pub fn broken(detail: impl Into<String>) -> Failure {
+        Failure { detail: detail.into(), result: None, retry: true }
+    }
+
+    /// Adds data for programs.
+    pub fn with(mut self, result: Value) -> Failure {
+        self.result = Some(result);
+        self
+    }
+}
+
+impl From<Failure> for Outcome {
+    fn from(failure: Failure) -> Outcome {
+        let result = failure.result.map(|result| Json::of(&result));
+        Outcome::Failed { detail: failure.detail, result, retry: failure.retry }
+    }
+}
+
+/// Receives events of an executor. Called on its threads, and for cheap methods on the thread that called
+/// [`Executor::run`]. It must therefore return quickly, and it must not call the executor.
+pub trait Report: Send + Sync + 'static {
+    /// A run has ended. Called exactly once for each run.
+    fn finished(&self, run: RunId, outcome: Outcome);
+
+    /// A run printed 1 to [`mutirao_wire::MAX_OUTPUT_BYTES`] bytes, if its output was requested. Never called after the
+    /// end of the run. `at`: position of `data` in the output. If the run is too far ahead, it pauses until
+    /// [`Executor::taken`] is called. `None`: the output is not acknowledged.
+    fn printed(&self, run: RunId, stream: Stream, data: Vec<u8>, at: Option<u64>);
+
+    /// The services that can be run, ordered by name. Called before [`Executor::start`] returns, and after each change.
+    fn offers(&self, offers: Vec<ServiceOffer>);
+}
+
+/// Settings of an executor.
+pub struct ExecutorConfig {
+    /// Services written in Rust. Default: [`builtins`].
+    pub services: Vec<Box<dyn Service>>,
+    /// `--services`: directory with the manifests of programs. Default: none. If it cannot be read at the start, this
+    /// is an error. If it disappears later, the services stay as they are.
+    pub directory: Option<PathBuf>,
+    /// `--allow-exec`: offer `shell`, with which anybody who can submit jobs to this node can run any command as the
+    /// user of the node. Default: false.
+    pub allow_exec: bool,
+    /// Maximum number of simultaneous runs of Rust services and `shell`; further runs wait. Default 64, range 1 to 4096. A worker
+    /// needs at least as many as it has slots. Threads are started on demand and end when idle, so a high number costs
+    /// nothing. Programs have their own concurrency limit.
+    pub threads: usize,
+    /// How often the directory is checked for changes. Default 1 s, range 10 ms to 1 h.
+    pub rescan: Duration,
+}
+
+impl Default for ExecutorConfig {
+    fn default() -> ExecutorConfig {
+        let rescan = Duration::from_secs(1);
+        ExecutorConfig { services: builtins(), directory: None, allow_exec: false, threads: 64, rescan }
+    }
+}
+
+/// Time between the request to stop a run and its forced end. The core relies on this value.
+const STOP_GRACE: Duration = Duration::from_secs(2);
+
+/// Creates the command of a job or a program. It inherits the environment of the node, except for the secrets.
+fn child_command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.env_remove("NODE_TOKEN").env_remove("NODE_REDIS_URL").env_remove("NODE_MQTT_PASSWORD");
+    command
+}
+
+/// Formats a duration for people: `2 s`, `1.5 s`, `250 ms`, `10 min`.
+pub fn spoken(time: Duration) -> String {
+    let ms = time.as_millis();
+    match ms {
+        0 if !time.is_zero() => "1 ms".to_owned(),
+        0..1000 => format!("{ms} ms"),
+        _ if ms.is_multiple_of(60_000) => format!("{} min", ms / 60_000),
+        _ if ms.is_multiple_of(1000) => format!("{} s", ms / 1000),
+        _ => format!("{}.{} s", ms / 1000, ms % 1000 / 100),
+    }
+}
+
+/// Applies the size limit for results on the wire.
+fn within_limits(outcome: Outcome) -> Outcome {
+    let too_long = |json: &Json| json.as_str().len() > MAX_JSON_BYTES;
+    let outcome = match outcome {
+        // Try to remove whitespace first.
+        Outcome::Ok(result) if too_long(&result) => Outcome::Ok(Json::compact(result.as_str())),
+        other => other,
+    };
+    match outcome {
+        Outcome::Ok(result) if too_long(&result) => {
+            let bytes = result.as_str().len();
+            let detail = format!("the result has {bytes} bytes; at most {MAX_JSON_BYTES} are allowed");
+            Outcome::Failed { detail, result: None, retry: false }
+        }
+        Outcome::Failed { detail, result: Some(result), retry } if too_long(&result) => {
+            Outcome::Failed { detail, result: None, retry }
+        }
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn times_are_said_as_people_say_them() {
+        let said = |ms| spoken(Duration::from_millis(ms));
+        assert_eq!(
+            [said(0), said(250), said(2000), said(1550), said(600_000)],
+            ["0 ms", "250 ms", "2 s", "1.5 s", "10 min"]
+        );
+        assert_eq!(spoken(Duration::from_micros(3)), "1 ms");
+    }
+
+    #[test]
+    fn a_result_that_does_not_fit_a_line_is_a_failure_and_one_that_just_fits_is_not() {
+        let of = |length| Outcome::Ok(Json::string(&"x".repeat(length - 2)));
+        assert_eq!(within_limits(of(MAX_JSON_BYTES)), of(MAX_JSON_BYTES));
+        let Outcome::Failed { detail, result: None, retry: false } = within_limits(of(MAX_JSON_BYTES + 1)) else {
+            panic!("a result that is too long went through");
+        };
+        assert_eq!(detail, "the result has 61441 bytes; at most 61440 are allowed");
+        let failure = Outcome::from(Failure::broken("x").with(json!("y".repeat(MAX_JSON_BYTES))));
+        assert_eq!(within_limits(failure), Failure::broken("x").into());
+        let failure = Outcome::from(Failure::refused("x").with(json!({"EXIT": 1})));
+        assert_eq!(within_limits(failure.clone()), failure);
+    }
+}

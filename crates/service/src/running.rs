@@ -1,0 +1,357 @@
+//! State of a single run: requests to stop, output and deadline.
+//!
+//! Output is reported with its position, and readers acknowledge it. A run that is [`AHEAD`] bytes in front of its
+//! readers pauses, so that no output is lost and memory stays limited. The pause ends when the run shall stop, or when
+//! nothing is acknowledged for [`READER_GONE`]. In this case the remaining output is dropped, which readers notice by
+//! the positions.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
+use std::time::{Duration, Instant};
+
+use mutirao_machine::{Outcome, Run};
+use mutirao_wire::{MAX_OUTPUT_BYTES, Stream, Watch};
+
+use super::cache::{Cache, Ticket};
+use super::output::pieces;
+use super::runs::Runs;
+use super::{Failure, JobFiles, Report, Workspace, spoken, within_limits};
+
+/// Maximum number of unacknowledged bytes before a run pauses. This equals the capacity of a link and four times the acknowledgement
+/// interval.
+const AHEAD: u64 = 256 * 1024;
+
+/// The same limit for threads that must not pause because they also serve other runs. Also the most output that is
+/// reported to a master of version 0.1, which sends no acknowledgements.
+const FAR_AHEAD: u64 = 4 << 20;
+
+/// Readers that acknowledge nothing for this long are considered gone. This leaves time for a person who reads page by
+/// page, and is half of the default time limit of an attempt.
+pub const READER_GONE: Duration = Duration::from_secs(300);
+
+/// Statistics of an executor.
+#[derive(Debug)]
+pub(super) struct Counts {
+    /// Start time.
+    pub(super) since: Instant,
+    /// Number of started runs.
+    pub(super) begun: AtomicU64,
+    /// Number of runs with a result.
+    pub(super) ok: AtomicU64,
+    /// Number of runs without a result.
+    pub(super) failed: AtomicU64,
+    /// The cache, which has statistics of its own.
+    pub(super) cache: Arc<Cache>,
+}
+
+impl Counts {
+    /// Number of runs that have not ended.
+    pub(super) fn running(&self) -> u64 {
+        let ended = self.ok.load(Ordering::Relaxed) + self.failed.load(Ordering::Relaxed);
+        self.begun.load(Ordering::Relaxed).saturating_sub(ended)
+    }
+}
+
+/// Why a run shall stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Why {
+    /// Its time limit was reached.
+    TimedOut,
+    /// A stop was requested.
+    Stopped,
+}
+
+/// State of a run in the thread pool.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum ThreadState {
+    /// Waiting for a thread, finished, or executed by a program.
+    #[default]
+    Elsewhere,
+    /// Executed by a thread.
+    OnThread,
+    /// Still executed by a thread that has been given up.
+    Abandoned,
+}
+
+/// A run that has not ended.
+pub(super) struct Running {
+    /// What to run.
+    pub(super) run: Run,
+    pub(super) workspace: Option<Arc<Workspace>>,
+    /// Time at which the run must stop.
+    pub(super) deadline: Instant,
+    /// Time limit of the run.
+    pub(super) timeout: Duration,
+    pub(super) counts: Arc<Counts>,
+    /// Set if the result is to be cached.
+    ticket: OnceLock<Box<Ticket>>,
+    report: Arc<dyn Report>,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    stop: Option<Why>,
+    /// Time of the forced end.
+    kill_at: Option<Instant>,
+    place: ThreadState,
+    /// Whether `on_stop` is set. Its owner then reports the end of the run.
+    kept: bool,
+    ended: bool,
+    /// Number of reported bytes, and how many of them were acknowledged.
+    shown: u64,
+    taken: u64,
+    /// Whether further output is dropped.
+    mute: bool,
+    /// Whether readers were told that bytes are replaced.
+    replaces: bool,
+    /// Whether output must never pause the thread, because it also serves other runs.
+    hurries: bool,
+    /// Number of threads that wait for readers, and whether any did since the last check.
+    waiting: usize,
+    waited: bool,
+    /// Called once when the run shall stop.
+    on_stop: Option<Box<dyn FnOnce() + Send>>,
+}
+
+impl State {
+    /// Whether output must pause for the readers.
+    fn is_to_wait(&self) -> bool {
+        !self.ended && !self.mute && self.stop.is_none() && self.shown - self.taken >= AHEAD
+    }
+}
+
+impl Running {
+    /// Creates a run whose time starts immediately. `most` is the time limit of its service.
+    pub(super) fn new(run: Run, workspace: Option<Arc<Workspace>>, most: Option<Duration>, runs: &Runs) -> Running {
+        let timeout = most.map_or(run.timeout, |most| most.min(run.timeout));
+        let (counts, report) = (Arc::clone(&runs.counts), Arc::clone(&runs.report));
+        let deadline = Instant::now() + timeout;
+        Running {
+            run,
+            workspace,
+            deadline,
+            timeout,
+            counts,
+            ticket: OnceLock::new(),
+            report,
+            state: Mutex::default(),
+            changed: Condvar::new(),
+        }
+    }
+
+    pub(super) fn files(&self) -> Option<&JobFiles> {
+        self.workspace.as_ref()?.files()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no holder of this lock panics")
+    }
+
+    /// Asks the run to stop, and forces it at `kill_at`. Of several requests, the first reason and the earliest
+    /// `kill_at` apply.
+    pub(super) fn stop(&self, why: Why, kill_at: Instant) {
+        let mut state = self.state();
+        state.stop.get_or_insert(why);
+        state.kill_at = Some(state.kill_at.map_or(kill_at, |at| at.min(kill_at)));
+        let on_stop = state.on_stop.take();
+        drop(state);
+        self.changed.notify_all();
+        if let Some(on_stop) = on_stop {
+            on_stop();
+        }
+    }
+
+    /// Calls `tell` when the run shall stop, or immediately if it already shall.
+    pub(super) fn on_stop(&self, tell: impl FnOnce() + Send + 'static) {
+        let mut state = self.state();
+        state.kept = true;
+        match state.stop {
+            Some(_) => {
+                drop(state);
+                tell();
+            }
+            None => state.on_stop = Some(Box::new(tell)),
+        }
+    }
+
+    /// Time of the forced end, if the run shall stop.
+    pub(super) fn kill_at(&self) -> Option<Instant> {
+        self.state().kill_at
+    }
+
+    /// Why the run shall stop; `None` if it may continue.
+    pub(super) fn why(&self) -> Option<Why> {
+        let told = self.state().stop;
+        told.or_else(|| (Instant::now() >= self.deadline).then_some(Why::TimedOut))
+    }
+
+    /// Waits for `time`, but returns early when the run shall stop. Returns whether all of `time` has passed.
+    pub(super) fn wait(&self, time: Duration) -> bool {
+        let now = Instant::now();
+        let until = now.checked_add(time).unwrap_or(self.deadline).min(self.deadline);
+        let waits = until.saturating_duration_since(now);
+        let state = self.state();
+        let state = self.changed.wait_timeout_while(state, waits, |state| state.stop.is_none());
+        let is_told = state.expect("no holder of this lock panics").0.stop.is_some();
+        !is_told && time <= waits
+    }
+
+    /// Marks the run as executed by a thread that must not pause, because it also serves other runs.
+    pub(super) fn never_waits(&self) {
+        self.state().hurries = true;
+    }
+
+    /// Acknowledges output up to this byte.
+    pub(super) fn taken(&self, through: u64) {
+        let mut state = self.state();
+        state.taken = state.taken.max(through.min(state.shown));
+        drop(state);
+        self.changed.notify_all();
+    }
+
+    /// Whether a thread has waited for readers since the last call.
+    pub(super) fn has_waited(&self) -> bool {
+        let mut state = self.state();
+        std::mem::take(&mut state.waited) || state.waiting > 0
+    }
+
+    /// Reports output at the speed of its readers, unless the run [never waits](Running::never_waits).
+    pub(super) fn write(&self, stream: Stream, bytes: &[u8]) {
+        match self.run.output {
+            Watch::No => {}
+            Watch::Text => self.show_text(stream, String::from_utf8_lossy(bytes)),
+            Watch::Bytes => pieces(bytes, MAX_OUTPUT_BYTES).for_each(|piece| self.show_piece(stream, piece)),
+        }
+    }
+
+    fn show_piece(&self, stream: Stream, piece: &[u8]) {
+        // Report under the lock, so that positions stay in order and nothing follows the end of the run.
+        let mut state = self.state();
+        let waits = !state.hurries;
+        let mut why = "its readers are too far behind";
+        while waits && state.is_to_wait() {
+            let taken = state.taken;
+            state.waiting += 1;
+            let waited =
+                self.changed.wait_timeout_while(state, READER_GONE, |state| state.is_to_wait() && state.taken == taken);
+            let (changed, time) = waited.expect("no holder of this lock panics");
+            state = changed;
+            state.waiting -= 1;
+            state.waited = true;
+            if time.timed_out() {
+                why = "its readers took nothing for 5 min";
+                break;
+            }
+        }
+        if state.ended || state.mute {
+            return;
+        }
+        if state.shown - state.taken >= if waits { AHEAD } else { FAR_AHEAD } {
+            state.mute = true;
+            // Wake other threads that wait for the readers.
+            self.changed.notify_all();
+            // The note has no position, because it is not part of the output.
+            let note = format!("\n[the rest of its output is not shown: {why}]\n");
+            return self.report.printed(self.run.run, Stream::Err, note.into_bytes(), None);
+        }
+        self.report.printed(self.run.run, stream, piece.to_vec(), Some(state.shown));
+        state.shown += piece.len() as u64;
+    }
+
+    /// Reports output to a master of version 0.1, which accepts only text and sends no acknowledgements.
+    fn show_text(&self, stream: Stream, text: std::borrow::Cow<'_, str>) {
+        let mut state = self.state();
+        if state.ended || state.shown >= FAR_AHEAD {
+            return;
+        }
+        let print = |stream, text: &str| {
+            for piece in pieces(text.as_bytes(), MAX_OUTPUT_BYTES) {
+                self.report.printed(self.run.run, stream, piece.to_vec(), None);
+            }
+        };
+        print(stream, &text);
+        state.shown += text.len() as u64;
+        if matches!(text, std::borrow::Cow::Owned(_)) && !std::mem::replace(&mut state.replaces, true) {
+            print(Stream::Err, "\n[bytes that are not UTF-8 are replaced, because the master runs version 0.1]\n");
+        }
+        if state.shown >= FAR_AHEAD {
+            let note = format!("\n[more than {} MiB were printed; the rest is not shown]\n", FAR_AHEAD >> 20);
+            print(Stream::Err, &note);
+        }
+    }
+
+    /// Notes that the cache has no result for this call and waits for one.
+    pub(super) fn missed_cache(&self, ticket: Box<Ticket>) {
+        self.counts.cache.missed();
+        let _ = self.ticket.set(ticket);
+    }
+
+    /// Caches the result, if the cache waits for it. That of a stopped run is left out, because it may be incomplete.
+    pub(super) fn fill_cache(&self, outcome: &Outcome) {
+        if let Some(ticket) = self.ticket.get().filter(|_| self.why().is_none())
+            && let Outcome::Ok(result) = within_limits(outcome.clone())
+        {
+            self.counts.cache.store(ticket, &result);
+        }
+    }
+
+    /// Stops all further output.
+    pub(super) fn end(&self) {
+        let mut state = self.state();
+        state.ended = true;
+        // Notifying is a system call even if nobody waits.
+        if state.waiting > 0 {
+            self.changed.notify_all();
+        }
+    }
+
+    /// Assigns the run to a thread. Returns false if it has ended or shall stop.
+    pub(super) fn take(&self) -> bool {
+        let mut state = self.state();
+        let takes = !state.ended && state.stop.is_none();
+        if takes {
+            state.place = ThreadState::OnThread;
+        }
+        takes
+    }
+
+    /// Releases the thread. Returns false if the thread had been given up.
+    pub(super) fn leave(&self) -> bool {
+        let before = std::mem::replace(&mut self.state().place, ThreadState::Elsewhere);
+        before == ThreadState::OnThread
+    }
+
+    /// Gives up the thread that executes the run. Returns whether there is one.
+    pub(super) fn abandon(&self) -> bool {
+        let mut state = self.state();
+        let is_on_thread = state.place == ThreadState::OnThread;
+        if is_on_thread {
+            state.place = ThreadState::Abandoned;
+        }
+        is_on_thread
+    }
+
+    /// Whether somebody executes the run, notices the request to stop, and reports the end.
+    pub(super) fn is_kept(&self) -> bool {
+        let state = self.state();
+        state.kept || state.place != ThreadState::Elsewhere
+    }
+
+    /// The failure of a stopped run.
+    pub(super) fn stopped(&self, why: Why) -> Failure {
+        Failure::broken(match why {
+            Why::TimedOut => format!("no result within {}; stopped", spoken(self.timeout)),
+            Why::Stopped => "stopped before it had a result".to_owned(),
+        })
+    }
+
+    /// Corrects the outcome of a run: if it failed because it was stopped, this becomes the reason.
+    pub(super) fn judged(&self, outcome: Outcome) -> Outcome {
+        match (&outcome, self.why()) {
+            (Outcome::Failed { retry: true, .. }, Some(why)) => self.stopped(why).into(),
+            _ => outcome,
+        }
+    }
+}

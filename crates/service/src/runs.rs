@@ -1,0 +1,186 @@
+//! Table of all runs that have not ended, and the thread that monitors their deadlines.
+//!
+//! Whoever removes a run from the table reports its end. Each end is therefore reported exactly once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+use std::{io, mem};
+
+use mutirao_machine::{Outcome, RunId};
+
+use super::cache::Cache;
+use super::pool::Pool;
+use super::running::{Counts, Running, Why};
+use super::{Report, STOP_GRACE, within_limits};
+
+/// Time for ending a process tree by force, which normally takes some milliseconds. After it, the run is given up.
+const FORCE_TAKES: Duration = Duration::from_secs(1);
+
+/// Table of runs.
+pub(super) struct Runs {
+    pub(super) report: Arc<dyn Report>,
+    pub(super) counts: Arc<Counts>,
+    /// Threads for the runs of Rust services.
+    pub(super) pool: Pool,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    runs: BTreeMap<RunId, Entry>,
+    alarms: BTreeSet<(Instant, RunId)>,
+    ended: bool,
+}
+
+struct Entry {
+    running: Arc<Running>,
+    alarm: Instant,
+    /// Whether the run was told to stop. If so, the next alarm gives it up.
+    is_told: bool,
+}
+
+impl Runs {
+    /// Creates an empty table, and a pool with at most this many working threads.
+    pub(super) fn new(report: Arc<dyn Report>, threads: usize, cache: Arc<Cache>) -> Runs {
+        let counts = Arc::new(Counts { since: Instant::now(), begun: 0.into(), ok: 0.into(), failed: 0.into(), cache });
+        Runs { report, counts, pool: Pool::new(threads), state: Mutex::default(), changed: Condvar::new() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no holder of this lock panics")
+    }
+
+    /// Starts the thread that monitors deadlines until [`Runs::end`].
+    pub(super) fn watch(self: &Arc<Runs>) -> io::Result<JoinHandle<()>> {
+        let runs = Arc::clone(self);
+        let thread = thread::Builder::new().name("run-watch".into()).stack_size(256 * 1024);
+        thread.spawn(move || runs.watch_deadlines())
+    }
+
+    /// Adds a run. Returns false if its id is in use. Nothing is reported in this case, since the other run will report
+    /// its own end.
+    pub(super) fn add(&self, running: Arc<Running>) -> bool {
+        let mut state = self.state();
+        let (id, alarm) = (running.run.run, running.deadline);
+        if state.runs.contains_key(&id) {
+            return false;
+        }
+        state.runs.insert(id, Entry { running, alarm, is_told: false });
+        let is_first = state.alarms.first().is_none_or(|first| alarm < first.0);
+        state.alarms.insert((alarm, id));
+        drop(state);
+        if is_first {
+            self.changed.notify_all();
+        }
+        true
+    }
+
+    /// Removes a run and reports its end. Only the first outcome of a run counts.
+    pub(super) fn finish(&self, run: RunId, outcome: Outcome) {
+        let mut state = self.state();
+        let Some(entry) = state.runs.remove(&run) else { return };
+        state.alarms.remove(&(entry.alarm, run));
+        drop(state);
+        entry.running.end();
+        entry.running.fill_cache(&outcome);
+        // A long result of a job with files becomes one of them.
+        if entry.running.files().is_some() { self.count_and_report(run, outcome) } else { self.tell(run, outcome) }
+    }
+
+    /// Reports the end of a run that is not in the table.
+    pub(super) fn tell(&self, run: RunId, outcome: Outcome) {
+        self.count_and_report(run, within_limits(outcome));
+    }
+
+    fn count_and_report(&self, run: RunId, outcome: Outcome) {
+        let ended = if matches!(outcome, Outcome::Ok(_)) { &self.counts.ok } else { &self.counts.failed };
+        ended.fetch_add(1, Ordering::Relaxed);
+        self.report.finished(run, outcome);
+    }
+
+    /// Acknowledges the output of a run up to this byte.
+    pub(super) fn taken(&self, run: RunId, through: u64) {
+        let running = self.state().runs.get(&run).map(|entry| Arc::clone(&entry.running));
+        if let Some(running) = running {
+            running.taken(through);
+        }
+    }
+
+    /// Stops all runs, by force after `grace`, and gives up those that are left at `until`. Then ends all threads.
+    pub(super) fn end(&self, grace: Duration, until: Instant) {
+        let all: Vec<RunId> = self.state().runs.keys().copied().collect();
+        all.into_iter().for_each(|run| self.stop(run, Why::Stopped, grace));
+        let mut state = self.state();
+        while !state.runs.is_empty()
+            && let Some(left) = until.checked_duration_since(Instant::now())
+        {
+            // Ended runs do not trigger `changed`, because only this shutdown code waits for them.
+            let step = left.min(Duration::from_millis(5));
+            state = self.changed.wait_timeout(state, step).expect("no holder of this lock panics").0;
+        }
+        state.ended = true;
+        let left: Vec<Arc<Running>> = state.runs.values().map(|entry| Arc::clone(&entry.running)).collect();
+        drop(state);
+        self.changed.notify_all();
+        left.iter().for_each(|running| self.give_up(running));
+        self.pool.end();
+    }
+
+    /// Asks a run to stop, and forces it after `grace`.
+    pub(super) fn stop(&self, run: RunId, why: Why, grace: Duration) {
+        let now = Instant::now();
+        let mut state = self.state();
+        let Some(entry) = state.runs.get_mut(&run) else { return };
+        let running = Arc::clone(&entry.running);
+        // Repeated requests do not postpone the forced end.
+        let alarm = now + grace + FORCE_TAKES;
+        let alarm = if mem::replace(&mut entry.is_told, true) { alarm.min(entry.alarm) } else { alarm };
+        let old = mem::replace(&mut entry.alarm, alarm);
+        state.alarms.remove(&(old, run));
+        state.alarms.insert((alarm, run));
+        drop(state);
+        // The monitoring thread may be waiting for a later alarm.
+        self.changed.notify_all();
+        running.stop(why, now + grace);
+        if !running.is_kept() {
+            self.finish(run, running.stopped(why).into());
+        }
+    }
+
+    /// Gives up a run that did not stop when told to.
+    fn give_up(&self, running: &Running) {
+        if running.abandon() {
+            let run = &running.run;
+            log::warn!("{}.{} did not stop when told to; giving up its thread", run.service, run.method);
+            self.pool.abandon();
+        }
+        self.finish(running.run.run, running.stopped(running.why().unwrap_or(Why::Stopped)).into());
+    }
+
+    fn watch_deadlines(&self) {
+        let mut state = self.state();
+        while !state.ended {
+            let now = Instant::now();
+            let Some(&(alarm, run)) = state.alarms.first() else {
+                state = self.changed.wait(state).expect("no holder of this lock panics");
+                continue;
+            };
+            if alarm > now {
+                state = self.changed.wait_timeout(state, alarm - now).expect("no holder of this lock panics").0;
+                continue;
+            }
+            let entry = state.runs.get(&run).map(|entry| (Arc::clone(&entry.running), entry.is_told));
+            drop(state);
+            match entry {
+                Some((running, true)) => self.give_up(&running),
+                Some((_, false)) => self.stop(run, Why::TimedOut, STOP_GRACE),
+                None => {}
+            }
+            state = self.state();
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Keeps what a command prints on one stream: its end in memory, and all of it in a file if the end is not enough.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use super::Workspace;
+use super::output::Tail;
+use mutirao_wire::Stream;
+
+pub(super) struct Printed {
+    pub(super) tail: Tail,
+    kept: usize,
+    bytes: u64,
+    stream: Stream,
+    /// `None` if there is to be no file.
+    workspace: Option<Arc<Workspace>>,
+    file: Option<File>,
+    /// Why the file is missing although it is needed.
+    pub(super) lost: Option<io::Error>,
+}
+
+impl Printed {
+    /// Keeps the last `kept` bytes in memory.
+    pub(super) fn new(stream: Stream, kept: usize, workspace: Option<Arc<Workspace>>) -> Printed {
+        Printed { tail: Tail::new(kept), kept, bytes: 0, stream, workspace, file: None, lost: None }
+    }
+
+    pub(super) fn push(&mut self, bytes: &[u8]) {
+        self.bytes += bytes.len() as u64;
+        if self.bytes > self.kept as u64 {
+            self.spill(bytes);
+        }
+        self.tail.push(bytes);
+    }
+
+    /// Makes sure that the file has all output so far, and adds `more`.
+    pub(super) fn spill(&mut self, more: &[u8]) {
+        let Some(workspace) = self.workspace.take() else { return };
+        match self.write(&workspace, more) {
+            Ok(()) => self.workspace = Some(workspace),
+            Err(error) => {
+                log::warn!("cannot keep the {} of a command: {error}", self.stream.as_str());
+                (self.file, self.lost) = (None, Some(error));
+                // A part must not pass for the whole.
+                let _ = fs::remove_file(workspace.root.join(self.stream.as_str()));
+            }
+        }
+    }
+
+    fn write(&mut self, workspace: &Workspace, more: &[u8]) -> io::Result<()> {
+        if self.bytes > workspace.max_bytes {
+            let detail = format!("it has more than {} bytes, the master's --max-file-bytes", workspace.max_bytes);
+            return Err(io::Error::other(detail));
+        }
+        match &mut self.file {
+            Some(file) => file.write_all(more),
+            none => none.insert(workspace.spill(self.stream)?).write_all(&[&self.tail.end(self.kept).0, more].concat()),
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Manages the child processes of this process: restores their original limits, and reaps orphans.
+//!
+//! A node raises its limit of open files for its connections. Its children must not inherit this limit: programs that
+//! use `select` fail with more than 1024 descriptors, and others close every possible descriptor when they start.
+//!
+//! When the parent of a process ends, the process becomes a child of process 1, or of a process that has asked to adopt
+//! orphans. In a container, process 1 may be this node. Ended orphans stay zombies until they are reaped, and a system
+//! can only hold a limited number of processes.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::os::fd::AsFd;
+use std::process::{Child, Command};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// Soft limit of open files at the start of this process. Set when the limit is raised.
+static ORIGINAL: OnceLock<Option<u64>> = OnceLock::new();
+
+/// Number of descriptors below the original limit that must be free before the limit is lowered temporarily, since
+/// others may be opened in the meantime.
+const ROOM: u64 = 256;
+
+/// A read lock is held from before a child is started until it is in `awaited`. A holder of the write lock therefore
+/// knows all children.
+static STARTS: RwLock<()> = RwLock::new(());
+
+static CHILDREN: Mutex<Children> = Mutex::new(Children { awaited: BTreeSet::new(), starting: 0, raised: None });
+
+struct Children {
+    /// Children whose exit status this process will read.
+    awaited: BTreeSet<u32>,
+    /// Number of children that are being started.
+    starting: usize,
+    /// The raised limit of this process, while it is lowered for new children.
+    raised: Option<Rlimit>,
+}
+
+fn children() -> MutexGuard<'static, Children> {
+    // The data is consistent even after a panic.
+    CHILDREN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Raises the soft limit of open files of this process to the hard limit. Returns the resulting limit.
+pub fn raise_descriptor_limit() -> usize {
+    let children = children();
+    let own = || children.raised.unwrap_or_else(|| getrlimit(Resource::Nofile));
+    let limit = own();
+    if limit.current != limit.maximum && children.raised.is_none() {
+        // macOS reports a hard limit that it does not grant. Without configuration it grants 10,240.
+        for wanted in [limit.maximum, Some(10_240)] {
+            let better = wanted.is_none() || limit.current.is_some_and(|current| wanted > Some(current));
+            if better && setrlimit(Resource::Nofile, Rlimit { current: wanted, maximum: limit.maximum }).is_ok() {
+                ORIGINAL.get_or_init(|| limit.current);
+                break;
+            }
+        }
+    }
+    usize::try_from(own().current.unwrap_or(u64::MAX)).unwrap_or(usize::MAX)
+}
+
+/// Starts a child and adds it to the awaited children until it is [forgotten](forget).
+pub(super) fn start(command: &mut Command) -> io::Result<Child> {
+    let _starts = STARTS.read().unwrap_or_else(PoisonError::into_inner);
+    children().lower();
+    let started = command.spawn();
+    let mut children = children();
+    children.restore();
+    let child = started?;
+    children.awaited.insert(child.id());
+    drop(children);
+    // If the limit of this process could not be lowered, correct the limit of the child.
+    #[cfg(target_os = "linux")]
+    if let Some(original) = ORIGINAL.get() {
+        let child = rustix::process::Pid::from_child(&child);
+        let limit = Rlimit { current: *original, maximum: getrlimit(Resource::Nofile).maximum };
+        // This fails if the child has changed its user or has ended.
+        let _ = rustix::process::prlimit(Some(child), Resource::Nofile, limit);
+    }
+    Ok(child)
+}
+
+/// Removes a child from the awaited children, because its exit status is known.
+pub(super) fn forget(child: u32) {
+    children().awaited.remove(&child);
+}
+
+impl Children {
+    /// Lowers the limit of this process while children are started, if enough descriptors are free below the original
+    /// limit.
+    fn lower(&mut self) {
+        self.starting += 1;
+        let Some(original) = ORIGINAL.get() else { return };
+        // The lowest free descriptor shows how many are open.
+        let next = io::stdin().as_fd().try_clone_to_owned().ok();
+        let next = next.and_then(|next| u64::try_from(std::os::fd::AsRawFd::as_raw_fd(&next)).ok());
+        let has_room = next.is_some_and(|next| original.is_none_or(|original| next + ROOM <= original));
+        match self.raised {
+            None if has_room => {
+                let own = getrlimit(Resource::Nofile);
+                let lowered = Rlimit { current: *original, maximum: own.maximum };
+                self.raised = setrlimit(Resource::Nofile, lowered).is_ok().then_some(own);
+            }
+            Some(own) if !has_room => self.raise(own),
+            _ => {}
+        }
+    }
+
+    /// Called when a child has started or failed to start.
+    fn restore(&mut self) {
+        self.starting -= 1;
+        if let (0, Some(own)) = (self.starting, self.raised) {
+            self.raise(own);
+        }
+    }
+
+    fn raise(&mut self, own: Rlimit) {
+        self.raised = None;
+        if let Err(error) = setrlimit(Resource::Nofile, own) {
+            log::warn!("cannot raise the limit of open files again: {error}");
+        }
+    }
+}
+
+/// Reaps ended children of this process that nobody waits for. Only use this in programs that start all processes with
+/// [`super::Tree`]; others would lose the exit status of their children.
+#[cfg(target_os = "linux")]
+pub fn reap_orphans() {
+    use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+    let zombies = super::linux::zombies_of(std::process::id());
+    let _starts = STARTS.write().unwrap_or_else(PoisonError::into_inner);
+    let children = children();
+    for id in zombies.into_iter().filter(|id| !children.awaited.contains(&id.unsigned_abs())) {
+        if let Some(pid) = Pid::from_raw(id) {
+            // This fails if the child was already reaped.
+            let _ = waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOHANG);
+        }
+    }
+}
+
+/// If this is process 1, reaps orphans of jobs and services from now on. Does nothing in other processes.
+#[cfg(target_os = "linux")]
+pub fn adopt_orphans() {
+    if std::process::id() != 1 {
+        return;
+    }
+    let reap = |mut signals: signal_hook::iterator::Signals| {
+        for _ in signals.forever() {
+            reap_orphans();
+            // Limit the rate: reading all processes takes a millisecond, and thousands of children may end in a second.
+            let _ = crossbeam_channel::after(std::time::Duration::from_millis(50)).recv();
+        }
+    };
+    let signals = signal_hook::iterator::Signals::new([signal_hook::consts::SIGCHLD]);
+    let started = signals.and_then(|signals| super::small_thread("orphans", move || reap(signals)));
+    if let Err(error) = started {
+        log::warn!("cannot reap processes that jobs leave behind: {error}");
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::process::Stdio;
+
+    use super::*;
+
+    #[test]
+    fn children_have_the_limit_that_this_process_was_started_with() {
+        let limit = getrlimit(Resource::Nofile);
+        // Simulate a process that was started with this limit.
+        setrlimit(Resource::Nofile, Rlimit { current: Some(600), maximum: limit.maximum }).unwrap();
+        let raised = raise_descriptor_limit();
+        assert_eq!(u64::try_from(raised).ok(), limit.maximum.or(Some(u64::MAX)));
+        let original = ORIGINAL.get().unwrap().unwrap().to_string();
+        let start = || {
+            let mut command = Command::new("sh");
+            let child = start(command.args(["-c", "ulimit -Sn"]).stdout(Stdio::piped())).unwrap();
+            let id = child.id();
+            let said = child.wait_with_output().unwrap();
+            forget(id);
+            assert_eq!(String::from_utf8(said.stdout).unwrap().trim(), original);
+        };
+        std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(|| (0..5).for_each(|_| start())))));
+        assert_eq!(raise_descriptor_limit(), raised, "this process keeps its own");
+    }
+}

@@ -1,0 +1,244 @@
+//! Copies: two or three masters with workers, and clients that submit jobs with `COPIES` 2 and ask any master about
+//! them. Disks are destroyed, and a master then comes back empty, with a new id.
+//!
+//! Laws of every world:
+//!
+//! 1. A job is accepted only when two disks have it.
+//! 2. An accepted job is always on some disk.
+//! 3. After the faults every job has ended, and two masters report the same end.
+//!
+//! Half of the worlds have all kinds of faults and lose one disk, and their clients also cancel and kick jobs. The others
+//! have one fault at a time, and lose many disks. There this holds too:
+//!
+//! 4. Once a client was told that a job has ended, no master starts it, and no master reports another end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::Tally;
+use super::client::{Asked, Client, Next, Request};
+use super::context::{Check, Context};
+use super::dice::Dice;
+use super::host::Observation;
+use super::jobs::draw_jobs;
+use super::network::Host;
+use super::oracle::{Oracle, View};
+use super::plan::{FaultPlan, Plan, Program, masters};
+use super::world::{Step, World};
+use mutirao_wire::{Body, JobId, JobStatus, JobTask, JobView, Json, StoredOptions};
+
+/// Draws a world.
+pub(super) fn plan(seed: u64) -> Plan {
+    let (plan, mut dice) = (Plan::draw(seed), Dice::new(seed ^ 0xc091_e5c0_91e5_c091));
+    let count = 2 + dice.pick(2);
+    let mut programs = masters(count, 0);
+    for home in 0..count {
+        let masters = (0..1 + dice.pick(count)).map(|other| (home + other) % count).collect();
+        programs.push(Program::Worker { home, masters, slots: 1 + dice.pick(2) as u32, relief: false });
+    }
+    programs.extend((0..1 + dice.pick(2)).map(|home| Program::JobClient { home }));
+    // Enough to notice a loss, to give up requests that hang, and to copy everything again.
+    let repair = plan.timeout * 4 + Duration::from_secs(12);
+    let (faults, safety) = match seed % 2 {
+        0 => (FaultPlan::OneAtATime { repair }, repair * 5),
+        _ => (FaultPlan::Everything, plan.safety.clamp(Duration::from_secs(30), Duration::from_secs(120))),
+    };
+    let (jobs, fault_every) = (draw_jobs(plan.timeout, &mut dice), plan.fault_every.max(Duration::from_millis(700)));
+    let jobs = super::jobs::JobPlan { count: 10 + dice.pick(20), ..jobs };
+    Plan { programs, masters: count, faults, safety, fault_every, anew: true, jobs, recovery: repair * 40, ..plan }
+}
+
+impl World {
+    /// Crashes a master, destroys its disk, or breaks its connections. The next fault comes after the `repair`.
+    pub(super) fn single_fault(&mut self, repair: Duration) -> Check {
+        let Context { plan, dice, now, network, .. } = &mut self.context;
+        let (master, down) = (dice.pick(plan.masters), dice.duration(Duration::from_millis(1), plan.timeout * 3));
+        let (kind, next) = (dice.pick(5), *now + down + repair);
+        if kind == 0 {
+            network.conns_of(master).into_iter().for_each(|conn| network.break_up(conn, *now));
+        }
+        self.context.at(next, Step::Fault);
+        match kind {
+            0 => Ok(()),
+            1 | 2 => self.crash(master, down),
+            _ => self.destroy_disk(master, down),
+        }
+    }
+
+    pub(super) fn destroy_disk(&mut self, host: Host, down: Duration) -> Check {
+        self.context.tally.lost += 1;
+        self.crash(host, down)?;
+        self.machines[host].disk.lose(&mut self.context.dice);
+        self.machines[host].losses += 1;
+        Ok(())
+    }
+}
+
+/// Checks the laws 1, 2 and 4.
+#[derive(Default)]
+pub(super) struct Copies {
+    /// The accepted jobs, each with the first end that was reported.
+    jobs: BTreeMap<JobId, Option<(JobStatus, Option<Json>)>>,
+    attempts: u64,
+}
+
+/// The ids of the jobs on the disk of each master.
+fn stored(see: &View<'_>) -> Vec<BTreeSet<String>> {
+    let ids = |(host, machine): (Host, &super::machine::Machine)| {
+        let jobs = machine.disk.stored_jobs(see.now).into_iter();
+        let id = |job: mutirao_machine::StoredJob| match StoredOptions::split(job.spec.key.as_deref()).1?.original {
+            Some(original) => Some(original.job_id.to_string()),
+            None => Some(format!("{}-{}-{}", machine.master_id(host), job.number.boot(), job.number.count())),
+        };
+        jobs.filter_map(id).collect()
+    };
+    see.machines[..see.plan.masters].iter().enumerate().map(ids).collect()
+}
+
+impl Copies {
+    fn reported(&mut self, task: JobTask, job: &JobView, see: &View<'_>) -> Check {
+        let id = &job.job_id;
+        if task == JobTask::Submit && !self.jobs.contains_key(id) {
+            let disks = stored(see).iter().filter(|disk| disk.contains(id.as_str())).count();
+            // The other disk may have been destroyed since it has confirmed the job.
+            if disks + usize::from(see.machines.iter().any(|machine| machine.losses > 0)) < 2 {
+                return Err(format!("{id} is accepted, but it is on {disks} disks"));
+            }
+            self.jobs.insert(id.clone(), None);
+        }
+        let Some(first) = self.jobs.get_mut(id).filter(|_| job.status.is_ended()) else { return Ok(()) };
+        let end = (job.status, job.result.clone());
+        match first.get_or_insert_with(|| end.clone()) {
+            first if *first != end && is_orderly(see.plan) => {
+                Err(format!("{id} has ended as {first:?} and as {end:?}"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn is_orderly(plan: &Plan) -> bool {
+    matches!(plan.faults, FaultPlan::OneAtATime { .. })
+}
+
+impl Oracle for Copies {
+    fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
+        observations.iter().try_for_each(|observation| match observation {
+            Observation::Sent { body: Body::JobAnswer(answer), .. } => self.reported(answer.task, &answer.job, see),
+            Observation::Sent { body: Body::Job(order), .. } => {
+                self.attempts += 1;
+                match self.jobs.get(&order.attempt.job_id) {
+                    Some(Some(end)) if is_orderly(see.plan) => {
+                        Err(format!("master {host} starts {:?}, which was reported as {end:?}", order.attempt))
+                    }
+                    _ => Ok(()),
+                }
+            }
+            _ => Ok(()),
+        })
+    }
+
+    fn survey(&mut self, see: &View<'_>) -> Result<Vec<String>, String> {
+        let disks = stored(see);
+        match self.jobs.keys().find(|id| disks.iter().all(|disk| !disk.contains(id.as_str()))) {
+            Some(id) => Err(format!("{id} was accepted, but no disk has it")),
+            None => Ok(Vec::new()),
+        }
+    }
+
+    fn count(&self, tally: &mut Tally) {
+        (tally.jobs, tally.attempts) = (self.jobs.len() as u64, self.attempts);
+    }
+}
+
+/// Submits jobs all through the faults, and checks law 3.
+pub(super) struct CopyClient {
+    host: Host,
+    home: Host,
+    /// The accepted jobs, each with the ends that masters have reported after the faults.
+    jobs: Vec<(String, BTreeMap<Host, Value>)>,
+    asked: u64,
+    is_calm: bool,
+    /// The job of the next request, and the master that gets it. `None` submits a job.
+    next: Option<(Option<usize>, Host)>,
+}
+
+impl CopyClient {
+    pub(super) fn new(host: Host, home: Host) -> CopyClient {
+        CopyClient { host, home, jobs: Vec::new(), asked: 0, is_calm: false, next: None }
+    }
+
+    fn unconfirmed(&self) -> impl Iterator<Item = usize> {
+        let agrees =
+            |ends: &BTreeMap<Host, Value>| ends.values().any(|one| ends.values().filter(|it| *it == one).count() > 1);
+        (0..self.jobs.len()).filter(move |nth| !agrees(&self.jobs[*nth].1))
+    }
+}
+
+impl Client for CopyClient {
+    type About = Option<usize>;
+
+    fn server(&mut self, _: Option<Host>, context: &mut Context) -> Host {
+        let (plan, dice) = (&context.plan, &mut context.dice);
+        let elapsed = context.now.since(mutirao_wire::time::Time::ZERO);
+        let submits = !self.is_calm && plan.safety * self.jobs.len() as u32 <= elapsed * plan.jobs.count as u32;
+        let job = if self.is_calm { self.unconfirmed().next() } else { self.jobs.len().checked_sub(1 + dice.pick(3)) };
+        let next = if submits { (None, self.home) } else { (job, dice.pick(plan.masters)) };
+        self.next.get_or_insert(next).1
+    }
+
+    fn ask(&mut self, context: &mut Context) -> Option<Request<Option<usize>>> {
+        let (plan, dice) = (&context.plan, &mut context.dice);
+        let about = self.next.take()?.0;
+        let mut line = match about {
+            None if self.is_calm => return None,
+            None => {
+                let key = format!("job-{}-{}", self.host, self.jobs.len());
+                json!({
+                    "TASK": "SUBMIT", "SERVICE": "work", "PARAMS": { "USER": &key }, "KEY": &key, "COPIES": 2,
+                    "ATTEMPTS": dice.between(1, 4), "DELAY_MS": dice.one_of(&[0, 0, 2000]),
+                    "TIMEOUT_MS": plan.jobs.timeout.as_millis() as u64,
+                })
+            }
+            Some(nth) if !self.is_calm && !is_orderly(plan) && dice.chance(20) => {
+                json!({ "TASK": dice.one_of(&["KICK", "KICK", "BURY", "CANCEL"]), "JOB_ID": self.jobs[nth].0 })
+            }
+            Some(nth) => json!({ "TASK": "RESULT", "JOB_ID": self.jobs[nth].0, "WAIT_MS": dice.between(1, 1000) }),
+        };
+        self.asked += 1;
+        line["ID"] = json!(self.asked.to_string());
+        Some(Request { line, patience: Duration::from_secs(15), about })
+    }
+
+    fn heard(
+        &mut self,
+        answer: &Value,
+        asked: Option<&Asked<Option<usize>>>,
+        context: &mut Context,
+    ) -> Result<Next, String> {
+        let Some(asked) = asked else { return Ok(Next::Wait) };
+        let has_ended = matches!(answer["STATUS"].as_str(), Some("OK" | "NOK" | "CANCELLED" | "BURIED"));
+        match (asked.about, answer["JOB_ID"].as_str()) {
+            (None, Some(id)) => self.jobs.push((id.to_owned(), BTreeMap::new())),
+            (Some(nth), _) if has_ended && self.is_calm => {
+                self.jobs[nth].1.insert(asked.server, json!([answer["STATUS"], answer["RESULT"]]));
+            }
+            _ => {}
+        }
+        Ok(Next::Ask(context.soon(1, 1000)))
+    }
+
+    fn failed(&mut self, _: Option<Asked<Option<usize>>>) {
+        self.next = None;
+    }
+
+    fn calm(&mut self, _: &mut Context) {
+        self.is_calm = true;
+    }
+
+    fn missing(&self) -> Option<String> {
+        self.unconfirmed().next().map(|nth| format!("no two masters report the same end: {:?}", self.jobs[nth]))
+    }
+}

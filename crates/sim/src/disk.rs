@@ -1,0 +1,286 @@
+//! The simulated disk of a master. It has two logs, one for jobs and one for the state of the group, and stores the
+//! writes of each in order, in batches.
+//!
+//! ```text
+//!   write ─> waiting ─ begin ─> being written ─ end ──> durable, reported
+//!               │                │   ^  └── error: jobs are reported and given up, the group's writes are retried
+//!               │                └───┘
+//!               └──── crash ─────┴────> lost, except the beginning of the batch being written
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use super::dice::Dice;
+use mutirao_machine::{
+    GroupWrite, Input, JobNumber, JobSpec, JobWrite, LogTicket, StoredGroup, StoredJob, StoredState, Ticket,
+};
+use mutirao_wire::time::Time;
+use mutirao_wire::{GroupId, JobStatus, LedgerEntry};
+
+/// Pause before a failed batch of the group is retried.
+const AGAIN: Duration = Duration::from_millis(100);
+
+/// A write to one of the logs.
+#[derive(Clone, Debug)]
+pub(super) enum Write {
+    Job(Ticket, JobWrite),
+    Group(LogTicket, GroupWrite),
+}
+
+impl Write {
+    pub(super) fn log(&self) -> Log {
+        match self {
+            Write::Job(..) => Log::Jobs,
+            Write::Group(..) => Log::Group,
+        }
+    }
+
+    /// The report that this write and all before it are durable.
+    fn written(&self) -> Input {
+        match self {
+            Write::Job(through, _) => Input::Written { through: *through },
+            Write::Group(through, _) => Input::GroupWritten { through: *through },
+        }
+    }
+}
+
+/// The two logs of a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Log {
+    Jobs,
+    Group,
+}
+
+/// The writes of a log that are not durable yet.
+#[derive(Clone, Debug, Default)]
+struct Queue {
+    waiting: VecDeque<Write>,
+    under_way: VecDeque<Write>,
+    busy: bool,
+    /// Whether the master was told that the group's writes fail.
+    reported_failing: bool,
+}
+
+/// A stored job.
+#[derive(Clone, Debug)]
+struct Kept {
+    spec: JobSpec,
+    put: Time,
+    state: StoredState,
+    changed: Time,
+}
+
+/// The disk of a machine.
+#[derive(Clone, Debug)]
+pub(super) struct Disk {
+    jobs: BTreeMap<JobNumber, Kept>,
+    group: StoredGroup,
+    queues: [Queue; 2],
+    /// Until then, most batches fail.
+    pub(super) failing_until: Time,
+    /// Until then, each batch takes this much longer.
+    pub(super) slow: (Time, Duration),
+    /// Deliberate fault: jobs that were reported as durable but are not.
+    lied: BTreeSet<JobNumber>,
+    loses_ends: bool,
+}
+
+impl Disk {
+    /// An empty disk. `loses_ends`: a deliberate fault loses stored ends of jobs.
+    pub(super) fn new(loses_ends: bool, dice: &mut Dice) -> Disk {
+        Disk {
+            jobs: BTreeMap::new(),
+            group: fresh(dice),
+            queues: Default::default(),
+            failing_until: Time::ZERO,
+            slow: (Time::ZERO, Duration::ZERO),
+            lied: BTreeSet::new(),
+            loses_ends,
+        }
+    }
+
+    /// Takes a write.
+    pub(super) fn take(&mut self, write: Write) {
+        self.queues[write.log() as usize].waiting.push_back(write);
+    }
+
+    /// Deliberate fault: reports all waiting writes as durable, although they are not.
+    pub(super) fn lie(&mut self, log: Log) -> Option<Input> {
+        let waiting = &self.queues[log as usize].waiting;
+        let jobs = waiting.iter().filter_map(|write| match write {
+            Write::Job(_, write) => Some(write.number()),
+            Write::Group(..) => None,
+        });
+        self.lied.extend(jobs);
+        waiting.back().map(Write::written)
+    }
+
+    /// Starts a batch, if there is something to write and none is being written. Returns how long it takes.
+    pub(super) fn begin(&mut self, log: Log, sync: Duration, now: Time, dice: &mut Dice) -> Option<Duration> {
+        let queue = &mut self.queues[log as usize];
+        if queue.busy || (queue.waiting.is_empty() && queue.under_way.is_empty()) {
+            return None;
+        }
+        queue.busy = true;
+        if !queue.under_way.is_empty() {
+            return Some(AGAIN);
+        }
+        let most = if dice.chance(70) { queue.waiting.len() } else { 1 + dice.pick(queue.waiting.len()) };
+        queue.under_way = queue.waiting.drain(..most).collect();
+        let slow = if now < self.slow.0 { self.slow.1 } else { Duration::ZERO };
+        Some(dice.duration(Duration::ZERO, sync) + slow)
+    }
+
+    /// Ends a batch, successfully or not. Returns the reports for the master, and whether the batch failed.
+    ///
+    /// Invariant: writes fit what is stored.
+    pub(super) fn end(&mut self, log: Log, now: Time, dice: &mut Dice) -> Result<(Vec<Input>, bool), String> {
+        let fails = now < self.failing_until && dice.chance(80);
+        let queue = &mut self.queues[log as usize];
+        queue.busy = false;
+        let reason = || "no space left".to_owned();
+        let mut told = Vec::new();
+        if fails && log == Log::Group {
+            if !std::mem::replace(&mut queue.reported_failing, true) {
+                told.push(Input::GroupTrouble { reason: Some(reason()) });
+            }
+            return Ok((told, true));
+        }
+        let batch = std::mem::take(&mut queue.under_way);
+        if fails && let (Some(Write::Job(from, _)), Some(Write::Job(through, _))) = (batch.front(), batch.back()) {
+            told.push(Input::WriteFailed { from: *from, through: *through, reason: reason() });
+            return Ok((told, true));
+        }
+        if std::mem::take(&mut queue.reported_failing) {
+            told.push(Input::GroupTrouble { reason: None });
+        }
+        told.extend(batch.back().map(Write::written));
+        batch.into_iter().try_for_each(|write| self.store(write, now))?;
+        Ok((told, false))
+    }
+
+    /// Handles a crash: waiting writes are lost, and of the current batch none, the first few or all writes are kept.
+    pub(super) fn crash(&mut self, now: Time, dice: &mut Dice) -> Result<(), String> {
+        self.lied.clear();
+        for Queue { under_way, .. } in std::mem::take(&mut self.queues) {
+            let kept = match dice.pick(3) {
+                0 => 0,
+                1 => under_way.len(),
+                _ => dice.pick(under_way.len() + 1),
+            };
+            under_way.into_iter().take(kept).try_for_each(|write| self.store(write, now))?;
+        }
+        Ok(())
+    }
+
+    /// Ends all errors and delays.
+    pub(super) fn heal(&mut self) {
+        (self.failing_until, self.slow) = (Time::ZERO, (Time::ZERO, Duration::ZERO));
+    }
+
+    /// Handles the loss of the data directory.
+    pub(super) fn lose(&mut self, dice: &mut Dice) {
+        self.jobs.clear();
+        self.group = fresh(dice);
+    }
+
+    /// The jobs that a master finds when it starts.
+    pub(super) fn stored_jobs(&self, now: Time) -> Vec<StoredJob> {
+        let stored = |(number, kept): (&JobNumber, &Kept)| StoredJob {
+            number: *number,
+            spec: kept.spec.clone(),
+            state: kept.state.clone(),
+            age: now.since(kept.put),
+            state_age: now.since(kept.changed),
+        };
+        self.jobs.iter().map(stored).collect()
+    }
+
+    /// The state of the group that a master finds when it starts.
+    pub(super) fn stored_group(&self) -> &StoredGroup {
+        &self.group
+    }
+
+    /// Whether this job is durable, or was reported as such.
+    pub(super) fn has(&self, number: JobNumber) -> bool {
+        self.jobs.contains_key(&number) || self.lied.contains(&number)
+    }
+
+    /// Whether no writes of jobs are left.
+    pub(super) fn has_written_jobs(&self) -> bool {
+        let queue = &self.queues[Log::Jobs as usize];
+        !queue.busy && queue.waiting.is_empty()
+    }
+
+    fn store(&mut self, write: Write, now: Time) -> Result<(), String> {
+        match write {
+            Write::Job(_, write) => self.store_job(write, now),
+            Write::Group(ticket, write) => self.store_group(ticket, write),
+        }
+    }
+
+    /// Invariant: entries are stored as text, and reading the text returns the same entry.
+    fn store_group(&mut self, ticket: LogTicket, write: GroupWrite) -> Result<(), String> {
+        let text = format!("{write:?}");
+        if let GroupWrite::Append(entries) = &write
+            && let Some(entry) = entries.iter().find(|entry| !is_read_back(entry))
+        {
+            return Err(format!("write {}: reading it back gives another entry than {entry:?}", ticket.0));
+        }
+        self.group.apply(write).map_err(|why| format!("write {} does not fit what is stored: {why}: {text}", ticket.0))
+    }
+
+    /// Invariants: job numbers grow, states belong to stored jobs, and an end replaces another one only if one of
+    /// them is BURIED, or a NOK job was kicked in between.
+    fn store_job(&mut self, write: JobWrite, now: Time) -> Result<(), String> {
+        match write {
+            JobWrite::Put { number, spec } => {
+                if self.jobs.keys().next_back().is_some_and(|last| *last >= number) {
+                    return Err(format!("{number:?} is stored, but its number is not above all earlier ones"));
+                }
+                let state = StoredState::Open { attempt: 0, spared: 0 };
+                self.jobs.insert(number, Kept { spec, put: now, state, changed: now });
+            }
+            JobWrite::State { number, state } => {
+                let Some(kept) = self.jobs.get_mut(&number) else {
+                    return Err(format!("{number:?} was never stored, but gets the state {state:?}"));
+                };
+                let status = |state: &StoredState| match state {
+                    StoredState::Ended(end) => Some(end.status),
+                    _ => None,
+                };
+                let (was, is) = (status(&kept.state), status(&state));
+                // After disk errors, several states of a job may be in one batch. If a NOK job was buried and then
+                // cancelled or kicked, only the last state is seen here.
+                let unseen = was == Some(JobStatus::Nok) && self.failing_until > Time::ZERO;
+                let buried = [was, is].contains(&Some(JobStatus::Buried));
+                let kicked = was == Some(JobStatus::Nok) && is.is_none();
+                // Masters that were cut off from each other may both have ended a job.
+                let is_copied = kept.spec.key.as_ref().is_some_and(|key| key.contains("COPIES"));
+                if was.is_some() && kept.state != state && !buried && !kicked && !unseen && !is_copied {
+                    return Err(format!("{number:?} ended twice: as {:?}, then as {state:?}", kept.state));
+                }
+                if !(self.loses_ends && is.is_some()) {
+                    (kept.state, kept.changed) = (state, now);
+                }
+            }
+            JobWrite::Remove { number } => {
+                self.jobs.remove(&number);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_read_back(entry: &LedgerEntry) -> bool {
+    let mut text = String::new();
+    entry.to_json(&mut text);
+    LedgerEntry::from_json(&text).is_ok_and(|read| read == *entry)
+}
+
+/// A new data directory.
+fn fresh(dice: &mut Dice) -> StoredGroup {
+    let text = format!("{:016x}", dice.next());
+    StoredGroup::fresh(GroupId::new(text).expect("hexadecimal digits"))
+}

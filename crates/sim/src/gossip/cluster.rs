@@ -1,0 +1,320 @@
+//! A cluster of gossip machines on a simulated network. Nodes are known by their index.
+//!
+//! Datagrams may be lost. On TCP a loss costs the time of a retransmission, and each request pays for a new connection.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mutirao_machine::requests::{PATIENCE, Unanswered};
+use mutirao_machine::rng::Rng;
+use mutirao_machine::{Config, LinkId};
+use mutirao_peers::gossip::{Gossip, Member, Members, Notice, Purpose};
+use mutirao_peers::values;
+use mutirao_peers::values::Values;
+use mutirao_wire::gossip::{Bits, MAX_PACKET_BYTES, Packet, Profile, State};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Body, Host, LoadReport, Message, ServerId, ServiceName, encode};
+
+const FIRST_IP: u32 = Ipv4Addr::new(10, 0, 0, 1).to_bits();
+
+/// Segments without content that open and close a connection.
+const TCP_OVERHEAD: u64 = 7;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Life {
+    Running,
+    /// It gets its input at this time.
+    SuspendedUntil(Time),
+    /// The process has ended, so its machine refuses connections.
+    Killed,
+    /// The machine answers nothing.
+    Unplugged,
+}
+
+pub(super) struct Node {
+    pub(super) gossip: Gossip,
+    /// Only in experiments with shared values.
+    pub(super) values: Option<Box<Values>>,
+    pub(super) life: Life,
+    /// The time of its pending tick.
+    armed: Time,
+}
+
+/// Requests for shared values have no `purpose`.
+enum Event {
+    Tick,
+    Datagram(Box<Packet>),
+    Request { from: usize, request: Box<Body>, purpose: Option<Purpose> },
+    Outcome { from: usize, purpose: Option<Purpose>, answer: Result<Box<Body>, Unanswered> },
+}
+
+/// What has happened, summed over all nodes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Counts {
+    pub(super) packets: u64,
+    /// Without the headers of IP, UDP and TCP.
+    pub(super) bytes: u64,
+    /// Suspicions that were raised against a running node on the same side.
+    pub(super) false_suspicions: u64,
+    /// How often such a node was marked `TIMEOUT`.
+    pub(super) false_timeouts: u64,
+}
+
+pub(super) struct Cluster {
+    pub(super) nodes: Vec<Node>,
+    pub(super) now: Time,
+    pub(super) loss_percent: u64,
+    pub(super) has_udp: bool,
+    /// Nodes with a smaller index are cut off from the others.
+    pub(super) split: usize,
+    pub(super) counts: Counts,
+    pub(super) rng: Rng,
+    /// By time, then input before ticks, then in the order of their creation.
+    events: BTreeMap<(Time, bool, u64), (usize, Event)>,
+    created: u64,
+    scratch: Vec<u8>,
+}
+
+fn address(index: usize) -> Address {
+    Address::of(SocketAddr::from((Ipv4Addr::from_bits(FIRST_IP + index as u32), 9101)))
+}
+
+fn index(address: &Address) -> usize {
+    let Host::Ip(std::net::IpAddr::V4(ip)) = address.host else { unreachable!("simulated addresses are IPv4") };
+    (ip.to_bits() - FIRST_IP) as usize
+}
+
+impl Cluster {
+    /// `size` nodes with the default settings that all know each other.
+    pub(super) fn formed(size: usize, seed: u64) -> Cluster {
+        let mut cluster = Cluster {
+            nodes: Vec::new(),
+            now: Time::ZERO,
+            loss_percent: 0,
+            has_udp: true,
+            split: 0,
+            counts: Counts::default(),
+            rng: Rng::new(seed),
+            events: BTreeMap::new(),
+            created: 0,
+            scratch: Vec::new(),
+        };
+        let (ids, mut members) = (Vec::from_iter((0..size).map(|_| cluster.new_id())), Members::default());
+        for (at, id) in ids.iter().enumerate() {
+            members.put(Arc::new(Member::new(id.clone(), Arc::new(cluster.profile(at)), Time::ZERO)));
+        }
+        for (at, id) in ids.iter().enumerate() {
+            let gossip = Gossip::among(id, members.clone(), &Config::default(), cluster.rng.next(), Time::ZERO);
+            cluster.nodes.push(Node { gossip, values: None, life: Life::Running, armed: Time::FAR });
+            cluster.act(at, |_, _| ());
+        }
+        cluster
+    }
+
+    fn new_id(&mut self) -> ServerId {
+        ServerId::new(uuid::Uuid::from_u64_pair(self.rng.next(), self.rng.next()).to_string()).expect("a UUID is an id")
+    }
+
+    fn profile(&mut self, at: usize) -> Profile {
+        Profile {
+            version: 0,
+            run: Bits(self.rng.next()),
+            name: format!("node-{at}"),
+            address: address(at),
+            group: "default".to_owned(),
+            load: LoadReport::default(),
+            services: ["resize", "shell"].into_iter().filter_map(ServiceName::new).collect(),
+            servers: Vec::new(),
+        }
+    }
+
+    /// Starts the node `at` again, or a new one if that is the next index. It joins through `peer`.
+    pub(super) fn start(&mut self, at: usize, peer: usize) {
+        let known = self.nodes.get(at).map(|node| node.gossip.own().server_id.clone());
+        let id = known.unwrap_or_else(|| self.new_id());
+        let gossip = Gossip::new(id, self.profile(at), &Config::default(), self.rng.next(), self.now);
+        let node = Node { gossip, values: None, life: Life::Running, armed: Time::FAR };
+        match self.nodes.get_mut(at) {
+            Some(old) => *old = node,
+            None => self.nodes.push(node),
+        }
+        self.events.retain(|_, (to, event)| *to != at || !matches!(event, Event::Outcome { .. }));
+        self.join(at, peer);
+    }
+
+    pub(super) fn join(&mut self, at: usize, peer: usize) {
+        self.act(at, |gossip, now| gossip.join(address(peer), now));
+    }
+
+    /// Gives a node an input, and carries out what follows.
+    pub(super) fn act<T>(&mut self, at: usize, input: impl FnOnce(&mut Gossip, Time) -> T) -> T {
+        let result = input(&mut self.nodes[at].gossip, self.now);
+        while let Some(notice) = self.nodes[at].gossip.poll_notice() {
+            match notice {
+                Notice::Send { to, packet } => self.send(at, index(&Address::of(to)), packet),
+                Notice::Ask { to, request, purpose } => {
+                    self.ask(at, index(&to), Body::Gossip(Box::new(request)), Some(purpose))
+                }
+                Notice::Values { at: source, notes } => {
+                    self.nodes[at].values.iter_mut().for_each(|it| it.announced(source.clone(), &notes, self.now))
+                }
+                Notice::ValuesDigest { at: source, digest } => {
+                    self.nodes[at].values.iter_mut().for_each(|it| it.compare(source.clone(), digest, self.now))
+                }
+                Notice::Changed { before: Some(before), after } if before.state != after.state => {
+                    self.judge(at, &after)
+                }
+                _ => {}
+            }
+        }
+        while let Node { gossip, values: Some(values), .. } = &mut self.nodes[at]
+            && let Some(notice) = values.poll_notice()
+        {
+            gossip.set_values_digest(values.table().digest);
+            match notice {
+                values::Notice::Changed(note) => note.into_iter().for_each(|note| gossip.spread_value(note, self.now)),
+                values::Notice::Ask { to, request } => {
+                    self.ask(at, index(&to), Body::Replicate(Box::new(request)), None)
+                }
+            }
+        }
+        let node = &mut self.nodes[at];
+        let timers = [node.gossip.next_timer(), node.values.as_ref().and_then(|values| values.next_timer())];
+        if let Some(due) = timers.into_iter().flatten().min().filter(|due| *due < node.armed) {
+            node.armed = due;
+            self.plan(due.since(self.now), at, Event::Tick);
+        }
+        result
+    }
+
+    /// Like [`Cluster::act`], for the shared values of a node.
+    pub(super) fn act_on_values<T>(&mut self, at: usize, input: impl FnOnce(&mut Values, Time) -> T) -> T {
+        let result = input(self.nodes[at].values.as_mut().expect("all nodes have values, or none"), self.now);
+        self.act(at, |_, _| result)
+    }
+
+    fn judge(&mut self, at: usize, member: &Member) {
+        let about = index(&member.profile.address);
+        let is_this_run = self.nodes[about].gossip.own().profile.run == member.profile.run;
+        if self.nodes[about].life == Life::Running && is_this_run && self.reaches(at, about) {
+            let is_raiser =
+                member.suspicion.as_ref().is_some_and(|(by, _)| *by == self.nodes[at].gossip.own().server_id);
+            self.counts.false_suspicions += u64::from(is_raiser && member.state.is_live());
+            self.counts.false_timeouts += u64::from(member.state == State::Timeout);
+        }
+    }
+
+    fn reaches(&self, from: usize, to: usize) -> bool {
+        (from < self.split) == (to < self.split) && self.nodes[to].life != Life::Unplugged
+    }
+
+    fn latency(&mut self) -> Duration {
+        Duration::from_micros(200 + self.rng.below(800))
+    }
+
+    fn send(&mut self, from: usize, to: usize, packet: Packet) {
+        self.scratch.clear();
+        packet.encode(&mut self.scratch);
+        assert!(self.scratch.len() <= MAX_PACKET_BYTES, "a packet has {} bytes", self.scratch.len());
+        self.counts.packets += 1;
+        self.counts.bytes += self.scratch.len() as u64;
+        if self.has_udp && self.reaches(from, to) && self.rng.below(100) >= self.loss_percent {
+            let latency = self.latency();
+            self.plan(latency, to, Event::Datagram(Box::new(packet)));
+        }
+    }
+
+    fn count_line(&mut self, body: Body) {
+        self.scratch.clear();
+        encode(&Message::plain(body), &mut self.scratch);
+        self.counts.packets += self.scratch.len().div_ceil(MAX_PACKET_BYTES) as u64;
+        self.counts.bytes += self.scratch.len() as u64;
+    }
+
+    fn ask(&mut self, from: usize, to: usize, request: Body, purpose: Option<Purpose>) {
+        self.counts.packets += TCP_OVERHEAD;
+        self.count_line(request.clone());
+        let mut delay = Duration::ZERO;
+        // Two segments to connect, the request and the answer, each with its first retransmission timeout.
+        for mut timeout in [1000, 1000, 200, 200].map(Duration::from_millis) {
+            delay += self.latency();
+            while delay < PATIENCE && self.rng.below(100) < self.loss_percent {
+                (delay, timeout) = (delay + timeout, timeout * 2);
+            }
+        }
+        let sleeps = matches!(self.nodes[to].life, Life::SuspendedUntil(end) if end > self.now + PATIENCE);
+        if delay < PATIENCE && self.reaches(from, to) && !sleeps {
+            self.plan(delay, to, Event::Request { from, request: Box::new(request), purpose });
+        } else {
+            self.plan(PATIENCE, from, Event::Outcome { from: to, purpose, answer: Err(Unanswered::Failed) });
+        }
+    }
+
+    fn plan(&mut self, delay: Duration, at: usize, event: Event) {
+        self.created += 1;
+        self.events.insert((self.now + delay, matches!(event, Event::Tick), self.created), (at, event));
+    }
+
+    pub(super) fn run(&mut self, time: Duration) {
+        let end = self.now + time;
+        while let Some(next) = self.events.first_entry().filter(|next| next.key().0 <= end) {
+            let ((now, ..), (at, event)) = next.remove_entry();
+            self.now = now;
+            self.deliver(at, event);
+        }
+        self.now = end;
+    }
+
+    fn deliver(&mut self, at: usize, event: Event) {
+        match (self.nodes[at].life, event) {
+            (Life::SuspendedUntil(end), event) if self.now < end => self.plan(end.since(self.now), at, event),
+            (life @ (Life::Killed | Life::Unplugged), Event::Request { from, purpose, .. }) => {
+                let answer = Err(if life == Life::Killed { Unanswered::Refused } else { Unanswered::Failed });
+                self.plan(Duration::ZERO, from, Event::Outcome { from: at, purpose, answer });
+            }
+            (Life::Killed | Life::Unplugged, _) => {}
+            (_, Event::Tick) if self.now < self.nodes[at].armed => {}
+            (_, Event::Tick) => {
+                self.nodes[at].armed = Time::FAR;
+                self.nodes[at].values.iter_mut().for_each(|values| values.run_timers(self.now));
+                self.act(at, Gossip::run_timers);
+                assert!(self.nodes[at].armed > self.now, "after a tick nothing is due");
+            }
+            (_, Event::Datagram(packet)) => _ = self.act(at, |gossip, now| gossip.datagram(*packet, now)),
+            (_, Event::Request { from, request, purpose }) => {
+                let answer = match *request {
+                    Body::Gossip(request) => self.act(at, |gossip, now| gossip.asked(*request, Address::clone, now)),
+                    Body::Replicate(request) => self
+                        .act_on_values(at, |values, now| values.asked(LinkId(from as u64), &request, now))
+                        .expect("nodes send valid requests"),
+                    _ => unreachable!("nodes ask nothing else"),
+                };
+                self.count_line(answer.clone());
+                self.plan(Duration::ZERO, from, Event::Outcome { from: at, purpose, answer: Ok(Box::new(answer)) });
+            }
+            (_, Event::Outcome { from, purpose: None, answer }) => {
+                self.act_on_values(at, |values, now| values.answered(address(from), answer.ok().map(|it| *it), now));
+            }
+            (_, Event::Outcome { from, purpose: Some(purpose), answer }) => {
+                self.act(at, |gossip, now| gossip.answered(&address(from), purpose, answer.map(|it| *it), now));
+            }
+        }
+    }
+
+    /// Runs until all running nodes have exactly each other as live members, with the same profiles. Returns how long
+    /// that took, or `None` after a minute.
+    pub(super) fn converge(&mut self) -> Option<Duration> {
+        let begun = self.now;
+        while self.now.since(begun) < Duration::from_secs(60) {
+            let running = self.nodes.iter().filter(|node| !matches!(node.life, Life::Killed | Life::Unplugged));
+            let tables: Vec<&Members> = running.map(|node| node.gossip.members()).collect();
+            if tables.iter().all(|table| table.live() == tables.len() && table.digest() == tables[0].digest()) {
+                return Some(self.now.since(begun));
+            }
+            self.run((self.now.since(begun) / 100).max(Duration::from_millis(1)));
+        }
+        None
+    }
+}

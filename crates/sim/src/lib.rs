@@ -1,0 +1,221 @@
+//! The simulator runs whole clusters of nodes in one thread, with a simulated network, clocks and disks. One seed
+//! determines the whole run.
+//!
+//! The nodes are real: [`mutirao_core::Node`] behind [`mutirao_wire::Session`], fed with bytes. Their surroundings, the
+//! *world*, are simulated. Connections behave like TCP: they deliver in order, with delays, can be cut in one or both
+//! directions, and lose unacknowledged data when they break. Datagrams get lost, duplicated and reordered. Machines
+//! crash, restart and pause, and their clocks run at different speeds. Disks lose unsynced data in a crash, except
+//! perhaps the beginning of the batch that is being written. They also reject writes for a while, or are slow. A run has
+//! two phases:
+//!
+//! 1. **Safety**: faults happen. After every step the oracles check each node against what was sent and received.
+//! 2. **Liveness**: all faults end. Soon everything must recover.
+//!
+//! There is one world for all subjects; see [`Kind`]. A subject consists of three parts:
+//!
+//! | part | examples |
+//! |---|---|
+//! | a function that draws a [`Plan`]: machines, parameters and faults | `jobs::farm`, `agreement::plan` |
+//! | actors that are not nodes, such as clients | `client::Client`, `actor::Actor` |
+//! | an `oracle::Oracle`, which checks the invariants | `registry::Registry`, `jobs::Jobs` |
+//!
+//! The same seed gives the same run: [`Report::trace`] is a hash of everything that every node did.
+
+mod actor;
+mod agreement;
+mod client;
+mod clock;
+mod context;
+mod copies;
+mod dice;
+mod disk;
+mod executor;
+mod faults;
+mod fleet;
+mod foreign;
+pub mod gossip;
+mod host;
+mod jobs;
+mod loans;
+mod machine;
+mod network;
+mod oracle;
+mod plan;
+mod planted;
+mod registry;
+pub mod scenario;
+mod world;
+
+use std::ops::AddAssign;
+use std::time::{Duration, Instant};
+
+pub use host::TARGET as LOG_TARGET;
+pub use plan::Plan;
+pub use planted::Planted;
+/// The deliberate faults for group worlds.
+pub use planted::Planted as PlantedInGroup;
+
+/// The kinds of simulated worlds, and what each one checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Kind {
+    /// Masters that send each other heartbeats: are their registries correct?
+    Registry,
+    /// Masters with workers and clients: does every accepted job end properly?
+    Farm,
+    /// One master and two workers whose connections are cut for less than the timeout: is no job started twice?
+    Cuts,
+    /// Masters that agree: are leaders, settings and leases consistent?
+    Group,
+    /// Masters that lend workers to each other: are jobs, workers and loans consistent?
+    Loans,
+    /// Masters that store copies of each other's jobs, and lose their disks: is no job lost or repeated?
+    Copies,
+    /// Masters that keep a service running on workers: are missing instances replaced in time, and none doubled?
+    Fleet,
+}
+
+impl Kind {
+    /// All kinds, in the order of this enum.
+    pub const ALL: [Kind; 7] =
+        [Kind::Registry, Kind::Farm, Kind::Cuts, Kind::Group, Kind::Loans, Kind::Copies, Kind::Fleet];
+
+    /// The name on the command line.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Kind::Registry => "registry",
+            Kind::Farm => "farm",
+            Kind::Cuts => "cuts",
+            Kind::Group => "group",
+            Kind::Loans => "loans",
+            Kind::Copies => "copies",
+            Kind::Fleet => "fleet",
+        }
+    }
+}
+
+/// Counters of one run, or of several runs together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// Completed runs, all without a violation.
+    pub runs: u64,
+    /// Simulation steps.
+    pub steps: u64,
+    /// Injected faults.
+    pub faults: u64,
+    /// Crashed processes.
+    pub crashes: u64,
+    /// TIMEOUT events in registry worlds, all of them justified.
+    pub timeouts: u64,
+    /// Accepted jobs, all of which have ended.
+    pub jobs: u64,
+    /// Attempts that native workers started.
+    pub attempts: u64,
+    /// Failed batches of writes.
+    pub failed_writes: u64,
+    /// Network cuts, in one or both directions.
+    pub cuts: u64,
+    /// Lost data directories.
+    pub lost: u64,
+    /// Elected leaders.
+    pub leaders: u64,
+    /// Lent workers.
+    pub loans: u64,
+    /// Loans to or from simulated programs of other authors. Included in `loans`.
+    pub strange: u64,
+    /// Adopted workers.
+    pub adopted: u64,
+    /// Worlds that ran long enough to check that saturated borrowers share workers fairly.
+    pub feasts: u64,
+    /// Settings and leases that a group agreed on.
+    pub agreed: u64,
+    /// The longest time that a group needed to recover after the faults ended, in virtual milliseconds.
+    pub healed_ms: u64,
+}
+
+impl AddAssign for Tally {
+    fn add_assign(&mut self, other: Tally) {
+        macro_rules! add {
+            ($($counter:ident)*) => { $(self.$counter += other.$counter;)* };
+        }
+        add!(runs steps faults crashes timeouts jobs attempts failed_writes cuts lost);
+        add!(leaders loans strange adopted feasts agreed);
+        self.healed_ms = self.healed_ms.max(other.healed_ms);
+    }
+}
+
+/// The result of a run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Report {
+    /// The kind of the world.
+    pub kind: Kind,
+    /// The seed of the run.
+    pub seed: u64,
+    /// What happened.
+    pub tally: Tally,
+    /// Hash of everything that every node did.
+    pub trace: u64,
+}
+
+/// A violated invariant. The seed reproduces it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{} world, seed {seed}, step {step}, at {at_us} us: {what}; {}", kind.as_str(), replay(*kind, *seed))]
+pub struct Failure {
+    /// The kind of the world.
+    pub kind: Kind,
+    /// The seed of the run.
+    pub seed: u64,
+    /// The step in which it was found.
+    pub step: u64,
+    /// Virtual microseconds since the start.
+    pub at_us: u64,
+    /// The violated invariant, with details.
+    pub what: String,
+}
+
+/// Prints the seed if a run panics. Nodes of debug builds panic when an internal check fails.
+struct Seed(Kind, u64);
+
+impl Drop for Seed {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{} world, seed {}: it panicked; {}", self.0.as_str(), self.1, replay(self.0, self.1));
+        }
+    }
+}
+
+fn replay(kind: Kind, seed: u64) -> String {
+    format!("replay: node simulate --world {} --seeds 1 --seed {seed}", kind.as_str())
+}
+
+/// Runs the world of one seed to its end.
+pub fn run(kind: Kind, seed: u64) -> Result<Report, Failure> {
+    let _seed = Seed(kind, seed);
+    world::World::new(Plan::of(kind, seed, Planted::Nothing)).run()
+}
+
+/// Runs a world with a deliberate fault that violates an invariant. If no failure is reported, the oracle does not
+/// work.
+pub fn run_planted(seed: u64, planted: Planted) -> Result<Report, Failure> {
+    world::World::new(Plan::of(planted.kind(), seed, planted)).run()
+}
+
+/// Like [`run_planted`], always in a group world.
+pub fn run_planted_in_group(seed: u64, planted: PlantedInGroup) -> Result<Report, Failure> {
+    world::World::new(Plan::of(Kind::Group, seed, planted)).run()
+}
+
+/// Runs the seeds `first`, `first + 1`, ..., each in every given kind of world. Ends after `seeds` seeds, at the
+/// first violation, or when `within` is over, which is checked between two runs.
+pub fn run_many(kinds: &[Kind], first: u64, seeds: u64, within: Option<Duration>) -> Result<Tally, Failure> {
+    let begun = Instant::now();
+    let mut total = Tally::default();
+    for seed in (first..).take(usize::try_from(seeds).unwrap_or(usize::MAX)) {
+        for kind in kinds {
+            if within.is_some_and(|within| begun.elapsed() >= within) {
+                return Ok(total);
+            }
+            total += run(*kind, seed)?.tally;
+        }
+    }
+    Ok(total)
+}

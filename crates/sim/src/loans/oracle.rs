@@ -1,0 +1,134 @@
+//! Checks loans, based on what workers, masters and ledgers show. In the end all records must agree, and every worker
+//! must be where it belongs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::disputes::{Disputes, Statement, adopted, disputed};
+use super::worker_orders::WorkerOrders;
+use crate::Tally;
+use crate::context::Check;
+use crate::host::Observation;
+use crate::machine::master_of;
+use crate::network::Host;
+use crate::oracle::{Oracle, View};
+use crate::plan::Program;
+use mutirao_machine::Run;
+use mutirao_wire::{Epoch, Event, EventKind, ServerId};
+
+/// Time after which records of a loan must agree, plus two leases and ten timeouts. Owners compare the ledger with
+/// their own records once a minute.
+const SETTLED: Duration = Duration::from_secs(120);
+
+/// Collects all observations and checks the invariants.
+#[derive(Default)]
+pub(crate) struct Loans {
+    orders: WorkerOrders,
+    disputes: Disputes,
+    lent: u64,
+    strange: u64,
+    /// Reported adoptions, by their description.
+    adoptions: BTreeSet<String>,
+    /// The worker that each owner has lent in each epoch.
+    epochs: BTreeMap<(Host, Epoch), ServerId>,
+}
+
+impl Loans {
+    fn event(&mut self, event: &Event) {
+        self.lent += u64::from(event.kind == EventKind::WorkerLent);
+        let strange = match event.kind {
+            EventKind::WorkerBorrowed => event.detail.starts_with("FOREIGN_"),
+            EventKind::WorkerLent => event.detail.contains(" goes to stranger-"),
+            _ => false,
+        };
+        self.strange += u64::from(strange);
+        if event.kind == EventKind::WorkerAdopted {
+            self.adoptions.insert(event.detail.clone());
+        }
+    }
+}
+
+impl Oracle for Loans {
+    /// Invariant: an owner lends only one worker in an epoch, even after a restart.
+    fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
+        let machine = &see.machines[host];
+        for observation in observations {
+            let Observation::Event(event) = observation else { continue };
+            self.event(event);
+            let lender = machine.node().filter(|_| event.kind == EventKind::WorkerLent);
+            for loan in lender.into_iter().flat_map(|node| node.loan_views(machine.clock.at(see.now))) {
+                let Some(epoch) = loan.epoch.filter(|_| loan.out) else { continue };
+                let first = self.epochs.entry((host, epoch)).or_insert_with(|| loan.worker.clone());
+                if *first != loan.worker {
+                    return Err(format!("{} works in epoch {epoch} of master {host}, as {first} before", loan.worker));
+                }
+            }
+        }
+        let bond = machine.node().and_then(|node| node.assignment_view());
+        bond.map_or(Ok(()), |bond| self.orders.look(host, machine.life, &bond))
+    }
+
+    fn starts(&mut self, worker: Host, run: &Run, see: &View<'_>) -> Check {
+        let machine = &see.machines[worker];
+        let bond = machine.node().and_then(|node| node.assignment_view());
+        let master = run.attempt.as_ref().and_then(|attempt| master_of(attempt.job_id.as_str()));
+        let (Some(bond), Some(master)) = (bond, master) else { return Ok(()) };
+        let mut beside = machine.executor.unstopped().flatten().filter_map(|other| master_of(other.job_id.as_str()));
+        if let Some(other) = beside.find(|other| *other != master) {
+            return Err(format!("worker {worker} starts a job of master {master} while it runs one of master {other}"));
+        }
+        self.orders.starts(worker, machine.life, master, &bond)
+    }
+
+    /// Lists what is not settled yet after the faults, among loans, orders and ledgers.
+    fn survey(&mut self, see: &View<'_>) -> Result<Vec<String>, String> {
+        let (Some(lend), Some(_)) = (&see.plan.loans, see.calm) else { return Ok(Vec::new()) };
+        // A worker that was restarted elsewhere stays recorded as lent to a foreign master, until it could not be
+        // there any more.
+        let foreign = see.plan.programs.iter().any(|program| matches!(program, Program::ForeignMaster(_)));
+        let strange = if foreign { SETTLED * 6 } else { Duration::ZERO };
+        let most = lend.config.lease * 2 + see.plan.timeout * 10 + SETTLED + strange;
+        let mut missing = Vec::new();
+        let (mut masters, mut workers) = (Vec::new(), BTreeMap::new());
+        for (host, machine) in see.machines.iter().enumerate() {
+            let Some(node) = machine.node() else { continue };
+            if let Some(bond) = node.assignment_view() {
+                missing.extend(node.away_from_home().map(|why| format!("worker {host} is not at home: {why}")));
+                workers.insert(host, bond);
+                continue;
+            }
+            let (lent, borrowed) = node.loan_counts();
+            if lent + borrowed > 0 {
+                missing.push(format!("master {host} still has {lent} workers lent and {borrowed} borrowed"));
+            }
+            let spoken_for: Vec<&ServerId> = node.spoken_for().collect();
+            if lent == 0 && !spoken_for.is_empty() {
+                missing.push(format!("master {host} gives no jobs to {spoken_for:?}, although it lends none of them"));
+            }
+            let ledger: Option<Value> = node.ledger_text().and_then(|text| serde_json::from_str(&text).ok());
+            let open = ledger.as_ref().and_then(|ledger| ledger["LOANS"].as_array()).map_or(0, Vec::len);
+            if open > 0 {
+                missing.push(format!("the ledger of master {host} has {open} open loans"));
+            }
+            masters.push(Statement { host, loans: node.loan_views(machine.clock.at(see.now)), ledger });
+        }
+        // Invariant: if the ledger of the owner's group says that a worker was adopted, it belongs to the adopter.
+        for (worker, bond) in &workers {
+            let Some(owner) = &bond.owner else { continue };
+            let of_owner = masters.iter().find(|one| Some(one.host) == master_of(owner.as_str()));
+            let lawful = of_owner.and_then(|one| adopted(one.ledger.as_ref()?, *worker));
+            if let Some(lawful) = lawful.filter(|lawful| lawful != owner.as_str()) {
+                missing.push(format!("worker {worker} belongs to {owner}, but was adopted by {lawful}"));
+            }
+        }
+        self.disputes.look(see.now, disputed(&masters, &workers), most)?;
+        missing.extend(self.disputes.first());
+        Ok(missing)
+    }
+
+    fn count(&self, tally: &mut Tally) {
+        (tally.loans, tally.strange, tally.adopted) = (self.lent, self.strange, self.adoptions.len() as u64);
+    }
+}

@@ -1,0 +1,226 @@
+//! The machines of a world, and how their programs are started.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::actor::Actor;
+use super::agreement::GroupClient;
+use super::client::Caller;
+use super::clock::Clock;
+use super::context::Context;
+use super::disk::Disk;
+use super::executor::Executor;
+use super::foreign::{ForeignMaster, ForeignWorker};
+use super::host::{NativeHost, address};
+use super::jobs::JobClient;
+use super::network::{Arrival, Host};
+use super::plan::{Plan, Program};
+use super::{Planted, dice::Dice};
+use mutirao_agree::fleet::ProcessNews;
+use mutirao_core::Node;
+use mutirao_farm::LoanConfig;
+use mutirao_farm::course::Book;
+use mutirao_machine::{Config, Identity, Input, QueueConfig, WorkerConfig};
+use mutirao_wire::course::SUM_RANGE;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Role, ServerId, ServiceName, ServiceOffer};
+
+/// An event for the program on a machine.
+#[derive(Clone, Debug)]
+pub(super) enum Event {
+    /// The network delivers something.
+    Arrival(Arrival),
+    /// The disk or the executor reports something to a node.
+    Told(Input),
+    /// A write of the book has ended.
+    BookStored(Result<(), String>),
+    /// Something has happened to the process of an instance.
+    Process(u64, ProcessNews),
+    /// The deadline of the program has come.
+    Tick,
+}
+
+/// The process on a machine.
+pub(super) enum Process {
+    /// None.
+    Down,
+    /// A node. `paused`: since when it is paused. `inbox`: what it will see afterwards.
+    Node { it: Box<NativeHost>, paused: Option<Time>, inbox: VecDeque<Event> },
+    /// Another program.
+    Actor(Box<dyn Actor>),
+}
+
+/// A machine.
+pub(super) struct Machine {
+    pub(super) process: Process,
+    pub(super) clock: Clock,
+    /// How often a process was started on this machine.
+    pub(super) life: u64,
+    /// How often its disk was destroyed, so that it got a new id.
+    pub(super) losses: u64,
+    /// The next scheduled wake-up.
+    pub(super) armed: Time,
+    pub(super) disk: Disk,
+    /// The stored book of generation 2026/2, and the one that is being written.
+    pub(super) book: Book,
+    pub(super) next_book: Option<Book>,
+    pub(super) executor: Executor,
+    /// The processes of services, by the life in which they were started and their number.
+    pub(super) instances: BTreeMap<(u64, u64), super::fleet::Instance>,
+    /// The last life in which it was told to stop.
+    pub(super) stops_in: u64,
+    /// Whether it is never started again.
+    pub(super) gone: bool,
+}
+
+impl Machine {
+    /// A machine that is switched off. The clocks of clients and foreign programs are exact.
+    pub(super) fn new(host: Host, plan: &Plan, dice: &mut Dice) -> Machine {
+        let is_node = !plan.is_client(host) && !plan.is_foreign(host);
+        Machine {
+            process: Process::Down,
+            clock: Clock::draw(if is_node { plan.skew } else { 0 }, dice),
+            life: 0,
+            losses: 0,
+            armed: Time::FAR,
+            disk: Disk::new(plan.planted == Planted::EndsLost, dice),
+            book: Book::default(),
+            next_book: None,
+            executor: Executor::default(),
+            instances: BTreeMap::new(),
+            stops_in: 0,
+            gone: false,
+        }
+    }
+
+    /// The node of this machine, if it is running.
+    pub(super) fn node(&self) -> Option<&Node> {
+        match &self.process {
+            Process::Node { it, .. } => Some(&it.node),
+            _ => None,
+        }
+    }
+
+    /// The id of the master on this machine. Job ids have only its first eight characters.
+    pub(super) fn master_id(&self, host: Host) -> String {
+        if self.losses == 0 { format!("master-{host}") } else { format!("new{}-{host}", self.losses) }
+    }
+
+    /// Whether no process is running on this machine.
+    pub(super) fn is_down(&self) -> bool {
+        matches!(self.process, Process::Down)
+    }
+
+    /// Starts the program of this machine. Returns the first event for it.
+    pub(super) fn start(&mut self, host: Host, context: &mut Context) -> Result<Event, String> {
+        // A write that a crash has interrupted may have been completed.
+        if let Some(book) = self.next_book.take().filter(|_| context.dice.chance(50)) {
+            self.book = book;
+        }
+        let actor: Box<dyn Actor> = match context.plan.programs[host].clone() {
+            Program::Master { .. } | Program::Worker { .. } => {
+                let it = Box::new(NativeHost::new(host, self.clock, self.node_from_disk(host, context)?));
+                self.process = Process::Node { it, paused: None, inbox: VecDeque::new() };
+                let works = matches!(context.plan.programs[host], Program::Worker { .. });
+                return Ok(Event::Told(if works { offers(&context.plan) } else { Input::Tick }));
+            }
+            Program::ForeignMaster(behaviour) => Box::new(ForeignMaster::new(host, self.life, behaviour, context)),
+            Program::ForeignWorker { home } => {
+                Box::new(Caller::new(host, ForeignWorker::new(host, home, context), context.now))
+            }
+            Program::JobClient { home } if context.plan.kind == super::Kind::Copies => {
+                Box::new(Caller::new(host, super::copies::CopyClient::new(host, home), context.now))
+            }
+            Program::JobClient { home } => {
+                Box::new(Caller::new(host, JobClient::new(host, home, context), context.now))
+            }
+            Program::GroupClient if context.plan.kind == super::Kind::Fleet => {
+                Box::new(Caller::new(host, super::fleet::Operator::default(), context.now))
+            }
+            Program::GroupClient => Box::new(Caller::new(host, GroupClient::new(host), context.now)),
+        };
+        self.process = Process::Actor(actor);
+        Ok(Event::Tick)
+    }
+
+    /// Creates the node of this machine, restored from its disk.
+    fn node_from_disk(&self, host: Host, context: &mut Context) -> Result<Node, String> {
+        let Context { plan, dice, now, .. } = context;
+        let at = |hosts: &[Host]| -> Vec<Address> { hosts.iter().map(|host| Address::of(address(*host))).collect() };
+        let mut config = Config {
+            interval: plan.interval,
+            timeout: plan.timeout,
+            forget: plan.timeout * 4,
+            bind: address(host),
+            queue: QueueConfig { retry_pause: plan.jobs.retry_pause, ..QueueConfig::default() },
+            ..Config::default()
+        };
+        let name = match &plan.programs[host] {
+            Program::Worker { masters, slots, .. } => {
+                let slots = slots + u32::from(plan.planted == Planted::TooManySlots);
+                config.worker = Some(WorkerConfig { masters: at(masters), slots, grace: plan.jobs.grace });
+                config.role = Role::Worker;
+                format!("worker-{host}")
+            }
+            Program::Master { peers } => {
+                config.peers = at(peers);
+                self.master_id(host)
+            }
+            other => return Err(format!("{other:?} is no node")),
+        };
+        let is_master = config.role == Role::Master;
+        let (loans, agreement) =
+            (plan.loans.as_ref().filter(|_| is_master), plan.agreement.as_ref().filter(|_| is_master));
+        if let Some(loans) = loans {
+            (config.load, config.forget_owner) = (loans.load.clone(), loans.forget_owner);
+        }
+        if let Some(agreement) = agreement {
+            config.group = format!("group-{}", agreement.of[host]);
+        }
+        let identity = Identity { server_id: ServerId::new(name.clone()).ok_or("a name that is no id")?, name };
+        let boot = u32::try_from(self.life).map_err(|error| error.to_string())?;
+        let (seed, local) = (dice.next(), self.clock.at(*now));
+        let mut node = Node::restored(config, identity, boot, self.disk.stored_jobs(*now), seed, local)
+            .map_err(|error| error.to_string())?;
+        if let Some(loans) = loans {
+            // Deliberate fault: a new start reuses the epochs of the first.
+            let boot = if plan.planted == Planted::OldBoots { 1 } else { boot };
+            node.lend(LoanConfig::clone(&loans.config), boot, seed, local)?;
+        }
+        if let Some(agreement) = agreement {
+            let mut entropy = [0; 32];
+            entropy.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&dice.next().to_be_bytes()));
+            node.agree(agreement.config(host), self.disk.stored_group().clone(), entropy, dice.next(), local)
+                .map_err(|why| format!("master {host} cannot use its stored state: {why}"))?;
+            node.snapshot_every(agreement.snapshot_every);
+        }
+        if plan.kind == super::Kind::Fleet {
+            // Simulated machines trust each other, like nodes with a secret.
+            node.protect();
+            node.run_instances(dice.next());
+        }
+        if plan.is_course {
+            let (settings, wall) =
+                (super::loans::course::settings(host, plan), super::world::BEGIN + now.since(Time::ZERO));
+            node.start_course(settings, Some(self.book.clone()), dice.next(), wall, local);
+        }
+        Ok(node)
+    }
+}
+
+/// The services that a worker offers.
+fn offers(plan: &Plan) -> Input {
+    let offer = |name| ServiceOffer {
+        name: ServiceName::new(name).expect("a name of letters"),
+        methods: vec![ServiceName::run()],
+        idempotent: Vec::new(),
+    };
+    if plan.kind == super::Kind::Fleet {
+        return Input::Offers(vec![offer("shell")]);
+    }
+    Input::Offers(vec![offer("query"), offer(if plan.is_course { SUM_RANGE } else { "work" })])
+}
+
+/// The native master with this id, `master-N`, or with this job, `master-N-<boot>-<count>`.
+pub(super) fn master_of(id: &str) -> Option<Host> {
+    id.strip_prefix("master-")?.split('-').next()?.parse().ok()
+}

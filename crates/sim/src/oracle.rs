@@ -1,0 +1,109 @@
+//! Oracles check the invariants. Each subject has one: it collects what nodes, disks and clients show, and compares it.
+
+use std::time::Duration;
+
+use super::agreement::Agreement;
+use super::context::Check;
+use super::foreign::Flood;
+use super::host::Observation;
+use super::jobs::Jobs;
+use super::loans::{Fairness, Loans, course};
+use super::machine::Machine;
+use super::network::Host;
+use super::plan::Plan;
+use super::registry::Registry;
+use super::{Kind, Tally};
+use mutirao_machine::Run;
+use mutirao_wire::time::Time;
+
+/// A view of the whole world.
+pub(super) struct View<'w> {
+    pub(super) plan: &'w Plan,
+    pub(super) machines: &'w [Machine],
+    pub(super) now: Time,
+    /// When the faults ended.
+    pub(super) calm: Option<Time>,
+    /// The number of faults until now.
+    pub(super) faults: u64,
+}
+
+/// The invariants of a subject. The world calls these functions for every node. Clients report to their oracle
+/// directly.
+pub(super) trait Oracle {
+    /// A node has been started.
+    fn started(&mut self, _host: Host, _see: &View<'_>) {}
+
+    /// A node continues after a pause of this length, by its own clock.
+    fn resumed(&mut self, _host: Host, _pause: Duration) {}
+
+    /// A node has ended or crashed.
+    fn ended(&mut self, _host: Host, _now: Time) {}
+
+    /// Checks a node after it has handled an input, and before anybody else learns of it.
+    fn acted(&mut self, _host: Host, _observations: &[Observation], _see: &View<'_>) -> Check {
+        Ok(())
+    }
+
+    /// Checks a run that a node is about to start.
+    fn starts(&mut self, _worker: Host, _run: &Run, _see: &View<'_>) -> Check {
+        Ok(())
+    }
+
+    /// Looks at all machines, once per heartbeat interval. After the faults, returns what has not recovered yet.
+    fn survey(&mut self, _see: &View<'_>) -> Result<Vec<String>, String> {
+        Ok(Vec::new())
+    }
+
+    /// Adds its counters.
+    fn count(&self, _tally: &mut Tally) {}
+}
+
+/// All oracles of a world.
+pub(super) struct Oracles {
+    pub(super) jobs: Jobs,
+    pub(super) agreement: Agreement,
+    pub(super) flood: Flood,
+    /// The laws of jobs assume that each job has one master.
+    checks_jobs: bool,
+    /// Those to which no client reports.
+    others: Vec<Box<dyn Oracle>>,
+}
+
+impl Oracles {
+    pub(super) fn new(plan: &Plan) -> Oracles {
+        let mut others: Vec<Box<dyn Oracle>> = Vec::new();
+        if plan.kind == Kind::Registry {
+            others.push(Box::new(Registry::default()));
+        }
+        if plan.kind == Kind::Copies {
+            others.push(Box::new(super::copies::Copies::default()));
+        }
+        if plan.kind == Kind::Fleet {
+            others.push(Box::new(super::fleet::Fleet::default()));
+        }
+        if let Some(loans) = &plan.loans {
+            others.push(Box::new(Loans::default()));
+            if loans.fairness {
+                others.push(Box::new(Fairness::new(loans.config.lease)));
+            }
+        }
+        if plan.is_course {
+            others.push(Box::new(course::Course::default()));
+        }
+        Oracles {
+            jobs: Jobs::default(),
+            agreement: Agreement::default(),
+            flood: Flood::default(),
+            checks_jobs: plan.kind != Kind::Copies,
+            others,
+        }
+    }
+
+    pub(super) fn all(&mut self) -> impl Iterator<Item = &mut dyn Oracle> {
+        let reported: [&mut dyn Oracle; 2] = [&mut self.jobs, &mut self.agreement];
+        reported
+            .into_iter()
+            .skip(usize::from(!self.checks_jobs))
+            .chain(self.others.iter_mut().map(|oracle| oracle.as_mut() as &mut dyn Oracle))
+    }
+}

@@ -1,0 +1,143 @@
+//! What a master stores about its group: its membership, its term and vote, the Raft log, and the snapshot.
+//!
+//! It is an append log in a text file, which can be read with a pager beside the Raft paper. There is one file at a
+//! time.
+//!
+//! ```text
+//!   group-00000003.log
+//!     #16 204 8a0c61f2                                             batch 16, 204 bytes of records, checksum
+//!     {"FILE":{"FORMAT":1,"NUMBER":3,"MASTER":"3fa9c1d2-..."}}     the first frame of a file holds the whole state
+//!     {"BELONG":{"STATE_ID":"...","GROUP_ID":"...","RAFT_ID":2,"KEY":"..."}}
+//!     {"SNAPSHOT":{"INDEX":40,"TERM":6,"MEMBERS":{"VOTERS":[1,2,3],...},"LEDGER":"..."}}
+//!     {"VOTE":{"TERM":7,"COMMIT":40,"VOTED_FOR":1}}
+//!     #17 73 0e4f90bb                                              each later frame holds changes
+//!     {"ENTRY":{"INDEX":41,"TERM":7,"DO":{"SET":{"NAME":"capacity","VALUE":200}}}}
+//!     #18 0 5f3d8c1e                                               an empty batch shows that batch 17 was synced
+//!                                                                  preallocated blank lines
+//! ```
+//!
+//! The checksum is the CRC-32 of the head line before it and of the records. `ENTRY` continues the log and replaces
+//! stored entries from its index on. `SNAPSHOT` drops the entries that it includes. `BELONG` discards everything
+//! before it. [`StoredGroup::apply`] implements these rules.
+//!
+//! `store/log` describes how batches are stored, and what a restart and disk errors do. In this log:
+//! - A batch is written only after the previous one is synced.
+//! - The first frame of a file holds the whole state, so older files are leftovers.
+//! - A batch that failed is retried, together with all later writes. Until that succeeds, no write is reported as stored.
+//!
+//! **Compaction** begins a new file. It happens when the file is above 1 MiB and more than half of it is
+//! obsolete, and when the master changes its group, so that the old group's key is deleted. Only the owner can read
+//! the file, because it contains the key.
+
+pub(super) mod frame;
+mod log;
+mod record;
+mod recover;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::fmt;
+use std::io;
+use std::path::Path;
+
+use uuid::Uuid;
+
+pub use writer::GroupWriter;
+
+use self::log::Log;
+use super::log::disk::FileDisk;
+use super::{Dir, StateError, reserve};
+use mutirao_machine::{LogTicket, StoredGroup};
+use mutirao_wire::{GroupId, ServerId};
+
+/// The directory of the log in the state directory, and the prefix of the file names.
+pub(super) const GROUP: &str = "group";
+
+/// A message from the thread that stores the group. The event loop passes it to the core.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GroupNote {
+    /// Every write up to this ticket is durable.
+    Written {
+        /// The last of these writes.
+        through: LogTicket,
+    },
+    /// Writes cannot be stored. They are retried, and none is reported as written meanwhile. Sent once, until
+    /// [`GroupNote::Well`].
+    Trouble {
+        /// The reason, for people.
+        reason: String,
+    },
+    /// Writing works again.
+    Well,
+}
+
+/// The stored group of a master, before the writing thread is started.
+pub struct GroupStore {
+    /// `None`: nothing is stored.
+    log: Option<Log<FileDisk>>,
+}
+
+impl fmt::Debug for GroupStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupStore").field("stores", &self.log.is_some()).finish_non_exhaustive()
+    }
+}
+
+impl GroupStore {
+    /// Opens the stored group of `master` in its state directory, which must stay locked while the group is in use. A
+    /// directory without a group gets a state id, which is durable when this returns.
+    ///
+    /// Returns the group and, for the node's log output, a description of the torn end that was cut off, if there was
+    /// one. Nothing in it was ever reported as written.
+    ///
+    /// Open the group before the jobs, because the job log preallocates all the space that it can get. If the disk is
+    /// full, this uses the space that earlier starts have reserved.
+    ///
+    /// # Errors
+    /// The log is damaged, or belongs to another master or version; then nothing is changed. Or the system reports an
+    /// error.
+    pub fn open(dir: &Path, master: &ServerId) -> Result<(GroupStore, StoredGroup, Option<String>), StateError> {
+        GroupStore::open_in(&Dir::plain(dir), master)
+    }
+
+    /// Like [`GroupStore::open`], in a directory that may be sealed.
+    #[doc(hidden)]
+    pub fn open_in(dir: &Dir, master: &ServerId) -> Result<(GroupStore, StoredGroup, Option<String>), StateError> {
+        reserve::with_room(&dir.path, || {
+            let disk = FileDisk::new(dir, GROUP)?;
+            let scan = recover::scan(&disk, master, new_state_id())?;
+            let log = recover::resume(disk, &scan, master, log::SIZES)?;
+            Ok((GroupStore { log: Some(log) }, scan.group, scan.newest.torn))
+        })
+    }
+
+    /// A store that keeps nothing (`--ephemeral`): every write is reported as written at once.
+    pub fn in_memory() -> (GroupStore, StoredGroup) {
+        (GroupStore { log: None }, StoredGroup::fresh(new_state_id()))
+    }
+
+    /// Starts the writing thread. It calls `tell` once per batch, in the order of the tickets.
+    pub fn start(self, tell: impl Fn(GroupNote) + Send + 'static) -> io::Result<GroupWriter> {
+        writer::start(self.log, tell)
+    }
+}
+
+/// A summary such as `group 3fa9c1d2, member 2, term 7, 41 entries behind snapshot 1200`. Does not contain the key.
+pub fn describe(group: &StoredGroup) -> String {
+    let Some(membership) = &group.membership else { return "no group yet".to_owned() };
+    let entries = match group.entries.len() {
+        1 => "1 entry".to_owned(),
+        count => format!("{count} entries"),
+    };
+    let behind = match group.snapshot_index() {
+        0 => String::new(),
+        index => format!(" behind snapshot {index}"),
+    };
+    let (id, member, term) = (membership.group_id.short(), membership.raft_id, group.term);
+    format!("group {id}, member {member}, term {term}, {entries}{behind}")
+}
+
+fn new_state_id() -> GroupId {
+    GroupId::new(Uuid::new_v4().to_string()).expect("a uuid is 36 characters of 0-9a-f-")
+}

@@ -1,0 +1,289 @@
+//! `history/`: the history of a master. No failure here stops the node, and nothing is synced.
+//!
+//! Each ring of the history is appended to `NAME.v1.log`. When that holds a whole ring, it replaces `NAME.v1.old`. A line
+//! is a checksum and a JSON array. Lines with a wrong checksum are skipped. It covers the id of the master, so that
+//! files of another one are skipped, too. With a key, each line is sealed for its ring and stored in base64.
+
+use std::borrow::Cow;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+
+use super::disk::{create_dir, if_found};
+use super::log::writer::WritingThread;
+use super::{Dir, Seal};
+use mutirao_machine::JobNumber;
+use mutirao_queue::history::{RINGS, Record, Records, What};
+use mutirao_wire::{EventKind, JobStatus, LoanId, ServerId, ServiceName};
+
+/// The name of the directory.
+pub(super) const HISTORY: &str = "history";
+
+/// Pause before a failed write is retried.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// Number, milliseconds since 1970, state, id and name of the node, text, loan, and job.
+type Line<S> = (u64, i64, S, Option<S>, Option<S>, S, Option<S>, Option<(u64, S, S, u32, u64)>);
+
+/// Writes the history on its own thread. Dropping it writes what is queued, waiting at most half a second.
+///
+/// `epoch` is always the zero of the node's clock, in milliseconds since 1970.
+pub struct HistoryStore {
+    queue: Option<Sender<(Records, i64)>>,
+    thread: WritingThread,
+}
+
+impl HistoryStore {
+    /// Reads what is intact in this state directory. Fails only if no thread can be started.
+    pub fn open(state: &Dir, master: &ServerId, epoch: i64) -> io::Result<(HistoryStore, Records)> {
+        let (dir, seed) = (state.join(HISTORY), crc32fast::hash(master.as_str().as_bytes()));
+        let mut logs = RINGS.map(|(name, capacity)| Log {
+            path: dir.join(format!("{name}.v1.log")),
+            capacity,
+            seed,
+            ring: name,
+            seal: state.seal.clone(),
+            ..Log::default()
+        });
+        let (found, (queue, queued)) = (logs.each_mut().map(|log| log.read(epoch)), unbounded());
+        let thread = WritingThread::start("history", HISTORY, move || write_until_closed(&dir, &mut logs, &queued))?;
+        Ok((HistoryStore { queue: Some(queue), thread }, found))
+    }
+
+    /// Whether earlier records still wait for the disk.
+    pub fn is_busy(&self) -> bool {
+        self.queue.as_ref().is_some_and(|queue| !queue.is_empty())
+    }
+
+    /// Queues new records. Never blocks.
+    pub fn save(&self, records: Records, epoch: i64) {
+        let _ = self.queue.as_ref().map(|queue| queue.send((records, epoch)));
+    }
+}
+
+impl Drop for HistoryStore {
+    fn drop(&mut self) {
+        self.queue = None;
+        self.thread.wait();
+    }
+}
+
+fn write_until_closed(dir: &Path, logs: &mut [Log], queued: &Receiver<(Records, i64)>) {
+    let (mut failing, mut closed) = (false, false);
+    while !closed {
+        match queued.recv_timeout(if failing { RETRY } else { Duration::MAX }) {
+            Ok((records, epoch)) => logs.iter_mut().zip(records).for_each(|(log, new)| log.queue(&new, epoch)),
+            Err(error) => closed = error == RecvTimeoutError::Disconnected,
+        }
+        let result = logs.iter_mut().map(|log| log.write(dir)).fold(Ok(()), Result::and);
+        match (std::mem::replace(&mut failing, result.is_err()), result) {
+            (false, Err(error)) => log::warn!("history: cannot write to {}: {error}; retrying", dir.display()),
+            (true, Ok(())) => log::info!("history: writing works again"),
+            _ => {}
+        }
+    }
+}
+
+/// What is stored for a line. Both have their line end.
+fn close_line(seal: &Seal, ring: &str, line: Vec<u8>) -> Vec<u8> {
+    if !seal.is_on() {
+        return line;
+    }
+    (BASE64_STANDARD.encode(seal.close(format!("{HISTORY}/{ring}").as_bytes(), line)) + "\n").into_bytes()
+}
+
+/// The reverse of [`close_line`]; `None` for a damaged line.
+fn open_line<'a>(seal: &Seal, ring: &str, stored: &'a [u8]) -> Option<Cow<'a, [u8]>> {
+    let text = stored.strip_suffix(b"\n")?;
+    if !seal.is_on() {
+        return Some(stored.into());
+    }
+    let sealed = BASE64_STANDARD.decode(text).ok()?;
+    Some(seal.open(format!("{HISTORY}/{ring}").as_bytes(), &sealed).ok()?.into_owned().into())
+}
+
+/// Copies the history to another directory, without the lines that cannot be opened.
+pub(super) fn convert(from: &Dir, to: &Dir) -> io::Result<()> {
+    for (ring, extension) in RINGS.into_iter().flat_map(|(ring, _)| [(ring, "old"), (ring, "log")]) {
+        let name = format!("{ring}.v1.{extension}");
+        let Some(bytes) = if_found(fs::read(from.join(HISTORY).join(&name)))? else { continue };
+        let lines = bytes.split_inclusive(|byte| *byte == b'\n').filter_map(|line| open_line(&from.seal, ring, line));
+        let copy: Vec<u8> = lines.flat_map(|line| close_line(&to.seal, ring, line.into_owned())).collect();
+        super::disk::replace(&to.join(HISTORY), &name, &copy)?;
+    }
+    Ok(())
+}
+
+/// The two files of a ring.
+#[derive(Default)]
+struct Log {
+    path: PathBuf,
+    capacity: usize,
+    seed: u32,
+    ring: &'static str,
+    seal: Seal,
+    /// The complete lines in the newer file, and their bytes.
+    lines: usize,
+    bytes: u64,
+    /// At most `capacity` lines.
+    unwritten: Vec<Vec<u8>>,
+}
+
+impl Log {
+    fn read(&mut self, epoch: i64) -> Vec<(Record, Option<Arc<str>>)> {
+        let files = [self.path.with_extension("old"), self.path.clone()].map(|path| {
+            let warn = |error: &io::Error| log::warn!("history: cannot read {}: {error}; skipped", path.display());
+            if_found(fs::read(&path)).inspect_err(warn).ok().flatten().unwrap_or_default()
+        });
+        self.lines = memchr::memchr_iter(b'\n', &files[1]).count();
+        self.bytes = memchr::memrchr(b'\n', &files[1]).map_or(0, |at| at as u64 + 1);
+        let lines = files.iter().flat_map(|file| file.split_inclusive(|byte| *byte == b'\n'));
+        let last: Vec<&[u8]> = lines.rev().take(self.capacity).collect();
+        let found: Vec<_> = last.iter().rev().filter_map(|line| self.parse(line, epoch)).collect();
+        if found.len() < last.len() {
+            log::warn!("history: skipped {} damaged lines of {}", last.len() - found.len(), self.path.display());
+        }
+        found
+    }
+
+    fn checksum(&self, json: &str) -> u32 {
+        crc32fast::hash(json.as_bytes()) ^ self.seed
+    }
+
+    fn parse(&self, line: &[u8], epoch: i64) -> Option<(Record, Option<Arc<str>>)> {
+        let line = open_line(&self.seal, self.ring, line)?;
+        let line = str::from_utf8(&line).ok()?.strip_suffix('\n')?.split_once(' ');
+        let (_, json) = line.filter(|(sum, json)| u32::from_str_radix(sum, 16) == Ok(self.checksum(json)))?;
+        let (seq, at, state, node, name, text, loan, job): Line<String> = serde_json::from_str(json).ok()?;
+        let what = match job {
+            Some((number, service, method, attempt, took_ms)) => {
+                let (number, status) = (JobNumber(number), JobStatus::parse(&state)?);
+                let (service, method) = (ServiceName::new(service)?, ServiceName::new(method)?);
+                What::Job { number, status, service, method, attempt, took_ms }
+            }
+            None => What::Event { kind: EventKind::parse(&state)?, loan: loan.and_then(LoanId::new) },
+        };
+        let (at, node) = (at.saturating_sub(epoch), node.and_then(ServerId::new));
+        Some((Record { seq, at, node, what, text: text.into() }, name.map(Arc::from)))
+    }
+
+    fn queue(&mut self, records: &[(Record, Option<Arc<str>>)], epoch: i64) {
+        for (Record { seq, at, node, what, text }, name) in records {
+            let (state, loan, job) = match what {
+                What::Job { number, status, service, method, attempt, took_ms } => {
+                    (status.as_str(), None, Some((number.0, service.as_str(), method.as_str(), *attempt, *took_ms)))
+                }
+                What::Event { kind, loan } => (kind.as_str(), loan.as_ref().map(LoanId::as_str), None),
+            };
+            let node = node.as_ref().map(ServerId::as_str);
+            let line: Line<&str> = (*seq, at + epoch, state, node, name.as_deref(), text, loan, job);
+            let json = serde_json::to_string(&line).expect("numbers and strings are JSON");
+            let line = format!("{:08x} {json}\n", self.checksum(&json));
+            self.unwritten.push(close_line(&self.seal, self.ring, line.into_bytes()));
+        }
+        self.unwritten.drain(..self.unwritten.len().saturating_sub(self.capacity));
+    }
+
+    fn write(&mut self, dir: &Path) -> io::Result<()> {
+        while !self.unwritten.is_empty() {
+            if self.lines >= self.capacity {
+                // A rename over an existing file would make ext4 flush the data, which delays the syncs of jobs.
+                if_found(fs::remove_file(self.path.with_extension("old")))?;
+                if_found(fs::rename(&self.path, self.path.with_extension("old")))?;
+                (self.lines, self.bytes) = (0, 0);
+            }
+            create_dir(dir)?;
+            let open =
+                |append| File::options().create(true).write(true).truncate(false).append(append).open(&self.path);
+            let mut file = open(true)?;
+            // Cut off what a crash or a failed write has left.
+            self.bytes = self.bytes.min(file.metadata()?.len());
+            if file.metadata()?.len() > self.bytes {
+                open(false)?.set_len(self.bytes)?;
+            }
+            let count = self.unwritten.len().min(self.capacity - self.lines);
+            let text = self.unwritten[..count].concat();
+            file.write_all(&text)?;
+            self.unwritten.drain(..count);
+            (self.lines, self.bytes) = (self.lines + count, self.bytes + text.len() as u64);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn open(dir: &Path) -> (Log, Vec<u64>) {
+        let mut log = Log { path: dir.join("a.log"), capacity: 5, ..Log::default() };
+        let found = log.read(0).iter().map(|(record, _)| record.seq).collect();
+        (log, found)
+    }
+
+    fn write(log: &mut Log, dir: &Path, seqs: std::ops::Range<u64>) -> io::Result<()> {
+        let what = What::Event { kind: EventKind::Hot, loan: None };
+        let record = |seq| (Record { seq, at: 0, node: None, what: what.clone(), text: "é".into() }, None);
+        log.queue(&seqs.map(record).collect::<Vec<_>>(), 0);
+        log.write(dir)
+    }
+
+    #[test]
+    fn format_1_is_read_and_written_only_by_its_master() {
+        for json in [
+            r#"[7,1500,"NOK","id","w1","why",null,[1099511627777,"sleep","run",2,30]]"#,
+            r#"[8,1500,"WORKER_LENT","id",null,"text","a-1",null]"#,
+        ] {
+            let line = format!("{:08x} {json}\n", crc32fast::hash(json.as_bytes()) ^ 9);
+            let mut log = Log { seed: 9, capacity: 1, ..Log::default() };
+            let record = log.parse(line.as_bytes(), 2000).unwrap();
+            assert_eq!((record.0.at, Log::default().parse(line.as_bytes(), 0)), (-500, None));
+            log.queue(&[record], 2000);
+            assert_eq!(log.unwritten, [line.into_bytes()]);
+        }
+    }
+
+    #[test]
+    fn the_files_keep_a_whole_ring_and_stay_bounded() {
+        let dir = tempfile::tempdir().unwrap();
+        for end in (3..40).step_by(3) {
+            write(&mut open(dir.path()).0, dir.path(), end - 3..end).unwrap();
+            let (log, found) = open(dir.path());
+            assert_eq!(found, Vec::from_iter(end.saturating_sub(5)..end));
+            assert!(log.lines <= 5 && fs::read_dir(dir.path()).unwrap().count() <= 2);
+        }
+    }
+
+    #[test]
+    fn a_file_that_is_cut_or_damaged_anywhere_loses_only_those_lines() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, path) = (dir.path(), dir.path().join("a.log"));
+        write(&mut open(dir).0, dir, 0..3).unwrap();
+        let whole = fs::read(&path).unwrap();
+        for at in 0..whole.len() {
+            let line = (3 * at / whole.len()) as u64;
+            fs::write(&path, &whole[..at]).unwrap();
+            write(&mut open(dir).0, dir, 9..10).unwrap();
+            assert_eq!(open(dir).1, Vec::from_iter((0..line).chain([9])));
+            fs::write(&path, [&whole[..at], b"x", &whole[at..]].concat()).unwrap();
+            assert_eq!(open(dir).1, Vec::from_iter((0..3).filter(|seq| *seq != line)));
+        }
+    }
+
+    #[test]
+    fn a_failed_write_is_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("a.log")).unwrap();
+        let (mut log, _) = open(dir.path());
+        write(&mut log, dir.path(), 0..100).unwrap_err();
+        assert_eq!(log.unwritten.len(), 5);
+        fs::remove_dir(&log.path).unwrap();
+        write(&mut log, dir.path(), 100..101).unwrap();
+        assert_eq!(open(dir.path()).1, [96, 97, 98, 99, 100]);
+    }
+}

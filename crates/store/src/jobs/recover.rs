@@ -1,0 +1,225 @@
+//! Reads the job log at a start, and prepares it for writing.
+//!
+//! [`scan`] changes nothing. Only a log that was read without errors is repaired, by [`resume`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::frame::{self, HEADER_BYTES, Header, HeaderError, Jobs};
+use super::index::{JobIndex, JobLocations, Location};
+use super::log::{Log, Sizes};
+use super::record;
+use crate::log::append::{Appender, Boundary};
+use crate::log::disk::{Disk, FileDisk};
+use crate::log::recover::{Newest, damaged, read_all, read_frames, read_newest};
+use crate::log::{Format, Frame};
+use crate::{Dir, StateError};
+use mutirao_machine::{JobNumber, JobSpec, JobWrite, StoredJob, StoredState};
+use mutirao_wire::ServerId;
+
+/// The result of reading the log.
+#[derive(Debug, Default)]
+pub(super) struct Scan {
+    /// The newest segment.
+    newest: Newest,
+    /// The segments before it that are needed, and where each ends.
+    older: BTreeMap<u32, u64>,
+    /// The oldest segment that is needed.
+    oldest: u32,
+    /// The locations of the live records.
+    index: JobIndex,
+    /// The jobs, in ascending order.
+    pub(super) jobs: Vec<StoredJob>,
+    /// The highest job number in the log.
+    pub(super) highest: Option<JobNumber>,
+    /// Describes what will be cut off, for people.
+    pub(super) rolled_back: Option<String>,
+    /// Segments that are not needed.
+    leftovers: Vec<u32>,
+}
+
+/// Reads the whole log of `master`, at wall clock time `now`. Changes nothing.
+pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, now: u64) -> Result<Scan, StateError> {
+    let damaged = |segment, at, what: &str| damaged::<Jobs>(disk, segment, at, what);
+    let (mut headers, mut leftovers, mut notes) = (BTreeMap::new(), Vec::new(), Vec::new());
+    for segment in disk.list().map_err(disk.cannot("find", 1))?.into_iter().rev() {
+        let bytes = disk.read(segment, 0, HEADER_BYTES).map_err(disk.cannot("read", segment))?;
+        let is_newest = headers.is_empty() && leftovers.is_empty();
+        match Header::decode(&bytes, disk.seal()) {
+            Ok(header) if header.master != *master => {
+                let what = format!("it holds jobs of server {}; this is server {master}", header.master);
+                return Err(damaged(segment, 0, &what));
+            }
+            Ok(header) if header.segment != segment => {
+                return Err(damaged(segment, 0, &format!("the file was renamed; it is segment {}", header.segment)));
+            }
+            Ok(header) => drop(headers.insert(segment, header)),
+            // Release 0.1 wrote headers in place, and a crash may have left one incomplete. No frame follows it then.
+            Err(HeaderError::Torn) if is_newest && Jobs::find(&read_all(disk, segment)?).next().is_none() => {
+                leftovers.push(segment);
+                notes.push(format!("{} was incomplete after a crash and is removed", disk.path(segment).display()));
+            }
+            Err(HeaderError::Torn) => return Err(damaged(segment, 0, "its header is damaged")),
+            Err(HeaderError::Foreign(what)) => return Err(damaged(segment, 0, &what)),
+        }
+    }
+    let Some((&newest, header)) = headers.last_key_value() else {
+        return Ok(Scan { rolled_back: notes.pop(), leftovers, ..Scan::default() });
+    };
+    let last = read_all(disk, newest)?;
+    let mut oldest = header.oldest;
+    let mut tail = read_newest::<Jobs>(disk, newest, &last, begin(header), |frame| {
+        oldest = frame::oldest(frame);
+        Ok(())
+    })?;
+    if tail.end.end == HEADER_BYTES as u64 {
+        // The header may not be synced either.
+        tail.unconfirmed = 0;
+    }
+    notes.extend(tail.torn.clone());
+    if oldest > newest {
+        return Err(damaged(newest, tail.end.end as usize, "its last batch refers to later segments"));
+    }
+    if let Some(missing) = (oldest..newest).find(|segment| !headers.contains_key(segment)) {
+        return Err(damaged(missing, 0, "the file is missing, and the log cannot be read without it"));
+    }
+    leftovers.extend(headers.keys().filter(|segment| **segment < oldest));
+
+    let mut content = Content::default();
+    let mut older = BTreeMap::new();
+    for segment in oldest..newest {
+        let (header, next) = (&headers[&segment], &headers[&(segment + 1)]);
+        let bytes = read_all(disk, segment)?;
+        let end = next.previous_end;
+        let kept = usize::try_from(end).ok().filter(|end| *end >= HEADER_BYTES).and_then(|end| bytes.get(..end));
+        let Some(kept) = kept else {
+            let what = format!("the file is cut short; the next segment says that it ends at byte {end}");
+            return Err(damaged(segment, bytes.len(), &what));
+        };
+        let found =
+            read_frames::<Jobs>(disk, segment, kept, begin(header), |at, frame| content.add(segment, at, frame))?;
+        if found.end != end {
+            return Err(damaged(segment, found.end as usize, "a stored batch is damaged"));
+        }
+        if found.batch.checked_add(1) != Some(next.first_batch) {
+            let (last, first) = (found.batch, next.first_batch);
+            let what = format!("it ends with batch {last}; the next segment begins with batch {first}");
+            return Err(damaged(segment, kept.len(), &what));
+        }
+        older.insert(segment, end);
+    }
+    let last = &last[..tail.end.end as usize];
+    read_frames::<Jobs>(disk, newest, last, begin(header), |at, frame| content.add(newest, at, frame))?;
+    let highest = content.highest;
+    let (jobs, index) = content.collect(now).map_err(|what| damaged(newest, 0, &what))?;
+    let rolled_back = (!notes.is_empty()).then(|| notes.join("; "));
+    Ok(Scan { newest: tail, older, oldest, index, jobs, highest, rolled_back, leftovers })
+}
+
+/// Where the frames of a segment begin.
+fn begin(header: &Header) -> Boundary {
+    Boundary { batch: header.first_batch.saturating_sub(1), end: HEADER_BYTES as u64 }
+}
+
+/// Copies the segments that are needed to another directory, batch by batch, without a torn tail.
+pub(crate) fn convert(from: &Dir, to: &Dir, master: &ServerId) -> Result<(), StateError> {
+    let (from, mut to) = (FileDisk::new(from, Jobs::NAME)?, FileDisk::new(to, Jobs::NAME)?);
+    let Scan { older, newest, rolled_back, .. } = scan(&from, master, 0)?;
+    rolled_back.iter().for_each(|torn| log::warn!("jobs: {torn}"));
+    let (mut previous_end, mut buffer) = (0, Vec::new());
+    for (segment, end) in older.into_iter().chain((newest.file != 0).then_some((newest.file, newest.end.end))) {
+        let bytes = from.read(segment, 0, end as usize).map_err(from.cannot("read", segment))?;
+        let header = Header::decode(&bytes, from.seal());
+        let header = header.map_err(|_| damaged::<Jobs>(&from, segment, 0, "its header is damaged"))?;
+        let header = Header { previous_end, ..header };
+        let mut copy = header.encode(to.seal());
+        read_frames::<Jobs>(&from, segment, &bytes, begin(&header), |_, it| {
+            frame::begin(&mut buffer);
+            buffer.extend_from_slice(it.records);
+            frame::finish(&mut buffer, to.seal(), segment, it.batch, it.synced, frame::stamp(it), frame::oldest(it));
+            copy.extend_from_slice(&buffer);
+            Ok(())
+        })?;
+        to.put(segment, &copy)?;
+        previous_end = copy.len() as u64;
+    }
+    Ok(())
+}
+
+/// Repairs the log that was found, makes it durable, and opens it for writing, at wall clock time `now`.
+pub(super) fn resume<D: Disk>(
+    disk: D,
+    scan: Scan,
+    master: &ServerId,
+    fsync: bool,
+    sizes: Sizes,
+    now: u64,
+) -> Result<Log<D>, StateError> {
+    let end = Appender::open(disk, &scan.newest, &scan.leftovers, fsync)?;
+    let Scan { index, older, oldest, .. } = scan;
+    let (undo, frame, master) = (Vec::new(), Vec::new(), master.clone());
+    let mut log = Log { end, sizes, master, index, older, oldest, copied: None, undo, undo_before: 0, frame };
+    let begun = log.settle().and_then(|()| log.append_empty_batch(now));
+    begun.map_err(|error| log.end.unusable(&error))?;
+    Ok(log)
+}
+
+/// The jobs in the frames that were read.
+#[derive(Default)]
+struct Content {
+    found: BTreeMap<JobNumber, Found>,
+    highest: Option<JobNumber>,
+}
+
+/// A job, collected from its records: content, time and location of each.
+#[derive(Default)]
+struct Found {
+    put: Option<(Box<JobSpec>, u64, Location)>,
+    state: Option<(StoredState, u64, Location)>,
+}
+
+impl Content {
+    /// Applies the frame at this offset of a segment.
+    fn add(&mut self, segment: u32, at: usize, frame: &Frame<'_>) -> Result<(), String> {
+        for record in record::split(frame.records) {
+            let (offset, bytes) = record?;
+            let (write, own_stamp) = record::decode(bytes)?;
+            let at = at + frame.head.len() + offset;
+            let place = Location { segment, at: at as u32, len: bytes.len() as u32 };
+            let stamp = own_stamp.unwrap_or(frame::stamp(frame));
+            self.highest = self.highest.max(Some(write.number()));
+            // A job's state may come before its put, if compaction has copied only the put.
+            match write {
+                JobWrite::Put { number, spec } => {
+                    let put = &mut self.found.entry(number).or_default().put;
+                    if put.is_some() && own_stamp.is_none() {
+                        return Err("a job is stored a second time".to_owned());
+                    }
+                    *put = Some((Box::new(spec), stamp, place));
+                }
+                JobWrite::State { number, state } => {
+                    self.found.entry(number).or_default().state = Some((state, stamp, place));
+                }
+                JobWrite::Remove { number } => drop(self.found.remove(&number)),
+            }
+        }
+        Ok(())
+    }
+
+    /// The jobs with their ages at `now`, and the index of their records.
+    fn collect(self, now: u64) -> Result<(Vec<StoredJob>, JobIndex), String> {
+        let age = |stamp: u64| Duration::from_millis(now.saturating_sub(stamp));
+        let mut jobs = Vec::with_capacity(self.found.len());
+        let mut index = JobIndex::default();
+        for (number, Found { put, state }) in self.found {
+            let Some((spec, accepted, put)) = put else {
+                return Err(format!("job {} has a stored state but no content", number.0));
+            };
+            let fresh = (StoredState::Open { attempt: 0, spared: 0 }, accepted, Location::default());
+            let (state, stored, place) = state.unwrap_or(fresh);
+            index.set(number, Some(JobLocations { put, state: place }));
+            jobs.push(StoredJob { number, spec: *spec, state, age: age(accepted), state_age: age(stored) });
+        }
+        Ok((jobs, index))
+    }
+}

@@ -1,0 +1,242 @@
+//! Opens a state directory with a key, and converts all its data: to sealed, or back to plain.
+//!
+//! 1. A converted copy of everything is made in `converting/` and synced. Until the next step it is only a leftover.
+//! 2. The keyring is written with the note that the copy is complete. This is the commit.
+//! 3. Each part of the copy replaces its original. A start that finds the note repeats this step.
+//! 4. `identity.json` gets its final content: the keyring without the note, or the plain id.
+//!
+//! So no store ever finds a mixture, and `identity.json` keeps earlier releases out while there is one.
+
+use std::path::Path;
+use std::{fs, io};
+
+use serde::de::IgnoredAny;
+
+use super::keyring::{Keyring, SealError, SealKey, Target};
+use super::{Dir, Seal};
+use crate::disk::if_found;
+use crate::identity::IDENTITY;
+use crate::state_dir::{io_error, unreadable};
+use crate::{StateDir, StateError, course, dialects, disk, files, group, history, jobs, revocations, values};
+use mutirao_wire::ServerId;
+
+/// The directory of the converted copy.
+const STAGE: &str = "converting";
+
+const SMALL_FILES: [&str; 4] = [jobs::BOOT, dialects::DIALECTS, revocations::FILE, course::FILE];
+
+const DIRECTORIES: [&str; 5] = [group::GROUP, jobs::JOBS, values::VALUES, history::HISTORY, files::FILES];
+
+impl StateDir {
+    /// Opens the keyring, if the directory is sealed, and completes a conversion that was interrupted. Call this before
+    /// anything is read. If the state is to be discarded (`fresh`), a keyring that cannot be opened is no error.
+    #[doc(hidden)]
+    pub fn unlock(&mut self, key: Option<&SealKey>, fresh: bool) -> Result<(), SealError> {
+        match Keyring::open(self.path(), IDENTITY, key) {
+            Ok(keyring) => self.keyring = keyring,
+            Err(error @ SealError::State(StateError::Io { .. })) => return Err(error),
+            Err(_) if fresh => {
+                log::warn!("seal: without the key, --fresh also discards the revoked tokens and the files of jobs");
+                for path in [revocations::FILE, files::FILES].map(|name| self.path().join(name)) {
+                    remove(&path).map_err(io_error("remove", &path))?;
+                }
+            }
+            Err(error) => return Err(error),
+        }
+        self.move_in().map_err(|error| self.failed(error))
+    }
+
+    /// Converts the data of `owner` if needed: to plain with `unseal` or without a key, otherwise to sealed. A sealed
+    /// directory then follows the changes of the key.
+    #[doc(hidden)]
+    pub fn use_key(&mut self, key: Option<&SealKey>, unseal: bool, owner: &ServerId) -> Result<(), SealError> {
+        let (path, stage) = (self.path().to_owned(), self.path().join(STAGE));
+        remove(&stage).map_err(io_error("remove", &stage))?;
+        let Some(key) = key else { return Ok(()) };
+        match (&self.keyring, unseal) {
+            (None, false) => {
+                let identity = fs::read_to_string(path.join(IDENTITY)).map_err(|error| self.failed(error))?;
+                let keyring = Keyring::new(&path, IDENTITY, key, identity);
+                self.stage(keyring.seal(), owner)?;
+                self.keyring = Some(keyring);
+                self.commit(Target::Sealed)?;
+            }
+            (Some(_), true) => {
+                self.stage(Seal::default(), owner)?;
+                self.commit(Target::Plain)?;
+                log::warn!("seal: the state is not encrypted any more; leave out --seal-key-file and --unseal now");
+            }
+            _ => {}
+        }
+        if let Some(keyring) = &mut self.keyring {
+            keyring.follow(key).map_err(io_error("start a thread for", &path))?;
+            log::info!("seal: the state is encrypted with key {}", keyring.fingerprint());
+        }
+        Ok(())
+    }
+
+    /// Makes the converted copy. After an error it is gone.
+    fn stage(&self, seal: Seal, owner: &ServerId) -> Result<(), SealError> {
+        // This sets a damaged cache aside, which must not stop the conversion.
+        self.dialects();
+        let (from, to) = (self.dir(), Dir { path: self.path().join(STAGE), seal });
+        let bytes = check(&from.path).map_err(|error| self.failed(error))?;
+        if bytes > 0 {
+            log::warn!("seal: converting {bytes} bytes of {:?} data to {:?}", from.seal, to.seal);
+        }
+        copy(&from, &to, owner).map_err(|error| {
+            let _: io::Result<()> = remove(&to.path);
+            match error {
+                StateError::Io { action, path, error } => {
+                    self.failed(io::Error::new(error.kind(), format!("cannot {action} {}: {error}", path.display())))
+                }
+                error => error.into(),
+            }
+        })
+    }
+
+    fn commit(&mut self, target: Target) -> Result<(), SealError> {
+        let noted = self.keyring.iter().try_for_each(|keyring| keyring.update(|ring| ring.moving = Some(target)));
+        noted.and_then(|()| self.move_in()).map_err(|error| self.failed(error))
+    }
+
+    /// Replaces the originals with the copy, if the keyring says that it is complete.
+    fn move_in(&mut self) -> io::Result<()> {
+        let Some((keyring, target)) = self.keyring.as_ref().and_then(|it| Some((it, it.moving()?))) else {
+            return Ok(());
+        };
+        let (dir, stage) = (self.path(), self.path().join(STAGE));
+        for name in SMALL_FILES.into_iter().chain(DIRECTORIES) {
+            if stage.join(name).try_exists()? {
+                remove(&dir.join(name))?;
+                fs::rename(stage.join(name), dir.join(name))?;
+            }
+        }
+        // Crashes and repairs leave these behind, with plain text.
+        let leftovers = SMALL_FILES.iter().flat_map(|name| [format!(".{name}.tmp"), format!("{name}.damaged")]);
+        for name in leftovers.chain([files::WORK.to_owned()]) {
+            remove(&dir.join(name))?;
+        }
+        disk::sync_dir(dir)?;
+        remove(&stage)?;
+        if target == Target::Sealed {
+            return keyring.update(|ring| ring.moving = None);
+        }
+        disk::replace(dir, IDENTITY, keyring.content().as_bytes())?;
+        self.keyring = None;
+        Ok(())
+    }
+
+    fn failed(&self, error: io::Error) -> SealError {
+        SealError::Conversion { dir: self.path().to_owned(), error }
+    }
+}
+
+fn copy(from: &Dir, to: &Dir, owner: &ServerId) -> Result<(), StateError> {
+    disk::create_dir(&to.path).map_err(io_error("make the directory", &to.path))?;
+    for name in SMALL_FILES {
+        let file = from.join(name);
+        let Some(content) = from.read(name).map_err(unreadable(&file))? else { continue };
+        // Once it is sealed, nobody could repair it.
+        if let Err(error) = serde_json::from_slice::<IgnoredAny>(&content) {
+            return Err(StateError::Damaged { file, what: format!("not JSON ({error})") });
+        }
+        to.replace(name, content).map_err(io_error("write", &to.join(name)))?;
+    }
+    for name in DIRECTORIES.into_iter().filter(|name| from.join(name).exists()) {
+        let path = to.join(name);
+        disk::create_dir(&path).map_err(io_error("make the directory", &path))?;
+        match name {
+            group::GROUP => group::frame::convert::<group::frame::Group>(from, to)?,
+            values::VALUES => group::frame::convert::<values::Values>(from, to)?,
+            jobs::JOBS => jobs::convert(from, to, owner)?,
+            history::HISTORY => history::convert(from, to).map_err(io_error("copy", &from.join(name)))?,
+            _ => files::convert(from, to)?,
+        }
+        disk::sync_dir(&path).map_err(io_error("sync", &path))?;
+    }
+    [to, from].into_iter().try_for_each(|dir| disk::sync_dir(&dir.path).map_err(io_error("sync", &dir.path)))
+}
+
+/// Checks that the data can be replaced, and that the disk has room for a copy. Returns its size in bytes.
+fn check(dir: &Path) -> io::Result<u64> {
+    let mut bytes = 0;
+    for path in DIRECTORIES.map(|name| dir.join(name)) {
+        let Some(metadata) = if_found(fs::symlink_metadata(&path))? else { continue };
+        #[cfg(unix)]
+        let disks = [&metadata, &fs::metadata(dir)?].map(std::os::unix::fs::MetadataExt::dev);
+        #[cfg(not(unix))]
+        let disks = [0, 0];
+        if metadata.is_symlink() || disks[0] != disks[1] {
+            let what = "is a link or a mount point; move its content into the state directory first";
+            return Err(io::Error::other(format!("{} {what}", path.display())));
+        }
+        bytes += size(&path)?;
+    }
+    match files::free_bytes(dir).filter(|free| *free < bytes) {
+        Some(free) => {
+            let what =
+                format!("the disk has no room for a copy: at least {bytes} bytes are needed, and {free} are free");
+            Err(io::Error::new(io::ErrorKind::StorageFull, what))
+        }
+        None => Ok(bytes),
+    }
+}
+
+fn size(path: &Path) -> io::Result<u64> {
+    let metadata = fs::symlink_metadata(path)?;
+    if metadata.is_dir() { fs::read_dir(path)?.map(|entry| size(&entry?.path())).sum() } else { Ok(metadata.len()) }
+}
+
+/// Removes a file or a directory, if it exists.
+fn remove(path: &Path) -> io::Result<()> {
+    if_found(if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::group::GroupStore;
+    use crate::jobs::JobStore;
+    use mutirao_auth::Secret;
+    use mutirao_wire::Durability;
+
+    /// Starts as a master does. Returns the directory, the id, the state id of the group and the count of starts.
+    fn start(base: &Path, key: Option<&SealKey>, unseal: bool) -> (StateDir, ServerId, String, u32) {
+        let mut dir = StateDir::open(base, "127.0.0.1:9101".parse().unwrap()).unwrap();
+        dir.unlock(key, false).unwrap();
+        let id = dir.identity().unwrap().unwrap_or_else(|| dir.create_identity().unwrap());
+        dir.use_key(key, unseal, &id).unwrap();
+        let group = GroupStore::open_in(&dir.dir(), &id).unwrap().1;
+        let boot = JobStore::open_in(&dir.dir(), Durability::Fsync, &id).unwrap().1.boot;
+        (dir, id, format!("{:?}", group.state_id), boot)
+    }
+
+    #[test]
+    fn a_conversion_that_ends_after_any_step_is_repeated_or_completed() {
+        let key = SealKey::from(Secret::new("k".repeat(32)).unwrap());
+        for (target, steps) in
+            [Target::Sealed, Target::Plain].into_iter().flat_map(|it| (0..9usize).map(move |n| (it, n)))
+        {
+            let (base, unseal) = (tempfile::tempdir().unwrap(), target == Target::Plain);
+            let (mut dir, id, group, _) = start(base.path(), Some(&key), !unseal);
+            let path = dir.path().to_owned();
+            let new = || Keyring::new(&path, IDENTITY, &key, fs::read_to_string(path.join(IDENTITY)).unwrap());
+            let new = (!unseal).then(new);
+            dir.stage(new.as_ref().map(Keyring::seal).unwrap_or_default(), &id).unwrap();
+            let keyring = new.or(dir.keyring.take()).unwrap();
+            for step in 0..steps {
+                let name = [jobs::BOOT, group::GROUP, jobs::JOBS, STAGE][step.saturating_sub(1) / 2];
+                match step {
+                    0 => keyring.update(|ring| ring.moving = Some(target)).unwrap(),
+                    _ if step % 2 == 1 => remove(&path.join(name)).unwrap(),
+                    _ => fs::rename(path.join(STAGE).join(name), path.join(name)).unwrap(),
+                }
+            }
+            drop((keyring, dir));
+            let (dir, same_id, same_group, boot) = start(base.path(), Some(&key), unseal);
+            assert_eq!((same_id, same_group, boot, dir.dir().seal.is_on()), (id, group, 2, !unseal), "{steps}");
+            assert!(!path.join(STAGE).exists());
+        }
+    }
+}

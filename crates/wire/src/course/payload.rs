@@ -1,0 +1,208 @@
+//! The catalogue of messages.
+
+// The names of fields are the keys on the wire, which docs/protocol/2026-2.md explains.
+#![allow(missing_docs)]
+
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
+use uuid::Uuid;
+
+use super::party::short;
+use super::{Master, Party};
+use crate::{LoanId, MAX_ID_BYTES, Permission};
+
+/// The only `task_kind`, and the service that runs it.
+pub const SUM_RANGE: &str = "sum_range";
+
+macro_rules! payloads {
+    ($($(#[$about:meta])* $kind:literal $name:ident $fields:tt)+) => {
+        /// `type` and `payload` of a message.
+        #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+        pub enum Payload {
+            $($(#[$about])* #[serde(rename = $kind)] $name $fields,)+
+            /// A line that could not be read. It gets a `protocol_error`, unless it `is_error` itself.
+            #[serde(rename = "unreadable")]
+            Unreadable { code: String, detail: String, is_error: bool },
+        }
+
+        impl Payload {
+            /// All values of `type`.
+            pub const KINDS: &[&str] = &[$($kind),+];
+
+            /// The value of `type`.
+            pub fn kind(&self) -> &'static str {
+                match self {
+                    $(Payload::$name { .. } => $kind,)+
+                    Payload::Unreadable { .. } => "unreadable",
+                }
+            }
+        }
+    };
+}
+
+payloads! {
+    /// A worker joins its owner. A `loan_id` proves that it is back from that loan.
+    "register_worker" Register { home_master: Master, #[serde(default, deserialize_with = "epoch")] assignment_epoch: u64, loan_id: Option<Uuid> }
+    /// A worker joins its borrower.
+    "register_temporary_worker" RegisterGuest { loan: Box<Loan> }
+    "registration_ack" Registered { accepted: bool, #[serde(default, deserialize_with = "epoch")] assignment_epoch: u64, reason: Option<String> }
+    "heartbeat" Heartbeat { sequence: u64, #[serde(default, deserialize_with = "epoch")] assignment_epoch: u64 }
+    "heartbeat_ack" HeartbeatAck { sequence: u64, #[serde(default)] status: String }
+
+    "task_submit" Submit { #[serde(deserialize_with = "id")] task_id: String, task_kind: String, parameters: Value }
+    "task_submit_ack" Submitted { task_id: String, task_label: String, accepted: bool, reason: Option<String> }
+    "task_request" TaskRequest { #[serde(default, deserialize_with = "epoch")] assignment_epoch: u64, loan_id: Option<Uuid> }
+    "task_assignment" Assignment(Assignment)
+    "no_task" NoTask { retry_after_ms: u64 }
+    "task_result" Result(TaskResult)
+    "task_ack" TaskAck { task_id: String, attempt_id: String, accepted: bool, reason: Option<String> }
+
+    "request_help" RequestHelp { requester_master: Master, workers_needed: u32, #[serde(default)] tasks_pending: u64 }
+    "response_accepted" Offer { loan: Box<Loan>, #[serde(default)] reservation_timeout_ms: u64 }
+    "response_rejected" Rejected { reason: String }
+    "confirm_loan" Confirm { loan_id: Uuid, assignment_epoch: u64 }
+    "loan_committed" Committed { loan: Box<Loan>, loan_state: LoanState }
+    "command_redirect" Redirect { loan: Box<Loan> }
+    "command_release" Release { loan_id: Uuid, assignment_epoch: u64, #[serde(default)] reason: String }
+    /// The owner tells the borrower that the worker is home.
+    "notify_worker_returned" Returned { loan_id: Uuid, loan_label: String, worker: Party, assignment_epoch: u64, loan_state: LoanState }
+    "return_ack" ReturnAck { loan_id: Uuid, loan_state: LoanState }
+    "get_loan_status" GetStatus { loan_id: Uuid }
+    "cancel_loan" Cancel { loan_id: Uuid }
+    "loan_status" Status { loan_id: Uuid, loan_state: LoanState, loan: Option<Box<Loan>> }
+
+    "performance_report" Report(Value)
+    /// Never answered.
+    "protocol_error" Error { error_code: String, #[serde(default)] error_message: String }
+}
+
+/// One attempt at a task.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Assignment {
+    #[serde(deserialize_with = "id")]
+    pub task_id: String,
+    #[serde(deserialize_with = "id")]
+    pub task_label: String,
+    #[serde(deserialize_with = "id")]
+    pub attempt_id: String,
+    pub task_kind: String,
+    pub parameters: Value,
+    pub assignment_epoch: u64,
+    pub loan_id: Option<Uuid>,
+}
+
+/// The end of an attempt. `status` is `ok` or `nok`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct TaskResult {
+    #[serde(deserialize_with = "id")]
+    pub task_id: String,
+    #[serde(default)]
+    pub task_label: String,
+    #[serde(deserialize_with = "id")]
+    pub attempt_id: String,
+    pub assignment_epoch: u64,
+    pub loan_id: Option<Uuid>,
+    pub status: String,
+    pub result: Option<Value>,
+    pub error_code: Option<String>,
+}
+
+/// `home_master` lends `worker` to `target_master`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Loan {
+    pub loan_id: Uuid,
+    #[serde(deserialize_with = "id")]
+    pub loan_label: String,
+    pub worker: Party,
+    pub home_master: Master,
+    pub target_master: Master,
+    /// The worker's epoch during the loan: one more than before, and one less than afterwards.
+    pub assignment_epoch: u64,
+}
+
+/// `loan_state`. Only borrowers use `waiting_worker`, `active` and `returning`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LoanState {
+    Offered,
+    Committed,
+    WaitingWorker,
+    Active,
+    Returning,
+    Closed,
+    Cancelled,
+    Expired,
+    Unknown,
+}
+
+/// The parameters of [`SUM_RANGE`]. Both ends count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Range {
+    pub start: u64,
+    pub end: u64,
+}
+
+impl Range {
+    /// Reads parameters. The error says what is expected.
+    pub fn of(parameters: &Value) -> Result<Range, &'static str> {
+        let range = Range::deserialize(parameters).ok().filter(|it| it.start <= it.end && it.end <= 10_000_000);
+        range.ok_or("invalid_range: expected whole numbers `start` and `end` with 0 <= start <= end <= 10000000")
+    }
+
+    /// The sum of all numbers of a range that [`Range::of`] has returned.
+    pub fn sum(self) -> u64 {
+        (self.start + self.end) * (self.end - self.start + 1) / 2
+    }
+}
+
+impl Loan {
+    /// The id under which the rest of the node knows it.
+    pub fn id(&self) -> LoanId {
+        LoanId::new(self.loan_id.to_string()).expect("a UUID is a valid id")
+    }
+}
+
+impl LoanState {
+    /// Whether the loan has not ended.
+    pub fn is_open(self) -> bool {
+        !matches!(self, LoanState::Closed | LoanState::Cancelled | LoanState::Expired | LoanState::Unknown)
+    }
+}
+
+impl Payload {
+    /// A `protocol_error`. The message repeats the code, because some programs look for it there.
+    pub fn error(code: &str, detail: &str) -> Payload {
+        Payload::Error { error_code: code.to_owned(), error_message: format!("{code}: {detail}") }
+    }
+
+    /// Whether this is a `protocol_error` that has this code in either field.
+    pub fn is_error(&self, code: &str) -> bool {
+        matches!(self, Payload::Error { error_code, error_message } if error_code == code || error_message.starts_with(code))
+    }
+
+    /// The value of `payload`.
+    pub fn json(&self) -> String {
+        let tagged = serde_json::to_string(self).expect("all keys are strings");
+        tagged[r#"{"":"#.len() + self.kind().len()..tagged.len() - 1].to_owned()
+    }
+
+    /// What the sender needs at a protected node.
+    pub(crate) fn permission(&self) -> Permission {
+        use Payload::*;
+        match self {
+            Submit { .. } => Permission::Submit,
+            Register { .. } | TaskRequest { .. } | Result(_) => Permission::Work,
+            Heartbeat { .. } | HeartbeatAck { .. } | Error { .. } | Unreadable { .. } => Permission::Work,
+            _ => Permission::Node,
+        }
+    }
+}
+
+/// Some programs send null for the first epoch, which others refuse.
+fn epoch<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    Option::deserialize(from).map(Option::unwrap_or_default)
+}
+
+fn id<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    short::<MAX_ID_BYTES, D>(from)
+}

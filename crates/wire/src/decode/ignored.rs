@@ -1,0 +1,103 @@
+//! Explains in the log why a line was ignored. Few lines are, so each is simply read a second time.
+
+use crate::fields::Fields;
+use crate::{Body, LoanAnswer, MAX_JSON_BYTES, Message, RequestId, mistake};
+
+use super::{Shape, cycle, envelope, is_answer, older};
+
+const _: () = assert!(MAX_JSON_BYTES == 60 * 1024, "the words of this file say so");
+
+/// What is wrong with a line that [`super::read`] ignores, and what was expected.
+pub(crate) fn why_ignored(line: &[u8]) -> &'static str {
+    let Some((text, fields)) = fields_of(line) else {
+        return mistake::json_mistake(line).unwrap_or("it is no JSON object");
+    };
+    // `envelope::read` and `older::read` also report a field that stands twice.
+    if let Some(kind) = envelope::kind(&fields) {
+        let read = envelope::read(kind, text, &fields);
+        return read.err().unwrap_or("it answers nothing that this node has asked");
+    }
+    if let Some(kind) = older::kind(&fields)
+        && let Err(why) = older::read(kind, text, &fields)
+    {
+        return why;
+    }
+    let absent = |keys: [&str; 2]| keys.iter().all(|key| fields.is_absent(key));
+    let nameless = cycle::worker(&fields).is_none();
+    if is_answer(&fields) {
+        "it answers nothing that this node has asked"
+    } else if fields.duplicate().is_some() {
+        "a field stands twice in it"
+    } else if cycle::is_status(&fields) {
+        match nameless && !absent(["WORKER_UUID", "worker_uuid"]) {
+            true => "a STATUS whose WORKER_UUID is no string of 1 to 128 bytes without control characters",
+            false => "a STATUS with a RESULT of more than 60 KiB",
+        }
+    } else if cycle::is_alive(&fields) {
+        match (nameless, absent(["WORKER_UUID", "worker_uuid"])) {
+            (true, true) => "WORKER ALIVE without WORKER_UUID; expected the id of the worker",
+            _ => "WORKER ALIVE whose WORKER_UUID is no string of 1 to 128 bytes without control characters",
+        }
+    } else if !absent(["type", "TYPE"]) {
+        "a `type` that is not known here"
+    } else {
+        "it belongs to a conversation between workers and masters that is not known here"
+    }
+}
+
+/// The refusal to send for an ignored line that clearly asks for workers, because its sender waits for an answer.
+///
+/// The second value is the shape of the line. The refusal must have the same.
+pub(crate) fn refusal(line: &[u8]) -> Option<(Message, Shape)> {
+    let (text, fields) = fields_of(line)?;
+    if fields.duplicate().is_some() {
+        return None;
+    }
+    let (id, shape) = match (envelope::kind(&fields), older::kind(&fields)) {
+        (Some(envelope::Kind::RequestHelp), _) => envelope::outside(text, &fields),
+        (None, Some(older::Kind::WorkerRequest)) => {
+            (fields.text("ID").and_then(RequestId::new), older::shape_of_request(text, &fields))
+        }
+        _ => return None,
+    };
+    let answer = LoanAnswer::Rejected { master: None, reason: "refused".to_owned() };
+    Some((Message { id, body: Body::LoanAnswer(Box::new(answer)) }, shape))
+}
+
+/// What is wrong with a line that came while an answer was expected, if the line is an unusable answer or no JSON object.
+///
+/// `None` if the line is something else. The answer may then still come.
+pub(crate) fn wrong_answer(line: &[u8]) -> Option<&'static str> {
+    fields_of(line).is_none_or(|(_, fields)| is_answer(&fields)).then(|| why_ignored(line))
+}
+
+fn fields_of(line: &[u8]) -> Option<(&str, Fields<'_>)> {
+    let text = str::from_utf8(line).ok()?;
+    Some((text, Fields::read(text).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decode::{Undecoded, read};
+
+    #[test]
+    fn every_line_that_is_ignored_has_its_reason() {
+        for (line, reason) in [
+            (r#"{"WORKER":"ALIVE"}"#, "without WORKER_UUID"),
+            (r#"{"worker":"alive"}"#, "without WORKER_UUID"),
+            (r#"{"WORKER":"Alive","SERVER_UUID":"Master_B"}"#, "without WORKER_UUID"),
+            (r#"{"WORKER":"ALIVE","WORKER_UUID":""}"#, "WORKER_UUID is no string"),
+            (r#"{"WORKER":"ALIVE","WORKER_UUID":["W"]}"#, "WORKER_UUID is no string"),
+            (r#"{"STATUS":"OK","TASK":"QUERY","WORKER_UUID":{}}"#, "STATUS whose WORKER_UUID"),
+            (r#"{"type":"request_kitchen","payload":{}}"#, "a `type` that is not known"),
+            (r#"{"type":"a","type":"b"}"#, "stands twice"),
+            (r#"{"TASK":"REDIRECT","SERVER_REDIRECT":{"ip":"127.0.0.1","port":0}}"#, "SERVER_REDIRECT"),
+            (r#"{"TASK":"LOAD","RESPONSE":"PERHAPS"}"#, "answers nothing"),
+            (r#"{"WORKER":"SLEEPS"}"#, "conversation"),
+        ] {
+            assert!(matches!(read(line.as_bytes()), Err(Undecoded::Ignored)), "{line}");
+            assert!(why_ignored(line.as_bytes()).contains(reason), "{line}: {}", why_ignored(line.as_bytes()));
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! The tables of fields in the manual are compared with the declared messages: the names of the fields, which of them
+//! are required, and their types.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::declare::Declared;
+use crate::parts::{Fault, Parts};
+use crate::*;
+
+const PROTOCOL: &str = include_str!("../../../../../protocol.md");
+const DOCTOR: &str = include_str!("../../../../../docs/doctor.md");
+const GOSSIP: &str = include_str!("../../../../../docs/protocol/gossip.md");
+const AGREEMENT: &str = include_str!("../../../../../docs/protocol/agreement.md");
+const LOANS: &str = include_str!("../../../../../docs/protocol/loans.md");
+const BROADCAST: &str = include_str!("../../../../../docs/protocol/broadcast.md");
+const BATCHES: &str = include_str!("../../../../../docs/protocol/batches.md");
+const HISTORY: &str = include_str!("../../../../../docs/protocol/history.md");
+const CONTROL: &str = include_str!("../../../../../docs/protocol/control.md");
+const VALUES: &str = include_str!("../../../../../docs/protocol/values.md");
+const OUTPUT: &str = include_str!("../../../../../docs/protocol/output.md");
+
+/// A declared message.
+struct Message {
+    keys: &'static [&'static str],
+    read: fn(&Parts<'_>) -> Result<(), Fault>,
+}
+
+const fn of<T: Declared>() -> Message {
+    Message { keys: T::KEYS, read: |parts| T::read(parts).map(drop) }
+}
+
+/// A table: the heading above it, and its number there. Then what it describes, and the keys that it leaves out or has
+/// besides.
+type Table = (&'static str, usize, &'static [Message], &'static [&'static str]);
+
+const OF_PROTOCOL: &[Table] = &[
+    ("### SUBMIT", 0, &[of::<Submit>()], &[]),
+    ("### SUBMIT", 1, &[of::<JobAnswer>(), of::<JobView>()], &["TASK", "SERVICE", "METHOD", "AGE_MS"]),
+    ("### STATS", 0, &[of::<StatsAnswer>()], &[]),
+    ("### JOBS", 0, &[of::<JobsQuery>()], &[]),
+    ("### JOBS", 1, &[of::<JobsAnswer>(), of::<JobCounts>()], &[]),
+    ("### CALL", 0, &[of::<Call>()], &[]),
+    ("### CALL", 1, &[of::<CallAnswer>()], &[]),
+    ("## Native workers", 1, &[of::<WorkerWelcome>(), of::<Terms>()], &["TASK", "RESPONSE"]),
+    ("### HELLO", 0, &[of::<HelloAnswer>(), of::<Presence>(), of::<LoadReport>()], &["SERVICES"]),
+    ("### NODES", 0, &[of::<NodesAnswer>()], &[]),
+    ("### NODES", 1, &[of::<NodeEntry>(), of::<LoadReport>()], &["GROUP_ID", "LEADS"]),
+    ("### WORKERS", 0, &[of::<WorkerView>()], &[]),
+    ("### LOAD", 0, &[of::<LoadAnswer>(), of::<LoadReport>()], &[]),
+    ("### EVENTS", 0, &[of::<Event>()], &["TASK"]),
+    ("### WHY", 0, &[of::<WhyQuery>()], &[]),
+];
+
+const OF_AGREEMENT: &[Table] = &[
+    ("## In HEARTBEAT and HELLO", 0, &[of::<GroupPresence>()], &[]),
+    ("## The proof of the key", 0, &[of::<Proof>()], &["PROVED"]),
+    ("## The head of messages between members", 0, &[of::<Envelope>()], &[]),
+    ("## ELECT", 0, &[of::<ElectAnswer>()], &["LEADER_RAFT_ID", "LEADER_NAME", "LEADER_ADDRESS", "LEADER_STATUS"]),
+    ("## ELECT", 1, &[of::<ElectKind>()], &["KIND"]),
+    ("## ELECT", 2, &[of::<ElectVote>()], &["KIND"]),
+    ("## AGREE", 0, &[of::<LedgerAnswer>()], &[]),
+    ("## AGREE", 1, &[of::<AgreeKind>(), of::<VoterSets>()], &["KIND"]),
+    ("## AGREE", 3, &[of::<AgreeAnswerKind>()], &["KIND", "HINT_TERM"]),
+    ("## MEMBERS", 0, &[of::<MembersAction>(), of::<Admit>()], &["ACTION"]),
+    ("## SETTINGS", 0, &[of::<SettingsQuery>()], &[]),
+    ("## LEASE", 0, &[of::<Lease>()], &[]),
+    ("## LEASE", 1, &[of::<LeaseAction>()], &["ACTION", "NAME"]),
+];
+
+const OF_BATCHES: &[Table] = &[
+    ("## More fields of SUBMIT", 0, &[of::<JobOptions>()], &[]),
+    ("## RECORDS", 0, &[of::<RecordsQuery>()], &[]),
+    ("## RECORDS", 1, &[of::<JobRecord>(), of::<JobOptions>()], &["RESULT", "FILES"]),
+    ("## BATCHES and QUEUES", 0, &[of::<NamesQuery>()], &[]),
+];
+const OF_DOCTOR: &[Table] = &[("## Messages", 0, &[of::<doctor::DoctorAnswer>()], &[])];
+const OF_GOSSIP: &[Table] = &[
+    ("## Rumors", 0, &[of::<gossip::Rumor>()], &[]),
+    ("## Rumors", 1, &[of::<gossip::Profile>(), of::<LoadReport>()], &[]),
+    ("## Packets", 0, &[of::<gossip::Packet>()], &[]),
+    ("## Pulling the member list", 0, &[of::<gossip::Pull>()], &[]),
+    ("## Pulling the member list", 1, &[of::<gossip::MemberPage>()], &[]),
+];
+
+const OF_LOANS: &[Table] = &[
+    ("### The offer and the refusal", 1, &[of::<OfferTerms>()], &["WORKER_UUID"]),
+    ("### Orders to a worker", 1, &[of::<NativeMove>()], &["SERVER_ID", "REGISTER"]),
+    ("## LOANS", 0, &[of::<LoansAnswer>()], &[]),
+    ("## LOANS", 1, &[of::<LoanView>()], &[]),
+];
+
+const OF_BROADCAST: &[Table] = &[
+    ("# BROADCAST", 0, &[of::<Broadcast>()], &[]),
+    ("# BROADCAST", 1, &[of::<BroadcastAnswer>()], &[]),
+    ("# BROADCAST", 2, &[of::<BroadcastResult>()], &[]),
+];
+
+const OF_HISTORY: &[Table] = &[
+    ("# HISTORY", 0, &[of::<HistoryQuery>()], &[]),
+    ("# HISTORY", 1, &[of::<HistoryAnswer>()], &[]),
+    ("# HISTORY", 2, &[of::<HistoryEntry>()], &[]),
+];
+const OF_CONTROL: &[Table] =
+    &[("# CONTROL", 0, &[of::<Control>()], &[]), ("# CONTROL", 1, &[of::<ControlAnswer>()], &[])];
+
+const OF_VALUES: &[Table] = &[
+    ("## PUBLISH", 0, &[of::<shared::Publish>()], &["VALUE"]),
+    ("## READ", 0, &[of::<shared::Entry>()], &[]),
+    ("## KEYS", 0, &[of::<shared::Keys>()], &[]),
+];
+
+const OF_OUTPUT: &[Table] = &[("# What jobs print", 0, &[of::<JobOutput>()], &["TASK", "EVENT", "ID"])];
+
+/// The rows of the tables below a heading, up to the next heading of any level.
+fn tables<'a>(page: &'a str, heading: &str) -> Vec<Vec<Vec<&'a str>>> {
+    let rest = page.lines().skip_while(|line| *line != heading).skip(1);
+    let mut in_code = false;
+    let mut tables: Vec<Vec<Vec<&str>>> = Vec::new();
+    let mut is_open = false;
+    for line in rest {
+        in_code ^= line.starts_with("```");
+        if line.starts_with('#') && !in_code {
+            break;
+        }
+        let is_row = line.starts_with('|') && !in_code;
+        if is_row && !is_open {
+            tables.push(Vec::new());
+        }
+        if let (true, Some(table)) = (is_row, tables.last_mut()) {
+            table.push(line.trim_matches('|').split(" | ").map(str::trim).collect());
+        }
+        is_open = is_row;
+    }
+    tables
+}
+
+/// The keys in backticks.
+fn keys(cell: &str) -> impl Iterator<Item = &str> {
+    let is_key = |word: &&str| {
+        !word.is_empty() && word.bytes().all(|byte| byte == b'_' || byte.is_ascii_uppercase() || byte.is_ascii_digit())
+    };
+    cell.split('`').skip(1).step_by(2).filter(is_key)
+}
+
+/// What a table says of a field: its type, and whether it is required.
+type Said<'a> = BTreeMap<&'a str, (&'a str, Option<&'a str>)>;
+
+fn said<'a>(table: &[Vec<&'a str>]) -> Said<'a> {
+    let header = &table[0];
+    let column = |name: &str| header.iter().position(|title| title.starts_with(name));
+    let (field, of_type, required) = (column("field").unwrap_or(0), column("type"), column("required"));
+    let mut said = Said::new();
+    for row in &table[2..] {
+        let cell = |at: Option<usize>| at.and_then(|at| row.get(at).copied());
+        for key in keys(row[field]) {
+            said.insert(key, (cell(of_type).unwrap_or_default(), cell(required)));
+        }
+        // Where `WAIT_MS` is described, `"WAIT":true` is too.
+        if row[field].contains("`WAIT_MS`") && cell(of_type).is_some_and(|text| text.contains("\"WAIT\"")) {
+            said.insert("WAIT", ("boolean", None));
+        }
+    }
+    said
+}
+
+/// A valid value for a field of which an error says this.
+fn example(expected: &str) -> &'static str {
+    match expected {
+        _ if expected.contains("a whole number") => "1000",
+        _ if expected.contains("true or false") => "true",
+        _ if expected.contains("host:port") => "\"h:1\"",
+        _ if expected.contains("a list of two") => "[0,0]",
+        _ if expected.contains("a list") => "[]",
+        _ if expected.contains("a number") || expected.contains("a percentage") => "1.5",
+        _ if expected.contains("master or worker") => "\"master\"",
+        _ if expected.contains("UNKNOWN, ALIVE") => "\"ALIVE\"",
+        _ if expected.contains("the kind of an event") => "\"HOT\"",
+        _ if expected.contains("DRAIN, RESUME") => "\"DRAIN\"",
+        _ if expected.contains("configured") => "\"configured\"",
+        _ => "\"00000000\"",
+    }
+}
+
+/// The required fields of a message, with valid values where one of them could be found.
+fn required(message: &Message) -> BTreeMap<String, &'static str> {
+    let mut fields: BTreeMap<String, &'static str> = BTreeMap::new();
+    loop {
+        let Err(fault) = read(message, &fields) else { return fields };
+        let Some((key, expected)) = fault.detail[1..].split_once("` is missing; expected ") else { return fields };
+        fields.insert(key.to_owned(), example(expected));
+    }
+}
+
+fn read(message: &Message, fields: &BTreeMap<String, &'static str>) -> Result<(), Fault> {
+    let fields: Vec<String> = fields.iter().map(|(key, value)| format!("\"{key}\":{value}")).collect();
+    let text = format!("{{{}}}", fields.join(","));
+    (message.read)(&Parts::read(&text).unwrap())
+}
+
+/// The type of a field as the manual names it, found out by a wrong value. `None` if that is not refused.
+fn type_of(message: &Message, key: &str) -> Option<&'static str> {
+    let mut fields = required(message);
+    fields.insert(key.to_owned(), "{}");
+    let fault = read(message, &fields).err()?;
+    let expected = fault.detail.strip_prefix(&format!("`{key}` is an object, {{}}; expected "))?;
+    Some(match expected {
+        _ if expected.starts_with("a whole number") => "integer",
+        _ if expected.starts_with("true or false") => "boolean",
+        _ if expected.starts_with("a list of two") => "two",
+        _ if expected.starts_with("a list") => "list",
+        _ if expected.starts_with("a number") || expected.starts_with("a percentage") => "number",
+        _ => "string",
+    })
+}
+
+#[test]
+fn the_tables_of_fields_in_the_manual_are_those_of_the_messages() {
+    let pages = [
+        (PROTOCOL, OF_PROTOCOL),
+        (GOSSIP, OF_GOSSIP),
+        (AGREEMENT, OF_AGREEMENT),
+        (BATCHES, OF_BATCHES),
+        (DOCTOR, OF_DOCTOR),
+        (LOANS, OF_LOANS),
+        (OUTPUT, OF_OUTPUT),
+        (BROADCAST, OF_BROADCAST),
+        (VALUES, OF_VALUES),
+        (HISTORY, OF_HISTORY),
+        (CONTROL, OF_CONTROL),
+    ];
+    let (mut types, mut needs) = (0, 0);
+    for (page, expected) in pages {
+        for (heading, nth, messages, except) in expected {
+            let tables = tables(page, heading);
+            let table = tables.get(*nth).unwrap_or_else(|| panic!("{heading} has no table {nth}"));
+            let said = said(table);
+            let here = format!("{heading}, table {nth}");
+            let listed: BTreeSet<&str> = said.keys().copied().filter(|key| !except.contains(key)).collect();
+            let all = messages.iter().flat_map(|message| message.keys.iter().copied());
+            let declared: BTreeSet<&str> = all.filter(|key| !key.is_empty() && !except.contains(key)).collect();
+            assert_eq!(listed, declared, "{here}: the manual, and what is declared");
+            for message in *messages {
+                let must = required(message);
+                for key in message.keys.iter().filter(|key| listed.contains(**key)) {
+                    let (of_type, need) = said[key];
+                    let words = ["integer", "boolean", "list", "number", "string"];
+                    // Some rows describe fields of several types.
+                    let mut types_here = of_type.split([',', ';']).map(str::trim_start);
+                    let mut word = words.into_iter().find(|word| of_type.starts_with(word));
+                    if types_here.by_ref().skip(1).any(|more| words.iter().any(|word| more.starts_with(word))) {
+                        word = None;
+                    }
+                    if let (Some(word), Some(found)) = (word, type_of(message, key)) {
+                        assert_eq!(word, found, "{here}: the type of {key}");
+                        types += 1;
+                    }
+                    if let Some(need @ ("yes" | "no")) = need.map(|need| need.split(',').next().unwrap_or_default()) {
+                        assert_eq!(need == "yes", must.contains_key(*key), "{here}: whether {key} is required");
+                        needs += 1;
+                    }
+                }
+            }
+        }
+    }
+    assert!(types > 60 && needs > 15, "{types} types and {needs} needs were compared");
+}

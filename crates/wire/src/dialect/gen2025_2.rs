@@ -1,0 +1,19 @@
+//! The heartbeats of 2025/2, in which `SERVER_UUID` comes first, and their answers. 2026/1 has the same.
+
+use crate::encode::Object;
+use crate::{Presence, RequestId, ServerId};
+
+/// Appends a heartbeat. A worker's heartbeat also says where the worker listens.
+pub(super) fn heartbeat(server_id: &ServerId, presence: Option<&Presence>, out: &mut Vec<u8>) {
+    let line = Object::begin(out).text("SERVER_UUID", server_id.as_str()).text("TASK", "HEARTBEAT");
+    match presence {
+        Some(presence) => line.worker_listens(presence).end(),
+        None => line.end(),
+    }
+}
+
+/// Appends the answer to a heartbeat. It repeats the request ID, if there is one.
+pub(super) fn alive(server_id: &ServerId, id: Option<&RequestId>, out: &mut Vec<u8>) {
+    let line = Object::begin(out).text("SERVER_UUID", server_id.as_str()).text("TASK", "HEARTBEAT");
+    line.text("RESPONSE", "ALIVE").id(id).end();
+}

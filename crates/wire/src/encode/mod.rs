@@ -1,0 +1,118 @@
+//! Writes messages as lines in native form: compact JSON with `TASK`, `RESPONSE` and `ID` first, and the other fields in a fixed order.
+//!
+//! - `object`: writes JSON.
+//! - `report`: writes the report to a supervisor, which is not a message.
+//! - `nodes`, `jobs`, `farm`, `loans`: write messages that are not declared.
+
+mod farm;
+mod jobs;
+pub(super) mod loans;
+mod nodes;
+mod object;
+mod report;
+#[cfg(test)]
+pub(super) mod tests;
+
+use super::declare::{Choice, Declared};
+use super::message::write_declared;
+use super::{Body, Message, Proof, RequestId};
+
+pub use object::{Object, push_number};
+pub(super) use object::{push_decimal, push_text, push_thousandths};
+pub use report::encode_report;
+
+/// Appends `message` as a line in native form, newline included.
+///
+/// If the line would be longer than [`super::MAX_LINE_BYTES`], a page is cut after the last entry that fits, and the line says `MORE`.
+/// A sentence for people is cut as well, but the line does not say so.
+pub fn encode(message: &Message, out: &mut Vec<u8>) {
+    let id = message.id.as_ref();
+    match &message.body {
+        Body::Heartbeat(heartbeat) => request("HEARTBEAT", id, out).heartbeat(heartbeat).end(),
+        Body::HeartbeatAnswer(answer) => {
+            let line = response("HEARTBEAT", "ALIVE", id, out);
+            match &answer.presence {
+                Some(presence) => line.all(presence).end(),
+                None => line.text("SERVER_ID", answer.server_id.as_str()).end(),
+            }
+        }
+        Body::Event(event) => put_request("EVENTS", event, id, out),
+        Body::Error(error) => response(&error.task, "ERROR", id, out).error(error).end(),
+
+        Body::Usage(task) => request(task.as_str(), id, out).end(),
+        Body::UsageAnswer(task) => response(task.as_str(), "OK", id, out).usage(*task).end(),
+        Body::JobAnswer(answer) => {
+            let line = Object::begin(out).text("TASK", answer.task.as_str());
+            line.constant("RESPONSE", "OK").id(id).all(&**answer).end();
+        }
+        Body::JobOutput(output) => request("RESULT", id, out).text("EVENT", "OUTPUT").all(output).end(),
+        Body::OutputTaken(taken) => request("RESULT", id, out).text("EVENT", "TAKEN").all(taken).end(),
+        Body::Redirect(redirect) => response(&redirect.task, "REDIRECT", id, out).all(redirect).end(),
+
+        Body::WorkerAlive(alive) => line("WORKER", "ALIVE", id, out).worker_alive(alive).end(),
+        Body::WorkerWelcome(welcome) => put_answer("WORKER", welcome, id, out),
+        Body::TaskRequest { worker } => request("REQUEST", id, out).worker_uuid(worker.as_ref()).end(),
+        Body::Query { user } => request("QUERY", id, out).json("USER", user).end(),
+        Body::NoTask => request("NO_TASK", id, out).end(),
+        Body::Job(order) => Object::begin(out).constant("TASK", "JOB").id(id).all(&**order).end(),
+        Body::JobStop(stop) => put_request("STOP", stop, id, out),
+        Body::WorkerStatus(status) => farm::worker_status(status, id, out),
+        Body::StatusAck(ack) => farm::ack(ack, id, out),
+        Body::KeepAlive => request("KEEPALIVE", id, out).end(),
+        Body::Pong { worker } => line("STATUS", "PONG", id, out).worker_uuid(worker.as_ref()).end(),
+        Body::ElectionAck { worker, selected } => {
+            let line = line("TYPE", "ELECTION_ACK", id, out).worker_uuid(Some(worker));
+            line.text("SELECTED_MASTER", selected).end();
+        }
+        Body::ElectionAccepted { master } => {
+            let line = line("TYPE", "ELECTION_ACK", id, out).text("STATUS", "ACCEPTED");
+            line.text("MASTER_NAME", master).end();
+        }
+
+        Body::Login(token) => request("HELLO", id, out).text("TOKEN", token.expose()).end(),
+        Body::Proof(proof) => {
+            let line = match &**proof {
+                Proof::Challenge { .. } | Proof::Response { .. } => request("HELLO", id, out),
+                Proof::Counter { .. } => response("HELLO", "OK", id, out),
+                Proof::Proved => response("HELLO", "OK", id, out).flag("PROVED", true),
+            };
+            proof.write_fields(line).end();
+        }
+        Body::LoanRequest(_)
+        | Body::LoanAnswer(_)
+        | Body::Move(_)
+        | Body::Register(_)
+        | Body::Release(_)
+        | Body::ReleaseAnswer(_)
+        | Body::Returned(_) => loans::encode(&message.body, id, out),
+        Body::Course(envelope) => out.extend((envelope.line() + "\n").bytes()),
+        Body::Version1(line) => out.extend(line.as_str().bytes().chain(*b"\n")),
+        Body::Piggyback(line) => line.write(None, out),
+        body => write_declared(body, id, out),
+    }
+}
+
+/// Appends a request with declared fields. Each type gets a function of its own, in which the compiler writes keys without calls.
+pub(super) fn put_request<T: Declared>(task: &str, fields: &T, id: Option<&RequestId>, out: &mut Vec<u8>) {
+    request(task, id, out).all(fields).end();
+}
+
+/// Appends an answer with `RESPONSE` `OK` and declared fields.
+pub(super) fn put_answer<T: Declared>(task: &str, fields: &T, id: Option<&RequestId>, out: &mut Vec<u8>) {
+    response(task, "OK", id, out).all(fields).end();
+}
+
+/// Begins a request.
+pub(super) fn request<'o>(task: &str, id: Option<&RequestId>, out: &'o mut Vec<u8>) -> Object<'o> {
+    line("TASK", task, id, out)
+}
+
+/// Begins an answer.
+pub(super) fn response<'o>(task: &str, response: &str, id: Option<&RequestId>, out: &'o mut Vec<u8>) -> Object<'o> {
+    Object::begin(out).text("TASK", task).text("RESPONSE", response).id(id)
+}
+
+/// Begins a line with `key` and `word`.
+fn line<'o>(key: &str, word: &str, id: Option<&RequestId>, out: &'o mut Vec<u8>) -> Object<'o> {
+    Object::begin(out).text(key, word).id(id)
+}

@@ -1,0 +1,396 @@
+//! Writes a JSON object field by field, directly into the output buffer and without a tree in memory.
+
+use std::time::Duration;
+
+use crate::declare::Declared;
+use crate::scan::{both_ends, is_special, plain_bytes};
+use crate::{Address, Json, MAX_LINE_BYTES, Permille, RequestId};
+
+/// A JSON object that is being written. Its keys are constants of this program and need no escapes.
+pub struct Object<'o> {
+    pub(super) out: &'o mut Vec<u8>,
+    /// Where the object begins in `out`. Every key is written with a comma before it, so the first comma stands here until `{` replaces it.
+    pub(super) start: usize,
+    /// Whether the last page that was written was cut. `None` if there was no page, or if a field has reported this already.
+    pub(crate) page: Option<bool>,
+}
+
+// Inlining lets the compiler write a key and the punctuation around it as constants, in a few instructions and without calls.
+impl<'o> Object<'o> {
+    /// Begins an object after the bytes that are already in `out`.
+    #[inline(always)]
+    pub fn begin(out: &'o mut Vec<u8>) -> Object<'o> {
+        let start = out.len();
+        Object { out, start, page: None }
+    }
+
+    /// Ends the object and the line: writes `}` and a newline.
+    #[inline(always)]
+    pub(crate) fn end(self) {
+        self.ended().extend_from_slice(b"}\n");
+    }
+
+    /// Ends an object within another: writes `}`.
+    pub fn close(self) {
+        self.ended().push(b'}');
+    }
+
+    /// Writes `{` at the beginning of the object, and returns the buffer, which still lacks the `}`.
+    #[inline(always)]
+    fn ended(self) -> &'o mut Vec<u8> {
+        match self.out.get_mut(self.start) {
+            Some(comma) => *comma = b'{',
+            None => self.out.push(b'{'),
+        }
+        self.out
+    }
+
+    /// Writes the key of the next value, and the punctuation around the key.
+    #[inline(always)]
+    pub(crate) fn key(&mut self, key: &str) {
+        push_joined(self.out, [",\"", key, "\":"]);
+    }
+
+    /// A string.
+    #[inline(always)]
+    pub fn text(mut self, key: &str, text: &str) -> Object<'o> {
+        self.key(key);
+        push_text(self.out, text);
+        self
+    }
+
+    /// A string that is constant in the code and needs no escapes. It is written together with its key.
+    #[inline(always)]
+    pub(crate) fn constant(self, key: &str, word: &str) -> Object<'o> {
+        debug_assert!(!word.bytes().any(is_special), "{word:?}");
+        push_joined(self.out, [",\"", key, "\":\"", word, "\""]);
+        self
+    }
+
+    /// A list of strings.
+    pub(crate) fn texts<'t>(self, key: &str, texts: impl IntoIterator<Item = &'t str>) -> Object<'o> {
+        self.each(key, texts, |text, out| push_text(out, text))
+    }
+
+    /// A list, cut after the last item with which the line is at most `room` bytes long. Returns whether it was cut.
+    ///
+    /// The first item is always written: with an empty page, a client would ask for the same page for ever.
+    pub(crate) fn list<T>(
+        mut self,
+        key: &str,
+        room: usize,
+        items: impl IntoIterator<Item = T>,
+        mut write: impl FnMut(T, &mut Vec<u8>),
+    ) -> (Object<'o>, bool) {
+        self.key(key);
+        self.out.push(b'[');
+        for (nth, item) in items.into_iter().enumerate() {
+            let before = self.out.len();
+            if nth > 0 {
+                self.out.push(b',');
+            }
+            write(item, self.out);
+            if nth > 0 && self.out.len() - self.start > room {
+                self.out.truncate(before);
+                self.out.push(b']');
+                return (self, true);
+            }
+        }
+        self.out.push(b']');
+        (self, false)
+    }
+
+    /// A list of any length.
+    pub fn each<T>(
+        self,
+        key: &str,
+        items: impl IntoIterator<Item = T>,
+        write: impl FnMut(T, &mut Vec<u8>),
+    ) -> Object<'o> {
+        self.list(key, usize::MAX, items, write).0
+    }
+
+    /// The fields of a struct that is [`Declared`].
+    #[inline(always)]
+    pub(crate) fn all<T: Declared>(self, fields: &T) -> Object<'o> {
+        fields.write(self)
+    }
+
+    /// The output buffer. The line that is being written is the last one in it.
+    #[inline(always)]
+    pub(crate) fn out(&mut self) -> &mut Vec<u8> {
+        self.out
+    }
+
+    /// Bytes of the object so far.
+    pub(crate) fn length(&self) -> usize {
+        self.out.len() - self.start
+    }
+
+    /// A JSON value, written unchanged.
+    #[inline(always)]
+    pub fn json(mut self, key: &str, json: &Json) -> Object<'o> {
+        self.key(key);
+        self.out.extend_from_slice(json.as_str().as_bytes());
+        self
+    }
+
+    /// A sentence for people, cut so that the line is at most [`MAX_LINE_BYTES`] long. No other long field may follow it.
+    pub(crate) fn sentence(self, key: &str, text: &str) -> Object<'o> {
+        // Room for the key itself, and for what follows the sentence: a flag at most.
+        const REST: usize = 64;
+        let room = (MAX_LINE_BYTES - REST).saturating_sub(self.length());
+        self.text(key, fitting(text, room))
+    }
+
+    /// A text for people, cut to at most `room` bytes as JSON.
+    pub(crate) fn cut_text(self, key: &str, text: &str, room: usize) -> Object<'o> {
+        self.text(key, fitting(text, room))
+    }
+
+    /// An address, as a string.
+    pub(crate) fn address(self, key: &str, address: &Address) -> Object<'o> {
+        self.text(key, &address.to_string())
+    }
+
+    /// A string, left out if `None`.
+    #[inline(always)]
+    pub(crate) fn maybe(self, key: &str, text: Option<&str>) -> Object<'o> {
+        match text {
+            Some(text) => self.text(key, text),
+            None => self,
+        }
+    }
+
+    /// The ID of the request, left out if `None`.
+    #[inline(always)]
+    pub(crate) fn id(self, id: Option<&RequestId>) -> Object<'o> {
+        self.maybe("ID", id.map(RequestId::as_str))
+    }
+
+    /// A whole number.
+    #[inline(always)]
+    pub fn number(mut self, key: &str, number: u64) -> Object<'o> {
+        self.key(key);
+        push_number(self.out, number);
+        self
+    }
+
+    /// `true` or `false`.
+    #[inline(always)]
+    pub(crate) fn flag(mut self, key: &str, flag: bool) -> Object<'o> {
+        self.key(key);
+        self.out.extend_from_slice(if flag { b"true" } else { b"false" });
+        self
+    }
+
+    /// A duration, in whole milliseconds.
+    #[inline(always)]
+    pub fn millis(self, key: &str, duration: Duration) -> Object<'o> {
+        let seconds = duration.as_secs().saturating_mul(1000);
+        self.number(key, seconds.saturating_add(u64::from(duration.subsec_millis())))
+    }
+
+    /// A duration in whole milliseconds, left out if `None`.
+    #[inline(always)]
+    pub(crate) fn maybe_millis(self, key: &str, duration: Option<Duration>) -> Object<'o> {
+        match duration {
+            Some(duration) => self.millis(key, duration),
+            None => self,
+        }
+    }
+
+    /// A flag that is written only if it is `true`.
+    #[inline(always)]
+    pub(crate) fn mark(self, key: &str, flag: bool) -> Object<'o> {
+        if flag { self.flag(key, true) } else { self }
+    }
+
+    /// A percentage with one decimal.
+    pub(super) fn share(mut self, key: &str, share: Permille) -> Object<'o> {
+        self.key(key);
+        push_decimal(self.out, share.get() / 10, share.get() % 10, 1);
+        self
+    }
+
+    /// A number with one to three decimals, given in thousandths.
+    pub(crate) fn thousandths(mut self, key: &str, number: u64) -> Object<'o> {
+        self.key(key);
+        push_thousandths(self.out, number);
+        self
+    }
+}
+
+/// Writes a number with one to three decimals, given in thousandths.
+pub(crate) fn push_thousandths(out: &mut Vec<u8>, number: u64) {
+    let (whole, rest) = (number / 1000, number % 1000);
+    match rest {
+        rest if rest % 100 == 0 => push_decimal(out, whole, rest / 100, 1),
+        rest if rest % 10 == 0 => push_decimal(out, whole, rest / 10, 2),
+        rest => push_decimal(out, whole, rest, 3),
+    }
+}
+
+/// Writes a number with `digits` decimals, from 1 to 3. `rest` holds the decimals as a whole number.
+pub(crate) fn push_decimal(out: &mut Vec<u8>, whole: u64, rest: u64, digits: usize) {
+    push_number(out, whole);
+    out.push(b'.');
+    let digit = |power: u64| b'0' + (rest / power % 10) as u8;
+    out.extend_from_slice(&[digit(100), digit(10), digit(1)][3 - digits..]);
+}
+
+/// The longest beginning of `text` that has at most `room` bytes as a JSON string without its quotes.
+fn fitting(text: &str, room: usize) -> &str {
+    // The longest escape has six bytes, so such a short text fits in any case.
+    if text.len().saturating_mul(6) <= room {
+        return text;
+    }
+    let mut length = 0;
+    for (at, letter) in text.char_indices() {
+        length += match letter {
+            '"' | '\\' | '\n' | '\r' | '\t' | '\u{8}' | '\u{c}' => 2,
+            letter if letter < ' ' => 6,
+            letter => letter.len_utf8(),
+        };
+        if length > room {
+            return &text[..at];
+        }
+    }
+    text
+}
+
+/// Writes a string in quotes.
+pub(crate) fn push_text(out: &mut Vec<u8>, text: &str) {
+    match text.len() {
+        ..4 => push_short::<2>(out, text),
+        4..8 => push_short::<4>(out, text),
+        8..16 => push_short::<8>(out, text),
+        16..32 => push_short::<16>(out, text),
+        _ => push_short::<32>(out, text),
+    }
+}
+
+/// Most texts are ids and names. One of `N` to `2 * N` bytes is checked and copied as two halves that overlap, which
+/// needs no loop and no call.
+#[inline(never)]
+fn push_short<const N: usize>(out: &mut Vec<u8>, text: &str) {
+    let (bytes, start, length) = (text.as_bytes(), out.len(), text.len());
+    if length > 2 * N || out.capacity() - start < 2 * N + 2 || !both_ends::<N>(bytes, |byte| !is_special(byte)) {
+        return push_any(out, text);
+    }
+    out.extend((0..2 * N + 2).map(|_| b'"'));
+    let room = &mut out[start + 1..];
+    room[..N].copy_from_slice(&bytes[..N]);
+    room[length - N..length].copy_from_slice(&bytes[length - N..]);
+    out.truncate(start + length + 2);
+}
+
+#[inline(never)]
+fn push_any(out: &mut Vec<u8>, text: &str) {
+    if plain_bytes(text.as_bytes()) < text.len() {
+        return serde_json::to_writer(out, text).expect("writing a string into memory cannot fail");
+    }
+    out.push(b'"');
+    out.extend_from_slice(text.as_bytes());
+    out.push(b'"');
+}
+
+/// Writes several texts one after another.
+#[inline(always)]
+fn push_joined<const N: usize>(out: &mut Vec<u8>, texts: [&str; N]) {
+    // If all texts are constants, the compiler joins them in advance, and writes the result without a call.
+    let mut joined = [0; 64];
+    let mut length = 0;
+    for text in texts {
+        let Some(room) = joined.get_mut(length..length + text.len()) else {
+            return texts.iter().for_each(|text| out.extend_from_slice(text.as_bytes()));
+        };
+        room.copy_from_slice(text.as_bytes());
+        length += text.len();
+    }
+    out.extend_from_slice(&joined[..length]);
+}
+
+#[inline]
+pub fn push_number(out: &mut Vec<u8>, number: u64) {
+    match u8::try_from(number) {
+        Ok(digit @ 0..=9) => out.push(b'0' + digit),
+        _ => push_digits(out, number),
+    }
+}
+
+fn push_digits(out: &mut Vec<u8>, number: u64) {
+    const EIGHT_DIGITS: u64 = 100_000_000;
+    let (high, low) = (number / EIGHT_DIGITS, number % EIGHT_DIGITS);
+    if high > 0 {
+        push_number(out, high);
+    }
+    // Splits the number into two fours, four pairs and eight digits, side by side in one word. The products divide all
+    // parts at once by 100 and by 10.
+    let fours = (low / 10_000) | ((low % 10_000) << 32);
+    let hundreds = ((fours * 10_486) >> 20) & 0x7f_0000_007f;
+    let pairs = hundreds | ((fours - 100 * hundreds) << 16);
+    let tens = ((pairs * 103) >> 10) & 0xf_000f_000f_000f;
+    let digits = tens | ((pairs - 10 * tens) << 8);
+    let zeros = if high > 0 { 0 } else { (digits | 1 << 56).trailing_zeros() as usize / 8 };
+    out.extend_from_slice(&((digits | u64::from_le_bytes([b'0'; 8])) >> (8 * zeros)).to_le_bytes());
+    out.truncate(out.len() - zeros);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn line(write: impl for<'o> FnOnce(Object<'o>) -> Object<'o>) -> String {
+        // Write after another line, as in the output of a connection.
+        let mut out = b"before\n".to_vec();
+        // With room to spare, or else short texts would not take their own way.
+        out.reserve(100);
+        write(Object::begin(&mut out)).end();
+        let line = String::from_utf8(out).unwrap();
+        line.strip_prefix("before\n").unwrap().to_owned()
+    }
+
+    #[test]
+    fn texts_of_every_length_are_written_as_the_library_writes_them() {
+        for length in 0..70 {
+            let plain: String = ('0'..='9').cycle().take(length).collect();
+            let json = |text: &str| serde_json::to_string(text).unwrap();
+            assert_eq!(line(|o| o.text("KEY", &plain)), format!("{{\"KEY\":{}}}\n", json(&plain)));
+            assert_eq!(line(|o| o.text("A", &plain).text("B", "x")), format!("{{\"A\":\"{plain}\",\"B\":\"x\"}}\n"));
+            assert_eq!(line(|o| o.constant("A", &plain)), format!("{{\"A\":\"{plain}\"}}\n"));
+            for special in ["\"", "\\", "\n", "\u{1f}", "é", "\u{7f}"] {
+                for at in 0..=length {
+                    let text = format!("{}{special}{}", &plain[..at], &plain[at..]);
+                    assert_eq!(line(|o| o.text("KEY", &text)), format!("{{\"KEY\":{}}}\n", json(&text)));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn keys_may_be_longer_than_any_of_ours() {
+        let key = "K".repeat(200);
+        assert_eq!(line(|o| o.number(&key, 1).text(&key, "x")), format!("{{\"{key}\":1,\"{key}\":\"x\"}}\n"));
+    }
+
+    #[test]
+    fn objects_stand_in_each_other_and_may_be_empty() {
+        assert_eq!(line(|o| o), "{}\n");
+        let empty = |_, out: &mut Vec<u8>| Object::begin(out).close();
+        assert_eq!(line(|o| o.list("A", 99, [1, 2], empty).0), "{\"A\":[{},{}]}\n");
+    }
+
+    #[test]
+    fn numbers_and_durations_are_whole() {
+        let mut numbers = vec![0, u64::MAX];
+        numbers.extend((0..20).flat_map(|power| [10_u64.pow(power) - 1, 10_u64.pow(power), 10_u64.pow(power) + 1]));
+        numbers.extend((0..10_000).flat_map(|four| [four, four * 10_001]));
+        for number in numbers {
+            assert_eq!(line(|o| o.number("A", number)), format!("{{\"A\":{number}}}\n"));
+            assert_eq!(line(|o| o.millis("A", Duration::from_millis(number))), format!("{{\"A\":{number}}}\n"));
+        }
+        assert_eq!(line(|o| o.millis("A", Duration::from_micros(1_999))), "{\"A\":1}\n");
+        assert_eq!(line(|o| o.millis("A", Duration::MAX)), format!("{{\"A\":{}}}\n", u64::MAX));
+    }
+}

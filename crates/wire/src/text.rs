@@ -1,0 +1,125 @@
+//! Text from outside: files as editors, spreadsheets and shells save them (UTF-8 or UTF-16, with or without a byte order
+//! mark), what peers say, and ages for people.
+
+use std::str::Utf8Error;
+use std::time::Duration;
+
+/// Converts to UTF-8 without a byte order mark. Bytes that are neither UTF-8 nor UTF-16 are returned unchanged.
+///
+/// UTF-16 without a mark is recognised by its first character, which is ASCII in every file that this program reads.
+pub fn to_utf8(mut bytes: Vec<u8>) -> Vec<u8> {
+    let decoded = match bytes.as_slice() {
+        [0xef, 0xbb, 0xbf, ..] => {
+            bytes.drain(..3);
+            return bytes;
+        }
+        [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes),
+        [1..=255, 0, ..] => from_utf16(&bytes, u16::from_le_bytes),
+        [0, 1..=255, ..] => from_utf16(&bytes, u16::from_be_bytes),
+        _ => None,
+    };
+    decoded.map_or(bytes, String::into_bytes)
+}
+
+/// `None` if the bytes are not valid UTF-16. No character is ever replaced.
+fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
+    let (pairs, odd) = bytes.as_chunks::<2>();
+    let decoded = char::decode_utf16(pairs.iter().map(|pair| unit(*pair))).collect::<Result<String, _>>();
+    decoded.ok().filter(|_| odd.is_empty())
+}
+
+/// Decodes a text file. The error names the first undecodable line and how to fix the file.
+pub fn decode(bytes: Vec<u8>) -> Result<String, String> {
+    String::from_utf8(to_utf8(bytes)).map_err(|error| {
+        let (good, what) = (error.utf8_error().valid_up_to(), not_utf8(error.utf8_error()));
+        let line = 1 + error.as_bytes()[..good].iter().filter(|byte| **byte == b'\n').count();
+        format!("line {line}: {what}")
+    })
+}
+
+/// Explains bytes that are not UTF-8.
+pub fn not_utf8(error: Utf8Error) -> String {
+    let place = error.valid_up_to() + 1;
+    format!("not UTF-8 at byte {place}, perhaps Latin-1 or Windows-1252; save the file as UTF-8")
+}
+
+/// Explains a parse error at byte `fault` if a word processor has put a typographic quote there.
+pub fn typographic_quote(text: &str, fault: usize) -> Option<String> {
+    let quote = text.get(fault..)?.trim_start().chars().next()?;
+    let is_one = matches!(quote, '“' | '”' | '„' | '‟' | '‘' | '’' | '‚' | '«' | '»' | '″');
+    is_one.then(|| format!("the typographic quote {quote} where the plain quote \" is expected"))
+}
+
+/// Escapes control characters except newlines, so that text from a peer cannot control the terminal.
+pub fn printable(text: &str) -> String {
+    let steers = |c: char| c.is_control() && c != '\n';
+    if !text.contains(steers) {
+        return text.to_owned();
+    }
+    text.chars().fold(String::with_capacity(text.len()), |mut out, c| {
+        if steers(c) {
+            out += &format!("\\u{:04x}", u32::from(c));
+        } else {
+            out.push(c);
+        }
+        out
+    })
+}
+
+/// `1.2 s`, `12 min`, `3 h`, `2 d`.
+pub fn age_text(age: Duration) -> String {
+    match age.as_secs() {
+        0..60 => format!("{:.1} s", age.as_millis() as f64 / 1000.0),
+        seconds @ 60..3600 => format!("{} min", seconds / 60),
+        seconds @ 3600..172_800 => format!("{} h", seconds / 3600),
+        seconds => format!("{} d", seconds / 86_400),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(bytes).collect()
+    }
+
+    #[test]
+    fn each_encoding_that_marks_itself_gives_the_same_text() {
+        let text = "{\"é\": \"🎉\"}\r\n";
+        for saved in [
+            text.as_bytes().to_vec(),
+            format!("\u{feff}{text}").into_bytes(),
+            utf16(&format!("\u{feff}{text}"), u16::to_le_bytes),
+            utf16(&format!("\u{feff}{text}"), u16::to_be_bytes),
+            utf16(text, u16::to_le_bytes),
+            utf16(text, u16::to_be_bytes),
+        ] {
+            assert_eq!(decode(saved.clone()).as_deref(), Ok(text), "{saved:?}");
+        }
+        assert_eq!(decode(Vec::new()).as_deref(), Ok(""));
+    }
+
+    #[test]
+    fn only_a_typographic_quote_at_the_fault_is_blamed() {
+        let text = "{“a”: 1, \"b\": “c”}";
+        assert!(typographic_quote(text, 1).unwrap().starts_with("the typographic quote “"));
+        assert_eq!(typographic_quote(text, 0), None);
+        assert_eq!((typographic_quote(text, 2), typographic_quote(text, 999)), (None, None), "no boundary, no text");
+    }
+
+    #[test]
+    fn nothing_that_a_peer_says_steers_the_terminal() {
+        assert_eq!(printable("a\x1b[2J\u{9b}2Jé\n"), "a\\u001b[2J\\u009b2Jé\n");
+    }
+
+    #[test]
+    fn what_cannot_be_read_is_never_replaced() {
+        let error = decode(b"a = 1\nname = 'S\xe3o'\n".to_vec()).unwrap_err();
+        assert!(error.starts_with("line 2: not UTF-8") && error.contains("save the file as UTF-8"), "{error}");
+        let half_emoji = [0xff, 0xfe, 0x3c, 0xd8, b'a', 0];
+        assert_eq!(to_utf8(half_emoji.to_vec()), half_emoji);
+        assert!(decode(half_emoji.to_vec()).is_err());
+    }
+}

@@ -1,0 +1,7 @@
+//! The executor of services.
+
+#[doc(inline)]
+pub use mutirao_service::{
+    CacheCounts, Context, Executor, ExecutorConfig, Failure, JobFiles, Primes, Query, Redis, Report, Service, Sleep,
+    System, Workspace, builtins, manifest_help,
+};

@@ -1,0 +1,16 @@
+//! State of a node that survives a restart.
+
+#[doc(inline)]
+pub use mutirao_store::{LogWriter, Owner, SealError, SealKey, StateDir, StateError, Writer, age, default_base};
+
+/// The stored state of the group.
+pub mod group {
+    #[doc(inline)]
+    pub use mutirao_store::group::{GroupNote, GroupStore, GroupWriter, describe};
+}
+
+/// The stored jobs.
+pub mod jobs {
+    #[doc(inline)]
+    pub use mutirao_store::jobs::{JobStore, JobWriter, Recovered, StoreNote};
+}
