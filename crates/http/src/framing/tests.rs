@@ -1,4 +1,4 @@
-//! The requirements of RFC 9110 and 9112 for reading requests. Those for responses are in `tests/http/semantics.rs`.
+//! The requirements of RFC 9110 and 9112 for reading requests. Those for responses are in `tests/it/http/semantics.rs`.
 
 use super::*;
 use mutirao_wire::time::Time;
