@@ -798,48 +798,55 @@ fn check(left: Left) {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn laws_hold_when_nothing_is_lost() {
     check(Left { asks: 1, renewals: 1, recalls: 1, ..Left::default() });
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn laws_hold_under_a_loss_and_an_early_deadline() {
     check(Left { asks: 1, losses: 1, deadlines: 1, ..Left::default() });
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn laws_hold_under_a_repeat_and_an_early_deadline() {
     check(Left { asks: 1, repeats: 1, deadlines: 1, ..Left::default() });
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn laws_hold_when_each_crashes_once() {
     check(Left { asks: 1, crashes: [1, 1, 1], ..Left::default() });
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn laws_hold_under_a_recall_and_an_early_deadline() {
     check(Left { asks: 1, recalls: 1, deadlines: 1, ..Left::default() });
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn laws_hold_under_a_recall_and_a_cut() {
     check(Left { asks: 1, recalls: 1, cuts: 1, ..Left::default() });
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn laws_hold_when_the_queue_turns_to_what_the_worker_does_not_run() {
     check(Left { asks: 2, turns: 1, deadlines: 1, ..Left::default() });
 }
 
 #[test]
 #[ignore = "2,000,000 states take a minute and a half: run it when the loans change"]
-fn laws_hold_when_each_crashes_once_and_messages_are_lost_and_repeated() {
+fn large_search_laws_hold_when_each_crashes_once_and_messages_are_lost_and_repeated() {
     check(Left { asks: 1, losses: 1, repeats: 1, crashes: [1, 1, 1], ..Left::default() });
 }
 
 #[test]
 #[ignore = "270,000 states take half a minute: run it when the loans change"]
-fn laws_hold_under_two_requests_a_recall_and_an_early_deadline() {
+fn large_search_laws_hold_under_two_requests_a_recall_and_an_early_deadline() {
     check(Left { asks: 2, recalls: 1, deadlines: 1, ..Left::default() });
 }

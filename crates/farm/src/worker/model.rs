@@ -621,26 +621,31 @@ fn check(farm: Farm) {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn laws_hold_under_two_cuts() {
     check(Farm { cuts: 2, changes: 0, stops: 0, refreshes: 0, suspicions: 0 });
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn laws_hold_under_a_cut_and_a_change_of_the_master() {
     check(Farm { cuts: 1, changes: 1, stops: 0, refreshes: 0, suspicions: 0 });
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn laws_hold_when_the_first_master_takes_the_worker_back() {
     check(Farm { cuts: 0, changes: 2, stops: 0, refreshes: 2, suspicions: 0 });
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn laws_hold_under_a_cut_a_change_a_refresh_and_a_stop() {
     check(Farm { cuts: 1, changes: 1, stops: 1, refreshes: 1, suspicions: 0 });
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn laws_hold_when_the_worker_leaves_links_that_stand() {
     check(Farm { cuts: 1, changes: 0, stops: 0, refreshes: 1, suspicions: 2 });
 }

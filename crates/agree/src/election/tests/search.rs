@@ -112,6 +112,7 @@ fn search(way: &[Act], most: usize) -> (usize, u64) {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn no_short_path_from_the_begin_breaks_a_law() {
     let (states, _) = search(&[], 1500);
     assert!(states >= 1500, "{states}");
@@ -120,6 +121,7 @@ fn no_short_path_from_the_begin_breaks_a_law() {
 /// Two of three members stand for election in a row. Entries of the first leader are the most likely to break an
 /// invariant.
 #[test]
+#[ignore = "slow without optimisation"]
 fn no_short_path_around_two_elections_breaks_a_law() {
     use Act::*;
     // 1 wins the pre-vote and the vote with the help of 2.

@@ -472,6 +472,7 @@ fn search(fault: Fault, seeds: u64) -> (Option<String>, u64, u64) {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn whoever_relies_on_a_lease_holds_it() {
     let (broken, expired, renewed) = search(Fault::None, 600);
     assert_eq!(broken, None);

@@ -242,6 +242,7 @@ impl Books {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 1500 } else { 5000 }))]
     #[test]
+    #[ignore = "slow without optimisation"]
     fn replies_and_attempts_come_back_exactly_once(steps in prop::collection::vec(step(), 1..80)) {
         let mut books = Books::new();
         for step in steps {

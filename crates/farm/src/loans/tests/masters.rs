@@ -661,6 +661,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow without optimisation"]
     fn nobody_is_used_twice_and_all_come_home_on_a_good_network(seed: u64) {
         let world = drive(seed, 0, false);
         world.is_quiet();
@@ -669,6 +670,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow without optimisation"]
     fn nobody_is_used_twice_and_all_come_home_whatever_the_network_does(seed: u64, faults in 1..400_u64) {
         let world = drive(seed, faults, false);
         world.is_quiet();
@@ -676,6 +678,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow without optimisation"]
     fn nobody_is_used_twice_and_all_come_home_whoever_crashes(seed: u64, faults in 0..300_u64) {
         let world = drive(seed, faults, true);
         world.is_quiet();
