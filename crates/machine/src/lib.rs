@@ -229,7 +229,7 @@ pub enum Input {
     Reported(Result<(), String>),
     /// A command of the operator.
     Command(Command),
-    /// The time of [`Node::deadline`] may have come.
+    /// The time of `Node::deadline` may have come.
     Tick,
 }
 
