@@ -7,8 +7,9 @@ use std::path::Path;
 
 use clap::{Arg, Command};
 
-use super::help::ProgramName;
-use super::{credentials, exit};
+use super::access::credentials;
+use super::exit;
+use mutirao_command::ProgramName;
 
 /// If this variable is set, the test writes the page instead of comparing it.
 const WRITE: &str = "MUTIRAO_WRITE_COMMANDS";

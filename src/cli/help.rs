@@ -1,16 +1,15 @@
 //! `node help`, `completions` and `man`, which are generated from the parser's definitions; the texts that surround the
 //! options in `-h`, `--help` and the man page; and the two names of the program.
 
-use std::env;
 use std::ffi::OsString;
-use std::path::Path;
 
-use clap::{Args, Command, Subcommand, ValueEnum};
+use clap::{Args, Command, Subcommand};
 use clap_complete::Shell;
 
-use super::command_output::print;
 use super::exit;
-use super::options::RunArgs;
+use super::node::options::RunArgs;
+use super::output::command_output::print;
+use mutirao_command::ProgramName;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -123,46 +122,6 @@ Example: {name} --port 9101 --peer 127.0.0.1:9102
 {name} --help         all of this, with more examples
 "
     )
-}
-
-/// Names under which the program is installed. Node.js also uses the name `node`, hence the second one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum ProgramName {
-    /// `node`
-    Node,
-    /// `mutirao`
-    Mutirao,
-}
-
-impl ProgramName {
-    /// The name as typed.
-    pub(super) fn as_str(self) -> &'static str {
-        match self {
-            ProgramName::Node => "node",
-            ProgramName::Mutirao => "mutirao",
-        }
-    }
-
-    /// The name under which this process was started; `node` for any other name.
-    pub(super) fn called() -> ProgramName {
-        env::args_os().next().map_or(ProgramName::Node, |path| ProgramName::of(Path::new(&path)))
-    }
-
-    /// What to type to start this program again: its path if it was started by path, as `cargo run` does.
-    pub(super) fn typed() -> String {
-        let path = env::args_os()
-            .next()
-            .and_then(|path| path.into_string().ok())
-            .filter(|path| path.contains(['/', '\\']) && !path.contains(char::is_whitespace));
-        path.unwrap_or_else(|| ProgramName::called().as_str().to_owned())
-    }
-
-    fn of(path: &Path) -> ProgramName {
-        match path.file_stem() {
-            Some(stem) if stem == ProgramName::Mutirao.as_str() => ProgramName::Mutirao,
-            _ => ProgramName::Node,
-        }
-    }
 }
 
 /// Part of `--help` before the options.
@@ -533,13 +492,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_program_goes_by_the_name_it_was_called_by() {
-        assert_eq!(ProgramName::of(Path::new("/usr/bin/mutirao")), ProgramName::Mutirao);
-        assert_eq!(ProgramName::of(Path::new("target/debug/node")), ProgramName::Node);
-        assert_eq!(ProgramName::of(Path::new("something-else")), ProgramName::Node);
-    }
-
-    #[test]
     fn the_overview_fits_a_terminal_and_has_every_command() {
         for name in [ProgramName::Node, ProgramName::Mutirao] {
             let text = short(name);
@@ -572,7 +524,7 @@ mod tests {
     }
 
     fn text(subcommand: Option<&str>, name: ProgramName) -> String {
-        String::from_utf8(page(subcommand, super::super::command(name)).unwrap()).unwrap()
+        String::from_utf8(page(subcommand, crate::cli::command(name)).unwrap()).unwrap()
     }
 
     #[test]
@@ -589,7 +541,7 @@ mod tests {
     #[test]
     fn subcommands_have_pages_and_unknown_ones_are_named() {
         assert!(text(Some("send"), ProgramName::Mutirao).contains("mutirao\\-send"));
-        let error = page(Some("fly"), super::super::command(ProgramName::Node)).unwrap_err();
+        let error = page(Some("fly"), crate::cli::command(ProgramName::Node)).unwrap_err();
         assert!(error.contains("`fly`") && error.contains("status"), "{error}");
     }
 }

@@ -24,14 +24,14 @@ use std::process::{Command, ExitCode};
 const NOT_FOUND: u8 = 127;
 
 /// The commands of `mutirao`. A test checks that the list is complete.
-const COMMANDS: &str = "\
+pub(super) const COMMANDS: &str = "\
     apply backend batch bury call cancel cert check cluster collector compare completions demo doctor drain each elect export generate \
     get help history jobs join keys kick lead lease leave listen load loans logs man manifest members nodes partner proxy ps publish queue read \
     recover release remove replay resolve result resume run scale secret send set simulate status stop submit supervisor token top \
     watch webserver why worker workers";
 
 /// The options of a master without their dashes. A test checks that the list is complete.
-const OPTIONS: &str = "\
+pub(super) const OPTIONS: &str = "\
     advertise allow-exec allow-open attempts cap capacity collector config cooldown copies cpu-threshold data-dir discovery \
     durability election ephemeral expect forget forget-owner fresh grace group group-label hold host http-host \
     http-origin insecure interval job-timeout keep keep-for keep-results label lease lend log-level manifest \
@@ -143,26 +143,12 @@ fn become_program(program: &Path, arguments: &[OsString]) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::command;
-    use crate::cli::help::ProgramName;
 
     fn of(line: &str) -> Meant {
         let files = ["server.js", "app/index.js", "server", "demo", "build.mjs"];
         meant(line.split(' ').next().filter(|word| !word.is_empty()).map(OsStr::new), |path| {
             files.iter().any(|file| Path::new(file) == path)
         })
-    }
-
-    #[test]
-    fn the_commands_and_options_are_those_of_the_definitions() {
-        let definitions = command(ProgramName::Node);
-        let mut commands: Vec<&str> = definitions.get_subcommands().map(clap::Command::get_name).collect();
-        let mut options: Vec<&str> = definitions.get_arguments().filter_map(clap::Arg::get_long).collect();
-        options.retain(|option| !["help", "version"].contains(option));
-        commands.sort_unstable();
-        options.sort_unstable();
-        assert_eq!(COMMANDS, commands.join(" "));
-        assert_eq!(OPTIONS, options.join(" "));
     }
 
     #[test]

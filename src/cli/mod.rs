@@ -1,132 +1,41 @@
-//! The command line. Each subcommand has its own module; none of them contains logic of the node.
-//!
-//! The table lists the main module of each command, and the modules that it uses. A command that asks a node also uses
-//! `node_args`, `credentials` and `work` for its arguments, `question` to ask, and `command_output` and `table` to print the answer. `ask`,
-//! `connection`, `event_stream`, `question` and `waiting` are those of `api`.
+//! The command line. Each subcommand has a module with its arguments and its output; none of them contains logic of the node.
 //!
 //! ```text
-//!   node                     run           run_args, options, shared_options, option_source, values;  console, screen, view
-//!   node worker              worker        run
-//!   node submit              submit        waiting, job_output
-//!   node submit --file       job_file      job_file_submit, job_file_record, job_file_results, exchange, pipeline
-//!   node each                each          template, job_args, job_file, collect
-//!   node batch, queue        batch, queue  change, collect, jobs
-//!   node result              result        waiting, job_output
-//!   node cancel, bury, kick  change
-//!   node jobs, workers       jobs, workers
-//!   node why, history        why, history
-//!   node drain, resume,      control
-//!     release
-//!   node loans               loans         event_stream
-//!   node call, lease         call, lease
-//!   node members, leave,     members
-//!     remove, lead, join, recover
-//!   node set, get            settings
-//!   node publish, read,      shared_values
-//!     watch, keys
-//!   node run, ps, logs,      fleet
-//!     scale, stop, apply
-//!   node elect               elect         connection
-//!   node send                send          connection, pretty
-//!   node status              status        connection, members
-//!   node nodes, resolve      nodes         status
-//!   node top                 top           connection
-//!   node cluster, demo       cluster       loans, workers, jobs, exchange
-//!   node proxy               proxy         console
-//!   node webserver           cluster
-//!   node secret, token       token
-//!   node backend, export     backend, export
-//!   node doctor              doctor        connection
-//!   node cert                cert
-//!   node partner             partner       values
-//!   node check               check         values
-//!   node supervisor,         supervisor    console
-//!     collector
-//!   node manifest,           course        connection
-//!     generate, compare
-//!   node load                load          values
-//!   node listen, replay      listen, replay
-//!   node simulate            simulate      values
-//!   node help,               help
-//!     completions, man
+//!   node        node without a subcommand, worker; their options and their console
+//!   job         submit, each, batch, queue, result, cancel, bury, kick, jobs, call
+//!   farm        workers, loans, drain, resume, release
+//!   group       members, leave, remove, lead, join, recover; set, get; publish, read, watch, keys; lease, elect;
+//!               run, ps, logs, scale, stop, apply
+//!   inspect     status, nodes, resolve, top, why, history, doctor, send
+//!   access      secret, token, cert; the credentials of commands that ask a node
+//!   web         proxy, backend, export
+//!   classroom   check, partner, listen, replay, load, supervisor, collector, manifest, generate, compare
+//!   cluster     cluster, webserver          simulate   simulate          help   help, completions, man
+//!   output      text, tables and JSON       node_args  --to              path   paths in options
 //! ```
+//!
+//! The crates `elect`, `cluster`, `mqtt` and `bulk` have the logic of the larger commands, and `command` what they share
+//! with this module.
 
-mod backend;
-mod batch;
-mod call;
-mod cert;
-mod change;
-mod check;
+mod access;
+mod classroom;
 mod cluster;
-mod collect;
-mod command_output;
 #[cfg(test)]
 mod commands_page;
-mod console;
-mod control;
-mod course;
-mod credentials;
-mod doctor;
-mod each;
-mod elect;
-mod exchange;
 pub mod exit;
-mod export;
-mod files;
-mod fleet;
+mod farm;
+mod group;
 mod help;
-mod history;
-mod interrupts;
-mod job_args;
-mod job_file;
-mod job_file_record;
-mod job_file_results;
-mod job_file_submit;
-mod job_output;
-mod jobs;
+mod inspect;
+mod job;
 pub mod launcher;
-mod lease;
-mod lease_timetables;
-mod listen;
-mod load;
-mod loans;
-mod members;
-mod mqtt;
+mod node;
 mod node_args;
-mod nodes;
-mod option_source;
-mod options;
-mod partner;
+mod output;
 mod path;
-mod pipeline;
-mod pretty;
-mod proxy;
-mod queue;
-mod repeats;
-mod replay;
-mod result;
-mod run;
-mod run_args;
-mod screen;
-mod send;
-mod settings;
-mod shared_options;
-mod shared_values;
 mod simulate;
 mod simulate_gossip;
-mod status;
-mod submit;
-mod supervisor;
-mod table;
-mod template;
-mod token;
-mod top;
-mod values;
-mod view;
-mod why;
-mod work;
-mod worker;
-mod workers;
+mod web;
 
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
@@ -136,9 +45,16 @@ use std::{env, mem};
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use credentials::CredentialArgs;
-use help::ProgramName;
-use mutirao_api::{ask, connection, event_stream, question, waiting};
+use access::credentials::CredentialArgs;
+use access::{cert, token};
+use classroom::{check, course, listen, load, partner, replay, supervisor};
+use farm::{control, loans, workers};
+use group::{elect, fleet, lease, members, settings, shared_values};
+use inspect::{doctor, history, nodes, send, status, top, why};
+use job::{batch, call, change, each, jobs, queue, result, submit};
+use mutirao_command::ProgramName;
+use node::{option_source, options, run, worker};
+use web::{backend, export, proxy};
 
 /// A node that monitors its peers, and tools to query nodes.
 #[derive(Debug, Parser)]
@@ -229,7 +145,7 @@ enum Command {
     /// Run a whole cluster on this machine, with jobs for it; or web servers behind a proxy
     Cluster(Box<cluster::ClusterArgs>),
     /// Start a demo web server that says who has answered
-    Webserver(cluster::web::DemoServer),
+    Webserver(cluster::DemoServer),
     /// Record the conversation of two programs, and draw it as a sequence diagram
     Listen(listen::ListenArgs),
     /// Play one side of a recording against a running program, and report the differences
@@ -271,14 +187,14 @@ pub fn main() -> ExitCode {
 
 fn run_command() -> u8 {
     #[cfg(unix)]
-    if let Some(code) = elect::inner(env::args_os()) {
+    if let Some(code) = mutirao_elect::inner(env::args_os()) {
         return code;
     }
-    if let Some(code) = cluster::web::guard(env::args_os()) {
+    if let Some(code) = mutirao_cluster::web::guard(env::args_os()) {
         return code;
     }
     let called = ProgramName::called();
-    let args = match cluster::child::arguments(env::args_os()) {
+    let args = match mutirao_cluster::arguments(env::args_os()) {
         Ok(args) => args,
         Err(code) => return code,
     };
@@ -318,7 +234,7 @@ fn run_command() -> u8 {
         Some(Command::Settings(command)) => settings::run(command),
         Some(Command::Values(command)) => shared_values::run(&command),
         Some(Command::Fleet(command)) => fleet::run(command).unwrap_or_else(failed),
-        Some(Command::Elect(args)) => elect::run(&args),
+        Some(Command::Elect(args)) => elect::run(args),
         Some(Command::Lease(args)) => lease::run(&args),
         Some(Command::Send(args)) => send::run(&args),
         Some(Command::Status(args)) => status::run(&args),
@@ -330,7 +246,7 @@ fn run_command() -> u8 {
         Some(Command::Doctor(args)) => doctor::run(&args),
         Some(Command::Cert(args)) => cert::run(&args),
         Some(Command::Top(node)) => top::run(&node.to()),
-        Some(Command::Demo { page }) => cluster::demo(page),
+        Some(Command::Demo { page }) => mutirao_cluster::demo(page),
         Some(Command::Cluster(args)) => cluster::run(&args),
         Some(Command::Webserver(server)) => server.run(),
         Some(Command::Listen(args)) => listen::run(&args).err().unwrap_or(exit::OK),
@@ -434,6 +350,18 @@ mod tests {
     fn the_definitions_are_sound_under_both_names() {
         command(ProgramName::Node).debug_assert();
         command(ProgramName::Mutirao).debug_assert();
+    }
+
+    #[test]
+    fn the_launcher_knows_all_commands_and_options() {
+        let definitions = command(ProgramName::Node);
+        let mut commands: Vec<&str> = definitions.get_subcommands().map(clap::Command::get_name).collect();
+        let mut options: Vec<&str> = definitions.get_arguments().filter_map(clap::Arg::get_long).collect();
+        options.retain(|option| !["help", "version"].contains(option));
+        commands.sort_unstable();
+        options.sort_unstable();
+        assert_eq!(launcher::COMMANDS, commands.join(" "));
+        assert_eq!(launcher::OPTIONS, options.join(" "));
     }
 
     #[test]

@@ -7,11 +7,11 @@ use std::ffi::OsString;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command};
 
-use super::command_output::{CommandOutput, Form};
-use super::connection::Connection;
-use super::credentials;
-use super::question::{AGREEMENT, Answer, question};
-use super::values::Span;
+use super::output::command_output::{CommandOutput, Form};
+use mutirao_api::connection::Connection;
+use mutirao_api::question::{AGREEMENT, Answer, question};
+use mutirao_command::credentials;
+use mutirao_command::values::Span;
 use mutirao_wire::{Address, Body};
 
 /// The commands whose first argument is the address.

@@ -20,7 +20,9 @@ pub(super) fn toml<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<
 /// Reads one path or a list of paths from TOML.
 pub(super) fn toml_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<PathBuf>>, D::Error> {
     let read = |text: String| with_home(text.into(), env::home_dir()).map_err(de::Error::custom);
-    super::shared_options::one_or_more(deserializer)?.map(|texts| texts.into_iter().map(read).collect()).transpose()
+    super::node::shared_options::one_or_more(deserializer)?
+        .map(|texts| texts.into_iter().map(read).collect())
+        .transpose()
 }
 
 /// Replaces a leading `~` by `home`. A path that exists as written is kept: release 0.1 created directories named `~`,

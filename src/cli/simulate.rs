@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use super::values::Span;
 use super::{exit, simulate_gossip};
+use mutirao_command::values::Span;
 use mutirao_sim as sim;
 
 /// Number of seeds between two progress messages.

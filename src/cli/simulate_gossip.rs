@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::values::Span;
 use super::{exit, path};
+use mutirao_command::values::Span;
 use mutirao_sim::gossip;
 
 /// The simulated time for each rate of loss.

@@ -10,7 +10,8 @@ use mutirao_wire::shared::{Entry, KeyPage, Published};
 use mutirao_wire::{
     Address, AuthAnswer, BatchesAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HelloAnswer,
     HistoryAnswer, JobAnswer, JobId, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer, MembersDone,
-    NodesAnswer, QueuesAnswer, RecordsAnswer, ServerId, ServiceName, SettingsAnswer, WhyAnswer, WorkersAnswer,
+    NodesAnswer, QueuesAnswer, RecordsAnswer, ServerId, ServiceName, SettingsAnswer, WhyAnswer, WorkerView,
+    WorkersAnswer,
 };
 
 /// A useful answer.
@@ -142,4 +143,15 @@ pub fn each_page_of_jobs<E: From<AskError>>(
         Body::Jobs(Box::new(JobsQuery { list: true, after, ..query.clone() }))
     };
     each_page(talk, Duration::ZERO, page, take)
+}
+
+/// Requests all pages of the list of workers.
+pub fn farm(talk: &mut dyn Conversation) -> Result<Told<Vec<WorkerView>>, AskError> {
+    let (lines, pages) = all_pages::<WorkersAnswer>(talk, Duration::ZERO, |after| Body::Workers { after })?;
+    Ok((lines, pages.into_iter().flat_map(|page| page.workers).collect()))
+}
+
+/// Asks a node about its group.
+pub fn elect(talk: &mut dyn Conversation) -> Result<Told<ElectAnswer>, AskError> {
+    question(talk, Body::ElectQuestion, Duration::ZERO)
 }

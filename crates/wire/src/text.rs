@@ -77,6 +77,11 @@ pub fn age_text(age: Duration) -> String {
     }
 }
 
+/// `text` on one line, without characters that control the terminal.
+pub fn one_line(text: &str) -> String {
+    printable(text).replace('\n', " ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

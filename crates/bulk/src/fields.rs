@@ -1,0 +1,68 @@
+//! Checks and defaults for the fields of a job, which are the same in a file and on the command line.
+
+use uuid::Uuid;
+
+use mutirao_auth::nonce;
+use mutirao_wire::text::typographic_quote;
+use mutirao_wire::{JobOptions, ServiceName, Submit, is_shell};
+
+/// Longest excerpt on either side of a JSON error, in characters.
+const AROUND: usize = 30;
+
+/// A unique key.
+pub fn new_key() -> String {
+    Uuid::new_v4().to_string()
+}
+
+/// Parses a job key.
+pub fn parse_key(text: &str) -> Result<String, &'static str> {
+    let fits = !text.is_empty() && text.len() <= mutirao_wire::MAX_ID_BYTES && !text.chars().any(char::is_control);
+    if fits { Ok(text.to_owned()) } else { Err("expected 1 to 128 bytes without control characters") }
+}
+
+/// Parses the name of a queue or of an existing batch.
+pub fn parse_name(text: &str) -> Result<ServiceName, &'static str> {
+    ServiceName::new(text).ok_or("expected 1 to 64 letters, digits, _ and -")
+}
+
+/// Parses the name of a new batch.
+pub fn parse_batch(text: &str) -> Result<ServiceName, &'static str> {
+    if ["ls", "retry", "cancel", "results"].contains(&text) {
+        return Err("this is a command of `node batch`; expected another name");
+    }
+    parse_name(text)
+}
+
+/// Lets the master keep all output of a command in a batch, because that output is collected later.
+pub fn keeping_output(submit: &Submit, mut options: JobOptions) -> JobOptions {
+    if options.batch.is_some() && is_shell(&submit.service, &submit.method) {
+        options.files.get_or_insert_with(for_long_output);
+    }
+    options
+}
+
+/// `FILES` for a command whose output is to be kept, however long it is.
+pub fn for_long_output() -> ServiceName {
+    ServiceName::new(format!("_{}", nonce())).expect("it has 33 letters and digits")
+}
+
+/// Describes a JSON error in three lines: the error with its place, the text around it, and a mark below the place.
+pub fn json_fault(text: &str, error: &serde_json::Error) -> String {
+    let what = error.to_string();
+    let what = what.split(" at line ").next().unwrap_or_default().replace("EOF while parsing", "the text ends inside");
+    let line = text.lines().nth(error.line().saturating_sub(1)).unwrap_or_default();
+    // The parser counts bytes from 1. If the text ends too early, the column is one past the last byte.
+    let fault = error.column().saturating_sub(1).min(line.len());
+    let quote = typographic_quote(line, fault);
+    let what = quote.as_deref().unwrap_or(&what);
+    let before = line.char_indices().take_while(|(at, _)| *at < fault).count();
+    let first = before.saturating_sub(AROUND);
+    let around: String =
+        line.chars().skip(first).take(before - first + AROUND).map(|c| if c.is_control() { ' ' } else { c }).collect();
+    let at = if error.line() > 1 {
+        format!("line {}, column {}", error.line(), before + 1)
+    } else {
+        format!("column {}", before + 1)
+    };
+    format!("not JSON: {what} at {at}\n    {around}\n    {blank}^", blank = " ".repeat(before - first))
+}

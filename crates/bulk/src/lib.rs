@@ -1,0 +1,17 @@
+//! Submits many jobs over one connection and collects their results, for `node submit --file`, `each`, `batch` and
+//! `cluster`. Their arguments and progress bars belong to the command line.
+//!
+//! It may use `command`, `api` and what is below that.
+//!
+//! ```text
+//!   job_file   reads and checks a file of jobs          fields     checks of single fields
+//!   exchange   many requests over one connection        pipeline   decides what is sent, and when
+//!   record     which jobs were accepted, on disk        results    asks for results as the jobs end
+//! ```
+
+pub mod exchange;
+pub mod fields;
+pub mod job_file;
+pub mod pipeline;
+pub mod record;
+pub mod results;

@@ -1,0 +1,256 @@
+//! `node submit --file --wait`: prints the results of a file of jobs as NDJSON, in the order in which the jobs end.
+//!
+//! Results are requested over a separate connection while other jobs are still being submitted, because a master keeps
+//! results only for a limited time.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::Receiver;
+
+use crate::exchange::Exchange;
+use crate::job_file::Place;
+use crate::pipeline::Fate;
+use mutirao_api::ask::{AskError, line, refusal};
+use mutirao_api::waiting::{pass, status_query};
+use mutirao_command::exit;
+use mutirao_wire::{Body, ErrorCode, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
+
+/// How long a node may be unreachable.
+pub const AWAY: Duration = Duration::from_secs(60);
+
+/// What the file says about an accepted job.
+#[derive(Clone, Debug)]
+pub struct Awaited {
+    /// Position in the file.
+    pub place: Place,
+    /// `KEY` of the job, if the file has one.
+    pub key: Option<String>,
+}
+
+/// Number of jobs by outcome.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// Ended with OK.
+    pub ok: usize,
+    /// Ended otherwise, or unknown to the master.
+    pub failed: usize,
+    /// Not ended within the time limit.
+    pub unfinished: usize,
+}
+
+impl Tally {
+    /// Prints the numbers on standard error, and returns the exit code.
+    pub fn report(self) -> u8 {
+        let Tally { ok, failed, unfinished } = self;
+        let rest = if unfinished > 0 { format!(", {unfinished} have not ended yet") } else { String::new() };
+        eprintln!("{ok} OK, {failed} failed{rest}");
+        match (failed, unfinished) {
+            (0, 0) => exit::OK,
+            (0, _) => exit::UNFINISHED,
+            _ => exit::FAILURE,
+        }
+    }
+}
+
+/// What became of a job.
+pub struct Outcome<'a, T> {
+    /// The id of the job.
+    pub id: &'a JobId,
+    /// What the caller has said about it.
+    pub about: &'a T,
+    /// Its status, or FORGOTTEN or UNKNOWN if the master gave none.
+    pub status: &'a str,
+    /// False if it still waits or runs.
+    pub ended: bool,
+    /// Its result, if it has one.
+    pub result: Option<&'a Json>,
+    /// Why it failed, or why its status is not known.
+    pub reason: Option<&'a str>,
+}
+
+/// Takes the latest outcomes, and the progress.
+type Print<'a, T> = dyn FnMut(&[Outcome<'_, T>], Tally) -> io::Result<()> + 'a;
+
+/// Why results are missing.
+#[derive(Debug, thiserror::Error)]
+pub enum ResultsError {
+    /// The master refused a request.
+    #[error(transparent)]
+    Ask(#[from] AskError),
+    /// The master was unreachable for too long, with the last error.
+    #[error("{0}")]
+    Lost(String),
+    /// The results cannot be written.
+    #[error("standard output: {0}")]
+    Output(#[from] io::Error),
+}
+
+/// Requests the results of these jobs, until all have ended and no more can follow, or until the time limit.
+pub fn results<T>(
+    jobs: &Receiver<(JobId, T)>,
+    mut exchange: Exchange,
+    until: Option<Instant>,
+    print: &mut Print<'_, T>,
+) -> Result<Tally, ResultsError> {
+    let (mut asked, mut tally, mut lost_since) = (Vec::<(JobId, T)>::new(), Tally::default(), None);
+    loop {
+        let next = if exchange.jobs.is_done() { jobs.recv().ok() } else { None };
+        if exchange.jobs.is_done() && next.is_none() {
+            return Ok(tally);
+        }
+        for job in next.into_iter().chain(jobs.try_iter()) {
+            asked.push(job);
+            exchange.jobs.add();
+        }
+        let request = |job: usize| {
+            let left = until.map_or(MAX_WAIT, |until| until.saturating_duration_since(Instant::now()));
+            // Nodes count whole milliseconds. An answer just before the time is over would be too early.
+            let wait = Some((left + Duration::from_millis(1)).min(MAX_WAIT));
+            let body = status_query(JobRef::Id(asked[job].0.clone()), wait);
+            line(&Message { id: RequestId::new(job.to_string()), body })
+        };
+        let answers = exchange.turn(&request, &|id| id.as_str().parse().ok().filter(|job| *job < asked.len()))?;
+        let is_over = until.is_some_and(|until| until <= Instant::now());
+        let mut outcomes = Vec::new();
+        for (job, body) in &answers {
+            lost_since = None;
+            let (status, view, reason) = match body {
+                Body::JobAnswer(answer) if answer.job.status.is_ended() || is_over => {
+                    match answer.job.status {
+                        JobStatus::Ok => tally.ok += 1,
+                        status if status.is_ended() => tally.failed += 1,
+                        _ => tally.unfinished += 1,
+                    }
+                    (answer.job.status.as_str(), Some(&answer.job), answer.job.reason.as_deref())
+                }
+                Body::Error(error) if !error.retry || is_over => {
+                    tally.failed += 1;
+                    let status = if error.code == ErrorCode::NotFound { "FORGOTTEN" } else { "UNKNOWN" };
+                    (status, None, Some(error.detail.as_str()))
+                }
+                // All requests can be repeated.
+                Body::Error(error) => {
+                    exchange.lost(refusal(exchange.address(), error));
+                    break;
+                }
+                _ => {
+                    exchange.lost(format!("{} answered before the job had ended", exchange.address()));
+                    break;
+                }
+            };
+            let (id, about) = &asked[*job];
+            let ended = view.is_none_or(|view| view.status.is_ended());
+            let result = view.and_then(|view| view.result.as_ref());
+            outcomes.push(Outcome { id, about, status, ended, result, reason });
+            exchange.jobs.settle(*job, Fate::Accepted { known: false });
+        }
+        if !outcomes.is_empty() {
+            print(&outcomes, tally)?;
+        }
+        if let Some(pause) = exchange.jobs.pause() {
+            if lost_since.get_or_insert_with(Instant::now).elapsed() >= AWAY || is_over {
+                return Err(ResultsError::Lost(exchange.jobs.last_trouble));
+            }
+            pass(pause);
+        }
+    }
+}
+
+/// The output lines for jobs of a file.
+pub fn rows(jobs: &[Outcome<'_, Awaited>]) -> Vec<u8> {
+    jobs.iter()
+        .flat_map(|job| {
+            row(job.about.place, Some(job.id), job.about.key.as_deref(), job.status, job.result, job.reason)
+        })
+        .collect()
+}
+
+/// The output line for a job: a JSON object with the unchanged `RESULT`.
+pub fn row(
+    place: Place,
+    job_id: Option<&JobId>,
+    key: Option<&str>,
+    status: &str,
+    result: Option<&Json>,
+    reason: Option<&str>,
+) -> Vec<u8> {
+    let text = |text: &str| serde_json::Value::from(text).to_string();
+    let mut row = format!("{{\"LINE\":{}", place.line);
+    if place.nth > 1 {
+        row += &format!(",\"NTH\":{}", place.nth);
+    }
+    let fields = [("KEY", key), ("JOB_ID", job_id.map(JobId::as_str)), ("STATUS", Some(status)), ("REASON", reason)];
+    for (name, value) in fields {
+        if let Some(value) = value {
+            row += &format!(",\"{name}\":{}", text(value));
+        }
+    }
+    if let Some(result) = result {
+        row += &format!(",\"RESULT\":{}", result.as_str());
+    }
+    (row + "}\n").into_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crossbeam_channel::unbounded;
+    use mutirao_api::scripted::peer;
+    use std::io::{BufRead, Write};
+
+    fn place(text: &str) -> Place {
+        Place::parse(text).unwrap()
+    }
+
+    #[test]
+    fn a_row_has_the_result_byte_for_byte() {
+        let (id, result) = (JobId::new("a-1-2").unwrap(), Json::new(r#"{"z":1.50, "a":[ ]}"#).unwrap());
+        let shown = |row: Vec<u8>| String::from_utf8(row).unwrap();
+        assert_eq!(
+            shown(row(place("12"), Some(&id), Some("k\"1"), "OK", Some(&result), None)),
+            "{\"LINE\":12,\"KEY\":\"k\\\"1\",\"JOB_ID\":\"a-1-2\",\"STATUS\":\"OK\",\"RESULT\":{\"z\":1.50, \"a\":[ ]}}\n"
+        );
+        assert_eq!(
+            shown(row(place("3.2"), None, None, "REFUSED", None, Some("no"))),
+            "{\"LINE\":3,\"NTH\":2,\"STATUS\":\"REFUSED\",\"REASON\":\"no\"}\n"
+        );
+    }
+
+    #[test]
+    fn every_job_has_its_line_though_the_connection_breaks() {
+        // Each connection answers two queries and then fails.
+        let master = peer(|mut stream| {
+            for _ in 0..2 {
+                let mut question = String::new();
+                if stream.read_line(&mut question).unwrap_or(0) == 0 {
+                    return;
+                }
+                let question: serde_json::Value = serde_json::from_str(&question).unwrap();
+                let (id, job) = (&question["ID"], &question["JOB_ID"]);
+                let end = if *job == "a-1-3" { "\"NOK\",\"REASON\":\"no ink\"" } else { "\"OK\",\"RESULT\":1.0" };
+                let answer = format!(
+                    "{{\"TASK\":\"RESULT\",\"RESPONSE\":\"OK\",\"JOB_ID\":{job},\"STATUS\":{end},\"ATTEMPT\":1,\"ID\":{id}}}\n"
+                );
+                stream.get_mut().write_all(answer.as_bytes()).unwrap();
+            }
+        });
+        let (accepted, jobs) = unbounded();
+        for nth in 1..=5 {
+            let job_id = JobId::new(format!("a-1-{nth}")).unwrap();
+            accepted.send((job_id, Awaited { place: place(&nth.to_string()), key: None })).unwrap();
+        }
+        drop(accepted);
+        let mut out = Vec::new();
+        let mut print = |jobs: &[Outcome<'_, Awaited>], _| out.write_all(&rows(jobs));
+        let exchange = Exchange::patient(&master, Duration::from_secs(20));
+        let tally = results(&jobs, exchange, None, &mut print).unwrap();
+        assert_eq!(tally, Tally { ok: 4, failed: 1, unfinished: 0 });
+        let out = String::from_utf8(out).unwrap();
+        let mut lines: Vec<&str> = out.lines().collect();
+        lines.sort_unstable();
+        assert_eq!(lines.len(), 5, "{out}");
+        assert_eq!(lines[0], "{\"LINE\":1,\"JOB_ID\":\"a-1-1\",\"STATUS\":\"OK\",\"RESULT\":1.0}");
+        assert_eq!(lines[2], "{\"LINE\":3,\"JOB_ID\":\"a-1-3\",\"STATUS\":\"NOK\",\"REASON\":\"no ink\"}");
+    }
+}

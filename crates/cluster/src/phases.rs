@@ -1,0 +1,180 @@
+//! Detects the phases of a loan in the logs of the masters, whose timestamps show when they happened.
+
+use std::collections::BTreeMap;
+
+use crate::plan::NodeIndex;
+use mutirao_wire::EventKind;
+
+/// Phases of a successful loan, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Phase {
+    /// More jobs wait than the capacity allows.
+    Saturated,
+    /// The master asks a neighbour for workers.
+    Asked,
+    /// The neighbour agrees.
+    Agreed,
+    /// The neighbour redirects its workers.
+    Redirected,
+    /// A redirected worker has finished a job.
+    Working,
+    /// The queue is short again.
+    Released,
+    /// All workers are back at their own masters.
+    Home,
+}
+
+impl Phase {
+    /// All phases in order.
+    pub(super) const ALL: [Phase; 7] = [
+        Phase::Saturated,
+        Phase::Asked,
+        Phase::Agreed,
+        Phase::Redirected,
+        Phase::Working,
+        Phase::Released,
+        Phase::Home,
+    ];
+
+    /// Name of the phase in the output.
+    pub(super) fn as_str(self) -> &'static str {
+        ["saturated", "asked", "agreed", "redirected", "working there", "released", "home again"][self as usize]
+    }
+}
+
+/// First sign of each phase, in milliseconds since 1970, and the owners of the workers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct PhaseTracker {
+    seen: BTreeMap<Phase, u64>,
+    /// Owner of each worker, by the worker's id.
+    homes: BTreeMap<String, NodeIndex>,
+    /// Whether a worker was seen away from its master. Workers that were only told to go do not count as returned.
+    was_away: bool,
+}
+
+impl PhaseTracker {
+    /// Records the owner of a worker.
+    pub(super) fn belongs(&mut self, worker: &str, home: NodeIndex) {
+        self.homes.entry(worker.to_owned()).or_insert(home);
+    }
+
+    /// Whether a worker belongs to a different master. False for unknown workers.
+    pub(super) fn is_of_another(&self, worker: &str, master: NodeIndex) -> bool {
+        self.homes.get(worker).is_some_and(|home| *home != master)
+    }
+
+    /// Processes a log line of a master. Returns the phase if this is its first sign.
+    pub(super) fn line(&mut self, master: NodeIndex, text: &str, at: u64) -> Option<Phase> {
+        let word = text.split([':', ' ']).next()?;
+        let phase = match EventKind::ALL.into_iter().find(|kind| kind.as_str() == word)? {
+            EventKind::Saturated => Phase::Saturated,
+            EventKind::LoanAsked => Phase::Asked,
+            // Both masters log this event. The lender does so first.
+            EventKind::LoanAccepted if text.contains(" lent to ") => Phase::Agreed,
+            EventKind::WorkerLent => Phase::Redirected,
+            EventKind::JobEnded if worker_of(text).is_some_and(|id| self.is_of_another(id, master)) => Phase::Working,
+            EventKind::Released => Phase::Released,
+            _ => return None,
+        };
+        self.see(phase, at)
+    }
+
+    /// Records that all workers are at their own masters. Returns the phase if this is its first sign.
+    pub(super) fn all_home(&mut self, at: u64) -> Option<Phase> {
+        if self.was_away { self.see(Phase::Home, at) } else { None }
+    }
+
+    /// Records that a worker is away.
+    pub(super) fn not_home(&mut self) {
+        self.was_away = true;
+        self.seen.remove(&Phase::Home);
+    }
+
+    fn see(&mut self, phase: Phase, at: u64) -> Option<Phase> {
+        if self.seen.contains_key(&phase) {
+            return None;
+        }
+        self.seen.insert(phase, at);
+        Some(phase)
+    }
+
+    /// When a phase was first seen.
+    pub(super) fn at(&self, phase: Phase) -> Option<u64> {
+        self.seen.get(&phase).copied()
+    }
+
+    /// Milliseconds between two phases, if both were seen.
+    pub(super) fn between(&self, from: Phase, to: Phase) -> Option<u64> {
+        Some(self.at(to)?.saturating_sub(self.at(from)?))
+    }
+}
+
+/// Extracts the worker from an event about a successful job.
+fn worker_of(text: &str) -> Option<&str> {
+    let (_, rest) = text.split_once(" is OK by worker ")?;
+    rest.split([',', ' ']).next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DONE: &str = "JOB_ENDED: job 93d0b36c-1-9 (sleep.run) is OK by worker W-4, attempt 1; W-4, borrowed from m2";
+
+    #[test]
+    fn each_phase_is_seen_once_by_its_line() {
+        let mut story = PhaseTracker::default();
+        story.belongs("W-4", NodeIndex(1));
+        let lines = [
+            ("SATURATED: 111 pending, above the capacity of 12 for 0.3 s", Phase::Saturated),
+            ("LOAN_ASKED (790ef0b8): m2 is asked for 25 workers", Phase::Asked),
+            ("LOAN_ACCEPTED (93d0b36c): 2 workers lent to m1", Phase::Agreed),
+            ("WORKER_LENT (W-4): W-4 goes to m1", Phase::Redirected),
+            (DONE, Phase::Working),
+            ("RELEASED: 0 pending, below the release of 7 for 0.3 s", Phase::Released),
+        ];
+        for (at, (line, phase)) in (10..).zip(lines) {
+            assert_eq!(story.line(NodeIndex(0), line, at), Some(phase));
+            assert_eq!(story.line(NodeIndex(0), line, 99), None);
+        }
+        assert_eq!(story.all_home(19), None, "those that are told to go are still here");
+        story.not_home();
+        assert_eq!((story.all_home(20), story.all_home(21)), (Some(Phase::Home), None));
+        assert!(Phase::ALL.iter().all(|phase| story.at(*phase).is_some()));
+        assert_eq!(story.between(Phase::Saturated, Phase::Working), Some(4));
+        for other in [
+            "",
+            "LOAN_ACCEPTED (790ef0b8): m2 has promised 2 workers",
+            "WORKER_LEFT (W-4): w4: it left",
+            "it is SATURATED: no",
+            "loan message request_help to m2",
+        ] {
+            assert_eq!(PhaseTracker::default().line(NodeIndex(0), other, 1), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn only_what_workers_of_others_have_done_is_a_sign_that_they_work() {
+        let mut story = PhaseTracker::default();
+        story.belongs("W-4", NodeIndex(1));
+        story.belongs("W-4", NodeIndex(0));
+        for (master, line) in [
+            (NodeIndex(1), DONE),
+            (NodeIndex(0), "JOB_ENDED: job a (sleep.run) is OK by worker W-5, attempt 1"),
+            (NodeIndex(0), "JOB_ENDED: job a (sleep.run) is NOK by worker W-4, attempt 1"),
+            (NodeIndex(0), "JOB_ENDED: job a (sleep.run) is CANCELLED"),
+        ] {
+            assert_eq!(story.line(master, line, 1), None, "{line}");
+        }
+        assert_eq!(story.line(NodeIndex(0), DONE, 1), Some(Phase::Working));
+    }
+
+    #[test]
+    fn a_worker_that_goes_again_is_not_home_and_comes_home_again() {
+        let mut story = PhaseTracker::default();
+        story.not_home();
+        assert_eq!(story.all_home(2), Some(Phase::Home));
+        story.not_home();
+        assert_eq!((story.at(Phase::Home), story.all_home(3)), (None, Some(Phase::Home)));
+    }
+}

@@ -1,0 +1,119 @@
+//! `node webserver`: a web server on loopback that says who has answered. Each connection has a thread.
+
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, TcpStream};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, SystemTime};
+use std::{env, process, thread};
+
+use serde_json::{Map, Value, json};
+
+use mutirao_api::connection::Connection;
+use mutirao_api::waiting::pass;
+use mutirao_command::exit;
+use mutirao_command::values::Span;
+use mutirao_http::framing::{Head, Reader};
+use mutirao_http::{Delivery, Response};
+use mutirao_wire::time::Time;
+
+/// Requests since the start, and running requests. Health checks do not count.
+static REQUESTS: AtomicU64 = AtomicU64::new(0);
+static RUNNING: AtomicU64 = AtomicU64::new(0);
+/// One for each open connection.
+static THREADS: AtomicU64 = AtomicU64::new(0);
+
+/// Serves on this port of 127.0.0.1, for ever. `id` is the name in every response. Prints errors, and returns the exit code.
+pub fn demo_server(port: u16, id: Option<String>) -> u8 {
+    let id = id.unwrap_or_else(|| uuid::Uuid::new_v4().to_string()[..8].to_owned());
+    if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return exit::error(exit::USAGE, format!("--server-id {id:?}: expected ASCII without spaces"));
+    }
+    let listener = match super::listen("--port", (Ipv4Addr::LOCALHOST, port).into()) {
+        Ok(listener) => listener,
+        Err(code) => return code,
+    };
+    let url = super::url(listener.local_addr().port());
+    println!("listening on {url}");
+    let (id, url) = (&id, &url);
+    if let Err(error) = listener.socket.set_nonblocking(false) {
+        return exit::error(exit::FAILURE, error);
+    }
+    thread::scope(|scope| {
+        for stream in listener.socket.incoming() {
+            let work = |stream| move || counted(&THREADS, || serve(stream, id, url));
+            if stream.and_then(|stream| thread::Builder::new().spawn_scoped(scope, work(stream))).is_err() {
+                pass(Duration::from_millis(50));
+            }
+        }
+    });
+    exit::OK
+}
+
+fn counted<T>(gauge: &AtomicU64, work: impl FnOnce() -> T) -> T {
+    gauge.fetch_add(1, Relaxed);
+    let result = work();
+    gauge.fetch_sub(1, Relaxed);
+    result
+}
+
+fn serve(mut stream: TcpStream, id: &str, url: &str) -> io::Result<()> {
+    // Longer than the proxy keeps an idle connection, so that no request meets one that is closing.
+    let patience = Some(Duration::from_secs(300));
+    stream.set_read_timeout(patience).and(stream.set_write_timeout(patience))?;
+    let (mut reader, mut buffer, mut open) = (Reader::default(), [0; 8192], true);
+    while open && let count @ 1.. = stream.read(&mut buffer)? {
+        let (mut input, mut out) = (&buffer[..count], Vec::new());
+        while open {
+            let handle = |head: &Head<'_>, _: &[u8]| (respond(head, id, url), Delivery::of(head));
+            let (response, delivery) = match reader.read(&mut input, Time::ZERO, &mut out, handle) {
+                Ok(Some(answer)) => answer,
+                Ok(None) => break,
+                Err(violation) => (violation.into(), Delivery::default()),
+            };
+            let response = response.with("X-Server-ID", id).with("Server", &format!("mutirao-{id}"));
+            let mut response = response.with("X-Frame-Options", "SAMEORIGIN").with("X-XSS-Protection", "1; mode=block");
+            response.write(&delivery, &httpdate::fmt_http_date(SystemTime::now()), &mut out);
+            open = delivery.keep_alive;
+        }
+        stream.write_all(&out)?;
+    }
+    Ok(())
+}
+
+fn respond(head: &Head<'_>, id: &str, url: &str) -> Response {
+    match head.path {
+        "/health" => Response::json(&json!({
+            "status": "healthy", "server_id": id, "connections": RUNNING, "requests": REQUESTS, "threads": THREADS,
+        })),
+        "/cluster/stats" => Response::json(&stats(id, url)),
+        _ => counted(&RUNNING, || page(head, id)),
+    }
+}
+
+fn page(head: &Head<'_>, id: &str) -> Response {
+    let number = REQUESTS.fetch_add(1, Relaxed) + 1;
+    if !matches!(head.method, "GET" | "HEAD") {
+        let _ = writeln!(io::stdout(), "{} {}", head.method, head.path);
+    }
+    if let Some(delay) = head.query.split('&').find_map(|pair| pair.strip_prefix("delay=")) {
+        match Span::within(Duration::ZERO, Duration::from_secs(60), "at most 60 s")(delay) {
+            Ok(delay) => pass(delay.0),
+            Err(why) => return Response::refusal(400, format!("delay: {why}")),
+        }
+    }
+    let text = format!("Hello from {id} (process {}, request {number})\n", process::id());
+    Response::new("text/plain; charset=utf-8", text.into_bytes())
+}
+
+/// Asks the servers in `CLUSTER_NODES` for their counters.
+fn stats(id: &str, url: &str) -> Value {
+    let nodes = env::var("CLUSTER_NODES").ok().and_then(|list| serde_json::from_str::<Vec<String>>(&list).ok());
+    let ask = |url: String| {
+        let address = url.strip_prefix("http://")?.parse().ok()?;
+        let health: Value = Connection::new(address, Duration::from_secs(2)).get("/health").ok()?;
+        Some((url, json!({"connections": health["connections"], "requests": health["requests"]})))
+    };
+    let stats: Map<String, Value> = nodes.into_iter().flatten().chain([url.to_owned()]).filter_map(ask).collect();
+    let algorithm = env::var("LOAD_BALANCING_ALGORITHM").unwrap_or_else(|_| "round_robin".to_owned());
+    json!({"server_id": id, "algorithm": algorithm, "active_nodes": Vec::from_iter(stats.keys()), "stats": stats})
+}

@@ -1,0 +1,188 @@
+//! Keeps one server or the proxy running: starts it, checks its health, and replaces it after a growing pause.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{Ipv4Addr, TcpStream};
+use std::process::{ChildStdin, Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, bounded};
+
+use super::WebOptions;
+use super::output::{Label, Output};
+use crate::{merge::LogLine, seconds};
+use mutirao_api::connection::is_timeout;
+use mutirao_api::waiting::pass;
+use mutirao_net::Listener;
+use mutirao_proxy::checker::exchange;
+use mutirao_service::tree::Tree;
+use mutirao_wire::text::one_line;
+
+/// Failed checks in a row after which a process is replaced.
+const MAX_MISSES: u32 = 3;
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+/// Also the age from which a healthy process counts as stable.
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// Longer lines of output are split.
+const MAX_LINE_BYTES: u64 = 8192;
+
+pub(super) struct Member<'a> {
+    options: &'a WebOptions,
+    label: Label,
+    pub(super) port: u16,
+    /// Starts the guard.
+    command: Command,
+    process: Option<Process>,
+    /// When to start the next process.
+    due: Option<Instant>,
+    pause: Duration,
+    /// Whether a failed process is replaced. Not so until one has been healthy.
+    proven: bool,
+    /// The last failure since [`Member::start`], as a sentence.
+    pub(super) failure: Option<String>,
+}
+
+/// A guard with its program. Dropping it kills both.
+struct Process {
+    _tree: Tree,
+    input: Option<ChildStdin>,
+    /// How it ended.
+    ended: Receiver<String>,
+    checks: Receiver<io::Result<()>>,
+    started: Instant,
+    /// Failed checks since the last good one; `None` before the first good one.
+    misses: Option<u32>,
+    /// When it was asked to end.
+    stopping: Option<Instant>,
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        self.input = None;
+        let _ = self.ended.recv_timeout(Duration::from_secs(2));
+    }
+}
+
+impl<'a> Member<'a> {
+    pub(super) fn new(options: &'a WebOptions, label: Label, port: u16, command: Command) -> Member<'a> {
+        let pause = FIRST_PAUSE;
+        Member { options, label, port, command, process: None, due: None, pause, proven: false, failure: None }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.label.1
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.process.is_some()
+    }
+
+    pub(super) fn is_healthy(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| process.misses == Some(0))
+    }
+
+    /// Has the next tick start a process, unless one runs.
+    pub(super) fn start(&mut self) {
+        (self.due, self.pause, self.failure) = (Some(Instant::now()), FIRST_PAUSE, None);
+    }
+
+    /// Asks the process to end. It is killed after `--grace`.
+    pub(super) fn stop(&mut self) {
+        self.due = None;
+        if let Some(Process { input: Some(input), stopping: stopping @ None, .. }) = &mut self.process {
+            *stopping = Some(Instant::now());
+            let _ = input.write_all(b"\n");
+        }
+    }
+
+    pub(super) fn tick(&mut self, now: Instant, output: &Output) {
+        let Err(why) = self.advance(now, output) else { return };
+        let text = format!("{} {why}", self.name());
+        if self.process.take().is_some_and(|process| process.stopping.is_some()) {
+            return output.say(text);
+        }
+        self.due = self.proven.then_some(now + self.pause);
+        if self.proven {
+            output.say(format!("{text}; starting it again in {}", seconds(self.pause)));
+        }
+        (self.pause, self.failure) = ((self.pause * 2).min(LONGEST_PAUSE), Some(text));
+    }
+
+    /// The error says why the process is gone or has to go.
+    fn advance(&mut self, now: Instant, output: &Output) -> Result<(), String> {
+        let Some(process) = &mut self.process else {
+            if self.due.is_some_and(|due| due <= now) {
+                self.process = Some(self.spawn(output.clone()).map_err(|error| format!("cannot start: {error}"))?);
+            }
+            return Ok(());
+        };
+        let (WebOptions { grace, start_timeout, .. }, age) = (self.options, now - process.started);
+        match (process.ended.try_recv(), process.stopping) {
+            (Ok(how), None) => return Err(how),
+            (Ok(_), Some(_)) => return Err("stopped".to_owned()),
+            (_, Some(since)) if now - since > grace.0 => return Err(format!("was killed after --grace {grace}")),
+            (_, Some(_)) => return Ok(()),
+            _ => {}
+        }
+        match (process.checks.try_recv(), process.misses) {
+            (Ok(Ok(())), before) => {
+                if before.is_none() {
+                    output.say(format!("{} is healthy at {}", self.label.1, super::url(self.port)));
+                }
+                (process.misses, self.proven) = (Some(0), true);
+                self.pause = if age > LONGEST_PAUSE { FIRST_PAUSE } else { self.pause };
+            }
+            (Ok(Err(_)), Some(misses)) if misses + 1 < MAX_MISSES => process.misses = Some(misses + 1),
+            (Ok(Err(why)), Some(_)) => return Err(format!("failed {MAX_MISSES} health checks: {why}")),
+            (Ok(Err(why)), None) if age > start_timeout.0 => {
+                return Err(format!("is not healthy after --start-timeout {start_timeout}: {why}"));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn spawn(&mut self, output: Output) -> io::Result<Process> {
+        // Otherwise another program could pass the health checks in its place.
+        Listener::bind((Ipv4Addr::LOCALHOST, self.port).into()).map_err(io::Error::other)?;
+        let mut tree = Tree::spawn(self.command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()))?;
+        let (input, lines, status) = tree.pipes();
+        let (lines, status) = lines.zip(status).expect("both are piped");
+        let ((end, ended), (report, checks), label) = (bounded(1), bounded(0), self.label.clone());
+        let is_proxy = self.port == self.options.proxy_port;
+        thread::Builder::new().spawn(move || {
+            let (mut lines, mut line, mut last) = (BufReader::new(lines), Vec::new(), None);
+            while matches!(lines.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line), Ok(1..)) {
+                let text = one_line(String::from_utf8_lossy(&line).trim_end());
+                // The first line is that of the guard.
+                last = Some(last.map_or_else(String::new, |_| format!(" after printing \"{text}\"")));
+                output.print(Some(label.clone()), if is_proxy { LogLine::parse(&text).text } else { text });
+                line.clear();
+            }
+            let how = io::read_to_string(status).ok().filter(|how| !how.is_empty());
+            end.send(format!("ended ({}){}", how.as_deref().unwrap_or("killed"), last.unwrap_or_default()))
+        })?;
+        let path = if is_proxy { "/proxy/status" } else { &self.options.health_path }.to_owned();
+        let (port, interval, timeout) = (self.port, self.options.health_interval.0, self.options.health_timeout.0);
+        thread::Builder::new().spawn(move || {
+            let mut pause = Duration::from_millis(100);
+            while report.send(check(port, &path, timeout).inspect(|()| pause = interval)).is_ok() {
+                pass(pause);
+            }
+        })?;
+        Ok(Process { _tree: tree, input, ended, checks, started: Instant::now(), misses: None, stopping: None })
+    }
+}
+
+/// Judges a server as the proxy does: it need not have `/health`, but must have any other chosen path.
+fn check(port: u16, path: &str, timeout: Duration) -> io::Result<()> {
+    let request = format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nConnection: close\r\n\r\n");
+    let socket = TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, port).into(), timeout);
+    let why = match socket.and_then(|socket| exchange(&socket, &socket, &request, Instant::now() + timeout)) {
+        Ok((status, _)) if status < 400 || (status < 500 && path == "/health") => return Ok(()),
+        Ok((status, _)) => format!("status {status}"),
+        Err(error) if is_timeout(&error) => format!("no answer within {}", seconds(timeout)),
+        Err(error) => error.to_string(),
+    };
+    Err(io::Error::other(format!("GET {}{path}: {why}", super::url(port))))
+}

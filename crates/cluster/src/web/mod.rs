@@ -1,0 +1,119 @@
+//! `node cluster --nodes`: web servers and `node proxy` in front of them, run as a unit. `docs/web-cluster.md`
+//! describes it for users. This file turns the options into the commands of the members.
+
+mod demo_server;
+mod guard;
+mod member;
+mod output;
+mod supervision;
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::RangeInclusive;
+use std::process::Command;
+use std::{env, io};
+
+use super::child::{program, remove_node_variables};
+use mutirao_command::exit;
+use mutirao_command::values::Span;
+use mutirao_net::{BindError, Listener};
+pub use {demo_server::demo_server, guard::guard};
+use {member::Member, output::Output, supervision::Halt};
+
+/// The servers and their proxy.
+#[derive(Debug)]
+pub struct WebOptions {
+    /// Number of web servers, from 1.
+    pub nodes: u16,
+    /// Port of the first server; the others use the following ones.
+    pub base_port: u16,
+    /// Port of the proxy.
+    pub proxy_port: u16,
+    /// Let the proxy listen on 0.0.0.0 instead of 127.0.0.1.
+    pub public: bool,
+    /// How the proxy chooses a server, as `node proxy --algorithm` names it.
+    pub algorithm: String,
+    /// Keep each client with one server, by a cookie.
+    pub sticky_sessions: bool,
+    /// Shell command of a server, which must listen on $PORT. `None`: a demo server.
+    pub command: Option<String>,
+    /// Path for health checks.
+    pub health_path: String,
+    /// Time between health checks; a server that fails three in a row is replaced.
+    pub health_interval: Span,
+    /// Time limit of a health check.
+    pub health_timeout: Span,
+    /// Time for a new server to become healthy.
+    pub start_timeout: Span,
+    /// Time for running requests to finish, and then for a server to end.
+    pub grace: Span,
+}
+
+fn url(port: u16) -> String {
+    format!("http://127.0.0.1:{port}")
+}
+
+/// Binds the port that an option names. Otherwise prints the error and returns the exit code.
+fn listen(option: &str, address: SocketAddr) -> Result<Listener, u8> {
+    Listener::bind(address).map_err(|error| match error {
+        BindError::Taken(_) => exit::error(exit::PORT_TAKEN, format!("{address} is in use; choose another {option}")),
+        error => exit::error(exit::FAILURE, format!("{option}: {error}")),
+    })
+}
+
+impl WebOptions {
+    /// Runs the cluster. Either way the result is the exit code, and errors have been printed.
+    pub fn run(&self) -> Result<u8, u8> {
+        let WebOptions { nodes, base_port, proxy_port, .. } = self;
+        if base_port.checked_add(nodes - 1).is_none() {
+            return Err(exit::error(exit::USAGE, format!("--base-port {base_port}: too high for {nodes} servers")));
+        } else if self.ports().contains(proxy_port) {
+            return Err(exit::error(exit::USAGE, format!("--proxy-port {proxy_port}: a server needs this port")));
+        }
+        listen("--proxy-port", (self.host(), *proxy_port).into())?;
+        self.ports().try_for_each(|port| listen("--base-port", (Ipv4Addr::LOCALHOST, port).into()).map(drop))?;
+        let output = Output::start().map_err(|error| exit::error(exit::FAILURE, error))?;
+        let ended = supervision::run(self, &output);
+        output.finish();
+        ended.map_err(|halt| match halt {
+            Halt::Interrupted => exit::INTERRUPTED,
+            Halt::Failed(why) => exit::error(exit::FAILURE, format!("{why}; nothing is left running")),
+        })
+    }
+
+    fn ports(&self) -> RangeInclusive<u16> {
+        self.base_port..=self.base_port + (self.nodes - 1)
+    }
+
+    fn host(&self) -> Ipv4Addr {
+        if self.public { Ipv4Addr::UNSPECIFIED } else { Ipv4Addr::LOCALHOST }
+    }
+
+    fn proxy(&self) -> io::Result<Member<'_>> {
+        let mut command = Command::new(program()?);
+        command.arg(guard::WORD).arg(program()?).arg("proxy").args(self.sticky_sessions.then_some("--sticky-sessions"));
+        command.args(["--host", &self.host().to_string(), "--port", &self.proxy_port.to_string()]);
+        command.args(["--backends", &Vec::from_iter(self.ports().map(url)).join(",")]);
+        command.args(["--algorithm", &self.algorithm, "--health-path", &self.health_path]);
+        for (option, time) in [("-i", self.health_interval), ("-t", self.health_timeout), ("--grace", self.grace)] {
+            command.args([option, &time.0.as_secs_f64().to_string()]);
+        }
+        remove_node_variables(&mut command);
+        Ok(Member::new(self, (0, "proxy".to_owned()), self.proxy_port, command))
+    }
+
+    fn server(&self, number: usize, port: u16) -> io::Result<Member<'_>> {
+        let (mut command, name) = (Command::new(program()?), format!("server-{number}"));
+        command.arg(guard::WORD);
+        match &self.command {
+            Some(line) => command.args(if cfg!(windows) { ["cmd", "/C"] } else { ["sh", "-c"] }).arg(line),
+            None => command.arg(program()?).arg("webserver"),
+        };
+        command.env("PORT", port.to_string()).env("SERVER_ID", &name).env("CLUSTER_MODE", "true");
+        command.env("CLUSTER_NODES", serde_json::Value::from_iter(self.ports().map(url)).to_string());
+        command.env("LOAD_BALANCING_ALGORITHM", &self.algorithm);
+        // Python holds back output to a pipe unless it is told not to.
+        let defaults = [("HEALTH_CHECK_INTERVAL", "30"), ("HEALTH_CHECK_TIMEOUT", "5"), ("PYTHONUNBUFFERED", "1")];
+        command.envs(defaults.into_iter().filter(|(name, _)| env::var_os(name).is_none()));
+        Ok(Member::new(self, (number, name), port, command))
+    }
+}

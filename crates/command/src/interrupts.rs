@@ -1,0 +1,25 @@
+//! Ctrl-C and other requests to end, for commands that still have something to do when they are told to.
+
+use std::io;
+
+use crossbeam_channel::{Receiver, bounded};
+
+/// Receives Ctrl-C and SIGTERM from now on, with `hangup` also SIGHUP. Signals that were ignored at the start, for example
+/// in background jobs of a script, stay ignored.
+pub fn interrupts(hangup: bool) -> io::Result<Receiver<()>> {
+    let (tell, told) = bounded(8);
+    #[cfg(unix)]
+    {
+        use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+        let wanted = [SIGINT, SIGTERM].into_iter().filter(|signal| !mutirao_net::is_ignored(*signal));
+        let mut signals = signal_hook::iterator::Signals::new(wanted.chain(hangup.then_some(SIGHUP)))?;
+        let hear = move || signals.forever().all(|_| tell.send(()).is_ok());
+        std::thread::Builder::new().name("signals".to_owned()).spawn(hear)?;
+    }
+    #[cfg(not(unix))]
+    {
+        let _ = hangup;
+        ctrlc::set_handler(move || drop(tell.try_send(()))).map_err(io::Error::other)?;
+    }
+    Ok(told)
+}

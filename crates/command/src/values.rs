@@ -1,0 +1,569 @@
+//! Types for option values such as durations, percentages, peers and hosts. Each can be read from the command line and
+//! from TOML.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+use std::str::FromStr;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde::de::value::SeqAccessDeserializer;
+use serde::de::{self, Deserializer, Unexpected, Visitor};
+
+use mutirao_net::DISCOVERY_PORT;
+use mutirao_wire::{Address, Dialect, Durability, Host, MAX_NAME_BYTES, Permille, is_valid_name};
+
+/// Longest duration that an option accepts. A longer one is probably a typing error.
+const MAX_SECONDS: f64 = 366.0 * 86_400.0;
+
+/// A duration: `2`, `2.5` (seconds), `500ms`, `2s`, `1m` or `1h`; in TOML also a plain number of seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Span(pub Duration);
+
+impl FromStr for Span {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Span, String> {
+        let expected = || "expected seconds such as 2 or 0.5, or a number with ms, s, m or h such as 500ms".to_owned();
+        let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+        let (number, unit) = text.split_at(digits);
+        let factor = match unit {
+            "ms" => 0.001,
+            "" | "s" => 1.0,
+            "m" => 60.0,
+            "h" => 3600.0,
+            _ => return Err(expected()),
+        };
+        let number: f64 = number.parse().map_err(|_| expected())?;
+        Span::from_seconds(number * factor)
+    }
+}
+
+impl Span {
+    /// A parser for durations within these limits, which `expected` describes.
+    pub fn within(
+        least: Duration,
+        most: Duration,
+        expected: &'static str,
+    ) -> impl Fn(&str) -> Result<Span, String> + Clone {
+        move |text| {
+            let span: Span = text.parse()?;
+            if (least..=most).contains(&span.0) { Ok(span) } else { Err(format!("{span}: expected {expected}")) }
+        }
+    }
+
+    fn from_seconds(seconds: f64) -> Result<Span, String> {
+        if !(0.0..=MAX_SECONDS).contains(&seconds) {
+            return Err("expected a duration from 0 to one year".to_owned());
+        }
+        // The core counts whole microseconds.
+        Ok(Span(Duration::from_micros((seconds * 1e6).round() as u64)))
+    }
+}
+
+impl fmt::Display for Span {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} s", self.0.as_secs_f64())
+    }
+}
+
+/// A percentage from 0 to 100, rounded to one decimal: `70`, `62.5`, `70%`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Percent(pub Permille);
+
+impl FromStr for Percent {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Percent, String> {
+        let plain = text.strip_suffix('%').unwrap_or(text).trim_end();
+        plain.parse().map_err(|_| Percent::EXPECTED.to_owned()).and_then(Percent::from_number)
+    }
+}
+
+impl Percent {
+    const EXPECTED: &str = "expected a percentage from 0 to 100, such as 70 or 62.5%";
+
+    fn from_number(percent: f64) -> Result<Percent, String> {
+        if !(0.0..=100.0).contains(&percent) {
+            return Err(Percent::EXPECTED.to_owned());
+        }
+        Ok(Percent(Permille::new((percent * 10.0).round() as u64)))
+    }
+}
+
+/// Parses an address that this node is to call.
+fn callable(text: &str) -> Result<Address, String> {
+    let address = text.parse::<Address>().map_err(|error| error.to_string())?;
+    if address.is_wildcard() {
+        return Err(format!("`{address}` is only for listening and cannot be called; expected the address of a host"));
+    }
+    Ok(address)
+}
+
+/// A peer of `--peer`: `HOST:PORT`, optionally followed by `,dialect=NAME` and `,workers=PORT`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// Address to call.
+    pub address: Address,
+    /// Protocol of the peer, if the operator named it.
+    pub dialect: Option<Dialect>,
+    /// Whether the operator named generation 2026/2, which is not translated like the dialects.
+    pub speaks_course: bool,
+    /// Port on which the peer serves workers, if it is a separate one. 1 to 65535.
+    pub workers: Option<u16>,
+}
+
+impl Peer {
+    /// A peer of which only the address is known.
+    pub fn at(address: Address) -> Peer {
+        Peer { address, dialect: None, speaks_course: false, workers: None }
+    }
+}
+
+impl FromStr for Peer {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Peer, String> {
+        let mut parts = text.split(',');
+        let address = callable(parts.next().unwrap_or_default())?;
+        let names = || Dialect::ALL.map(Dialect::as_str).join(", ");
+        let mut peer = Peer::at(address);
+        for hint in parts {
+            let twice = match hint.split_once('=') {
+                Some(("dialect", "2026-2")) => std::mem::replace(&mut peer.speaks_course, true),
+                Some(("dialect", name)) => {
+                    let dialect = Dialect::parse(name)
+                        .ok_or_else(|| format!("unknown dialect `{name}`; expected one of {}, 2026-2", names()))?;
+                    peer.dialect.replace(dialect).is_some()
+                }
+                Some(("workers", port)) => {
+                    let number = port.parse().ok().filter(|port| *port != 0);
+                    let number = number.ok_or_else(|| format!("workers=`{port}`: expected a port, 1 to 65535"))?;
+                    peer.workers.replace(number).is_some()
+                }
+                _ => return Err(format!("`,{hint}` is unknown; expected ,dialect=NAME or ,workers=PORT")),
+            };
+            if twice || peer.speaks_course && peer.dialect.is_some() {
+                return Err(format!("`,{hint}`: given twice; expected once"));
+            }
+        }
+        Ok(peer)
+    }
+}
+
+/// Peers in one option value: one, several separated by spaces or commas (`NODE_PEER`), or none.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct Peers(pub Vec<Peer>);
+
+impl FromStr for Peers {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Peers, String> {
+        let mut peers: Vec<String> = Vec::new();
+        for word in text.split_whitespace() {
+            for (at, part) in word.split(',').enumerate() {
+                // A part that is an address starts another peer. Any other part is a hint for the peer before it.
+                match peers.last_mut() {
+                    Some(peer) if at > 0 && part.parse::<Address>().is_err() => *peer += &format!(",{part}"),
+                    _ => peers.push(part.to_owned()),
+                }
+            }
+        }
+        peers.iter().map(|peer| peer.trim_end_matches(',').parse()).collect::<Result<_, _>>().map(Peers)
+    }
+}
+
+/// Address to listen on: an IP address, or `localhost`, which is 127.0.0.1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BindHost(pub IpAddr);
+
+impl FromStr for BindHost {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<BindHost, String> {
+        if text.eq_ignore_ascii_case("localhost") {
+            return Ok(BindHost(IpAddr::V4(Ipv4Addr::LOCALHOST)));
+        }
+        match text.parse() {
+            Ok(Host::Ip(ip)) => Ok(BindHost(ip)),
+            _ => Err("expected an IP address of this machine, such as 127.0.0.1 or ::1, or localhost".to_owned()),
+        }
+    }
+}
+
+/// Address that other nodes are told to call: `HOST` or `HOST:PORT`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Advertise {
+    /// The host.
+    pub host: Host,
+    /// The port; `None` for the port that the node listens on.
+    pub port: Option<u16>,
+}
+
+impl FromStr for Advertise {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Advertise, String> {
+        let (host, port) = match (text.parse::<Address>(), text.parse::<Host>()) {
+            (Ok(address), _) => (address.host, Some(address.port)),
+            (Err(_), Ok(host)) => (host, None),
+            (Err(_), Err(_)) => {
+                return Err("expected HOST or HOST:PORT, such as node-a.lab or 192.168.1.7:9101".to_owned());
+            }
+        };
+        if matches!(host, Host::Ip(ip) if ip.is_unspecified()) {
+            return Err(format!("{host} is only for listening and cannot be called; expected the address of a host"));
+        }
+        Ok(Advertise { host, port })
+    }
+}
+
+/// `--supervisor`: `HOST:PORT`, `tcp://HOST:PORT`, `tls://HOST:PORT` or `http://HOST:PORT[/PATH]`. Port 443 without a
+/// scheme means TLS.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Supervisor {
+    /// Address to call.
+    pub address: Address,
+    /// Whether to use TLS.
+    pub tls: bool,
+    /// The path for HTTP.
+    pub path: Option<String>,
+}
+
+impl FromStr for Supervisor {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Supervisor, String> {
+        let (said, address) = match text.split_once("://") {
+            None => (None, text),
+            Some(("http", rest)) => {
+                let (address, path) = rest.split_once('/').unwrap_or((rest, ""));
+                if !path.bytes().all(|byte| byte.is_ascii_graphic()) {
+                    return Err("the path has blanks or special characters; write them as %XX".to_owned());
+                }
+                return Ok(Supervisor { address: callable(address)?, tls: false, path: Some(format!("/{path}")) });
+            }
+            Some(("tcp", address)) => (Some(false), address),
+            Some(("tls", address)) => (Some(true), address),
+            Some((scheme, _)) => {
+                return Err(format!(
+                    "`{scheme}://` is unknown; expected HOST:PORT, tcp://HOST:PORT, tls://HOST:PORT or http://HOST:PORT"
+                ));
+            }
+        };
+        let address = callable(address)?;
+        let tls = said.unwrap_or(address.port == 443);
+        Ok(Supervisor { address, tls, path: None })
+    }
+}
+
+/// `--collector`: `HOST:PORT`, or `none`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Collector(pub Option<Address>);
+
+impl FromStr for Collector {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Collector, String> {
+        (text != "none").then(|| callable(text)).transpose().map(Collector)
+    }
+}
+
+/// A team of the course, such as `grupo_07`. Its number alone is read, too.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupLabel(pub String);
+
+impl FromStr for GroupLabel {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<GroupLabel, &'static str> {
+        let number = text.strip_prefix("grupo_").unwrap_or(text);
+        let is_valid = (1..=4).contains(&number.len()) && number.bytes().all(|byte| byte.is_ascii_digit());
+        is_valid.then(|| GroupLabel(format!("grupo_{number:0>2}"))).ok_or("expected a group such as grupo_07 or 7")
+    }
+}
+
+/// Name of a node or a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Label(pub String);
+
+impl FromStr for Label {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Label, String> {
+        if !is_valid_name(text) {
+            return Err(format!("expected 1 to {MAX_NAME_BYTES} bytes without control characters"));
+        }
+        Ok(Label(text.to_owned()))
+    }
+}
+
+/// A number of bytes: `65536`, or with a unit K, M, G or T in powers of 1024: `512M`, `2G`, `1.5GiB`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bytes(pub u64);
+
+impl FromStr for Bytes {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Bytes, String> {
+        let expected = || "expected bytes such as 1048576, or a number with K, M, G or T such as 512M or 2G".to_owned();
+        let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+        let (number, unit) = text.split_at(digits);
+        let unit = unit.to_ascii_uppercase();
+        let shift = match unit.strip_suffix("IB").or(unit.strip_suffix('B')).unwrap_or(&unit) {
+            "" => 0,
+            "K" => 10,
+            "M" => 20,
+            "G" => 30,
+            "T" => 40,
+            _ => return Err(expected()),
+        };
+        // Whole numbers are exact; fractions may be rounded to a byte.
+        if let Ok(number) = number.parse::<u64>() {
+            return number.checked_mul(1 << shift).map(Bytes).ok_or_else(expected);
+        }
+        let number: f64 = number.parse().map_err(|_| expected())?;
+        Bytes::from_number(number * f64::from(1_u32 << (shift / 2)).powi(2))
+    }
+}
+
+impl Bytes {
+    fn from_number(number: f64) -> Result<Bytes, String> {
+        if (0.0..9e15).contains(&number) {
+            Ok(Bytes(number.round() as u64))
+        } else {
+            Err("expected a number of bytes from 0 to 9 million GB".to_owned())
+        }
+    }
+}
+
+/// `--durability`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Durable(pub Durability);
+
+impl FromStr for Durable {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Durable, &'static str> {
+        Durability::parse(text).map(Durable).ok_or("expected fsync, os or memory")
+    }
+}
+
+/// `--discovery`: a UDP port, or whether discovery is on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Discovery(pub Option<u16>);
+
+impl FromStr for Discovery {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Discovery, &'static str> {
+        match text.to_ascii_lowercase().as_str() {
+            "true" | "yes" | "on" => Ok(Discovery(Some(DISCOVERY_PORT))),
+            "false" | "no" | "off" => Ok(Discovery(None)),
+            port => match port.parse() {
+                Ok(port @ 1..) => Ok(Discovery(Some(port))),
+                _ => Err("expected a UDP port from 1 to 65535, true or false"),
+            },
+        }
+    }
+}
+
+/// Error text for a bad port.
+const PORT: &str = "expected a port from 0 to 65535, such as 9101";
+
+/// Parses a port from the command line.
+pub fn parse_port(text: &str) -> Result<u16, &'static str> {
+    text.parse().map_err(|_| PORT)
+}
+
+/// Parses a number of jobs.
+pub fn parse_jobs(text: &str) -> Result<u64, &'static str> {
+    text.parse().map_err(|_| "expected a whole number of jobs, such as 100")
+}
+
+/// Parses a whole number.
+pub fn parse_count(text: &str) -> Result<u32, &'static str> {
+    text.parse().map_err(|_| "expected a whole number, such as 4")
+}
+
+/// Reads a port from TOML.
+pub fn port<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u16>, D::Error> {
+    let number = i64::deserialize(deserializer)?;
+    let port = u16::try_from(number).map_err(|_| de::Error::custom(PORT))?;
+    Ok(Some(port))
+}
+
+/// Reads the peers from TOML: one string, or a list of strings.
+pub fn peers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Peers>>, D::Error> {
+    struct Read;
+    impl<'de> Visitor<'de> for Read {
+        type Value = Vec<Peers>;
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a peer such as \"127.0.0.1:9102\", or a list of them")
+        }
+        fn visit_str<E: de::Error>(self, text: &str) -> Result<Vec<Peers>, E> {
+            text.parse().map(|peers| vec![peers]).map_err(E::custom)
+        }
+        fn visit_seq<A: de::SeqAccess<'de>>(self, list: A) -> Result<Vec<Peers>, A::Error> {
+            Vec::deserialize(SeqAccessDeserializer::new(list))
+        }
+    }
+    deserializer.deserialize_any(Read).map(Some)
+}
+
+/// Implements `Deserialize` for values that are strings in TOML.
+macro_rules! from_toml_string {
+    ($($kind:ident),*) => {$(
+        impl<'de> Deserialize<'de> for $kind {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<$kind, D::Error> {
+                String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
+            }
+        }
+    )*};
+}
+from_toml_string!(BindHost, Advertise, Label, Peers, Durable, Supervisor, Collector);
+
+/// A plain value in TOML.
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "a string, a number, true or false")]
+enum Plain {
+    Flag(bool),
+    Number(f64),
+    Text(String),
+}
+
+/// Implements `Deserialize` for values that are strings in TOML, or else numbers or flags.
+macro_rules! from_toml_value {
+    ($kind:ident, $what:literal, $from_number:expr, $from_flag:expr) => {
+        impl<'de> Deserialize<'de> for $kind {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<$kind, D::Error> {
+                match Plain::deserialize(deserializer)? {
+                    Plain::Text(text) => text.parse().map_err(de::Error::custom),
+                    Plain::Number(number) => $from_number(number).map_err(de::Error::custom),
+                    Plain::Flag(flag) => {
+                        $from_flag(flag).ok_or_else(|| de::Error::invalid_type(Unexpected::Bool(flag), &$what))
+                    }
+                }
+            }
+        }
+    };
+}
+from_toml_value!(Span, "seconds, or a string such as \"500ms\"", Span::from_seconds, |_| None);
+from_toml_value!(GroupLabel, "a group", |number: f64| number.to_string().parse::<GroupLabel>(), |_| None);
+from_toml_value!(Bytes, "bytes, or a string such as \"512M\"", Bytes::from_number, |_| None);
+from_toml_value!(Percent, "a percentage from 0 to 100", Percent::from_number, |_| None);
+from_toml_value!(
+    Discovery,
+    "a UDP port, true or false",
+    |port: f64| port.to_string().parse::<Discovery>(),
+    |on: bool| Some(Discovery(on.then_some(DISCOVERY_PORT)))
+);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_seconds_unless_a_unit_says_otherwise() {
+        let micros = |text: &str| text.parse::<Span>().unwrap().0.as_micros();
+        assert_eq!(micros("2"), 2_000_000);
+        assert_eq!(micros("0.5"), 500_000);
+        assert_eq!(micros("500ms"), 500_000);
+        assert_eq!(micros("2s"), 2_000_000);
+        assert_eq!(micros("1.5m"), 90_000_000);
+        assert_eq!(micros("1h"), 3_600_000_000);
+        assert_eq!(micros("0"), 0);
+        for text in ["", "s", "-1", "+1", "1e3", "1 s", "2 days", "1.2.3", "nan", "inf", "9999999h", "1S"] {
+            assert!(text.parse::<Span>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn bytes_are_powers_of_1024() {
+        let bytes = |text: &str| text.parse::<Bytes>().map(|bytes| bytes.0);
+        assert_eq!(bytes("65536"), Ok(65_536));
+        assert_eq!(bytes("512M"), Ok(512 << 20));
+        assert_eq!(bytes("2g"), Ok(2 << 30));
+        assert_eq!(bytes("1.5GiB"), Ok(3 << 29));
+        assert_eq!(bytes("0.5K"), Ok(512));
+        assert_eq!(bytes("1.5M"), Ok(3 << 19));
+        assert_eq!(bytes("1TB"), Ok(1 << 40));
+        for text in ["", "M", "-1", "1X", "1 G", "99999999999999999999", "18446744073709551615K", "1.2.3"] {
+            assert!(bytes(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn discovery_is_a_port_or_a_word() {
+        let port = |text: &str| text.parse::<Discovery>().map(|discovery| discovery.0);
+        assert_eq!((port("true"), port("OFF"), port("6000")), (Ok(Some(5000)), Ok(None), Ok(Some(6000))));
+        assert!(port("0").is_err() && port("65536").is_err() && port("").is_err());
+    }
+
+    #[test]
+    fn percentages_have_one_decimal() {
+        assert_eq!("70".parse(), Ok(Percent(Permille::new(700))));
+        assert_eq!("62.5%".parse(), Ok(Percent(Permille::new(625))));
+        assert_eq!("0".parse(), Ok(Percent(Permille::new(0))));
+        for text in ["", "-1", "100.1", "x", "NaN"] {
+            assert!(text.parse::<Percent>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn peers_are_addresses_with_an_optional_dialect() {
+        let peer: Peer = "localhost:9102,dialect=2025-2".parse().unwrap();
+        assert_eq!((peer.address.to_string().as_str(), peer.dialect), ("localhost:9102", Some(Dialect::Gen2025_2)));
+        assert_eq!("[::1]:9102".parse::<Peer>().unwrap().dialect, None);
+        let error = |text: &str| text.parse::<Peer>().unwrap_err();
+        assert!(error("localhost").contains("has no port"));
+        assert!(error("a:1,dialect=latin").contains("native, seed, 2025-2, 2026-1"));
+        assert!(error("a:1,tongue=seed").contains("expected ,dialect=NAME or ,workers=PORT"));
+        let peer: Peer = "lab:9101,workers=9102,dialect=2025-2".parse().unwrap();
+        assert_eq!((peer.dialect, peer.workers), (Some(Dialect::Gen2025_2), Some(9102)));
+        assert!(error("a:1,workers=0").contains("1 to 65535") && error("a:1,workers=x").contains("1 to 65535"));
+        assert!(error("a:1,workers=5,workers=6").contains("expected once"));
+        assert!(error("0.0.0.0:9102").contains("cannot be called"));
+        assert_eq!(" a:1  b:2 ".parse::<Peers>().unwrap().0.len(), 2);
+        assert_eq!("".parse::<Peers>().unwrap().0.len(), 0);
+        let several: Peers = "a:1,b:2,dialect=seed, c:3,workers=4,d:5,".parse().unwrap();
+        let shown = several.0.iter().map(|peer| (peer.address.to_string(), peer.dialect.is_some(), peer.workers));
+        let peer = |address: &str, dialect, workers| (address.to_owned(), dialect, workers);
+        let expected =
+            [peer("a:1", false, None), peer("b:2", true, None), peer("c:3", false, Some(4)), peer("d:5", false, None)];
+        assert!(shown.eq(expected));
+        assert!("a:1,b".parse::<Peers>().unwrap_err().contains("`,b` is unknown"));
+    }
+
+    #[test]
+    fn a_supervisor_is_called_over_tls_where_its_port_or_its_scheme_says_so() {
+        let read = |text: &str| text.parse::<Supervisor>().map(|it| (it.address.to_string(), it.tls));
+        assert_eq!(read("lab:8000"), Ok(("lab:8000".to_owned(), false)));
+        assert_eq!(read("lab:443"), Ok(("lab:443".to_owned(), true)));
+        assert_eq!(read("tcp://lab:443"), Ok(("lab:443".to_owned(), false)));
+        assert_eq!(read("tls://[::1]:8443"), Ok(("[::1]:8443".to_owned(), true)));
+        assert!(read("https://lab:443").unwrap_err().contains("tls://HOST:PORT"));
+        assert!(read("lab").unwrap_err().contains("has no port"));
+        assert!(read("tls://0.0.0.0:443").unwrap_err().contains("cannot be called"));
+        assert!(read("").is_err() && read("tls://").is_err());
+    }
+
+    #[test]
+    fn hosts_to_listen_on_are_numbers_or_localhost() {
+        let ip = |text: &str| text.parse::<BindHost>().unwrap().0.to_string();
+        assert_eq!(ip("localhost"), "127.0.0.1");
+        assert_eq!(ip("::1"), "::1");
+        assert_eq!(ip("[::1]"), "::1");
+        assert!("node-a.lab".parse::<BindHost>().unwrap_err().contains("or localhost"));
+    }
+
+    #[test]
+    fn an_advertised_host_may_come_without_its_port() {
+        let read = |text: &str| text.parse::<Advertise>().map(|it| (it.host.to_string(), it.port));
+        assert_eq!(read("node-a.lab"), Ok(("node-a.lab".to_owned(), None)));
+        assert_eq!(read("192.168.1.7:9101"), Ok(("192.168.1.7".to_owned(), Some(9101))));
+        assert_eq!(read("fe80::1"), Ok(("fe80::1".to_owned(), None)));
+        assert_eq!(read("[fe80::1]:9"), Ok(("fe80::1".to_owned(), Some(9))));
+        assert!(read("0.0.0.0").is_err() && read("a b").is_err() && read("a:0").is_err());
+    }
+}

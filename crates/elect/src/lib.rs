@@ -1,0 +1,81 @@
+//! `node elect`: runs a command on one machine of a cluster at a time, under a named lease. Its guard process also
+//! runs the instances of services. The arguments belong to the command line.
+//!
+//! It may use `command`, `api` and what is below that. Start reading at `unix/mod.rs`.
+
+pub mod record;
+#[cfg(unix)]
+mod unix;
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use mutirao_command::exit;
+#[cfg(unix)]
+use mutirao_command::values::Span;
+use mutirao_wire::Address;
+#[cfg(unix)]
+pub use unix::{die_with, inner, launch};
+
+/// What to run, under which lease, and when.
+#[derive(Debug)]
+pub struct Options {
+    /// Name of the lease, 1 to 64 bytes.
+    pub name: String,
+    /// The program and its arguments.
+    pub command: Vec<OsString>,
+    /// The masters to ask first.
+    pub masters: Vec<Address>,
+    /// How long the lease lasts without a renewal, 1 s to 1 h.
+    pub ttl: Duration,
+    /// Time between TERM and KILL, at most a quarter of `ttl`. `None`: a tenth.
+    pub grace: Option<Duration>,
+    /// How long to wait for the lease. `None`: for ever.
+    pub wait: Option<Duration>,
+    /// Interval of a timetable, in whole seconds.
+    pub every: Option<Duration>,
+    /// Times of day of a timetable, as `HH:MM[:SS]`.
+    pub at: Vec<String>,
+    /// Cron expressions of a timetable.
+    pub cron: Vec<String>,
+    /// Time zone of `at` and `cron`. `None`: that of this machine.
+    pub zone: Option<String>,
+    /// How a timetable treats runs that were not started in time.
+    pub missed: Missed,
+    /// How long to wait for a connection.
+    pub patience: Duration,
+}
+
+/// `--missed`: how to treat ticks that were not run, because nobody held the lease or the command took longer than the
+/// interval.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, clap::ValueEnum)]
+pub enum Missed {
+    /// Run once, immediately
+    Run,
+    /// Skip
+    Skip,
+}
+
+/// Runs the command whenever this process holds the lease. Prints errors, and returns the exit code.
+pub fn run(options: &Options) -> u8 {
+    #[cfg(unix)]
+    {
+        let grace = options.grace.unwrap_or_else(|| unix::default_grace(options.ttl));
+        let longest = unix::longest_grace(options.ttl);
+        if grace > longest {
+            return exit::error(
+                exit::USAGE,
+                format!("--grace {}: expected at most a quarter of --ttl, {}", Span(grace), Span(longest)),
+            );
+        }
+        unix::run(options, grace)
+    }
+    #[cfg(not(unix))]
+    {
+        eprintln!(
+            "error: node elect needs a Unix system, where it can signal a command and stop all its child processes; on this system, a \
+             program can hold a lease itself: see LEASE in docs/protocol/agreement.md"
+        );
+        exit::FAILURE
+    }
+}

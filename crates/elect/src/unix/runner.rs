@@ -1,0 +1,366 @@
+//! Executes the actions that a candidate requests. Each thread waits for one kind of event.
+
+use std::io::{self, BufRead, BufReader, IoSlice, IsTerminal, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::process::Stdio;
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+use signal_hook::iterator::SignalsInfo;
+use signal_hook::iterator::exfiltrator::WithOrigin;
+use signal_hook::low_level::siginfo::Cause;
+
+use super::alarm::{Alarm, now, process_start};
+use super::guard::{self, Order, Report};
+use super::machine::Candidate;
+use super::recorder::Recorder;
+use super::requests::Request;
+use super::schedule::Schedule;
+use super::{Answer, End, Input, Moment, Options, Output, Plan, guard_process, program};
+use mutirao_api::ask::{line, refusal};
+use mutirao_api::connection::{Connection, ConnectionError};
+use mutirao_command::values::Span;
+use mutirao_command::{ProgramName, credentials, exit};
+use mutirao_net as net;
+use mutirao_service::tree::{Stop, Tree};
+use mutirao_wire as wire;
+use mutirao_wire::text::one_line;
+use mutirao_wire::{Address, Body, Message};
+
+/// Longest host name in a holder name, in bytes.
+const HOST_BYTES: usize = 64;
+
+/// Time limit for sending a line to the guard. A hung guard is killed when its time is over.
+const GUARD_PATIENCE: Duration = Duration::from_millis(100);
+
+/// Runs the command whenever the lease is held, until the command ends.
+pub(crate) fn run(options: &Options, grace: Duration) -> u8 {
+    let started = process_start();
+    let schedule = if options.at.is_empty() && options.cron.is_empty() {
+        options.every.map(|every| Schedule::Every(every.as_secs()))
+    } else {
+        match Schedule::calendar(&options.at, &options.cron, options.zone.as_deref(), started.unix.as_secs()) {
+            Ok(schedule) => Some(schedule),
+            Err(error) => return exit::error(exit::USAGE, error),
+        }
+    };
+    let Some(command) = options.command.first() else { return exit::USAGE };
+    if let Err((code, why)) = program::check(command) {
+        say(&why);
+        return code;
+    }
+    if let Some(word) = program::changes_user(&options.command) {
+        say(&format!(
+            "warning: `{word}` runs the command as another user, so this process cannot stop it. `{}` stays held while the command runs, but \
+             if no master can be reached for {}, another holder may start its own command at the same time. To avoid this, change the user \
+             first: {word} ... {} elect ...",
+            options.name,
+            Span(options.ttl),
+            ProgramName::called().as_str()
+        ));
+    }
+    let mut nodes: Vec<Address> = Vec::new();
+    for node in &options.masters {
+        if !nodes.contains(node) {
+            nodes.push(node.clone());
+        }
+    }
+    let plan = Plan {
+        name: options.name.clone(),
+        ttl: options.ttl,
+        grace,
+        holder: holder(),
+        timetable: schedule.map(|schedule| (schedule, options.missed)),
+        wait: options.wait,
+    };
+    match Runner::start(options, plan, nodes, started) {
+        Ok((runner, events)) => runner.run(&events),
+        Err(error) => {
+            say(&format!("error: {error}"));
+            exit::FAILURE
+        }
+    }
+}
+
+/// Shows a message to the user.
+pub(super) fn say(text: &str) {
+    // If standard error is closed, the command continues.
+    let _: io::Result<()> = writeln!(io::stderr(), "{} elect: {}", ProgramName::called().as_str(), one_line(text));
+}
+
+/// Unique name of this process as a holder.
+fn holder() -> String {
+    let mut host = sysinfo::System::host_name().unwrap_or_else(|| "host".to_owned());
+    host.retain(|letter| letter.is_ascii_graphic());
+    host.truncate(HOST_BYTES);
+    let random = uuid::Uuid::new_v4().simple().to_string();
+    format!("{host}-{}-{}", std::process::id(), &random[..8])
+}
+
+/// A running command.
+struct Running {
+    run: u64,
+    /// The guard and all processes below it.
+    tree: Tree,
+    socket: UnixStream,
+    /// Whether this process killed the guard.
+    killed: bool,
+}
+
+struct Runner<'a> {
+    candidate: Candidate,
+    options: &'a Options,
+    /// Process group that the command shares with this process if standard input is a terminal, so that the command can
+    /// read from it and gets Ctrl-C.
+    group: Option<i32>,
+    events: Sender<Input>,
+    alarm: Alarm,
+    /// Open connections that are not in use.
+    idle: Arc<Mutex<Vec<Connection>>>,
+    running: Option<Running>,
+    /// Only for a timetable.
+    recorder: Option<Recorder>,
+}
+
+impl<'a> Runner<'a> {
+    fn start(
+        options: &'a Options,
+        plan: Plan,
+        nodes: Vec<Address>,
+        started: Moment,
+    ) -> io::Result<(Self, Receiver<Input>)> {
+        let (events, told) = unbounded();
+        // On other systems, only a process group identifies the process tree, so the command needs its own.
+        let shares = cfg!(target_os = "linux") && io::stdin().is_terminal();
+        watch_signals(events.clone(), shares)?;
+        let rings = events.clone();
+        let alarm = Alarm::new(move || drop(rings.send(Input::Wake)))?;
+        let schedule = plan.timetable.as_ref().map(|(schedule, _)| schedule.text());
+        let recorder = schedule.map(|text| Recorder::start(&plan.name, plan.ttl, text)).transpose()?;
+        let candidate = Candidate::new(plan, nodes, started);
+        let group = shares.then(|| rustix::process::getpgrp().as_raw_nonzero().get());
+        Ok((Runner { candidate, options, group, events, alarm, idle: Arc::default(), running: None, recorder }, told))
+    }
+
+    /// Runs until the candidate exits. Returns the exit code.
+    fn run(mut self, told: &Receiver<Input>) -> u8 {
+        let mut input = Input::Wake;
+        loop {
+            self.candidate.handle(input, now());
+            while let Some(output) = self.candidate.poll_output() {
+                if let Some(code) = self.carry_out(output) {
+                    if let Some(recorder) = self.recorder {
+                        recorder.finish();
+                    }
+                    return code;
+                }
+            }
+            if let (Some(recorder), Some((fence, next))) = (&mut self.recorder, self.candidate.next_run()) {
+                recorder.planned(fence, next, self.candidate.nodes());
+            }
+            self.alarm.set(self.candidate.deadline(now()));
+            input = match told.recv() {
+                Ok(Input::Ended { run, end }) => self.ended(run, end),
+                Ok(input) => input,
+                // Cannot happen: this process holds a sender itself.
+                Err(_) => return exit::FAILURE,
+            };
+        }
+    }
+
+    /// Stops all remaining processes of a run, whatever its guard has reported.
+    fn ended(&mut self, run: u64, end: End) -> Input {
+        let Some(running) = self.running.take_if(|running| running.run == run) else { return Input::Wake };
+        running.tree.end();
+        self.record_end(run, if running.killed { End::Stopped } else { end })
+    }
+
+    fn record_end(&mut self, run: u64, end: End) -> Input {
+        if let Some(recorder) = &mut self.recorder {
+            recorder.ended(&end, self.candidate.nodes());
+        }
+        Input::Ended { run, end }
+    }
+
+    fn carry_out(&mut self, output: Output) -> Option<u8> {
+        match output {
+            Output::Ask(question) => self.ask(question),
+            Output::Start { run, fence, holder, tick, limits } => {
+                let order = Order::Good { term_at: limits.term_at, kill_at: limits.kill_at };
+                let outcome = self.start_command(run, fence, &holder, tick, order);
+                if let (Some(recorder), Some(tick)) = (&mut self.recorder, tick) {
+                    recorder.started(tick, fence, holder, self.candidate.nodes());
+                }
+                if let Err(error) = outcome {
+                    self.running = None;
+                    let ended = self.record_end(run, End::NotStarted(error.to_string()));
+                    self.candidate.handle(ended, now());
+                }
+            }
+            Output::Extend(limits) => self.tell(Order::Good { term_at: limits.term_at, kill_at: limits.kill_at }),
+            Output::Pass(signal) => self.tell(Order::Pass(signal)),
+            Output::Stop { kill_at } => self.tell(Order::Stop { kill_at }),
+            Output::Kill => {
+                if let Some(running) = &mut self.running {
+                    let unstoppable = running.tree.unstoppable();
+                    if let [(id, name), ..] = &unstoppable[..] {
+                        // Only the guard can see when these processes end. Without it, they would count as stopped.
+                        let (run, who) = (running.run, format!("{id} {name}"));
+                        self.candidate.handle(Input::Foreign { run, who }, now());
+                    } else {
+                        running.killed = true;
+                        running.tree.signal(Stop::Kill);
+                    }
+                }
+            }
+            Output::Say(text) => say(&text),
+            Output::Exit(code) => return Some(code),
+        }
+        None
+    }
+
+    /// Sends a request on a new thread, over an open connection if there is one.
+    fn ask(&mut self, question: Request) {
+        let Request { ask, node, body, patience } = question;
+        let (connecting, events, idle) =
+            (self.options.patience.min(patience), self.events.clone(), Arc::clone(&self.idle));
+        let unused = || idle.lock().expect("no holder of this lock panics");
+        let known = unused().iter().position(|client| *client.address() == node);
+        let client = known.map(|known| unused().swap_remove(known));
+        let client =
+            client.unwrap_or_else(|| Connection::abrupt(node, self.options.patience).showing(credentials::current()));
+        let work = move || {
+            let (answer, client) = put(client, body, connecting, patience);
+            let mut idle = idle.lock().expect("no holder of this lock panics");
+            let known = |client: &Connection| idle.iter().any(|other| other.address() == client.address());
+            let client = client.filter(|client| !known(client));
+            idle.extend(client);
+            let _ = events.send(Input::Answered { ask, answer });
+        };
+        if let Err(error) = thread::Builder::new().name("ask".to_owned()).spawn(work) {
+            let answer = Answer::Nothing(format!("cannot start a thread: {error}"));
+            self.candidate.handle(Input::Answered { ask, answer }, now());
+        }
+    }
+
+    fn start_command(&mut self, run: u64, fence: u64, holder: &str, tick: Option<u64>, order: Order) -> io::Result<()> {
+        let (socket, theirs) = UnixStream::pair()?;
+        socket.set_write_timeout(Some(GUARD_PATIENCE))?;
+        let mut guard = program::myself()?;
+        guard.arg(guard_process::WORD);
+        guard.arg(self.group.map_or_else(|| guard_process::OWN_GROUP.to_owned(), |group| group.to_string()));
+        guard.args(&self.options.command).stdin(Stdio::from(OwnedFd::from(theirs)));
+        guard
+            .env("MUTIRAO_LEASE", &self.options.name)
+            .env("MUTIRAO_FENCE", fence.to_string())
+            .env("MUTIRAO_HOLDER", holder);
+        match tick {
+            Some(tick) => guard.env("MUTIRAO_TICK", tick.to_string()),
+            None => guard.env_remove("MUTIRAO_TICK"),
+        };
+        let tree = Tree::spawn(&mut guard)?;
+        // `guard` still holds the other end of the socket, which would hide the end of the guard process.
+        drop(guard);
+        let heard = socket.try_clone()?;
+        let events = self.events.clone();
+        thread::Builder::new().name("guard".to_owned()).spawn(move || read_reports(run, heard, &events))?;
+        send_input(&socket, io::stdin().as_fd())?;
+        self.running = Some(Running { run, tree, socket, killed: false });
+        self.tell(order);
+        Ok(())
+    }
+
+    fn tell(&mut self, order: Order) {
+        if let Some(running) = &mut self.running {
+            // A guard that gets no orders stops the command by itself. If the guard is gone, the `guard` thread reports
+            // it.
+            let _: io::Result<()> = running.socket.write_all(&guard::line(&order));
+        }
+    }
+}
+
+/// Passes the standard input of the command to the guard.
+pub(super) fn send_input(socket: &UnixStream, input: BorrowedFd<'_>) -> io::Result<()> {
+    let descriptors = [input];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut extra = SendAncillaryBuffer::new(&mut space);
+    if !extra.push(SendAncillaryMessage::ScmRights(&descriptors)) {
+        return Err(io::Error::other("the file descriptor does not fit into a message"));
+    }
+    sendmsg(socket, &[IoSlice::new(b"0")], &mut extra, SendFlags::empty())?;
+    Ok(())
+}
+
+/// Reads reports from the guard until the final one, or until it is gone without one.
+fn read_reports(run: u64, socket: UnixStream, events: &Sender<Input>) {
+    let mut reports = BufReader::new(socket).lines().map_while(Result::ok).map(|line| guard::parse(&line));
+    let end = loop {
+        match reports.next().flatten() {
+            Some(Report::Foreign(who)) => drop(events.send(Input::Foreign { run, who })),
+            Some(Report::Ended { stopped: true, .. }) => break End::Stopped,
+            Some(Report::Ended { exit, .. }) => break End::Itself(exit),
+            Some(Report::Failed(why)) => break End::NotStarted(why),
+            None => break End::GuardLost,
+        }
+    };
+    let _ = events.send(Input::Ended { run, end });
+}
+
+/// Receives signals from now on. Signals that were ignored at the start stay ignored. `shares`: the command gets the signals
+/// of the terminal, too.
+fn watch_signals(events: Sender<Input>, shares: bool) -> io::Result<()> {
+    let wanted = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2];
+    let wanted = wanted.into_iter().filter(|signal| !net::is_ignored(*signal));
+    let mut signals = SignalsInfo::<WithOrigin>::new(wanted)?;
+    let wait = move || {
+        for origin in signals.forever() {
+            let delivered = shares && matches!(origin.cause, Cause::Kernel);
+            if events.send(Input::Signal { signal: origin.signal, delivered }).is_err() {
+                return;
+            }
+        }
+    };
+    thread::Builder::new().name("signals".to_owned()).spawn(wait).map(drop)
+}
+
+/// Sends a request once. Repeating it is up to the candidate. Returns the connection if it can be reused.
+fn put(mut client: Connection, body: Body, connecting: Duration, patience: Duration) -> (Answer, Option<Connection>) {
+    let deadline = Instant::now() + patience;
+    let line = match line(&Message::plain(body)) {
+        Ok(line) => line,
+        Err(error) => return (Answer::Nothing(error.to_string()), Some(client)),
+    };
+    client.patience = connecting;
+    let heard = client.send_bytes(&line).and_then(|()| {
+        client.patience = patience;
+        client.next_line(Some(deadline))
+    });
+    match heard {
+        Ok(Some(text)) => (read(client.address(), &text), Some(client)),
+        Ok(None) => (Answer::Nothing(format!("{} closed the connection without an answer", client.address())), None),
+        Err(ConnectionError::Login(node, error)) => (Answer::Refused(error.code.clone(), refusal(&node, &error)), None),
+        Err(error) => (Answer::Nothing(error.to_string()), None),
+    }
+}
+
+/// Converts an answer for the candidate.
+fn read(node: &Address, text: &str) -> Answer {
+    match wire::decode(text.as_bytes()).map(|message| message.body) {
+        Ok(Body::LeaseAnswer(lease)) => Answer::Lease(*lease),
+        Ok(Body::MembersAnswer(answer)) => {
+            Answer::Members(answer.members.into_iter().map(|(member, _)| member.address).collect())
+        }
+        Ok(Body::Error(error)) if error.code == wire::ErrorCode::Held => Answer::Refused(error.code, error.detail),
+        Ok(Body::Error(error)) => {
+            let text = refusal(node, &error);
+            Answer::Refused(error.code, text)
+        }
+        _ => Answer::Nothing(format!("{node} sent an unexpected answer")),
+    }
+}

@@ -1,0 +1,202 @@
+//! `--mqtt`: a bridge between a master and an MQTT broker, on threads of its own. The event loop never waits for it.
+//!
+//! ```text
+//!   broker ── link ──> jobs, devices ── requests ──> node
+//!   broker <── outbox ── jobs, devices <── answers, events, snapshots ── node
+//! ```
+//!
+//! The node believes whatever the bridge asks. So the bridge passes on no message as it is: it builds each request itself,
+//! after checking what the options allow.
+//!
+//! It may use `command`, `api` and what is below that. The arguments belong to the command line.
+
+mod devices;
+mod jobs;
+mod link;
+mod options;
+mod outbox;
+
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use crossbeam_channel::{Receiver, bounded, never, select, tick};
+use rumqttc::QoS;
+
+use devices::{Devices, Snapshot};
+use jobs::Jobs;
+use link::{Delivery, News, Session};
+use mutirao_machine::Identity;
+use mutirao_net::inside::{Heard, Inside};
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId};
+pub use options::{Given, MqttOptions};
+use outbox::Outbox;
+
+/// How often the states are compared with the node.
+const TICK: Duration = Duration::from_secs(1);
+
+/// How long a stopping master waits for the broker. After that, the last will speaks for it.
+const GOODBYE: Duration = Duration::from_millis(500);
+
+/// The `REQUEST_ID` of every CONTROL.
+const SWITCH: &str = "switch";
+
+/// Requests of switches that wait for the disk. More stay at the broker.
+const MAX_SWITCHING: usize = 64;
+
+/// Dropping this waits until the bridge has said goodbye, which it does when the node has ended.
+pub struct Running(Receiver<()>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.recv_timeout(2 * GOODBYE);
+    }
+}
+
+/// Starts the bridge of this master. `name_lasts`: whether the master will have the same name at its next start.
+pub fn start(options: MqttOptions, master: Identity, name_lasts: bool, node: Inside) -> io::Result<Running> {
+    let lasts = name_lasts || options.topic.is_some();
+    let base = options.topic.clone().unwrap_or_else(|| format!("mutirao/{}", slug(&master.name)));
+    let birth = format!("{}/status", options.discovery);
+    // The broker keeps only jobs for an absent master. A switch must not act hours later.
+    let filters = vec![
+        (format!("{base}/jobs"), QoS::AtLeastOnce),
+        (format!("{base}/workers/+/set"), QoS::AtMostOnce),
+        (format!("{base}/workers/+/state"), QoS::AtMostOnce),
+        (birth.clone(), QoS::AtMostOnce),
+    ];
+    let broker = options.broker.clone();
+    if broker.password.is_some() && broker.tls.is_none() && !broker.address.is_loopback() {
+        log::warn!("mqtt: the password reaches {} unencrypted; mqtts:// uses TLS", broker.address);
+    }
+    let news = link::start(broker, Session { id: slug(&base), persistent: lasts, base: base.clone(), filters })?;
+    let devices = Devices::new(master, base.clone(), &options);
+    let jobs = Jobs::new(options.rights, &node);
+    let mut bridge = Bridge { node, jobs, devices, outbox: Outbox::new(base), birth, switching: 0 };
+    let (running, ended) = bounded::<()>(0);
+    thread::Builder::new().name("mqtt".into()).spawn(move || {
+        bridge.serve(&news);
+        bridge.say_goodbye(&news, lasts);
+        drop(running);
+    })?;
+    Ok(Running(ended))
+}
+
+struct Bridge {
+    node: Inside,
+    jobs: Jobs,
+    devices: Devices,
+    outbox: Outbox,
+    /// The topic on which Home Assistant says that it has started.
+    birth: String,
+    switching: usize,
+}
+
+impl Bridge {
+    /// Returns when the node has ended.
+    fn serve(&mut self, news: &Receiver<News>) {
+        let (ticks, nothing) = (tick(TICK), never());
+        loop {
+            let has_room = self.jobs.has_room() && self.switching < MAX_SWITCHING;
+            select! {
+                recv(self.node.heard) -> heard => match heard {
+                    Ok(Heard::Answer(message)) => self.answered(message),
+                    Ok(Heard::Event(event)) => self.outbox.tell("events", None, Body::Event(Box::new(event))),
+                    Err(_) => return,
+                },
+                recv(if has_room { news } else { &nothing }) -> news => match news {
+                    Ok(News::Up { client, resumed }) => {
+                        self.jobs.connected(resumed);
+                        self.outbox.client = Some(client);
+                    }
+                    Ok(News::Subscribed) => {
+                        self.outbox.retain(format!("{}/status", self.outbox.base), "online".to_owned());
+                        self.outbox.repeat();
+                        self.update();
+                    }
+                    Ok(News::Message(message)) => self.deliver(message),
+                    Ok(News::Confirmed) => self.outbox.confirmed(),
+                    Ok(News::Down) => self.outbox.disconnected(),
+                    Err(_) => return log::error!("mqtt: the connection has failed for good; restart this master"),
+                },
+                recv(ticks) -> _ => {
+                    self.jobs.tick(&self.node);
+                    self.update();
+                }
+            }
+            self.outbox.flush();
+        }
+    }
+
+    fn update(&mut self) {
+        if self.outbox.client.is_some()
+            && let Some(snapshot) = self.node.look(Snapshot::of)
+        {
+            self.devices.update(&snapshot, &mut self.outbox);
+        }
+    }
+
+    fn deliver(&mut self, message: Delivery) {
+        let own = message.topic.strip_prefix(&self.outbox.base).and_then(|rest| rest.strip_prefix('/'));
+        match *own.unwrap_or_default().split('/').collect::<Vec<_>>() {
+            ["jobs"] => return self.jobs.deliver(message, &self.node, &mut self.outbox),
+            ["workers", _, "state"] if message.retained => self.devices.remember(&message.payload),
+            ["workers", level, "set"] if !message.payload.is_empty() => match self.devices.switch(level, &message) {
+                Ok(control) => {
+                    self.switching += 1;
+                    self.node.send(request(SWITCH, Body::Control(Box::new(control))));
+                }
+                Err(error) => self.outbox.error(None, ErrorAnswer { task: "CONTROL".into(), ..error }),
+            },
+            _ if message.topic == self.birth && message.payload == b"online" => self.outbox.repeat(),
+            _ => {}
+        }
+        self.outbox.acknowledge(message.ack);
+    }
+
+    fn answered(&mut self, Message { id, body }: Message) {
+        match (id.as_ref().map_or("", RequestId::as_str), body) {
+            (SWITCH, answer) => {
+                self.switching = self.switching.saturating_sub(1);
+                match answer {
+                    // Switching on what is on is no error.
+                    Body::Error(error) if error.code != ErrorCode::WrongState => self.outbox.error(None, *error),
+                    _ if self.switching == 0 => self.update(),
+                    _ => {}
+                }
+            }
+            (id, answer) => self.jobs.answered(id, answer, &self.node, &mut self.outbox),
+        }
+    }
+
+    /// Publishes what is left. A master that will not come back under the same topic removes its devices.
+    fn say_goodbye(&mut self, news: &Receiver<News>, lasts: bool) {
+        let Some(client) = self.outbox.client.clone() else { return };
+        self.outbox.retain(format!("{}/status", self.outbox.base), "offline".to_owned());
+        if !lasts {
+            self.outbox.remove_all();
+        }
+        let deadline = Instant::now() + GOODBYE;
+        loop {
+            self.outbox.flush();
+            if self.outbox.is_empty() {
+                let _ = client.try_disconnect();
+            }
+            match news.recv_deadline(deadline) {
+                Ok(News::Confirmed) => self.outbox.confirmed(),
+                // A job is not acknowledged, so the broker keeps it for the next start.
+                Ok(News::Message(_) | News::Subscribed) => {}
+                Ok(News::Up { .. } | News::Down) | Err(_) => return,
+            }
+        }
+    }
+}
+
+fn request(id: &str, body: Body) -> Message {
+    Message { id: RequestId::new(id), body }
+}
+
+/// A text in the characters that Home Assistant allows in ids. If any is replaced, a checksum keeps texts apart.
+fn slug(text: &str) -> String {
+    let plain = text.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_");
+    if plain == text { plain } else { format!("{plain}_{:08x}", crc32fast::hash(text.as_bytes())) }
+}

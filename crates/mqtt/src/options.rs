@@ -1,0 +1,158 @@
+//! Checks the options for MQTT and reads their files. No error quotes the URL, which may hold a password by mistake.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use percent_encoding::percent_decode_str;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, RootCertStore};
+
+use mutirao_auth::{Rights, TokenRequest, TokenRole};
+use mutirao_command::options::{OptionError, check, list, read_text};
+use mutirao_net::tls::{add_authorities, client_builder};
+use mutirao_wire::{Address, literal};
+
+/// The password, if there is no `--mqtt-password-file`. It is no option, because other users can see command lines.
+const PASSWORD: &str = "NODE_MQTT_PASSWORD";
+
+const URL: &str = "expected mqtt://[USER@]HOST[:PORT], or mqtts:// for TLS";
+
+/// The options as they were given, not yet checked.
+pub struct Given {
+    /// `--mqtt`.
+    pub url: Option<String>,
+    /// `--mqtt-password-file`.
+    pub password_file: Option<PathBuf>,
+    /// `--mqtt-ca`.
+    pub ca: Option<PathBuf>,
+    /// `--mqtt-cert`.
+    pub cert: Option<PathBuf>,
+    /// `--mqtt-key`.
+    pub key: Option<PathBuf>,
+    /// `--mqtt-topic`.
+    pub topic: Option<String>,
+    /// `--mqtt-discovery`.
+    pub discovery: Option<String>,
+    /// `--mqtt-method`.
+    pub method: Option<Vec<String>>,
+    /// `--mqtt-switches`.
+    pub switches: Option<bool>,
+    /// `--mqtt-forget`.
+    pub forget: Option<Duration>,
+}
+
+/// How to reach the broker.
+#[derive(Clone)]
+pub(super) struct Broker {
+    pub(super) address: Address,
+    pub(super) tls: Option<Arc<ClientConfig>>,
+    pub(super) user: Option<String>,
+    pub(super) password: Option<String>,
+}
+
+/// All options for MQTT.
+pub struct MqttOptions {
+    pub(super) broker: Broker,
+    /// The beginning of this master's topics. `None`: it follows from the name.
+    pub(super) topic: Option<String>,
+    /// The beginning of Home Assistant's topics.
+    pub(super) discovery: String,
+    /// Which jobs publishers may submit. `None`: no jobs.
+    pub(super) rights: Option<Rights>,
+    /// Whether publishers may drain and resume workers.
+    pub(super) switches: bool,
+    pub(super) forget: Duration,
+}
+
+impl MqttOptions {
+    /// `None` without `--mqtt`. `protected`: whether the master authenticates its clients.
+    pub fn of(given: &Given, protected: bool) -> Result<Option<MqttOptions>, OptionError> {
+        let Some(url) = &given.url else {
+            let others = [
+                ("password-file", given.password_file.is_some()),
+                ("ca", given.ca.is_some()),
+                ("cert", given.cert.is_some()),
+                ("key", given.key.is_some()),
+                ("topic", given.topic.is_some()),
+                ("discovery", given.discovery.is_some()),
+                ("method", given.method.is_some()),
+                ("switches", given.switches.is_some()),
+                ("forget", given.forget.is_some()),
+            ];
+            let first = others.into_iter().find(|(_, is_given)| *is_given);
+            return first.map_or(Ok(None), |(name, _)| Err(OptionError(format!("--mqtt-{name} needs --mqtt"))));
+        };
+        let methods = list("--mqtt-method", given.method.clone(), |word| Some(word.to_owned()), "")?;
+        let claims =
+            (methods != ["none"]).then(|| literal!(TokenRequest { methods, ..TokenRequest::new(TokenRole::Client) }));
+        let claims = claims.map(|it| it.claims(0)).transpose();
+        let claims = claims.map_err(|error| OptionError(format!("--mqtt-method: {error}")))?;
+        Ok(Some(MqttOptions {
+            broker: broker(url, given)?,
+            topic: given.topic.as_deref().map(|text| topic("--mqtt-topic", text)).transpose()?,
+            discovery: topic("--mqtt-discovery", given.discovery.as_deref().unwrap_or("homeassistant"))?,
+            rights: claims.map(|claims| Rights::Token(Arc::new(claims))),
+            switches: given.switches.unwrap_or(!protected),
+            forget: given.forget.unwrap_or(Duration::from_secs(24 * 3600)),
+        }))
+    }
+}
+
+fn broker(url: &str, given: &Given) -> Result<Broker, OptionError> {
+    let (is_tls, rest) = match url.split_once("://") {
+        Some(("mqtt", rest)) => (false, rest),
+        Some(("mqtts", rest)) => (true, rest),
+        _ => return Err(OptionError(format!("--mqtt: {URL}"))),
+    };
+    let (user, host) = rest.rsplit_once('@').map_or((None, rest), |(user, host)| (Some(user), host));
+    check(!user.is_some_and(|user| user.contains(':')), || {
+        format!("--mqtt contains a password, which others could see; use --mqtt-password-file or {PASSWORD}")
+    })?;
+    let user = user.map(|user| percent_decode_str(user).decode_utf8_lossy().into_owned());
+    let (host, port) = (host.trim_end_matches('/'), if is_tls { 8883 } else { 1883 });
+    let address = host.parse::<Address>().or_else(|_| format!("{host}:{port}").parse()).ok();
+    let address = address.filter(|it| it.port != 0 && !it.is_wildcard());
+    let address = address.ok_or_else(|| OptionError(format!("--mqtt: the host or the port is invalid; {URL}")))?;
+    let password = match &given.password_file {
+        Some(path) => Some(read_text("--mqtt-password-file", path)?.trim_end_matches(['\r', '\n']).to_owned()),
+        None => env::var(PASSWORD).ok().filter(|text| !text.is_empty()),
+    };
+    check(password.is_none() || user.is_some(), || "--mqtt: a password needs a user, as in mqtt://USER@HOST".into())?;
+    check(given.cert.is_some() == given.key.is_some(), || {
+        "--mqtt-cert and --mqtt-key belong together; expected both".into()
+    })?;
+    check(is_tls || (given.ca.is_none() && given.cert.is_none()), || {
+        "--mqtt-ca and --mqtt-cert are only for TLS; expected --mqtt mqtts://HOST".into()
+    })?;
+    Ok(Broker { address, tls: is_tls.then(|| tls(given)).transpose()?.map(Arc::new), user, password })
+}
+
+fn tls(given: &Given) -> Result<ClientConfig, OptionError> {
+    let wrong = |option: &str, path: &Path, what: &str| OptionError(format!("{option} {}: {what}", path.display()));
+    let mut roots = RootCertStore::empty();
+    match &given.ca {
+        Some(path) => add_authorities(&mut roots, read_text("--mqtt-ca", path)?.as_bytes())
+            .map_err(|what| wrong("--mqtt-ca", path, &what))?,
+        None => _ = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
+    }
+    let builder = client_builder().with_root_certificates(roots);
+    let (Some(cert), Some(key)) = (&given.cert, &given.key) else { return Ok(builder.with_no_client_auth()) };
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(read_text("--mqtt-cert", cert)?.as_bytes()).collect();
+    let chain = chain.ok().filter(|chain| !chain.is_empty());
+    let chain = chain.ok_or_else(|| wrong("--mqtt-cert", cert, "expected certificates in PEM form"))?;
+    let private = PrivateKeyDer::from_pem_slice(read_text("--mqtt-key", key)?.as_bytes())
+        .map_err(|_| wrong("--mqtt-key", key, "expected a private key in PEM form, without a password"))?;
+    let unfit = |error| wrong("--mqtt-key", key, &format!("it cannot be used with --mqtt-cert: {error}"));
+    builder.with_client_auth_cert(chain, private).map_err(unfit)
+}
+
+fn topic(option: &str, text: &str) -> Result<String, OptionError> {
+    let is_level = |level: &str| !level.is_empty() && level.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
+    check(text.len() <= 128 && text.split('/').all(is_level), || {
+        format!("{option} {text}: expected at most 128 bytes of letters, digits, _, - and ., with / between the levels")
+    })?;
+    Ok(text.to_owned())
+}

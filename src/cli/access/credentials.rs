@@ -1,0 +1,162 @@
+//! The token and the certificates of commands that ask a node. They are loaded once, before the command runs, and all its
+//! connections use them.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+
+use crate::cli::node::options::complete;
+use crate::cli::path;
+use mutirao_api::credentials::{Credentials, Login};
+use mutirao_auth::{Claims, Secret, SecretError, TokenRequest, TokenRole, inspect};
+use mutirao_command::options::{OptionError, check, read_text};
+use mutirao_net::{CertificateFiles, Certificates};
+use mutirao_store::SealKey;
+use mutirao_wire::{Token, literal};
+
+/// The heading of these options in the help.
+pub(crate) const HEADING: &str = "Credentials";
+
+/// Lifetime of a token that is made for one connection. The clock of the node may be ahead by almost this much.
+const SHORT_TTL: Duration = Duration::from_secs(600);
+
+#[derive(Args, Debug, Default)]
+#[command(next_help_heading = HEADING, mut_args = complete)]
+pub(crate) struct CredentialArgs {
+    /// File with the token for a protected node [default: the token in NODE_TOKEN]
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    token_file: Option<PathBuf>,
+
+    /// Secret of the cluster, to act as an admin without a token
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    secret_file: Option<PathBuf>,
+
+    /// Use TLS, and trust the certificate authorities in this file (PEM)
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    tls_ca: Option<PathBuf>,
+
+    /// Client certificate (PEM), if the node demands one
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    tls_cert: Option<PathBuf>,
+
+    /// Private key (PEM) of --tls-cert
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    tls_key: Option<PathBuf>,
+
+    /// Whether the token file and the secret file were typed. They then override the environment.
+    #[arg(skip)]
+    typed: [bool; 2],
+}
+
+impl CredentialArgs {
+    /// Adds these options to all commands that ask a node, which are those with `--to`.
+    pub(crate) fn add_to(command: Command) -> Command {
+        let options = CredentialArgs::augment_args(Command::new(HEADING));
+        CredentialArgs::add_from(&options, command)
+    }
+
+    fn add_from(options: &Command, command: Command) -> Command {
+        let command = command.mut_subcommands(|below| CredentialArgs::add_from(options, below));
+        if command.get_arguments().all(|arg| arg.get_long() != Some("to")) {
+            return command;
+        }
+        command.args(options.get_arguments())
+    }
+
+    /// The options of the chosen command. `None` if it asks no node.
+    pub(crate) fn of(command: &Command, matches: &ArgMatches) -> Option<CredentialArgs> {
+        if let Some((name, below)) = matches.subcommand() {
+            return CredentialArgs::of(command.find_subcommand(name)?, below);
+        }
+        command.get_arguments().find(|arg| arg.get_help_heading() == Some(HEADING))?;
+        let typed = ["token_file", "secret_file"].map(|id| matches.value_source(id) == Some(ValueSource::CommandLine));
+        Some(CredentialArgs { typed, ..CredentialArgs::from_arg_matches(matches).ok()? })
+    }
+
+    /// Reads the files, for [`current`].
+    pub(crate) fn load(self) -> Result<(), OptionError> {
+        check(self.typed != [true; 2], || BOTH.to_owned())?;
+        check(self.tls_cert.is_none() || self.tls_ca.is_some(), || {
+            "--tls-cert needs --tls-ca, to check the certificate of the node".to_owned()
+        })?;
+        let login = self.login()?;
+        let certificates = certificates(self.tls_cert, self.tls_key, self.tls_ca, false)?;
+        mutirao_command::credentials::set(Credentials { login, certificates });
+        Ok(())
+    }
+
+    /// The login of a command that has these options for itself, and has read the secret.
+    pub(crate) fn login_with(
+        token_file: Option<PathBuf>,
+        secret: Option<Secret>,
+    ) -> Result<Option<Login>, OptionError> {
+        Ok(CredentialArgs { token_file, ..CredentialArgs::default() }.login()?.or(secret.map(admin_login)))
+    }
+
+    fn login(&self) -> Result<Option<Login>, OptionError> {
+        let [_, prefers_secret] = self.typed;
+        if let Some(path) = self.token_file.clone().filter(|_| !prefers_secret) {
+            let (first, _) = read_token("--token-file", &path)?;
+            // A pipe can be read only once.
+            let again = move || path.is_file().then(|| read_token("", &path).ok()).flatten();
+            return Ok(Some(Login::Renewed(Arc::new(move || again().map_or_else(|| first.clone(), |read| read.0)))));
+        }
+        if let Some(token) = env::var("NODE_TOKEN").ok().filter(|text| !text.is_empty() && !prefers_secret) {
+            let token = Token::new(token);
+            match inspect(&token) {
+                Ok(_) => return Ok(Some(Login::Fixed(token))),
+                // It may be the password of another program, which no node should see.
+                Err(error) => eprintln!("warning: ignoring NODE_TOKEN: {error}"),
+            }
+        }
+        Ok(self.secret_file.as_deref().map(read_secret).transpose()?.map(admin_login))
+    }
+}
+
+fn admin_login(secret: Secret) -> Login {
+    let request = literal!(TokenRequest { ttl: SHORT_TTL, ..TokenRequest::new(TokenRole::Admin) });
+    Login::Renewed(Arc::new(move || secret.issue(&request).expect("the request is valid")))
+}
+
+pub(crate) const BOTH: &str = "--token-file takes the place of --secret-file; expected only one of them";
+
+/// Loads the files of `--tls-cert`, `--tls-key` and `--tls-ca`. `None` if there are none.
+pub(crate) fn certificates(
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
+    authority: Option<PathBuf>,
+    clients_optional: bool,
+) -> Result<Option<Certificates>, OptionError> {
+    check(certificate.is_some() == key.is_some(), || "--tls-cert and --tls-key belong together; expected both".into())?;
+    let files = CertificateFiles { identity: certificate.zip(key), authority, clients_optional };
+    (files != Certificates::files()).then(|| files.load()).transpose().map_err(|error| OptionError(error.to_string()))
+}
+
+pub(crate) fn read_secret(path: &Path) -> Result<Secret, OptionError> {
+    Secret::watch(path).map_err(|error| unusable("--secret-file", path, &error))
+}
+
+pub(crate) fn read_seal_key(path: &Path) -> Result<SealKey, OptionError> {
+    SealKey::read(path).map_err(|error| unusable("--seal-key-file", path, &error))
+}
+
+fn unusable(option: &str, path: &Path, error: &SecretError) -> OptionError {
+    match error {
+        SecretError::File(..) => OptionError(format!("{option} {error}")),
+        _ => OptionError(format!("{option} {}: {error}", path.display())),
+    }
+}
+
+/// Reads a token. Anything else is refused, so that a secret in the wrong option is not sent anywhere.
+pub(crate) fn read_token(option: &str, path: &Path) -> Result<(Token, Claims), OptionError> {
+    check(inspect(&Token::new(path.to_string_lossy())).is_err(), || {
+        format!("{option}: expected the name of a file, not the token itself: other users can see command lines")
+    })?;
+    let token = Token::new(read_text(option, path)?);
+    let claims = inspect(&token).map_err(|error| OptionError(format!("{option} {}: {error}", path.display())))?;
+    Ok((token, claims))
+}

@@ -1,0 +1,5 @@
+//! Who may use a node: secrets, tokens, certificates, and the credentials of a command.
+
+pub(super) mod cert;
+pub(super) mod credentials;
+pub(super) mod token;

@@ -1,0 +1,115 @@
+//! `node secret`, `node token` and `node token revoke`. Only the last one asks a node.
+
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+use super::credentials::{read_secret, read_token};
+use crate::cli::node_args::RequestArgs;
+use crate::cli::output::command_output::CommandOutput;
+use crate::cli::{exit, path};
+use mutirao_auth::{Secret, TokenRequest, TokenRole, inspect};
+use mutirao_command::values::Span;
+use mutirao_wire::{Auth, AuthAnswer, Body, MAX_LINE_BYTES, Token, literal};
+
+type Outcome = Result<u8, Box<dyn std::error::Error>>;
+
+/// Options of `node token`.
+#[derive(Args, Debug)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub(crate) struct TokenArgs {
+    /// Secret of the cluster, which signs the token
+    #[arg(long, env = "NODE_SECRET_FILE", value_name = "FILE", required = true, value_parser = path::parser())]
+    secret_file: Option<PathBuf>,
+
+    /// client reads, submits jobs, calls services and holds leases; admin also changes the cluster; worker runs jobs
+    #[arg(long, value_name = "admin|client|worker", required = true)]
+    role: Option<TokenRole>,
+
+    /// How long the token is valid, in seconds or as 15m, 12h, 90d; at most 3650d
+    #[arg(long, value_name = "SECONDS", default_value = "24h", value_parser = parse_ttl)]
+    ttl: Duration,
+
+    /// Allow only this method, such as text.reverse or text.*; can be repeated [default: all]
+    #[arg(long, value_name = "PATTERN")]
+    method: Vec<String>,
+
+    /// Who gets the token
+    #[arg(long, value_name = "NAME")]
+    subject: Option<String>,
+
+    #[command(subcommand)]
+    revoke: Option<Revoke>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Revoke {
+    /// Revoke a token, and all that were obtained with it
+    Revoke {
+        /// File with the token to revoke, or - for standard input
+        #[arg(value_name = "FILE", required_unless_present = "id", value_parser = path::parser())]
+        file: Option<PathBuf>,
+
+        /// Id of the token (its claim jti), instead of FILE
+        #[arg(long, value_name = "ID", conflicts_with = "file")]
+        id: Option<String>,
+
+        #[command(flatten)]
+        request: RequestArgs,
+    },
+}
+
+pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
+    match text.strip_suffix('d').map(str::parse::<u32>) {
+        Some(Ok(days)) => Ok(Duration::from_secs(86_400) * days),
+        _ => text.parse().map(|Span(ttl)| ttl).map_err(|error| format!("{error}, or whole days such as 90d")),
+    }
+}
+
+/// Prints a new token, or revokes one.
+pub(crate) fn run(args: TokenArgs) -> u8 {
+    match args.revoke {
+        Some(command) => revoke(command),
+        None => issue(args),
+    }
+    .unwrap_or_else(|error| exit::error(exit::USAGE, error))
+}
+
+fn issue(args: TokenArgs) -> Outcome {
+    let (path, role) = args.secret_file.zip(args.role).expect("the parser demands both");
+    let request = literal!(TokenRequest {
+        subject: args.subject,
+        ttl: args.ttl,
+        methods: args.method,
+        ..TokenRequest::new(role)
+    });
+    let token = read_secret(&path)?.issue(&request)?;
+    // The id is what revokes a token that was given away or lost.
+    let err = format!("token id: {}\n", inspect(&token)?.id);
+    Ok(CommandOutput { err, ..CommandOutput::line(token.expose(), exit::OK) }.print())
+}
+
+fn revoke(Revoke::Revoke { file, id, request }: Revoke) -> Outcome {
+    let claims = match file {
+        Some(path) if path == Path::new("-") => {
+            Some(inspect(&Token::new(io::read_to_string(io::stdin().take(MAX_LINE_BYTES as u64))?))?)
+        }
+        Some(path) => Some(read_token("FILE", &path)?.1),
+        None => None,
+    };
+    let (claimed, expires) = claims.map(|claims| (claims.id, claims.expires)).unzip();
+    let token_id = claimed.or(id).expect("the parser demands one of them");
+    let done = format!("revoked token {token_id}");
+    Ok(request.ask_group(Body::Auth(Box::new(Auth::Revoke { token_id, expires })), |_: AuthAnswer| done))
+}
+
+/// Creates the file of a new secret.
+pub(crate) fn secret(path: &Path) -> u8 {
+    match Secret::create(path) {
+        Ok(_) => format!("created {}; copy it to each master, and name it in --secret-file", path.display()).into(),
+        Err(error) => CommandOutput::error(format!("{error}; no secret was created")),
+    }
+    .print()
+}

@@ -1,0 +1,146 @@
+//! `node check`: the arguments of the conformance checker, the choice of cases, and the exit code.
+
+use std::io::Write;
+use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
+use std::time::Duration;
+
+use crate::cli::exit;
+use mutirao_command::values::Span;
+use mutirao_kit::check::course::catalogue::manifest;
+use mutirao_kit::check::report::{Format, Language};
+use mutirao_kit::check::{Case, Generation, Options, Role, Run, Verdict, cases, word};
+use mutirao_wire::Address;
+
+const WARNING: &str = "\
+The checker takes waiting tasks, reports invented results and borrows workers.
+Do not use it on a master with real jobs. The exit code is 1 if a case failed.";
+
+const EXAMPLES: &str = "Examples:
+  node check 127.0.0.1:9101
+  node check 127.0.0.1:9101 S1 S2 --lang pt-BR
+  node check 127.0.0.1:9200 --as worker
+  node check --list";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = WARNING, after_long_help = format!("{WARNING}\n\n{EXAMPLES}"))]
+pub(crate) struct CheckArgs {
+    /// Where the checked master listens. With --as worker: where the checker listens for the worker
+    #[arg(value_name = "HOST:PORT", required_unless_present_any = ["list", "print_manifest"], value_parser = socket)]
+    target: Option<SocketAddr>,
+    /// Cases such as S2-CT01, or groups such as S2 and R [default: all of the role and generation]
+    #[arg(value_name = "CASE")]
+    cases: Vec<String>,
+    /// Role of the checked program: a master towards its workers, a worker, or a master towards its peers [default:
+    /// master and peer]
+    #[arg(long = "as", value_name = "ROLE")]
+    role: Option<Role>,
+    /// Generation of the protocol
+    #[arg(long, value_name = "NAME", default_value = "auto")]
+    generation: Generation,
+    /// List the cases instead of running them
+    #[arg(long)]
+    list: bool,
+    /// Print the manifest of 2026/2 by which a master knows the checker as its --neighbour
+    #[arg(long, requires = "neighbour")]
+    print_manifest: bool,
+    /// Listen here as a neighbour that the checked master is configured with; can be repeated
+    #[arg(long, alias = "neighbor", value_name = "HOST:PORT", value_parser = socket)]
+    neighbour: Vec<SocketAddr>,
+    /// Listen here as the supervisor or collector that the checked master reports to
+    #[arg(long, alias = "collector", value_name = "HOST:PORT", value_parser = socket)]
+    supervisor: Option<SocketAddr>,
+    /// UDP port on which the checked master answers searches, or the checked worker searches
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    discovery: Option<u16>,
+    /// Port on which the checked master serves workers, if that is not the port of HOST:PORT
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    worker_port: Option<u16>,
+    /// Time limit for an answer
+    #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = limit)]
+    timeout: Duration,
+    /// Time limit for what the program does by itself, such as to connect, report or release a worker
+    #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = limit)]
+    wait: Duration,
+    /// The same number gives the same ids [default: random]
+    #[arg(long, value_name = "NUMBER")]
+    seed: Option<u64>,
+    /// Form of the report
+    #[arg(long, alias = "output", value_name = "FORM", default_value = "text")]
+    format: Format,
+    /// Language of the report
+    #[arg(long, value_name = "LANGUAGE", default_value = "en", ignore_case = true)]
+    lang: Language,
+    /// Show the conversation and the netcat line of every case, not only of failed ones
+    #[arg(long, short)]
+    verbose: bool,
+}
+
+fn limit(text: &str) -> Result<Duration, String> {
+    Span::within(Duration::from_millis(100), Duration::from_secs(3600), "100ms to 1h")(text).map(|span| span.0)
+}
+
+/// A bare port means loopback. IPv4 is preferred, because few classroom programs listen on IPv6.
+fn socket(text: &str) -> Result<SocketAddr, String> {
+    if let Ok(port @ 1..) = text.parse::<u16>() {
+        return Ok((Ipv4Addr::LOCALHOST, port).into());
+    }
+    let address = text.parse::<Address>().map_err(|error| error.to_string())?;
+    let found = address.to_string().to_socket_addrs().map_err(|error| error.to_string())?;
+    found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "the name has no address".to_owned())
+}
+
+/// A closed pipe does not stop the check, which may have workers to give back.
+fn print(text: &str) {
+    let _ = std::io::stdout().write_all(text.as_bytes());
+}
+
+pub(crate) fn run(args: CheckArgs) -> u8 {
+    let CheckArgs { role, generation, supervisor, discovery, timeout, wait, format, lang, verbose, .. } = args;
+    if args.print_manifest {
+        let masters: Vec<Address> = args.neighbour.into_iter().take(2).map(Address::of).collect();
+        print(&format!("{:#}\n", manifest(&masters, supervisor.map(Address::of))));
+        return exit::OK;
+    }
+    let has_role = |case: &&Case| role.map_or(args.list || case.role != Role::Worker, |role| role == case.role);
+    let mut chosen: Vec<&Case> = cases().filter(has_role).collect();
+    if let Some(name) = args.cases.iter().find(|name| !chosen.iter().any(|case| case.is_named(name))) {
+        let message = match cases().find(|case| case.is_named(name)) {
+            Some(case) => format!("the case {name} needs --as {}", word(&case.role)),
+            None => format!("there is no case {name:?}; --list shows all"),
+        };
+        return exit::error(exit::USAGE, message);
+    }
+    chosen.retain(|case| args.cases.is_empty() || args.cases.iter().any(|name| case.is_named(name)));
+    let Some(target) = args.target.filter(|_| !args.list) else {
+        for case in
+            chosen.iter().filter(|case| generation == Generation::Auto || case.generations.contains(&generation))
+        {
+            let generations = case.generations.iter().map(word).collect::<Vec<_>>().join(",");
+            print(&format!("{:<13} {:<7} {generations:<19} {}\n", case.id, word(&case.role), lang.title(case)));
+        }
+        return exit::OK;
+    };
+    match role {
+        Some(Role::Worker) => eprintln!("{} {target}", lang.say("waiting")),
+        _ => eprintln!("{}", lang.say("warning")),
+    }
+    let seed = args.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_fields().0.into());
+    let (neighbours, worker_port) = (args.neighbour, args.worker_port);
+    let options =
+        Options { target, worker_port, role, generation, neighbours, supervisor, discovery, seed, timeout, wait };
+    let run = match Run::start(options) {
+        Ok(run) => run,
+        Err(cause) => return exit::error(exit::FAILURE, lang.explain(&cause).join(" ")),
+    };
+    // A case of another generation is reported only if its name selects nothing else.
+    let applies = |case: &Case| case.generations.contains(&run.generation());
+    let mut idle_names = args.cases;
+    idle_names.retain(|name| !chosen.iter().any(|case| applies(case) && case.is_named(name)));
+    chosen.retain(|case| applies(case) || idle_names.iter().any(|name| case.is_named(name)));
+    let progress = |text: String| print(if format == Format::Text { &text } else { "" });
+    progress(lang.heading(&run) + "\n\n");
+    let results: Vec<_> =
+        chosen.into_iter().map(|case| run.check(case)).inspect(|result| progress(lang.text(result, verbose))).collect();
+    print(&lang.report(format, &run, &results, verbose));
+    if results.iter().any(|result| result.verdict == Verdict::Failed) { exit::FAILURE } else { exit::OK }
+}

@@ -1,0 +1,168 @@
+//! `node manifest`: creates, checks and imports the files that teams exchange.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand, value_parser};
+use uuid::Uuid;
+
+use super::{identify, import_dir, imported, read, read_partly, say};
+use crate::cli::path;
+use mutirao_api::connection::Connection;
+use mutirao_command::values::{Collector, GroupLabel};
+use mutirao_store::disk;
+use mutirao_wire::course::{Manifest, Master, Party};
+use mutirao_wire::{Address, Host};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ManifestCommand {
+    /// Write and import the manifest of your team. An existing one keeps its ids, and gives the defaults except for --host
+    #[command(after_long_help = "Examples:\n  node manifest create --group-label 7 --collector 10.0.0.5:9100")]
+    Create(CreateArgs),
+    /// Name every problem of some manifests, with its fix
+    #[command(after_long_help = "Examples:\n  node manifest check grupo_08.json\n  node manifest check --ask")]
+    Check(CheckArgs),
+    /// Check manifests, and keep them for all nodes that you start with --group-label on this machine
+    #[command(after_long_help = "Examples:\n  node manifest import grupo_08.json")]
+    #[command(mut_arg("files", |files| files.required(true).help("The manifests")))]
+    Import {
+        #[command(flatten)]
+        check: CheckArgs,
+        /// Import them despite problems, if their entries can be read
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct CreateArgs {
+    /// The file to write [default: grupo_NN.json]
+    #[arg(value_parser = path::parser())]
+    file: Option<PathBuf>,
+    /// Your team, such as grupo_07 or 7
+    #[arg(long, env = "NODE_GROUP_LABEL", value_name = "GROUP")]
+    group_label: GroupLabel,
+    /// Address under which other teams reach this machine [default: that of its busiest network interface]
+    #[arg(long)]
+    host: Option<Host>,
+    /// Port of a master; repeat it for further masters [default: 9101]
+    #[arg(long, value_parser = value_parser!(u16).range(1..))]
+    port: Vec<u16>,
+    /// Number of workers of each master, at most 99 [default: 2]
+    #[arg(long, value_name = "COUNT", value_parser = value_parser!(u8).range(..=99))]
+    workers: Option<u8>,
+    /// The collector of the class [default: none]
+    #[arg(long, value_name = "HOST:PORT")]
+    collector: Option<Collector>,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct CheckArgs {
+    /// The manifests [default: the imported ones]
+    #[arg(value_name = "FILE", value_parser = path::parser())]
+    files: Vec<PathBuf>,
+    /// Accept loopback addresses, because all teams share this machine
+    #[arg(long)]
+    local: bool,
+    /// Also ask each listed master who it is
+    #[arg(long)]
+    ask: bool,
+}
+
+pub(crate) fn run(command: ManifestCommand) -> Result<(), String> {
+    match command {
+        ManifestCommand::Create(args) => create(args),
+        ManifestCommand::Check(args) => check(args, false).map(drop),
+        ManifestCommand::Import { check: args, force } => {
+            check(args, force).map_err(|error| format!("{error}; nothing was imported"))?.iter().try_for_each(import)
+        }
+    }
+}
+
+fn create(args: CreateArgs) -> Result<(), String> {
+    let (GroupLabel(group), unwritten) = (args.group_label, |why: String| format!("{why}; nothing was written"));
+    let name = format!("{group}.json");
+    let file = args.file.unwrap_or_else(|| name.clone().into());
+    let old = [file.clone(), import_dir()?.join(name)].iter().find(|it| it.exists()).map(|it| read(it));
+    let old = old.transpose().map_err(unwritten)?.unwrap_or(Manifest { group: group.clone(), ..Manifest::default() });
+    if old.group != group {
+        return Err(unwritten(format!("{} is the manifest of {}; choose another file", file.display(), old.group)));
+    }
+    let host = args.host.filter(|host| !matches!(host, Host::Ip(ip) if ip.is_unspecified())).or_else(reachable_host);
+    let host = host.ok_or("this machine has no network address; name one with --host, or 127.0.0.1 to rehearse")?;
+    let party = |label: String| {
+        let id = old.parties().find(|it| it.node_label == label).map_or_else(Uuid::new_v4, |it| it.node_id);
+        Party::labelled(id, &label).ok_or("there are too many masters")
+    };
+    let collector = args.collector.map_or(old.collector.clone(), |it| it.0.map(|it| Party::collector().at(&it)));
+    let mut new = Manifest { group, collector, ..Manifest::default() };
+    let ports = [args.port, old.masters.iter().map(|it| it.port).collect()].into_iter().find(|it| !it.is_empty());
+    let workers = args.workers.map(usize::from).or(old.workers.len().checked_div(old.masters.len())).unwrap_or(2);
+    for (number, port) in (1..).zip(ports.unwrap_or(vec![9101])) {
+        let master = party(format!("{}_master_{number:02}", new.group))?.at(&Address { host: host.clone(), port });
+        for number in 1..=workers {
+            new.workers.push((party(format!("{}_worker_{number:02}", master.party))?, master.clone()));
+        }
+        new.masters.push(master);
+    }
+    new.problems(&[], true).pop().map_or(Ok(()), |problem| Err(unwritten(problem)))?;
+    fs::write(&file, new.text()).map_err(|error| format!("cannot write {}: {error}", file.display()))?;
+    say(format!("wrote {} with the address {host}; give it to the other teams", file.display()));
+    import(&new)
+}
+
+/// The IPv4 address of the busiest interface. Bridges for containers and tunnels come last, since a class is not there.
+fn reachable_host() -> Option<Host> {
+    let networks = sysinfo::Networks::new_with_refreshed_list();
+    let ranked = networks.iter().flat_map(|(name, network)| {
+        let is_virtual = ["docker", "br-", "v", "tun", "utun", "wg", "tailscale"].iter().any(|it| name.starts_with(it));
+        network.ip_networks().iter().map(move |it| (!is_virtual, network.total_received(), it.addr))
+    });
+    let usable = ranked.filter(|it| matches!(it.2, IpAddr::V4(ip) if !ip.is_loopback() && !ip.is_link_local()));
+    usable.max().map(|it| Host::Ip(it.2))
+}
+
+/// Prints the problems of each file, alone and next to the others and the imported ones. Fails if there are any.
+fn check(args: CheckArgs, force: bool) -> Result<Vec<Manifest>, String> {
+    let files = [args.files, imported()].into_iter().find(|files| !files.is_empty());
+    let files = files.ok_or("no manifest is imported; name a file, or run `node manifest create`")?;
+    let given = files.iter().map(|file| read_partly(file)).collect::<Result<Vec<_>, _>>()?;
+    let mut kept: Vec<Manifest> = imported().iter().flat_map(|file| read(file)).collect();
+    // A new edition shares an id with the old one. Otherwise two teams may have chosen one label.
+    let is_given = |old: &Party| given.iter().flat_map(|it| it.0.parties()).any(|new| new == old);
+    kept.retain(|old| !old.parties().any(is_given));
+    let mut count = 0;
+    for (at, (file, (manifest, faults))) in files.iter().zip(&given).enumerate() {
+        let others: Vec<&Manifest> = given[..at].iter().map(|it| &it.0).chain(&kept).collect();
+        let mut problems = [faults.clone(), manifest.problems(&others, args.local)].concat();
+        if kept.iter().any(|it| it.group == manifest.group) {
+            problems.push(format!("{} is imported with other ids; import with --force to replace it", manifest.group));
+        }
+        problems.extend(manifest.masters.iter().filter(|it| args.ask && !it.address().is_wildcard()).filter_map(ask));
+        count += if force { faults.len() } else { problems.len() };
+        problems.extend(problems.is_empty().then(|| "ok".to_owned()));
+        problems.iter().for_each(|problem| say(format!("{}: {problem}", file.display())));
+    }
+    if count == 0 { Ok(given.into_iter().map(|it| it.0).collect()) } else { Err(format!("problems found: {count}")) }
+}
+
+/// The problem, unless the master answers as the manifest lists it.
+fn ask(master: &Master) -> Option<String> {
+    match identify(&mut Connection::new(master.address(), Duration::from_secs(5)), &master.party) {
+        Ok(it) if it == master.party => None,
+        Ok(it) if it == Party::unknown() => Some(format!("{master} does not answer in 2026/2; check the port")),
+        Ok(it) => Some(format!("{master} answers as {it} ({}); restart it with this manifest", it.node_id)),
+        Err(error) => Some(format!("{}: {error}; start it, and check its firewall", master.party)),
+    }
+}
+
+fn import(manifest: &Manifest) -> Result<(), String> {
+    // The label comes from a stranger, and must not lead out of the directory.
+    let (dir, name) = (import_dir()?, manifest.group.replace(|c: char| !c.is_ascii_alphanumeric(), "_") + ".json");
+    let written = disk::create_dir(&dir).and_then(|()| disk::replace(&dir, &name, manifest.text().as_bytes()));
+    written.map_err(|error| format!("cannot write to {}: {error}", dir.display()))?;
+    say(format!("imported as {}; nodes read it when they start", dir.join(name).display()));
+    Ok(())
+}

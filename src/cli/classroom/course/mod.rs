@@ -1,0 +1,94 @@
+//! Options and commands for generation 2026/2 of the course, and the manifests that they share.
+//!
+//! Imported manifests are kept in `manifests` under the default state directory, one file for each group.
+
+pub(crate) mod generate;
+pub(crate) mod manifest;
+pub(crate) mod team;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use uuid::Uuid;
+
+use crate::cli::exit;
+use crate::cli::output::command_output;
+use mutirao_api::connection::{Connection, ConnectionError};
+use mutirao_net::wall_clock;
+use mutirao_store::default_base;
+use mutirao_wire::course::{Envelope, Manifest, Party, Payload};
+use mutirao_wire::text::printable;
+use mutirao_wire::{ServerId, quote, text};
+
+fn import_dir() -> Result<PathBuf, String> {
+    default_base().map(|base| base.join("manifests")).map_err(|error| error.to_string())
+}
+
+/// The imported files, ordered by name.
+fn imported() -> Vec<PathBuf> {
+    let entries = import_dir().into_iter().flat_map(fs::read_dir).flatten().flatten();
+    let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    files.retain(|file| file.extension().is_some_and(|it| it == "json"));
+    files.sort();
+    files
+}
+
+/// Like [`Manifest::read`]. The error names the file.
+fn read_partly(file: &Path) -> Result<(Manifest, Vec<String>), String> {
+    let text = fs::read(file).map_err(|error| format!("cannot read the file: {error}")).and_then(text::decode);
+    let read = text.and_then(|text| Manifest::read(&text).map_err(|error| format!("this is no manifest: {error}")));
+    read.map_err(|error| printable(&format!("{}: {error}", file.display())))
+}
+
+/// Reads a manifest whose entries must all be usable.
+fn read(file: &Path) -> Result<Manifest, String> {
+    let (manifest, faults) = read_partly(file)?;
+    if faults.is_empty() { Ok(manifest) } else { Err(printable(&format!("{}: {}", file.display(), faults.join("; ")))) }
+}
+
+/// A request of a command. It calls itself a worker of the master, because strict masters ignore clients and odd labels.
+fn request(master: &Party, payload: Payload) -> Envelope {
+    let id = ServerId::new("load generator").expect("a valid id");
+    let (source, destination) = (master.worker(&id, "worker_99", 0), master.clone());
+    let (message_id, request_id, timestamp_ms) = (Uuid::new_v4(), Uuid::new_v4(), wall_clock().as_millis() as u64);
+    Envelope { message_id, request_id, timestamp_ms, source, destination, payload, digest: Uuid::nil() }
+}
+
+/// A request that changes nothing.
+fn probe(master: &Party) -> Envelope {
+    request(master, Payload::GetStatus { loan_id: Uuid::new_v4() })
+}
+
+/// Sends a request on a connection of its own. Returns the answer, and its content for people.
+fn exchange(talk: &mut Connection, request: &Envelope) -> Result<(Envelope, String), ConnectionError> {
+    talk.hang_up();
+    talk.send_bytes((request.line() + "\n").as_bytes())?;
+    let deadline = Instant::now() + talk.patience;
+    loop {
+        let line = talk.answer(Some(deadline))?;
+        let answer = Envelope::decode(line.as_bytes());
+        let shown = match &answer.payload {
+            Payload::Heartbeat { .. } => continue,
+            Payload::Unreadable { detail, .. } => format!("not valid in 2026/2 ({detail}): {line}"),
+            payload => payload.json(),
+        };
+        talk.hang_up();
+        return Ok((answer, quote(&shown, 400)));
+    }
+}
+
+/// Asks a master who it is. A refusal shows that, too.
+fn identify(talk: &mut Connection, expected: &Party) -> Result<Party, ConnectionError> {
+    exchange(talk, &probe(expected)).map(|(answer, _)| answer.source)
+}
+
+/// Prints a line that may quote a stranger.
+fn say(line: String) {
+    command_output::print((printable(&line) + "\n").as_bytes(), exit::OK);
+}
+
+/// Prints the error of a command, if any, and returns its exit code.
+pub(crate) fn finish(outcome: Result<(), impl ToString>) -> u8 {
+    outcome.map_or_else(|error| exit::error(exit::FAILURE, printable(&error.to_string())), |()| exit::OK)
+}

@@ -1,0 +1,153 @@
+//! `--group-label`, `--label` and `--manifest`: finds the node in the manifests, and fills in the options that follow from them.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use clap::Args;
+use serde::Deserialize;
+
+use crate::cli::node::options::RunArgs;
+use crate::cli::path;
+use mutirao_command::options::{OptionError, check};
+use mutirao_command::values::{Advertise, BindHost, Collector, GroupLabel, Label, Peer, Peers, Span};
+use mutirao_farm::course::Settings;
+use mutirao_wire::Host;
+use mutirao_wire::course::{Manifest, Master, Party, Role};
+
+#[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
+#[serde(default, rename_all = "kebab-case")]
+pub(crate) struct TeamArgs {
+    /// Your team, such as grupo_07 or 7. The node reads the imported manifests and takes the defaults of the course:
+    /// --capacity 10 --release 4 --retry-pause 0, and one slot for a worker
+    #[arg(long, value_name = "GROUP", help_heading = "Class of 2026/2")]
+    group_label: Option<GroupLabel>,
+
+    /// This node in its team, such as master_01, worker_02 or master_02_worker_01; sets the name [default: the first
+    /// master; a worker gets a number from its id]
+    #[arg(long, value_name = "LABEL", help_heading = "Class of 2026/2")]
+    label: Option<Label>,
+
+    /// Manifest of a team, with the identities and addresses of its nodes; can be repeated. NODE_MANIFEST separates files
+    /// by commas
+    #[arg(long, value_name = "FILE", help_heading = "Class of 2026/2", value_parser = path::parser())]
+    #[arg(value_delimiter = ',')]
+    #[serde(deserialize_with = "path::toml_list")]
+    manifest: Option<Vec<PathBuf>>,
+}
+
+/// What the options and the manifests say about a node.
+#[derive(Default)]
+pub(crate) struct Team {
+    /// Whether the defaults of the course apply.
+    pub(crate) is_enrolled: bool,
+    pub(crate) name: Option<Label>,
+    /// The entry of this master, or that of this worker's master.
+    pub(crate) home: Option<Master>,
+    pub(crate) settings: Settings,
+    /// The manifests that were read.
+    pub(crate) files: Vec<PathBuf>,
+}
+
+impl TeamArgs {
+    /// Fills options that are not set from a source of lower priority.
+    pub(crate) fn or(self, other: TeamArgs) -> TeamArgs {
+        let (label, manifest) = (self.label.or(other.label), self.manifest.or(other.manifest));
+        TeamArgs { group_label: self.group_label.or(other.group_label), label, manifest }
+    }
+
+    /// Reads the manifests for a node with this role, `--name` and `--master`.
+    pub(crate) fn team(&self, role: Role, name: Option<Label>, masters: &[Peer]) -> Result<Team, OptionError> {
+        let party = |label: &str| Party::labelled(Default::default(), label);
+        let mut team = Team { is_enrolled: self.group_label.is_some() || self.label.is_some(), ..Team::default() };
+        let manifests = team.read(self.manifest.clone().unwrap_or_default()).map_err(OptionError)?;
+        let label = self.label.as_ref().or(name.as_ref()).map(|it| it.0.as_str());
+        let group = self.group_label.clone().map(|it| it.0).or_else(|| Some(party(label?)?.group_label));
+        let Some(group) = group.filter(|_| team.is_enrolled || !manifests.is_empty()) else {
+            check(self.label.is_none(), || "--label needs --group-label, such as grupo_07".to_owned())?;
+            return Ok(Team { name, ..team });
+        };
+        let own = || manifests.iter().filter(|it| it.group == group);
+        let own_masters = || own().flat_map(|it| &it.masters);
+        let told = own_masters().find(|it| masters.first().is_some_and(|told| told.address == it.address()));
+        let first = told.or(own_masters().next());
+        let master = first.map_or_else(|| format!("{group}_master_01"), |it| it.party.to_string());
+        team.settings.collector = own().find_map(|it| it.collector.clone()).or(team.settings.collector);
+        let full = match label {
+            // Without a name, any number of workers can be started by the same command.
+            None if role == Role::Worker => return Ok(Team { home: first.cloned(), ..team }),
+            None => master,
+            Some(label) if label.starts_with("worker_") => format!("{master}_{label}"),
+            Some(label) if label.starts_with("master_") => format!("{group}_{label}"),
+            Some(label) => label.to_owned(),
+        };
+        let given = format!("--{} {}", if self.label.is_some() { "label" } else { "name" }, label.unwrap_or(&full));
+        check(party(&full).is_some_and(|it| it.node_role == role && it.group_label == group), || {
+            let example = if role == Role::Worker { "worker_02 or master_01_worker_02" } else { "master_01" };
+            format!("{given}: expected a label in {group}, such as {example}")
+        })?;
+        check(self.label.is_none() || name.is_none_or(|name| name.0 == full), || {
+            format!("{given} sets the name {full}; expected no other --name")
+        })?;
+        let listed = own().flat_map(Manifest::parties).filter(|it| it.node_role == role);
+        let listed: Vec<String> = listed.map(Party::to_string).collect();
+        check(listed.is_empty() || listed.contains(&full), || {
+            let fix = "use one of these, or add it with `node manifest create`";
+            format!("{given}: the manifest of {group} has no {full}, only {}; {fix}", listed.join(", "))
+        })?;
+        let home = own_masters().find(|it| full.split("_worker_").next() == Some(&it.party.node_label)).cloned();
+        Ok(Team { name: Some(Label(full)), home, ..team })
+    }
+}
+
+impl Team {
+    /// Reads these files, and the imported ones of other groups.
+    fn read(&mut self, files: Vec<PathBuf>) -> Result<Vec<Manifest>, String> {
+        let given: Result<Vec<Manifest>, String> = files.iter().map(|file| super::read(file)).collect();
+        let mut manifests = given.map_err(|error| format!("--manifest {error}"))?;
+        self.files = files;
+        for file in if self.is_enrolled { super::imported() } else { Vec::new() } {
+            let manifest = super::read(&file).map_err(|error| format!("{error}; import it again, or delete it"))?;
+            if manifests.iter().all(|it| it.group != manifest.group) {
+                manifests.push(manifest);
+                self.files.push(file);
+            }
+        }
+        self.settings.masters = manifests.iter().flat_map(|it| it.masters.clone()).collect();
+        self.settings.workers = manifests.iter().flat_map(|it| &it.workers).map(|it| it.0.clone()).collect();
+        self.settings.collector = manifests.iter().find_map(|it| it.collector.clone());
+        Ok(manifests)
+    }
+
+    /// The team of a master. Fills in its name, thresholds, peers and addresses.
+    pub(crate) fn of_master(args: &mut RunArgs) -> Result<Team, OptionError> {
+        let mut team = args.shared.team.team(Role::Master, args.name.take(), &[])?;
+        args.name = team.name.clone();
+        if team.is_enrolled && args.capacity.is_none() {
+            (args.capacity, args.release) = (Some(10), args.release.or(Some(4)));
+        }
+        args.retry_pause = args.retry_pause.or(team.is_enrolled.then_some(Span(Default::default())));
+        if let Some(Collector(address)) = &args.collector {
+            team.settings.collector = address.as_ref().map(|address| Party::collector().at(address));
+        }
+        let others = team.settings.masters.iter().filter(|it| Some(*it) != team.home.as_ref());
+        args.peer.get_or_insert_default().push(Peers(others.map(|it| Peer::at(it.address())).collect()));
+        let Some(own) = &team.home else { return Ok(team) };
+        let (address, port) = (own.address(), *args.port.get_or_insert(own.port));
+        let listed = format!("the manifest has {} at {address}, and other programs compare that as text", own.party);
+        let fix = "leave the option out, or change the manifest with `node manifest create`";
+        let told = args.advertise.get_or_insert(Advertise { host: address.host.clone(), port: None });
+        check(told.host == address.host && told.port.is_none_or(|port| port == own.port), || {
+            format!("--advertise names another address, but {listed}; {fix}")
+        })?;
+        check(told.port.unwrap_or(port) == own.port, || {
+            format!("--port {port}: {listed}; {fix}. If that port is forwarded to this one, add --advertise {address}")
+        })?;
+        args.host.get_or_insert(match (BindHost::from_str(&own.host), &address.host) {
+            (Ok(host), _) if address.is_loopback() => host,
+            (_, Host::Ip(IpAddr::V6(_))) => BindHost(Ipv6Addr::UNSPECIFIED.into()),
+            _ => BindHost(Ipv4Addr::UNSPECIFIED.into()),
+        });
+        Ok(team)
+    }
+}

@@ -1,0 +1,124 @@
+//! `node listen`: the conversation goes to standard error as it happens, and its diagram to standard output at the end.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Write};
+use std::net::{IpAddr, TcpListener};
+use std::path::{Path, PathBuf};
+
+use crate::cli::{exit, path};
+use mutirao_command::interrupts::interrupts;
+use mutirao_command::values::parse_port;
+use mutirao_kit::recording;
+use mutirao_kit::recording::diagram::Diagram;
+use mutirao_kit::recording::{Record, relay};
+use mutirao_wire::Address;
+
+/// Bytes of NDJSON that are kept in memory for the diagram.
+const MAX_KEPT: usize = 32 << 20;
+
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "Examples:
+  node listen --port 9102 --to 127.0.0.1:9101 --out talk.ndjson
+  node listen --read talk.ndjson --diagram svg > talk.svg")]
+pub(crate) struct ListenArgs {
+    /// The server to which connections are passed on
+    #[arg(long, value_name = "HOST:PORT", required_unless_present = "read")]
+    to: Option<Address>,
+    /// TCP port that clients call instead of the server; 0 takes any free one
+    #[arg(long, default_value = "0", value_parser = parse_port)]
+    port: u16,
+    /// IP address to listen on
+    #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
+    host: IpAddr,
+    /// Allow an address that other machines can reach. The server takes their calls for calls from this machine
+    #[arg(long)]
+    insecure: bool,
+    /// Record to this new file (NDJSON)
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    out: Option<PathBuf>,
+    /// Draw this recording instead of listening
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), conflicts_with_all = ["to", "port", "host", "out"])]
+    read: Option<PathBuf>,
+    /// Format of the sequence diagram
+    #[arg(long, value_name = "FORM", default_value = "text")]
+    diagram: Form,
+    /// Do not fold repeats, and draw who closes each connection
+    #[arg(long)]
+    all: bool,
+}
+
+#[derive(Clone, Debug, clap::ValueEnum)]
+enum Form {
+    Text,
+    Mermaid,
+    Svg,
+}
+
+/// The error is an exit code, whose cause has been printed.
+pub(crate) fn run(args: &ListenArgs) -> Result<(), u8> {
+    let records = match &args.read {
+        Some(file) => recording::read(file).map_err(|error| exit::error(exit::USAGE, error))?,
+        None => record(args, args.to.clone().expect("clap demands --to or --read"))?,
+    };
+    let diagram =
+        Diagram::of(&records, args.all).ok_or_else(|| exit::error(exit::FAILURE, "no message was recorded"))?;
+    let text = match args.diagram {
+        Form::Text => diagram.text(),
+        Form::Mermaid => diagram.mermaid(),
+        Form::Svg => diagram.svg(),
+    };
+    match io::stdout().write_all(text.as_bytes()) {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(exit::error(exit::FAILURE, error)),
+        _ => Ok(()),
+    }
+}
+
+/// Listens, and says where.
+pub(crate) fn bind(host: IpAddr, port: u16) -> Result<TcpListener, u8> {
+    let bound = TcpListener::bind((host, port)).and_then(|listener| Ok((listener.local_addr()?, listener)));
+    let (address, listener) = bound.map_err(|error| {
+        let code = if error.kind() == ErrorKind::AddrInUse { exit::PORT_TAKEN } else { exit::FAILURE };
+        exit::error(code, format!("cannot listen on port {port} of {host}: {error}"))
+    })?;
+    eprintln!("listening on {address}; Ctrl-C stops");
+    Ok(listener)
+}
+
+/// A new file that only its owner can read, since a conversation may hold tokens.
+fn create(path: &Path) -> Result<File, u8> {
+    let mut options = File::options();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    let file = options.write(true).create_new(true).open(path);
+    file.map_err(|error| exit::error(exit::USAGE, format!("cannot create {}: {error}", path.display())))
+}
+
+fn record(args: &ListenArgs, to: Address) -> Result<Vec<Record>, u8> {
+    if !args.host.is_loopback() && !args.insecure {
+        return Err(exit::error(exit::USAGE, format!("this --host opens {to} to other machines; add --insecure")));
+    }
+    // Only an address of this machine can be bound.
+    if to.port == args.port && TcpListener::bind(format!("{}:0", to.host)).is_ok() {
+        return Err(exit::error(exit::USAGE, "the relay could call itself; choose a --port other than that of --to"));
+    }
+    let stop = interrupts(false).map_err(|error| exit::error(exit::FAILURE, error))?;
+    let listener = bind(args.host, args.port)?;
+    let mut file = args.out.as_deref().map(create).transpose()?;
+    // Without a buffer, no record of a line that was passed on is lost at Ctrl-C.
+    let (sender, records) = crossbeam_channel::bounded(0);
+    std::thread::spawn(move || relay::serve(&listener, &to, &sender));
+    let (mut kept, mut size) = (Vec::new(), 0_usize);
+    while let Some(record) = crossbeam_channel::select! { recv(records) -> next => next.ok(), recv(stop) -> _ => None }
+    {
+        let line = serde_json::to_string(&record).expect("all keys are strings") + "\n";
+        let written = file.as_mut().map_or(Ok(()), |file| file.write_all(line.as_bytes()));
+        written.map_err(|error| exit::error(exit::FAILURE, format!("the recording is incomplete: {error}")))?;
+        let _ = writeln!(io::stderr(), "{}", record.line());
+        size = size.saturating_add(line.len());
+        kept.extend((size <= MAX_KEPT).then_some(record));
+    }
+    if size > MAX_KEPT {
+        eprintln!("the diagram shows the first {} records; --read draws a whole recording", kept.len());
+    }
+    Ok(kept)
+}

@@ -1,0 +1,90 @@
+//! `node partner`: a master or worker to develop against.
+
+use std::io::ErrorKind;
+use std::net::TcpListener;
+
+use clap::{Args, value_parser};
+
+use crate::cli::exit;
+use mutirao_command::interrupts::interrupts;
+use mutirao_command::values::{BindHost, Span, parse_port};
+use mutirao_kit::check::Generation;
+use mutirao_kit::partner;
+use mutirao_kit::partner::{Plan, Rudeness};
+use mutirao_wire::Address;
+
+#[derive(Args, Debug)]
+#[command(after_long_help = "Examples:\n  node partner --generation 2026-1 --port 5000 --rude\n  \
+                             node partner --generation 2026-1 --master 127.0.0.1:5000")]
+pub(crate) struct PartnerArgs {
+    /// Generation of the protocol: seed, 2025-2, 2026-1 or 2026-2
+    #[arg(long, value_name = "NAME", hide_possible_values = true)]
+    generation: Generation,
+    /// Be a worker of this master [default: be a master]
+    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["port", "host", "peer", "tasks"])]
+    master: Option<Address>,
+    /// TCP port to listen on; 0 takes any free one
+    #[arg(long, default_value = "9101", value_parser = parse_port)]
+    port: u16,
+    /// IP address to listen on and to announce
+    #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
+    host: BindHost,
+    /// A master that gets heartbeats and requests for help; can be repeated
+    #[arg(long, value_name = "HOST:PORT")]
+    peer: Vec<Address>,
+    /// Tasks at the start, at most 10000. The master borrows above 10 and lends at 3 or fewer
+    #[arg(long, value_name = "COUNT", default_value = "10", value_parser = value_parser!(u32).range(..=10_000))]
+    tasks: u32,
+    /// Name in messages [default: the address of a master, a random id for a worker]
+    #[arg(long)]
+    name: Option<String>,
+    /// Time that a worker takes for a task
+    #[arg(long, value_name = "SECONDS", default_value = "200ms")]
+    work: Span,
+    /// Wait this long before each message
+    #[arg(long, value_name = "SECONDS", default_value = "0")]
+    slow: Span,
+    /// Misbehave now and then, in these ways or in all
+    #[arg(long, value_name = "WAYS", num_args = 0..=1, value_delimiter = ',')]
+    #[arg(default_missing_value = "split,join,duplicate,fields,drop")]
+    rude: Vec<Rudeness>,
+    /// Chooses the messages that --rude affects
+    #[arg(long, value_name = "NUMBER", default_value = "1")]
+    seed: u64,
+    /// End without a goodbye after sending this many messages
+    #[arg(long, value_name = "COUNT", value_parser = value_parser!(u64).range(1..))]
+    die_after: Option<u64>,
+}
+
+pub(crate) fn run(args: PartnerArgs) -> u8 {
+    let PartnerArgs { generation, master, port, host: BindHost(host), peer: peers, tasks, name, rude, seed, .. } = args;
+    let usage = |text| exit::error(exit::USAGE, text);
+    let (home, listener) = match master {
+        _ if generation == Generation::Auto => return usage("--generation: expected seed, 2025-2, 2026-1 or 2026-2"),
+        _ if name.as_ref().is_some_and(|it| it.is_empty() || it.contains(' ')) => {
+            return usage("--name: expected one word");
+        }
+        Some(_) if generation == Generation::Seed => {
+            return usage("--master: the seed form has no workers; use --peer");
+        }
+        Some(master) => (master, None),
+        None if host.is_unspecified() => {
+            return usage("--host is announced: expected an address that others can reach");
+        }
+        None if generation == Generation::G2026_2 && name.is_some() => {
+            return usage("--name: a master of 2026-2 has a fixed label");
+        }
+        None => match TcpListener::bind((host, port)).and_then(|it| Ok((Address::of(it.local_addr()?), Some(it)))) {
+            Ok(bound) => bound,
+            Err(error) => {
+                let code = if error.kind() == ErrorKind::AddrInUse { exit::PORT_TAKEN } else { exit::FAILURE };
+                return exit::error(code, format!("cannot listen on {host}, port {port}: {error}"));
+            }
+        },
+    };
+    eprintln!("{} {home}", if listener.is_some() { "listening on" } else { "working for" });
+    let (work, slow, die_after) = (args.work.0, args.slow.0, args.die_after.unwrap_or(u64::MAX));
+    let plan = Plan { generation, home, name, peers, tasks, work, slow, rude, seed, die_after };
+    let end = interrupts(true).and_then(|stop| partner::run(plan, listener, &stop));
+    end.map_or_else(|error| exit::error(exit::FAILURE, error), |()| exit::OK)
+}

@@ -1,0 +1,5 @@
+//! Commands about the workers of a master and their loans.
+
+pub(super) mod control;
+pub(super) mod loans;
+pub(super) mod workers;

@@ -1,0 +1,170 @@
+//! `node elect`: runs a command on one machine of a cluster at a time, under a named lease.
+
+use std::ffi::OsString;
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+
+use mutirao_command::values::{Label, Span};
+use mutirao_elect::{Missed, Options};
+use mutirao_wire::{Address, LEASE_TTL};
+
+/// Longest interval of a timetable.
+const LONGEST_EVERY: Duration = Duration::from_secs(366 * 86_400);
+
+/// Options of `node elect`.
+#[derive(Args, Debug)]
+#[command(after_long_help = HELP)]
+#[command(group = ArgGroup::new("timetable").args(["every", "at", "cron"]).multiple(true))]
+#[command(group = ArgGroup::new("calendar").args(["at", "cron"]).multiple(true).conflicts_with("every"))]
+pub(crate) struct ElectArgs {
+    /// Name of the lease, 1 to 64 bytes. Only one of all processes that use the same name runs its command
+    #[arg(value_name = "NAME")]
+    name: Label,
+
+    /// The command and its arguments
+    #[arg(value_name = "COMMAND", last = true, required = true)]
+    command: Vec<OsString>,
+
+    /// Master to ask; repeat it or separate several by commas or spaces to name alternatives. Other members of its
+    /// group are also asked
+    #[arg(long, env = "NODE_TO", value_name = "HOST:PORT", default_value = "127.0.0.1:9101")]
+    to: Vec<Masters>,
+
+    /// How long the lease lasts without a renewal, 1 s to 1 h. If a machine fails, another one takes over after this
+    /// time at the latest
+    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = Span::within(LEASE_TTL.0, LEASE_TTL.1, "1 s to 1 h"))]
+    ttl: Span,
+
+    /// Time between TERM and KILL when the lease is lost, at most a quarter of --ttl [default: a tenth of --ttl]
+    #[arg(long, value_name = "SECONDS")]
+    grace: Option<Span>,
+
+    /// Give up with exit code 75 if the lease is not free within this time; 0 tries once [default: no limit]
+    #[arg(long, value_name = "SECONDS", conflicts_with_all = ["every", "at", "cron"])]
+    wait: Option<Span>,
+
+    /// Run the command at this interval on one of the machines; whole seconds, from 1 s to a year
+    #[arg(long, value_name = "SECONDS", value_parser = parse_every)]
+    every: Option<Span>,
+
+    /// Run the command each day at this time on one of the machines; repeat it for several times
+    #[arg(long, value_name = "HH:MM[:SS]", value_delimiter = ',')]
+    at: Vec<String>,
+
+    /// Run the command whenever this cron expression matches, such as '30 2 * * mon-fri' or @daily; may be repeated
+    #[arg(long, value_name = "EXPRESSION")]
+    cron: Vec<String>,
+
+    /// Time zone of --at and --cron, such as Europe/Berlin or UTC [default: that of this machine]
+    #[arg(long, value_name = "ZONE", requires = "calendar")]
+    zone: Option<String>,
+
+    /// With a timetable: how to treat runs that were not started in time; several missed runs count as one
+    #[arg(long, value_name = "WHAT", default_value = "run", requires = "timetable")]
+    missed: Missed,
+
+    /// How long to wait for a connection
+    #[arg(long, value_name = "SECONDS", default_value = "10")]
+    patience: Span,
+}
+
+const HELP: &str = "\
+Examples:
+  node elect backup -- ./backup.sh             start this on several machines: one
+                                               runs the command, the others wait
+  node elect web --to a:9101,b:9101 --ttl 5s -- ./server
+  node elect deploy --wait 10s -- ./deploy.sh  a lock: give up after 10 s
+  node elect report --every 1h -- ./report.sh  a timetable for the whole cluster
+  node elect backup --at 02:30 --zone Europe/Berlin -- ./backup.sh
+  node elect report --cron '0 9 * * mon-fri' -- ./report.sh
+  node lease ls                                next run, last run and its result
+
+The command inherits the environment and the standard streams of this process,
+and gets its signals (INT, TERM, HUP, QUIT, USR1, USR2). The exit code is that
+of the command, or 128 plus the number of the signal that killed it. 127 means
+that the command does not exist, 126 that it cannot be run. When the command
+ends, its remaining child processes are stopped and the lease is released. The
+next waiting process then runs its command.
+  MUTIRAO_LEASE    name of the lease
+  MUTIRAO_FENCE    fencing number of this grant, larger with each grant
+  MUTIRAO_HOLDER   name of the holder: host, process and a random word
+  MUTIRAO_TICK     in a timetable: when this run was due, in seconds since 1970
+
+If the lease cannot be renewed (this machine is cut off, or the masters have no
+majority), the command and its child processes get TERM when 65 % of the TTL
+have passed since the last renewal was sent, and KILL at 75 %. They are gone at
+80 %. Nobody else gets the lease before 100 %. This process then waits for the
+lease again. A separate guard process stops the command even if this process is
+killed or stopped. An election among the masters does not restart the command,
+unless it is slow and the TTL is below 3 s.
+
+Unless this process is root, it cannot stop a command that changes its user
+(sudo, su). In this case it warns, holds the lease until the command has ended,
+and starts no second one. Start node elect as that user instead. Work that the
+command starts elsewhere (docker run, ssh, systemd-run) must end with the
+command.
+
+No process can stop itself while its machine is suspended or its clock stands
+still. After waking up it may write although another one already holds the
+lease. Only the fencing number protects against this. Pass it to whatever the
+command changes, and refuse numbers smaller than the largest one seen:
+  UPDATE state SET fence = :fence, value = :value WHERE fence <= :fence
+
+With --wait, the exit code is 75 if another process still holds the lease at the
+limit, and 1 if no master has answered. The first answer may always take 2 s.
+
+In a timetable, a run is recorded in the masters' ledger before it starts. It
+therefore starts once or not at all, whatever fails. If a command fails, this is
+reported and the timetable continues. TERM or INT ends it after the running
+command. --every counts multiples of the interval since 1970.
+
+When daylight saving time skips a time of --at or --cron, it runs once at the
+end of the gap. A repeated time runs only the first time. Expressions whose
+minute or hour begins with * follow real time instead. Give --zone if the
+machines are in different zones, since each holder would use its own.
+
+Runs are due by the clock of the lease holder. If that clock is ahead, runs
+start early, and the next holder waits until its own clock has caught up. The
+leading master refuses runs that are more than an hour ahead of its own clock,
+and drops such runs if they were recorded before.";
+
+/// `--to`: masters, separated by commas or spaces.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Masters(Vec<Address>);
+
+impl FromStr for Masters {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Masters, String> {
+        let words = text.split([',', ' ']).filter(|word| !word.is_empty());
+        let masters: Vec<Address> =
+            words.map(|word| word.parse().map_err(|error| format!("{error}"))).collect::<Result<_, String>>()?;
+        if masters.is_empty() { Err("expected HOST:PORT, or several of them".to_owned()) } else { Ok(Masters(masters)) }
+    }
+}
+
+fn parse_every(text: &str) -> Result<Span, String> {
+    let span: Span = text.parse()?;
+    let whole = span.0.subsec_nanos() == 0 && (Duration::from_secs(1)..=LONGEST_EVERY).contains(&span.0);
+    if whole { Ok(span) } else { Err(format!("{span}: expected whole seconds, 1 s to a year")) }
+}
+
+/// Runs the command whenever this process holds the lease.
+pub(crate) fn run(args: ElectArgs) -> u8 {
+    mutirao_elect::run(&Options {
+        name: args.name.0,
+        command: args.command,
+        masters: args.to.into_iter().flat_map(|masters| masters.0).collect(),
+        ttl: args.ttl.0,
+        grace: args.grace.map(|grace| grace.0),
+        wait: args.wait.map(|wait| wait.0),
+        every: args.every.map(|every| every.0),
+        at: args.at,
+        cron: args.cron,
+        zone: args.zone,
+        missed: args.missed,
+        patience: args.patience.0,
+    })
+}

@@ -1,0 +1,89 @@
+//! The schedule, next run and last run of each timetable for `node lease ls`: the records of the holders, checked against
+//! the ledger.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use mutirao_api::Client;
+use mutirao_api::ask::AskError;
+use mutirao_elect::record::{RUN_PREFIX, RunRecord, SCHEDULE_PREFIX, ScheduleRecord};
+use mutirao_wire::Lease;
+
+/// What is known of a timetable.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub(crate) struct Timetable {
+    schedule: String,
+    /// `None` while no process follows the schedule.
+    next_run: Option<u64>,
+    last_run: Option<RunRecord>,
+}
+
+/// Timetables by the names of their leases.
+pub(crate) type Timetables = BTreeMap<String, Timetable>;
+
+impl Timetable {
+    fn new(lease: &Lease, schedule: ScheduleRecord, run: Option<RunRecord>) -> Timetable {
+        let is_in_force = |fence| lease.holder.is_some() && fence == Some(lease.fence);
+        // The ledger knows of a run even if its holder failed before it could publish anything.
+        let claimed = (lease.tick > 0).then(|| RunRecord { tick: lease.tick, ..RunRecord::default() });
+        let mut last_run = run.filter(|run| run.tick >= lease.tick).or(claimed);
+        if let Some(run) = &mut last_run {
+            let is_about_to_start = is_in_force(Some(schedule.fence)) && schedule.next_run == run.tick;
+            let state = if is_in_force(run.fence) || is_about_to_start { "running" } else { "unknown" };
+            run.result.get_or_insert_with(|| state.to_owned());
+        }
+        let next_run = is_in_force(Some(schedule.fence)).then_some(schedule.next_run);
+        Timetable { schedule: schedule.schedule, next_run, last_run }
+    }
+
+    /// Schedule, next run, last run and result, with times in this zone.
+    pub(crate) fn cells(&self, zone: &TimeZone) -> [String; 4] {
+        let time = |unix: Option<u64>| {
+            let time = Timestamp::from_second(unix?.try_into().ok()?).ok()?.to_zoned_datetime(zone.clone());
+            Some(time.strftime(if time.second() == 0 { "%F %R %Z" } else { "%F %T %Z" }).to_string())
+        };
+        let run = self.last_run.as_ref();
+        let last = time(run.map(|run| run.started.unwrap_or(run.tick)));
+        [Some(self.schedule.clone()), time(self.next_run), last, run.and_then(|run| run.result.clone())]
+            .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
+    }
+}
+
+/// Reads the records of these leases. Values that are no records are ignored.
+pub(crate) fn read(client: &mut Client, leases: &[Lease]) -> Result<Timetables, AskError> {
+    let (keys, mut timetables) = (client.keys(SCHEDULE_PREFIX)?, Timetables::new());
+    for key in keys.iter().map(|entry| &entry.key) {
+        let Some(lease) = leases.iter().find(|lease| key.strip_prefix(SCHEDULE_PREFIX) == Some(&lease.name)) else {
+            continue;
+        };
+        let Some(schedule) = client.read(key)?.and_then(|value| serde_json::from_slice(&value).ok()) else { continue };
+        let run = client.read(&format!("{RUN_PREFIX}{}", lease.name))?;
+        let run = run.and_then(|value| serde_json::from_slice(&value).ok());
+        timetables.insert(lease.name.clone(), Timetable::new(lease, schedule, run));
+    }
+    Ok(timetables)
+}
+
+/// Adds the fields of their timetables to the leases in an answer. The rest of the line stays as it is.
+pub(crate) fn add_to(line: &str, timetables: &Timetables) -> String {
+    #[derive(Deserialize)]
+    struct Page<'a> {
+        #[serde(rename = "LEASES", borrow)]
+        leases: Vec<&'a RawValue>,
+    }
+    let extended = |lease: &str| {
+        let fields: serde_json::Value = serde_json::from_str(lease).ok()?;
+        let more = serde_json::to_string(timetables.get(fields["NAME"].as_str()?)?).ok()?;
+        Some(format!("{},{}", lease.strip_suffix('}')?, more.strip_prefix('{')?))
+    };
+    let leases = serde_json::from_str::<Page<'_>>(line).map(|page| page.leases).unwrap_or_default();
+    leases.iter().fold(line.to_owned(), |line, lease| match extended(lease.get()) {
+        Some(longer) => line.replacen(lease.get(), &longer, 1),
+        None => line,
+    })
+}

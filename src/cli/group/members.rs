@@ -1,0 +1,259 @@
+//! `node members`, `leave`, `remove`, `lead`, `join` and `recover`: show and change the members and the leader of a
+//! group.
+
+use clap::{Args, Subcommand};
+use comfy_table::Color;
+
+use crate::cli::exit;
+use crate::cli::node_args::{NodeArgs, RequestArgs};
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::{self, Columns, name_and_id};
+use mutirao_api::question::elect;
+use mutirao_wire::text::{one_line, printable};
+use mutirao_wire::{Address, Body, ElectAnswer, GroupId, Member, MembersAction, MembersDone, ServerId, Status};
+
+/// Options of `node members` and `node leave`.
+#[derive(Args, Debug)]
+pub(crate) struct NodeGroupArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+
+    /// Print the node's answer unchanged
+    #[arg(long)]
+    json: bool,
+}
+
+impl NodeGroupArgs {
+    fn request(&self) -> RequestArgs {
+        RequestArgs { to: self.node.to(), json: self.json }
+    }
+}
+
+/// The commands about the members of a group.
+#[derive(Debug, Subcommand)]
+pub(crate) enum GroupCommand {
+    /// Show the leader and the members of a master's group
+    Members(NodeGroupArgs),
+    /// Make a master leave its group
+    Leave(NodeGroupArgs),
+    /// Remove a master from its group
+    Remove {
+        /// Id or name of the member to remove
+        #[arg(value_name = "MEMBER", value_parser = parse_member)]
+        member: ServerId,
+
+        /// Remove the member even if it is ALIVE
+        #[arg(long)]
+        force: bool,
+
+        #[command(flatten)]
+        request: RequestArgs,
+    },
+    /// Transfer the leadership to another member
+    Lead {
+        /// Id or name of the new leader
+        #[arg(value_name = "MEMBER", value_parser = parse_member)]
+        member: ServerId,
+
+        #[command(flatten)]
+        request: RequestArgs,
+    },
+    /// Make a master leave its group and join another one
+    Join {
+        /// Address of any member of the group to join
+        #[arg(value_name = "HOST:PORT")]
+        target: Address,
+
+        #[command(flatten)]
+        request: RequestArgs,
+    },
+    /// Continue with one survivor after the majority of a group is lost for good; the last resort
+    Recover {
+        /// Id of the old group, which `node recover` prints without this option
+        #[arg(long, value_name = "GROUP_ID", value_parser = parse_group_id)]
+        confirm: Option<GroupId>,
+
+        #[command(flatten)]
+        args: NodeGroupArgs,
+    },
+}
+
+/// Shows or changes the group. Without `--confirm`, `node recover` only explains the consequences.
+pub(crate) fn run(command: GroupCommand) -> u8 {
+    let (request, action) = match command {
+        GroupCommand::Members(args) => return members(&args),
+        GroupCommand::Leave(args) => (args.request(), MembersAction::Leave),
+        GroupCommand::Remove { member, force, request } => {
+            (request, MembersAction::Remove { server_id: member, force })
+        }
+        GroupCommand::Lead { member, request } => (request, MembersAction::Lead { server_id: member }),
+        GroupCommand::Join { target, request } => (request, MembersAction::Join { target }),
+        GroupCommand::Recover { confirm: Some(confirm), args } => (args.request(), MembersAction::Recover { confirm }),
+        GroupCommand::Recover { confirm: None, args } => {
+            let (to, form) = (args.node.to(), Form::here(false));
+            return CommandOutput::answer(elect(&mut to.open()), form, |answer| warning(&answer, &to.to)).print();
+        }
+    };
+    request.ask_group(Body::Members(Box::new(action)), |done: MembersDone| one_line(&done.detail))
+}
+
+fn parse_member(text: &str) -> Result<ServerId, &'static str> {
+    ServerId::new(text).ok_or("expected the id or the name of a member, as `node members` shows it")
+}
+
+fn parse_group_id(text: &str) -> Result<GroupId, &'static str> {
+    GroupId::new(text).ok_or("expected the id of a group, a uuid")
+}
+
+/// Shows the leader and the members of the group.
+fn members(args: &NodeGroupArgs) -> u8 {
+    let form = Form::here(args.json);
+    CommandOutput::answer(elect(&mut args.node.to().open()), form, |answer| {
+        let code = if answer.quorum { exit::OK } else { exit::FAILURE };
+        CommandOutput::line(listing(&answer, form), code)
+    })
+    .print()
+}
+
+/// Explains the consequences of a recovery and how to confirm it.
+fn warning(answer: &ElectAnswer, at: &Address) -> CommandOutput {
+    let Some(group_id) = &answer.group_id else {
+        return CommandOutput::error("this node has no group to recover");
+    };
+    if answer.quorum {
+        return CommandOutput::error("a majority of this group can be reached, so there is nothing to recover");
+    }
+    let missing: Vec<&str> =
+        answer.voters.iter().filter(|it| it.status != Status::Alive).map(|it| it.name.as_str()).collect();
+    let text = format!(
+        "Group {group_id} has lost its majority. Missing: {}.\n\
+         \n\
+         Recovery is the last resort. This node continues alone, with a new group id and its own copy of the ledger:\n\
+         - Decisions that had not reached this node are lost, including leases and settings.\n\
+         - The missing members must not return with their old state. Start them with --fresh, and they join this node.\n\
+         - If another member is recovered as well, there are two groups, and both grant the same leases.\n\
+         If any of the missing members can be started again, do that instead.\n\
+         \n\
+         To continue: node recover --to {at} --confirm {group_id}",
+        if missing.is_empty() { "no known member".to_owned() } else { missing.join(", ") },
+    );
+    CommandOutput::line(printable(&text), exit::FAILURE)
+}
+
+const MEMBERS: Columns = Columns {
+    titles: &["NO", "NAME/ID", "ADDRESS", "STATUS", "PART"],
+    numbers: &[0],
+    dispensable: &[2],
+    coloured: Some((3, colour)),
+};
+
+fn colour(status: &str) -> Color {
+    match Status::parse(status) {
+        Some(Status::Alive) => table::WELL,
+        Some(Status::Timeout) => table::BROKEN,
+        _ => table::UNUSUAL,
+    }
+}
+
+/// One sentence about the leader of the group.
+pub(crate) fn who_leads(answer: &ElectAnswer) -> String {
+    let name = one_line(&answer.group);
+    let Some(id) = &answer.group_id else { return format!("no group `{name}` yet") };
+    let (id, term, spare) = (id.short(), answer.term, answer.spare);
+    match &answer.leader {
+        Some(leader) => format!("group `{name}` {id}: {} leads at term {term}, {spare} spare", one_line(&leader.name)),
+        None => format!("group `{name}` {id}: nobody leads at term {term}"),
+    }
+}
+
+/// Formats the group for people.
+fn listing(answer: &ElectAnswer, form: Form) -> String {
+    let mut lines = vec![who_leads(answer)];
+    lines.extend(answer.reason.as_deref().map(one_line));
+    let waiting: Vec<String> = answer.learners.iter().map(|member| one_line(&member.name)).collect();
+    if answer.leader.is_some() && answer.spare == 0 && !waiting.is_empty() {
+        lines.push(format!("no failover yet: {} cannot vote yet", waiting.join(", ")));
+    }
+    let part = |member: &Member, votes: bool| match (&answer.leader, votes) {
+        (Some(leader), _) if leader.raft_id == member.raft_id => "leads",
+        (_, true) => "votes",
+        (_, false) => "learns",
+    };
+    let voters = answer.voters.iter().map(|member| (member, true));
+    let all = voters.chain(answer.learners.iter().map(|member| (member, false)));
+    let rows: Vec<[String; 5]> = all.map(|(member, votes)| row(member, part(member, votes))).collect();
+    if !rows.is_empty() {
+        lines.push(String::new());
+        lines.extend(table::grid(&MEMBERS, &rows, form.room()));
+    }
+    lines.join("\n")
+}
+
+fn row(member: &Member, part: &str) -> [String; 5] {
+    [
+        member.raft_id.to_string(),
+        name_and_id(Some(&member.name), Some(member.server_id.tag())),
+        member.address.to_string(),
+        member.status.as_str().to_owned(),
+        part.to_owned(),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mutirao_wire::{GroupRole, RaftId};
+
+    const PLAIN: Form = Form { json: false, terminal: false, colour: false };
+
+    fn member(nth: u64, status: Status) -> Member {
+        Member {
+            raft_id: RaftId(nth),
+            server_id: ServerId::new(format!("00000000-{nth}")).unwrap(),
+            name: format!("m{nth}"),
+            address: format!("127.0.0.1:910{nth}").parse().unwrap(),
+            status,
+        }
+    }
+
+    fn answer(leader: Option<u64>, statuses: &[Status]) -> ElectAnswer {
+        let voters: Vec<Member> = (1..).zip(statuses).map(|(nth, status)| member(nth, *status)).collect();
+        ElectAnswer {
+            server_id: ServerId::new("00000000-1").unwrap(),
+            group: "default".to_owned(),
+            group_id: GroupId::new("3fa9c1d2-aaaa"),
+            raft_id: Some(RaftId(1)),
+            state: GroupRole::Follower,
+            term: 3,
+            leader: leader.and_then(|leader| voters.iter().find(|it| it.raft_id == RaftId(leader)).cloned()),
+            quorum: leader.is_some(),
+            spare: 1,
+            voters,
+            learners: vec![member(9, Status::Alive)],
+            reason: leader.is_none().then(|| "2 of 3 voters are missing".to_owned()),
+        }
+    }
+
+    #[test]
+    fn the_listing_says_who_leads_and_who_is_missing() {
+        let text = listing(&answer(Some(2), &[Status::Alive, Status::Alive, Status::Timeout]), PLAIN);
+        assert!(text.starts_with("group `default` 3fa9c1d2: m2 leads at term 3, 1 spare\n"), "{text}");
+        assert!(text.contains("leads") && text.contains("votes") && text.contains("learns"), "{text}");
+        assert!(!text.contains("failover"), "{text}");
+        let young = ElectAnswer { spare: 0, ..answer(Some(1), &[Status::Alive]) };
+        assert!(listing(&young, PLAIN).contains("0 spare\nno failover yet: m9 cannot vote yet\n"));
+        let text = listing(&answer(None, &[Status::Alive, Status::Timeout, Status::Timeout]), PLAIN);
+        assert!(text.contains("nobody leads at term 3\n2 of 3 voters are missing\n"), "{text}");
+    }
+
+    #[test]
+    fn recovering_needs_the_id_of_what_is_given_up() {
+        let at = "127.0.0.1:9101".parse().unwrap();
+        let shown = warning(&answer(None, &[Status::Alive, Status::Timeout, Status::Timeout]), &at);
+        assert_eq!(shown.code, exit::FAILURE);
+        assert!(shown.out.contains("Missing: m2, m3."), "{}", shown.out);
+        assert!(shown.out.contains("node recover --to 127.0.0.1:9101 --confirm 3fa9c1d2-aaaa"), "{}", shown.out);
+        let sound = warning(&answer(Some(1), &[Status::Alive]), &at);
+        assert!(sound.out.is_empty() && sound.err.contains("there is nothing to recover"), "{sound:?}");
+    }
+}

@@ -1,0 +1,123 @@
+//! `node set` and `node get`: settings that all masters of a group share.
+
+use clap::Subcommand;
+
+use crate::cli::node_args::RequestArgs;
+use mutirao_wire::text::printable;
+use mutirao_wire::{Body, Json, Setting, SettingName, SettingsAnswer, SettingsQuery};
+
+/// The commands about shared settings.
+#[derive(Debug, Subcommand)]
+pub(crate) enum SettingsCommand {
+    /// Change a setting for all masters of the group
+    Set {
+        /// Name of the setting; `node get` lists them
+        #[arg(value_name = "NAME")]
+        name: String,
+
+        /// New value for all masters of the group, with its unit: 1.5s, 500ms, 70%, 200. A time without a unit is in
+        /// milliseconds. `default` returns to each master's own option
+        #[arg(value_name = "VALUE", allow_negative_numbers = true)]
+        value: String,
+
+        #[command(flatten)]
+        request: RequestArgs,
+    },
+    /// Show the settings that all masters of the group share
+    Get {
+        /// Name of one setting [default: all]
+        #[arg(value_name = "NAME")]
+        name: Option<String>,
+
+        /// Read this node's own copy, which may be out of date, instead of asking the majority
+        #[arg(long)]
+        local: bool,
+
+        #[command(flatten)]
+        request: RequestArgs,
+    },
+}
+
+/// Changes a setting for the whole group, or shows the shared settings.
+pub(crate) fn run(command: SettingsCommand) -> u8 {
+    let (request, query) = match command {
+        SettingsCommand::Set { name, value: text, request } => {
+            if let Some(hint) = hint(&name, &text) {
+                eprintln!("{hint}");
+            }
+            (request, SettingsQuery { value: Some(value(&name, &text)), name: Some(name), local: false })
+        }
+        SettingsCommand::Get { name, local, request } => (request, SettingsQuery { name, value: None, local }),
+    };
+    request.ask_group(Body::Settings(Box::new(query)), |answer| listing(&answer))
+}
+
+/// Converts a typed value: a number with its unit, JSON, or else a string. The unit is removed because older nodes do
+/// not know it.
+fn value(name: &str, text: &str) -> Json {
+    match (text, SettingName::parse(name).and_then(|name| name.with_unit(text))) {
+        ("default", _) => Json::null(),
+        (_, Some(value)) => value,
+        (_, None) => Json::new(text).unwrap_or_else(|| Json::string(text)),
+    }
+}
+
+/// Warns about a time without a unit: it is in milliseconds here, but in seconds in the option of the same name.
+fn hint(name: &str, text: &str) -> Option<String> {
+    SettingName::parse(name).filter(|name| name.unit() == "ms")?;
+    let ms: u64 = text.parse().ok().filter(|ms| *ms > 0)?;
+    Some(format!("note: {ms} without a unit is {ms} ms; for {ms} seconds: set {name} {ms}s"))
+}
+
+fn listing(answer: &SettingsAnswer) -> String {
+    let width = answer.settings.iter().map(|setting| setting.name.len()).max().unwrap_or(0);
+    let line = |setting: &Setting| {
+        let value = match &setting.value {
+            Some(value) if *value != Json::null() => {
+                let name = SettingName::parse(&setting.name);
+                printable(&name.map_or_else(|| value.as_str().to_owned(), |name| name.shown(value)))
+            }
+            _ => "each master's own option".to_owned(),
+        };
+        format!("{:<width$}  {value}", printable(&setting.name))
+    };
+    let mut lines: Vec<String> = answer.settings.iter().map(line).collect();
+    if answer.local {
+        lines.push(format!("(this node's own copy, as of index {})", answer.index));
+    }
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_stay_numbers_words_become_strings_and_default_is_none() {
+        assert_eq!(value("capacity", "200").as_str(), "200");
+        assert_eq!(value("lend", "group").as_str(), "\"group\"");
+        assert_eq!(value("hold", "default"), Json::null());
+    }
+
+    #[test]
+    fn a_time_has_a_unit_or_counts_milliseconds_which_is_said() {
+        assert_eq!((value("hold", "1.5s").as_str(), value("hold", "2").as_str()), ("1500", "2"));
+        assert_eq!(hint("hold", "2").unwrap(), "note: 2 without a unit is 2 ms; for 2 seconds: set hold 2s");
+        for (name, text) in [("hold", "2s"), ("hold", "0"), ("hold", "default"), ("capacity", "2"), ("other", "2")] {
+            assert_eq!(hint(name, text), None, "{name} {text}");
+        }
+    }
+
+    #[test]
+    fn the_listing_tells_what_is_agreed_on_and_what_is_not() {
+        let setting = |name: &str, value: Option<&str>| Setting {
+            name: name.to_owned(),
+            value: value.and_then(Json::new),
+            index: 3,
+        };
+        let settings = vec![setting("capacity", Some("200")), setting("hold", None)];
+        let text = listing(&SettingsAnswer { index: 9, local: true, settings });
+        let expected = "capacity  200 jobs\nhold      each master's own option\n(this node's own copy, as of index 9)";
+        assert_eq!(text, expected);
+    }
+}

@@ -1,0 +1,116 @@
+//! `node top`: the dashboard in a terminal. Only other threads wait for the node, so keys work while it is frozen.
+//!
+//! `rows` turns the state of the cluster into lines of text. `view` handles keys and draws.
+
+mod rows;
+#[cfg(test)]
+mod tests;
+mod view;
+
+use std::error::Error;
+use std::time::{Duration, Instant};
+use std::{env, thread};
+
+use crossbeam_channel::{Receiver, bounded, never, select};
+use ratatui::DefaultTerminal;
+use ratatui::crossterm::event;
+use serde_json::Value;
+
+use crate::cli::exit;
+use crate::cli::node_args::ToArgs;
+use crate::cli::output::command_output::{CommandOutput, Form};
+use mutirao_api::ask::AskError;
+use mutirao_api::connection::Connection;
+use mutirao_api::waiting::pass;
+use mutirao_command::credentials;
+use mutirao_command::interrupts::interrupts;
+use view::{Action, View};
+
+const STATE: &str = "/cluster/state";
+const EVERY: Duration = Duration::from_secs(1);
+
+/// Shows the cluster until the user quits. Without a terminal, prints it once.
+pub(crate) fn run(to: &ToArgs) -> u8 {
+    let form = Form::here(false);
+    let locale = ["LC_ALL", "LC_CTYPE", "LANG"].iter().find_map(|key| env::var(key).ok().filter(|it| !it.is_empty()));
+    let unicode = locale.map_or(cfg!(windows), |name| name.to_lowercase().contains("utf"));
+    let mut view = View::new(to.to.to_string(), form.colour, unicode);
+    if !form.terminal || env::var("TERM").is_ok_and(|name| name == "dumb") {
+        return open(to).get(STATE).map_or_else(CommandOutput::error, |state| view.text(state).into()).print();
+    }
+    let outcome = interrupts(true).map_err(Box::from).and_then(|signals| {
+        // This also installs a panic hook that restores the terminal.
+        let mut terminal = ratatui::try_init()?;
+        let outcome = watch(&mut terminal, &mut view, to, &signals);
+        if ratatui::try_restore().and_then(|()| terminal.show_cursor()).is_err() {
+            // The terminal is gone. Its destructor would panic while it reports that.
+            std::mem::forget(terminal);
+            return Ok(());
+        }
+        outcome
+    });
+    outcome.map_or_else(|error| exit::error(exit::FAILURE, error), |()| exit::OK)
+}
+
+/// A connection that prints nothing while it waits.
+fn open(to: &ToArgs) -> Connection {
+    Connection::new(to.to.clone(), to.patience.0).showing(credentials::current())
+}
+
+/// Calls `next` again and again on a thread, until the receiver is dropped.
+fn repeat<T: Send + 'static>(pause: Duration, mut next: impl FnMut() -> T + Send + 'static) -> Receiver<T> {
+    let (sender, receiver) = bounded(0);
+    thread::spawn(move || {
+        while sender.send(next()).is_ok() {
+            pass(pause);
+        }
+    });
+    receiver
+}
+
+fn watch(
+    terminal: &mut DefaultTerminal,
+    view: &mut View,
+    to: &ToArgs,
+    signals: &Receiver<()>,
+) -> Result<(), Box<dyn Error>> {
+    let (mut node, first) = (open(to), to.clone());
+    // After a failure, begin at the first node again: a worker may have another master by now.
+    let states = repeat(EVERY, move || node.get(STATE).inspect_err(|_| node = open(&first)));
+    let (events, mut reasons) = (repeat(Duration::ZERO, event::read), never());
+    loop {
+        terminal.draw(|frame| view.draw(frame, Instant::now()))?;
+        select! {
+            recv(signals) -> _ => return Ok(()),
+            recv(states) -> state => match state? {
+                Ok(state) => view.update(state, Instant::now()),
+                Err(error) if view.heard.is_none() => return Err(error.into()),
+                Err(error) => view.failure = Some(error.to_string()),
+            },
+            recv(reasons) -> text => view.answer = text?,
+            recv(events) -> event => match event??.as_key_press_event().and_then(|key| view.press(key)) {
+                Some(Action::Quit) => return Ok(()),
+                Some(Action::Ask(targets)) => {
+                    let mut node = open(to);
+                    reasons = repeat(EVERY, move || explain(&mut node, &targets).unwrap_or_else(|it| vec![it.to_string()]));
+                }
+                Some(Action::StopAsking) => reasons = never(),
+                None => {}
+            },
+            default(EVERY) => {}
+        }
+    }
+}
+
+/// The reasons in the answers to WHY and JOBS at these targets.
+fn explain(node: &mut Connection, targets: &[String]) -> Result<Vec<String>, AskError> {
+    let mut lines = Vec::new();
+    for target in targets {
+        let answer: Value = node.get(target)?;
+        lines.extend(answer["WHY"].as_str().map(str::to_owned));
+        for job in answer["JOBS"].as_array().into_iter().flatten().take(5) {
+            lines.push(["JOB_ID", "STATUS", "REASON"].map(|key| job[key].as_str().unwrap_or_default()).join("  "));
+        }
+    }
+    Ok(lines)
+}

@@ -1,0 +1,226 @@
+//! `node batch`: follows, retries, cancels and collects the jobs that were submitted under one name.
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use indicatif::ProgressBar;
+
+use super::change::change_many;
+use super::collect::{Collector, Work};
+use super::jobs::{each_page_of_records, work_text};
+use super::work::{WaitLimit, runs_command};
+use crate::cli::exit;
+use crate::cli::node_args::{RequestArgs, ToArgs};
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::{Columns, grid};
+use mutirao_api::ask::AskError;
+use mutirao_api::question::{Told, all_pages, question};
+use mutirao_api::waiting::pass;
+use mutirao_bulk::fields::parse_name;
+use mutirao_bulk::results::AWAY;
+use mutirao_wire::text::age_text;
+use mutirao_wire::{
+    BatchView, BatchesAnswer, Body, JobCounts, JobId, JobStatus, NamesQuery, RecordsQuery, ServiceName, literal,
+};
+
+/// Options of `node batch`.
+#[derive(Args, Debug)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(crate) struct BatchArgs {
+    #[command(subcommand)]
+    action: Option<Action>,
+
+    /// Show the progress of this batch [default: list all]
+    #[arg(value_parser = parse_name)]
+    name: Option<ServiceName>,
+
+    #[command(flatten)]
+    wait: Wait,
+
+    #[command(flatten)]
+    request: RequestArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// List the batches with their progress
+    Ls(RequestArgs),
+    /// Queue the failed jobs of a batch again
+    Retry {
+        #[command(flatten)]
+        batch: Batch,
+        /// Retry the jobs that are NOK or BURIED, which is also the default
+        #[arg(long = "failed")]
+        _failed: bool,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Cancel the jobs of a batch that wait or run
+    Cancel(Batch),
+    /// Print the outputs of the ended jobs of a batch, or save them with their exit codes
+    Results {
+        #[command(flatten)]
+        batch: Batch,
+        /// Write the files stdout, stderr, exit, status and command of each job to DIR/JOB_ID
+        #[arg(long, value_parser = crate::cli::path::parser())]
+        dir: Option<PathBuf>,
+        #[command(flatten)]
+        wait: Wait,
+    },
+}
+
+#[derive(Args, Debug)]
+struct Batch {
+    /// The name of the batch
+    #[arg(value_parser = parse_name)]
+    name: ServiceName,
+    #[command(flatten)]
+    to: ToArgs,
+}
+
+#[derive(Args, Debug)]
+struct Wait {
+    /// Wait until all jobs have ended, or for this long; the exit code is 0 only if all are OK
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, requires = "name",
+          default_missing_value = WaitLimit::FOR_EVER)]
+    wait: Option<WaitLimit>,
+}
+
+impl Wait {
+    /// When the waiting ends; `None` for never.
+    fn until(&self) -> Option<Instant> {
+        Instant::now().checked_add(self.wait.map_or(Some(Duration::ZERO), |limit| limit.0)?)
+    }
+}
+
+type Outcome<T> = Result<T, Box<dyn Error>>;
+
+/// Runs the command, and returns its exit code.
+pub(crate) fn run(args: BatchArgs) -> Outcome<u8> {
+    match (args.action, args.name) {
+        (None, Some(name)) => Batch { name, to: args.request.to }.follow(&args.wait, args.request.json),
+        (None, None) => Ok(list(&args.request)),
+        (Some(Action::Ls(request)), _) => Ok(list(&request)),
+        (Some(Action::Retry { batch, wait, .. }), _) => {
+            let failed = batch.jobs(|status| matches!(status, JobStatus::Nok | JobStatus::Buried))?;
+            let code = change_many(&batch.to, failed.into_iter().map(|job| job.0), Body::Kick, "queued again").print();
+            if code == exit::OK && wait.wait.is_some() { batch.follow(&wait, false) } else { Ok(code) }
+        }
+        (Some(Action::Cancel(batch)), _) => {
+            // The newest first: otherwise each freed slot would start a job that is about to be cancelled.
+            let open = batch.jobs(|status| !status.is_ended())?.into_iter().rev();
+            Ok(change_many(&batch.to, open.map(|job| job.0), Body::Cancel, "cancelled").print())
+        }
+        (Some(Action::Results { batch, dir, wait }), _) => {
+            let (add, jobs) = crossbeam_channel::unbounded();
+            batch.jobs(|_| true)?.into_iter().try_for_each(move |job| add.send(job))?;
+            Ok(Collector::new(&batch.to, &batch.name, dir.as_deref())?.run(&jobs, jobs.len(), wait.until()))
+        }
+    }
+}
+
+impl Batch {
+    fn unknown(&self) -> Box<dyn Error> {
+        format!("{} has no batch `{}`; `node batch ls` lists its batches", self.to.to, self.name).into()
+    }
+
+    /// The id and the command of each job with a wanted status, oldest first.
+    fn jobs(&self, wanted: fn(JobStatus) -> bool) -> Outcome<Vec<(JobId, Work)>> {
+        let (mut jobs, mut exists) = (Vec::new(), false);
+        let query = literal!(RecordsQuery { batch: Some(self.name.clone()), ..RecordsQuery::default() });
+        each_page_of_records(&mut self.to.open(), &query, |_, _, page| {
+            exists |= !page.jobs.is_empty();
+            let found = page.jobs.iter().filter(|job| wanted(job.view.status));
+            let work = |job| Work { text: work_text(job), is_shell: runs_command(&job.view) };
+            jobs.extend(found.map(|job| (job.view.job_id.clone(), work(job))));
+            Ok::<(), AskError>(())
+        })?;
+        if exists { Ok(jobs) } else { Err(self.unknown()) }
+    }
+
+    /// Prints the progress, after waiting if that was asked for. The master may restart meanwhile.
+    fn follow(&self, wait: &Wait, json: bool) -> Outcome<u8> {
+        let (mut talk, began, until) = (self.to.open(), Instant::now(), wait.until());
+        let (bar, mut answered) = (ProgressBar::new_spinner(), None::<Instant>);
+        let query = Body::Batches(Box::new(NamesQuery { name: Some(self.name.clone()), after: None }));
+        let (lines, batch): Told<BatchView> = loop {
+            let is_over = until.is_some_and(|until| until <= Instant::now());
+            let may_return = !is_over && answered.is_some_and(|at| at.elapsed() < AWAY);
+            match question::<BatchesAnswer>(&mut talk, query.clone(), Duration::ZERO) {
+                Ok((lines, mut answer)) => {
+                    let batch = answer.batches.pop().ok_or_else(|| self.unknown())?;
+                    if is_over || open(&batch.counts) == 0 {
+                        break (lines, batch);
+                    }
+                    answered = Some(Instant::now());
+                    bar.set_message(progress(&batch));
+                }
+                Err(error) if may_return && error.retry() => bar.set_message(error.to_string()),
+                Err(error) => return Err(error.into()),
+            }
+            pass((began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(500)));
+        };
+        bar.finish_and_clear();
+        let code = match &batch.counts {
+            counts if wait.wait.is_none() || counts.ok == total(counts) => exit::OK,
+            counts if open(counts) > 0 => exit::UNFINISHED,
+            _ => exit::FAILURE,
+        };
+        let shown = CommandOutput::answer(Ok((lines, &batch)), Form::here(json), progress);
+        Ok(CommandOutput { code, ..shown }.print())
+    }
+}
+
+/// The numbers of jobs that wait, run, are OK, have failed and are cancelled.
+pub(crate) fn grouped(counts: &JobCounts) -> [u64; 5] {
+    let JobCounts { delayed, queued, running, ok, nok, cancelled, buried } = *counts;
+    [delayed.saturating_add(queued), running, ok, nok.saturating_add(buried), cancelled]
+}
+
+fn open(counts: &JobCounts) -> u64 {
+    grouped(counts)[0].saturating_add(counts.running)
+}
+
+fn total(counts: &JobCounts) -> u64 {
+    grouped(counts).into_iter().fold(0, u64::saturating_add)
+}
+
+fn remaining(batch: &BatchView) -> Option<String> {
+    batch.remaining.filter(|_| open(&batch.counts) > 0).map(age_text)
+}
+
+/// `photos: 40 of 100 ended (56 waiting, 4 running, 40 OK), about 2 min left`.
+fn progress(batch: &BatchView) -> String {
+    let groups = grouped(&batch.counts).into_iter().zip(["waiting", "running", "OK", "failed", "cancelled"]);
+    let groups: Vec<_> =
+        groups.filter(|(count, _)| *count > 0).map(|(count, word)| format!("{count} {word}")).collect();
+    let left = remaining(batch).map(|time| format!(", about {time} left")).unwrap_or_default();
+    let total = total(&batch.counts);
+    format!("{}: {} of {total} ended ({}){left}", batch.name, total - open(&batch.counts), groups.join(", "))
+}
+
+const BATCHES: Columns = Columns {
+    titles: &["BATCH", "JOBS", "WAITING", "RUNNING", "OK", "FAILED", "CANCELLED", "AGE", "LEFT"],
+    numbers: &[1, 2, 3, 4, 5, 6, 7, 8],
+    dispensable: &[6, 7, 2],
+    coloured: None,
+};
+
+fn list(request: &RequestArgs) -> u8 {
+    let form = Form::here(request.json);
+    let row = |batch: &BatchView| {
+        let mut row = vec![batch.name.to_string(), total(&batch.counts).to_string()];
+        row.extend(grouped(&batch.counts).map(|count| count.to_string()));
+        row.extend([age_text(batch.age), remaining(batch).unwrap_or_else(|| "-".to_owned())]);
+        row
+    };
+    let table = |pages: Vec<BatchesAnswer>| {
+        let mut batches: Vec<_> = pages.into_iter().flat_map(|page| page.batches).collect();
+        batches.sort_by_key(|batch| std::cmp::Reverse(batch.age));
+        grid(&BATCHES, &batches.iter().map(row).collect::<Vec<_>>(), form.room()).join("\n")
+    };
+    let page = |after| Body::Batches(Box::new(NamesQuery { name: None, after }));
+    CommandOutput::answer(all_pages(&mut request.to.open(), Duration::ZERO, page), form, table).print()
+}

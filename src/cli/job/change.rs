@@ -1,0 +1,178 @@
+//! `node cancel`, `bury` and `kick`: cancel a job, put it aside, or queue buried and failed jobs again.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+use super::work::{JobArgs, parse_job_id};
+use crate::cli::node_args::{RequestArgs, ToArgs};
+use crate::cli::output::command_output::{CommandOutput, Form, status_line};
+use mutirao_api::ask::{AskError, Conversation, ask, line, refusal};
+use mutirao_api::question::{each_page_of_jobs, question};
+use mutirao_bulk::exchange::Exchange;
+use mutirao_bulk::fields::parse_key;
+use mutirao_bulk::pipeline::Fate;
+use mutirao_wire::{Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, JobsQuery, Message, RequestId};
+
+/// Options of `node cancel` and `node bury`.
+#[derive(Args, Debug)]
+pub(crate) struct ChangeArgs {
+    #[command(flatten)]
+    job: JobArgs,
+
+    #[command(flatten)]
+    request: RequestArgs,
+}
+
+/// The commands that change a job.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ChangeCommand {
+    /// Cancel a job
+    Cancel(ChangeArgs),
+    /// Put a waiting job aside until it is kicked
+    Bury(ChangeArgs),
+    /// Queue a buried or failed (NOK) job again
+    Kick {
+        /// Id of the job, as printed by `node submit`
+        #[arg(value_name = "JOB_ID", required_unless_present_any = ["key", "all"], value_parser = parse_job_id)]
+        job_id: Option<JobId>,
+
+        /// Key with which the job was submitted, instead of its id
+        #[arg(long, value_name = "KEY", conflicts_with = "job_id", value_parser = parse_key)]
+        key: Option<String>,
+
+        /// Kick all buried jobs
+        #[arg(long, conflicts_with_all = ["job_id", "key", "json"])]
+        all: bool,
+
+        #[command(flatten)]
+        request: RequestArgs,
+    },
+}
+
+/// Changes the job and prints its status. A job that has already ended cannot be cancelled and stays unchanged.
+pub(crate) fn run(command: ChangeCommand) -> u8 {
+    let (change, request) = match command {
+        ChangeCommand::Cancel(args) => (Body::Cancel(args.job.job()), args.request),
+        ChangeCommand::Bury(args) => (Body::Bury(args.job.job()), args.request),
+        ChangeCommand::Kick { job_id: Some(id), request, .. } => (Body::Kick(JobRef::Id(id)), request),
+        ChangeCommand::Kick { key: Some(key), request, .. } => (Body::Kick(JobRef::Key(key)), request),
+        ChangeCommand::Kick { request, .. } => return all(&mut request.to.open()).print(),
+    };
+    send_change(&mut request.to.open(), change, Form::here(request.json)).print()
+}
+
+/// Changes a job, and shows it as it is now.
+fn send_change(talk: &mut dyn Conversation, change: Body, form: Form) -> CommandOutput {
+    CommandOutput::answer(question(talk, change, Duration::ZERO), form, |answer: JobAnswer| status_line(&answer))
+}
+
+/// Kicks every buried job. Jobs that were kicked or cancelled in the meantime are skipped.
+fn all(talk: &mut dyn Conversation) -> CommandOutput {
+    let mut kicked = 0_u64;
+    let buried = JobsQuery { status: Some(JobStatus::Buried), ..JobsQuery::default() };
+    let outcome: Result<(), AskError> = each_page_of_jobs(talk, buried, |talk, _, page| {
+        for job in page.jobs.iter().flatten() {
+            match ask(talk, Body::Kick(JobRef::Id(job.job_id.clone())), Duration::ZERO) {
+                Ok(_) => kicked += 1,
+                Err(error) if error.is_code(&ErrorCode::NotFound) || error.is_code(&ErrorCode::WrongState) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    });
+    CommandOutput::from(format!("{kicked} kicked")).with_faults(outcome.err().map(|error| error.to_string()))
+}
+
+/// Kicks or cancels many jobs without waiting for each answer, and says how many are `done`. Jobs that have changed in the
+/// meantime are skipped. No request is sent twice, since a second KICK could run a job once more.
+pub(crate) fn change_many(
+    to: &ToArgs,
+    jobs: impl Iterator<Item = JobId>,
+    change: fn(JobRef) -> Body,
+    done: &str,
+) -> CommandOutput {
+    let changes: Vec<Body> = jobs.map(JobRef::Id).map(change).collect();
+    let request = |job: usize| line(&Message { id: RequestId::new(job.to_string()), body: changes[job].clone() });
+    let find = |id: &RequestId| id.as_str().parse().ok().filter(|job| *job < changes.len());
+    let (mut exchange, mut changed, mut fault) = (Exchange::new(changes.len(), &to.to, to.patience.0, false), 0, None);
+    while !exchange.jobs.is_done() {
+        let answers = exchange.turn(&request, &find);
+        if answers.is_err() || exchange.jobs.pause().is_some() {
+            fault = Some(answers.map_or_else(|error| error.to_string(), |_| exchange.jobs.last_trouble));
+            break;
+        }
+        for (job, answer) in answers.into_iter().flatten() {
+            match (&changes[job], answer) {
+                (_, Body::Error(error)) if matches!(error.code, ErrorCode::NotFound | ErrorCode::WrongState) => {}
+                (_, Body::Error(error)) => fault = Some(refusal(&to.to, &error)),
+                (Body::Cancel(_), Body::JobAnswer(answer)) if answer.job.status != JobStatus::Cancelled => {}
+                _ => changed += 1,
+            }
+            exchange.jobs.settle(job, Fate::Accepted { known: false });
+        }
+    }
+    let fault = fault.map(|fault| format!("{fault}; the other jobs may be unchanged"));
+    CommandOutput::from(format!("{changed} {done}")).with_faults(fault)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::exit;
+    use crate::cli::job::jobs::tests::answer;
+    use crate::cli::output::command_output::tests::job;
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::{ErrorAnswer, JobAnswer, JobId, JobStatus, JobTask};
+
+    #[test]
+    fn the_job_is_told_as_it_stands_and_another_answer_is_an_error() {
+        let form = Form { json: false, terminal: false, colour: false };
+        let answer = JobAnswer { task: JobTask::Cancel, duplicate: false, job: job(JobStatus::Cancelled) };
+        let mut script = Script::new("a:1", [Act::Say(Body::JobAnswer(Box::new(answer))), Act::Say(Body::NoTask)]);
+        let cancel = || Body::Cancel(JobRef::Id(JobId::new("a-1-1").unwrap()));
+        let shown = send_change(&mut script, cancel(), form);
+        assert_eq!(shown, CommandOutput::line("a-1-1 CANCELLED", exit::OK));
+        let shown = send_change(&mut script, cancel(), form);
+        assert!(shown.code == exit::FAILURE && shown.err.contains("does not answer like a node"), "{shown:?}");
+    }
+
+    fn page(ids: &[&str], more: bool) -> Act {
+        Act::Say(Body::JobsAnswer(Box::new(answer(ids, JobStatus::Buried, more))))
+    }
+
+    fn done() -> Act {
+        let answer = JobAnswer { task: JobTask::Kick, duplicate: false, job: job(JobStatus::Queued) };
+        Act::Say(Body::JobAnswer(Box::new(answer)))
+    }
+
+    fn refused(code: ErrorCode) -> Act {
+        Act::Say(Body::Error(Box::new(ErrorAnswer::new("KICK", code, "no"))))
+    }
+
+    #[test]
+    fn all_pages_of_buried_jobs_are_kicked_but_those_that_are_none_any_more() {
+        let acts = [
+            page(&["a-1-1", "a-1-2"], true),
+            done(),
+            refused(ErrorCode::WrongState),
+            page(&["a-1-3", "a-1-4"], false),
+            refused(ErrorCode::NotFound),
+            done(),
+        ];
+        let mut script = Script::new("a:1", acts);
+        assert_eq!(all(&mut script), CommandOutput::line("2 kicked", exit::OK));
+        let told = script.told();
+        assert!(matches!(&told[0], Body::Jobs(query) if query.status == Some(JobStatus::Buried)));
+        assert_eq!(told.iter().filter(|body| matches!(body, Body::Kick(_))).count(), 4);
+    }
+
+    #[test]
+    fn what_was_kicked_before_an_error_is_told() {
+        let mut script =
+            Script::new("a:1", [page(&["a-1-1", "a-1-2"], false), done(), refused(ErrorCode::StoreFailed)]);
+        let shown = all(&mut script);
+        assert_eq!((shown.out.as_str(), shown.code), ("1 kicked\n", exit::FAILURE));
+        assert!(shown.err.contains("STORE_FAILED"), "{}", shown.err);
+    }
+}

@@ -1,0 +1,139 @@
+//! Collects the outputs of many jobs, for `node each` and `node batch results`. Each output is printed in one piece, or
+//! written to a folder that is named after its job. Failed jobs are named on standard error.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+use std::time::Instant;
+
+use crossbeam_channel::Receiver;
+
+use super::files::{self, write_stream};
+use super::job_file_submit::progress;
+use crate::cli::exit;
+use crate::cli::node_args::ToArgs;
+use crate::cli::output::command_output::exit_code;
+use mutirao_bulk::exchange::Exchange;
+use mutirao_bulk::results::{Outcome, ResultsError, results};
+use mutirao_wire::text::one_line;
+use mutirao_wire::{JobId, ServiceName, Stream};
+
+/// What a job runs.
+pub(crate) struct Work {
+    /// Its command, or else its parameters.
+    pub(crate) text: String,
+    pub(crate) is_shell: bool,
+}
+
+/// Where the outputs of a batch come from, and where they go.
+pub(crate) struct Collector<'a> {
+    to: &'a ToArgs,
+    batch: &'a ServiceName,
+    dir: Option<&'a Path>,
+}
+
+impl<'a> Collector<'a> {
+    /// Creates `dir`, so that a wrong one shows before any work is done. Without it, outputs are printed.
+    pub(crate) fn new(to: &'a ToArgs, batch: &'a ServiceName, dir: Option<&'a Path>) -> Result<Self, String> {
+        dir.map_or(Ok(()), |dir| fs::create_dir_all(dir).map_err(|error| unwritten(dir, &error)))?;
+        Ok(Collector { to, batch, dir })
+    }
+
+    /// Waits for `total` jobs, at most `until` then. Returns the exit code.
+    pub(crate) fn run(&self, jobs: &Receiver<(JobId, Work)>, total: usize, until: Option<Instant>) -> u8 {
+        let (bar, batch) = (progress(total), self.batch);
+        let (mut incomplete, mut lacks_dir, mut can_retry) = (false, false, false);
+        let outcome = results(jobs, Exchange::patient(&self.to.to, self.to.patience.0), until, &mut |jobs, tally| {
+            bar.set_position((tally.ok + tally.failed) as u64);
+            bar.suspend(|| {
+                for job in jobs.iter().filter(|job| job.ended) {
+                    let mut out = Printed(None);
+                    let written = match self.dir {
+                        Some(dir) => self.save(job, dir),
+                        None => self.write(job, &mut out, &mut io::stderr()),
+                    };
+                    out.0.map_or_else(|| io::stdout().flush(), Err)?;
+                    if let Err(error) = written {
+                        eprintln!("error: job {}: {error}", job.id);
+                        incomplete = true;
+                    }
+                    if job.status != "OK" {
+                        eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.about.text)));
+                        lacks_dir |= job.reason.is_some_and(|reason| reason.contains("PARAMS `dir`"));
+                        can_retry |= matches!(job.status, "NOK" | "BURIED");
+                    }
+                }
+                Ok(())
+            })
+        });
+        bar.finish_and_clear();
+        let code = match outcome {
+            Ok(tally) => tally.report(),
+            Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,
+            Err(error) => {
+                exit::error(exit::FAILURE, format!("{error}; to try again: node batch results {batch} --wait"))
+            }
+        };
+        if lacks_dir {
+            eprintln!("a worker lacks the directory; `node each --workdir .` runs commands in the worker's own");
+        } else if can_retry {
+            eprintln!("to run the failed jobs again: node batch retry {batch} --failed");
+        }
+        if incomplete { exit::FAILURE } else { code }
+    }
+
+    /// Writes both streams of a command. Any other result goes to `out` as a line of JSON.
+    fn write(&self, job: &Outcome<'_, Work>, out: &mut dyn Write, err: &mut dyn Write) -> Result<(), String> {
+        let Some(result) = job.result else { return Ok(()) };
+        if exit_code(result).is_none() {
+            // A long result is in a file.
+            let remote = files::results(&self.to.to, self.to.patience.0, job.id);
+            return files::copy_result(&remote, result, out).map_err(|error| error.to_string());
+        } else if !job.about.is_shell {
+            return writeln!(out, "{}", result.as_str()).map_err(|error| error.to_string());
+        }
+        let write =
+            |stream, into: &mut dyn Write| write_stream(&self.to.to, self.to.patience.0, job.id, result, stream, into);
+        write(Stream::Out, out).and(write(Stream::Err, err))
+    }
+
+    fn save(&self, job: &Outcome<'_, Work>, dir: &Path) -> Result<(), String> {
+        // The id comes from the network and must not lead out of the directory.
+        let folder = dir.join(job.id.as_str().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-"));
+        let code = job.result.filter(|_| job.about.is_shell).and_then(exit_code).filter(|code| *code != 0);
+        let code = code.unwrap_or(u8::from(job.status != "OK"));
+        let create = || {
+            fs::create_dir_all(&folder)?;
+            for (name, text) in
+                [("command", job.about.text.clone()), ("status", status(job)), ("exit", code.to_string())]
+            {
+                fs::write(folder.join(name), text + "\n")?;
+            }
+            Ok((File::create(folder.join("stdout"))?, File::create(folder.join("stderr"))?))
+        };
+        let (mut out, mut err) = create().map_err(|error| unwritten(&folder, &error))?;
+        self.write(job, &mut out, &mut err)
+    }
+}
+
+fn status(job: &Outcome<'_, Work>) -> String {
+    job.reason.map_or_else(|| job.status.to_owned(), |reason| format!("{}: {reason}", job.status))
+}
+
+fn unwritten(path: &Path, error: &io::Error) -> String {
+    format!("cannot write to {}: {error}", path.display())
+}
+
+/// Standard output with its last error, which tells a closed pipe from a failed download.
+struct Printed(Option<io::Error>);
+
+impl Write for Printed {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        io::stdout().write_all(bytes).map(|()| bytes.len()).map_err(|error| self.0.insert(error).kind().into())
+    }
+
+    /// The owner flushes standard output after each job.
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

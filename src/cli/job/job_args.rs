@@ -1,0 +1,73 @@
+//! The options of a job that `node submit` and `node each` share.
+
+use std::time::Duration;
+
+use clap::Args;
+
+use super::work::Target;
+use mutirao_bulk::fields::{parse_batch, parse_name};
+use mutirao_command::values::Span;
+use mutirao_wire::{
+    DEFAULT_PRIORITY, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_PRIORITY, MAX_WAIT, ServiceName, Submit, literal,
+};
+
+/// How jobs are scheduled, grouped and stored.
+#[derive(Args, Debug)]
+pub(crate) struct JobSettings {
+    /// 0 to 9, higher first; each step counts as much as ten seconds of waiting [default: 4]
+    #[arg(long, value_name = "0-9", value_parser = clap::value_parser!(u8).range(..=i64::from(MAX_PRIORITY)))]
+    priority: Option<u8>,
+
+    /// Start the job after this delay at the earliest
+    #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::ZERO, MAX_DELAY, "0 to 30 days"))]
+    delay: Option<Span>,
+
+    /// Time limit of one attempt [default: the master's --job-timeout]
+    #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::from_millis(1), MAX_WAIT, "1 ms to 24 h"))]
+    timeout: Option<Span>,
+
+    /// Maximum number of attempts [default: the master's --attempts]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ATTEMPTS)))]
+    attempts: Option<u32>,
+
+    /// Also use the attempts when the work itself fails, as with an exit code other than 0
+    #[arg(long)]
+    retry_on_exit: bool,
+
+    /// Add the jobs to this batch, to follow, retry and collect them with `node batch`
+    #[arg(long, value_name = "NAME", value_parser = parse_batch)]
+    batch: Option<ServiceName>,
+
+    /// The queue in which the jobs wait; queues share the workers [default: the batch, or else default]
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    queue: Option<ServiceName>,
+
+    /// Accept a job only when this many masters have stored it: 1 or 2 [default: as the master is set]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=2))]
+    copies: Option<u32>,
+}
+
+impl JobSettings {
+    /// The job settings that the options give, for any target.
+    pub(crate) fn defaults(&self, target: &Target) -> Submit {
+        Submit {
+            priority: self.priority.unwrap_or(DEFAULT_PRIORITY),
+            delay: self.delay.map_or(Duration::ZERO, |span| span.0),
+            timeout: self.timeout.map(|span| span.0),
+            attempts: self.attempts,
+            ..Submit::new(target.service.clone(), target.method.clone(), Json::null())
+        }
+    }
+
+    /// The settings that [`Submit`] has no fields for.
+    pub(crate) fn options(&self) -> JobOptions {
+        let (batch, queue) = (self.batch.clone(), self.queue.clone());
+        literal!(JobOptions {
+            batch,
+            queue,
+            retry_on_exit: self.retry_on_exit,
+            copies: self.copies,
+            ..JobOptions::default()
+        })
+    }
+}

@@ -1,0 +1,383 @@
+//! `node jobs`: shows the number of jobs by status, or lists the jobs.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::queue;
+use super::template::quoted;
+use super::work::{parse_service, runs_command};
+use crate::cli::access::token::parse_ttl;
+use crate::cli::exit;
+use crate::cli::node_args::NodeArgs;
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::{bytes_text, fit};
+use mutirao_api::ask::{AskError, Conversation};
+use mutirao_api::question::{each_page, each_page_of_jobs, question};
+use mutirao_bulk::fields::{parse_key, parse_name};
+use mutirao_wire::text::age_text;
+use mutirao_wire::text::{one_line, printable};
+use mutirao_wire::{
+    Body, DEFAULT_QUEUE, ErrorCode, JobCounts, JobRecord, JobStatus, JobView, JobsAnswer, JobsQuery, RecordsAnswer,
+    RecordsQuery, ServiceName, Share, literal, quote,
+};
+
+/// Options of `node jobs`.
+#[derive(Args, Debug)]
+pub(crate) struct JobsArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+
+    /// Also list the jobs, in the order in which they were accepted
+    #[arg(long)]
+    list: bool,
+
+    /// List only jobs with this status
+    #[arg(long, alias = "state", value_name = "STATUS", value_parser = parse_status)]
+    status: Option<JobStatus>,
+
+    /// List only jobs of this service
+    #[arg(long, value_name = "NAME", value_parser = parse_service)]
+    service: Option<ServiceName>,
+
+    /// List only jobs of this batch
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    batch: Option<ServiceName>,
+
+    /// List only jobs of this queue
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    queue: Option<ServiceName>,
+
+    /// List only jobs that this worker runs or has finished, by name or id
+    #[arg(long, value_name = "NAME", value_parser = parse_key)]
+    worker: Option<String>,
+
+    /// List only jobs that were accepted at most this long ago, such as 10m or 2d
+    #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
+    since: Option<Duration>,
+
+    /// List only jobs that were accepted at least this long ago
+    #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
+    before: Option<Duration>,
+
+    /// Print JSON with all fields, one line for each page
+    #[arg(long)]
+    json: bool,
+}
+
+fn parse_status(text: &str) -> Result<JobStatus, String> {
+    JobStatus::parse(&text.to_ascii_uppercase())
+        .ok_or_else(|| format!("expected one of {}", JobStatus::ALL.map(JobStatus::as_str).join(", ")))
+}
+
+/// Requests the queue and prints it.
+pub(crate) fn run(args: &JobsArgs) -> u8 {
+    let mut out = io::stdout().lock();
+    match show(args, &mut args.node.to().open(), Form::here(args.json), &mut out) {
+        Ok(()) => exit::OK,
+        Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,
+        Err(failure) => CommandOutput::error(failure).print(),
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error(transparent)]
+    Ask(#[from] AskError),
+    #[error("standard output: {0}")]
+    Output(#[from] io::Error),
+    #[error("this master has an older version, which filters only by --status and --service")]
+    Older,
+}
+
+fn show(args: &JobsArgs, talk: &mut dyn Conversation, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
+    let simple =
+        literal!(RecordsQuery { status: args.status, service: args.service.clone(), ..RecordsQuery::default() });
+    let (batch, queue, worker) = (args.batch.clone(), args.queue.clone(), args.worker.clone());
+    let query =
+        literal!(RecordsQuery { batch, queue, worker, max_age: args.since, min_age: args.before, ..simple.clone() });
+    if !args.list && query == RecordsQuery::default() {
+        return overview(talk, form, out);
+    }
+    let counts =
+        args.json.then(|| question::<JobsAnswer>(talk, Body::Jobs(Box::default()), Duration::ZERO)).transpose()?;
+    let (width, mut titles) = (form.room().width, Some(TITLES.map(str::to_owned)));
+    let mut print = |line: String, jobs: &mut dyn Iterator<Item = Cells>| {
+        let text: String = match args.json {
+            true => form.value(&line) + "\n",
+            false => titles.take().into_iter().chain(jobs).map(|cells| row(&cells, width) + "\n").collect(),
+        };
+        Ok(out.write_all(text.as_bytes())?)
+    };
+    let listed = each_page_of_records(talk, &query, |_, line, page| {
+        let line = counts.as_ref().and_then(|(counts, _)| joined(&counts.concat(), &line, page.more)).unwrap_or(line);
+        print(line, &mut page.jobs.iter().map(|job| cells(&job.view, Some(job))))
+    });
+    match listed {
+        Err(Failure::Ask(error)) if error.is_code(&ErrorCode::UnknownTask) => {}
+        listed => return listed,
+    }
+    if query != simple {
+        return Err(Failure::Older);
+    }
+    let query = JobsQuery { list: true, status: query.status, service: query.service, after: None };
+    each_page_of_jobs(talk, query, |_, line, page| {
+        print(line, &mut page.jobs.iter().flatten().map(|job| cells(job, None)))
+    })
+}
+
+/// Requests all pages of the records that match.
+pub(crate) fn each_page_of_records<E: From<AskError>>(
+    talk: &mut dyn Conversation,
+    query: &RecordsQuery,
+    take: impl FnMut(&mut dyn Conversation, String, RecordsAnswer) -> Result<(), E>,
+) -> Result<(), E> {
+    each_page(
+        talk,
+        Duration::ZERO,
+        |after| Body::Records(Box::new(literal!(RecordsQuery { after, ..query.clone() }))),
+        take,
+    )
+}
+
+/// The answer to JOBS with a page of records as its list, so that scripts find the same keys at any master.
+fn joined(counts: &str, records: &str, more: bool) -> Option<String> {
+    let records: BTreeMap<&str, &RawValue> = serde_json::from_str(records).ok()?;
+    Some(format!("{},\"JOBS\":{},\"MORE\":{more}}}", counts.trim_end().strip_suffix('}')?, records.get("JOBS")?))
+}
+
+/// Prints the number of jobs by status, and the queues if any are in use.
+fn overview(talk: &mut dyn Conversation, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
+    let answer = question(talk, Body::Jobs(Box::default()), Duration::ZERO)?;
+    write!(out, "{}", CommandOutput::answer(Ok(answer), form, |answer| summary(&answer)).out)?;
+    if form.json {
+        return Ok(());
+    }
+    let (_, queues) = match queue::queues(talk, None) {
+        Err(error) if error.is_code(&ErrorCode::UnknownTask) => return Ok(()),
+        queues => queues?,
+    };
+    if queues.iter().any(|queue| queue.share != Share::default() || queue.name.as_str() != DEFAULT_QUEUE) {
+        writeln!(out, "\n{}", queue::table(&queues, form))?;
+    }
+    Ok(())
+}
+
+/// The command of a job as it would be typed, or else its parameters. Empty if the master has not kept them.
+pub(crate) fn work_text(job: &JobRecord) -> String {
+    let Some(params) = &job.params else { return String::new() };
+    let value = if runs_command(&job.view) { params.value() } else { Value::Null };
+    let words: Vec<&str> = value["command"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    match words[..] {
+        [] => value["line"].as_str().unwrap_or(params.as_str()).to_owned(),
+        ["sh", "-c", line] => line.to_owned(),
+        _ => words.iter().map(|word| quoted(word.as_bytes())).collect::<Vec<_>>().join(" "),
+    }
+}
+
+/// Formats the number of jobs by status.
+fn summary(answer: &JobsAnswer) -> String {
+    let JobCounts { delayed, queued, running, ok, nok, cancelled, buried } = answer.counts;
+    let open = delayed + queued + running;
+    let oldest = answer.oldest.map(|age| format!("   oldest {}", age_text(age))).unwrap_or_default();
+    let mut lines: Vec<String> = Vec::new();
+    for status in JobStatus::ALL {
+        let (count, note) = match status {
+            JobStatus::Delayed => (delayed, ""),
+            JobStatus::Queued => (queued, oldest.as_str()),
+            JobStatus::Running => (running, ""),
+            JobStatus::Ok => (ok, ""),
+            JobStatus::Nok => (nok, ""),
+            JobStatus::Cancelled => (cancelled, ""),
+            JobStatus::Buried => (buried, if buried > 0 { "   node kick --all queues them again" } else { "" }),
+        };
+        lines.push(format!("{:<9} {count:>10}{note}", status.as_str()));
+    }
+    lines.push(format!("open      {open:>10}   of {}", answer.max_jobs));
+    lines.push(format!("bytes     {:>10}   of {}", bytes_text(answer.bytes), bytes_text(answer.max_bytes)));
+    let trouble = answer.disk.as_ref().map(|disk| format!("   {}", printable(disk))).unwrap_or_default();
+    lines.push(format!("durable   {:>10}{trouble}", answer.durability.as_str()));
+    lines.join("\n")
+}
+
+type Cells = [String; 11];
+
+const TITLES: [&str; 11] = [
+    "JOB_ID",
+    "STATUS",
+    "SERVICE.METHOD",
+    "ATTEMPT",
+    "AGE",
+    "WORKER",
+    "STARTED",
+    "DURATION",
+    "EXIT",
+    "COMMAND",
+    "REASON",
+];
+
+/// Widths of all columns but the last. They are fixed because each page is printed as it arrives. A longer cell shifts
+/// the rest of its line.
+const WIDTHS: [usize; 10] = [16, 9, 14, 7, 6, 8, 10, 8, 4, 24];
+
+/// The columns that a narrow terminal omits, in this order, to leave room for the command.
+const DISPENSABLE: [usize; 4] = [4, 3, 2, 6];
+
+/// The row of a job. An older master has no records.
+fn cells(job: &JobView, record: Option<&JobRecord>) -> Cells {
+    let target = match (&job.service, &job.method) {
+        (Some(service), Some(method)) => format!("{service}.{method}"),
+        (Some(service), None) => service.to_string(),
+        _ => String::new(),
+    };
+    [
+        job.job_id.to_string(),
+        job.status.as_str().to_owned(),
+        target,
+        job.attempt.to_string(),
+        job.age.map(age_text).unwrap_or_default(),
+        record
+            .and_then(|it| it.worker_name.clone())
+            .or_else(|| Some(job.worker.as_ref()?.tag().to_owned()))
+            .unwrap_or_default(),
+        record.and_then(|it| it.started).map(|ago| age_text(ago) + " ago").unwrap_or_default(),
+        record.and_then(|it| it.duration).map(age_text).unwrap_or_default(),
+        record.and_then(|it| it.exit).map(|code| code.to_string()).unwrap_or_default(),
+        record.map(|it| quote(&work_text(it), 200)).unwrap_or_default(),
+        job.reason.clone().unwrap_or_default(),
+    ]
+}
+
+fn row(cells: &Cells, width: u16) -> String {
+    let mut shown: Vec<(usize, usize)> = WIDTHS.into_iter().enumerate().collect();
+    for column in DISPENSABLE {
+        if shown.iter().map(|(_, width)| width + 2).sum::<usize>() > width.into() {
+            shown.retain(|(at, _)| *at != column);
+        }
+    }
+    let padded: String = shown.into_iter().map(|(at, width)| format!("{:<width$}  ", cells[at])).collect();
+    fit(&one_line((padded + &cells[WIDTHS.len()]).trim_end()), width)
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::cli::output::command_output::tests::job;
+    use clap::Parser;
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::{Durability, ErrorAnswer, JobId, ServerId};
+
+    const PLAIN: Form = Form { json: false, terminal: false, colour: false };
+
+    #[derive(Parser, Debug)]
+    struct Line {
+        #[command(flatten)]
+        jobs: JobsArgs,
+    }
+
+    pub(crate) fn answer(ids: &[&str], status: JobStatus, more: bool) -> JobsAnswer {
+        let jobs = ids.iter().map(|id| JobView {
+            job_id: JobId::new(*id).unwrap(),
+            service: ServiceName::new("sleep"),
+            method: Some(ServiceName::run()),
+            age: Some(Duration::from_secs(90)),
+            worker: ServerId::new("3fa9c1d2-0000-4000-8000-000000000000"),
+            reason: Some("because\n\u{1b}[2J".to_owned()),
+            ..job(status)
+        });
+        JobsAnswer {
+            counts: JobCounts { delayed: 1, queued: 2, running: 3, ok: 4, nok: 5, cancelled: 6, buried: 7 },
+            bytes: 2048,
+            oldest: Some(Duration::from_millis(1500)),
+            max_jobs: 1000,
+            max_bytes: 1 << 30,
+            durability: Durability::Fsync,
+            disk: Some("it is slow".to_owned()),
+            jobs: Some(jobs.collect()),
+            more,
+        }
+    }
+
+    fn say(answer: JobsAnswer) -> Act {
+        Act::Say(Body::JobsAnswer(Box::new(answer)))
+    }
+
+    fn run(words: &[&str], acts: impl IntoIterator<Item = Act>) -> (String, Vec<JobsQuery>) {
+        let args = Line::try_parse_from(["jobs"].iter().chain(words)).unwrap_or_else(|error| panic!("{error}")).jobs;
+        // The master has an older version. Tests with processes cover the present one.
+        let unknown = Body::Error(Box::new(ErrorAnswer::new("", ErrorCode::UnknownTask, "unknown")));
+        let mut acts = Vec::from_iter(acts);
+        acts.insert(usize::from(words.is_empty()), Act::Say(unknown));
+        let mut script = Script::new("a:1", acts);
+        let mut out = Vec::new();
+        show(&args, &mut script, PLAIN, &mut out).unwrap();
+        let asked = script.told().into_iter().filter_map(|body| match body {
+            Body::Jobs(query) => Some(*query),
+            Body::Records(_) | Body::Queues(_) => None,
+            other => panic!("{other:?}"),
+        });
+        (String::from_utf8(out).unwrap(), asked.collect())
+    }
+
+    #[test]
+    fn the_queue_is_told_by_status_with_its_oldest_and_its_limits() {
+        let (out, asked) = run(&[], [say(JobsAnswer { jobs: None, ..answer(&[], JobStatus::Ok, false) })]);
+        assert_eq!(asked, [JobsQuery::default()]);
+        let lines: Vec<String> =
+            out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        for line in [
+            "DELAYED 1",
+            "QUEUED 2 oldest 1.5 s",
+            "RUNNING 3",
+            "OK 4",
+            "NOK 5",
+            "CANCELLED 6",
+            "BURIED 7 node kick --all queues them again",
+            "open 6 of 1000",
+            "bytes 2.0 KiB of 1.0 GiB",
+            "durable fsync it is slow",
+        ] {
+            assert!(lines.iter().any(|shown| shown == line), "{line} is missing in\n{out}");
+        }
+    }
+
+    #[test]
+    fn a_listing_goes_through_all_pages() {
+        let pages = [
+            say(answer(&["a-1-1", "a-1-2"], JobStatus::Queued, true)),
+            say(answer(&["a-1-3"], JobStatus::Queued, false)),
+        ];
+        let (out, asked) = run(&["--status", "queued", "--service", "sleep"], pages);
+        assert_eq!(
+            asked.iter().map(|query| query.after.as_ref().map(JobId::as_str)).collect::<Vec<_>>(),
+            [None, Some("a-1-2")]
+        );
+        assert!(
+            asked.iter().all(|query| query.status == Some(JobStatus::Queued) && query.service.is_some() && query.list)
+        );
+        let lines: Vec<&str> = out.lines().collect();
+        assert_eq!(lines.len(), 4, "one title, three jobs:\n{out}");
+        let words: Vec<&str> = lines[3].split_whitespace().collect();
+        assert_eq!(words, ["a-1-3", "QUEUED", "sleep.run", "1", "1", "min", "3fa9c1d2", "because", "\\u001b[2J"]);
+        assert_eq!(lines[0].find("STATUS"), lines[1].find("QUEUED"));
+    }
+
+    #[test]
+    fn a_node_that_says_more_and_does_not_go_on_is_left() {
+        let circle = (0..9).map(|_| say(answer(&["a-1-1"], JobStatus::Ok, true)));
+        let (_, asked) = run(&["--list"], circle);
+        assert_eq!(asked.len(), 2);
+        let (_, asked) = run(&["--list"], [say(answer(&[], JobStatus::Ok, true))]);
+        assert_eq!(asked.len(), 1);
+    }
+
+    #[test]
+    fn an_unknown_status_is_refused_with_those_that_are() {
+        let error = Line::try_parse_from(["jobs", "--status", "lost"]).unwrap_err().to_string();
+        assert!(error.contains("QUEUED") && error.contains("BURIED"), "{error}");
+    }
+}

@@ -1,0 +1,17 @@
+//! Commands that submit jobs or call services, and that list, change and collect jobs.
+
+pub(super) mod batch;
+pub(super) mod call;
+pub(super) mod change;
+pub(super) mod collect;
+pub(super) mod each;
+pub(super) mod files;
+pub(super) mod job_args;
+pub(super) mod job_file_submit;
+pub(super) mod job_output;
+pub(super) mod jobs;
+pub(super) mod queue;
+pub(super) mod result;
+pub(super) mod submit;
+pub(super) mod template;
+pub(super) mod work;

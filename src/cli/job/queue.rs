@@ -1,0 +1,89 @@
+//! `node queue`: shows how the queues of a master share its workers, and sets their weights and limits.
+
+use std::error::Error;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+
+use super::batch::grouped;
+use crate::cli::node_args::RequestArgs;
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::{Columns, grid};
+use mutirao_api::Client;
+use mutirao_api::ask::{AskError, Conversation};
+use mutirao_api::question::{Told, all_pages};
+use mutirao_bulk::fields::parse_name;
+use mutirao_wire::{Body, NamesQuery, QueueView, QueuesAnswer, SHARE_PREFIX, ServiceName, Share};
+
+/// Options of `node queue`.
+#[derive(Args, Debug)]
+pub(crate) struct QueueArgs {
+    /// A queue, or a batch that was submitted without --queue [default: all that are in use]
+    #[arg(value_parser = parse_name)]
+    name: Option<ServiceName>,
+
+    /// Set its share of the workers, relative to other queues with waiting jobs; at first it is 1
+    #[arg(long, value_name = "1-100", requires = "name", value_parser = clap::value_parser!(u8).range(1..=100))]
+    weight: Option<u8>,
+
+    /// Set how many of its jobs may run at a time at each master; 0 pauses it, none removes the limit
+    #[arg(long, value_name = "COUNT", requires = "name", value_parser = parse_limit)]
+    limit: Option<Limit>,
+
+    #[command(flatten)]
+    request: RequestArgs,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Limit(Option<u32>);
+
+fn parse_limit(text: &str) -> Result<Limit, &'static str> {
+    (text != "none").then(|| text.parse()).transpose().map(Limit).map_err(|_| "expected a number of jobs, or none")
+}
+
+/// Makes the changes, if any, and prints the queues.
+pub(crate) fn run(args: &QueueArgs) -> Result<u8, Box<dyn Error>> {
+    let (to, form) = (&args.request.to, Form::here(args.request.json));
+    if let Some(name) = args.name.as_ref().filter(|_| args.weight.is_some() || args.limit.is_some()) {
+        let (mut client, key) = (Client::over(to.open()), format!("{SHARE_PREFIX}{name}"));
+        let old = client.read(&key)?.and_then(|value| Share::parse(&value)).unwrap_or_default();
+        match (args.weight.unwrap_or(old.weight), args.limit.map_or(old.limit, |limit| limit.0.map(u64::from))) {
+            (1, None) => client.delete(&key),
+            (weight, None) => client.publish(&key, json!({"WEIGHT": weight}).to_string()),
+            (weight, Some(limit)) => client.publish(&key, json!({"WEIGHT": weight, "LIMIT": limit}).to_string()),
+        }?;
+    }
+    let text = |queues: Vec<QueueView>| match &args.name {
+        Some(name) if queues.is_empty() => format!("{name} has no open jobs, weight 1 and no limit"),
+        _ => table(&queues, form),
+    };
+    Ok(CommandOutput::answer(queues(&mut to.open(), args.name.as_ref()), form, text).print())
+}
+
+/// Asks for one queue, or for all. Those without open jobs, weight or limit are left out: every past batch has one.
+pub(crate) fn queues(
+    talk: &mut dyn Conversation,
+    name: Option<&ServiceName>,
+) -> Result<Told<Vec<QueueView>>, AskError> {
+    let page = |after| Body::Queues(Box::new(NamesQuery { name: name.cloned(), after }));
+    let (lines, pages) = all_pages::<QueuesAnswer>(talk, Duration::ZERO, page)?;
+    let is_used = |queue: &QueueView| queue.share != Share::default() || grouped(&queue.counts)[..2] != [0, 0];
+    Ok((lines, pages.into_iter().flat_map(|page| page.queues).filter(is_used).collect()))
+}
+
+const QUEUES: Columns = Columns {
+    titles: &["QUEUE", "WEIGHT", "LIMIT", "WAITING", "RUNNING"],
+    numbers: &[1, 2, 3, 4],
+    dispensable: &[],
+    coloured: None,
+};
+
+/// Formats the queues.
+pub(crate) fn table(queues: &[QueueView], form: Form) -> String {
+    let row = |QueueView { name, share, counts, .. }: &QueueView| {
+        let limit = share.limit.map_or_else(|| "-".to_owned(), |limit| limit.to_string());
+        [name.to_string(), share.weight.to_string(), limit, grouped(counts)[0].to_string(), counts.running.to_string()]
+    };
+    grid(&QUEUES, &queues.iter().map(row).collect::<Vec<_>>(), form.room()).join("\n")
+}

@@ -1,0 +1,151 @@
+//! Arguments that describe work: SERVICE.METHOD, PARAMS, a command after `--`, and the id or key of a job.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::Args;
+
+use mutirao_bulk::fields::{json_fault, parse_key};
+use mutirao_command::values::Span;
+use mutirao_wire::{JobId, JobRef, JobView, Json, MAX_JSON_BYTES, ServiceName};
+
+pub(crate) use mutirao_wire::{Target, is_shell};
+
+/// A job, by id or key.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct JobArgs {
+    /// Id of the job, as printed by `node submit`
+    #[arg(value_name = "JOB_ID", required_unless_present = "key", value_parser = parse_job_id)]
+    job_id: Option<JobId>,
+
+    /// Key with which the job was submitted, instead of its id
+    #[arg(long, value_name = "KEY", conflicts_with = "job_id", value_parser = parse_key)]
+    key: Option<String>,
+}
+
+impl JobArgs {
+    /// The selected job.
+    pub(crate) fn job(&self) -> JobRef {
+        self.job_id.clone().map(JobRef::Id).or(self.key.clone().map(JobRef::Key)).expect("the parser asks for one")
+    }
+}
+
+/// Parses a job id.
+pub(crate) fn parse_job_id(text: &str) -> Result<JobId, &'static str> {
+    JobId::new(text).ok_or("expected the id of a job, such as 3fa9c1d2-7-42")
+}
+
+/// Parses a service name.
+pub(crate) fn parse_service(text: &str) -> Result<ServiceName, &'static str> {
+    ServiceName::new(text).ok_or("expected the name of a service: 1 to 64 letters, digits, _ and -")
+}
+
+/// `--wait[=SECONDS]`: the time limit. Without a number, the command waits until the job has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct WaitLimit(pub(crate) Option<Duration>);
+
+impl FromStr for WaitLimit {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<WaitLimit, String> {
+        if text == WaitLimit::FOR_EVER {
+            return Ok(WaitLimit(None));
+        }
+        text.parse::<Span>().map(|span| WaitLimit(Some(span.0)))
+    }
+}
+
+impl WaitLimit {
+    /// Value that the parser inserts if no number is given.
+    pub(crate) const FOR_EVER: &'static str = "for-ever";
+}
+
+/// Parses a JSON value.
+pub(crate) fn parse_json(text: &str) -> Result<Json, String> {
+    if text.len() > MAX_JSON_BYTES {
+        return Err(format!("{} bytes of JSON; expected at most {MAX_JSON_BYTES}", text.len()));
+    }
+    match serde_json::from_str::<serde::de::IgnoredAny>(text) {
+        Ok(_) => Ok(Json::new(text).expect("it was read as JSON")),
+        Err(error) => Err(json_fault(text, &error)),
+    }
+}
+
+/// `PARAMS` of `shell.run` for a command.
+pub(crate) fn command_params(command: &[String]) -> Json {
+    Json::of(&serde_json::json!({ "command": command }))
+}
+
+/// Whether a job is one of `shell.run`.
+pub(crate) fn runs_command(job: &JobView) -> bool {
+    job.service.as_ref().zip(job.method.as_ref()).is_some_and(|(service, method)| is_shell(service, method))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_target_is_a_service_and_a_method() {
+        let target = |text: &str| text.parse::<Target>().map(|it| format!("{}/{}", it.service, it.method));
+        assert_eq!(target("sleep.run"), Ok("sleep/run".to_owned()));
+        assert_eq!(target("my-files"), Ok("my-files/run".to_owned()));
+        for bad in ["", ".", "a.", ".b", "a.b.c", "a b", "é"] {
+            assert!(target(bad).unwrap_err().to_string().contains("SERVICE.METHOD"), "{bad}");
+        }
+        assert!("shell.run".parse::<Target>().unwrap().is_shell() && "shell".parse::<Target>().unwrap().is_shell());
+        assert!(!"shell.walk".parse::<Target>().unwrap().is_shell());
+    }
+
+    #[test]
+    fn bad_json_is_shown_where_it_is_bad() {
+        let fault = |text: &str| parse_json(text).unwrap_err();
+        let marked = |text: &str| {
+            let fault = fault(text);
+            let lines: Vec<&str> = fault.lines().collect();
+            let at = lines[2].chars().position(|c| c == '^').unwrap();
+            (lines[0].to_owned(), lines[1].chars().nth(at))
+        };
+        assert_eq!(marked(r#"{"n":x}"#), ("not JSON: expected value at column 6".to_owned(), Some('x')));
+        assert_eq!(marked(r#"{"é":x}"#).1, Some('x'), "columns are characters");
+        assert_eq!(marked("{\n\"a\": 1\n\"b\": 2}").1, Some('"'));
+        assert!(marked("{\n\"a\": 1\n\"b\": 2}").0.contains("line 3, column 1"));
+        assert!(fault("{\"a\":").contains("the text ends inside a value"));
+        let long = format!("[{}x{}]", "1,".repeat(500), " ".repeat(500));
+        assert_eq!(marked(&long).1, Some('x'));
+        assert!(fault(&long).lines().all(|line| line.chars().count() < 80));
+        assert!(
+            fault("{“n”: 1}")
+                .contains("not JSON: the typographic quote “ where the plain quote \" is expected at column 2")
+        );
+        assert!(fault("").contains("column 1"));
+        assert!(fault("{'a':1}").contains("^"));
+    }
+
+    #[test]
+    fn good_json_stays_as_it_was_typed() {
+        assert_eq!(
+            parse_json(" {\"z\": 1.50, \"a\": 12345678901234567890123}").unwrap().as_str(),
+            " {\"z\": 1.50, \"a\": 12345678901234567890123}"
+        );
+        assert!(
+            parse_json(&format!("\"{}\"", "x".repeat(MAX_JSON_BYTES)))
+                .unwrap_err()
+                .to_string()
+                .contains("at most 61440")
+        );
+    }
+
+    #[test]
+    fn waiting_has_a_time_or_none() {
+        assert_eq!("5".parse(), Ok(WaitLimit(Some(Duration::from_secs(5)))));
+        assert_eq!(WaitLimit::FOR_EVER.parse(), Ok(WaitLimit(None)));
+        assert!("soon".parse::<WaitLimit>().is_err());
+    }
+
+    #[test]
+    fn a_command_keeps_its_words_apart() {
+        let command = ["echo".to_owned(), "a \"b\"".to_owned()];
+        assert_eq!(command_params(&command).as_str(), r#"{"command":["echo","a \"b\""]}"#);
+    }
+}

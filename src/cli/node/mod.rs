@@ -1,0 +1,12 @@
+//! Runs a master or a worker: its options, its start, and what it writes to the console.
+
+pub(super) mod console;
+pub(super) mod option_source;
+pub(super) mod options;
+pub(super) mod repeats;
+pub(super) mod run;
+pub(super) mod run_args;
+pub(super) mod screen;
+pub(super) mod shared_options;
+pub(super) mod view;
+pub(super) mod worker;

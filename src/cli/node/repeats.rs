@@ -1,0 +1,199 @@
+//! Suppresses repeated log messages: each is shown once a minute, then the latest one with the number of suppressed
+//! ones.
+//!
+//! Two messages are equal if they differ only in their time, in numbers, and in ids of jobs, loans and requests.
+//! Messages about a changed state are always shown. After such a change, messages about the same node are shown again.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Time between two equal messages.
+const EVERY: Duration = Duration::from_secs(60);
+
+/// Length of the timestamp at the start of a log line, `2026-11-21T23:55:09.839Z `.
+const STAMP: usize = 25;
+
+/// Limit of remembered messages. Beyond it, messages are not suppressed.
+const MOST: usize = 1000;
+
+/// Messages of the last minute.
+#[derive(Debug, Default)]
+pub(crate) struct Repeats {
+    /// Keyed by the message without its time and numbers.
+    shown: BTreeMap<String, Repeat>,
+}
+
+#[derive(Debug)]
+struct Repeat {
+    /// End of the suppression.
+    until: Instant,
+    /// Number of suppressed messages.
+    left_out: u64,
+    /// The latest suppressed message.
+    latest: Vec<u8>,
+}
+
+impl Repeats {
+    /// Whether to show this log line at once.
+    pub(crate) fn admits(&mut self, line: &[u8], now: Instant) -> bool {
+        let message = without_numbers(&String::from_utf8_lossy(line.get(STAMP..).unwrap_or(line)));
+        if let Some(repeat) = self.shown.get_mut(&message).filter(|repeat| now < repeat.until) {
+            repeat.left_out += 1;
+            repeat.latest = line.to_vec();
+            return false;
+        }
+        if self.shown.len() < MOST {
+            self.shown.insert(message, Repeat { until: now + EVERY, left_out: 0, latest: Vec::new() });
+        }
+        true
+    }
+
+    /// Forgets the messages about a node whose state has changed, and returns summaries of the suppressed ones. `about`
+    /// is an id or address as in the log; an empty text means all messages.
+    pub(crate) fn changed(&mut self, about: &str) -> Vec<Vec<u8>> {
+        let about = without_numbers(about);
+        let mut lines = Vec::new();
+        self.shown.retain(|message, repeat| {
+            let old = message.contains(&about);
+            if old {
+                lines.extend(repeat.summary());
+            }
+            !old
+        });
+        lines.sort_unstable();
+        lines
+    }
+
+    /// Summaries of suppressed messages whose minute is over.
+    pub(crate) fn due(&mut self, now: Instant) -> Vec<Vec<u8>> {
+        let mut lines = Vec::new();
+        self.shown.retain(|_, repeat| {
+            if now < repeat.until {
+                return true;
+            }
+            let summary = repeat.summary();
+            repeat.until = now + EVERY;
+            let repeats = summary.is_some();
+            lines.extend(summary);
+            repeats
+        });
+        // Each line starts with its time.
+        lines.sort_unstable();
+        lines
+    }
+
+    /// When [`Repeats::due`] next has a summary.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.shown.values().filter(|repeat| repeat.left_out > 0).map(|repeat| repeat.until).min()
+    }
+}
+
+impl Repeat {
+    /// The latest suppressed line with the number of those before it. `None` if nothing was suppressed.
+    fn summary(&mut self) -> Option<Vec<u8>> {
+        let before = std::mem::take(&mut self.left_out).checked_sub(1)?;
+        let mut line = std::mem::take(&mut self.latest);
+        if before > 0 {
+            line.truncate(line.trim_ascii_end().len());
+            line.extend_from_slice(format!("; {before} similar messages were suppressed\n").as_bytes());
+        }
+        Some(line)
+    }
+}
+
+/// Replaces each number, and each id of a job, loan or request, by `#`.
+fn without_numbers(message: &str) -> String {
+    let mut before = "";
+    let words = message.split_whitespace().map(|word| {
+        let bare = word.trim_matches(|letter: char| !letter.is_alphanumeric());
+        let changes = is_number(bare) || is_count_of_master(bare) || before == "request_id";
+        before = word;
+        if changes { word.replacen(bare, "#", 1) } else { word.to_owned() }
+    });
+    words.collect::<Vec<String>>().join(" ")
+}
+
+fn is_number(word: &str) -> bool {
+    !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
+}
+
+/// An id such as `93d0b36c-1-9`: the short id of a master, followed by numbers.
+fn is_count_of_master(word: &str) -> bool {
+    let Some((master, numbers)) = word.split_once('-') else { return false };
+    let hexadecimal = master.len() == 8 && master.bytes().all(|byte| byte.is_ascii_hexdigit());
+    hexadecimal && numbers.len() < 24 && numbers.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn line(second: u64, text: &str) -> Vec<u8> {
+        format!("2026-11-21T23:{:02}:{:02}.839Z INFO  [93d0b36c] {text}\n", second / 60, second % 60).into_bytes()
+    }
+
+    /// Returns the shown messages, if these messages arrive at the given seconds, until the end of `last`.
+    fn shown(messages: &[(u64, String)], last: u64) -> Vec<String> {
+        let (mut repeats, begin, mut shown) = (Repeats::default(), Instant::now(), Vec::new());
+        for second in 0..=last {
+            let now = begin + Duration::from_secs(second);
+            shown.extend(repeats.due(now));
+            for (_, text) in messages.iter().filter(|(at, _)| *at == second) {
+                let line = line(second, text);
+                if repeats.admits(&line, now) {
+                    shown.push(line);
+                }
+            }
+        }
+        shown.into_iter().map(|line| String::from_utf8(line).unwrap()[14..].to_owned()).collect()
+    }
+
+    #[test]
+    fn a_message_that_repeats_is_shown_once_a_minute_with_the_count_of_the_others() {
+        let search = |second: u64| (second, format!("nobody answered; again in {}.5 s", second % 7));
+        let messages: Vec<_> = (0..=130).step_by(5).map(search).collect();
+        assert_eq!(
+            shown(&messages, 200),
+            [
+                "00:00.839Z INFO  [93d0b36c] nobody answered; again in 0.5 s\n",
+                "00:55.839Z INFO  [93d0b36c] nobody answered; again in 6.5 s; 10 similar messages were suppressed\n",
+                "01:55.839Z INFO  [93d0b36c] nobody answered; again in 3.5 s; 11 similar messages were suppressed\n",
+                "02:10.839Z INFO  [93d0b36c] nobody answered; again in 4.5 s; 2 similar messages were suppressed\n",
+            ]
+        );
+    }
+
+    #[test]
+    fn other_peers_and_other_words_are_other_messages_and_other_jobs_are_not() {
+        let texts = ["m2 at a:1 refuses", "m3 at a:2 refuses", "m2 at a:1 agrees", "job 93d0b36c-1-9 is lost"];
+        let messages: Vec<_> = texts.iter().map(|text| (0, (*text).to_owned())).collect();
+        assert_eq!(shown(&messages, 1).len(), texts.len());
+        let jobs: Vec<_> = (0..50).map(|job| (job, format!("job 93d0b36c-1-{job} is lost"))).collect();
+        assert_eq!(shown(&jobs, 50).len(), 1);
+        let requests =
+            ["r-1", "5f5f116f-5bcb", "7"].map(|id| (0, format!("loan message request_help to m2, request_id {id}")));
+        assert_eq!(shown(&requests, 1).len(), 1);
+    }
+
+    #[test]
+    fn a_change_of_state_makes_what_is_said_of_the_same_peer_news_again() {
+        let (mut repeats, now) = (Repeats::default(), Instant::now());
+        let (alive, other) = (line(0, "ALIVE a:1 (12345678): answered"), line(0, "ALIVE a:2 (2f1e9b3c): answered"));
+        assert!(repeats.admits(&alive, now) && repeats.admits(&other, now));
+        assert!(!repeats.admits(&other, now) && !repeats.admits(&alive, now));
+        assert_eq!(repeats.changed("2f1e9b3c"), std::slice::from_ref(&other), "what was left out is not lost");
+        assert!(repeats.admits(&other, now) && !repeats.admits(&alive, now));
+        repeats.changed("12345678");
+        assert!(repeats.admits(&alive, now), "ids of digits only are found too");
+        repeats.changed("");
+        assert!(repeats.admits(&alive, now) && repeats.admits(&other, now));
+    }
+
+    #[test]
+    fn the_memory_is_bounded() {
+        let (mut repeats, now) = (Repeats::default(), Instant::now());
+        assert!((0..5000).all(|peer| repeats.admits(&line(0, &format!("peer p{peer} calls")), now)));
+        assert_eq!(repeats.shown.len(), MOST);
+        assert!(repeats.due(now + EVERY).is_empty() && repeats.shown.is_empty());
+    }
+}

@@ -1,0 +1,298 @@
+//! `node` without a subcommand: runs a master. Also contains the start-up that masters and workers share.
+//!
+//! [`Setup`] opens the node. Between its steps, the console tells the user about each: the log goes to it once the port is
+//! there, and the announcement comes when the node has its id. Warnings and errors about the state tell the operator how
+//! to use another.
+
+use std::env;
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process;
+use std::time::Duration;
+
+use super::console::Console;
+use super::option_source::{read_file, with_places};
+use super::options::{Options, RunArgs};
+use crate::cli::exit;
+use mutirao_api::setup::{listen, written};
+use mutirao_api::{Setup, StartError, StatePlace};
+use mutirao_command::options::OptionError;
+use mutirao_net as net;
+use mutirao_net::inside::run_beside;
+use mutirao_net::{Listener, RunError, Settings, Stop, Tls, TlsError};
+use mutirao_store as store;
+use mutirao_store::{StateDir, StateError};
+use mutirao_wire::{Address, literal};
+
+/// Why a node could not start, or why it failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error("{0}")]
+    Options(OptionError),
+    #[error(transparent)]
+    Start(#[from] StartError),
+    /// The state cannot be opened; `text` includes the commands that help.
+    #[error("{text}")]
+    Place { text: String, code: u8 },
+    #[error("the console cannot be started: {0}")]
+    Console(std::io::Error),
+}
+
+impl Failure {
+    pub(crate) fn exit_code(&self) -> u8 {
+        match self {
+            Failure::Options(_) | Failure::Start(StartError::Run(RunError::Config(_))) => exit::USAGE,
+            Failure::Start(StartError::PortTaken(_)) => exit::PORT_TAKEN,
+            Failure::Start(StartError::State(StateError::InUse { .. } | StateError::InUseElsewhere { .. })) => {
+                exit::STATE_IN_USE
+            }
+            Failure::Start(StartError::State(_) | StartError::Seal(_) | StartError::Run(RunError::Group(_))) => {
+                exit::STATE_UNUSABLE
+            }
+            Failure::Place { code, .. } => *code,
+            Failure::Start(_) | Failure::Console(_) => exit::FAILURE,
+        }
+    }
+}
+
+/// Runs a node until it is told to stop.
+pub(crate) fn run(args: RunArgs) -> u8 {
+    run_with(args.config.clone(), options(args))
+}
+
+/// Runs a node and reports how it ended. `config`: the configuration file, for errors about options.
+pub(crate) fn run_with(config: Option<PathBuf>, options: Result<Options, Failure>) -> u8 {
+    match options.and_then(run_node) {
+        Ok(Stop::Graceful) => exit::OK,
+        Ok(Stop::Forced) => exit::INTERRUPTED,
+        Err(failure) => exit::error(failure.exit_code(), with_places(&failure.to_string(), config.as_deref())),
+    }
+}
+
+/// Merges the options of all sources.
+fn options(args: RunArgs) -> Result<Options, Failure> {
+    let file = args.config.as_deref().map(read_file).transpose().map_err(Failure::Options)?;
+    Options::resolve(args.or(file.unwrap_or_default()), None).map_err(Failure::Options)
+}
+
+/// Runs a master or a worker, depending on the options.
+fn run_node(mut options: Options) -> Result<Stop, Failure> {
+    let tls = trust(&options)?;
+    check_services(&options.setup)?;
+    let listener = listen(options.setup.config.bind)?;
+    let bound = listener.local_addr();
+    options.listens_on(bound.port());
+    let Options { setup, open, log_level, output, manifests, mqtt, .. } = options;
+    let setup = literal!(Setup { tls, ..setup });
+    let is_worker = setup.config.worker.is_some();
+    let mut console =
+        Console::start(output, log_level, is_worker, &Address::of(bound).to_string()).map_err(Failure::Console)?;
+    if !manifests.is_empty() {
+        log::info!("manifests: {}", manifests.iter().map(|it| it.to_string_lossy()).collect::<Vec<_>>().join(", "));
+    }
+    let name_lasts = setup.name.is_some() || setup.state != StatePlace::Memory;
+    let outcome = open_state(setup, open, &listener, &console).and_then(|settings| {
+        let stop = match mqtt {
+            Some(mqtt) => {
+                let master = settings.identity.clone();
+                run_beside(listener, settings, &mut console, |node| mutirao_mqtt::start(mqtt, master, name_lasts, node))
+            }
+            None => net::run(listener, settings, &mut console),
+        };
+        Ok(stop.map_err(StartError::from)?)
+    });
+    // Write pending log lines before the final error.
+    console.finish();
+    outcome
+}
+
+/// Opens the state and announces the node, which clients can reach since it listens. `open`: other machines can, too.
+fn open_state(setup: Setup, open: bool, listener: &Listener, console: &Console) -> Result<Settings, Failure> {
+    let mut dir = setup.find_state(listener).map_err(explain)?;
+    if let Some(dir) = &mut dir {
+        mind(dir, setup.fresh)?;
+    }
+    let state = setup.read_state(dir)?;
+    let address = Address::of(listener.local_addr()).to_string();
+    console.announce(&state.identity, &address);
+    if open {
+        log::warn!("--insecure: other machines can reach {address}, and the node does not authenticate them");
+    } else if setup.security.certificates.is_none() && !Address::of(listener.local_addr()).is_loopback() {
+        log::warn!("tokens and jobs reach {address} unencrypted; `node cert` creates certificates for TLS");
+    }
+    Ok(setup.open(listener, state)?)
+}
+
+/// Checks that the directory of `--services` is readable before the node announces itself.
+fn check_services(setup: &Setup) -> Result<(), Failure> {
+    let Some(path) = &setup.services.directory else { return Ok(()) };
+    fs::read_dir(path).map(drop).map_err(|error| {
+        let what = "expected a directory with a manifest for each program, such as ./services";
+        Failure::Options(OptionError(format!("--services {}: {error}; {what}", path.display())))
+    })
+}
+
+/// TLS settings for the supervisor; `None` for plain TCP or without a supervisor.
+fn trust(options: &Options) -> Result<Option<Tls>, Failure> {
+    let Some(supervisor) = options.supervisor.as_ref().filter(|supervisor| supervisor.tls) else { return Ok(None) };
+    let refused = |error: TlsError| match error {
+        TlsError::File { .. } => format!("--supervisor-ca {error}"),
+        TlsError::NoRoots { .. } => {
+            format!("--supervisor tls://{}: {error} with --supervisor-ca FILE", supervisor.address)
+        }
+        TlsError::Unusable(_) => format!("--supervisor tls://{}: {error}", supervisor.address),
+    };
+    let tls = Tls::new(options.supervisor_ca.as_deref());
+    tls.map(Some).map_err(|error| Failure::Options(OptionError(refused(error))))
+}
+
+/// Maximum number of directories that are listed. A shared volume may hold hundreds.
+const MAX_LISTED: usize = 10;
+
+/// Ends this process if another machine takes over the directory, and warns about other state unless it is not wanted
+/// (`fresh`).
+fn mind(dir: &mut StateDir, fresh: bool) -> Result<(), StartError> {
+    dir.keep_marked(|lost| {
+        eprintln!("error: {lost}; this node stops at once without writing anything");
+        process::exit(exit::STATE_IN_USE.into());
+    })?;
+    if !fresh {
+        tell_unused(dir);
+    }
+    Ok(())
+}
+
+/// Warns about unused state that the operator may have expected to be used.
+fn tell_unused(dir: &StateDir) {
+    let others = newest_first(dir.unused());
+    let Some(newest) = others.first() else { return };
+    let what = match dir.age() {
+        Some(_) => "there is other, unused state for the same port or name",
+        None => {
+            "nothing is stored for this port yet, so this node starts with empty state; there is state of other ports"
+        }
+    };
+    let more = if others.len() > 1 { format!(" and {} others", others.len() - 1) } else { String::new() };
+    log::warn!(
+        "state: {what}: {}, {}{more}. To start with it instead: {}",
+        newest.display(),
+        written(newest),
+        command_with(env::args_os(), newest)
+    );
+}
+
+/// Adds commands to the error that solve the problem.
+fn explain(error: StateError) -> Failure {
+    match error {
+        StateError::Several { dirs } => {
+            let count = dirs.len();
+            let dirs = newest_first(&dirs);
+            let base = dirs.first().and_then(|dir| dir.parent()).unwrap_or(Path::new("")).display();
+            let listed = dirs
+                .iter()
+                .take(MAX_LISTED)
+                .map(|dir| format!("  {}    # {}\n", command_with(env::args_os(), dir), written(dir)));
+            let more = count.saturating_sub(MAX_LISTED);
+            let more = if more > 0 { format!("  and {more} older ones in {base}\n") } else { String::new() };
+            Failure::Place {
+                text: format!(
+                    "state ambiguous: {count} directories in {base} could belong to this node. Nothing was changed. Choose \
+                     one with --data-dir, and always start the node with it:\n{}{more}To start with empty state instead, \
+                     add --fresh once: it keeps these directories under other names.",
+                    listed.collect::<String>()
+                ),
+                code: exit::STATE_UNUSABLE,
+            }
+        }
+        StateError::InUseElsewhere { ref dir, .. } => {
+            let mut beside = (2..).map(|number| dir.with_file_name(format!("node-{number}")));
+            let free = beside.find(|place| !place.exists()).expect("the numbers are unlimited");
+            let command = command_with(env::args_os(), &free);
+            Failure::Place { text: format!("{error}:\n  {command}\nNothing was changed."), code: exit::STATE_IN_USE }
+        }
+        other => StartError::State(other).into(),
+    }
+}
+
+fn newest_first(dirs: &[PathBuf]) -> Vec<&Path> {
+    let mut dirs: Vec<&Path> = dirs.iter().map(PathBuf::as_path).collect();
+    dirs.sort_by_key(|dir| store::age(dir).unwrap_or(Duration::MAX));
+    dirs
+}
+
+/// The command line `args` with this `--data-dir`, quoted for a shell.
+fn command_with(args: impl Iterator<Item = OsString>, dir: &Path) -> String {
+    let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+    let mut words = Vec::new();
+    let mut is_value = false;
+    for word in args.map(|word| word.to_string_lossy().into_owned()) {
+        let is_option = word == "--data-dir";
+        if !is_value && !is_option && !word.starts_with("--data-dir=") {
+            words.push(shell_word(&word));
+        }
+        is_value = is_option;
+    }
+    words.extend(["--data-dir".to_owned(), shell_word(&dir.to_string_lossy())]);
+    words.join(" ")
+}
+
+/// Quotes one word for a shell.
+pub(crate) fn shell_word(word: &str) -> String {
+    let is_plain = |c: char| c.is_alphanumeric() || "-_./:=,@%+".contains(c) || cfg!(windows) && c == '\\';
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    if cfg!(windows) { format!("\"{word}\"") } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mutirao_net::BindError;
+    use mutirao_store::StateDir;
+
+    const BIND: &str = "127.0.0.1:9101";
+
+    fn open(base: &tempfile::TempDir) -> Result<StateDir, StateError> {
+        StateDir::open(base.path(), BIND.parse().unwrap())
+    }
+
+    #[test]
+    fn each_failure_has_its_exit_code() {
+        let base = tempfile::tempdir().unwrap();
+        let _held = open(&base).unwrap();
+        let in_use = Failure::from(StartError::State(open(&base).unwrap_err()));
+        assert_eq!(in_use.exit_code(), exit::STATE_IN_USE);
+        let taken = Failure::from(StartError::PortTaken(BindError::Taken(BIND.parse().unwrap())));
+        assert_eq!(taken.exit_code(), exit::PORT_TAKEN);
+        assert!(taken.to_string().contains("port taken") && taken.to_string().contains("--port"), "{taken}");
+        let denied = BindError::Other(BIND.parse().unwrap(), std::io::ErrorKind::PermissionDenied.into());
+        assert_eq!(Failure::from(StartError::Bind(denied)).exit_code(), exit::FAILURE);
+    }
+
+    #[test]
+    fn the_command_line_counts_more_than_the_file_and_the_file_more_than_the_default() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("node.toml");
+        fs::write(&file, "port = 9200\ninterval = 1\npeer = ['a:1', 'b:2']\n").unwrap();
+        let line = RunArgs { config: Some(file.clone()), port: Some(9300), ..RunArgs::default() };
+        let Ok(Options { setup: Setup { config, .. }, .. }) = options(line) else { panic!("the options are good") };
+        assert_eq!((config.bind.port(), config.interval.as_secs(), config.timeout.as_secs()), (9300, 1, 6));
+        assert_eq!(config.peers.len(), 2);
+        fs::write(&file, "prot = 9200\n").unwrap();
+        let line = RunArgs { config: Some(file), ..RunArgs::default() };
+        let failure = super::options(line).err().unwrap();
+        assert_eq!(failure.exit_code(), exit::USAGE);
+        assert!(failure.to_string().contains("prot"), "{failure}");
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_command_is_the_same_with_another_directory_and_survives_the_shell() {
+        let command = |line: &[&str]| command_with(line.iter().map(OsString::from), Path::new("/v/a b"));
+        assert_eq!(command(&["node", "--port", "9101"]), "node --port 9101 --data-dir '/v/a b'");
+        let line = ["node", "--data-dir", "/v", "worker", "--name", "Ana's", "--data-dir=/w"];
+        assert_eq!(command(&line), r"node worker --name 'Ana'\''s' --data-dir '/v/a b'");
+    }
+}

@@ -1,0 +1,367 @@
+//! The options of a master as they are given, on the command line, in the environment or in a file. `options` checks them.
+
+use std::path::PathBuf;
+
+use clap::builder::BoolishValueParser;
+use clap::{Arg, Args, ValueEnum};
+use serde::Deserialize;
+
+use super::shared_options::SharedArgs;
+use crate::cli::path;
+use mutirao_command::values::{
+    self, Advertise, BindHost, Bytes, Discovery, Durable, Label, Peers, Percent, Span, Supervisor,
+};
+
+/// Value names of options that take a number, so that `-1` is a bad value and not an unknown option.
+const NUMBERS: [&str; 7] = ["BYTES", "COUNT", "JOBS", "PERCENT", "PORT", "SECONDS", "WORKERS"];
+
+/// Completes the definition of an option: adds its environment variable, and what its value name implies.
+pub(crate) fn complete(option: Arg) -> Arg {
+    let variable = format!("NODE_{}", option.get_id().as_str().to_uppercase());
+    // The parser refers to this name until the process ends.
+    let option = option.env(&*variable.leak());
+    let value_name = option.get_value_names().and_then(|names| Some(names.first()?.to_string())).unwrap_or_default();
+    match value_name.as_str() {
+        "BOOL" => option
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("true")
+            .value_parser(BoolishValueParser::new()),
+        name => {
+            let is_number = NUMBERS.contains(&name);
+            option.allow_negative_numbers(is_number)
+        }
+    }
+}
+
+/// Options from one source: either the command line with the environment, or the configuration file. An option that the
+/// source does not set is `None`.
+#[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+#[command(mut_args = complete)]
+pub(crate) struct RunArgs {
+    /// TCP port to listen on; 0 takes any free one [default: 9101]
+    #[arg(long, value_name = "PORT", help_heading = "Network", value_parser = values::parse_port)]
+    #[serde(deserialize_with = "values::port")]
+    pub(crate) port: Option<u16>,
+
+    /// IP address to listen on, or localhost [default: 127.0.0.1]
+    #[arg(long, value_name = "IP", help_heading = "Network")]
+    pub(crate) host: Option<BindHost>,
+
+    /// A peer to call for as long as this node runs; can be repeated. The node detects the peer's protocol unless
+    /// dialect names it (native, seed, 2025-2, 2026-1, 2026-2). workers is the port for workers, if the peer has a separate
+    /// one. NODE_PEER separates peers by spaces or commas
+    #[serde(deserialize_with = "values::peers")]
+    #[arg(long, value_name = "HOST:PORT[,dialect=NAME][,workers=PORT]", help_heading = "Network")]
+    pub(crate) peer: Option<Vec<Peers>>,
+
+    /// Address under which others reach this node, if it differs from --host and --port
+    #[arg(long, value_name = "HOST[:PORT]", help_heading = "Network")]
+    pub(crate) advertise: Option<Advertise>,
+
+    /// Allow an address that other machines can reach, although the node does not authenticate clients. For trusted
+    /// networks only
+    #[arg(long, value_name = "BOOL", help_heading = "Network")]
+    pub(crate) insecure: Option<bool>,
+
+    /// Gossip over TCP only, which is slower. Otherwise a master also uses the UDP port with the number of --port
+    #[arg(long, value_name = "BOOL", help_heading = "Network")]
+    pub(crate) no_udp: Option<bool>,
+
+    /// Time between two heartbeats to a peer, in seconds or as 500ms, 2s, 1m; must be below --timeout [default: 2]
+    #[arg(long, value_name = "SECONDS", help_heading = "Heartbeats")]
+    pub(crate) interval: Option<Span>,
+
+    /// A peer that has not answered for this long is shown as TIMEOUT [default: 6]
+    #[arg(long, value_name = "SECONDS", help_heading = "Heartbeats")]
+    pub(crate) timeout: Option<Span>,
+
+    /// A peer that is gone and was not configured is forgotten after this time [default: 600, or twice --timeout if
+    /// that is longer]
+    #[arg(long, value_name = "SECONDS", help_heading = "Heartbeats")]
+    pub(crate) forget: Option<Span>,
+
+    /// When a master has been silent for this long, other masters of its group adopt its workers [default: 60, or twice
+    /// --timeout if that is longer]
+    #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
+    pub(crate) forget_owner: Option<Span>,
+
+    /// Who may borrow workers from this master [default: everyone]
+    #[arg(long, value_enum, value_name = "WHO", help_heading = "Loans")]
+    pub(crate) lend: Option<LendTo>,
+
+    /// Number of own workers that are never lent [default: 1]
+    #[arg(long, value_name = "WORKERS", help_heading = "Loans", value_parser = values::parse_count)]
+    pub(crate) keep: Option<u32>,
+
+    /// Maximum number of workers lent to one borrower at a time [default: no limit]
+    #[arg(long, value_name = "WORKERS", help_heading = "Loans", value_parser = values::parse_count)]
+    pub(crate) cap: Option<u32>,
+
+    /// Pause between two loans to the same borrower, and after workers were given back [default: 5]
+    #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
+    pub(crate) cooldown: Option<Span>,
+
+    /// How long a loan lasts without a renewal [default: 30]
+    #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
+    pub(crate) lease: Option<Span>,
+
+    /// How long a recalled worker may continue its running jobs. If given, also how long this master may finish its
+    /// jobs after it is told to stop [default: 10]
+    #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
+    pub(crate) grace: Option<Span>,
+
+    /// Human-readable name [default: the first eight characters of the id]
+    #[arg(long, value_name = "NAME", help_heading = "Identity and state")]
+    pub(crate) name: Option<Label>,
+
+    /// Group of masters that this node belongs to [default: default]
+    #[arg(long, value_name = "NAME", help_heading = "Identity and state")]
+    pub(crate) group: Option<Label>,
+
+    /// Number of masters that must see each other before they found a group, 1 to 5 [default: none; without peers at
+    /// once, otherwise after --timeout]
+    #[arg(long, value_name = "COUNT", help_heading = "Identity and state", value_parser = values::parse_count)]
+    pub(crate) expect: Option<u32>,
+
+    /// Other masters stand for election when the leader has been silent for this long, 20ms to 60s [default: 250ms]
+    #[arg(long, value_name = "SECONDS", help_heading = "Identity and state")]
+    pub(crate) election: Option<Span>,
+
+    /// Directory that holds a state directory for each port; or one of these state directories itself [default:
+    /// $XDG_STATE_HOME/mutirao, or the equivalent of this system]
+    #[arg(long, value_name = "DIR", help_heading = "Identity and state", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    pub(crate) data_dir: Option<PathBuf>,
+
+    /// Discard the stored state and start with a new id
+    #[arg(long, value_name = "BOOL", help_heading = "Identity and state")]
+    pub(crate) fresh: Option<bool>,
+
+    /// Keep nothing on disk; the node gets a new id at each start
+    #[arg(long, value_name = "BOOL", help_heading = "Identity and state")]
+    pub(crate) ephemeral: Option<bool>,
+
+    /// The node is saturated when more jobs than this wait [default: 100]
+    #[arg(long, value_name = "JOBS", help_heading = "Load", value_parser = values::parse_jobs)]
+    pub(crate) capacity: Option<u64>,
+
+    /// The node is no longer saturated when fewer jobs than this wait [default: 60 % of --capacity]
+    #[arg(long, value_name = "JOBS", help_heading = "Load", value_parser = values::parse_jobs)]
+    pub(crate) release: Option<u64>,
+
+    /// How long the queue must stay above --capacity, or below --release, before this changes the node's state
+    /// [default: 2]
+    #[arg(long, value_name = "SECONDS", help_heading = "Load")]
+    pub(crate) hold: Option<Span>,
+
+    /// The node is hot when the CPU load of the machine is above this; 0 turns the check off [default: 70]
+    #[arg(long, value_name = "PERCENT", help_heading = "Load")]
+    pub(crate) cpu_threshold: Option<Percent>,
+
+    /// When a job counts as accepted: fsync, when it is on disk; os, when the operating system has it; memory, at once,
+    /// but a crash loses it [default: fsync]
+    #[arg(long, value_name = "WORD", help_heading = "Jobs")]
+    pub(crate) durability: Option<Durable>,
+
+    /// How many masters store a job that does not set its own number; with 2, it survives the loss of a disk [default: 1]
+    #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = clap::value_parser!(u32).range(1..=2))]
+    pub(crate) copies: Option<u32>,
+
+    /// Maximum number of jobs that may wait or run [default: 1000000]
+    #[arg(long, value_name = "JOBS", help_heading = "Jobs", value_parser = values::parse_jobs)]
+    pub(crate) max_jobs: Option<u64>,
+
+    /// Maximum size of all jobs and kept results in bytes, also as 512M or 2G [default: 1G]
+    #[arg(long, value_name = "BYTES", help_heading = "Jobs")]
+    pub(crate) max_bytes: Option<Bytes>,
+
+    /// Maximum size of one input or output file of a job; files do not count for --max-bytes [default: 1G]
+    #[arg(long, value_name = "BYTES", help_heading = "Jobs")]
+    pub(crate) max_file_bytes: Option<Bytes>,
+
+    /// Maximum number of attempts for a job that does not set its own limit [default: 3]
+    #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = values::parse_count)]
+    pub(crate) attempts: Option<u32>,
+
+    /// Time limit of one attempt for a job that does not set its own [default: 10m]
+    #[arg(long, value_name = "SECONDS", help_heading = "Jobs")]
+    pub(crate) job_timeout: Option<Span>,
+
+    /// Pause after the first failed attempt; doubled after each further one, up to 5m [default: 1]
+    #[arg(long, value_name = "SECONDS", help_heading = "Jobs")]
+    pub(crate) retry_pause: Option<Span>,
+
+    /// Maximum number of ended jobs whose results are kept [default: 100000]
+    #[arg(long, value_name = "JOBS", help_heading = "Jobs", value_parser = values::parse_jobs)]
+    pub(crate) keep_results: Option<u64>,
+
+    /// How long results are kept; those of buried jobs ten times as long [default: 24h]
+    #[arg(long, value_name = "SECONDS", help_heading = "Jobs")]
+    pub(crate) keep_for: Option<Span>,
+
+    /// Directory of programs that this node offers as services, each with a manifest (TOML)
+    #[arg(long, value_name = "DIR", help_heading = "Services", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    pub(crate) services: Option<PathBuf>,
+
+    /// Offer shell.run, which runs any command for any client
+    #[arg(long, value_name = "BOOL", help_heading = "Services")]
+    pub(crate) allow_exec: Option<bool>,
+
+    /// Answer workers that search for a master by UDP, on this port [default without a number: 5000]
+    #[arg(long, value_name = "PORT", help_heading = "Network", num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) discovery: Option<Discovery>,
+
+    /// Supervisor that gets a report of this master every 10 s. tls:// or port 443 means TLS, tcp:// plain TCP, http:// a POST
+    #[arg(long, value_name = "[tcp://|tls://]HOST:PORT", help_heading = "Supervisor")]
+    pub(crate) supervisor: Option<Supervisor>,
+
+    /// Name under which the supervisor lists this master [default: its id]
+    #[arg(long, value_name = "NAME", help_heading = "Supervisor")]
+    pub(crate) supervisor_name: Option<Label>,
+
+    /// CA certificates (PEM) to trust for the supervisor, in addition to those of this system
+    #[arg(long, value_name = "FILE", help_heading = "Supervisor", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    pub(crate) supervisor_ca: Option<PathBuf>,
+
+    /// Broker at which this master appears in Home Assistant and takes jobs, as `mqtt://[USER@]HOST[:PORT]`, or
+    /// `mqtts://` for TLS
+    #[arg(long, value_name = "URL", help_heading = "MQTT", hide_env_values = true)]
+    pub(crate) mqtt: Option<String>,
+
+    /// File with the password for the user in --mqtt [default: the variable NODE_MQTT_PASSWORD]
+    #[arg(long, value_name = "FILE", help_heading = "MQTT", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    pub(crate) mqtt_password_file: Option<PathBuf>,
+
+    /// CA certificates (PEM) to trust for the broker [default: those of this system]
+    #[arg(long, value_name = "FILE", help_heading = "MQTT", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    pub(crate) mqtt_ca: Option<PathBuf>,
+
+    /// Certificate (PEM) to show to the broker
+    #[arg(long, value_name = "FILE", help_heading = "MQTT", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    pub(crate) mqtt_cert: Option<PathBuf>,
+
+    /// Private key (PEM) of --mqtt-cert
+    #[arg(long, value_name = "FILE", help_heading = "MQTT", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    pub(crate) mqtt_key: Option<PathBuf>,
+
+    /// Beginning of the topics of this master; each master needs its own [default: mutirao/NAME]
+    #[arg(long, value_name = "TOPIC", help_heading = "MQTT")]
+    pub(crate) mqtt_topic: Option<String>,
+
+    /// Discovery prefix of Home Assistant [default: homeassistant]
+    #[arg(long, value_name = "TOPIC", help_heading = "MQTT")]
+    pub(crate) mqtt_discovery: Option<String>,
+
+    /// Methods that may be submitted over MQTT, such as text.reverse or text.*, or none; can be repeated [default: all
+    /// except commands]
+    #[arg(long, value_name = "PATTERN", help_heading = "MQTT")]
+    #[serde(deserialize_with = "super::shared_options::one_or_more")]
+    pub(crate) mqtt_method: Option<Vec<String>>,
+
+    /// Let whoever can publish at the broker drain and resume workers [default: only if this master does not authenticate
+    /// its clients]
+    #[arg(long, value_name = "BOOL", help_heading = "MQTT")]
+    pub(crate) mqtt_switches: Option<bool>,
+
+    /// A worker that is gone and not drained is removed from Home Assistant after this time [default: 24h]
+    #[arg(long, value_name = "SECONDS", help_heading = "MQTT")]
+    pub(crate) mqtt_forget: Option<Span>,
+
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) shared: SharedArgs,
+
+    /// Collector that gets a report of this master every 10 s, or none [default: that of the manifests]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Class of 2026/2")]
+    pub(crate) collector: Option<values::Collector>,
+
+    /// How much to log [default: info]
+    #[arg(long, value_name = "LEVEL", help_heading = "Output")]
+    pub(crate) log_level: Option<LogLevel>,
+
+    /// Format of the registry on standard output; auto is a table on a terminal, otherwise text [default: auto]
+    #[arg(long, value_name = "FORM", help_heading = "Output")]
+    pub(crate) output: Option<Output>,
+
+    /// Configuration file (TOML); its keys are the names of these options
+    #[arg(long, value_name = "FILE", help_heading = "Output", value_parser = path::parser())]
+    #[serde(skip)]
+    pub(crate) config: Option<PathBuf>,
+}
+
+/// `--log-level`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum LogLevel {
+    /// Nothing.
+    Off,
+    /// Failures.
+    Error,
+    /// Also problems that need action.
+    Warn,
+    /// Also normal events.
+    Info,
+    /// Also details for troubleshooting.
+    Debug,
+    /// Everything, including the libraries.
+    Trace,
+}
+
+/// `--lend`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum LendTo {
+    /// Any master that asks.
+    Everyone,
+    /// Only members of this master's group.
+    Group,
+    /// Nobody.
+    Nobody,
+}
+
+/// `--output`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Output {
+    /// A table on a terminal, otherwise text.
+    Auto,
+    /// A live table.
+    Table,
+    /// One line of text for each registry.
+    Text,
+    /// JSON lines, for programs.
+    Json,
+    /// Nothing; the log is still written.
+    None,
+}
+
+impl AsMut<SharedArgs> for RunArgs {
+    fn as_mut(&mut self) -> &mut SharedArgs {
+        &mut self.shared
+    }
+}
+
+impl RunArgs {
+    /// Fills options that are not set from a source of lower priority.
+    pub(crate) fn or(self, other: RunArgs) -> RunArgs {
+        macro_rules! each {
+            ($($field:ident),*) => { RunArgs { shared: self.shared.or(other.shared), $($field: self.$field.or(other.$field)),* } };
+        }
+        each! {
+            port, host, peer, advertise, insecure, interval, timeout, forget, forget_owner, lend, keep, cap, cooldown,
+            lease, grace, name, group, expect, election, data_dir, fresh, ephemeral, capacity, release, hold,
+            cpu_threshold, durability, copies, max_jobs, max_bytes, max_file_bytes, attempts, job_timeout, retry_pause, keep_results,
+            keep_for, services, allow_exec, discovery, supervisor, supervisor_ca, supervisor_name, log_level, output, config, no_udp,
+            collector, mqtt, mqtt_password_file, mqtt_ca, mqtt_cert, mqtt_key, mqtt_topic, mqtt_discovery, mqtt_method,
+            mqtt_switches, mqtt_forget
+        }
+    }
+}

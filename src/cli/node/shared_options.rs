@@ -1,0 +1,218 @@
+//! The options that masters and workers have in common for authentication, TLS, HTTP, Redis and the class.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum};
+use ipnet::IpNet;
+use serde::{Deserialize, Deserializer};
+
+use super::option_source;
+use crate::cli::access::credentials::{BOTH, certificates, read_seal_key, read_secret, read_token};
+use crate::cli::classroom::course::team::TeamArgs;
+use crate::cli::path;
+use mutirao_auth::TokenRole;
+use mutirao_command::options::{OptionError, check, list, read_text};
+use mutirao_net::Security;
+use mutirao_service::Redis;
+use mutirao_wire::{Address, Host, literal};
+
+#[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
+#[serde(default, rename_all = "kebab-case")]
+pub(crate) struct SharedArgs {
+    /// Secret of the cluster (see the command secret). Other nodes must know it, and clients need a token
+    #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    secret_file: Option<PathBuf>,
+
+    /// Key (see the command secret) that encrypts what the node stores; existing data is converted. Read again when it changes
+    #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    seal_key_file: Option<PathBuf>,
+
+    /// Convert the data that --seal-key-file has encrypted back to plain
+    #[arg(long, value_name = "BOOL", help_heading = "Security")]
+    unseal: Option<bool>,
+
+    /// Only workers have this option.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(crate) token_file: Option<PathBuf>,
+
+    /// Address or network that needs neither a token nor TLS, but cannot run commands; can be repeated
+    #[arg(long, value_name = "IP|CIDR", help_heading = "Security")]
+    #[serde(deserialize_with = "one_or_more")]
+    allow_open: Option<Vec<String>>,
+
+    /// Certificate chain (PEM) with which the port also serves TLS; read again when it changes
+    #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    tls_cert: Option<PathBuf>,
+
+    /// Private key (PEM) of --tls-cert
+    #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    tls_key: Option<PathBuf>,
+
+    /// Certificate authorities (PEM) of the cluster. The node then calls others with TLS, and demands TLS from its callers
+    #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    tls_ca: Option<PathBuf>,
+
+    /// Whether callers need a certificate from --tls-ca [default: required]
+    #[arg(long, value_name = "WORD", help_heading = "Security")]
+    tls_client_auth: Option<ClientAuth>,
+
+    /// Further host name under which HTTP clients may reach this node; can be repeated
+    #[arg(long, value_name = "NAME", help_heading = "Security")]
+    #[serde(deserialize_with = "one_or_more")]
+    http_host: Option<Vec<String>>,
+
+    /// Origin, as SCHEME://HOST or with :PORT, whose web pages may use the HTTP API (CORS); can be repeated
+    #[arg(long, value_name = "ORIGIN", help_heading = "Security")]
+    #[serde(deserialize_with = "one_or_more")]
+    http_origin: Option<Vec<String>>,
+
+    /// Redis server in which nodes share cached results, as redis://HOST:PORT/DATABASE
+    #[arg(long, value_name = "URL", help_heading = "Cache", hide_env_values = true)]
+    redis_url: Option<Url>,
+
+    /// File with the password for --redis-url
+    #[arg(long, value_name = "FILE", help_heading = "Cache", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    redis_password_file: Option<PathBuf>,
+
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) team: TeamArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum ClientAuth {
+    Required,
+    Optional,
+}
+
+/// It may contain a password, so `Debug` does not show it.
+#[derive(Clone, PartialEq, Deserialize)]
+struct Url(String);
+
+impl From<String> for Url {
+    fn from(text: String) -> Url {
+        Url(text)
+    }
+}
+
+impl fmt::Debug for Url {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Url")
+    }
+}
+
+impl SharedArgs {
+    /// Fills options that are not set from a source of lower priority.
+    pub(crate) fn or(self, other: SharedArgs) -> SharedArgs {
+        macro_rules! each {
+            ($($field:ident),*) => { SharedArgs { $($field: self.$field.or(other.$field)),* } };
+        }
+        each! {
+            secret_file, token_file, allow_open, tls_cert, tls_key, tls_ca, tls_client_auth, http_host, http_origin,
+            redis_url, redis_password_file, seal_key_file, unseal, team
+        }
+    }
+
+    /// Checks the options for security, and reads their files.
+    pub(crate) fn security(self) -> Result<Security, OptionError> {
+        check(self.secret_file.is_none() || self.token_file.is_none(), || BOTH.to_owned())?;
+        check(self.tls_client_auth.is_none() || self.tls_ca.is_some() && self.tls_cert.is_some(), || {
+            "--tls-client-auth has no effect without --tls-ca and --tls-cert".to_owned()
+        })?;
+        let allow_open =
+            list("--allow-open", self.allow_open, network, "an IP address, or a network such as 10.1.0.0/16")?;
+        let is_closed = self.secret_file.is_some() || self.token_file.is_some() || self.tls_ca.is_some();
+        check(allow_open.is_empty() || is_closed, || {
+            "--allow-open has no effect without --secret-file or --tls-ca: the node is open to everybody".to_owned()
+        })?;
+        let (token, claims) = self.token_file.map(|path| read_token("--token-file", &path)).transpose()?.unzip();
+        check(claims.is_none_or(|claims| claims.role == TokenRole::Worker), || {
+            "--token-file: this token is not for a worker; create one with `node token --role worker`".to_owned()
+        })?;
+        let host = |text: &str| text.parse::<Host>().ok().map(|_| text.to_ascii_lowercase());
+        let clients_optional = self.tls_client_auth == Some(ClientAuth::Optional);
+        Ok(literal!(Security {
+            secret: self.secret_file.as_deref().map(read_secret).transpose()?,
+            token,
+            seal_key: self.seal_key_file.as_deref().map(read_seal_key).transpose()?,
+            unseal: self.unseal == Some(true),
+            allow_open,
+            certificates: certificates(self.tls_cert, self.tls_key, self.tls_ca, clients_optional)?,
+            hosts: list("--http-host", self.http_host, host, "a host name without a port, such as jobs.example")?,
+            origins: list(
+                "--http-origin",
+                self.http_origin,
+                origin,
+                "one origin without a path, such as https://app.example",
+            )?,
+            ..Security::default()
+        }))
+    }
+
+    /// Checks the options for Redis. It does not connect.
+    pub(crate) fn redis(&self) -> Result<Option<Redis>, OptionError> {
+        let file = self.redis_password_file.as_deref();
+        let Some(Url(url)) = &self.redis_url else {
+            return check(file.is_none(), || "--redis-password-file needs --redis-url".to_owned()).map(|()| None);
+        };
+        // The first colon ends the scheme. URLs of Unix sockets have the password in the query.
+        let has_password =
+            url.rsplit_once('@').is_some_and(|(user, _)| user.matches(':').count() > 1) || url.contains("pass=");
+        check(!has_password || !option_source::is_typed("redis-url", &option_source::typed()), || {
+            "--redis-url contains a password, and other users can see command lines; use --redis-password-file".into()
+        })?;
+        let password = file.map(|path| read_text("--redis-password-file", path)).transpose()?;
+        let password = password.map(|text| text.trim_end_matches(['\r', '\n']).to_owned());
+        Redis::new(url, password).map(Some).map_err(|error| OptionError(format!("--redis-url: {error}")))
+    }
+}
+
+pub(crate) fn network(text: &str) -> Option<IpNet> {
+    text.parse::<IpAddr>().map(|ip| ip.to_canonical().into()).or_else(|_| text.parse()).ok()
+}
+
+/// An origin as browsers send it: in lower case, and without the default port.
+fn origin(text: &str) -> Option<String> {
+    let text = text.to_ascii_lowercase();
+    let (scheme, host) = text.trim_end_matches('/').split_once("://")?;
+    let (_, default_port) = [("http", ":80"), ("https", ":443")].into_iter().find(|known| known.0 == scheme)?;
+    let is_valid = host.parse::<Host>().is_ok() || host.parse::<Address>().is_ok();
+    is_valid.then(|| format!("{scheme}://{}", host.trim_end_matches(default_port)))
+}
+
+pub(crate) fn one_or_more<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a string, or a list of strings")]
+    enum Texts {
+        One(String),
+        More(Vec<String>),
+    }
+    Ok(Some(match Texts::deserialize(from)? {
+        Texts::One(text) => vec![text],
+        Texts::More(texts) => texts,
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn origins_are_spelled_as_browsers_send_them() {
+        assert_eq!(origin("HTTPS://App.example:443/").unwrap(), "https://app.example");
+        assert_eq!(origin("http://[::1]:8080").unwrap(), "http://[::1]:8080");
+        for bad in ["*", "null", "app.example", "https://app.example/page", "https://*.example", "ftp://a"] {
+            assert_eq!(origin(bad), None, "{bad}");
+        }
+    }
+}

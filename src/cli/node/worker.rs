@@ -1,0 +1,318 @@
+//! `node worker`: runs a worker, which works for one master at a time.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use serde::Deserialize;
+
+use super::option_source::read_file;
+use super::options::{LogLevel, Options, Output, RunArgs, complete, peers};
+use super::run::{self, Failure};
+use super::shared_options::SharedArgs;
+use crate::cli::path;
+use mutirao_api::worker_defaults;
+use mutirao_command::options::{OptionError, check};
+use mutirao_command::values::{self, BindHost, Discovery, Label, Peer, Peers, Span};
+use mutirao_machine::WorkerConfig;
+use mutirao_net::DISCOVERY_PORT;
+use mutirao_service::SumRange;
+use mutirao_wire::course;
+
+/// Options of a worker from one source, like [`RunArgs`] for a master.
+#[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+#[command(after_long_help = EXAMPLES, mut_args = complete)]
+pub(crate) struct WorkerArgs {
+    /// The master to work for; repeat it to name replacements, tried in this order. Without --master, the worker
+    /// searches for a master by UDP. NODE_MASTER separates masters by spaces
+    #[serde(deserialize_with = "values::peers")]
+    #[arg(long, value_name = "HOST:PORT[,dialect=NAME]", help_heading = "Work")]
+    master: Option<Vec<Peers>>,
+
+    /// Number of jobs to run at a time [default: one for each core]
+    #[arg(long, value_name = "COUNT", help_heading = "Work", value_parser = values::parse_count)]
+    slots: Option<u32>,
+
+    /// Directory of programs that this worker offers as services, each with a manifest (TOML)
+    #[arg(long, value_name = "DIR", help_heading = "Work", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    services: Option<PathBuf>,
+
+    /// Offer shell.run, which runs any command for anybody who can submit jobs to the master. Not available if other
+    /// machines can reach a master that has no secret
+    #[arg(long, value_name = "BOOL", help_heading = "Work")]
+    allow_exec: Option<bool>,
+
+    /// Run commands even if other machines can reach the master: anybody on its network can then run anything here
+    #[arg(long, value_name = "BOOL", help_heading = "Work")]
+    allow_exec_from_anybody: Option<bool>,
+
+    /// How long running jobs may continue after the worker is told to stop; 24h lets every job finish, and a second
+    /// Ctrl-C ends them at once [default: 30]
+    #[arg(long, value_name = "SECONDS", help_heading = "Work")]
+    grace: Option<Span>,
+
+    /// Human-readable name; the worker also finds its state by this name [default: the first eight characters of the
+    /// id]
+    #[arg(long, value_name = "NAME", help_heading = "Identity and state")]
+    name: Option<Label>,
+
+    /// TCP port for queries such as LOAD and EVENTS; 0 takes any free one [default: 0]
+    #[arg(long, value_name = "PORT", help_heading = "Network", value_parser = values::parse_port)]
+    #[serde(deserialize_with = "values::port")]
+    port: Option<u16>,
+
+    /// IP address to listen on, or localhost [default: 127.0.0.1]
+    #[arg(long, value_name = "IP", help_heading = "Network")]
+    host: Option<BindHost>,
+
+    /// Allow an address that other machines can reach, although the worker does not authenticate clients. For trusted
+    /// networks only
+    #[arg(long, value_name = "BOOL", help_heading = "Network")]
+    insecure: Option<bool>,
+
+    /// UDP port for the search for a master, if --master is not given [default: 5000]
+    #[arg(long, value_name = "PORT", help_heading = "Network", num_args = 0..=1, default_missing_value = "true")]
+    discovery: Option<Discovery>,
+
+    /// Time between two heartbeats to the master, in seconds or as 500ms, 2s, 1m; must be below --timeout [default: 2]
+    #[arg(long, value_name = "SECONDS", help_heading = "Network")]
+    interval: Option<Span>,
+
+    /// A master that has not answered for this long counts as gone [default: 6]
+    #[arg(long, value_name = "SECONDS", help_heading = "Network")]
+    timeout: Option<Span>,
+
+    /// Directory that holds a state directory for each worker; or one of these state directories itself [default:
+    /// $XDG_STATE_HOME/mutirao, or the equivalent of this system]
+    #[arg(long, value_name = "DIR", help_heading = "Identity and state", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    data_dir: Option<PathBuf>,
+
+    /// Discard the stored state and start with a new id
+    #[arg(long, value_name = "BOOL", help_heading = "Identity and state")]
+    fresh: Option<bool>,
+
+    /// Keep nothing on disk; the worker gets a new id at each start
+    #[arg(long, value_name = "BOOL", help_heading = "Identity and state")]
+    ephemeral: Option<bool>,
+
+    /// File with a token of the role worker, for a worker that shall not know the secret
+    #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    token_file: Option<PathBuf>,
+
+    #[command(flatten)]
+    #[serde(skip)]
+    shared: SharedArgs,
+
+    /// Time that each job of the built-in service sum_range takes [default: 0]
+    #[arg(long, value_name = "SECONDS", help_heading = "Class of 2026/2")]
+    work: Option<Span>,
+
+    /// How much to log [default: info]
+    #[arg(long, value_name = "LEVEL", help_heading = "Output")]
+    log_level: Option<LogLevel>,
+
+    /// Format of the registry on standard output; auto is a table on a terminal, otherwise nothing [default: auto]
+    #[arg(long, value_name = "FORM", help_heading = "Output")]
+    output: Option<Output>,
+
+    /// Configuration file (TOML); its keys are the names of these options
+    #[arg(long, value_name = "FILE", help_heading = "Output", value_parser = path::parser())]
+    #[serde(skip)]
+    config: Option<PathBuf>,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  node worker --master 127.0.0.1:9101
+  node worker --master lab-1:9101 --master lab-2:9101 --slots 8
+  node worker --services ./services --name crusher
+  node worker --master 127.0.0.1:9101 --allow-exec
+
+After Ctrl-C or SIGTERM the worker finishes its running jobs, within --grace; a
+second signal ends them at once. `node drain` pauses it without stopping it.
+
+State: a worker finds its id again by its --name. Without a name, it takes the
+first number that no other worker without a name is using.";
+
+impl AsMut<SharedArgs> for WorkerArgs {
+    fn as_mut(&mut self) -> &mut SharedArgs {
+        &mut self.shared
+    }
+}
+
+impl WorkerArgs {
+    /// Fills options that are not set from a source of lower priority.
+    fn or(self, other: WorkerArgs) -> WorkerArgs {
+        macro_rules! each {
+            ($($field:ident),*) => { WorkerArgs { shared: self.shared.or(other.shared), $($field: self.$field.or(other.$field)),* } };
+        }
+        each! {
+            master, slots, services, allow_exec, allow_exec_from_anybody, grace, name, port, host, insecure,
+            discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file, work
+        }
+    }
+
+    /// Fills in the defaults and checks all options, each alone and in combination.
+    fn resolve(self) -> Result<Options, OptionError> {
+        let mut masters = peers("--master", self.master.unwrap_or_default())?;
+        let team = self.shared.team.team(course::Role::Worker, self.name, &masters)?;
+        if masters.is_empty() {
+            masters.extend(team.home.as_ref().map(|home| Peer::at(home.address())));
+        }
+        for master in &masters {
+            check(master.workers.is_none(), || {
+                format!(
+                    "--master {}: workers=PORT is only for --peer; expected the port for workers as PORT",
+                    master.address
+                )
+            })?;
+        }
+        let defaults = worker_defaults();
+        let worker = WorkerConfig {
+            masters: masters.iter().map(|master| master.address.clone()).collect(),
+            slots: self.slots.unwrap_or(if team.is_enrolled { 1 } else { defaults.slots }),
+            grace: self.grace.map_or(defaults.grace, |span| span.0),
+        };
+        worker.check().map_err(|error| OptionError(format!("--{error}")))?;
+        let searches = worker.masters.is_empty();
+        let discovery = self.discovery.map_or(Some(DISCOVERY_PORT), |discovery| discovery.0).filter(|_| searches);
+        check(!searches || discovery.is_some(), || {
+            "--discovery=false without --master: the worker could not find a master; change one of them".to_owned()
+        })?;
+        let exec_from_anybody = self.allow_exec_from_anybody == Some(true);
+        check(!exec_from_anybody || self.allow_exec == Some(true), || {
+            "--allow-exec-from-anybody has no effect without --allow-exec; expected both".to_owned()
+        })?;
+        let mut shared = self.shared;
+        shared.token_file = self.token_file;
+        let args = RunArgs {
+            shared,
+            port: Some(self.port.unwrap_or(0)),
+            host: self.host,
+            insecure: self.insecure,
+            interval: self.interval,
+            timeout: self.timeout,
+            name: team.name.clone(),
+            data_dir: self.data_dir,
+            fresh: self.fresh,
+            ephemeral: self.ephemeral,
+            services: self.services,
+            allow_exec: self.allow_exec,
+            log_level: self.log_level,
+            output: self.output,
+            discovery: Some(Discovery(discovery)),
+            ..RunArgs::default()
+        };
+        let mut options = Options::resolve(args, Some(worker))?;
+        options.setup.config.commands_for_anybody = exec_from_anybody;
+        if let Some(Span(work)) = self.work {
+            options.setup.services.services.push(Box::new(SumRange(work)));
+        }
+        Ok(options.knowing(&masters, team))
+    }
+}
+
+/// Runs a worker until it is told to stop.
+pub(crate) fn run(args: WorkerArgs) -> u8 {
+    #[cfg(unix)]
+    mutirao_net::instances::LAUNCHER.get_or_init(|| mutirao_elect::launch);
+    run::run_with(args.config.clone(), options(args))
+}
+
+/// Merges the options of all sources.
+fn options(args: WorkerArgs) -> Result<Options, Failure> {
+    let file = args.config.as_deref().map(read_file).transpose().map_err(Failure::Options)?;
+    args.or(file.unwrap_or_default()).resolve().map_err(Failure::Options)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::{CommandFactory, Parser};
+    use mutirao_api::{Setup, StatePlace};
+    use mutirao_wire::{Dialect, Role};
+    use std::time::Duration;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        worker: WorkerArgs,
+    }
+
+    fn resolve(line: &str) -> Result<Setup, OptionError> {
+        let words = std::iter::once("worker").chain(line.split_whitespace());
+        let args = Line::try_parse_from(words).unwrap_or_else(|error| panic!("{line}: {error}")).worker;
+        args.resolve().map(|options| options.setup)
+    }
+
+    #[test]
+    fn every_option_is_an_environment_variable_of_its_name() {
+        let command = Line::command();
+        let mut count = 0;
+        for option in command.get_arguments().filter(|arg| arg.get_id() != "help") {
+            let name = option.get_long().unwrap().to_uppercase().replace('-', "_");
+            assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
+            count += 1;
+        }
+        assert_eq!(count, 36);
+    }
+
+    #[test]
+    fn defaults_are_those_of_the_documentation() {
+        let Setup { config, discovery, state, .. } = resolve("").unwrap();
+        let worker = config.worker.clone().unwrap();
+        assert_eq!(
+            (worker.masters.len(), worker.slots, worker.grace),
+            (0, worker_defaults().slots, Duration::from_secs(30))
+        );
+        assert_eq!((config.bind.to_string().as_str(), discovery), ("127.0.0.1:0", Some(5000)));
+        assert_eq!(state, StatePlace::Default, "it is found by its name, not by its port");
+        assert_eq!(config.role, Role::Worker);
+        config.check().unwrap();
+    }
+
+    #[test]
+    fn masters_are_tried_in_their_order_and_may_have_a_dialect() {
+        let setup = resolve("--master b:2 --master a:1,dialect=2026-1 --slots 3 --grace 1m").unwrap();
+        let config = setup.config.worker.unwrap();
+        assert_eq!(config.masters.iter().map(ToString::to_string).collect::<Vec<_>>(), ["b:2", "a:1"]);
+        assert_eq!((config.slots, config.grace), (3, Duration::from_secs(60)));
+        assert_eq!(setup.dialects, [("a:1".parse().unwrap(), Dialect::Gen2026_1)]);
+        assert_eq!(setup.discovery, None, "nothing is looked for");
+    }
+
+    #[test]
+    fn each_bad_setting_is_refused_by_its_name() {
+        for (line, what) in [
+            ("--slots 0", "--slots is 0; expected 1 to 1024"),
+            ("--slots 1025", "--slots is 1025"),
+            ("--grace 25h", "--grace is 90000s; expected 0 to 24 h"),
+            ("--discovery=false", "could not find a master"),
+            ("--master a:1,dialect=seed --master a:1,dialect=native", "--master a:1: given twice"),
+            ("--master a:1,workers=2", "--master a:1: workers=PORT is only for --peer"),
+            ("--host 0.0.0.0", "add --insecure"),
+            ("--host 0.0.0.0 --insecure --allow-exec", "anybody who reaches this address could run any command"),
+            ("--allow-exec-from-anybody", "without --allow-exec"),
+            ("--interval 6", "not below --timeout"),
+            ("--fresh --ephemeral", "expected only one of them"),
+        ] {
+            let refusal = resolve(line).err().unwrap().0;
+            assert!(refusal.contains(what), "{line}: {refusal}");
+        }
+        assert!(resolve("--discovery=false --master a:1").is_ok());
+    }
+
+    #[test]
+    fn the_command_line_counts_more_than_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("worker.toml");
+        std::fs::write(&file, "master = 'a:1'\nslots = 2\nname = 'w'\n").unwrap();
+        let line = WorkerArgs { config: Some(file), slots: Some(3), ..WorkerArgs::default() };
+        let Ok(Options { setup, .. }) = options(line) else { panic!("the options are good") };
+        let worker = setup.config.worker.unwrap();
+        assert_eq!((worker.slots, worker.masters.len(), setup.name.as_deref()), (3, 1, Some("w")));
+    }
+}

@@ -1,0 +1,5 @@
+//! Prints the answers of commands, as text, tables or JSON.
+
+pub(super) mod command_output;
+pub(super) mod pretty;
+pub(super) mod table;

@@ -1,0 +1,440 @@
+//! Aligned tables that fit the terminal. On a narrow terminal, columns are omitted first, then cells are shortened.
+//! Lines never wrap.
+
+use std::time::Duration;
+
+use comfy_table::{Cell, CellAlignment, Color, ContentArrangement, Row, Table, presets};
+
+use crate::cli::farm::workers;
+use crate::cli::node::view::{View, millis};
+use mutirao_agree::GroupStanding;
+use mutirao_wire::text::one_line;
+use mutirao_wire::{GroupRole, NodeEntry, Permille, Status};
+
+use mutirao_wire::text::age_text;
+
+/// Available space and whether to use colours.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Room {
+    /// Columns of the terminal.
+    pub(crate) width: u16,
+    /// Rows of the terminal.
+    pub(crate) height: u16,
+    /// Whether to colour statuses.
+    pub(crate) colour: bool,
+}
+
+/// Columns and rows of the terminal; 80 and 24 if unknown.
+pub(crate) fn terminal_size() -> (u16, u16) {
+    terminal_size::terminal_size().map_or((80, 24), |(width, height)| (width.0, height.0))
+}
+
+/// One row of the peer table, in the order of [`TITLES`]. Cells with unknown values are empty.
+pub(crate) type PeerRow = [String; 10];
+
+/// The titles of the columns.
+pub(crate) const TITLES: [&str; 10] =
+    ["NAME/ID", "ADDRESS", "ROLE", "STATUS", "SEEN", "RTT", "CPU", "PENDING", "SCORE", "LEARNT"];
+
+/// These colours are readable on white and on black, unlike the 16 standard colours. This one means that all is well.
+pub(crate) const WELL: Color = Color::AnsiValue(28);
+/// Colour for failures.
+pub(crate) const BROKEN: Color = Color::AnsiValue(160);
+/// Colour for unusual states.
+pub(crate) const UNUSUAL: Color = Color::AnsiValue(130);
+/// Colour for ended or departed items.
+pub(crate) const OVER: Color = Color::AnsiValue(243);
+
+/// Returns the colour for the text of a cell.
+type Colouring = fn(&str) -> Color;
+
+/// The columns of a table.
+pub(crate) struct Columns {
+    /// Their titles.
+    pub(crate) titles: &'static [&'static str],
+    /// Indexes of columns with numbers.
+    pub(crate) numbers: &'static [usize],
+    /// Indexes of the columns that a narrow terminal omits, in this order.
+    pub(crate) dispensable: &'static [usize],
+    /// Index of the coloured column, and its colours.
+    pub(crate) coloured: Option<(usize, Colouring)>,
+}
+
+/// Columns of the peer table.
+const PEERS: Columns = Columns {
+    titles: &TITLES,
+    numbers: &[4, 5, 6, 7, 8],
+    dispensable: &[9, 2, 8, 7, 5, 6, 4],
+    coloured: Some((3, colour)),
+};
+
+/// The row for an entry. `since` is added to its ages.
+pub(crate) fn peer_row(entry: &NodeEntry, since: Duration) -> PeerRow {
+    let load = entry.load.as_ref();
+    [
+        name_and_id(entry.name.as_deref(), entry.server_id.as_ref().map(|id| id.tag())),
+        entry.address.to_string(),
+        entry.role.map(|role| role_text(role.as_str(), entry.leads)).unwrap_or_default(),
+        entry.status.as_str().to_owned(),
+        entry.last_seen.map(|age| age_text(age + since)).unwrap_or_default(),
+        entry.rtt.map(rtt_text).unwrap_or_default(),
+        load.map(|load| format!("{:.1} %", load.cpu.get() as f64 / 10.0)).unwrap_or_default(),
+        load.map(|load| load.pending.to_string()).unwrap_or_default(),
+        entry.score.map(|score| format!("{:.1}", score.0 as f64 / 1000.0)).unwrap_or_default(),
+        entry.learnt.as_str().to_owned(),
+    ]
+}
+
+/// `beta 2f1e0000`, or only the known part. If the name equals the id, it is shown once.
+pub(crate) fn name_and_id(name: Option<&str>, short: Option<&str>) -> String {
+    match (name, short) {
+        (Some(name), Some(short)) if name != short => format!("{name} {short}"),
+        (name, short) => name.or(short).unwrap_or_default().to_owned(),
+    }
+}
+
+/// `master`, or `master, leads`.
+pub(crate) fn role_text(role: &str, leads: bool) -> String {
+    if leads { format!("{role}, leads") } else { role.to_owned() }
+}
+
+/// `640 B`, `12.5 KiB`, `1.0 GiB`.
+pub(crate) fn bytes_text(bytes: u64) -> String {
+    let mut amount = bytes as f64;
+    let mut unit = "B";
+    for next in ["KiB", "MiB", "GiB", "TiB"] {
+        if amount < 1024.0 {
+            break;
+        }
+        (amount, unit) = (amount / 1024.0, next);
+    }
+    if unit == "B" { format!("{bytes} B") } else { format!("{amount:.1} {unit}") }
+}
+
+/// `0.42 ms`, `120 ms`.
+pub(crate) fn rtt_text(rtt: Duration) -> String {
+    let millis = millis(rtt);
+    if millis < 100.0 { format!("{millis:.2} ms") } else { format!("{millis:.0} ms") }
+}
+
+/// The live table of a node: identity, load, peers, and the workers of a master. At most `room.height - 1` lines.
+pub(crate) fn live(view: &View, address: &str, room: Room) -> Vec<String> {
+    let since = view.taken.elapsed();
+    let mut lines = vec![fit(&header(view, address), room.width), load_text(view, room.width)];
+    if room.colour {
+        // Bold text separates the table from the log above it.
+        lines[0] = format!("\x1b[1m{}\x1b[0m", lines[0]);
+    }
+    let nodes: Vec<PeerRow> = view.nodes.iter().map(|entry| peer_row(entry, since)).collect();
+    let Some(farm) = &view.farm else {
+        if nodes.is_empty() {
+            lines.push(fit("no master yet: name one with --master HOST:PORT", room.width));
+            return lines;
+        }
+        // Reserve a row for the titles and one for the cursor.
+        let space = usize::from(room.height).saturating_sub(lines.len() + 2);
+        lines.extend(some(&PEERS, &nodes, nodes.len(), space, room));
+        return lines;
+    };
+    let workers: Vec<_> = farm.workers.iter().map(|worker| workers::live_row(worker, since)).collect();
+    let count = workers.len().max(usize::try_from(farm.local + farm.borrowed).unwrap_or(usize::MAX));
+    // Also reserve rows for the titles of the workers and an empty line before them. If not everything fits, each list
+    // gets at least half.
+    let space = usize::from(room.height).saturating_sub(lines.len() + 4);
+    let for_workers = count.max(1).min((space / 2).max(space.saturating_sub(nodes.len().max(1))));
+    if nodes.is_empty() {
+        lines.extend(peers(&[], room));
+    } else {
+        lines.extend(some(&PEERS, &nodes, nodes.len(), space - for_workers, room));
+    }
+    lines.push(String::new());
+    if workers.is_empty() {
+        let text = format!("no workers yet: start one with node worker --master {address}");
+        lines.push(fit(&text, room.width));
+    } else {
+        lines.extend(some(&workers::LIVE, &workers, count, for_workers, room));
+    }
+    // If the terminal is too low for both lists, keep the first one.
+    lines.truncate(usize::from(room.height).saturating_sub(1).max(1));
+    lines
+}
+
+/// The titles and at most `space` lines: the first rows, and the number of omitted ones out of `count`.
+fn some(columns: &Columns, rows: &[impl AsRef<[String]>], count: usize, space: usize, room: Room) -> Vec<String> {
+    let shown = if count <= space { rows.len() } else { rows.len().min(space.saturating_sub(1).max(1)) };
+    let mut lines = grid(columns, &rows[..shown], room);
+    if shown < count {
+        lines.push(fit(&format!("… and {} more", count - shown), room.width));
+    }
+    lines
+}
+
+/// `alpha ab12cd34  127.0.0.1:9101  leads at term 4`.
+fn header(view: &View, address: &str) -> String {
+    let who = name_and_id(Some(&view.identity.name), Some(view.identity.server_id.short()));
+    let group = view.group.map(|group| format!("  {}", group_text(group))).unwrap_or_default();
+    format!("{who}  {address}{group}")
+}
+
+/// `leads at term 4`.
+fn group_text(group: GroupStanding) -> String {
+    let does = match group.role {
+        GroupRole::Leader => "leads",
+        GroupRole::Follower => "follows",
+        GroupRole::Candidate => "stands",
+        GroupRole::Learner => "learns",
+        GroupRole::None => return "no group".to_owned(),
+    };
+    format!("{does} at term {}", group.term)
+}
+
+/// The most important values come first, because a narrow terminal omits the last ones.
+fn load_text(view: &View, width: u16) -> String {
+    let own = &view.load;
+    let mut parts = vec![format!("running {}", own.load.running)];
+    if let Some(farm) = &view.farm {
+        parts.insert(0, format!("pending {}", own.load.pending));
+        let guests = if farm.borrowed > 0 { format!(" ({} borrowed)", farm.borrowed) } else { String::new() };
+        parts.push(format!("workers {}{guests}", farm.local + farm.borrowed));
+        if farm.lent > 0 {
+            parts.push(format!("lent {}", farm.lent));
+        }
+    }
+    if own.load.saturated {
+        parts.push("SATURATED".to_owned());
+    }
+    if own.hot {
+        parts.push("HOT".to_owned());
+    }
+    let percent = |share: Permille| share.get() as f64 / 10.0;
+    parts.push(format!("CPU {:.1} %", percent(own.load.cpu)));
+    parts.push(format!("memory {:.1} %", percent(own.load.memory)));
+    while parts.len() > 1 && parts.join("  ").len() > usize::from(width) {
+        parts.pop();
+    }
+    fit(&parts.join("  "), width)
+}
+
+/// The peer table, no wider than `room.width`.
+pub(crate) fn peers(rows: &[PeerRow], room: Room) -> Vec<String> {
+    if rows.is_empty() {
+        return vec![fit("no peers yet: name one with --peer HOST:PORT, or let one call", room.width)];
+    }
+    grid(&PEERS, rows, room)
+}
+
+/// A table no wider than `room.width`. Each row needs a cell for each title.
+pub(crate) fn grid(table: &Columns, rows: &[impl AsRef<[String]>], room: Room) -> Vec<String> {
+    let mut columns: Vec<usize> = (0..table.titles.len()).collect();
+    let mut dispensable = table.dispensable.iter();
+    loop {
+        let mut table = build(table, rows, &columns, room);
+        let widths = table.column_max_content_widths();
+        let needed: usize = widths.iter().map(|width| usize::from(*width) + GAP).sum();
+        if needed <= usize::from(room.width) + GAP {
+            return table.lines().collect();
+        }
+        match dispensable.next() {
+            Some(column) => columns.retain(|kept| kept != column),
+            None => {
+                table.set_width(room.width.max(MIN_WIDTH)).set_content_arrangement(ContentArrangement::Dynamic);
+                return table.lines().collect();
+            }
+        }
+    }
+}
+
+/// Number of spaces between two columns.
+const GAP: usize = 2;
+
+/// Narrowest table: below this width, cells cannot hold a single character.
+const MIN_WIDTH: u16 = 16;
+
+fn build(definition: &Columns, rows: &[impl AsRef<[String]>], columns: &[usize], room: Room) -> Table {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table.set_truncation_indicator("…");
+    table.force_no_tty();
+    if room.colour {
+        table.enforce_styling();
+    }
+    let mut titles = Row::from(columns.iter().map(|column| Cell::new(definition.titles[*column])).collect::<Vec<_>>());
+    titles.max_height(1);
+    table.set_header(titles);
+    for row in rows {
+        let cells = columns.iter().map(|column| {
+            let text = one_line(&row.as_ref()[*column]);
+            let cell = Cell::new(&text);
+            match definition.coloured {
+                Some((coloured, colour)) if room.colour && coloured == *column => cell.fg(colour(&text)),
+                _ => cell,
+            }
+        });
+        let mut line = Row::from(cells.collect::<Vec<_>>());
+        line.max_height(1);
+        table.add_row(line);
+    }
+    for (at, column) in columns.iter().enumerate() {
+        let padded = table.column_mut(at).expect("every column has a title");
+        padded.set_padding((0, if at + 1 == columns.len() { 0 } else { GAP as u16 }));
+        if definition.numbers.contains(column) {
+            padded.set_cell_alignment(CellAlignment::Right);
+        }
+    }
+    table
+}
+
+fn colour(status: &str) -> Color {
+    match Status::parse(status) {
+        Some(Status::Alive) => WELL,
+        Some(Status::Timeout) => BROKEN,
+        Some(Status::Left) => OVER,
+        Some(Status::Unknown) | None => UNUSUAL,
+    }
+}
+
+/// `text`, cut to `width` characters.
+pub(crate) fn fit(text: &str, width: u16) -> String {
+    let width = usize::from(width);
+    match text.char_indices().nth(width) {
+        None => text.to_owned(),
+        Some(_) if width == 0 => String::new(),
+        Some(_) => text.chars().take(width - 1).chain(['…']).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::node::view::tests::{entry, view};
+    use mutirao_machine::FarmView;
+    use mutirao_wire::{ServerId, ServiceName, WorkerState, WorkerView};
+
+    const ROOM: Room = Room { width: 120, height: 24, colour: false };
+
+    fn many(count: usize) -> View {
+        let peer = |n: usize| {
+            entry(&format!("2f1e{n:04}-0000-4000-8000-000000000000"), &format!("host-{n}.lab:9102"), Status::Alive)
+        };
+        view((0..count).map(peer).collect())
+    }
+
+    fn with_workers(view: View, count: u64) -> View {
+        let worker = |nth: u64| WorkerView {
+            worker: ServerId::new(format!("77aa{nth:04}-0000-4000-8000-000000000000")).unwrap(),
+            name: format!("w{nth}"),
+            status: WorkerState::Busy,
+            native: true,
+            owner: None,
+            slots: 2,
+            running: 1,
+            done: 12,
+            failed: 0,
+            services: vec![ServiceName::new("sleep").unwrap()],
+            last_seen: Duration::from_millis(300),
+            reason: String::new(),
+        };
+        let farm = FarmView { local: count, workers: (0..count).map(worker).collect(), ..FarmView::default() };
+        View { farm: Some(farm), ..view }
+    }
+
+    #[test]
+    fn the_table_tells_who_where_and_how() {
+        let lines = live(&many(1), "127.0.0.1:9101", ROOM);
+        assert_eq!(lines[0], "alpha ab12cd34  127.0.0.1:9101  follows at term 4");
+        assert_eq!(lines[1], "pending 7  running 0  workers 0  CPU 12.3 %  memory 0.0 %");
+        let words = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+        assert_eq!(words(&lines[2]), TITLES);
+        assert_eq!(
+            words(&lines[3]).join(" "),
+            "beta 2f1e0000 host-0.lab:9102 master ALIVE 1.5 s 0.42 ms 0.0 % 0 0.1 configured"
+        );
+        let mut leader = many(1);
+        leader.nodes[0].leads = true;
+        assert!(live(&leader, "x", ROOM)[3].contains("master, leads"));
+    }
+
+    #[test]
+    fn ids_that_begin_alike_stay_apart() {
+        let peers = ["Worker_B1", "Worker_B2"].map(|id| entry(id, "lab:9102", Status::Alive)).to_vec();
+        let lines = live(&view(peers), "127.0.0.1:9101", Room { width: 60, ..ROOM });
+        assert!(lines[3].contains("Worker_B1") && lines[4].contains("Worker_B2"), "{lines:#?}");
+    }
+
+    #[test]
+    fn no_line_is_wider_than_the_terminal_and_none_is_split() {
+        for width in 16..140 {
+            let lines = live(&with_workers(many(3), 2), "127.0.0.1:9101", Room { width, ..ROOM });
+            assert_eq!(lines.len(), 10, "at {width}: {lines:#?}");
+            for line in &lines {
+                assert!(line.chars().count() <= usize::from(width), "at {width}: {line:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_narrow_terminal_keeps_name_address_and_status() {
+        let lines = live(&many(1), "127.0.0.1:9101", Room { width: 60, ..ROOM });
+        for kept in ["NAME/ID", "ADDRESS", "STATUS", "SEEN"] {
+            assert!(lines[2].contains(kept), "{kept}: {}", lines[2]);
+        }
+        assert!(!lines[2].contains("LEARNT"));
+    }
+
+    #[test]
+    fn the_workers_of_a_master_stand_below_its_peers_and_are_counted_by_whose_they_are() {
+        let mut view = with_workers(many(1), 3);
+        if let Some(farm) = &mut view.farm {
+            (farm.local, farm.borrowed, farm.lent) = (2, 1, 4);
+        }
+        view.load.load.saturated = true;
+        let lines = live(&view, "x", Room { width: 80, ..ROOM });
+        assert_eq!(lines[1], "pending 7  running 0  workers 3 (1 borrowed)  lent 4  SATURATED  CPU 12.3 %");
+        assert!(lines[4].is_empty() && lines[5].starts_with("WORKER"), "{lines:#?}");
+        assert!(lines[6].starts_with("w0") && lines[6].contains("BUSY") && lines[6].contains("1/2"), "{lines:#?}");
+        assert_eq!(lines.len(), 9);
+        let worker = View { farm: None, ..view };
+        assert_eq!(live(&worker, "x", ROOM).len(), 4, "a worker has none, and misses none");
+        assert!(live(&many(1), "h:1", ROOM)[5].contains("node worker --master h:1"));
+    }
+
+    #[test]
+    fn a_low_terminal_says_how_many_peers_and_workers_it_leaves_out() {
+        let left_out = |nodes, workers, height| {
+            let lines = live(&with_workers(many(nodes), workers), "x", Room { height, ..ROOM });
+            assert!(lines.len() < usize::from(height), "{lines:#?}");
+            lines.into_iter().filter_map(|line| line.strip_prefix("… and ").map(str::to_owned)).collect::<Vec<_>>()
+        };
+        assert_eq!(left_out(50, 50, 16), ["46 more", "46 more"]);
+        assert_eq!(left_out(50, 2, 16), ["43 more"]);
+        assert_eq!(left_out(2, 50, 16), ["43 more"]);
+        assert_eq!(left_out(5, 5, 16), [""; 0], "just enough room");
+        (1..16).for_each(|height| drop(left_out(9, 9, height.max(2))));
+    }
+
+    #[test]
+    fn colours_come_only_when_wanted() {
+        let has_colour = |colour| live(&many(1), "x", Room { colour, ..ROOM }).concat().contains('\u{1b}');
+        assert!(has_colour(true) && !has_colour(false));
+    }
+
+    #[test]
+    fn without_peers_the_table_says_how_to_get_one() {
+        assert!(live(&many(0), "x", ROOM)[2].contains("--peer HOST:PORT"));
+    }
+
+    #[test]
+    fn bytes_have_the_unit_that_suits_them() {
+        let texts = [0, 1023, 1024, 12_800, 1 << 30, u64::MAX].map(bytes_text);
+        assert_eq!(texts, ["0 B", "1023 B", "1.0 KiB", "12.5 KiB", "1.0 GiB", "16777216.0 TiB"]);
+    }
+
+    #[test]
+    fn ages_have_the_unit_that_suits_them() {
+        let text = |seconds: f64| age_text(Duration::from_secs_f64(seconds));
+        assert_eq!(text(1.25), "1.2 s");
+        assert_eq!(text(90.0), "1 min");
+        assert_eq!(text(10_800.0), "3 h");
+        assert_eq!(text(400_000.0), "4 d");
+    }
+}

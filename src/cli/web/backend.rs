@@ -1,0 +1,186 @@
+//! `node backend`: lists and changes the backends of a running proxy, through its routes under `/proxy/`.
+
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::{BROKEN, Columns, UNUSUAL, WELL, grid};
+use mutirao_api::ask::AskError;
+use mutirao_api::waiting::pass;
+use mutirao_command::credentials;
+use mutirao_command::values::Span;
+use mutirao_wire::Address;
+use mutirao_wire::text::printable;
+
+type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+const TABLE: Columns = Columns {
+    titles: &["BACKEND", "STATE", "WEIGHT", "OPEN", "REQUESTS", "ERRORS", "RETRIES", "P50", "P99", "ROUTES"],
+    numbers: &[2, 3, 4, 5, 6, 7, 8],
+    dispensable: &[6, 7, 9, 2, 8, 5],
+    coloured: Some((1, |state| match state {
+        "healthy" => WELL,
+        "unhealthy" | "ejected" => BROKEN,
+        _ => UNUSUAL,
+    })),
+};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackendCommand {
+    /// Show the backends with their state and traffic
+    Ls(ProxyArgs),
+    /// Add a backend, change its weight, or end its drain
+    Add {
+        #[command(flatten)]
+        backend: BackendArgs,
+
+        /// Its share of the requests, relative to the others [default: 1, or the weight that it has]
+        #[arg(long, value_name = "N")]
+        weight: Option<u32>,
+
+        /// The route to add it to, if the proxy has several
+        #[arg(long, value_name = "NAME")]
+        route: Option<String>,
+    },
+    /// Give a backend no new requests, and wait for its last request or WebSocket
+    Drain {
+        #[command(flatten)]
+        backend: BackendArgs,
+
+        /// Fail after waiting this long; the backend keeps draining [default: no limit]
+        #[arg(long, value_name = "SECONDS")]
+        timeout: Option<Span>,
+    },
+    /// Remove a backend from all routes, without waiting for its running requests
+    Remove(BackendArgs),
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct ProxyArgs {
+    /// The proxy to ask
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8000")]
+    to: Address,
+
+    /// How long to wait for a connection, and for each answer
+    #[arg(long, value_name = "SECONDS", default_value = "10")]
+    patience: Span,
+
+    /// Print the proxy's answer as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct BackendArgs {
+    /// The backend, such as `http://127.0.0.1:5000`
+    url: String,
+
+    #[command(flatten)]
+    proxy: ProxyArgs,
+}
+
+impl ProxyArgs {
+    fn status(&self) -> Outcome<Value> {
+        let status: Value = credentials::connection(&self.to, self.patience.0).get("/proxy/status").map_err(explain)?;
+        if status["node_stats"].is_object() { Ok(status) } else { Err(format!("{} is not a proxy", self.to).into()) }
+    }
+
+    fn output(&self, answer: &Value, text: String) -> String {
+        if self.json { Form::here(true).value(&answer.to_string()) } else { text }
+    }
+}
+
+impl BackendArgs {
+    /// Returns the URL as the proxy spells it, and the whole answer.
+    fn change(&self, mut request: Value) -> Outcome<(String, Value)> {
+        let ProxyArgs { to, patience, .. } = &self.proxy;
+        request["url"] = json!(self.url);
+        let answer: Value =
+            credentials::connection(to, patience.0).post("/proxy/backends", &request).map_err(explain)?;
+        let url = answer["url"].as_str().filter(|_| answer["backend"]["connections"].is_u64());
+        Ok((printable(url.ok_or_else(|| format!("{to} is not a proxy"))?), answer))
+    }
+}
+
+/// The errors of a connection assume that a node is at its other end.
+fn explain(error: AskError) -> String {
+    match error.to_string() {
+        text if text.contains("speaks HTTPS") => "the proxy speaks HTTPS; add --tls-ca FILE".to_owned(),
+        text => text.replace("like a node", "like a proxy"),
+    }
+}
+
+pub(crate) fn run(command: BackendCommand) -> u8 {
+    let outcome = match command {
+        BackendCommand::Ls(proxy) => proxy.status().map(|status| proxy.output(&status, table(&status))),
+        BackendCommand::Add { backend, weight, route } => add(&backend, weight, route.as_deref()),
+        BackendCommand::Drain { backend, timeout } => drain(&backend, timeout),
+        BackendCommand::Remove(backend) => remove(&backend),
+    };
+    outcome.map_or_else(CommandOutput::error, CommandOutput::from).print()
+}
+
+fn add(args: &BackendArgs, weight: Option<u32>, route: Option<&str>) -> Outcome<String> {
+    let (url, answer) = args.change(json!({ "action": "add", "weight": weight, "route": route }))?;
+    let note = if answer["backend"]["state"] == "healthy" { "" } else { "; it gets requests once it is healthy" };
+    Ok(args.proxy.output(&answer, format!("added {url}{note}")))
+}
+
+fn remove(args: &BackendArgs) -> Outcome<String> {
+    let (url, answer) = args.change(json!({ "action": "remove" }))?;
+    let note = running(&answer["backend"]).map(|open| format!("; it still has {open}")).unwrap_or_default();
+    Ok(args.proxy.output(&answer, format!("removed {url}{note}")))
+}
+
+/// Succeeds only after it has seen the backend draining and idle, because scripts stop the server next.
+fn drain(args: &BackendArgs, timeout: Option<Span>) -> Outcome<String> {
+    let (url, mut answer) = args.change(json!({ "action": "drain" }))?;
+    let (began, mut told) = (Instant::now(), String::new());
+    while answer["backend"]["state"] == "draining" {
+        let Some(open) = running(&answer["backend"]) else {
+            return Ok(args.proxy.output(&answer, format!("drained {url}; it can be stopped now")));
+        };
+        if timeout.is_some_and(|Span(limit)| began.elapsed() >= limit) {
+            return Err(format!("{url} still has {open}; it keeps draining").into());
+        }
+        if told != open {
+            eprintln!("waiting: {url} still has {open}");
+            told = open;
+        }
+        pass(POLL_INTERVAL);
+        let status = args.proxy.status().map_err(|error| format!("{error}; {url} may still have requests"))?;
+        answer["backend"] = status["node_stats"][&url].clone();
+    }
+    let what = if answer["backend"].is_null() { "removed" } else { "added again" };
+    Err(format!("{url} was {what} meanwhile; it may still have requests").into())
+}
+
+/// What a backend is busy with. `None` if it is idle.
+fn running(report: &Value) -> Option<String> {
+    let count = &report["connections"];
+    (count != 0)
+        .then(|| format!("{count} open {}", if count == 1 { "request or WebSocket" } else { "requests or WebSockets" }))
+}
+
+fn table(status: &Value) -> String {
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), printable);
+    let (mut rows, mut reasons) = (Vec::new(), Vec::new());
+    for (url, report) in status["node_stats"].as_object().into_iter().flatten() {
+        let has_it = |route: &&Value| route["backends"].as_array().is_some_and(|urls| urls.contains(&json!(url)));
+        let routes = status["routes"].as_array().into_iter().flatten().filter(has_it);
+        let latency = |key| report["latency_ms"][key].as_f64().map(|ms| format!("{ms:.1} ms")).unwrap_or_default();
+        let mut row = vec![url.clone()];
+        row.extend(["state", "weight", "connections", "requests", "errors", "retries"].map(|key| text(&report[key])));
+        row.extend([latency("p50"), latency("p99"), routes.map(|it| text(&it["name"])).collect::<Vec<_>>().join(",")]);
+        rows.push(row);
+        reasons.extend(report["reason"].as_str().map(|reason| printable(&format!("{url}: {reason}"))));
+    }
+    if rows.is_empty() {
+        return "no backends; `node backend add URL` adds one".to_owned();
+    }
+    [grid(&TABLE, &rows, Form::here(false).room()), reasons].concat().join("\n")
+}

@@ -1,0 +1,187 @@
+//! `node export`: the servers of a service as a section for nginx or HAProxy.
+//!
+//! Only IP addresses and ports get from the registry into the file. So no registration can add configuration, and no name
+//! that fails to resolve can make the other program refuse the file.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use clap::{Args, ValueEnum};
+
+use crate::cli::node_args::ToArgs;
+use crate::cli::output::command_output::print;
+use crate::cli::{exit, path};
+use mutirao_api::waiting::pass;
+use mutirao_command::interrupts::interrupts;
+use mutirao_command::values::Span;
+use mutirao_proxy::discovery::{Instance, instances};
+use mutirao_store::disk;
+use mutirao_wire::{Address, ServiceName};
+
+const RELOAD_WITHIN: Duration = Duration::from_secs(60);
+
+#[derive(Args, Debug)]
+pub(crate) struct ExportArgs {
+    /// The program that reads the section
+    program: Program,
+
+    /// The service under which the servers have registered; also the name of the section
+    #[arg(long, value_name = "NAME", default_value = "web", value_parser = parse_service)]
+    service: ServiceName,
+
+    /// Replace this file atomically if it differs [default: standard output]
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    output: Option<PathBuf>,
+
+    /// Keep the file up to date until Ctrl-C
+    #[arg(long, requires = "output")]
+    watch: bool,
+
+    /// How often --watch asks the registry, and retries what has failed
+    #[arg(long, value_name = "SECONDS", default_value = "2", requires = "watch")]
+    interval: Span,
+
+    /// Shell command to run after the file has changed, such as 'nginx -s reload'
+    #[arg(long, value_name = "COMMAND", requires = "output")]
+    reload: Option<String>,
+
+    #[command(flatten)]
+    to: ToArgs,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Program {
+    Nginx,
+    Haproxy,
+}
+
+fn parse_service(text: &str) -> Result<ServiceName, &'static str> {
+    ServiceName::new(text).ok_or("expected 1 to 64 letters, digits, - or _")
+}
+
+pub(crate) fn run(args: &ExportArgs) -> u8 {
+    if args.interval.0.is_zero() {
+        return exit::error(exit::USAGE, "--interval is 0; expected more");
+    }
+    let mut export = Export { args, instances: Vec::new(), sockets: BTreeMap::new() };
+    let outcome = match &args.output {
+        None => export.section().map(|section| print(section.as_bytes(), exit::OK)),
+        Some(file) if args.watch => export.watch(file).map(|()| exit::OK),
+        Some(file) => export.update(file).map(|()| exit::OK),
+    };
+    outcome.unwrap_or_else(|error| exit::error(exit::FAILURE, error))
+}
+
+/// The command, with what it has found last.
+struct Export<'a> {
+    args: &'a ExportArgs,
+    instances: Vec<Instance>,
+    /// `None` for a name that has never resolved.
+    sockets: BTreeMap<Address, Option<SocketAddr>>,
+}
+
+impl Export<'_> {
+    fn watch(&mut self, file: &Path) -> Result<(), String> {
+        let signals = interrupts(false).map_err(|error| format!("cannot handle signals: {error}"))?;
+        let (Span(interval), mut last) = (self.args.interval, Ok(()));
+        loop {
+            let outcome = self.update(file);
+            match &outcome {
+                _ if outcome == last => {}
+                Ok(()) => eprintln!("{} is up to date again", file.display()),
+                Err(error) => eprintln!("warning: {error}; trying again every {} s", interval.as_secs_f64()),
+            }
+            last = outcome;
+            if signals.recv_timeout(interval).is_ok() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Asks the registry. A name that no longer resolves keeps its last address.
+    fn section(&mut self) -> Result<String, String> {
+        let ExportArgs { program, service, to, .. } = self.args;
+        self.instances =
+            instances(&mut to.open(), service, &self.instances, None).map_err(|error| error.to_string())?;
+        let before = std::mem::take(&mut self.sockets);
+        for address in self.instances.iter().map(|instance| &instance.target.address) {
+            // The minimum prefers IPv4, and does not depend on the order of the answers.
+            let found = address.to_string().to_socket_addrs().ok().and_then(Iterator::min);
+            if found.is_none() && !before.contains_key(address) {
+                eprintln!("warning: leaving out {address}, because its name does not resolve here");
+            }
+            self.sockets.insert(address.clone(), found.or_else(|| *before.get(address)?));
+        }
+        Ok(section(*program, service, &self.sockets.values().flatten().copied().collect()))
+    }
+
+    fn update(&mut self, file: &Path) -> Result<(), String> {
+        let shown = file.display();
+        let section = self.section().map_err(|error| format!("{error}; {shown} is unchanged"))?;
+        let unwritten = |error| format!("cannot write {shown}: {error}");
+        let (dir, name) = locate(file).map_err(unwritten)?;
+        // This marker makes even a later run retry the reload, although it finds the file up to date.
+        let reload_due = dir.join(format!(".{name}.reload"));
+        if !fs::read(file).is_ok_and(|old| old == section.as_bytes()) {
+            if self.args.reload.is_some() {
+                fs::write(&reload_due, "").map_err(unwritten)?;
+            }
+            disk::replace(&dir, &name, section.as_bytes()).map_err(unwritten)?;
+            eprintln!("wrote {shown}; servers of {}: {}", self.args.service, self.sockets.values().flatten().count());
+        }
+        if let Some(command) = self.args.reload.as_deref().filter(|_| reload_due.exists()) {
+            reload(command).map_err(|error| format!("{shown} is written, but the reload command failed: {error}"))?;
+            fs::remove_file(&reload_due).map_err(|error| format!("cannot remove {}: {error}", reload_due.display()))?;
+            eprintln!("reloaded");
+        }
+        Ok(())
+    }
+}
+
+/// The directory and the name of the file to replace. A symbolic link is followed, and a device is never replaced.
+fn locate(file: &Path) -> io::Result<(PathBuf, String)> {
+    let file = file.canonicalize().or_else(|_| std::path::absolute(file))?;
+    match (file.parent(), file.file_name().and_then(|name| name.to_str())) {
+        (Some(dir), Some(name)) if file.is_file() || !file.exists() => Ok((dir.to_owned(), name.to_owned())),
+        _ => Err(io::Error::other("expected a regular file with a name in UTF-8")),
+    }
+}
+
+/// Runs the command in a shell. What it leaves running stays, because a reload may start a new server process.
+fn reload(command: &str) -> io::Result<()> {
+    let (shell, option) = if cfg!(windows) { ("cmd", "/C") } else { ("sh", "-c") };
+    let (mut child, began) =
+        (Command::new(shell).args([option, command]).stdin(Stdio::null()).spawn()?, Instant::now());
+    while began.elapsed() < RELOAD_WITHIN {
+        match child.try_wait()? {
+            Some(status) if status.success() => return Ok(()),
+            Some(status) => return Err(io::Error::other(status.to_string())),
+            None => pass(Duration::from_millis(20)),
+        }
+    }
+    child.kill().and_then(|()| child.wait())?;
+    Err(io::Error::other(format!("it did not end within {} s", RELOAD_WITHIN.as_secs())))
+}
+
+fn section(program: Program, service: &ServiceName, servers: &BTreeSet<SocketAddr>) -> String {
+    let mut lines = vec!["# Written by `node export`. Changes will be overwritten.".to_owned()];
+    lines.extend(servers.is_empty().then(|| format!("# The registry lists no healthy server of {service}.")));
+    match program {
+        Program::Nginx => {
+            lines.push(format!("upstream {service} {{"));
+            lines.extend(servers.iter().map(|server| format!("    server {server};")));
+            // nginx refuses an upstream without a server. It never connects to one that is down.
+            lines.extend(servers.is_empty().then(|| "    server 127.0.0.1:1 down;".to_owned()));
+            lines.push("    keepalive 32;\n}".to_owned());
+        }
+        Program::Haproxy => {
+            lines.push(format!("backend {service}\n    mode http"));
+            lines.extend(servers.iter().map(|it| format!("    server {}_{} {it} check", it.ip(), it.port())));
+        }
+    }
+    lines.join("\n") + "\n"
+}
