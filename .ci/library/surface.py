@@ -15,6 +15,8 @@ from pathlib import Path
 TRAITS = re.compile(r'<h2 id="(?:deref-methods|[a-z]+-implementations|implementors|foreign-impls)')
 MEMBER = re.compile(r' id="(?:structfield|variant|method|tymethod|associatedconstant|associatedtype)\.([\w.]+)')
 ITEM = re.compile(r'<dt><a class="\w+" href="(?:\w+\.(\w+)\.html|(\w+)/index\.html)"')
+# Re-exported types of other projects, whose members are not ours.
+FOREIGN = {"IpNet", "Value"}
 
 
 def listed(directory: Path) -> set[str]:
@@ -40,10 +42,10 @@ def documented(directory: Path, module: str) -> Iterator[str]:
             yield from documented(directory / submodule, path)
         for page in directory.glob(f"*.{item}.html"):
             # The page of an alias repeats the members of its type.
-            if not page.name.startswith("type."):
+            if not page.name.startswith("type.") and item not in FOREIGN:
                 members = MEMBER.findall(TRAITS.split(page.read_text())[0])
                 names = {member.replace(".field.", ".") for member in members}
-                yield from (f"{path} {name}" for name in names if not re.search(r"\.\d+$", name))
+                yield from (f"{path} {name}" for name in names if not re.search(r"\.(\d+|fields)$", name))
 
 
 def main(pages: str) -> int:

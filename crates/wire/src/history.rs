@@ -182,6 +182,7 @@ macro_rules! sized {
     ($($type:ty),+) => {$(
         impl $type {
             /// Its bytes in a line, with a comma.
+            #[doc(hidden)]
             pub fn size(&self) -> usize {
                 let mut json = Vec::with_capacity(512);
                 self.write_json(&mut json);

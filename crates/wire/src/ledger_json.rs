@@ -31,6 +31,7 @@ macro_rules! stored {
             }
 
             /// Appends the fields to an object that may have others.
+            #[doc(hidden)]
             pub fn fields<'o>(&self, object: Object<'o>) -> Object<'o> {
                 self.write(object)
             }

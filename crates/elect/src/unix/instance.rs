@@ -42,7 +42,7 @@ impl Guarded for GuardSocket {
     }
 }
 
-/// See [`mutirao_net::instances::Launcher`].
+/// Starts an instance with this port, under a guard. Unless it fails, it reports the output and the end from other threads.
 pub fn launch(launch: &Launch, port: u16, tell: Tell) -> io::Result<Box<dyn Guarded>> {
     let (spec, mut command) = (&launch.spec, program::myself()?);
     let (dir, first) = (Path::new(spec.dir.as_deref().unwrap_or("")), spec.command.first().map_or("", String::as_str));
