@@ -9,13 +9,12 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use crossbeam_channel::{Receiver, unbounded};
 
 use super::disk::{create_dir, if_found};
-use super::log::writer::WritingThread;
+use super::log::writer::{WritingThread, write_until_closed};
 use super::{Dir, Seal};
 use mutirao_machine::JobNumber;
 use mutirao_queue::history::{RINGS, Record, Records, What};
@@ -24,19 +23,13 @@ use mutirao_wire::{EventKind, JobStatus, LoanId, ServerId, ServiceName};
 /// The name of the directory.
 pub(super) const HISTORY: &str = "history";
 
-/// Pause before a failed write is retried.
-const RETRY: Duration = Duration::from_secs(10);
-
 /// Number, milliseconds since 1970, state, id and name of the node, text, loan, and job.
 type Line<S> = (u64, i64, S, Option<S>, Option<S>, S, Option<S>, Option<(u64, S, S, u32, u64)>);
 
 /// Writes the history on its own thread. Dropping it writes what is queued, waiting at most half a second.
 ///
 /// `epoch` is always the zero of the node's clock, in milliseconds since 1970.
-pub struct HistoryStore {
-    queue: Option<Sender<(Records, i64)>>,
-    thread: WritingThread,
-}
+pub struct HistoryStore(WritingThread<(Records, i64)>);
 
 impl HistoryStore {
     /// Reads what is intact in this state directory. Fails only if no thread can be started.
@@ -51,42 +44,32 @@ impl HistoryStore {
             ..Log::default()
         });
         let (found, (queue, queued)) = (logs.each_mut().map(|log| log.read(epoch)), unbounded());
-        let thread = WritingThread::start("history", HISTORY, move || write_until_closed(&dir, &mut logs, &queued))?;
-        Ok((HistoryStore { queue: Some(queue), thread }, found))
+        let thread = WritingThread::start("history", HISTORY, queue, move || write_all(&dir, &mut logs, &queued))?;
+        Ok((HistoryStore(thread), found))
     }
 
     /// Whether earlier records still wait for the disk.
     pub fn is_busy(&self) -> bool {
-        self.queue.as_ref().is_some_and(|queue| !queue.is_empty())
+        !self.0.queue().is_empty()
     }
 
     /// Queues new records. Never blocks.
     pub fn save(&self, records: Records, epoch: i64) {
-        let _ = self.queue.as_ref().map(|queue| queue.send((records, epoch)));
+        let _ = self.0.queue().send((records, epoch));
     }
 }
 
-impl Drop for HistoryStore {
-    fn drop(&mut self) {
-        self.queue = None;
-        self.thread.wait();
-    }
-}
-
-fn write_until_closed(dir: &Path, logs: &mut [Log], queued: &Receiver<(Records, i64)>) {
-    let (mut failing, mut closed) = (false, false);
-    while !closed {
-        match queued.recv_timeout(if failing { RETRY } else { Duration::MAX }) {
-            Ok((records, epoch)) => logs.iter_mut().zip(records).for_each(|(log, new)| log.queue(&new, epoch)),
-            Err(error) => closed = error == RecvTimeoutError::Disconnected,
+fn write_all(dir: &Path, logs: &mut [Log], queued: &Receiver<(Records, i64)>) {
+    let write = |message: Option<(Records, i64)>| {
+        if let Some((records, epoch)) = message {
+            logs.iter_mut().zip(records).for_each(|(log, new)| log.queue(&new, epoch));
         }
-        let result = logs.iter_mut().map(|log| log.write(dir)).fold(Ok(()), Result::and);
-        match (std::mem::replace(&mut failing, result.is_err()), result) {
-            (false, Err(error)) => log::warn!("history: cannot write to {}: {error}; retrying", dir.display()),
-            (true, Ok(())) => log::info!("history: writing works again"),
-            _ => {}
-        }
-    }
+        logs.iter_mut().map(|log| log.write(dir)).fold(Ok(()), Result::and)
+    };
+    write_until_closed(queued, write, |result| match result {
+        Err(error) => log::warn!("history: cannot write to {}: {error}; retrying", dir.display()),
+        Ok(()) => log::info!("history: writing works again"),
+    });
 }
 
 /// What is stored for a line. Both have their line end.

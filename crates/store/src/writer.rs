@@ -1,28 +1,23 @@
 //! The thread that writes `dialects.json`, so that the event loop never waits for a disk.
 
 use std::path::Path;
-use std::time::Duration;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, TrySendError, bounded};
+use crossbeam_channel::{Receiver, TryRecvError, TrySendError, bounded};
 
 use super::dialects::{self, Snapshot};
-use super::log::writer::WritingThread;
+use super::log::writer::{WritingThread, write_until_closed};
 use super::state_dir::io_error;
 use super::{StateDir, StateError};
 use mutirao_wire::DialectMemory;
-
-/// Pause before a failed write is retried.
-const RETRY: Duration = Duration::from_secs(10);
 
 /// Writes `dialects.json` on its own thread.
 ///
 /// Dropping the writer stores the last snapshot, waiting at most half a second.
 #[derive(Debug)]
 pub struct Writer {
-    /// Holds one snapshot; a newer one replaces it. `None` tells the thread to end.
-    newest: Option<Sender<Snapshot>>,
     waiting: Receiver<Snapshot>,
-    thread: WritingThread,
+    /// Its queue holds one snapshot; a newer one replaces it.
+    thread: WritingThread<Snapshot>,
     /// Unlocked when the thread has ended.
     _dir: Option<StateDir>,
 }
@@ -32,10 +27,10 @@ impl Writer {
     pub fn start(dir: &StateDir) -> Result<Writer, StateError> {
         let (newest, waiting) = bounded(1);
         let (place, snapshots) = (dir.dir(), waiting.clone());
-        let body = move || write_until_closed(&snapshots, |snapshot| dialects::write(&place, snapshot), &place.path);
+        let body = move || write_all(&snapshots, |snapshot| dialects::write(&place, snapshot), &place.path);
         let thread =
-            WritingThread::start("store", "state", body).map_err(io_error("start a thread for", dir.path()))?;
-        Ok(Writer { newest: Some(newest), waiting, thread, _dir: None })
+            WritingThread::start("store", "state", newest, body).map_err(io_error("start a thread for", dir.path()))?;
+        Ok(Writer { waiting, thread, _dir: None })
     }
 
     /// Keeps the directory locked until the writer is dropped.
@@ -48,9 +43,8 @@ impl Writer {
     /// Queues the dialects of all peers for writing. Returns at once. Of several calls in a row, only the last is
     /// certain to be written.
     pub fn save_dialects(&self, memory: &DialectMemory) {
-        let Some(newest) = &self.newest else { return };
         let mut snapshot = dialects::snapshot(memory);
-        while let Err(TrySendError::Full(refused)) = newest.try_send(snapshot) {
+        while let Err(TrySendError::Full(refused)) = self.thread.queue().try_send(snapshot) {
             snapshot = refused;
             // Remove the older snapshot, unless the thread has just taken it.
             let _: Result<Snapshot, TryRecvError> = self.waiting.try_recv();
@@ -61,43 +55,18 @@ impl Writer {
     pub fn finish(self) {}
 }
 
-impl Drop for Writer {
-    fn drop(&mut self) {
-        self.newest = None;
-        self.thread.wait();
-    }
-}
-
-/// Writes each snapshot, retrying after failures, until the channel is closed and empty. Of consecutive failures only
-/// the first is logged, and then the recovery.
-fn write_until_closed(
-    snapshots: &Receiver<Snapshot>,
-    mut write: impl FnMut(&Snapshot) -> std::io::Result<()>,
-    path: &Path,
-) {
+/// Writes each snapshot, retrying after failures, until the channel is closed and empty.
+fn write_all(snapshots: &Receiver<Snapshot>, mut write: impl FnMut(&Snapshot) -> std::io::Result<()>, path: &Path) {
     let file = path.join(dialects::DIALECTS);
-    let mut failed: Option<Snapshot> = None;
-    loop {
-        let received = match failed {
-            Some(_) => snapshots.recv_timeout(RETRY),
-            None => snapshots.recv().map_err(|_| RecvTimeoutError::Disconnected),
-        };
-        let closed = received == Err(RecvTimeoutError::Disconnected);
-        if let Some(snapshot) = received.ok().or_else(|| failed.clone()) {
-            match write(&snapshot) {
-                Ok(()) if failed.take().is_some() => log::info!("state: writing {} works again", file.display()),
-                Ok(()) => {}
-                Err(error) => {
-                    if failed.replace(snapshot).is_none() {
-                        log::warn!("state: cannot write {}: {error}; retrying", file.display());
-                    }
-                }
-            }
-        }
-        if closed {
-            return;
-        }
-    }
+    let mut failed = None;
+    let write = |newer: Option<Snapshot>| match newer.or(failed.take()) {
+        Some(snapshot) => write(&snapshot).inspect_err(|_| failed = Some(snapshot)),
+        None => Ok(()),
+    };
+    write_until_closed(snapshots, write, |result| match result {
+        Ok(()) => log::info!("state: writing {} works again", file.display()),
+        Err(error) => log::warn!("state: cannot write {}: {error}; retrying", file.display()),
+    });
 }
 
 #[cfg(test)]
@@ -143,7 +112,7 @@ mod tests {
             written.push(snapshot.len());
             Ok(())
         };
-        write_until_closed(&receive, write, Path::new("/nowhere"));
+        write_all(&receive, write, Path::new("/nowhere"));
         assert_eq!(written, [3]);
     }
 }

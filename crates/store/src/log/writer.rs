@@ -13,6 +13,9 @@ const FLUSH_WITHIN: Duration = Duration::from_millis(500);
 /// Pause after a failed compaction, so that it does not compete with commits for a full disk.
 const COMPACT_AGAIN: Duration = Duration::from_secs(10);
 
+/// Pause before [`write_until_closed`] retries a failed write.
+const WRITE_AGAIN: Duration = Duration::from_secs(10);
+
 /// A log, as its thread sees it.
 pub(crate) trait Storing<T, W> {
     /// Stores the first few of `waiting` as one batch, and reports the result. Called again if it leaves some.
@@ -37,9 +40,7 @@ pub(crate) trait Storing<T, W> {
 pub struct LogWriter<T, W> {
     /// Writes that were pushed since the last flush.
     collected: Vec<(T, W)>,
-    /// `None` tells the thread to end.
-    queue: Option<Sender<Vec<(T, W)>>>,
-    thread: WritingThread,
+    thread: WritingThread<Vec<(T, W)>>,
 }
 
 impl<T: Send + 'static, W: Send + 'static> LogWriter<T, W> {
@@ -63,8 +64,8 @@ impl<T: Send + 'static, W: Send + 'static> LogWriter<T, W> {
         body: impl FnOnce(Receiver<Vec<(T, W)>>) + Send + 'static,
     ) -> io::Result<LogWriter<T, W>> {
         let (queue, queued) = unbounded();
-        let thread = WritingThread::start(name, name, move || body(queued))?;
-        Ok(LogWriter { collected: Vec::new(), queue: Some(queue), thread })
+        let thread = WritingThread::start(name, name, queue, move || body(queued))?;
+        Ok(LogWriter { collected: Vec::new(), thread })
     }
 }
 
@@ -82,7 +83,7 @@ impl<T, W> LogWriter<T, W> {
         }
         let batch = std::mem::take(&mut self.collected);
         // Sending fails only if the thread has crashed: it ends normally only after the sender is dropped.
-        if let Some(Err(refused)) = self.queue.as_ref().map(|queue| queue.send(batch)) {
+        if let Err(refused) = self.thread.queue().send(batch) {
             let (name, lost) = (self.thread.name, refused.0.len());
             log::error!("{name}: the thread that writes to disk has crashed; {lost} writes are lost");
         }
@@ -95,41 +96,68 @@ impl<T, W> LogWriter<T, W> {
 impl<T, W> Drop for LogWriter<T, W> {
     fn drop(&mut self) {
         self.flush();
-        self.queue = None;
-        self.thread.wait();
     }
 }
 
-/// A thread that writes to disk until its queue is closed.
+/// A thread that writes to disk until its queue is closed. Dropping this closes the queue, and waits for the end of
+/// the thread, at most half a second.
 #[derive(Debug)]
-pub(crate) struct WritingThread {
+pub(crate) struct WritingThread<M> {
     /// How log messages call it.
     name: &'static str,
+    /// `None` tells the thread to end.
+    queue: Option<Sender<M>>,
     ended: Receiver<()>,
 }
 
-impl WritingThread {
-    /// Starts a thread. `body` must return when its queue is closed and empty, and not before.
+impl<M> WritingThread<M> {
+    /// Starts a thread. `body` must return when `queue` is closed and empty, and not before.
     pub(crate) fn start(
         thread: &str,
         name: &'static str,
+        queue: Sender<M>,
         body: impl FnOnce() + Send + 'static,
-    ) -> io::Result<WritingThread> {
+    ) -> io::Result<WritingThread<M>> {
         let (end, ended) = bounded(0);
         let run = move || {
             body();
-            // Wakes `wait`.
+            // Wakes whoever drops the `WritingThread`.
             drop(end);
         };
         thread::Builder::new().name(thread.to_owned()).spawn(run)?;
-        Ok(WritingThread { name, ended })
+        Ok(WritingThread { name, queue: Some(queue), ended })
     }
 
-    /// Waits for the end of the thread, at most half a second. Its queue must be closed.
-    pub(crate) fn wait(&self) {
+    /// The sending end of the queue.
+    pub(crate) fn queue(&self) -> &Sender<M> {
+        self.queue.as_ref().expect("only dropping closes the queue")
+    }
+}
+
+impl<M> Drop for WritingThread<M> {
+    fn drop(&mut self) {
+        self.queue = None;
         if self.ended.recv_timeout(FLUSH_WITHIN) == Err(RecvTimeoutError::Timeout) {
             let (name, limit) = (self.name, FLUSH_WITHIN.as_millis());
             log::warn!("{name}: the disk did not finish within {limit} ms; ending without waiting for it");
+        }
+    }
+}
+
+/// Calls `write` with each message until the queue is closed and empty, and without one to retry after a failure. Of
+/// consecutive failures only the first is reported, and then the recovery.
+pub(crate) fn write_until_closed<M>(
+    queued: &Receiver<M>,
+    mut write: impl FnMut(Option<M>) -> io::Result<()>,
+    report: impl Fn(io::Result<()>),
+) {
+    let (mut failing, mut closed) = (false, false);
+    while !closed {
+        let received = queued.recv_timeout(if failing { WRITE_AGAIN } else { Duration::MAX });
+        closed = matches!(received, Err(RecvTimeoutError::Disconnected));
+        let result = write(received.ok());
+        if std::mem::replace(&mut failing, result.is_err()) != failing {
+            report(result);
         }
     }
 }

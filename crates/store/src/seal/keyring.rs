@@ -13,7 +13,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
+use crossbeam_channel::{RecvTimeoutError, bounded};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use serde::{Deserialize, Serialize};
 
@@ -134,7 +134,8 @@ pub(crate) struct Ring {
 /// An open keyring. It follows the key file from [`Keyring::follow`] until it is dropped.
 pub struct Keyring {
     shared: Arc<Mutex<Shared>>,
-    follower: Option<(Sender<()>, WritingThread)>,
+    /// Dropping it waits for the thread: the directory is unlocked next, and must not be written to after that.
+    follower: Option<WritingThread<()>>,
 }
 
 struct Shared {
@@ -238,18 +239,8 @@ impl Keyring {
                 }
             }
         };
-        self.follower = Some((stop, WritingThread::start("seal", "seal", follow)?));
+        self.follower = Some(WritingThread::start("seal", "seal", stop, follow)?);
         Ok(())
-    }
-}
-
-impl Drop for Keyring {
-    fn drop(&mut self) {
-        // The directory is unlocked next, and must not be written to after that.
-        if let Some((stop, thread)) = self.follower.take() {
-            drop(stop);
-            thread.wait();
-        }
     }
 }
 
