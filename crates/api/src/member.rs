@@ -6,19 +6,21 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mutirao_auth::{TokenRequest, TokenRole};
+use mutirao_core::CoreView;
+use mutirao_machine::Config;
+use mutirao_net::{Certificates, Running, Settings};
+use mutirao_service::ExecutorConfig;
+use mutirao_wire::shared::Version;
+use mutirao_wire::{Address, Event, NodeEntry, Role, Status};
+
 use super::ask::AskError as Error;
 use super::client::Client;
 use super::credentials::{Credentials, Login};
 use super::setup::{Setup, StartError, StatePlace, listen};
 use super::waiting::pass;
-use mutirao_auth::{TokenRequest, TokenRole};
-use mutirao_core::Node;
-use mutirao_machine::Config;
+
 use mutirao_net as net;
-use mutirao_net::{Certificates, Running, Settings};
-use mutirao_service::ExecutorConfig;
-use mutirao_wire::shared::Version;
-use mutirao_wire::{Address, Event, NodeEntry, Role, Status};
 
 /// How long a stopping member waits for a peer to fetch its last writes.
 const HANDOVER: Duration = Duration::from_secs(3);
@@ -80,7 +82,7 @@ impl Member {
             self.config.peers.push(peer.clone());
         }
         if let Some((running, _)) = &self.running {
-            running.with_node(move |node, now| node.add_peer(&peer, now));
+            running.add_peer(peer);
         }
         Ok(())
     }
@@ -107,8 +109,9 @@ impl Member {
     /// `wanted`: what a peer had at the first look. Later writes do not count, since they may never end.
     fn check_joined(&mut self, wanted: &mut Option<Versions>) -> Result<(), Box<dyn std::error::Error>> {
         let (running, own) = self.running.as_mut().ok_or(Error::Stopped)?;
-        let look = |node: &mut Node, now| (node.masters(now).split_off(1), node.readiness(now).iter().all(|it| it.1));
-        let (peers, is_ready) = running.with_node(look).ok_or(Error::Stopped)?;
+        let look =
+            |node: CoreView<'_>, now| (node.masters(now).split_off(1), node.readiness(now).iter().all(|it| it.1));
+        let (peers, is_ready) = running.look(look).ok_or(Error::Stopped)?;
         // Its only peer is itself.
         let Some(first) = peers.first() else { return Ok(()) };
         let theirs = clients(own, &peers).iter_mut().find_map(versions);
@@ -156,7 +159,7 @@ impl Member {
 
     /// The live masters and members, beginning with this one. Empty while it is stopped.
     pub fn get(&self) -> Vec<NodeEntry> {
-        let all = self.running.as_ref().and_then(|(running, _)| running.with_node(|node, now| node.masters(now)));
+        let all = self.running.as_ref().and_then(|(running, _)| running.look(|node, now| node.masters(now)));
         all.into_iter().flatten().filter(|node| node.status == Status::Alive).collect()
     }
 

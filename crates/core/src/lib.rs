@@ -3,15 +3,17 @@
 //!
 //! # How to drive a node
 //!
-//! [`Node`] combines all state machines. Call [`Node::handle`] with one input, then call [`Node::poll_output`] until it
-//! returns `None`, then pass the next input. [`Node::deadline`] says when the next [`Input::Tick`] is due at the latest.
-//! Earlier ticks do no harm. `now` never goes backwards.
+//! A [`Startup`] holds the settings and what was stored, and [`Core::start`] makes a running node of it. From then on there
+//! are three calls: [`Core::handle`] takes a [`CoreInput`], [`Core::poll_output`] gives the next [`CoreOutput`], and
+//! [`Core::deadline`] says when the next [`Input::Tick`] is due at the latest. Earlier ticks do no harm. `now` never goes
+//! backwards. All reading goes through [`Core::view`].
 //!
 //! ```text
 //!   loop {
-//!       wait for an event, at most until node.deadline()
-//!       node.handle(input, now)
-//!       while let Some(output) = node.poll_output() { carry it out }
+//!       wait for events, at most until core.deadline()
+//!       for each of their inputs, and then for CoreInput::Settle:
+//!           core.handle(input, now)
+//!           while let Some(output) = core.poll_output() { carry it out }
 //!   }
 //! ```
 //!
@@ -19,6 +21,7 @@
 //! answer that has already arrived counts before its deadline.
 //!
 //! The event loop in `net` and the simulator in `sim` drive nodes in this way. "Event loop" below means either of them.
+//! Neither can reach the [`Node`] inside a [`Core`]. That type is exported only for the published library, and never grows.
 //!
 //! [`Input::Tick`]: mutirao_machine::Input::Tick
 
@@ -29,4 +32,4 @@ mod report;
 #[cfg(test)]
 mod tests;
 
-pub use node::{Node, Statistics};
+pub use node::{Core, CoreInput, CoreOutput, CoreView, FilePush, Forbidden, Node, Startup, Statistics};

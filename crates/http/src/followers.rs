@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::context::Context;
-use super::{Response, Servers};
-use mutirao_core::Node;
+use mutirao_core::CoreView;
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::Time;
+
+use super::context::Context;
+use super::{Response, Servers};
 
 /// A proxy is listed this long after its last request.
 const LIFETIME: Duration = Duration::from_secs(15);
@@ -25,7 +26,7 @@ pub struct Followers(BTreeMap<(String, ServiceName), Time>);
 
 impl Followers {
     /// The services of each proxy, with their numbers of healthy servers.
-    pub fn list(&self, servers: &Servers, node: &Node, now: Time) -> BTreeMap<String, BTreeMap<String, usize>> {
+    pub fn list(&self, servers: &Servers, node: CoreView<'_>, now: Time) -> BTreeMap<String, BTreeMap<String, usize>> {
         let mut proxies = BTreeMap::<_, BTreeMap<_, _>>::new();
         for ((url, service), _) in self.0.iter().filter(|(_, until)| now < **until) {
             proxies

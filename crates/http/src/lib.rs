@@ -42,7 +42,7 @@ mod values;
 use std::time::Duration;
 
 use mutirao_auth::Authority;
-use mutirao_core::Node;
+use mutirao_core::CoreView;
 use mutirao_wire::time::Time;
 
 pub use browsers::Sites;
@@ -77,7 +77,7 @@ impl Api {
 /// The node at the moment of a request or a response.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
-    pub node: &'a Node,
+    pub node: CoreView<'a>,
     pub authority: &'a Authority,
     pub now: Time,
     /// The time since 1970.

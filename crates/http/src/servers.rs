@@ -7,18 +7,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use serde_json::{Map, Value, json};
+use mutirao_auth::TokenRole;
+use mutirao_core::CoreView;
+use mutirao_machine::MEMBERS_GROUP;
+use mutirao_wire::gossip::WebServer;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, ErrorCode, NodeEntry, Permille, Role, Score, ServiceName, Status};
 
 use super::answers::{Form, done};
 use super::context::{Action, Context, Handled, invalid, respond};
 use super::status::{date, percent, points};
 use super::{Need, Response, followers, rpc};
-use mutirao_auth::TokenRole;
-use mutirao_core::Node;
-use mutirao_machine::MEMBERS_GROUP;
-use mutirao_wire::gossip::WebServer;
-use mutirao_wire::time::Time;
-use mutirao_wire::{Address, ErrorCode, NodeEntry, Permille, Role, Score, ServiceName, Status};
+
+use serde_json::{Map, Value, json};
 
 /// A registration lasts this long. DiNC nodes repeat theirs every 5 s.
 const LIFETIME: Duration = Duration::from_secs(15);
@@ -113,7 +114,7 @@ impl Servers {
     }
 
     /// The number of healthy servers of a service in the whole cluster.
-    pub(super) fn count(&self, node: &Node, service: &ServiceName, now: Time) -> usize {
+    pub(super) fn count(&self, node: CoreView<'_>, service: &ServiceName, now: Time) -> usize {
         let servers = self.healthy(now).chain(remote(node)).filter(|server| server.service.as_ref() == Some(service));
         servers.map(|server| server.url).collect::<BTreeSet<_>>().len()
     }
@@ -150,7 +151,7 @@ pub(super) struct Listed {
 
 /// The servers that have registered with other masters. Only these poll them, so their load is not known here. Also
 /// the ready instances of the group's services.
-fn remote(node: &Node) -> impl Iterator<Item = Listed> {
+fn remote(node: CoreView<'_>) -> impl Iterator<Item = Listed> {
     let registered = node.remote_servers().map(|server| (&server.service, &server.address, false));
     let instances = node.ready_instances().map(|(service, instance)| (service, &instance.address, true));
     registered.chain(instances).map(|(service, address, managed)| Listed {

@@ -12,7 +12,7 @@ use crate::options::MqttOptions;
 use crate::outbox::Outbox;
 use crate::slug;
 use mutirao_auth::forbidden;
-use mutirao_core::Node;
+use mutirao_core::CoreView;
 use mutirao_machine::Identity;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -74,7 +74,7 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    pub(super) fn of(node: &Node, now: Time) -> Snapshot {
+    pub(super) fn of(node: CoreView<'_>, now: Time) -> Snapshot {
         let (mut workers, mut after) = (BTreeMap::new(), None);
         while workers.len() < MAX_WORKERS {
             let (page, more) = node.workers_after(after.as_ref(), now);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mutirao_core::{CoreInput, CoreOutput};
 use mutirao_machine::{GroupWrite, Input, JobWrite, LinkId, LogLevel, LogTicket, Outcome, Output, Run, Ticket};
 use mutirao_wire::{Address, Body, Message, Session};
 
@@ -19,8 +20,25 @@ impl Reactor {
         #[cfg(test)]
         self.heard.push(input.clone());
         self.worked |= !matches!(input, Input::Tick);
+        let may_be_postponed = matches!(input, Input::Message { .. } | Input::Request { .. });
+        self.node.handle(input.into(), self.now);
+        if may_be_postponed {
+            self.node.handle(CoreInput::Settle, self.now);
+        }
+        self.carry_out();
+    }
+
+    /// Like `tell`, for an input that is not one of [`Input`].
+    pub(super) fn tell_core(&mut self, input: CoreInput) {
+        self.worked = true;
         self.node.handle(input, self.now);
         self.carry_out();
+    }
+
+    /// Passes an input that an output has caused at once. The running [`Reactor::carry_out`] takes what follows from it.
+    pub(super) fn answer_core(&mut self, input: CoreInput) {
+        self.node.handle(input, self.now);
+        self.node_changed();
     }
 
     /// Like `tell`, for an input that others may follow in this turn. Call [`Reactor::settle_node`] after the last
@@ -30,7 +48,7 @@ impl Reactor {
         self.tell_heartbeats();
         #[cfg(test)]
         self.heard.push(input.clone());
-        self.node.handle_one_of_many(input, self.now);
+        self.node.handle(input.into(), self.now);
         (self.unsettled, self.has_new_work, self.worked) = (true, true, true);
         self.carry_out();
     }
@@ -38,9 +56,16 @@ impl Reactor {
     /// Makes the node do the work that it postponed while many inputs arrived.
     pub(super) fn settle_node(&mut self) {
         if std::mem::take(&mut self.unsettled) {
-            self.node.settle(self.now);
+            self.node.handle(CoreInput::Settle, self.now);
             self.carry_out();
         }
+    }
+
+    /// Takes the writes and transfers that the node has collected in this turn. That alone leaves its deadline as it is.
+    pub(super) fn end_inputs(&mut self) {
+        self.settle_node();
+        self.node.handle(CoreInput::Settle, self.now);
+        self.perform_all();
     }
 
     /// Passes the number of answered plain heartbeats to the node. This happens before every other input, so that
@@ -51,25 +76,37 @@ impl Reactor {
         if count > 0 {
             self.metrics.lines_received(count);
             self.metrics.lines_sent(count);
-            self.node.handle(Input::HeartbeatsAnswered { count }, self.now);
+            self.node.handle(Input::HeartbeatsAnswered { count }.into(), self.now);
             self.carry_out();
         }
     }
 
-    /// Carries out the node's pending outputs. Inputs that result from this are queued in `later`, not passed to the
-    /// node here.
+    /// Carries out the node's pending outputs after an input. Inputs that result from this are queued in `later`, or
+    /// passed by [`Reactor::answer_core`].
     pub(super) fn carry_out(&mut self) {
-        // First, because starting a process may cause outputs.
-        self.order_processes();
+        self.perform_all();
+        self.node_changed();
+    }
+
+    /// Carries out the node's pending outputs. Returns whether there were any.
+    pub(super) fn perform_all(&mut self) -> bool {
         let mut count = 0;
         while let Some(output) = self.node.poll_output() {
             count += 1;
             debug_assert!(count < OUTPUTS_PER_INPUT, "endless outputs of the core: {output:?}");
-            self.perform(output);
+            match output {
+                CoreOutput::Basic(output) => self.perform(output),
+                CoreOutput::Packet(to, packet) => self.send_packet(to, &packet),
+                CoreOutput::StoreValues(batch) => self.store_values(batch),
+                CoreOutput::DropWatcher(link) => self.drop_watcher(link),
+                CoreOutput::StoreBook(book) => self.store_book(book),
+                CoreOutput::Process(process, order) => self.order_process(process, order),
+                CoreOutput::PushFiles(push) => self.files.pushes.push_back(*push),
+                CoreOutput::ReleaseFiles(set) => self.files.released.push(set),
+            }
         }
-        self.send_packets();
         self.worked |= count > 0;
-        self.node_changed();
+        count > 0
     }
 
     /// Carries out one output.
@@ -176,7 +213,9 @@ impl Reactor {
                 self.printing.push(slot);
             }
             // Keepalive probes between all pairs of masters would grow with the cluster. The idle limit still applies.
-            Some(Body::HeartbeatAnswer(answer)) if answer.presence.is_some() && self.node.is_in_large_cluster() => {
+            Some(Body::HeartbeatAnswer(answer))
+                if answer.presence.is_some() && self.node.view().is_in_large_cluster() =>
+            {
                 let _: std::io::Result<()> = socket2::SockRef::from(&*connection.stream.socket()).set_keepalive(false);
             }
             Some(Body::Heartbeat(_)) => {

@@ -1,20 +1,17 @@
 //! Stores the book of generation 2026/2, one write at a time.
 
-use super::reactor::Reactor;
+use mutirao_core::CoreInput;
+use mutirao_farm::course::Book;
 use mutirao_store::course;
 
+use super::reactor::Reactor;
+
 impl Reactor {
-    /// Called at the end of each turn.
-    pub(super) fn store_book(&mut self) {
-        let Some((book, dir)) = self.node.poll_book().and_then(|book| Some((book, self.state_dir.clone()?))) else {
-            return;
-        };
+    pub(super) fn store_book(&mut self, book: Box<Book>) {
+        let Some(dir) = self.state_dir.clone() else { return };
         self.in_background(
             move || course::save(&dir, &book),
-            |reactor, result| {
-                reactor.node.book_stored(result.map_err(|error| error.to_string()), reactor.now);
-                reactor.carry_out();
-            },
+            |reactor, result| reactor.tell_core(CoreInput::BookStored(result.map_err(|error| error.to_string()))),
         );
     }
 }

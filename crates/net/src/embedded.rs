@@ -1,22 +1,36 @@
 //! Lets the program that has started a node use its core, between two inputs.
 
+use mutirao_core::{CoreInput, CoreView};
+use mutirao_wire::Address;
+use mutirao_wire::time::Time;
+
 use super::Running;
 use super::background::Continuation;
 use super::mailbox::Note;
-use mutirao_core::Node;
-use mutirao_wire::time::Time;
 
 impl Running {
-    /// Runs `act` on the node's thread and waits for its result. `None` if the node has ended.
+    /// Runs `read` on the node's thread and waits for its result. `None` if the node has ended.
     #[doc(hidden)]
-    pub fn with_node<T: Send + 'static>(&self, act: impl FnOnce(&mut Node, Time) -> T + Send + 'static) -> Option<T> {
+    pub fn look<T: Send + 'static>(&self, read: fn(CoreView<'_>, Time) -> T) -> Option<T> {
+        self.post.look(read)
+    }
+
+    /// Makes the node call this address from now on. A later [`Running::look`] sees that.
+    #[doc(hidden)]
+    pub fn add_peer(&self, address: Address) {
+        let input = CoreInput::AddPeer(Box::new(address));
+        self.post.send(Note::Continue(Continuation(Box::new(|reactor| reactor.tell_core(input)))));
+    }
+}
+
+impl super::mailbox::Post {
+    /// Runs `read` on the node's thread and waits for its result. `None` if the node has ended.
+    pub(super) fn look<T: Send + 'static>(&self, read: fn(CoreView<'_>, Time) -> T) -> Option<T> {
         let (sender, result) = crossbeam_channel::bounded(1);
-        self.post.send(Note::Continue(Continuation(Box::new(move |reactor| {
+        self.send(Note::Continue(Continuation(Box::new(move |reactor| {
             reactor.settle_node();
             // The caller waits, so this cannot fail.
-            let _ = sender.send(act(&mut reactor.node, reactor.now));
-            reactor.unsettled = true;
-            reactor.settle_node();
+            let _ = sender.send(read(reactor.node.view(), reactor.now));
         }))));
         result.recv().ok()
     }

@@ -6,19 +6,21 @@
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
-use mio::net::UdpSocket;
-use mio::{Interest, Registry};
-use socket2::{Domain, Socket, Type};
+use mutirao_auth::SEAL_BYTES;
+use mutirao_core::CoreInput;
+use mutirao_wire::Role;
+use mutirao_wire::doctor::{DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
+use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
 
 use super::clock::wall_clock;
 use super::limits::DATAGRAMS_PER_TURN;
 use super::reactor::Reactor;
 use super::udp::Window;
 use super::{Certificates, DISCOVERY_PORT, Discovery, LOG, Listener, tokens};
-use mutirao_auth::SEAL_BYTES;
-use mutirao_wire::Role;
-use mutirao_wire::doctor::{DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
-use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
+
+use mio::net::UdpSocket;
+use mio::{Interest, Registry};
+use socket2::{Domain, Socket, Type};
 
 const _: () = assert!(MAX_PACKET_BYTES + SEAL_BYTES <= MAX_DATAGRAM_BYTES);
 
@@ -110,10 +112,8 @@ impl Reactor {
             None => Packet::decode(bytes),
         };
         if let Some(packet) = packet {
-            let is_accepted = self.node.handle_packet(packet, self.now);
-            *(if is_accepted { &mut counts.accepted } else { &mut counts.rejected }) += 1;
-            self.carry_out();
-        } else if let Some(answer) = Echo::answer(bytes, &self.node.identity().server_id) {
+            self.tell_core(CoreInput::Packet(Box::new(packet)));
+        } else if let Some(answer) = Echo::answer(bytes, &self.node.view().identity().server_id) {
             counts.echoes += 1;
             if let Ok(gossip) = &mut self.gossip
                 && gossip.echoes.allows(from.ip(), ECHOES_PER_SECOND, self.now)
@@ -125,20 +125,17 @@ impl Reactor {
         }
     }
 
-    /// Sends the packets of the core. One that the system does not take is lost, as it could be on its way.
-    pub(super) fn send_packets(&mut self) {
+    /// Sends a packet of the core. One that the system does not take is lost, as it could be on its way.
+    pub(super) fn send_packet(&mut self, to: SocketAddr, packet: &Packet) {
         let Ok(gossip) = &self.gossip else { return };
-        while let Some((to, packet)) = self.node.poll_packet() {
-            self.worked = true;
-            let mut plain = Vec::with_capacity(MAX_PACKET_BYTES);
-            packet.encode(&mut plain);
-            let bytes = match &self.guard.authority.secret {
-                _ if plain.len() > MAX_PACKET_BYTES => None,
-                Some(secret) => secret.seal(plain),
-                None => Some(plain),
-            };
-            self.metrics.packets.count_sent(bytes.filter(|bytes| gossip.send(bytes, to)).map(|bytes| bytes.len()));
-        }
+        let mut plain = Vec::with_capacity(MAX_PACKET_BYTES);
+        packet.encode(&mut plain);
+        let bytes = match &self.guard.authority.secret {
+            _ if plain.len() > MAX_PACKET_BYTES => None,
+            Some(secret) => secret.seal(plain),
+            None => Some(plain),
+        };
+        self.metrics.packets.count_sent(bytes.filter(|bytes| gossip.send(bytes, to)).map(|bytes| bytes.len()));
     }
 
     /// Adds what the core does not know to its answer to `DOCTOR`.

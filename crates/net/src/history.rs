@@ -3,14 +3,16 @@
 use std::io;
 use std::time::Duration;
 
-use super::clock::wall_clock;
-use super::os;
-use super::timers::{TimerOwner, Timers};
-use mutirao_core::Node;
+use mutirao_core::Startup;
 use mutirao_queue::history::{History, millis};
 use mutirao_store::Dir;
 use mutirao_store::history::HistoryStore;
+use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
+
+use super::clock::wall_clock;
+use super::os;
+use super::timers::{TimerOwner, Timers};
 
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -25,10 +27,18 @@ pub(super) struct HistorySaver {
 
 impl HistorySaver {
     /// Gives a new node the history from its state directory.
-    pub(super) fn open(dir: &Dir, node: &mut Node, boot: u32, now: Time) -> io::Result<HistorySaver> {
-        let (store, found) = HistoryStore::open(dir, &node.identity().server_id, epoch())?;
-        *node.history() = History::restored(found, boot, now);
-        Ok(HistorySaver { store, saved: node.history().seq(), due: None })
+    pub(super) fn open(
+        dir: &Dir,
+        own: &ServerId,
+        startup: &mut Startup,
+        boot: u32,
+        now: Time,
+    ) -> io::Result<HistorySaver> {
+        let (store, found) = HistoryStore::open(dir, own, epoch())?;
+        let history = History::restored(found, boot, now);
+        let saved = history.seq();
+        startup.history(history);
+        Ok(HistorySaver { store, saved, due: None })
     }
 
     /// Called at the end of each turn.

@@ -3,16 +3,16 @@
 
 use std::io;
 
-use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use mutirao_core::CoreView;
+use mutirao_machine::{Input, LinkId};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Event, EventKind, Message};
 
 use super::background::Continuation;
 use super::mailbox::{Note, Post};
 use super::reactor::Reactor;
 use super::{Listener, RunError, Settings, Stop, Watcher};
-use mutirao_core::Node;
-use mutirao_machine::{Input, LinkId};
-use mutirao_wire::time::Time;
-use mutirao_wire::{Event, EventKind, Message};
 
 pub(super) const INSIDE_LINK: LinkId = LinkId(u64::MAX - 5);
 
@@ -42,14 +42,8 @@ impl Inside {
     }
 
     /// Runs `read` on the node's thread and waits for its result. `None` if the node has ended.
-    pub fn look<T: Send + 'static>(&self, read: fn(&Node, Time) -> T) -> Option<T> {
-        let (sender, result) = bounded(1);
-        self.post.send(Note::Continue(Continuation(Box::new(move |reactor| {
-            reactor.settle_node();
-            // The caller waits, so this cannot fail.
-            let _ = sender.send(read(&reactor.node, reactor.now));
-        }))));
-        result.recv().ok()
+    pub fn look<T: Send + 'static>(&self, read: fn(CoreView<'_>, Time) -> T) -> Option<T> {
+        self.post.look(read)
     }
 }
 

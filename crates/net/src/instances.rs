@@ -7,12 +7,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crossbeam_channel::bounded;
+use mutirao_agree::fleet::{Launch, Limits, ProcessNews, ProcessOrder};
+use mutirao_core::CoreInput;
+use mutirao_wire::time::Time;
 
 use super::background::Continuation;
 use super::mailbox::Note;
 use super::reactor::Reactor;
-use mutirao_agree::fleet::{Launch, Limits, ProcessNews, ProcessOrder};
-use mutirao_wire::time::Time;
 
 /// The time for each step of a health check.
 const CHECK_WITHIN: Duration = Duration::from_secs(2);
@@ -37,19 +38,12 @@ pub static LAUNCHER: OnceLock<Launcher> = OnceLock::new();
 pub(super) type Processes = BTreeMap<u64, Box<dyn Guarded>>;
 
 impl Reactor {
-    #[inline]
-    pub(super) fn order_processes(&mut self) {
-        while let Some((process, order)) = self.node.poll_process() {
-            self.order_process(process, order);
-        }
-    }
-
-    fn order_process(&mut self, process: u64, order: ProcessOrder) {
+    pub(super) fn order_process(&mut self, process: u64, order: ProcessOrder) {
         match (order, self.processes.get_mut(&process)) {
             (ProcessOrder::Start(launch), _) => {
                 let news = self.launch(process, &launch).map(ProcessNews::Started);
                 let news = news.unwrap_or_else(|error| ProcessNews::Ended(format!("it cannot be started: {error}")));
-                self.node.process_news(process, news, self.now);
+                self.answer_core(CoreInput::Process(process, news));
             }
             (ProcessOrder::Extend(limits), Some(guarded)) => guarded.extend(limits),
             (ProcessOrder::Stop(kill_at), Some(guarded)) => guarded.stop(kill_at),
@@ -84,9 +78,7 @@ impl Reactor {
         if matches!(news, ProcessNews::Ended(_)) {
             self.processes.remove(&process);
         }
-        self.worked = true;
-        self.node.process_news(process, news, self.now);
-        self.carry_out();
+        self.tell_core(CoreInput::Process(process, news));
     }
 }
 

@@ -21,7 +21,7 @@ pub mod page;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_core::{Node, Statistics};
+use mutirao_core::{CoreView, Statistics};
 use mutirao_queue::ServiceCounts;
 use mutirao_service::CacheCounts;
 use mutirao_wire::time::Time;
@@ -135,7 +135,7 @@ impl Metrics {
     }
 
     /// The body of the response to a scrape.
-    pub(super) fn render(&self, node: &Node, connections: usize, now: Time) -> String {
+    pub(super) fn render(&self, node: CoreView<'_>, connections: usize, now: Time) -> String {
         let (mut page, statistics) = (Page::default(), node.statistics(now));
         add_node(&mut page, node, &statistics, now);
         page.one("connections", "Open inbound connections.", Gauge(connections as u64));
@@ -235,7 +235,7 @@ impl Metrics {
     }
 }
 
-fn add_node(page: &mut Page, node: &Node, statistics: &Statistics, now: Time) {
+fn add_node(page: &mut Page, node: CoreView<'_>, statistics: &Statistics, now: Time) {
     let (config, identity, load) = (node.config(), node.identity(), node.load().load);
     page.metric("build_info", "The version of the program.").add(&[("version", env!("CARGO_PKG_VERSION"))], Gauge(1));
     let (id, role) = (identity.server_id.as_str(), config.role.as_str());
@@ -255,7 +255,7 @@ fn add_node(page: &mut Page, node: &Node, statistics: &Statistics, now: Time) {
     }
 }
 
-fn add_jobs(page: &mut Page, node: &Node, statistics: &Statistics) {
+fn add_jobs(page: &mut Page, node: CoreView<'_>, statistics: &Statistics) {
     /// No service can have a name with brackets.
     fn labels(counts: &ServiceCounts, status: JobStatus) -> [(&'static str, &str); 2] {
         [("service", counts.service.as_ref().map_or("(other)", |name| name.as_str())), ("state", status.as_str())]

@@ -4,14 +4,16 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
 use std::time::{Duration, Instant};
 
-use super::reactor::Reactor;
-use super::timers::TimerOwner;
+use mutirao_core::CoreInput;
 use mutirao_http::framing::{MAX_FIELDS, MAX_HEAD_BYTES};
 use mutirao_http::{Polled, Registration, Response};
 use mutirao_machine::LinkId;
 use mutirao_wire::gossip::WebServer;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, Permille};
+
+use super::reactor::Reactor;
+use super::timers::TimerOwner;
 
 /// Polls at a time, and also look-ups at a time. Each has a thread and a descriptor.
 const AT_ONCE: usize = 16;
@@ -60,8 +62,7 @@ impl Reactor {
         let servers = self.web.api.servers.to_announce(self.now);
         if servers != self.polls.announced {
             self.polls.announced.clone_from(&servers);
-            self.node.announce_servers(servers, self.now);
-            self.carry_out();
+            self.tell_core(CoreInput::WebServers(servers));
         }
         self.timers.cancel(self.polls.armed, TimerOwner::Polls);
         while self.polls.polls < AT_ONCE {

@@ -81,13 +81,13 @@ impl Questions {
 impl Reactor {
     /// The link to a master that can be asked, which may be this node.
     pub(super) fn link_to(&self, master: &ServerId) -> Option<LinkId> {
-        if *master == self.node.identity().server_id { Some(OWN_LINK) } else { self.node.link_to(master) }
+        if *master == self.node.view().identity().server_id { Some(OWN_LINK) } else { self.node.view().link_to(master) }
     }
 
     /// Sends a request. Without a link it ends without an answer.
     pub(super) fn ask(&mut self, link: Option<LinkId>, body: Body, purpose: Purpose) {
         if self.questions.next == 0 && link.is_some() {
-            let here = self.node.config().bind;
+            let here = self.node.view().config().bind;
             self.tell(Input::LinkOpened { link: OWN_LINK, local: here, remote: here });
         }
         let questions = &mut self.questions;
@@ -134,14 +134,14 @@ impl Reactor {
     fn relay_link(&mut self, slot: usize, master: &ServerId, request: &Body) -> Result<LinkId, ErrorAnswer> {
         let unknown =
             || ErrorAnswer::new("", ErrorCode::NotFound, format!("this node is not connected to a master `{master}`"));
-        let link = self.node.link_to(master).ok_or_else(unknown)?;
+        let link = self.node.view().link_to(master).ok_or_else(unknown)?;
         // The other master trusts this node, which cannot see whether a job there is a command.
         let may_touch_commands = match request {
             Body::SubmitWith(_) => true,
             Body::Submit(submit) => submit.key.is_some() || submit.service.as_str() == "shell",
             other => matches!(other, Body::Result(_) | Body::Kick(_) | Body::Cancel(_) | Body::Bury(_)),
         };
-        if may_touch_commands && (!self.rights(slot).has_all_methods() || self.node.would_expose(link)) {
+        if may_touch_commands && (!self.rights(slot).has_all_methods() || self.node.view().would_expose(link)) {
             return Err(forbidden("only an admin may do this through another node; ask that master directly"));
         }
         if self.questions.open.values().filter(|it| matches!(it.purpose, Purpose::Relay(_))).count() >= MAX_RELAYED {

@@ -4,10 +4,9 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mio::{Events, Poll};
-
-use mutirao_core::Node;
+use mutirao_core::{Core, CoreInput, Startup};
 use mutirao_machine::Input;
+use mutirao_service::Services;
 use mutirao_wire::doctor::UdpState;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, DialectMemory, ErrorAnswer, ErrorCode, Event, Message, Prepared, Role, encode};
@@ -44,7 +43,8 @@ use super::values::ValueSaver;
 use super::viewers::Board;
 use super::web::Web;
 use super::{RunError, Security, Settings, Stop, Watcher, os};
-use mutirao_service::Services;
+
+use mio::{Events, Poll};
 
 /// A node and everything around it.
 ///
@@ -66,7 +66,7 @@ pub(super) struct Reactor {
     /// The time of the current turn.
     pub(super) now: Time,
 
-    pub(super) node: Node,
+    pub(super) node: Core,
     /// The node has postponed work, because more inputs may follow.
     pub(super) unsettled: bool,
     /// The node's next deadline; `None` after each input, until it is queried.
@@ -154,6 +154,11 @@ pub(super) struct Reactor {
     pub(super) serves_to_the_end: bool,
 }
 
+/// A number from the operating system. Its two highest bits are fixed.
+fn random() -> u64 {
+    uuid::Uuid::new_v4().as_u64_pair().1
+}
+
 impl Reactor {
     /// Prepares a node. Its socket already listens, but nothing is answered before it runs.
     pub(super) fn new(listener: Listener, settings: Settings) -> Result<Reactor, RunError> {
@@ -178,31 +183,31 @@ impl Reactor {
         let prepared = Prepared::new(&identity.server_id);
         let (web, guard) = (Web::new(&listener.security(), &config), Guard::new(listener.security())?);
         let files = Files::new(&listener.security(), &config);
-        let mut node = Node::restored(config, identity, boot, settings.stored, seed, now)?;
-        node.stop_within(settings.stop_grace);
+        let poll = Poll::new()?;
+        let role = config.role;
+        let own = identity.server_id.clone();
+        let mut startup = Startup::new(config, identity, boot, seed)?;
+        startup.jobs(settings.stored);
+        startup.stop_grace(settings.stop_grace);
+        startup.default_copies(listener.security().copies.unwrap_or(1));
+        startup.protected(guard.authority.is_protected());
         if super::instances::LAUNCHER.get().is_some() {
-            node.run_instances(uuid::Uuid::new_v4().as_u64_pair().1.rotate_left(16));
-        }
-        let dir = listener.security().state_dir.filter(|_| node.config().role == Role::Master);
-        let history = dir.map(|dir| HistorySaver::open(&dir, &mut node, boot, now)).transpose()?;
-        node.set_default_copies(listener.security().copies.unwrap_or(1));
-        if guard.authority.is_protected() {
-            node.protect();
+            startup.instances(random().rotate_left(16));
         }
         if let Some(stored) = settings.stored_group {
-            node.agree(settings.agreement, stored, settings.entropy, seed.rotate_left(32), now)
-                .map_err(RunError::Group)?;
-            node.wall_clock(wall_clock(), now);
+            startup.group(settings.agreement, stored, settings.entropy, seed.rotate_left(32));
         }
         if let Some(loans) = settings.loans {
-            node.lend(loans, boot, seed.rotate_left(16), now).map_err(RunError::Group)?;
+            startup.loans(loans, boot, seed.rotate_left(16));
         }
         let Security { course, reporting, state_dir, .. } = listener.security();
-        let book = state_dir.as_ref().map(mutirao_store::course::load).transpose()?;
-        node.start_course(course, book, uuid::Uuid::new_v4().as_u64_pair().1, wall_clock(), now);
-        let poll = Poll::new()?;
-        let gossip = GossipSocket::open(node.config().role, &listener, discovery.as_ref(), poll.registry());
-        node.start_gossip(uuid::Uuid::new_v4().as_u64_pair().1, gossip.is_ok(), seed.rotate_left(48), now);
+        let master_dir = state_dir.as_ref().filter(|_| role == Role::Master);
+        let history = master_dir.map(|dir| HistorySaver::open(dir, &own, &mut startup, boot, now)).transpose()?;
+        startup.course(course, state_dir.as_ref().map(mutirao_store::course::load).transpose()?, random());
+        let values = ValueSaver::open(master_dir, &mut startup)?;
+        let gossip = GossipSocket::open(role, &listener, discovery.as_ref(), poll.registry());
+        startup.gossip(random(), gossip.is_ok());
+        let node = Core::start(startup, wall_clock(), now).map_err(RunError::Group)?;
         let mut busy = Vec::new();
         let detail = format!("this node serves {room} connections already; try again later");
         let refusal = ErrorAnswer::new("", ErrorCode::Busy, detail);
@@ -210,7 +215,6 @@ impl Reactor {
 
         let alarm = os::Alarm::new(poll.registry(), tokens::ALARM)?;
         let mailbox = Mailbox::new(poll.registry(), tokens::WAKER)?;
-        let values = ValueSaver::open(listener.security().state_dir.as_ref(), &mut node, now)?;
         listener.brake().set(mailbox.post.stopper());
         let sampler = Sampler::start(mailbox.post.clone())?;
         let dialer = Dialer::new(Resolver::new(mailbox.post.clone()));
@@ -314,7 +318,7 @@ impl Reactor {
     pub(super) fn run(mut self, watcher: &mut dyn Watcher) -> Result<Stop, RunError> {
         let ended = self.turns(watcher);
         if let Some(saver) = &mut self.history {
-            saver.save(self.node.history());
+            saver.save(self.node.view().history());
         }
         let Reactor { mailbox, services, jobs, group, history, values, files, writer, .. } = self;
         // Drop the mailbox first, so that no thread waits for the loop to receive something.
@@ -358,7 +362,7 @@ impl Reactor {
             self.fire_timers();
             if self.node_deadline() <= self.now {
                 // With a group, this happens several times a second.
-                self.node.wall_clock(wall_clock(), self.now);
+                self.node.handle(CoreInput::WallClock(wall_clock()), self.now);
                 self.tell(Input::Tick);
             }
         }
@@ -368,12 +372,12 @@ impl Reactor {
             self.flush_held_back();
         }
         self.settle_all();
+        self.end_inputs();
         self.flush_stores();
-        self.serve_values();
+        self.serve_watchers();
         self.serve_files();
-        self.store_book();
         if let Some(saver) = &mut self.history {
-            saver.turn(self.node.history(), &mut self.timers, self.now);
+            saver.turn(self.node.view().history(), &mut self.timers, self.now);
         }
         self.check_printing();
         self.show(watcher);
@@ -548,8 +552,8 @@ impl Reactor {
         if self.registry_at <= self.now {
             // After a suspension, skip the missed ones.
             self.registry_at = (self.registry_at + self.interval).max(self.now + Duration::from_micros(1));
-            let own = self.node.load().load;
-            let may_skip = self.node.is_in_large_cluster() && own.pending + own.running == 0;
+            let own = self.node.view().load().load;
+            let may_skip = self.node.view().is_in_large_cluster() && own.pending + own.running == 0;
             self.sampler.set_slow(may_skip);
             // In a large cluster, probes wake the loop often enough.
             if !may_skip {
@@ -560,11 +564,12 @@ impl Reactor {
                 return;
             }
             self.tell_heartbeats();
-            if let Some(farm) = self.node.farm_view(self.now) {
+            if let Some(farm) = self.node.view().farm_view(self.now) {
                 watcher.farm(farm);
             }
-            let (load, group, nodes) = (self.node.load(), self.node.group_standing(), self.node.registry(self.now));
-            watcher.registry(self.node.identity(), &load, group, &nodes);
+            let (load, group, nodes) =
+                (self.node.view().load(), self.node.view().group_standing(), self.node.view().registry(self.now));
+            watcher.registry(self.node.view().identity(), &load, group, &nodes);
             // So an idle node shows as many rows a second in a large cluster as in a small one.
             self.registry_skips = if may_skip { nodes.len() / mutirao_machine::FEW_MASTERS } else { 0 };
         }

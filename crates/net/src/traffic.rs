@@ -241,7 +241,7 @@ impl Reactor {
                 let Some(connection) = self.connections.get(slot) else { return };
                 if let Body::WorkerWelcome(welcome) = &mut message.body
                     && welcome.open.is_none()
-                    && !self.node.config().commands_for_anybody
+                    && !self.node.view().config().commands_for_anybody
                 {
                     // Masters of version 0.1 do not say whether other machines can reach them. For one on this
                     // machine it can be looked up.

@@ -135,7 +135,7 @@ impl Reactor {
             return;
         }
         let mut state = board.collector.state(&masters, self.guard.authority.is_protected(), wall_clock());
-        state.proxies = self.web.api.followers.list(&self.web.api.servers, &self.node, self.now);
+        state.proxies = self.web.api.followers.list(&self.web.api.servers, self.node.view(), self.now);
         board.patch = board.feed.advance(&state);
         // The first patch is the whole state, and is sent to nobody.
         board.to_skip = if board.version == 0 { 0 } else { (board.patch.len() / BYTES_PER_SECOND).min(MAX_SKIPPED) };
@@ -147,11 +147,11 @@ impl Reactor {
     /// This node, then the masters of its registry.
     fn known_masters(&self) -> Vec<Known> {
         let is_suspect = |entry: &NodeEntry| match (entry.role, &entry.server_id) {
-            (Some(_), Some(native)) => self.node.doubts(native),
+            (Some(_), Some(native)) => self.node.view().doubts(native),
             // Other programs may close after each answer, so only a missed heartbeat counts.
-            _ => entry.last_seen.is_some_and(|ago| ago > self.node.config().interval * 3 / 2 + POLL_INTERVAL),
+            _ => entry.last_seen.is_some_and(|ago| ago > self.node.view().config().interval * 3 / 2 + POLL_INTERVAL),
         };
-        let masters = self.node.masters(self.now).into_iter().filter(|entry| entry.role != Some(Role::Worker));
+        let masters = self.node.view().masters(self.now).into_iter().filter(|entry| entry.role != Some(Role::Worker));
         masters.map(|entry| Known { is_suspect: is_suspect(&entry), entry }).collect()
     }
 }

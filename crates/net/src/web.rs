@@ -7,8 +7,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use socket2::SockRef;
-
 use super::Security;
 use super::clock::wall_clock;
 use super::connection::Phase;
@@ -19,6 +17,8 @@ use mutirao_http::{Api, Caller, Need, Response, Session, Sites, View};
 use mutirao_machine::{Config, Input, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorCode, Message, ServerId, Turn};
+
+use socket2::SockRef;
 
 /// Enough for hundreds of small requests, and far below the timeouts of elections.
 const SLICE: Duration = Duration::from_millis(2);
@@ -180,7 +180,7 @@ impl Reactor {
         if let Some(services) = &self.services {
             self.metrics.cache(services.cache_counts());
         }
-        self.metrics.render(&self.node, self.connections.inbound(), self.now)
+        self.metrics.render(self.node.view(), self.connections.inbound(), self.now)
     }
 
     /// Responds to the request that waits on this link, if the link still exists.
@@ -209,8 +209,12 @@ impl Reactor {
     ) -> Option<T> {
         let connection = self.connections.get(slot).filter(|connection| connection.phase == Phase::Open)?;
         let session = connection.http.as_mut()?;
-        let view =
-            View { node: &self.node, authority: &self.guard.authority, now: self.clock.last(), wall: wall_clock() };
+        let view = View {
+            node: self.node.view(),
+            authority: &self.guard.authority,
+            now: self.clock.last(),
+            wall: wall_clock(),
+        };
         let result = step(session, &mut self.web.api, view, connection.out.buffer(&mut self.pool));
         if let Some(served) = session.served.take() {
             let took = self.clock.now().since(served.begun);

@@ -93,7 +93,7 @@ impl World {
             }
             12 => {
                 self.machines[host].told_to_stop();
-                self.tell(host, Event::Told(Input::Command(Command::Stop)))?;
+                self.tell(host, Event::Told(Input::Command(Command::Stop).into()))?;
             }
             13 => self.machines[master].disk.failing_until = now + long,
             14 => self.machines[master].disk.slow = (now + long * 2, short),
@@ -105,7 +105,7 @@ impl World {
             }
             16 => {
                 let cpu = Permille::new(dice.between(0, 1000));
-                self.tell(master, Event::Told(Input::LoadSample(LoadSample { cpu, memory: cpu })))?;
+                self.tell(master, Event::Told(Input::LoadSample(LoadSample { cpu, memory: cpu }).into()))?;
             }
             _ => {
                 for n in 0..8_u8 {

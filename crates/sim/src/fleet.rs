@@ -17,7 +17,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use mutirao_agree::fleet::{Launch, ProcessNews, ProcessOrder};
+use mutirao_core::CoreInput;
+use mutirao_wire::Body;
+use mutirao_wire::time::Time;
 
 use super::agreement::AgreementPlan;
 use super::client::{Asked, Client, Next, Request};
@@ -30,9 +33,8 @@ use super::oracle::{Oracle, View};
 use super::plan::{FaultPlan, Plan, Program, masters};
 use super::world::{Step, World};
 use super::{Planted, Tally};
-use mutirao_agree::fleet::{Launch, ProcessNews, ProcessOrder};
-use mutirao_wire::Body;
-use mutirao_wire::time::Time;
+
+use serde_json::{Value, json};
 
 /// The instances that are always wanted. The client sometimes asks for more.
 const COPIES: u32 = 3;
@@ -161,7 +163,7 @@ impl World {
         let has_ended = news.is_none() && machine.instances.get(&key).is_some_and(|it| it.ends_at() <= now);
         let ended = has_ended.then(|| machine.instances.remove(&key)).map(|_| ProcessNews::Ended("ended".to_owned()));
         match news.or(ended).filter(|_| machine.life == key.0) {
-            Some(news) => self.tell(host, Event::Process(key.1, news)),
+            Some(news) => self.tell(host, Event::Told(CoreInput::Process(key.1, news))),
             None => Ok(()),
         }
     }

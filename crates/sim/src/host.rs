@@ -6,8 +6,7 @@ use std::net::SocketAddr;
 use super::clock::Clock;
 use super::context::{Check, Context};
 use super::network::{Arrival, Conn, Host};
-use mutirao_agree::fleet::ProcessNews;
-use mutirao_core::Node;
+use mutirao_core::{Core, CoreInput, CoreOutput};
 use mutirao_machine::{Input, LinkId, Output};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -60,7 +59,7 @@ struct Wire {
 pub(super) struct NativeHost {
     host: Host,
     clock: Clock,
-    pub(super) node: Node,
+    pub(super) node: Core,
     prepared: Prepared,
     wires: BTreeMap<LinkId, Wire>,
     /// Connections that are not open yet.
@@ -68,7 +67,7 @@ pub(super) struct NativeHost {
     next_accepted: u64,
     dialects: DialectMemory,
     /// What the disk and the executor must do.
-    pub(super) requests: Vec<Output>,
+    pub(super) requests: Vec<CoreOutput>,
     pub(super) observations: Vec<Observation>,
     pub(super) stopped: bool,
     /// A violated invariant.
@@ -79,8 +78,8 @@ pub(super) struct NativeHost {
 pub const TARGET: &str = "simulate";
 
 impl NativeHost {
-    pub(super) fn new(host: Host, clock: Clock, node: Node) -> NativeHost {
-        let prepared = Prepared::new(&node.identity().server_id);
+    pub(super) fn new(host: Host, clock: Clock, node: Core) -> NativeHost {
+        let prepared = Prepared::new(&node.view().identity().server_id);
         NativeHost {
             host,
             clock,
@@ -115,10 +114,11 @@ impl NativeHost {
         self.settle(context);
         if self.node.deadline().is_some_and(|due| due <= now) {
             self.give(Input::Tick, context);
+            self.settle(context);
         }
         let late = self.deadline().filter(|due| *due <= now);
         let late = late.map(|due| format!("after a tick at {now:?} something is still due, since {due:?}"));
-        self.broken = self.broken.take().or(self.node.broken_progress().map(str::to_owned)).or(late);
+        self.broken = self.broken.take().or(self.node.view().broken_progress().map(str::to_owned)).or(late);
     }
 
     /// Reports a violated invariant.
@@ -126,25 +126,15 @@ impl NativeHost {
         self.broken.as_ref().map_or(Ok(()), |what| Err(format!("host {}: {what}", self.host)))
     }
 
-    pub(super) fn give(&mut self, input: Input, context: &mut Context) {
-        self.node.handle(input, self.clock.at(context.now));
+    /// Passes an input that others may follow. Call [`NativeHost::settle`] after the last one.
+    pub(super) fn give(&mut self, input: impl Into<CoreInput>, context: &mut Context) {
+        self.node.handle(input.into(), self.clock.at(context.now));
         self.carry_out(context);
     }
 
-    pub(super) fn book_stored(&mut self, result: Result<(), String>, context: &mut Context) {
-        self.node.book_stored(result, self.clock.at(context.now));
-        self.carry_out(context);
-    }
-
-    pub(super) fn process_news(&mut self, process: u64, news: ProcessNews, context: &mut Context) {
-        self.node.process_news(process, news, self.clock.at(context.now));
-        self.carry_out(context);
-    }
-
-    /// Finishes the processing of the input.
-    fn settle(&mut self, context: &mut Context) {
-        self.node.settle(self.clock.at(context.now));
-        self.carry_out(context);
+    /// Ends a series of inputs, like the end of a turn in `net`.
+    pub(super) fn settle(&mut self, context: &mut Context) {
+        self.give(CoreInput::Settle, context);
     }
 
     /// Continues with input that waited for answers, if there is room again.
@@ -273,14 +263,17 @@ impl NativeHost {
             Some(turn) => Input::Request { link, turn, message },
             None => Input::Message { link, message },
         };
-        self.node.handle_one_of_many(input, self.clock.at(context.now));
-        self.carry_out(context);
+        self.give(input, context);
     }
 
     /// Carries out what the node requests, apart from what the disk and the executor must do.
     fn carry_out(&mut self, context: &mut Context) {
         let (now, host) = (self.clock.at(context.now), self.host);
         while let Some(output) = self.node.poll_output() {
+            let CoreOutput::Basic(output) = output else {
+                self.requests.push(output);
+                continue;
+            };
             match output {
                 Output::Open { link, address, within } => {
                     self.calls.insert(link, context.call(host, host_at(&address), self.clock.lasts(within)));
@@ -314,7 +307,7 @@ impl NativeHost {
                     }
                 }
                 Output::Stopped => self.stopped = true,
-                request => self.requests.push(request),
+                request => self.requests.push(CoreOutput::Basic(request)),
             }
         }
     }

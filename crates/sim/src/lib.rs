@@ -1,7 +1,7 @@
 //! The simulator runs whole clusters of nodes in one thread, with a simulated network, clocks and disks. One seed
 //! determines the whole run.
 //!
-//! The nodes are real: [`mutirao_core::Node`] behind [`mutirao_wire::Session`], fed with bytes. Their surroundings, the
+//! The nodes are real: [`mutirao_core::Core`] behind [`mutirao_wire::Session`], fed with bytes. Their surroundings, the
 //! *world*, are simulated. Connections behave like TCP: they deliver in order, with delays, can be cut in one or both
 //! directions, and lose unacknowledged data when they break. Datagrams get lost, duplicated and reordered. Machines
 //! crash, restart and pause, and their clocks run at different speeds. Disks lose unsynced data in a crash, except

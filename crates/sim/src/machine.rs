@@ -15,8 +15,7 @@ use super::jobs::JobClient;
 use super::network::{Arrival, Host};
 use super::plan::{Plan, Program};
 use super::{Planted, dice::Dice};
-use mutirao_agree::fleet::ProcessNews;
-use mutirao_core::Node;
+use mutirao_core::{Core, CoreInput, CoreView, Startup};
 use mutirao_farm::LoanConfig;
 use mutirao_farm::course::Book;
 use mutirao_machine::{Config, Identity, Input, QueueConfig, WorkerConfig};
@@ -30,11 +29,7 @@ pub(super) enum Event {
     /// The network delivers something.
     Arrival(Arrival),
     /// The disk or the executor reports something to a node.
-    Told(Input),
-    /// A write of the book has ended.
-    BookStored(Result<(), String>),
-    /// Something has happened to the process of an instance.
-    Process(u64, ProcessNews),
+    Told(CoreInput),
     /// The deadline of the program has come.
     Tick,
 }
@@ -93,9 +88,9 @@ impl Machine {
     }
 
     /// The node of this machine, if it is running.
-    pub(super) fn node(&self) -> Option<&Node> {
+    pub(super) fn node(&self) -> Option<CoreView<'_>> {
         match &self.process {
-            Process::Node { it, .. } => Some(&it.node),
+            Process::Node { it, .. } => Some(it.node.view()),
             _ => None,
         }
     }
@@ -121,7 +116,7 @@ impl Machine {
                 let it = Box::new(NativeHost::new(host, self.clock, self.node_from_disk(host, context)?));
                 self.process = Process::Node { it, paused: None, inbox: VecDeque::new() };
                 let works = matches!(context.plan.programs[host], Program::Worker { .. });
-                return Ok(Event::Told(if works { offers(&context.plan) } else { Input::Tick }));
+                return Ok(Event::Told(if works { offers(&context.plan) } else { Input::Tick }.into()));
             }
             Program::ForeignMaster(behaviour) => Box::new(ForeignMaster::new(host, self.life, behaviour, context)),
             Program::ForeignWorker { home } => {
@@ -143,7 +138,7 @@ impl Machine {
     }
 
     /// Creates the node of this machine, restored from its disk.
-    fn node_from_disk(&self, host: Host, context: &mut Context) -> Result<Node, String> {
+    fn node_from_disk(&self, host: Host, context: &mut Context) -> Result<Core, String> {
         let Context { plan, dice, now, .. } = context;
         let at = |hosts: &[Host]| -> Vec<Address> { hosts.iter().map(|host| Address::of(address(*host))).collect() };
         let mut config = Config {
@@ -178,32 +173,30 @@ impl Machine {
         }
         let identity = Identity { server_id: ServerId::new(name.clone()).ok_or("a name that is no id")?, name };
         let boot = u32::try_from(self.life).map_err(|error| error.to_string())?;
-        let (seed, local) = (dice.next(), self.clock.at(*now));
-        let mut node = Node::restored(config, identity, boot, self.disk.stored_jobs(*now), seed, local)
-            .map_err(|error| error.to_string())?;
+        let seed = dice.next();
+        let mut startup = Startup::new(config, identity, boot, seed).map_err(|error| error.to_string())?;
+        startup.jobs(self.disk.stored_jobs(*now));
         if let Some(loans) = loans {
             // Deliberate fault: a new start reuses the epochs of the first.
             let boot = if plan.planted == Planted::OldBoots { 1 } else { boot };
-            node.lend(LoanConfig::clone(&loans.config), boot, seed, local)?;
+            startup.loans(LoanConfig::clone(&loans.config), boot, seed);
         }
         if let Some(agreement) = agreement {
             let mut entropy = [0; 32];
             entropy.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&dice.next().to_be_bytes()));
-            node.agree(agreement.config(host), self.disk.stored_group().clone(), entropy, dice.next(), local)
-                .map_err(|why| format!("master {host} cannot use its stored state: {why}"))?;
-            node.snapshot_every(agreement.snapshot_every);
+            startup.group(agreement.config(host), self.disk.stored_group().clone(), entropy, dice.next());
+            startup.snapshot_every(agreement.snapshot_every);
         }
         if plan.kind == super::Kind::Fleet {
             // Simulated machines trust each other, like nodes with a secret.
-            node.protect();
-            node.run_instances(dice.next());
+            startup.protected(true);
+            startup.instances(dice.next());
         }
         if plan.is_course {
-            let (settings, wall) =
-                (super::loans::course::settings(host, plan), super::world::BEGIN + now.since(Time::ZERO));
-            node.start_course(settings, Some(self.book.clone()), dice.next(), wall, local);
+            startup.course(super::loans::course::settings(host, plan), Some(self.book.clone()), dice.next());
         }
-        Ok(node)
+        Core::start(startup, super::world::BEGIN + now.since(Time::ZERO), self.clock.at(*now))
+            .map_err(|why| format!("master {host} cannot use its stored state: {why}"))
     }
 }
 

@@ -108,7 +108,7 @@ impl Oracle for Registry {
             }
             self.timeouts += u64::from(lost);
         }
-        if it.stopped { Ok(()) } else { node.check(&it.node.registry(local), local).map_err(in_node) }
+        if it.stopped { Ok(()) } else { node.check(&it.node.view().registry(local), local).map_err(in_node) }
     }
 
     fn survey(&mut self, see: &View<'_>) -> Result<Vec<String>, String> {

@@ -11,6 +11,7 @@ use super::oracle::{Oracle, View};
 use super::plan::Plan;
 use super::{Failure, Kind, Planted, Report};
 use mutirao_agree::fleet::ProcessNews;
+use mutirao_core::{CoreInput, CoreOutput};
 use mutirao_machine::{Input, Output, Run, RunId};
 use mutirao_wire::time::Time;
 
@@ -148,13 +149,14 @@ impl World {
             (Process::Down, _) | (Process::Node { paused: Some(_), .. }, Event::Tick) => {}
             (Process::Node { paused: Some(_), inbox, .. }, event) => inbox.push_back(event),
             (Process::Node { it, .. }, event) => {
-                it.node.wall_clock(BEGIN + context.now.since(Time::ZERO), machine.clock.at(context.now));
+                it.give(CoreInput::WallClock(BEGIN + context.now.since(Time::ZERO)), context);
                 let calls = matches!(event, Event::Arrival(Arrival::Connected { .. }));
                 match event {
                     Event::Arrival(arrival) => it.arrival(arrival, context),
-                    Event::Told(input) => it.give(input, context),
-                    Event::BookStored(result) => it.book_stored(result, context),
-                    Event::Process(process, news) => it.process_news(process, news, context),
+                    Event::Told(input) => {
+                        it.give(input, context);
+                        it.settle(context);
+                    }
                     Event::Tick => it.tick(context),
                 }
                 let forgets = calls && context.plan.planted == Planted::WorkerForgets;
@@ -168,7 +170,7 @@ impl World {
             }
             (Process::Actor(it), Event::Arrival(arrival)) => it.arrival(arrival, context)?,
             (Process::Actor(it), Event::Tick) => it.tick(context)?,
-            (Process::Actor(_), Event::Told(_) | Event::BookStored(_) | Event::Process(..)) => {}
+            (Process::Actor(_), Event::Told(_)) => {}
         }
         self.settle(host)
     }
@@ -187,14 +189,24 @@ impl World {
         }
         let Process::Node { it, .. } = &mut machine.process else { return Ok(()) };
         it.check()?;
-        if let Some(book) = it.node.poll_book() {
-            machine.next_book = Some(book);
-            let done = self.context.soon(0, 300);
-            self.context.at(done, Step::BookStored { host, life: machine.life });
+        let outputs = std::mem::take(&mut it.requests);
+        let observations = std::mem::take(&mut it.observations);
+        let stopped = it.stopped;
+        let mut requests = Vec::new();
+        for output in outputs {
+            match output {
+                CoreOutput::Basic(request) => requests.push(request),
+                // The oracles must see a process as soon as it is started.
+                CoreOutput::Process(process, order) => self.order_process(host, process, order)?,
+                CoreOutput::StoreBook(book) => {
+                    self.machines[host].next_book = Some(*book);
+                    let done = self.context.soon(0, 300);
+                    self.context.at(done, Step::BookStored { host, life: self.machines[host].life });
+                }
+                // Simulated nodes have no gossip, no shared values and no files.
+                _ => {}
+            }
         }
-        let (requests, observations) = (std::mem::take(&mut it.requests), std::mem::take(&mut it.observations));
-        let (stopped, orders) = (it.stopped, Vec::from_iter(std::iter::from_fn(|| it.node.poll_process())));
-        orders.into_iter().try_for_each(|(process, order)| self.order_process(host, process, order))?;
         self.context.note(&requests);
         let (mut oracles, see) = self.oracles();
         oracles.try_for_each(|oracle| oracle.acted(host, &observations, &see))?;
@@ -251,14 +263,14 @@ impl World {
         if self.context.plan.planted != Planted::MadeUpResults || !self.context.dice.chance(10) {
             self.context.oracles.jobs.made(made, false);
         }
-        self.tell(host, Event::Told(Input::Finished { run, outcome }))
+        self.tell(host, Event::Told(Input::Finished { run, outcome }.into()))
     }
 
     fn write(&mut self, host: Host, write: Write) -> Check {
         let (log, disk) = (write.log(), &mut self.machines[host].disk);
         disk.take(write);
         let lie = if self.context.plan.planted.lies(log) { disk.lie(log) } else { None };
-        lie.map_or(Ok(()), |lie| self.tell(host, Event::Told(lie)))?;
+        lie.map_or(Ok(()), |lie| self.tell(host, Event::Told(lie.into())))?;
         self.sync(host, log);
         Ok(())
     }
@@ -281,7 +293,7 @@ impl World {
         self.sync(host, log);
         // A disk that lies has already reported this.
         let lies = self.context.plan.planted.lies(log);
-        told.into_iter().filter(|_| !lies).try_for_each(|told| self.tell(host, Event::Told(told)))
+        told.into_iter().filter(|_| !lies).try_for_each(|told| self.tell(host, Event::Told(told.into())))
     }
 
     fn book_stored(&mut self, host: Host, life: u64) -> Check {
@@ -289,10 +301,10 @@ impl World {
         let Some(book) = machine.next_book.take_if(|_| machine.life == life) else { return Ok(()) };
         if self.context.calm.is_none() && self.context.dice.chance(5) {
             self.context.tally.failed_writes += 1;
-            return self.tell(host, Event::BookStored(Err("the disk is full".to_owned())));
+            return self.tell(host, Event::Told(CoreInput::BookStored(Err("the disk is full".to_owned()))));
         }
         machine.book = book;
-        self.tell(host, Event::BookStored(Ok(())))
+        self.tell(host, Event::Told(CoreInput::BookStored(Ok(()))))
     }
 
     fn start(&mut self, host: Host) -> Check {

@@ -6,11 +6,12 @@
 //! - A worker runs no commands for a master that is reachable from other machines.
 //! - Such a master passes no calls of `shell` to peers that serve only their own machine.
 
-use super::Node;
 use mutirao_machine::{LinkId, LogLevel, Outcome, Output, Run};
 use mutirao_wire::files::FileOrder;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, Call, ErrorAnswer, ErrorCode, JobRef, RequestId, ServiceName, WorkerWelcome};
+use mutirao_wire::{Body, Call, ErrorAnswer, ErrorCode, RequestId, WorkerWelcome};
+
+use super::Node;
 
 /// The service that runs commands.
 const SHELL: &str = "shell";
@@ -19,21 +20,6 @@ const SHELL: &str = "shell";
 const OPTION: &str = "start the worker with --allow-exec-from-anybody to run them all the same";
 
 impl Node {
-    /// Declares that the event loop passes on only messages that their senders may send. Then other machines may reach
-    /// this node without getting at `shell`. The event loop marks the welcome of a master as open unless that master has
-    /// proved the secret.
-    #[doc(hidden)]
-    pub fn protect(&mut self) {
-        self.protected = true;
-        self.farm.protect();
-    }
-
-    /// The service and method of a job, for tokens that may use only some.
-    #[doc(hidden)]
-    pub fn method_of(&self, job: &JobRef) -> Option<(&ServiceName, &ServiceName)> {
-        self.queue.pair_of(self.queue.find(job)?).map(|(_, service, method)| (service, method))
-    }
-
     /// Handles the welcome of this worker's master.
     pub(super) fn welcomed(&mut self, link: LinkId, welcome: &WorkerWelcome) {
         let is_far = self.links.get(link).is_some_and(|link| !link.remote.ip().to_canonical().is_loopback());
@@ -83,8 +69,7 @@ impl Node {
     }
 
     /// Whether anybody can reach this node, while the peer on this link may serve only its own machine.
-    #[doc(hidden)]
-    pub fn would_expose(&self, link: LinkId) -> bool {
+    pub(super) fn would_expose(&self, link: LinkId) -> bool {
         let is_near = || self.links.get(link).is_some_and(|link| link.remote.ip().to_canonical().is_loopback());
         self.config.is_open() && !self.protected && is_near()
     }

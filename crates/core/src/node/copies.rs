@@ -9,12 +9,6 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, CopyRequest, ErrorAnswer, ErrorCode, JobRef, ServerId, ServiceName, Submit};
 
 impl Node {
-    /// Sets how many masters store a job that does not say so itself: 1 or 2.
-    #[doc(hidden)]
-    pub fn set_default_copies(&mut self, copies: u32) {
-        self.copies_by_default = copies > 1;
-    }
-
     /// Starts the machine if it is not running, and tells it which masters are there.
     pub(super) fn look_for_backups(&mut self, now: Time) -> &mut Copies {
         let (own, own_id) = (self.directory().own_address(), &self.identity.server_id);
@@ -105,8 +99,7 @@ impl Node {
     }
 
     /// The files are durable on the other master, or the push has failed. Call [`Node::settle`] afterwards.
-    #[doc(hidden)]
-    pub fn files_pushed(&mut self, set: &ServiceName, to: &Address, result: Result<(), String>, now: Time) {
+    pub(super) fn files_pushed(&mut self, set: &ServiceName, to: &Address, result: Result<(), String>, now: Time) {
         let now = self.begin_input(now);
         if let Some(copies) = &mut self.copies {
             copies.pushed(set, to, result, now);

@@ -4,44 +4,28 @@
 //! A worker reports only to a master that has asked for that. So workers of a group without services send nothing, and
 //! older masters get no message that they do not know.
 
-use super::Node;
 use mutirao_agree::fleet::{Keeper, ProcessNews, ProcessOrder, is_report};
 use mutirao_machine::LinkId;
-use mutirao_wire::fleet::{Endpoint, FleetChange};
+use mutirao_wire::fleet::FleetChange;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, ServiceName};
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId};
+
+use super::Node;
 
 impl Node {
-    /// Declares that the event loop can run processes under guards. `session` must be random.
-    #[doc(hidden)]
-    pub fn run_instances(&mut self, session: u64) {
-        // Other programs read numbers exactly only up to 2^53.
-        self.instance_session = Some(session >> 16);
-    }
-
     /// The next thing to do with a process.
     #[inline]
-    #[doc(hidden)]
-    pub fn poll_process(&mut self) -> Option<(u64, ProcessOrder)> {
+    pub(super) fn poll_process(&mut self) -> Option<(u64, ProcessOrder)> {
         self.keeper.as_mut()?.processes.pop_front()
     }
 
-    #[doc(hidden)]
-    pub fn process_news(&mut self, process: u64, news: ProcessNews, now: Time) {
+    pub(super) fn process_news(&mut self, process: u64, news: ProcessNews, now: Time) {
         self.settle(now);
         let now = self.begin_input(now);
         if let Some(keeper) = self.keeper.as_mut().filter(|_| !self.stopped) {
             keeper.heard(process, news, now);
         }
         self.settle(now);
-    }
-
-    /// The instances that get requests, each with its service.
-    #[doc(hidden)]
-    pub fn ready_instances(&self) -> impl Iterator<Item = (&ServiceName, &Endpoint)> {
-        self.group.iter().map(|group| group.services()).flat_map(|services| {
-            services.records.keys().flat_map(|name| services.ready(name).iter().map(move |it| (name, it)))
-        })
     }
 
     /// Asks the native worker on this link for reports, if there are services.

@@ -24,8 +24,7 @@ pub(super) enum Purpose {
 impl Node {
     /// Makes this master take part in gossip. Call it once, before the first input. `run` must come from the operating
     /// system, because it keeps strangers from forging packets. With `has_udp`, call [`Node::poll_packet`] after each input.
-    #[doc(hidden)]
-    pub fn start_gossip(&mut self, run: u64, has_udp: bool, seed: u64, now: Time) {
+    pub(super) fn start_gossip(&mut self, run: u64, has_udp: bool, seed: u64, now: Time) {
         if self.worker.is_some() || self.identity.server_id.as_str().len() > MAX_NAME_BYTES {
             return;
         }
@@ -47,28 +46,24 @@ impl Node {
     }
 
     /// Like [`Node::handle`], for a datagram of gossip. Returns whether it was accepted.
-    #[doc(hidden)]
-    pub fn handle_packet(&mut self, packet: Packet, now: Time) -> bool {
+    pub(super) fn handle_packet(&mut self, packet: Packet, now: Time) -> bool {
         self.with_gossip(now, |gossip, now| gossip.datagram(packet, now)).unwrap_or(false)
     }
 
     /// Like [`Node::handle`]: calls this address from now on, as if it had been configured.
-    #[doc(hidden)]
-    pub fn add_peer(&mut self, address: &Address, now: Time) {
+    pub(super) fn add_peer(&mut self, address: &Address, now: Time) {
         let now = self.begin_input(now);
         self.registry.watch(address, now);
         self.settle(now);
     }
 
     /// The next datagram to send.
-    #[doc(hidden)]
-    pub fn poll_packet(&mut self) -> Option<(SocketAddr, Packet)> {
+    pub(super) fn poll_packet(&mut self) -> Option<(SocketAddr, Packet)> {
         self.packets.as_mut()?.pop_front()
     }
 
     /// Like [`Node::handle`]: tells the cluster which healthy web servers have registered here.
-    #[doc(hidden)]
-    pub fn announce_servers(&mut self, servers: Vec<WebServer>, now: Time) {
+    pub(super) fn announce_servers(&mut self, servers: Vec<WebServer>, now: Time) {
         self.with_gossip(now, |gossip, now| gossip.describe(|profile| profile.servers = servers, now));
     }
 

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use super::Node;
-use super::ownership::ADOPTION;
 use mutirao_agree::election::PeerMessage;
-use mutirao_agree::group::{
-    AgreementConfig, Entropy, Group, GroupStanding, GroupView, LocalNode, Notice, is_forwarded,
-};
+use mutirao_agree::group::{AgreementConfig, Entropy, Group, GroupStanding, LocalNode, Notice, is_forwarded};
 use mutirao_machine::{LinkId, StoredGroup};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, GroupPresence, RequestId};
+
+use super::Node;
+use super::ownership::ADOPTION;
 
 impl Node {
     /// Makes this master take part in agreement, starting from the stored state. Call it once, before the first input.
@@ -65,27 +64,6 @@ impl Node {
     /// A short description of the group for people. `None` if this node takes no part in agreement.
     pub fn group_summary(&self, now: Time) -> Option<String> {
         self.group.as_ref().map(|group| group.summary(now))
-    }
-
-    /// The state of this member, for invariant checks. `None` if it belongs to no group.
-    #[doc(hidden)]
-    pub fn group_view(&self) -> Option<GroupView> {
-        self.group.as_ref().and_then(|group| group.view_of_seat())
-    }
-
-    /// The ledger as text, in the form of a snapshot. `None` if this node belongs to no group.
-    #[doc(hidden)]
-    pub fn ledger_text(&self) -> Option<String> {
-        self.group.as_ref().and_then(|group| group.ledger_text())
-    }
-
-    /// Takes a snapshot of the ledger after this many entries, at least 1, so that short simulations include snapshots.
-    /// Default 4096.
-    #[doc(hidden)]
-    pub fn snapshot_every(&mut self, entries: u64) {
-        if let Some(group) = &mut self.group {
-            group.snapshot_every = entries.max(1);
-        }
     }
 
     /// Shows the group the current state of the peers if it is due.

@@ -1,19 +1,14 @@
 //! HISTORY: records ended jobs and events, and chooses the masters for a search.
 
-use super::Node;
 use mutirao_machine::links::Reply;
+use mutirao_queue::history::classify;
 use mutirao_queue::history::search::Peer;
-use mutirao_queue::history::{History, classify};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Event, HistoryKind, HistoryQuery, Role, ServerId, Status, Unreached};
 
-impl Node {
-    /// The history, for storing and restoring it. That of a worker stays empty.
-    #[doc(hidden)]
-    pub fn history(&mut self) -> &mut History {
-        &mut self.history
-    }
+use super::Node;
 
+impl Node {
     #[inline]
     pub(super) fn record_jobs(&mut self) {
         self.queue.move_ends(&mut self.history, self.now);

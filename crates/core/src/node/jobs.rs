@@ -21,12 +21,6 @@ const SETTLE_WITHIN: Duration = Duration::from_secs(10);
 const NO_HELP: Duration = Duration::from_secs(5);
 
 impl Node {
-    /// All jobs with attempts that do not count, with the number of these attempts, for invariant checks.
-    #[doc(hidden)]
-    pub fn all_spared(&self) -> impl Iterator<Item = (mutirao_wire::JobId, u32)> {
-        self.queue.all_spared()
-    }
-
     /// The error for requests that only a master can serve. `None` on a master.
     pub(super) fn not_a_master(&self, task: &str) -> Option<ErrorAnswer> {
         let worker = self.worker.as_ref()?;

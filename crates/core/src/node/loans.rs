@@ -33,22 +33,9 @@ impl Node {
         Ok(())
     }
 
-    /// The number of own workers that are lent or promised, and of borrowed workers.
-    #[doc(hidden)]
-    pub fn loan_counts(&self) -> (u64, u64) {
-        self.loans.as_ref().map_or((0, 0), |loans| loans.counts())
-    }
-
     /// All current loans in both directions, for invariant checks.
-    #[doc(hidden)]
-    pub fn loan_views(&self, now: Time) -> Vec<LoanView> {
+    pub(super) fn loan_views(&self, now: Time) -> Vec<LoanView> {
         self.loans.as_ref().map_or_else(Vec::new, |loans| loans.views(now))
-    }
-
-    /// Own workers that get no jobs because they are promised to a borrower, for invariant checks.
-    #[doc(hidden)]
-    pub fn spoken_for(&self) -> impl Iterator<Item = &ServerId> {
-        self.farm.spoken_for()
     }
 
     fn loan_own(&self) -> LocalMaster {

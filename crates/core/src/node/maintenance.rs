@@ -56,8 +56,7 @@ impl Maintenance {
 
 impl Node {
     /// Lets this master go on with its jobs for `grace` after it is told to stop. Default zero.
-    #[doc(hidden)]
-    pub fn stop_within(&mut self, grace: Duration) {
+    pub(super) fn stop_within(&mut self, grace: Duration) {
         self.maintenance.grace = grace;
     }
 

@@ -82,22 +82,19 @@ impl Node {
     }
 
     /// Whether gossip has replaced the heartbeats between masters.
-    #[doc(hidden)]
-    pub fn is_in_large_cluster(&self) -> bool {
+    pub(super) fn is_in_large_cluster(&self) -> bool {
         self.cluster.is_large
     }
 
     /// Whether there are signs that a native master is gone: a suspicion, or the loss of the connection to it.
-    #[doc(hidden)]
-    pub fn doubts(&self, master: &ServerId) -> bool {
+    pub(super) fn doubts(&self, master: &ServerId) -> bool {
         let was_connected = self.registry.rows_of(master).any(|row| row.seen.is_some());
         let is_suspected = self.member(master).is_some_and(|member| member.state != State::Alive);
         (was_connected && self.link_to(master).is_none()) || (is_suspected && (self.cluster.is_large || !was_connected))
     }
 
     /// The healthy web servers of the other live masters, but for those on the loopback of another machine.
-    #[doc(hidden)]
-    pub fn remote_servers(&self) -> impl Iterator<Item = &WebServer> {
+    pub(super) fn remote_servers(&self) -> impl Iterator<Item = &WebServer> {
         let own = self.gossip.as_ref().map(|gossip| &gossip.own().profile.address.host);
         self.other_members().filter(|member| member.state.is_live()).flat_map(move |Member { profile, .. }| {
             let is_here = profile.address.is_loopback() || Some(&profile.address.host) == own;

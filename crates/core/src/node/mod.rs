@@ -3,6 +3,9 @@
 //! The table below names the machines, and `machines` drives them. `routes` passes each message to its handler. Decisions
 //! that involve several machines have a module each: `dispatch`, `arrivals`, `ownership` and `needs`. They look masters up
 //! in the `directory`, and workers in the `roster`.
+//!
+//! Other crates reach all this through `interface`, `startup` and `view`. The `pub` methods of [`Node`] are those of the
+//! published library, and no others may become `pub`.
 
 mod arrivals;
 mod calls;
@@ -21,6 +24,7 @@ mod group;
 mod history;
 mod ignored;
 mod info;
+mod interface;
 mod jobs;
 mod loans;
 mod machines;
@@ -39,9 +43,11 @@ mod roster;
 mod routes;
 mod settings;
 mod speak;
+mod startup;
 mod statistics;
 mod values;
 mod variants;
+mod view;
 mod waiters;
 mod why;
 mod work;
@@ -77,8 +83,11 @@ use mutirao_wire::{Attempt, Body, EventKind, LoadAnswer, Message, ServiceOffer, 
 
 use flood::Floods;
 use ignored::Ignored;
+pub use interface::{Core, CoreInput, CoreOutput, FilePush, Forbidden};
 use progress::Progress;
+pub use startup::Startup;
 pub use statistics::Statistics;
+pub use view::CoreView;
 use waiters::Waiters;
 
 machines::node! {
@@ -154,7 +163,7 @@ machines::node! {
         backups_seen: Option<Time>,
         marks: marks::Marks,
         maintenance: maintenance::Maintenance,
-        /// Whether the event loop authenticates connections. See [`Node::protect`].
+        /// Whether the event loop authenticates connections. See [`Startup::protected`].
         protected: bool,
         throughput: statistics::Throughput,
         readers: readers::Readers,

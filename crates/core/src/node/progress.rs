@@ -123,8 +123,7 @@ impl Node {
     }
 
     /// What the last tick has wrongly left due, for tests. `None` if nothing.
-    #[doc(hidden)]
-    pub fn broken_progress(&self) -> Option<&str> {
+    pub(super) fn broken_progress(&self) -> Option<&str> {
         self.progress.broken.as_deref()
     }
 

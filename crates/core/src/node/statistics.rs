@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::Node;
 use mutirao_machine::links::Reply;
 use mutirao_queue::queue::{Queue, ServiceCounts};
 use mutirao_wire::doctor::{DoctorAnswer, UdpState};
-use mutirao_wire::gossip::State;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ElectAnswer, JobStatus, LedgerAnswer, ServiceStats, StatsAnswer, WorkersReport};
+
+use super::Node;
 
 /// The figures that [`Node::load`] and [`Node::registry`] do not have.
 pub struct Statistics<'a> {
@@ -92,18 +92,7 @@ impl Node {
         self.reply(reply, Body::DoctorAnswer(Box::new(answer)));
     }
 
-    #[doc(hidden)]
-    pub fn gossips_over_udp(&self) -> bool {
-        self.gossip.as_ref().is_some_and(|gossip| gossip.has_udp())
-    }
-
-    #[doc(hidden)]
-    pub fn count_members(&self, state: State) -> usize {
-        self.gossip.iter().flat_map(|gossip| gossip.members().iter()).filter(|member| member.state == state).count()
-    }
-
-    #[doc(hidden)]
-    pub fn statistics(&self, now: Time) -> Statistics<'_> {
+    pub(super) fn statistics(&self, now: Time) -> Statistics<'_> {
         let group = self.group.as_deref();
         Statistics {
             uptime: now.since(self.started),

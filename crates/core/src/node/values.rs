@@ -53,8 +53,7 @@ struct Watcher {
 
 impl Node {
     /// Makes this master keep shared values. Call it once, after [`Node::start_gossip`]. See [`Values::new`].
-    #[doc(hidden)]
-    pub fn start_values(&mut self, stored: Vec<(Duration, Entry)>, wall: Duration, now: Time) {
+    pub(super) fn start_values(&mut self, stored: Vec<(Duration, Entry)>, wall: Duration, now: Time) {
         let values = Values::new(self.identity.server_id.clone(), stored, wall, now);
         self.gossip.iter_mut().for_each(|gossip| gossip.set_values_digest(values.table().digest));
         self.values = Some(Box::new(values));
@@ -104,16 +103,13 @@ impl Node {
         }
     }
 
-    /// What to store next, and the table for a compaction. Report the result to [`Node::values_stored`].
-    #[doc(hidden)]
-    pub fn poll_values_batch(&mut self) -> Option<(Batch, &Table)> {
-        let values = self.values.as_mut()?;
-        Some((values.poll_batch()?, values.table()))
+    /// What to store next. Report the result to [`Node::values_stored`].
+    pub(super) fn poll_values_batch(&mut self) -> Option<Batch> {
+        self.values.as_mut()?.poll_batch()
     }
 
     /// Like [`Node::handle`]: the batch is durable, or has failed for this reason.
-    #[doc(hidden)]
-    pub fn values_stored(&mut self, result: &Result<(), String>, now: Time) {
+    pub(super) fn values_stored(&mut self, result: &Result<(), String>, now: Time) {
         self.settle(now);
         let now = self.begin_input(now);
         for record in self.values.as_mut().map(|values| values.stored(result.is_ok(), now)).unwrap_or_default() {
@@ -138,16 +134,14 @@ impl Node {
     }
 
     /// The links for which [`Node::poll_change`] may have something.
-    #[doc(hidden)]
-    pub fn watchers_behind(&self) -> Vec<LinkId> {
+    pub(super) fn watchers_behind(&self) -> Vec<LinkId> {
         let latest = self.values.as_ref().map_or(0, |values| values.table().latest);
         let behind = self.value_clients.watchers.iter().filter(|(_, it)| it.sent < latest || !it.is_current);
         behind.map(|(link, _)| *link).collect()
     }
 
     /// The next line of a `WATCH`. Call it while the link has room. After an error, close the link.
-    #[doc(hidden)]
-    pub fn poll_change(&mut self, link: LinkId, now: Time) -> Option<Body> {
+    pub(super) fn poll_change(&mut self, link: LinkId, now: Time) -> Option<Body> {
         let (values, watcher) = (self.values.as_ref()?, self.value_clients.watchers.get_mut(&link)?);
         let table = values.table();
         if table.lost > watcher.sent.max(watcher.begun) {

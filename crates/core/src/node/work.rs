@@ -1,12 +1,13 @@
 //! A node that is a worker: connects the worker's state machine with the node.
 
-use super::Node;
 use mutirao_farm::course::Purpose;
-use mutirao_farm::worker::{AssignmentView, Notice, Worker};
+use mutirao_farm::worker::{Notice, Worker};
 use mutirao_machine::links::Reply;
 use mutirao_machine::{Config, Identity, LinkId, LogLevel, Output};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Datagram, EventKind, Host, Json, MasterOffer, RequestId, StatusAck, WorkerMove};
+
+use super::Node;
 
 impl Node {
     /// Handles a message on a link of this worker to its master.
@@ -57,18 +58,6 @@ impl Node {
             "ignored an order to move that does not come from the foreign master of this worker".to_owned(),
         );
         self.unanswered(reply);
-    }
-
-    /// Why this worker is not with its owner. `None` if it is, if it has no owner yet, or on a master.
-    #[doc(hidden)]
-    pub fn away_from_home(&self) -> Option<String> {
-        self.worker.as_ref().and_then(|worker| worker.away_from_home())
-    }
-
-    /// The owner and the current master of this worker. `None` on a master.
-    #[doc(hidden)]
-    pub fn assignment_view(&self) -> Option<AssignmentView> {
-        self.worker.as_ref().map(|worker| worker.assignment_view())
     }
 
     /// Whether this link is a connection of this worker to its master.

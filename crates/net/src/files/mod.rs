@@ -17,17 +17,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io, mem};
 
-use super::Security;
-use super::clock::wall_clock;
-use super::reactor::Reactor;
-pub use client::Remote;
 use mutirao_auth::{Rights, nonce};
+use mutirao_core::{CoreInput, FilePush};
 use mutirao_machine::{Config, RunId};
 use mutirao_store::Seal;
 use mutirao_store::files::{FILES, FileStore, WORK};
 use mutirao_wire::files::{FileOrder, folder_of};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Durability, JobOrder, Role, ServiceName};
+
+use super::Security;
+use super::clock::wall_clock;
+use super::reactor::Reactor;
+
+pub use client::Remote;
 
 const DEFAULT_MAX_BYTES: u64 = 1 << 30;
 
@@ -49,7 +52,9 @@ pub(super) struct Files {
     scratch: PathBuf,
     serving: usize,
     pushing: usize,
-    pushes: VecDeque<(ServiceName, Address)>,
+    pub(super) pushes: VecDeque<FilePush>,
+    /// The sets that the next sweep deletes, unless they are in use then.
+    pub(super) released: Vec<ServiceName>,
     sweep_at: Time,
     search_at: Time,
     runs: BTreeMap<RunId, worker::FileRun>,
@@ -75,6 +80,7 @@ impl Files {
             serving: 0,
             pushing: 0,
             pushes: VecDeque::new(),
+            released: Vec::new(),
             sweep_at: if config.role == Role::Master { Time::ZERO } else { Time::FAR },
             // With jobs in memory, stored sets may belong to a job log that this start has left alone.
             search_at: match (&security.state_dir, config.queue.durability) {
@@ -96,7 +102,7 @@ impl Drop for Files {
 impl Reactor {
     /// Tells the worker that gets this order about the files of its job, if it has any.
     pub(super) fn add_files(&self, order: &mut Arc<JobOrder>) {
-        let Some((set, job)) = self.node.files_of(&order.attempt.job_id, self.now) else { return };
+        let Some((set, job)) = self.node.view().files_of(&order.attempt.job_id, self.now) else { return };
         let folder = folder_of(&job);
         let ticket = self.ticket(set, &folder, order.timeout);
         let (service, max_bytes) = (order.service.to_string(), self.files.store.max_bytes);
@@ -110,9 +116,8 @@ impl Reactor {
 
     /// Starts the pushes and deletions that the core has asked for. Called at the end of each turn.
     pub(super) fn serve_files(&mut self) {
-        self.files.pushes.extend(self.node.take_file_pushes());
         while self.files.pushing < MAX_PUSHES
-            && let Some((set, to)) = self.files.pushes.pop_front()
+            && let Some(FilePush { set, to }) = self.files.pushes.pop_front()
         {
             self.push_set(set, to);
         }
@@ -139,15 +144,14 @@ impl Reactor {
         self.files.pushing += 1;
         self.in_background(push, move |reactor, result| {
             reactor.files.pushing -= 1;
-            reactor.node.files_pushed(&set, &to, result.map_err(|error| error.to_string()), reactor.now);
-            reactor.unsettled = true;
-            reactor.settle_node();
+            let push = Box::new(FilePush { set, to });
+            reactor.tell_core(CoreInput::FilesPushed(push, result.map_err(|error| error.to_string())));
         });
     }
 
     /// Deletes the sets that were released or abandoned, except those in use. One sweep runs at a time.
     fn sweep(&mut self) {
-        let (released, searches) = (self.node.take_released_files(), self.files.search_at <= self.now);
+        let (released, searches) = (mem::take(&mut self.files.released), self.files.search_at <= self.now);
         if searches {
             self.files.search_at = self.now + HOUR;
         } else if released.is_empty() {
@@ -161,7 +165,7 @@ impl Reactor {
         self.in_background(find, move |reactor, found: io::Result<BTreeSet<String>>| {
             let (mut unused, store) = (found.unwrap_or_default(), Arc::clone(&reactor.files.store));
             if !unused.is_empty() {
-                reactor.node.file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
+                reactor.node.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
             }
             let remove = move || {
                 for error in unused.iter().filter_map(|set| store.remove(set).err()) {

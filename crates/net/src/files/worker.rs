@@ -41,7 +41,8 @@ impl Reactor {
         let Some((order, params)) = run.attempt.as_ref().and_then(|_| FileOrder::of(&run.service, &run.params)) else {
             return Some(run);
         };
-        let (Some(service), Some((master, link))) = (ServiceName::new(&order.service), self.node.current_master())
+        let (Some(service), Some((master, link))) =
+            (ServiceName::new(&order.service), self.node.view().current_master())
         else {
             return Some(run);
         };

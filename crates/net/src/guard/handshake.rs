@@ -12,19 +12,20 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mio::net::TcpStream;
-
 use super::{Access, describe};
 use crate::clock::wall_clock;
 use crate::connection::Phase;
 use crate::lifecycle::canonical;
 use crate::reactor::Reactor;
 use crate::transport::Stream;
-use mutirao_auth as auth;
 use mutirao_auth::{Challenge, Key, Rights, Side, unauthorized};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Auth, AuthProof, Body, Decoded, ErrorAnswer, ErrorCode, Message, quote};
+
+use mio::net::TcpStream;
+
+use mutirao_auth as auth;
 
 /// Time for the proof of a node that was called.
 const PROOF_WITHIN: Duration = Duration::from_secs(5);
@@ -112,7 +113,7 @@ impl Reactor {
         let Some(connection) = self.connections.get(slot) else { return };
         // Strangers can be at an address that the operator did not choose, and could pass the challenge on to a real node.
         // Chosen addresses are not named, so that they may be forwarded ports.
-        let config = self.node.config();
+        let config = self.node.view().config();
         let chosen = config.worker.as_ref().map_or(&config.peers, |worker| &worker.masters);
         let is_chosen = !is_open && connection.outbound.as_ref().is_some_and(|it| chosen.contains(&it.address));
         let called = connection.outbound.as_ref().map(|outbound| outbound.address.clone());
@@ -172,7 +173,7 @@ impl Reactor {
         to: &[Address],
     ) -> Result<Option<Body>, ErrorAnswer> {
         let local = self.connections.get(slot).and_then(|connection| connection.stream.socket().local_addr().ok());
-        let own = [local.map(canonical).map(Address::of), self.node.config().advertise.clone()];
+        let own = [local.map(canonical).map(Address::of), self.node.view().config().advertise.clone()];
         if let Some(to) = to.first().filter(|_| !own.iter().flatten().any(|own| to.contains(own))) {
             return Err(unauthorized(format!(
                 "{to} is not its address; if that port is forwarded, it needs --advertise"

@@ -10,13 +10,8 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use ipnet::IpNet;
-
-use super::clock::wall_clock;
-use super::reactor::Reactor;
-use super::{Certificates, Security};
 use mutirao_auth::{Authority, Key, Rights, unauthorized};
-use mutirao_core::Node;
+use mutirao_core::{CoreInput, CoreView, Forbidden};
 use mutirao_machine::{LinkId, Output};
 use mutirao_store::revocations;
 use mutirao_wire::course::{Payload, SUM_RANGE};
@@ -24,6 +19,12 @@ use mutirao_wire::gossip::Bits;
 use mutirao_wire::{
     Auth, AuthAnswer, Body, ErrorAnswer, JobRef, JobView, Message, Permission, RequestId, ServiceName, Turn,
 };
+
+use super::clock::wall_clock;
+use super::reactor::Reactor;
+use super::{Certificates, Security};
+
+use ipnet::IpNet;
 
 pub(super) use handshake::Handshake;
 
@@ -117,14 +118,18 @@ impl Reactor {
             return false;
         }
         let is_protected = self.guard.authority.is_protected();
-        let answer = match (permits(&rights, &message.body, &self.node), &mut message.body) {
+        let answer = match (permits(&rights, &message.body, self.node.view()), &mut message.body) {
             // Everybody gets an answer, but the core must not take a stranger for a peer.
-            (Err(_), Body::Heartbeat(heartbeat)) => Ok(Some(self.node.heartbeat_answer(link, heartbeat))),
+            (Err(_), Body::Heartbeat(heartbeat)) => Ok(Some(self.node.view().heartbeat_answer(link, heartbeat))),
             (Err(_), Body::Piggyback(line)) if matches!(**line, mutirao_wire::Piggyback::Heartbeat(_)) => {
                 Ok(Some(Body::NoTask))
             }
             (Err(_), Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_)) => Ok(None),
-            (Err(error), Body::Course(request)) => Ok(self.node.refuse_envelope(request, &error)),
+            (Err(error), Body::Course(request)) => {
+                let forbidden = Forbidden { link, turn, id: asker.id, request: (**request).clone(), error };
+                self.tell_core(CoreInput::Forbidden(Box::new(forbidden)));
+                return false;
+            }
             (Err(error), _) => Err(error),
             (Ok(()), Body::Login(token)) if is_protected => match self.guard.authority.check(token, now) {
                 Ok(rights) => return self.grant(slot, rights, None),
@@ -192,7 +197,7 @@ impl Reactor {
 }
 
 /// Checks the permission of a message, and the method that it uses.
-fn permits(rights: &Rights, body: &Body, node: &Node) -> Result<(), ErrorAnswer> {
+fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
     if *rights == Rights::All {
         return Ok(());
     }

@@ -1,16 +1,14 @@
 //! The metrics of gossip: datagrams and members.
 
-use super::page::Page;
-use super::page::Value::{Counter, Gauge};
-use mutirao_core::Node;
+use mutirao_core::CoreView;
 use mutirao_wire::gossip::State;
 
-/// The datagrams on the port of gossip since the start.
+use super::page::Page;
+use super::page::Value::{Counter, Gauge};
+
+/// The datagrams on the port of gossip since the start. The core counts those that reach it.
 #[derive(Default)]
 pub(crate) struct PacketCounts {
-    pub(crate) accepted: u64,
-    /// Replayed, overtaken by a later one, or not from a member.
-    pub(crate) rejected: u64,
     /// Malformed, or not sealed with an accepted secret.
     pub(crate) unreadable: u64,
     pub(crate) echoes: u64,
@@ -27,10 +25,10 @@ impl PacketCounts {
         self.sent_bytes += bytes.unwrap_or(0) as u64;
     }
 
-    pub(super) fn add_to(&self, page: &mut Page, node: &Node) {
+    pub(super) fn add_to(&self, page: &mut Page, node: CoreView<'_>) {
         page.metric("gossip_packets_received", "Datagrams received on the port of gossip.")
-            .add(&[("result", "accepted")], Counter(self.accepted))
-            .add(&[("result", "rejected")], Counter(self.rejected))
+            .add(&[("result", "accepted")], Counter(node.accepted_packets()))
+            .add(&[("result", "rejected")], Counter(node.rejected_packets()))
             .add(&[("result", "unreadable")], Counter(self.unreadable))
             .add(&[("result", "echo")], Counter(self.echoes));
         page.one("gossip_packets_sent", "Packets sent over UDP.", Counter(self.sent));

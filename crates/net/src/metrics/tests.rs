@@ -1,11 +1,13 @@
 //! Tests the metrics with a core and a session, without sockets.
 
-use super::*;
+use mutirao_core::{Core, CoreInput, Startup};
 use mutirao_machine::{Config, Identity, Input, LinkId};
 use mutirao_wire::{Decoded, Durability, MAX_LINE_BYTES, Prepared, ServerId};
 
+use super::*;
+
 struct Master {
-    node: Node,
+    node: Core,
     session: Session,
     metrics: Metrics,
 }
@@ -15,24 +17,26 @@ impl Master {
         let mut config = Config::default();
         (config.queue.durability, config.queue.keep_results) = (Durability::Memory, 0);
         let identity = Identity { server_id: ServerId::new("self").unwrap(), name: r#"a"b\c"#.to_owned() };
-        let node = Node::new(config, identity, 1, Time::ZERO).unwrap();
+        let startup = Startup::new(config, identity, 1, 1).unwrap();
+        let node = Core::start(startup, std::time::Duration::ZERO, Time::ZERO).unwrap();
         Master { node, session: Session::accepted(), metrics: Metrics::default() }
     }
 
     fn send(&mut self, lines: &str) {
-        let (lines, prepared) = (format!("{lines}\n"), Prepared::new(&self.node.identity().server_id));
+        let (lines, prepared) = (format!("{lines}\n"), Prepared::new(&self.node.view().identity().server_id));
         let mut input = lines.as_bytes();
         while let Some(Decoded::Message(message)) =
             self.session.poll(&prepared, &mut input, Time::ZERO, &mut Vec::new())
         {
-            self.node.handle(Input::Message { link: LinkId(2), message }, Time::ZERO);
+            self.node.handle(Input::Message { link: LinkId(2), message }.into(), Time::ZERO);
+            self.node.handle(CoreInput::Settle, Time::ZERO);
         }
         self.metrics.edge_errors(&mut self.session);
     }
 
     #[track_caller]
     fn shows(&self, samples: &[&str]) -> String {
-        let text = self.metrics.render(&self.node, 0, Time::from_micros(1_500_000));
+        let text = self.metrics.render(self.node.view(), 0, Time::from_micros(1_500_000));
         for sample in samples {
             assert!(text.contains(&format!("\nmutirao_{sample}\n")), "no {sample} in\n{text}");
         }
@@ -93,7 +97,7 @@ fn services_above_the_limit_count_together_and_counts_outlive_their_jobs() {
     let mut master = Master::new();
     master.send(r#"{"TASK":"SUBMIT","SERVICE":"first","KEY":"k"}"#);
     master.send(r#"{"TASK":"CANCEL","KEY":"k"}"#);
-    master.node.handle(Input::Tick, Time::from_micros(250_000));
+    master.node.handle(Input::Tick.into(), Time::from_micros(250_000));
     for nth in 0..150 {
         master.send(&format!(r#"{{"TASK":"SUBMIT","SERVICE":"s{nth}"}}"#));
     }

@@ -17,7 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
-use serde_json::Value;
+use mutirao_agree::{GroupView, HeldLease};
+use mutirao_core::CoreView;
+use mutirao_wire::time::Time;
+use mutirao_wire::{GroupId, GroupRole, RaftId};
 
 use super::OneFounding;
 use super::client::Ask;
@@ -27,10 +30,8 @@ use crate::host::Observation;
 use crate::network::Host;
 use crate::oracle::{Oracle, View};
 use crate::{Planted, Tally};
-use mutirao_agree::{GroupView, HeldLease};
-use mutirao_core::Node;
-use mutirao_wire::time::Time;
-use mutirao_wire::{GroupId, GroupRole, RaftId};
+
+use serde_json::Value;
 
 /// The known lower bounds of a growing number, and when each became known.
 #[derive(Default)]
@@ -107,7 +108,7 @@ pub(crate) struct Agreement {
 
 impl Agreement {
     /// Checks the current state of a member.
-    fn look(&mut self, host: Host, view: &GroupView, node: &Node, now: Time) -> Check {
+    fn look(&mut self, host: Host, view: &GroupView, node: CoreView<'_>, now: Time) -> Check {
         let seen = self.seen.entry(host).or_default();
         if seen.group.as_ref() != Some(&view.group_id) {
             *seen = Seen { group: Some(view.group_id.clone()), since: now, applied: 0 };

@@ -29,8 +29,14 @@ pub(super) fn sum_range() -> ServiceName {
 impl Node {
     /// Continues with a stored book, and looks for masters of this generation. Call it once, after [`Node::lend`] and before the
     /// first input. With a book, call [`Node::poll_book`] after each input. `wall` is the time since 1970.
-    #[doc(hidden)]
-    pub fn start_course(&mut self, settings: Settings, book: Option<Book>, seed: u64, wall: Duration, now: Time) {
+    pub(super) fn start_course(
+        &mut self,
+        settings: Settings,
+        book: Option<Book>,
+        seed: u64,
+        wall: Duration,
+        now: Time,
+    ) {
         let (is_durable, book) = (book.is_some(), book.unwrap_or_default());
         if let Some(worker) = &mut self.worker {
             worker.enrol(settings.clone(), book.standing.clone(), (wall, now));
@@ -45,14 +51,12 @@ impl Node {
     }
 
     /// The book, if it must be stored now. Call [`Node::book_stored`] afterwards.
-    #[doc(hidden)]
-    pub fn poll_book(&mut self) -> Option<Book> {
+    pub(super) fn poll_book(&mut self) -> Option<Book> {
         self.course.poll_book(self.now)
     }
 
     /// Like [`Node::handle`]: the book is durable, or could not be stored for this reason.
-    #[doc(hidden)]
-    pub fn book_stored(&mut self, result: Result<(), String>, now: Time) {
+    pub(super) fn book_stored(&mut self, result: Result<(), String>, now: Time) {
         self.settle(now);
         let now = self.begin_input(now);
         self.course.stored(result, now);
@@ -60,8 +64,7 @@ impl Node {
     }
 
     /// The answer to a message that its sender has no right to send, in a form that it can read. Errors get none.
-    #[doc(hidden)]
-    pub fn refuse_envelope(&mut self, request: &Envelope, error: &ErrorAnswer) -> Option<Body> {
+    pub(super) fn refuse_envelope(&mut self, request: &Envelope, error: &ErrorAnswer) -> Option<Body> {
         if matches!(request.payload, Payload::Error { .. } | Payload::Unreadable { is_error: true, .. }) {
             return None;
         }

@@ -1,0 +1,165 @@
+//! Everything that a node gets before its first input, and the order in which its parts start.
+
+use std::time::Duration;
+
+use super::Node;
+use mutirao_agree::AgreementConfig;
+use mutirao_farm::LoanConfig;
+use mutirao_farm::course::{self, Book};
+use mutirao_machine::{Config, ConfigError, Identity, StoredGroup, StoredJob};
+use mutirao_queue::history::History;
+use mutirao_wire::Role;
+use mutirao_wire::shared::Entry;
+use mutirao_wire::time::Time;
+
+/// The settings and the stored state with which [`super::Core::start`] starts a node.
+#[derive(Debug)]
+pub struct Startup {
+    config: Config,
+    identity: Identity,
+    boot: u32,
+    seed: u64,
+    jobs: Vec<StoredJob>,
+    history: Option<History>,
+    values: Option<Vec<(Duration, Entry)>>,
+    stop_grace: Duration,
+    default_copies: u32,
+    is_protected: bool,
+    gossip: Option<(u64, bool)>,
+    instance_session: Option<u64>,
+    group: Option<(AgreementConfig, StoredGroup, [u8; 32], u64)>,
+    snapshot_every: Option<u64>,
+    loans: Option<(LoanConfig, u32, u64)>,
+    course: Option<(course::Settings, Option<Book>, u64)>,
+}
+
+impl Startup {
+    /// A node that has stored nothing. `boot` counts the starts with this identity and never repeats.
+    ///
+    /// # Errors
+    /// If the settings do not fit together.
+    pub fn new(config: Config, identity: Identity, boot: u32, seed: u64) -> Result<Startup, ConfigError> {
+        config.check()?;
+        Ok(Startup {
+            config,
+            identity,
+            boot,
+            seed,
+            jobs: Vec::new(),
+            history: None,
+            values: None,
+            stop_grace: Duration::ZERO,
+            default_copies: 1,
+            is_protected: false,
+            gossip: None,
+            instance_session: None,
+            group: None,
+            snapshot_every: None,
+            loans: None,
+            course: None,
+        })
+    }
+
+    /// Continues with the jobs of the last run, ordered by number.
+    pub fn jobs(&mut self, jobs: Vec<StoredJob>) {
+        self.jobs = jobs;
+    }
+
+    /// Continues with the history of the last run.
+    pub fn history(&mut self, history: History) {
+        self.history = Some(history);
+    }
+
+    /// Makes a master keep shared values. It continues with these, each with the time since 1970 at which it was stored.
+    pub fn values(&mut self, values: Vec<(Duration, Entry)>) {
+        self.values = Some(values);
+    }
+
+    /// Lets a master go on with its jobs for this long after it is told to stop. Default zero.
+    pub fn stop_grace(&mut self, grace: Duration) {
+        self.stop_grace = grace;
+    }
+
+    /// Sets how many masters store a job that does not say so itself: 1 or 2. Default 1.
+    pub fn default_copies(&mut self, copies: u32) {
+        self.default_copies = copies;
+    }
+
+    /// Declares whether the event loop passes on only messages that their senders may send. Then other machines may
+    /// reach this node without getting at `shell`. The event loop marks the welcome of a master as open unless that
+    /// master has proved the secret. Default `false`.
+    pub fn protected(&mut self, is_protected: bool) {
+        self.is_protected = is_protected;
+    }
+
+    /// Makes a master take part in gossip, over TCP only unless it `has_udp`. `run` must come from the operating system,
+    /// because it keeps strangers from forging packets.
+    pub fn gossip(&mut self, run: u64, has_udp: bool) {
+        self.gossip = Some((run, has_udp));
+    }
+
+    /// Declares that the event loop can run processes under guards. `session` must be random.
+    pub fn instances(&mut self, session: u64) {
+        self.instance_session = Some(session);
+    }
+
+    /// Makes a master take part in agreement, starting from the stored state. `entropy` must come from the operating
+    /// system, because keys and challenges are derived from it.
+    pub fn group(&mut self, settings: AgreementConfig, stored: StoredGroup, entropy: [u8; 32], seed: u64) {
+        self.group = Some((settings, stored, entropy, seed));
+    }
+
+    /// Takes a snapshot of the ledger after this many entries, at least 1, so that short simulations include snapshots.
+    /// Default 4096.
+    pub fn snapshot_every(&mut self, entries: u64) {
+        self.snapshot_every = Some(entries);
+    }
+
+    /// Makes a master lend and borrow workers. `boot` is the one of [`Startup::new`]; it keeps epochs from repeating.
+    pub fn loans(&mut self, settings: LoanConfig, boot: u32, seed: u64) {
+        self.loans = Some((settings, boot, seed));
+    }
+
+    /// Says who is who in generation 2026/2, and continues with a stored book. Without one, no book is stored.
+    pub fn course(&mut self, settings: course::Settings, book: Option<Book>, seed: u64) {
+        self.course = Some((settings, book, seed));
+    }
+
+    /// Each part may use those that have started before it.
+    pub(super) fn into_node(self, wall: Duration, now: Time) -> Result<Node, String> {
+        let is_master = self.config.role == Role::Master;
+        let mut node = Node::restored(self.config, self.identity, self.boot, self.jobs, self.seed, now)
+            .map_err(|error| error.to_string())?;
+        node.stop_within(self.stop_grace);
+        // Other programs read numbers exactly only up to 2^53.
+        node.instance_session = self.instance_session.map(|session| session >> 16);
+        if let Some(history) = self.history {
+            node.history = history;
+        }
+        node.copies_by_default = self.default_copies > 1;
+        if self.is_protected {
+            node.protected = true;
+            node.farm.protect();
+        }
+        if let Some((settings, stored, entropy, seed)) = self.group {
+            node.agree(settings, stored, entropy, seed, now)?;
+            node.wall_clock(wall, now);
+        }
+        if let (Some(group), Some(entries)) = (&mut node.group, self.snapshot_every) {
+            group.snapshot_every = entries.max(1);
+        }
+        if let Some((settings, boot, seed)) = self.loans {
+            node.lend(settings, boot, seed, now)?;
+        }
+        if let Some((settings, book, seed)) = self.course {
+            node.start_course(settings, book, seed, wall, now);
+        }
+        if let Some((run, has_udp)) = self.gossip {
+            node.start_gossip(run, has_udp, self.seed.rotate_left(48), now);
+        }
+        if let Some(stored) = self.values.filter(|_| is_master) {
+            node.start_values(stored, wall, now);
+        }
+        Ok(node)
+    }
+}

@@ -1,0 +1,284 @@
+//! What the console, the metrics, HTTP, the authentication and the oracles of the simulator read of a node, without
+//! sending it a request.
+
+use std::time::Duration;
+
+use super::Node;
+use super::interface::Core;
+use super::statistics::Statistics;
+use mutirao_agree::{GroupStanding, GroupView};
+use mutirao_farm::AssignmentView;
+use mutirao_farm::worker::Phase;
+use mutirao_machine::{Config, FarmView, Identity, LinkId};
+use mutirao_peers::values::Table;
+use mutirao_queue::history::History;
+use mutirao_wire::fleet::Endpoint;
+use mutirao_wire::gossip::{State, WebServer};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Address, Body, Heartbeat, JobId, JobRef, JobView, LoadAnswer, LoanView, NodeEntry, ServerId, ServiceName,
+    ServiceOffer, WorkerView,
+};
+
+/// A node between two inputs. It is a reference, and changes nothing.
+#[derive(Clone, Copy, Debug)]
+pub struct CoreView<'a> {
+    core: &'a Core,
+}
+
+/// The node itself.
+impl<'a> CoreView<'a> {
+    #[inline]
+    pub(super) fn of(core: &'a Core) -> CoreView<'a> {
+        CoreView { core }
+    }
+
+    #[inline]
+    fn node(self) -> &'a Node {
+        &self.core.node
+    }
+
+    /// The identity of this node.
+    #[inline]
+    pub fn identity(self) -> &'a Identity {
+        &self.node().identity
+    }
+
+    /// The settings with which the node was started.
+    #[inline]
+    pub fn config(self) -> &'a Config {
+        &self.node().config
+    }
+
+    /// The time since the start.
+    pub fn uptime(self, now: Time) -> Duration {
+        now.since(self.node().started)
+    }
+
+    /// The load, as `LOAD` reports it.
+    pub fn load(self) -> LoadAnswer {
+        self.node().load()
+    }
+
+    /// The figures for monitoring.
+    pub fn statistics(self, now: Time) -> Statistics<'a> {
+        self.node().statistics(now)
+    }
+
+    /// The conditions for taking new work, each with its name and whether it holds. A quorum is not among them, because
+    /// jobs and calls need none.
+    pub fn readiness(self, now: Time) -> Vec<(&'static str, bool)> {
+        let node = self.node();
+        match node.worker.as_ref().map(|worker| worker.state().phase) {
+            Some(phase) => vec![("shutdown", phase != Phase::Draining), ("master", phase == Phase::Serving)],
+            None => vec![
+                ("shutdown", !node.stopped && !node.maintenance.is_stopping()),
+                ("drain", !node.is_drained()),
+                ("disk", node.queue.disk_trouble(now).is_none()),
+                ("values", node.values.as_ref().is_none_or(|values| values.is_ready())),
+            ],
+        }
+    }
+
+    /// The history, for storing it. That of a worker stays empty.
+    #[inline]
+    pub fn history(self) -> &'a History {
+        &self.node().history
+    }
+
+    /// The answer to a heartbeat. Nothing is learnt from it.
+    pub fn heartbeat_answer(self, link: LinkId, heartbeat: &Heartbeat) -> Body {
+        self.node().heartbeat_answer(link, heartbeat)
+    }
+
+    /// Whether anybody can reach this node, while the peer on this link may serve only its own machine.
+    pub fn would_expose(self, link: LinkId) -> bool {
+        self.node().would_expose(link)
+    }
+
+    /// What the last tick has wrongly left due. `None` if nothing.
+    pub fn broken_progress(self) -> Option<&'a str> {
+        self.node().broken_progress()
+    }
+}
+
+/// Other masters, and what they share.
+impl<'a> CoreView<'a> {
+    /// The known nodes, as `NODES` reports them, ordered by key.
+    pub fn registry(self, now: Time) -> Vec<NodeEntry> {
+        self.node().registry(now)
+    }
+
+    /// An entry for this node, followed by those of all other known nodes.
+    pub fn masters(self, now: Time) -> Vec<NodeEntry> {
+        self.node().masters(now)
+    }
+
+    /// The open link to a native master that is ALIVE.
+    pub fn link_to(self, master: &ServerId) -> Option<LinkId> {
+        self.node().link_to(master)
+    }
+
+    /// Whether there are signs that a native master is gone: a suspicion, or the loss of the connection to it.
+    pub fn doubts(self, master: &ServerId) -> bool {
+        self.node().doubts(master)
+    }
+
+    /// Whether gossip has replaced the heartbeats between masters.
+    #[inline]
+    pub fn is_in_large_cluster(self) -> bool {
+        self.node().is_in_large_cluster()
+    }
+
+    /// Whether datagrams of gossip get through.
+    pub fn gossips_over_udp(self) -> bool {
+        self.node().gossip.as_ref().is_some_and(|gossip| gossip.has_udp())
+    }
+
+    /// The datagrams of gossip that were accepted since the start.
+    pub fn accepted_packets(self) -> u64 {
+        self.core.accepted_packets
+    }
+
+    /// Those that were replayed, overtaken by a later one, or not from a member.
+    pub fn rejected_packets(self) -> u64 {
+        self.core.rejected_packets
+    }
+
+    /// The members of gossip in this state, including this node.
+    pub fn count_members(self, state: State) -> usize {
+        let members = self.node().gossip.iter().flat_map(|gossip| gossip.members().iter());
+        members.filter(|member| member.state == state).count()
+    }
+
+    /// The healthy web servers of the other live masters, but for those on the loopback of another machine.
+    pub fn remote_servers(self) -> impl Iterator<Item = &'a WebServer> {
+        self.node().remote_servers()
+    }
+
+    /// The shared values, without the writes that are not durable yet. `None` on a worker.
+    pub fn values(self) -> Option<&'a Table> {
+        self.node().values.as_ref().map(|values| values.table())
+    }
+
+    /// The links that watch shared values, and may not have been sent every change.
+    pub fn watchers_behind(self) -> Vec<LinkId> {
+        self.node().watchers_behind()
+    }
+}
+
+/// The group.
+impl<'a> CoreView<'a> {
+    /// The role of this node in its group. `None` if it takes no part in agreement.
+    pub fn group_standing(self) -> Option<GroupStanding> {
+        self.node().group_standing()
+    }
+
+    /// A short description of the group for people. `None` if this node takes no part in agreement.
+    pub fn group_summary(self, now: Time) -> Option<String> {
+        self.node().group_summary(now)
+    }
+
+    /// The state of this member. `None` if it belongs to no group.
+    pub fn group_view(self) -> Option<GroupView> {
+        self.node().group.as_ref()?.view_of_seat()
+    }
+
+    /// The ledger as text, in the form of a snapshot. `None` if this node belongs to no group.
+    pub fn ledger_text(self) -> Option<String> {
+        self.node().group.as_ref()?.ledger_text()
+    }
+
+    /// The instances that get requests, each with its service.
+    pub fn ready_instances(self) -> impl Iterator<Item = (&'a ServiceName, &'a Endpoint)> {
+        self.node().group.iter().map(|group| group.services()).flat_map(|services| {
+            services.records.keys().flat_map(|name| services.ready(name).iter().map(move |it| (name, it)))
+        })
+    }
+}
+
+/// The workers and jobs of a master.
+impl<'a> CoreView<'a> {
+    /// The farm of a master. `None` on a worker.
+    pub fn farm_view(self, now: Time) -> Option<FarmView> {
+        self.node().farm_view(now)
+    }
+
+    /// A page of the workers, and whether more follow.
+    pub fn workers_after(self, after: Option<&ServerId>, now: Time) -> (Vec<WorkerView>, bool) {
+        self.node().farm.view(after, now)
+    }
+
+    /// The drained workers, including those that are off or belong to other masters.
+    pub fn drained_workers(self) -> impl Iterator<Item = &'a ServerId> {
+        self.node().farm.drained()
+    }
+
+    /// The services of this node and of its workers.
+    pub fn local_services(self) -> Vec<ServiceOffer> {
+        let node = self.node();
+        let is_new = |offer: &ServiceOffer| !node.offers.iter().any(|own| own.name == offer.name);
+        node.offers.iter().cloned().chain(node.farm.offers().into_iter().filter(is_new)).collect()
+    }
+
+    /// The number of own workers that are lent or promised, and of borrowed workers.
+    pub fn loan_counts(self) -> (u64, u64) {
+        self.node().loans.as_ref().map_or((0, 0), |loans| loans.counts())
+    }
+
+    /// All current loans in both directions.
+    pub fn loan_views(self, now: Time) -> Vec<LoanView> {
+        self.node().loan_views(now)
+    }
+
+    /// Own workers that get no jobs because they are promised to a borrower.
+    pub fn spoken_for(self) -> impl Iterator<Item = &'a ServerId> {
+        self.node().farm.spoken_for()
+    }
+
+    /// The service and method of a job, for tokens that may use only some.
+    pub fn method_of(self, job: &JobRef) -> Option<(&'a ServiceName, &'a ServiceName)> {
+        let queue = &self.node().queue;
+        queue.pair_of(queue.find(job)?).map(|(_, service, method)| (service, method))
+    }
+
+    /// All jobs with attempts that do not count, with the number of these attempts.
+    pub fn all_spared(self) -> impl Iterator<Item = (JobId, u32)> {
+        self.node().queue.all_spared()
+    }
+
+    /// The set of files and the state of a job that has files.
+    pub fn files_of(self, job: &JobId, now: Time) -> Option<(&'a ServiceName, JobView)> {
+        let queue = &self.node().queue;
+        let number = queue.find(&JobRef::Id(job.clone()))?;
+        Some((queue.options_of(number)?.files.as_ref()?, queue.view(number, now, false)?))
+    }
+
+    /// The sets of files that must be kept. A set may appear several times.
+    pub fn file_sets_in_use(self) -> impl Iterator<Item = &'a ServiceName> {
+        self.node().queue.file_sets()
+    }
+}
+
+/// A worker. Each is `None` on a master.
+impl<'a> CoreView<'a> {
+    /// The master of this worker.
+    pub fn master_address(self) -> Option<Address> {
+        self.node().worker.as_ref()?.state().master
+    }
+
+    /// The master for which this worker runs jobs now, and the link to it.
+    pub fn current_master(self) -> Option<(&'a Address, Option<LinkId>)> {
+        self.node().worker.as_ref()?.master()
+    }
+
+    /// Why this worker is not with its owner. `None` if it is, or if it has no owner yet.
+    pub fn away_from_home(self) -> Option<String> {
+        self.node().worker.as_ref()?.away_from_home()
+    }
+
+    /// The owner and the current master of this worker.
+    pub fn assignment_view(self) -> Option<AssignmentView> {
+        self.node().worker.as_ref().map(|worker| worker.assignment_view())
+    }
+}
