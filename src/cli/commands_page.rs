@@ -44,7 +44,7 @@ are not merged: the whole list comes from the source with the highest priority. 
 spaces or commas. An empty variable counts as not set. `--ephemeral=false` turns off a flag that the environment or the file has set. An
 unknown key is an error that names its line.
 
-Times are in seconds or have a unit: `500ms`, `2s`, `1m`, `24h`.
+Times are in seconds or have a unit: `500ms`, `1.5s`, `5min` or `5m`, `24h`, `7d`. Files of options, manifests, settings and URLs have the same units.
 
 ## JSON output
 

@@ -22,7 +22,7 @@ use mutirao_store::group;
 use mutirao_store::group::GroupStore;
 use mutirao_store::jobs::{JobStore, Recovered};
 use mutirao_store::{Owner, SealError, StateDir, StateError, Writer, default_base};
-use mutirao_wire::text::age_text;
+use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, AddressError, Dialect, DialectMemory, Durability, Role, ServerId, TargetError, literal};
 
 /// Threads of a worker for calls, in addition to those for its slots.

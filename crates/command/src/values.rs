@@ -11,12 +11,13 @@ use serde::de::value::SeqAccessDeserializer;
 use serde::de::{self, Deserializer, Unexpected, Visitor};
 
 use mutirao_net::DISCOVERY_PORT;
+use mutirao_wire::time::parse_duration;
 use mutirao_wire::{Address, Dialect, Durability, Host, MAX_NAME_BYTES, Permille, is_valid_name};
 
 /// Longest duration that an option accepts. A longer one is probably a typing error.
 const MAX_SECONDS: f64 = 366.0 * 86_400.0;
 
-/// A duration: `2`, `2.5` (seconds), `500ms`, `2s`, `1m` or `1h`; in TOML also a plain number of seconds.
+/// A duration: `2`, `2.5` (seconds), `500ms`, `2s`, `5min`, `1h` or `7d`; in TOML also a plain number of seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span(pub Duration);
 
@@ -24,22 +25,14 @@ impl FromStr for Span {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Span, String> {
-        let expected = || "expected seconds such as 2 or 0.5, or a number with ms, s, m or h such as 500ms".to_owned();
-        let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-        let (number, unit) = text.split_at(digits);
-        let factor = match unit {
-            "ms" => 0.001,
-            "" | "s" => 1.0,
-            "m" => 60.0,
-            "h" => 3600.0,
-            _ => return Err(expected()),
-        };
-        let number: f64 = number.parse().map_err(|_| expected())?;
-        Span::from_seconds(number * factor)
+        Span::from_seconds(parse_duration(text).ok_or(Span::EXPECTED)?.as_secs_f64())
     }
 }
 
 impl Span {
+    /// The error for a text that is no duration.
+    pub const EXPECTED: &str = "expected seconds such as 2 or 0.5, or a number with ms, s, min, h or d such as 500ms";
+
     /// A parser for durations within these limits, which `expected` describes.
     pub fn within(
         least: Duration,
@@ -464,18 +457,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_seconds_unless_a_unit_says_otherwise() {
-        let micros = |text: &str| text.parse::<Span>().unwrap().0.as_micros();
-        assert_eq!(micros("2"), 2_000_000);
-        assert_eq!(micros("0.5"), 500_000);
-        assert_eq!(micros("500ms"), 500_000);
-        assert_eq!(micros("2s"), 2_000_000);
-        assert_eq!(micros("1.5m"), 90_000_000);
-        assert_eq!(micros("1h"), 3_600_000_000);
-        assert_eq!(micros("0"), 0);
-        for text in ["", "s", "-1", "+1", "1e3", "1 s", "2 days", "1.2.3", "nan", "inf", "9999999h", "1S"] {
-            assert!(text.parse::<Span>().is_err(), "{text}");
-        }
+    fn options_take_durations_of_up_to_a_year_in_whole_microseconds() {
+        let micros = |text: &str| text.parse::<Span>().map(|span| span.0.as_micros());
+        assert_eq!(
+            ["1.5s", "5min", "7d", "0.0000016"].map(micros),
+            [1_500_000, 300_000_000, 604_800_000_000, 2].map(Ok)
+        );
+        assert_eq!(micros("367d").unwrap_err(), "expected a duration from 0 to one year");
+        assert_eq!(micros("2 days").unwrap_err(), Span::EXPECTED);
     }
 
     #[test]

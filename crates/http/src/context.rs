@@ -1,7 +1,6 @@
 //! What the handler of a route gets and returns, and how it reads parameters. Invalid ones give a response with 400.
 
 use std::borrow::Cow;
-use std::time::Duration;
 
 use serde::Deserialize;
 
@@ -157,25 +156,5 @@ impl Target {
     /// Adds the link to the next page, which has another value for one parameter.
     pub(super) fn link_next(&self, response: Response, name: &str, value: &str) -> Response {
         response.with("Link", &format!("<{}>; rel=\"next\"", self.with(name, value)))
-    }
-}
-
-/// Reads a duration such as `500ms`, `5s`, `2m` or `1h`. A number alone means seconds.
-pub(super) fn duration(text: &str) -> Option<Duration> {
-    let units = [("ms", 0.001), ("s", 1.0), ("m", 60.0), ("h", 3600.0), ("", 1.0)];
-    let (number, unit) = units.into_iter().find_map(|(name, unit)| Some((text.strip_suffix(name)?, unit)))?;
-    let is_plain = number.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    Duration::try_from_secs_f64(number.parse::<f64>().ok().filter(|_| is_plain)? * unit).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn durations_have_a_unit_or_are_seconds() {
-        let millis = |text| duration(text).map(|duration| duration.as_millis());
-        assert_eq!(["500ms", "5s", "1.5", "2m", "1h"].map(millis), [500, 5000, 1500, 120_000, 3_600_000].map(Some));
-        assert_eq!(["", "s", "-1", "inf", "1e3", "5x", "99999999999999999999h"].map(millis), [None; 7]);
     }
 }

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 
 use super::Response;
 use super::answers::Form;
-use super::context::{Context, Handled, ask, duration, invalid, respond};
+use super::context::{Context, Handled, ask, invalid, respond};
+use mutirao_wire::time::parse_duration;
 use mutirao_wire::{
     Body, Broadcast, Call, DEFAULT_CALL, ErrorCode, Json, MAX_CALL, MAX_HOPS, MAX_JSON_BYTES, Role, ServiceName,
     ServiceOffer,
@@ -75,7 +76,7 @@ fn read_call(context: &Context<'_>, service: &str, method: &str, params: Json) -
     if params.as_str().len() > MAX_JSON_BYTES {
         return Err(Response::refusal(413, format!("the parameters are longer than {MAX_JSON_BYTES} bytes")));
     }
-    let within_limits = |text: &str| duration(text).filter(|it| it.as_millis() > 0 && *it <= MAX_CALL);
+    let within_limits = |text: &str| parse_duration(text).filter(|it| it.as_millis() > 0 && *it <= MAX_CALL);
     let timeout = context.read("timeout", "a duration from 1ms to 1h", within_limits)?.unwrap_or(DEFAULT_CALL);
     let (service, method) = (name("service", service)?, name("method", method)?);
     Ok(Call { service, method, params, timeout, hops: context.hops()?, ignored: None })

@@ -8,8 +8,9 @@ use std::time::Duration;
 use serde_json::value::RawValue;
 
 use super::answers::Form;
-use super::context::{Action, Context, Handled, ask, duration, invalid};
+use super::context::{Action, Context, Handled, ask, invalid};
 use super::{Need, Response, tokens};
+use mutirao_wire::time::parse_duration;
 use mutirao_wire::{
     Auth, Body, ErrorCode, Json, MAX_QUOTE, Message, Permission, ServerId, Undecoded, decode, http_task, is_text_field,
     quote,
@@ -130,7 +131,7 @@ fn fields(context: &Context<'_>, task: &str) -> Result<BTreeMap<String, Json>, R
         let typed = Json::new(&*value).filter(|_| !is_text_field(task, &key) && (value != "null" || !is_safe(context)));
         fields.insert(key.to_ascii_uppercase(), typed.unwrap_or_else(|| Json::string(&value)));
     }
-    if let Some(wait) = context.read("wait", "a duration such as 5s or 500ms", duration)? {
+    if let Some(wait) = context.read("wait", "a duration such as 5s or 500ms", parse_duration)? {
         fields.insert("WAIT_MS".to_owned(), Json::trusted(wait.as_millis().to_string()));
     }
     Ok(fields)

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use super::Response;
 use super::answers::Form;
-use super::context::{Context, Handled, ask, duration, invalid};
+use super::context::{Context, Handled, ask, invalid};
 use super::response::BYTES;
 use mutirao_wire::shared::{Entry, MAX_TTL, Publish, Read, is_valid_key};
+use mutirao_wire::time::parse_duration;
 use mutirao_wire::{Body, ErrorCode};
 
 /// Long bodies that are collected or stored at the same time, each of at most 1 MiB.
@@ -30,7 +31,7 @@ pub(super) fn put(context: &mut Context<'_>) -> Handled {
     if context.head.field("content-range").is_some() {
         return Err(Response::refusal(400, "a value is replaced as a whole; expected no Content-Range"));
     }
-    let ttl = |text: &str| duration(text).filter(|ttl| (Duration::from_millis(1)..=MAX_TTL).contains(ttl));
+    let ttl = |text: &str| parse_duration(text).filter(|ttl| (Duration::from_millis(1)..=MAX_TTL).contains(ttl));
     write(context, Some(context.body.into()), context.read("ttl", "a duration from 1ms to 8760h", ttl)?)
 }
 

@@ -200,18 +200,6 @@ fn child_command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Formats a duration for people: `2 s`, `1.5 s`, `250 ms`, `10 min`.
-pub fn spoken(time: Duration) -> String {
-    let ms = time.as_millis();
-    match ms {
-        0 if !time.is_zero() => "1 ms".to_owned(),
-        0..1000 => format!("{ms} ms"),
-        _ if ms.is_multiple_of(60_000) => format!("{} min", ms / 60_000),
-        _ if ms.is_multiple_of(1000) => format!("{} s", ms / 1000),
-        _ => format!("{}.{} s", ms / 1000, ms % 1000 / 100),
-    }
-}
-
 /// Applies the size limit for results on the wire.
 fn within_limits(outcome: Outcome) -> Outcome {
     let too_long = |json: &Json| json.as_str().len() > MAX_JSON_BYTES;
@@ -238,16 +226,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn times_are_said_as_people_say_them() {
-        let said = |ms| spoken(Duration::from_millis(ms));
-        assert_eq!(
-            [said(0), said(250), said(2000), said(1550), said(600_000)],
-            ["0 ms", "250 ms", "2 s", "1.5 s", "10 min"]
-        );
-        assert_eq!(spoken(Duration::from_micros(3)), "1 ms");
-    }
 
     #[test]
     fn a_result_that_does_not_fit_a_line_is_a_failure_and_one_that_just_fits_is_not() {

@@ -10,12 +10,13 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use mutirao_machine::{Outcome, Run};
+use mutirao_wire::time::spoken;
 use mutirao_wire::{MAX_OUTPUT_BYTES, Stream, Watch};
 
 use super::cache::{Cache, Ticket};
 use super::output::pieces;
 use super::runs::Runs;
-use super::{Failure, JobFiles, Report, Workspace, spoken, within_limits};
+use super::{Failure, JobFiles, Report, Workspace, within_limits};
 
 /// Maximum number of unacknowledged bytes before a run pauses. This equals the capacity of a link and four times the acknowledgement
 /// interval.

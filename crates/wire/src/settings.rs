@@ -6,6 +6,7 @@
 
 use super::Json;
 use super::schema::Schema;
+use crate::time::{exact_text, parse_duration, scaled, split_unit};
 
 /// The words for `lend`. The number of a word is its index.
 const LEND: [&str; 3] = ["everyone", "group", "nobody"];
@@ -140,20 +141,17 @@ impl SettingName {
     /// Reads a value with a unit, such as `1.5s`, `500 ms`, `70%` or `200 jobs`. `None` if the text has no unit, has
     /// one that does not fit this setting, or has too many decimals.
     pub fn with_unit(self, text: &str) -> Option<Json> {
-        let text = text.trim();
-        let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, unit) = (&text[..digits], text[digits..].trim_start());
-        let factor = match (self.unit(), unit) {
-            ("ms", "ms") | ("jobs", "jobs" | "job") | ("workers", "workers" | "worker") => 1,
-            ("ms", "s") => 1000,
-            ("ms", "m" | "min") => 60_000,
-            ("ms", "h") => 3_600_000,
-            ("ms", "d") => 24 * 3_600_000,
+        let (number, unit) = split_unit(text.trim());
+        let whole = |factor| scaled(number, factor).filter(|(_, is_exact)| *is_exact).map(|(number, _)| number);
+        let number = match (self.unit(), unit) {
+            (_, "") => return None,
+            ("ms", _) => parse_duration(text.trim()).filter(|it| it.subsec_nanos() % 1_000_000 == 0)?.as_millis(),
+            ("jobs", "jobs" | "job") | ("workers", "workers" | "worker") => whole(1)?,
             // In tenths of a percent, as [`SettingName::value`] expects.
-            ("percent", "%" | "percent") => 10,
+            ("percent", "%" | "percent") => whole(10)?,
             _ => return None,
         };
-        scaled(number, factor).map(|number| self.value(number))
+        Some(self.value(u64::try_from(number).ok()?))
     }
 
     /// Formats a value with its unit, for people: `200 jobs`, `70 %`, `1500 ms (1.5 s)`.
@@ -161,7 +159,7 @@ impl SettingName {
         let text = value.as_str();
         match self.unit() {
             "ms" => match text.parse::<u64>() {
-                Ok(ms @ 1000..) => format!("{ms} ms ({})", spoken(ms)),
+                Ok(ms @ 1000..) => format!("{ms} ms ({})", exact_text(ms)),
                 _ => format!("{text} ms"),
             },
             "percent" => format!("{text} %"),
@@ -187,31 +185,6 @@ impl SettingName {
     /// All settings with their allowed values, for an error about an unknown name.
     pub fn known() -> String {
         SettingName::ALL.map(|name| format!("{name} ({})", name.expected())).join(", ")
-    }
-}
-
-/// `number` times `factor`. `None` if the result is not a whole number. Uses no floating-point numbers, so that the
-/// result is exact.
-fn scaled(number: &str, factor: u64) -> Option<u64> {
-    let (whole, part) = number.split_once('.').unwrap_or((number, "0"));
-    let part = part.trim_end_matches('0');
-    let is_number = |text: &str| text.len() <= 12 && text.bytes().all(|byte| byte.is_ascii_digit());
-    if whole.is_empty() || !is_number(whole) || !is_number(part) {
-        return None;
-    }
-    let one = 10_u64.pow(u32::try_from(part.len()).ok()?);
-    let part = if part.is_empty() { 0 } else { part.parse::<u64>().ok()?.checked_mul(factor)? };
-    let whole = whole.parse::<u64>().ok()?.checked_mul(factor)?;
-    if part.is_multiple_of(one) { whole.checked_add(part / one) } else { None }
-}
-
-/// Formats milliseconds in the largest unit that divides them, else in seconds: `30 d`, `90 s`, `1.5 s`.
-fn spoken(ms: u64) -> String {
-    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min")];
-    match units.into_iter().find(|(size, _)| ms.is_multiple_of(*size)) {
-        Some((size, unit)) => format!("{} {unit}", ms / size),
-        None if ms.is_multiple_of(1000) => format!("{} s", ms / 1000),
-        None => format!("{}.{} s", ms / 1000, format!("{:03}", ms % 1000).trim_end_matches('0')),
     }
 }
 
@@ -301,7 +274,6 @@ mod tests {
             (SettingName::Hold, "1500"),
             (SettingName::Hold, "70%"),
             (SettingName::Hold, "1.5ms"),
-            (SettingName::Hold, ".5s"),
             (SettingName::Hold, "-1s"),
             (SettingName::Hold, "99999999999999999999s"),
             (SettingName::CpuThreshold, "62.55%"),

@@ -1,8 +1,7 @@
 //! Text from outside: files as editors, spreadsheets and shells save them (UTF-8 or UTF-16, with or without a byte order
-//! mark), what peers say, and ages for people.
+//! mark), and what peers say.
 
 use std::str::Utf8Error;
-use std::time::Duration;
 
 /// Converts to UTF-8 without a byte order mark. Bytes that are neither UTF-8 nor UTF-16 are returned unchanged.
 ///
@@ -65,16 +64,6 @@ pub fn printable(text: &str) -> String {
         }
         out
     })
-}
-
-/// `1.2 s`, `12 min`, `3 h`, `2 d`.
-pub fn age_text(age: Duration) -> String {
-    match age.as_secs() {
-        0..60 => format!("{:.1} s", age.as_millis() as f64 / 1000.0),
-        seconds @ 60..3600 => format!("{} min", seconds / 60),
-        seconds @ 3600..172_800 => format!("{} h", seconds / 3600),
-        seconds => format!("{} d", seconds / 86_400),
-    }
 }
 
 /// `text` on one line, without characters that control the terminal.

@@ -12,6 +12,7 @@ use crate::cli::output::command_output::CommandOutput;
 use crate::cli::{exit, path};
 use mutirao_auth::{Secret, TokenRequest, TokenRole, inspect};
 use mutirao_command::values::Span;
+use mutirao_wire::time::parse_duration;
 use mutirao_wire::{Auth, AuthAnswer, Body, MAX_LINE_BYTES, Token, literal};
 
 type Outcome = Result<u8, Box<dyn std::error::Error>>;
@@ -62,10 +63,7 @@ enum Revoke {
 }
 
 pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
-    match text.strip_suffix('d').map(str::parse::<u32>) {
-        Some(Ok(days)) => Ok(Duration::from_secs(86_400) * days),
-        _ => text.parse().map(|Span(ttl)| ttl).map_err(|error| format!("{error}, or whole days such as 90d")),
-    }
+    parse_duration(text).ok_or_else(|| Span::EXPECTED.to_owned())
 }
 
 /// Prints a new token, or revokes one.

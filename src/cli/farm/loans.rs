@@ -18,8 +18,8 @@ use mutirao_api::question::{Told, question};
 use mutirao_cluster::without_counts;
 use mutirao_command::credentials;
 use mutirao_command::values::Span;
-use mutirao_wire::text::age_text;
 use mutirao_wire::text::one_line;
+use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, Body, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
 
 /// Options of `node loans`.

@@ -9,8 +9,8 @@ use crate::cli::node_args::NodeArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{self, Columns, name_and_id};
 use mutirao_api::question::farm;
-use mutirao_wire::text::age_text;
 use mutirao_wire::text::one_line;
+use mutirao_wire::time::age_text;
 use mutirao_wire::{ServerId, WorkerState, WorkerView};
 
 /// Options of `node workers`.

@@ -16,7 +16,8 @@ use mutirao_api::Client;
 use mutirao_api::ask::AskError;
 use mutirao_bulk::fields::parse_key;
 use mutirao_wire::shared::{Change, Entry, MAX_TTL, MAX_VALUE_BYTES};
-use mutirao_wire::text::{age_text, printable};
+use mutirao_wire::text::printable;
+use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, Message, encode};
 
 const KEYS: Columns = Columns {

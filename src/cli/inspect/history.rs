@@ -11,8 +11,8 @@ use crate::cli::node_args::NodeArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::question::{Told, question};
-use mutirao_wire::text::age_text;
 use mutirao_wire::text::one_line;
+use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, HISTORY_PAGE, HistoryAnswer, HistoryKind, HistoryQuery, ServerId, ServiceName};
 
 /// Options of `node history`.

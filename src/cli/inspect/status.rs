@@ -14,8 +14,8 @@ use mutirao_api::question::{Told, each_page, question};
 use mutirao_command::credentials;
 use mutirao_command::values::Span;
 use mutirao_wire as wire;
-use mutirao_wire::text::age_text;
 use mutirao_wire::text::printable;
+use mutirao_wire::time::age_text;
 use mutirao_wire::{
     Address, Body, ElectAnswer, GroupRole, HelloAnswer, LoadAnswer, LoadReport, Message, NodeEntry, NodesAnswer,
     NodesQuery, Permille, Status,

@@ -20,7 +20,7 @@ use mutirao_api::question::{Told, all_pages, question};
 use mutirao_api::waiting::pass;
 use mutirao_bulk::fields::parse_name;
 use mutirao_bulk::results::AWAY;
-use mutirao_wire::text::age_text;
+use mutirao_wire::time::age_text;
 use mutirao_wire::{
     BatchView, BatchesAnswer, Body, JobCounts, JobId, JobStatus, NamesQuery, RecordsQuery, ServiceName, literal,
 };

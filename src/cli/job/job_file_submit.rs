@@ -25,9 +25,9 @@ use mutirao_bulk::record::Record;
 use mutirao_bulk::results::{Awaited, ResultsError, Tally, results, row, rows};
 use mutirao_command::interrupts::interrupts;
 use mutirao_store::default_base;
-use mutirao_wire::text::age_text;
 use mutirao_wire::text::printable;
 use mutirao_wire::text::to_utf8;
+use mutirao_wire::time::age_text;
 use mutirao_wire::{ErrorCode, JobId, JobRef};
 
 /// Maximum number of invalid or refused lines that are listed.

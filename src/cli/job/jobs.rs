@@ -19,8 +19,8 @@ use crate::cli::output::table::{bytes_text, fit};
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::question::{each_page, each_page_of_jobs, question};
 use mutirao_bulk::fields::{parse_key, parse_name};
-use mutirao_wire::text::age_text;
 use mutirao_wire::text::{one_line, printable};
+use mutirao_wire::time::age_text;
 use mutirao_wire::{
     Body, DEFAULT_QUEUE, ErrorCode, JobCounts, JobRecord, JobStatus, JobView, JobsAnswer, JobsQuery, RecordsAnswer,
     RecordsQuery, ServiceName, Share, literal, quote,

@@ -311,7 +311,7 @@ mod tests {
             (&["a.b.c"], "SERVICE.METHOD"),
             (&["--priority", "10", "a"], "0..=9"),
             (&["--attempts", "0", "a"], "1..=100"),
-            (&["--delay", "31d", "a"], "expected seconds"),
+            (&["--delay", "31days", "a"], "expected seconds"),
             (&["--delay", "721h", "a"], "0 to 30 days"),
             (&["--timeout", "0", "a"], "1 ms to 24 h"),
             (&["--key", "", "a"], "1 to 128 bytes"),

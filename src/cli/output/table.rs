@@ -9,9 +9,8 @@ use crate::cli::farm::workers;
 use crate::cli::node::view::{View, millis};
 use mutirao_agree::GroupStanding;
 use mutirao_wire::text::one_line;
+use mutirao_wire::time::age_text;
 use mutirao_wire::{GroupRole, NodeEntry, Permille, Status};
-
-use mutirao_wire::text::age_text;
 
 /// Available space and whether to use colours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -427,14 +426,5 @@ mod tests {
     fn bytes_have_the_unit_that_suits_them() {
         let texts = [0, 1023, 1024, 12_800, 1 << 30, u64::MAX].map(bytes_text);
         assert_eq!(texts, ["0 B", "1023 B", "1.0 KiB", "12.5 KiB", "1.0 GiB", "16777216.0 TiB"]);
-    }
-
-    #[test]
-    fn ages_have_the_unit_that_suits_them() {
-        let text = |seconds: f64| age_text(Duration::from_secs_f64(seconds));
-        assert_eq!(text(1.25), "1.2 s");
-        assert_eq!(text(90.0), "1 min");
-        assert_eq!(text(10_800.0), "3 h");
-        assert_eq!(text(400_000.0), "4 d");
     }
 }

@@ -17,7 +17,7 @@ use super::queue::{Demand, Grant, Ticket};
 use super::socket::{Buffer, Input, WINDOW};
 use crate::{Backend, Forwarding, Lease};
 use mutirao_http::framing::Head;
-use mutirao_service::spoken;
+use mutirao_wire::time::spoken;
 
 /// A request that cannot be repeated only takes a connection that was idle for less than this. Servers close idle
 /// connections after 2 s or more, and a request that crosses the close is lost.

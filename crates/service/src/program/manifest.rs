@@ -15,6 +15,7 @@ use toml::{Table, Value};
 use crate::cache::MAX_CACHE_TIME;
 use crate::child_command;
 use mutirao_wire::text::typographic_quote;
+use mutirao_wire::time::{parse_duration, split_unit};
 use mutirao_wire::{MAX_METHODS, ServiceName, ServiceOffer};
 
 /// Default limit for a line of output: the longest RESULT that fits on the wire, with the other fields.
@@ -211,19 +212,10 @@ fn number(value: &Value, least: usize, most: usize) -> Option<usize> {
     usize::try_from(value.as_integer()?).ok().filter(|number| (least..=most).contains(number))
 }
 
-/// Parses a number with a unit, such as `10s`.
-fn with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let (_, factor) = units.iter().find(|(name, _)| *name == unit.trim_start())?;
-    number.parse::<u64>().ok()?.checked_mul(*factor)
-}
-
 fn time(value: &Value, least: Duration, most: Duration) -> Option<Duration> {
-    let units = [("ms", 1), ("s", 1000), ("m", 60_000), ("min", 60_000), ("h", 3_600_000)];
     let time = match value {
         Value::Integer(seconds) => Duration::from_secs(u64::try_from(*seconds).ok()?),
-        value => Duration::from_millis(with_unit(value.as_str()?, &units)?),
+        value => parse_duration(value.as_str()?)?,
     };
     Some(time).filter(|time| (least..=most).contains(time))
 }
@@ -232,7 +224,11 @@ fn size(value: &Value, least: u64, most: u64) -> Option<u64> {
     let units = [("", 1), ("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)];
     let bytes = match value {
         Value::Integer(bytes) => u64::try_from(*bytes).ok()?,
-        value => with_unit(value.as_str()?, &units)?,
+        value => {
+            let (number, unit) = split_unit(value.as_str()?);
+            let (_, factor) = units.iter().find(|(name, _)| *name == unit)?;
+            number.parse::<u64>().ok()?.checked_mul(*factor)?
+        }
     };
     Some(bytes).filter(|bytes| (least..=most).contains(bytes))
 }

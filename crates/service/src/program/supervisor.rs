@@ -23,9 +23,10 @@ use crate::running::{Running, Why};
 use crate::runs::Runs;
 use crate::start_error::{cause, explain_start_error};
 use crate::tree::Stop;
-use crate::{Failure, STOP_GRACE, spoken};
+use crate::{Failure, STOP_GRACE};
 use mutirao_machine::{Outcome, RunId};
 use mutirao_wire::Stream;
+use mutirao_wire::time::spoken;
 
 use super::Shared;
 use super::answers::{AnswerParser, Parsed};

@@ -16,7 +16,8 @@ use mutirao_api::connection::Connection;
 use mutirao_api::question::{AGREEMENT, Told, all_pages, question};
 use mutirao_api::waiting::pass;
 use mutirao_wire::fleet::{FleetAnswer, FleetLines, FleetLogs, FleetQuery, InstanceState, InstanceView, ServiceView};
-use mutirao_wire::text::{age_text, printable};
+use mutirao_wire::text::printable;
+use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, ServiceName, literal};
 
 #[derive(Args, Debug)]

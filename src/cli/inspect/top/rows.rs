@@ -7,7 +7,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ratatui::style::Color;
 
 use mutirao_board::{Jobs, Master, State, THROUGHPUT_STEP, Worker};
-use mutirao_wire::text::age_text;
+use mutirao_wire::time::age_text;
 
 /// The title of each pane, which stands above the names, and the heads of its other columns.
 pub(super) const TITLES: [(&str, &str); 3] = [
