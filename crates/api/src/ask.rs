@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use super::connection::{Connection, ConnectionError};
 use mutirao_wire as wire;
 use mutirao_wire::text::printable;
+use mutirao_wire::time::Backoff;
 use mutirao_wire::{
     Address, AddressError, BEING_COPIED, Body, ErrorAnswer, ErrorCode, JobOptions, JobView, MAX_HOPS, MAX_LINE_BYTES,
     Message, Submit, TargetError,
@@ -246,7 +247,7 @@ pub fn submit(
                     && submit.key.is_some()
                     && (error.is_lost() || tries > 1 && error.is_unreachable()) =>
             {
-                pause(Duration::from_millis(100) * 2_u32.pow(tries));
+                pause(Backoff::new(Duration::from_millis(100), Duration::MAX).pause(tries));
                 tries += 1;
             }
             outcome => return outcome,

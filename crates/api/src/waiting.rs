@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use super::ask::{AskError, Conversation, Reply, accept, ask, may_repeat, unexpected};
 use super::question::Answer;
 use mutirao_wire::text::printable;
+use mutirao_wire::time::Backoff;
 use mutirao_wire::{
     Body, ErrorCode, JobAnswer, JobId, JobOutput, JobRef, JobStatus, JobTask, JobView, MAX_WAIT, Message, RequestId,
     ResultQuery, Watch,
@@ -18,7 +19,7 @@ const AWAY: Duration = Duration::from_secs(60);
 const STOOD: Duration = Duration::from_secs(15);
 
 /// First and longest pause before reconnecting, and before repeating a query that the node answered without waiting.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// If the job has not started after this time, the user is told why.
 const TOLD_AFTER: Duration = Duration::from_secs(2);
@@ -85,13 +86,13 @@ impl Waiting<'_> {
     pub fn run(&mut self, talk: &mut dyn Conversation, first: Body) -> Result<Reply, AskError> {
         let mut question = first;
         let mut lost_since: Option<Instant> = None;
-        let mut pause = PAUSES.0;
+        let mut pauses = PAUSES;
         let mut connected = false;
         loop {
             let began = Instant::now();
             let outcome = self.ask(talk, &question);
             if began.elapsed() >= STOOD {
-                (lost_since, pause) = (None, PAUSES.0);
+                (lost_since, pauses) = (None, PAUSES);
             }
             let away = match &outcome {
                 // If the first connection fails, the address is probably wrong, so do not retry.
@@ -107,8 +108,7 @@ impl Waiting<'_> {
                 if since.elapsed() >= AWAY || self.is_over() {
                     return outcome;
                 }
-                (self.pause)(pause);
-                pause = (pause * 2).min(PAUSES.1);
+                (self.pause)(pauses.fail());
                 self.renew(&mut question);
                 continue;
             }
@@ -124,12 +124,11 @@ impl Waiting<'_> {
                 return Ok(reply);
             }
             question = self.query(JobRef::Id(answer.job.job_id.clone()));
-            if began.elapsed() >= PAUSES.0 {
-                pause = PAUSES.0;
+            if began.elapsed() >= PAUSES.first {
+                pauses = PAUSES;
             } else {
                 // The node did not wait as requested, so pause before the next query.
-                (self.pause)(pause);
-                pause = (pause * 2).min(PAUSES.1);
+                (self.pause)(pauses.fail());
             }
         }
     }

@@ -7,6 +7,8 @@
 //!      └─────────────────┘ after a pause
 //! ```
 
+use mutirao_wire::time::Backoff;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -18,7 +20,7 @@ pub const WINDOW: usize = 1024;
 const SMALL_WINDOW: usize = 16;
 
 /// First and longest pause before sending again.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
 /// Answer of a node to one job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +52,7 @@ pub struct Pipeline {
     pub small_window: usize,
     /// Whether a pause is due before the next job is sent, and the length of the next pause.
     paused: bool,
-    pause: Duration,
+    pauses: Backoff,
     /// Why the last job was not accepted; empty after one was.
     pub last_trouble: String,
     /// Whether the remaining jobs were given up.
@@ -66,7 +68,7 @@ pub struct Pipeline {
 impl Pipeline {
     /// Creates a pipeline of `total` unsent jobs.
     pub fn new(total: usize) -> Pipeline {
-        Pipeline { total, window: WINDOW, small_window: SMALL_WINDOW, pause: PAUSES.0, ..Pipeline::default() }
+        Pipeline { total, window: WINDOW, small_window: SMALL_WINDOW, pauses: PAUSES, ..Pipeline::default() }
     }
 
     /// Begins with few jobs at a time, so that a busy node answers soon.
@@ -113,7 +115,7 @@ impl Pipeline {
                 self.accepted += 1;
                 self.known += usize::from(known && !self.unsure.remove(&job));
                 self.window = (self.window + 1).min(WINDOW);
-                self.pause = PAUSES.0;
+                self.pauses = PAUSES;
                 self.last_trouble.clear();
             }
             Fate::Later(why) => {
@@ -144,9 +146,7 @@ impl Pipeline {
             return None;
         }
         self.paused = false;
-        let pause = self.pause;
-        self.pause = (pause * 2).min(PAUSES.1);
-        Some(pause)
+        Some(self.pauses.fail())
     }
 
     /// Marks all remaining jobs as refused.
@@ -182,14 +182,14 @@ mod tests {
         assert!(jobs.take().is_empty() && jobs.pause().is_none(), "the other answers come first");
         jobs.settle(1, Fate::Accepted { known: false });
         jobs.settle(2, Fate::Later("full".to_owned()));
-        assert_eq!(jobs.pause(), Some(PAUSES.0));
+        assert_eq!(jobs.pause(), Some(PAUSES.first));
         assert_eq!(jobs.take(), [0, 2]);
         jobs.lost("gone".to_owned());
-        assert_eq!(jobs.pause(), Some(PAUSES.0 * 2));
+        assert_eq!(jobs.pause(), Some(PAUSES.first * 2));
         for _ in 0..20 {
             jobs.take();
             jobs.lost("gone".to_owned());
-            assert!(jobs.pause().unwrap() <= PAUSES.1);
+            assert!(jobs.pause().unwrap() <= PAUSES.longest);
         }
     }
 

@@ -16,10 +16,11 @@ use rumqttc::{
 use crate::options::Broker;
 use mutirao_api::waiting::pass;
 use mutirao_net::tls::explain;
+use mutirao_wire::time::Backoff;
 use mutirao_wire::{Host, MAX_LINE_BYTES};
 
 /// The first and the longest pause between two attempts to connect.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+const PAUSE: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 const KEEP_ALIVE_SECONDS: u16 = 20;
 
@@ -68,7 +69,7 @@ pub(super) struct Session {
 pub(super) fn start(broker: Broker, session: Session) -> io::Result<Receiver<News>> {
     let (sender, news) = bounded(64);
     thread::Builder::new().name("mqtt-link".into()).spawn(move || {
-        let (mut pause, mut told) = (PAUSE.0, String::new());
+        let (mut failures, mut told) = (0_u32, String::new());
         loop {
             let began = Instant::now();
             let Some(why) = serve(&broker, &session, &sender, &mut told) else { return };
@@ -79,8 +80,8 @@ pub(super) fn start(broker: Broker, session: Session) -> io::Result<Receiver<New
             if sender.send(News::Down).is_err() {
                 return;
             }
-            pause = if began.elapsed() > 2 * PAUSE.1 { PAUSE.0 } else { (2 * pause).min(PAUSE.1) };
-            pass(pause);
+            failures = if began.elapsed() > 2 * PAUSE.longest { 0 } else { failures.saturating_add(1) };
+            pass(PAUSE.pause(failures));
         }
     })?;
     Ok(news)

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use mutirao_machine::LinkId;
 use mutirao_machine::rng::Rng;
-use mutirao_wire::time::{Time, micros};
+use mutirao_wire::time::{Backoff, Time, micros};
 
 /// Pause before the second attempt. It doubles with each failure, up to the heartbeat interval.
 const BACKOFF_FIRST: Duration = Duration::from_millis(100);
@@ -297,9 +297,9 @@ impl Heartbeat {
     fn back_off(&mut self, now: Time, rng: &mut Rng) {
         let most = self.interval.clamp(BACKOFF_MOST.0, BACKOFF_MOST.1);
         let most = if self.mute > MUTE { most.max(MUTE_PAUSE) } else { most };
-        let doubled = BACKOFF_FIRST.saturating_mul(1 << self.failures.min(16));
+        let pause = Backoff::new(BACKOFF_FIRST, most).pause(self.failures);
         self.failures = self.failures.saturating_add(1);
-        self.channel = Channel::Idle { due: now + rng.shortened(doubled.min(most)) };
+        self.channel = Channel::Idle { due: now + rng.shortened(pause) };
         debug_assert!(micros(self.deadline().since(now)) > 0, "an attempt that failed is never repeated at once");
     }
 }

@@ -6,12 +6,12 @@
 use std::time::{Duration, Instant};
 
 use super::Checks;
+use mutirao_wire::time::Backoff;
 
 /// Failed requests in a row that eject a backend. After an ejection one is enough, until a request succeeds.
 const FAILURES_TO_EJECT: u32 = 3;
 
-const FIRST_EJECTION: Duration = Duration::from_secs(1);
-const LONGEST_EJECTION: Duration = Duration::from_secs(30);
+const EJECTIONS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The longest time between the checks of a backend that is down or has just failed.
 const QUICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -79,7 +79,7 @@ impl Health {
                 cause.clone_into(&mut self.reason);
                 self.failures += 1;
                 if let Some(repeats) = self.failures.checked_sub(FAILURES_TO_EJECT) {
-                    self.returns = Some(now + (FIRST_EJECTION * 2_u32.saturating_pow(repeats)).min(LONGEST_EJECTION));
+                    self.returns = Some(now + EJECTIONS.pause(repeats));
                     self.ejections += 1;
                 }
             }

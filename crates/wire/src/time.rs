@@ -5,12 +5,14 @@
 //! one, and both pass [`Time`] in. The epoch is arbitrary (usually the machine's boot), so a [`Time`] never goes on
 //! the wire. Only durations do.
 
+mod backoff;
 mod words;
 
 use std::fmt;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
+pub use backoff::Backoff;
 pub use words::{age_text, parse_duration, split_unit, spoken};
 pub(crate) use words::{exact_text, scaled};
 

@@ -17,7 +17,7 @@ use super::{Launch, Limits, ProcessNews, ProcessOrder};
 use mutirao_machine::{Identity, LinkId, LogLevel, Machine, Outbox};
 use mutirao_wire::fleet::InstanceState::{Backoff, Ready, Starting, Stopped, Stopping};
 use mutirao_wire::fleet::{FleetOrders, FleetSync, InstanceReport, InstanceState, LogLine, Order};
-use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::time::{self, Seconds, Time};
 use mutirao_wire::{Address, Body, Message, RequestId, literal};
 
 /// The prefix of the `ID` of reports.
@@ -40,8 +40,7 @@ const UNCHECKED: Duration = Duration::from_secs(1);
 
 /// The pause before a restart doubles from the first to the longest. It begins anew after an instance has been ready
 /// for a while.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const PAUSES: time::Backoff = time::Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 const RECOVERED: Duration = Duration::from_secs(10);
 
 /// The time between TERM and KILL, if the lease lasts that long.
@@ -302,7 +301,7 @@ impl Keeper {
     fn fail(&mut self, fence: u64, why: String, now: Time) {
         let Some(it) = self.instances.get_mut(&fence) else { return };
         let before = if it.report.state == Ready && now >= it.since + RECOVERED { 0 } else { it.report.failures };
-        let pause = (FIRST_PAUSE * (1 << before.min(8))).min(LONGEST_PAUSE);
+        let pause = PAUSES.pause(before);
         (it.report.failures, it.report.restarts) = (before.saturating_add(1), it.report.restarts.saturating_add(1));
         let text = format!("{why}; restart in {} s", Seconds(pause));
         (it.due, it.report.reason) = (now + pause, Some(why));

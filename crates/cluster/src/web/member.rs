@@ -17,12 +17,12 @@ use mutirao_net::Listener;
 use mutirao_proxy::checker::exchange;
 use mutirao_service::tree::Tree;
 use mutirao_wire::text::one_line;
+use mutirao_wire::time::Backoff;
 
 /// Failed checks in a row after which a process is replaced.
 const MAX_MISSES: u32 = 3;
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// Also the age from which a healthy process counts as stable.
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// Before a process is replaced. The longest is also the age from which a healthy process counts as stable.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 /// Longer lines of output are split.
 const MAX_LINE_BYTES: u64 = 8192;
 
@@ -35,7 +35,7 @@ pub(super) struct Member<'a> {
     process: Option<Process>,
     /// When to start the next process.
     due: Option<Instant>,
-    pause: Duration,
+    pauses: Backoff,
     /// Whether a failed process is replaced. Not so until one has been healthy.
     proven: bool,
     /// The last failure since [`Member::start`], as a sentence.
@@ -65,8 +65,7 @@ impl Drop for Process {
 
 impl<'a> Member<'a> {
     pub(super) fn new(options: &'a WebOptions, label: Label, port: u16, command: Command) -> Member<'a> {
-        let pause = FIRST_PAUSE;
-        Member { options, label, port, command, process: None, due: None, pause, proven: false, failure: None }
+        Member { options, label, port, command, process: None, due: None, pauses: PAUSES, proven: false, failure: None }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -83,7 +82,7 @@ impl<'a> Member<'a> {
 
     /// Has the next tick start a process, unless one runs.
     pub(super) fn start(&mut self) {
-        (self.due, self.pause, self.failure) = (Some(Instant::now()), FIRST_PAUSE, None);
+        (self.due, self.pauses, self.failure) = (Some(Instant::now()), PAUSES, None);
     }
 
     /// Asks the process to end. It is killed after `--grace`.
@@ -101,11 +100,12 @@ impl<'a> Member<'a> {
         if self.process.take().is_some_and(|process| process.stopping.is_some()) {
             return output.say(text);
         }
-        self.due = self.proven.then_some(now + self.pause);
+        let pause = self.pauses.fail();
+        self.due = self.proven.then_some(now + pause);
         if self.proven {
-            output.say(format!("{text}; starting it again in {}", seconds(self.pause)));
+            output.say(format!("{text}; starting it again in {}", seconds(pause)));
         }
-        (self.pause, self.failure) = ((self.pause * 2).min(LONGEST_PAUSE), Some(text));
+        self.failure = Some(text);
     }
 
     /// The error says why the process is gone or has to go.
@@ -130,7 +130,7 @@ impl<'a> Member<'a> {
                     output.say(format!("{} is healthy at {}", self.label.1, super::url(self.port)));
                 }
                 (process.misses, self.proven) = (Some(0), true);
-                self.pause = if age > LONGEST_PAUSE { FIRST_PAUSE } else { self.pause };
+                self.pauses = if age > PAUSES.longest { PAUSES } else { self.pauses };
             }
             (Ok(Err(_)), Some(misses)) if misses + 1 < MAX_MISSES => process.misses = Some(misses + 1),
             (Ok(Err(why)), Some(_)) => return Err(format!("failed {MAX_MISSES} health checks: {why}")),

@@ -11,23 +11,20 @@ use std::time::Duration;
 use super::Node;
 use mutirao_machine::timeline::earlier;
 use mutirao_machine::{Input, JobNumber, LogLevel, Machine};
-use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::time::{Backoff, Seconds, Time};
 
 /// If an input comes this much later than the announced deadline, the process was suspended or starved. A smaller delay
 /// only means that it was busy. The limit is never longer than a heartbeat interval.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Pause after the first tick that left a machine due. It doubles with each further one in a row.
-const PAUSE_FIRST: Duration = Duration::from_millis(1);
+/// Pause after the first tick that left a machine due. It doubles with each further one in a row, up to about a second.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(1024));
 
 /// Consecutive ticks that leave a machine due before this is logged.
 const LOGGED_AFTER: u32 = 5;
 
 /// The most extra ticks for work that a tick itself has made due, such as a message to the group.
 const FOLLOWING: usize = 8;
-
-/// The most doublings of the pause: about a second.
-const MOST_DOUBLINGS: u32 = 10;
 
 /// What the node knows about its own progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -80,7 +77,7 @@ impl Progress {
             };
             let new = Stuck { ticks: 0, until: now, logged: false };
             let stuck = self.stuck.entry(machine).or_insert(new);
-            stuck.until = now + PAUSE_FIRST * (1 << stuck.ticks.min(MOST_DOUBLINGS));
+            stuck.until = now + PAUSES.pause(stuck.ticks);
             stuck.ticks = stuck.ticks.saturating_add(1);
             let what = format!("after a tick at {now:?} the {machine} is still due, since {due:?}");
             if stuck.ticks >= LOGGED_AFTER && !stuck.logged {

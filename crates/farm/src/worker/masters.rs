@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mutirao_machine::rng::Rng;
 use mutirao_wire::Address;
+use mutirao_wire::time::Backoff;
 
 /// Pause after the first round in which no master could be reached. It doubles with each further round.
 pub(super) const ROUND_FIRST: Duration = Duration::from_millis(500);
@@ -17,7 +18,7 @@ const MAX_FAILOVER: usize = 16;
 /// The pause after `failures` + 1 failures in a row: `first`, doubled each time, up to half a minute. It is shortened
 /// at random by up to a tenth, so that the workers of a farm do not all return at once.
 pub(super) fn backoff(first: Duration, failures: u32, rng: &mut Rng) -> Duration {
-    rng.shortened(first.saturating_mul(1 << failures.min(16)).min(BACKOFF_MOST))
+    rng.shortened(Backoff::new(first, BACKOFF_MOST).pause(failures))
 }
 
 /// What to do next.

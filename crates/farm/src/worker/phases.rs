@@ -19,7 +19,7 @@ use super::{Effect, Notice, Phase, Standing};
 use mutirao_machine::rng::Rng;
 use mutirao_machine::worker_timing::{AGAIN, ANSWER, DIAL, lost_after};
 use mutirao_machine::{LinkId, LogLevel, Machine, Outbox, Outcome, Output, RunId, WorkerConfig};
-use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::time::{Backoff, Seconds, Time};
 use mutirao_wire::{
     Address, Attempt, Body, Datagram, EventKind, JobOutput, Json, MAX_NAME_BYTES, MAX_QUOTE, Message, ServerId,
     ServiceOffer, Stream, quote,
@@ -561,7 +561,7 @@ impl Worker {
         let due = match tie.drops {
             0 if !refused => now,
             drops if owner => {
-                let pause = AGAIN.saturating_mul(1 << drops.saturating_sub(1).min(2)).min(DIAL);
+                let pause = Backoff::new(AGAIN, DIAL).pause(drops.saturating_sub(1));
                 (since + pause).max(now + self.rng.shortened(AGAIN))
             }
             drops => now + backoff(ROUND_FIRST, drops.saturating_sub(1), &mut self.rng),
@@ -687,7 +687,7 @@ impl Tie {
     /// each link that brought no answer, so that a slow master is not flooded with links. It is at most
     /// [`super::session::ANSWER`].
     pub(super) fn patience(&self) -> Duration {
-        self.usual().saturating_mul(1 << self.unanswered.min(8)).min(super::session::ANSWER)
+        Backoff::new(self.usual(), super::session::ANSWER).pause(self.unanswered)
     }
 
     /// The time to wait without that doubling.

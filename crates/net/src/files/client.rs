@@ -18,6 +18,7 @@ use mutirao_http::framing::MAX_HEAD_BYTES;
 use mutirao_wire::Address;
 use mutirao_wire::files::{Listing, is_file_name};
 use mutirao_wire::text::printable;
+use mutirao_wire::time::Backoff;
 
 /// Bytes of a file that a transfer holds in memory.
 pub(super) const BUFFER: usize = 128 * 1024;
@@ -156,7 +157,8 @@ impl Remote {
 
     /// Repeats `request` until it succeeds or is given up. The error names `what` and the master.
     fn persist<T>(&self, what: &str, mut request: impl FnMut() -> Result<T, Fault>) -> io::Result<T> {
-        let (mut since, mut pause) = (Instant::now(), Duration::from_millis(10));
+        let mut since = Instant::now();
+        let mut pauses = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
         self.reached.set(0);
         let error = loop {
             let before = self.reached.get();
@@ -167,10 +169,9 @@ impl Remote {
                 Err(Fault::Cut(_)) if self.is_known.get() && since.elapsed() < AWAY => {}
                 Err(Fault::Cut(error) | Fault::Final(error)) => break error,
             }
-            if self.stop.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected) {
+            if self.stop.recv_timeout(pauses.fail()) == Err(RecvTimeoutError::Disconnected) {
                 break stopped();
             }
-            pause = (pause * 2).min(Duration::from_secs(1));
         };
         Err(io::Error::new(error.kind(), format!("cannot transfer {what} (master {}): {error}", self.address)))
     }

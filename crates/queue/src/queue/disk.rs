@@ -15,13 +15,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use mutirao_machine::{JobNumber, Ticket};
-use mutirao_wire::time::Time;
+use mutirao_wire::time::{Backoff, Time};
 
-/// Pause before the first retry. It doubles up to [`MAX_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-
-/// The longest pause between retries. So a disk that works again is noticed within this time.
-const MAX_PAUSE: Duration = Duration::from_secs(10);
+/// The pauses between retries. A disk that works again is noticed within the longest.
+const PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
 /// Time between two submissions that are tried while the disk is failing.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
@@ -64,7 +61,8 @@ struct Failing {
     reason: Box<str>,
     /// The last ticket that failed. A later success proves that the disk works again.
     through: Ticket,
-    pause: Duration,
+    /// How often postponed writes were tried again.
+    retries: u32,
     /// When postponed writes are tried again.
     retry: Time,
     /// When the next submission may be tried.
@@ -179,12 +177,12 @@ impl Disk {
         };
         // The failure is reported instead of the slowness.
         self.slow = None;
-        let (pause, begins) = self.failing.as_ref().map_or((FIRST_PAUSE, true), |failing| (failing.pause, false));
+        let (retries, begins) = self.failing.as_ref().map_or((0, true), |failing| (failing.retries, false));
         self.failing = Some(Failing {
             reason: reason.into(),
             through: last.ticket.max(self.failing.as_ref().map_or(Ticket(0), |failing| failing.through)),
-            pause,
-            retry: now + pause,
+            retries,
+            retry: now + PAUSES.pause(retries),
             probe: now + PROBE_EVERY,
         });
         (failed, begins)
@@ -196,8 +194,8 @@ impl Disk {
         let most = match &mut self.failing {
             None => FLUSH_BATCH,
             Some(failing) if idle && now >= failing.retry => {
-                failing.pause = (failing.pause * 2).min(MAX_PAUSE);
-                failing.retry = now + failing.pause;
+                failing.retries = failing.retries.saturating_add(1);
+                failing.retry = now + PAUSES.pause(failing.retries);
                 RETRY_BATCH
             }
             Some(_) => return Vec::new(),

@@ -8,7 +8,7 @@ use super::names::Pair;
 use super::past::Cause;
 use super::retention::Shelf;
 use mutirao_machine::{JobEnd, StoredState};
-use mutirao_wire::time::{Seconds, Time, micros};
+use mutirao_wire::time::{Backoff, Seconds, Time, micros};
 use mutirao_wire::{
     JobId, JobOptions, JobStatus, JobView, Json, MAX_QUOTE, ServerId, ServiceName, StoredOptions, quote,
 };
@@ -316,7 +316,7 @@ impl Job {
     /// The pause after attempt `nth` failed. It doubles with each attempt of a round.
     pub(super) fn pause(&self, first: Duration, nth: u32) -> Duration {
         let doublings = self.counted(nth).saturating_sub(1) % self.attempts;
-        first.saturating_mul(1 << doublings.min(20)).min(MAX_PAUSE)
+        Backoff::new(first, MAX_PAUSE).pause(doublings.min(20))
     }
 
     /// Ends the job. `attempt`: how many attempts were begun. `why`: the reason if it is not OK.

@@ -16,7 +16,6 @@
 //! Programs are started with the node, not on first use, so that a broken program is known before it gets work.
 
 mod answers;
-mod backoff;
 mod directory;
 mod lines;
 mod log_limiter;

@@ -26,15 +26,23 @@ use crate::tree::Stop;
 use crate::{Failure, STOP_GRACE};
 use mutirao_machine::{Outcome, RunId};
 use mutirao_wire::Stream;
-use mutirao_wire::time::spoken;
+use mutirao_wire::time::{Backoff, spoken};
 
 use super::Shared;
 use super::answers::{AnswerParser, Parsed};
-use super::backoff::Backoff;
 use super::lines::{self, Line};
 use super::log_limiter::LogLimiter;
 use super::manifest::Manifest;
 use super::process::{Note, Process};
+
+/// The pauses before a crashed program is restarted.
+const RESTARTS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
+
+/// After running for this long, a program starts again with the first pause.
+const SERVED: Duration = Duration::from_secs(60);
+
+/// A crashed program with at least this pause is not offered to others.
+const DOWN_FROM: Duration = Duration::from_secs(1);
 
 /// Time from closing the input of a program until TERM, when it is ended gracefully.
 const ASK_AFTER: Duration = Duration::from_secs(2);
@@ -172,7 +180,7 @@ impl Supervisor {
             open: 0,
             start_at: now,
             health_at: now,
-            backoff: Backoff::new(),
+            backoff: RESTARTS,
             reason: String::new(),
             retires: false,
             end_by: None,
@@ -203,7 +211,7 @@ impl Supervisor {
             }
             if let Some(manifest) = self.change.take() {
                 self.manifest = manifest;
-                self.backoff = Backoff::new();
+                self.backoff = RESTARTS;
                 self.start_at = now;
             }
             if now >= self.start_at {
@@ -267,11 +275,11 @@ impl Supervisor {
 
     /// Schedules the next start after a pause.
     fn pause(&mut self, reason: String, lived: Duration, is_down: bool) {
-        let pause = self.backoff.after(lived);
+        let pause = restart_pause(&mut self.backoff, lived);
         log::warn!("service {}: {reason}; restarting in {}", self.manifest.offer.name, spoken(pause));
         self.start_at = Instant::now() + pause;
         self.reason = reason;
-        if is_down || Backoff::is_down(pause) {
+        if is_down || pause >= DOWN_FROM {
             self.set_up(false);
         }
     }
@@ -619,5 +627,26 @@ impl Supervisor {
             Next::AtOnce => self.start_at = now,
             Next::AfterPause => self.pause(reason, lived, !self.is_up()),
         }
+    }
+}
+
+/// The pause after a crash. `lived`: how long the program was running.
+fn restart_pause(backoff: &mut Backoff, lived: Duration) -> Duration {
+    if lived >= SERVED {
+        *backoff = RESTARTS;
+    }
+    backoff.fail()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_double_to_half_a_minute_and_begin_anew_after_a_minute_of_service() {
+        let mut backoff = RESTARTS;
+        let pauses = [59, 59, 59, 59, 59, 59, 59, 59, 59, 59, 59, 60, 0]
+            .map(|lived| restart_pause(&mut backoff, Duration::from_secs(lived)).as_millis());
+        assert_eq!(pauses, [100, 200, 400, 800, 1600, 3200, 6400, 12_800, 25_600, 30_000, 30_000, 100, 200]);
     }
 }

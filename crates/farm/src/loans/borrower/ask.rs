@@ -21,7 +21,7 @@ use crate::loans::agenda::take_out;
 use crate::loans::context::{span, workers};
 use crate::loans::{Loans, MAX_PROMISED, MAX_ROUND, Neighbour, Notice, Party, Token};
 use mutirao_machine::LogLevel;
-use mutirao_wire::time::Time;
+use mutirao_wire::time::{Backoff, Time};
 use mutirao_wire::{
     Epoch, EventKind, LoanAnswer, LoanForm, LoanId, LoanRequest, LoanState, LoanView, MAX_QUOTE, MAX_WORKERS_NEEDED,
     NativeLoanRequest, OfferedWorker, RequestId, ServerId, ServiceName, quote,
@@ -310,9 +310,9 @@ impl Loans {
             // Some neighbours have not been asked yet, so do not lengthen the pause.
             self.ctx.rng.shortened(PAUSE)
         } else {
-            let doubled = PAUSE.saturating_mul(1 << self.borrower.fruitless.min(8));
+            let pause = Backoff::new(PAUSE, PAUSE_MOST).pause(self.borrower.fruitless);
             self.borrower.fruitless = self.borrower.fruitless.saturating_add(1);
-            self.ctx.rng.shortened(doubled.min(PAUSE_MOST))
+            self.ctx.rng.shortened(pause)
         };
         self.borrower.again = self.borrower.again.max(now + pause);
     }
