@@ -1,6 +1,7 @@
 //! The client: jobs, calls, events and locks of a node, for programs.
 
 use std::fmt::Display;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -12,7 +13,7 @@ use super::credentials::{Credentials, Login};
 use super::event_stream::{EventStream, StreamEvent};
 use super::lock::Lock;
 use super::question::each_page_of_jobs;
-use super::waiting::{Waiting, pass};
+use super::waiting::Waiting;
 use mutirao_net::Certificates;
 use mutirao_wire::{
     Address, Body, Call, CallAnswer, DEFAULT_CALL, Event, JobAnswer, JobId, JobOptions, JobOutput, JobRef, JobStatus,
@@ -95,7 +96,7 @@ impl Client {
             &mut self.node,
             &Submit { wait: None, follow: false, ..job },
             &JobOptions::default(),
-            &mut pass,
+            &mut sleep,
         )?;
         self.job(reply)
     }
@@ -184,7 +185,7 @@ impl Client {
         print: &mut dyn FnMut(&JobOutput),
     ) -> Result<JobView, Error> {
         let tell = |text: &str| log::info!("{text}");
-        let mut waiting = Waiting { until, output, print, told: None, pause: &mut pass, tell };
+        let mut waiting = Waiting { until, output, print, told: None, pause: &mut sleep, tell };
         let reply = waiting.run(&mut self.node, waiting.query(JobRef::Id(job.clone())))?;
         self.job(reply)
     }

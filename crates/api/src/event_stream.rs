@@ -1,11 +1,11 @@
 //! A stream of one node: its events, or the changes of its values. It reconnects after each failure.
 
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::ask::{AskError, line};
 use super::connection::{Connection, ConnectionError};
 use super::credentials::Credentials;
-use super::waiting::pass;
 use mutirao_wire as wire;
 use mutirao_wire::{Address, Body, Event, Message};
 
@@ -64,7 +64,7 @@ impl<T> EventStream<T> {
     pub fn next(&mut self, within: Duration) -> StreamEvent<T> {
         let deadline = Instant::now() + within;
         if !self.stands {
-            pass(self.again.min(deadline).saturating_duration_since(Instant::now()));
+            sleep(self.again.min(deadline).saturating_duration_since(Instant::now()));
             if self.again > deadline {
                 return StreamEvent::Nothing;
             }

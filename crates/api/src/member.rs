@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_auth::{TokenRequest, TokenRole};
@@ -18,8 +19,6 @@ use super::ask::AskError as Error;
 use super::client::Client;
 use super::credentials::{Credentials, Login};
 use super::setup::{Setup, StartError, StatePlace, listen};
-use super::waiting::pass;
-
 use mutirao_net as net;
 
 /// How long a stopping member waits for a peer to fetch its last writes.
@@ -100,7 +99,7 @@ impl Member {
             if begun.elapsed() > config.timeout * 2 {
                 return Err(StartError::NotJoined(obstacle.to_string()));
             }
-            pass(POLL);
+            sleep(POLL);
         }
         Ok(address)
     }
@@ -194,7 +193,7 @@ fn hand_over(own: &mut Client, peers: &[NodeEntry]) {
         } else if begun.elapsed() > HANDOVER {
             return log::warn!("no peer has the same values as this member, so its last writes may be missing there");
         }
-        pass(POLL);
+        sleep(POLL);
     }
 }
 

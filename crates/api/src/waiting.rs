@@ -27,12 +27,6 @@ const TOLD_AFTER: Duration = Duration::from_secs(2);
 /// The `ID` of the query for that reason.
 const REASON: &str = "reason";
 
-/// Pauses. Tests replace this function.
-pub fn pass(time: Duration) {
-    // The received value is the time at which the timer fired.
-    let _ = crossbeam_channel::after(time).recv();
-}
-
 /// Asks the master whether no worker can run an accepted job, and returns a sentence about it. `None` if a worker can,
 /// or if the master does not answer.
 pub fn nobody_offers(talk: &mut dyn Conversation, job: &JobId) -> Option<String> {

@@ -32,7 +32,7 @@ impl Secret {
         let follow = move || {
             let (mut seen, mut is_handled) = (Ok(keys), true);
             loop {
-                thread::park_timeout(RELOAD_INTERVAL);
+                thread::sleep(RELOAD_INTERVAL);
                 let Some(secret) = weak.upgrade().map(Secret) else { return };
                 let found = read_keys(&file).map_err(|error| error.to_string());
                 if found != seen {

@@ -2,13 +2,13 @@
 //! lost.
 
 use std::io::{self, Write};
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::job_file::Jobs;
 use crate::pipeline::{Fate, Pipeline, WINDOW};
 use mutirao_api::ask::{AskError, decode, refusal};
 use mutirao_api::connection::{Connection, ConnectionError};
-use mutirao_api::waiting::pass;
 use mutirao_command::credentials;
 use mutirao_wire::{Address, Body, ErrorCode, JobId, RequestId};
 
@@ -154,7 +154,7 @@ pub fn submit(
         if has_reason && last_accepted.elapsed() >= give_up && !exchange.jobs.is_done() {
             exchange.jobs.give_up();
         }
-        exchange.jobs.pause().into_iter().for_each(pass);
+        exchange.jobs.pause().into_iter().for_each(sleep);
     }
     Ok(())
 }

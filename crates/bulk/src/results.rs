@@ -4,6 +4,7 @@
 //! results only for a limited time.
 
 use std::io;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
@@ -12,7 +13,7 @@ use crate::exchange::Exchange;
 use crate::job_file::Place;
 use crate::pipeline::Fate;
 use mutirao_api::ask::{AskError, line, refusal};
-use mutirao_api::waiting::{pass, status_query};
+use mutirao_api::waiting::status_query;
 use mutirao_command::exit;
 use mutirao_wire::{Body, ErrorCode, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
 
@@ -152,7 +153,7 @@ pub fn results<T>(
             if lost_since.get_or_insert_with(Instant::now).elapsed() >= AWAY || is_over {
                 return Err(ResultsError::Lost(exchange.jobs.last_trouble));
             }
-            pass(pause);
+            sleep(pause);
         }
     }
 }

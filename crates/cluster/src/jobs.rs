@@ -1,12 +1,12 @@
 //! Submits the jobs of a cluster, and counts the results.
 
 use std::collections::BTreeMap;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::each_page_of_jobs;
-use mutirao_api::waiting::pass;
 use mutirao_bulk::exchange::{self, Exchange};
 use mutirao_bulk::fields::new_key;
 use mutirao_bulk::job_file;
@@ -56,7 +56,7 @@ pub(super) fn settled_tally(address: &Address, ended: bool) -> Result<Tally, Ask
         if tally.open == 0 || !ended || Instant::now() >= until {
             return Ok(tally);
         }
-        pass(Duration::from_millis(50));
+        sleep(Duration::from_millis(50));
     }
 }
 

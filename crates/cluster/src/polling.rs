@@ -2,6 +2,7 @@
 
 use std::io;
 use std::thread;
+use std::thread::sleep;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
@@ -11,7 +12,6 @@ use crate::runner::Note;
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{Told, elect, farm, question};
-use mutirao_api::waiting::pass;
 use mutirao_wire::{
     Address, Body, JobsAnswer, LoansAnswer, NodeEntry, NodesAnswer, Role, ServerId, Status, WorkerView,
 };
@@ -68,7 +68,7 @@ pub(super) fn watch(who: NodeIndex, address: Address, tell: Sender<Note>) -> io:
     let poll = move || {
         let mut node = Connection::telling(address, PATIENCE);
         while tell.send(Note::MasterState { who, look: look(&mut node).ok() }).is_ok() {
-            pass(EVERY);
+            sleep(EVERY);
         }
     };
     thread::Builder::new().name("look".to_owned()).spawn(poll).map(drop)

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, bounded, never};
+use crossbeam_channel::{Receiver, bounded};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -20,11 +20,6 @@ const UNENDED: Duration = Duration::from_millis(250);
 const MAX_LINE: usize = 1 << 17;
 const MAX_STEPS: usize = 2000;
 const MAX_CONNECTIONS: usize = 128;
-
-/// Lets time pass.
-pub(crate) fn pause(time: Duration) {
-    let _ = never::<()>().recv_timeout(time);
-}
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -5,6 +5,7 @@
 use std::error::Error;
 use std::io;
 use std::thread;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
@@ -14,7 +15,6 @@ use rumqttc::{
 };
 
 use crate::options::Broker;
-use mutirao_api::waiting::pass;
 use mutirao_net::tls::explain;
 use mutirao_wire::time::Backoff;
 use mutirao_wire::{Host, MAX_LINE_BYTES};
@@ -81,7 +81,7 @@ pub(super) fn start(broker: Broker, session: Session) -> io::Result<Receiver<New
                 return;
             }
             failures = if began.elapsed() > 2 * PAUSE.longest { 0 } else { failures.saturating_add(1) };
-            pass(PAUSE.pause(failures));
+            sleep(PAUSE.pause(failures));
         }
     })?;
     Ok(news)

@@ -118,7 +118,7 @@ fn accept(listener: &TcpListener, server: &Arc<Server>) {
             let oldest = open.values_mut().max_by_key(|sockets| sockets.len()).and_then(|it| it.remove(0).upgrade());
             let _ = oldest.map(|socket| socket.shutdown(Shutdown::Both));
             // Its thread needs a moment to end.
-            thread::park_timeout(Duration::from_millis(2));
+            thread::sleep(Duration::from_millis(2));
         }
     }
 }

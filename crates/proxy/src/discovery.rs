@@ -91,7 +91,7 @@ pub fn follow(shared: Arc<Shared>, mut registry: Connection, proxy: String) -> i
                 listing.refresh(&shared, &mut registry, &service, &proxy);
             }
         }
-        thread::park_timeout(TICK);
+        thread::sleep(TICK);
     };
     thread::Builder::new().name("discovery".to_owned()).spawn(run).map(drop::<thread::JoinHandle<()>>)
 }

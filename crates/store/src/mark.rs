@@ -21,9 +21,9 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, after, bounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use uuid::Uuid;
 
 /// Name of the file.
@@ -183,8 +183,9 @@ impl Line {
     /// Whether another node renews the mark within `watch`.
     fn changes_within(&self, watch: Duration) -> bool {
         let look = || (fs::read(&self.file).ok(), fs::metadata(&self.file).and_then(|data| data.modified()).ok());
-        let (before, end) = (look(), after(watch));
-        while end.recv_timeout(watch / 25) == Err(RecvTimeoutError::Timeout) {
+        let (before, end) = (look(), Instant::now() + watch);
+        while Instant::now() < end {
+            thread::sleep(watch / 25);
             if look() != before {
                 return true;
             }

@@ -14,9 +14,7 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
-use crossbeam_channel::after;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::mark::{self, MARK, Mark};
 use super::place::{self, Owner};
@@ -191,11 +189,11 @@ impl StateDir {
             .truncate(false)
             .open(&lock_path)
             .map_err(io_error("open", &lock_path))?;
-        let end = after(patience);
+        let end = Instant::now() + patience;
         loop {
             match lock.try_lock() {
                 Ok(()) => break,
-                Err(TryLockError::WouldBlock) if end.recv_timeout(PATIENCE / 20).is_err() => {}
+                Err(TryLockError::WouldBlock) if Instant::now() < end => std::thread::sleep(PATIENCE / 20),
                 Err(TryLockError::WouldBlock) => {
                     let dir = path.to_owned();
                     return Err(match mark::other_machine(path) {

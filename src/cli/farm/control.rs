@@ -1,5 +1,6 @@
 //! `node drain`, `resume` and `release`: decide about one worker or master.
 
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -11,7 +12,6 @@ use crate::cli::output::command_output::{CommandOutput, Form};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{Told, question};
-use mutirao_api::waiting::pass;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, Control, ControlAction, ControlAnswer, ServerId};
 
@@ -107,6 +107,6 @@ fn await_safety(to: &ToArgs, drained: ControlAnswer, limit: Option<Duration>) ->
             eprintln!("{state}");
             told = Some((state, Instant::now()));
         }
-        pass((began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(250)));
+        sleep((began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(250)));
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
+use std::thread::sleep;
 use std::time::Duration;
 
 use clap::Args;
@@ -14,7 +15,6 @@ use crate::cli::output::command_output::{CommandOutput, Form, unwritten};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{Told, all_pages, question};
-use mutirao_api::waiting::pass;
 use mutirao_proxy::discovery::instances;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, HelloAnswer, NodeEntry, NodesAnswer, NodesOffering, NodesQuery, ServiceName, Status};
@@ -130,6 +130,6 @@ fn watch(node: &mut Connection, service: Option<&ServiceName>) -> io::Error {
                 }
             }
         }
-        pass(WATCH_INTERVAL);
+        sleep(WATCH_INTERVAL);
     }
 }

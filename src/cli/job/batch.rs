@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::path::PathBuf;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -17,7 +18,6 @@ use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{Columns, grid};
 use mutirao_api::ask::AskError;
 use mutirao_api::question::{Told, all_pages, question};
-use mutirao_api::waiting::pass;
 use mutirao_bulk::fields::parse_name;
 use mutirao_bulk::results::AWAY;
 use mutirao_wire::time::age_text;
@@ -160,7 +160,7 @@ impl Batch {
                 Err(error) if may_return && error.retry() => bar.set_message(error.to_string()),
                 Err(error) => return Err(error.into()),
             }
-            pass((began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(500)));
+            sleep((began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(500)));
         };
         bar.finish_and_clear();
         let code = match &batch.counts {

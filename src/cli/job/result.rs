@@ -1,6 +1,7 @@
 //! `node result`: shows the status or result of a job.
 
 use std::path::PathBuf;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -11,7 +12,7 @@ use super::work::{JobArgs, WaitLimit, runs_command};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, Form};
 use mutirao_api::ask::{AskError, Conversation, Reply, ask};
-use mutirao_api::waiting::{Waiting, pass, status_query};
+use mutirao_api::waiting::{Waiting, status_query};
 use mutirao_wire::{JobAnswer, JobOutput, Watch};
 
 /// Options of `node result`.
@@ -48,7 +49,7 @@ pub(crate) struct ResultArgs {
 /// Prints the result of the job, or its status.
 pub(crate) fn run(args: &ResultArgs) -> u8 {
     let mut printed = OutputWriter::from_now_on();
-    let outcome = ask_for(args, &mut args.to.open(), &mut |output| printed.write(output), &mut pass);
+    let outcome = ask_for(args, &mut args.to.open(), &mut |output| printed.write(output), &mut sleep);
     let faults = printed.faults(outcome.as_ref().ok());
     let saving = Saving { files: &args.save, dir: args.save_dir.as_deref() };
     let rest = |outcome, streamed| conclude(args, outcome, streamed);

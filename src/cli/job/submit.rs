@@ -1,6 +1,7 @@
 //! `node submit`: submits one job, or a file of jobs.
 
 use std::path::PathBuf;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -15,7 +16,7 @@ use crate::cli::node::option_source::{time_after_wait, typed};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, Form};
 use mutirao_api::ask::{self, AskError, Conversation, Reply, follow};
-use mutirao_api::waiting::{Waiting, nobody_offers, pass};
+use mutirao_api::waiting::{Waiting, nobody_offers};
 use mutirao_bulk::fields::{keeping_output, new_key, parse_key};
 use mutirao_command::credentials;
 use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch, literal};
@@ -133,7 +134,7 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
     // Standard output is reserved for the result.
     let mut told = |id: &JobId| eprintln!("job {id}");
     let outcome =
-        send(args, &submit, &options, &mut open, &mut print, Some(&mut told), &mut pass).map(|(mut talk, reply)| {
+        send(args, &submit, &options, &mut open, &mut print, Some(&mut told), &mut sleep).map(|(mut talk, reply)| {
             // With `--wait`, this is reported while waiting.
             if args.time_limit().is_none()
                 && let Body::JobAnswer(answer) = &reply.message.body

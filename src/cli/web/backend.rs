@@ -1,5 +1,6 @@
 //! `node backend`: lists and changes the backends of a running proxy, through its routes under `/proxy/`.
 
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -8,7 +9,6 @@ use serde_json::{Value, json};
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{BROKEN, Columns, UNUSUAL, WELL, grid};
 use mutirao_api::ask::AskError;
-use mutirao_api::waiting::pass;
 use mutirao_command::credentials;
 use mutirao_command::values::Span;
 use mutirao_wire::Address;
@@ -151,7 +151,7 @@ fn drain(args: &BackendArgs, timeout: Option<Span>) -> Outcome<String> {
             eprintln!("waiting: {url} still has {open}");
             told = open;
         }
-        pass(POLL_INTERVAL);
+        sleep(POLL_INTERVAL);
         let status = args.proxy.status().map_err(|error| format!("{error}; {url} may still have requests"))?;
         answer["backend"] = status["node_stats"][&url].clone();
     }

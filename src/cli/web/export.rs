@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -15,7 +16,6 @@ use clap::{Args, ValueEnum};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::print;
 use crate::cli::{exit, path};
-use mutirao_api::waiting::pass;
 use mutirao_command::interrupts::interrupts;
 use mutirao_command::values::Span;
 use mutirao_proxy::discovery::{Instance, instances};
@@ -160,7 +160,7 @@ fn reload(command: &str) -> io::Result<()> {
         match child.try_wait()? {
             Some(status) if status.success() => return Ok(()),
             Some(status) => return Err(io::Error::other(status.to_string())),
-            None => pass(Duration::from_millis(20)),
+            None => sleep(Duration::from_millis(20)),
         }
     }
     child.kill().and_then(|()| child.wait())?;

@@ -3,13 +3,13 @@
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::thread::sleep;
 use std::time::{Duration, SystemTime};
 use std::{env, process, thread};
 
 use serde_json::{Map, Value, json};
 
 use mutirao_api::connection::Connection;
-use mutirao_api::waiting::pass;
 use mutirao_command::exit;
 use mutirao_command::values::Span;
 use mutirao_http::framing::{Head, Reader};
@@ -42,7 +42,7 @@ pub fn demo_server(port: u16, id: Option<String>) -> u8 {
         for stream in listener.socket.incoming() {
             let work = |stream| move || counted(&THREADS, || serve(stream, id, url));
             if stream.and_then(|stream| thread::Builder::new().spawn_scoped(scope, work(stream))).is_err() {
-                pass(Duration::from_millis(50));
+                sleep(Duration::from_millis(50));
             }
         }
     });
@@ -97,7 +97,7 @@ fn page(head: &Head<'_>, id: &str) -> Response {
     }
     if let Some(delay) = head.query.split('&').find_map(|pair| pair.strip_prefix("delay=")) {
         match Span::within(Duration::ZERO, Duration::from_secs(60), "at most 60 s")(delay) {
-            Ok(delay) => pass(delay.0),
+            Ok(delay) => sleep(delay.0),
             Err(why) => return Response::refusal(400, format!("delay: {why}")),
         }
     }

@@ -4,6 +4,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::process::{ChildStdin, Command, Stdio};
 use std::thread;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, bounded};
@@ -12,7 +13,6 @@ use super::WebOptions;
 use super::output::{Label, Output};
 use crate::{merge::LogLine, seconds};
 use mutirao_api::connection::is_timeout;
-use mutirao_api::waiting::pass;
 use mutirao_net::Listener;
 use mutirao_proxy::checker::exchange;
 use mutirao_service::tree::Tree;
@@ -167,7 +167,7 @@ impl<'a> Member<'a> {
         thread::Builder::new().spawn(move || {
             let mut pause = Duration::from_millis(100);
             while report.send(check(port, &path, timeout).inspect(|()| pause = interval)).is_ok() {
-                pass(pause);
+                sleep(pause);
             }
         })?;
         Ok(Process { _tree: tree, input, ended, checks, started: Instant::now(), misses: None, stopping: None })

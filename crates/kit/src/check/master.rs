@@ -1,12 +1,14 @@
 //! The cases for a master before 2026/2. Those that need a full queue come first, and those that need an empty one last.
 
+use std::thread::sleep;
+
 use serde_json::{Value, json};
 
 use super::Role::{Master, Peer};
 use super::caller::Caller;
 use super::dialect::{NAME, address, compare, field, kind, text, usable};
 use super::*;
-use crate::socket::{Udp, pause};
+use crate::socket::Udp;
 
 pub(super) const CASES: &[Case] = &[
     case("S1", SINCE_SEED, Master, heartbeats),
@@ -94,7 +96,7 @@ fn framed(run: &Run, mistake: &'static str, answers: usize, shape: fn(&str) -> S
     run.log.take();
     let mut caller = Caller::client(run)?;
     for (at, piece) in shape(&format!("{}\n", heartbeat(run))).split('\0').enumerate() {
-        pause(MOMENT * at as u32);
+        sleep(MOMENT * at as u32);
         caller.link.send_raw(piece);
     }
     for count in 0..answers {
@@ -171,7 +173,7 @@ fn lost_task(run: &Run) -> Outcome {
     let mut heir = Caller::worker(run, 1)?;
     let same = |other: &Value| kind(other) == "task" && field(other, "user") == field(&task, "user");
     let again = within(run.options.wait, || {
-        pause(MOMENT);
+        sleep(MOMENT);
         Ok(Some(heir.work(same)?).filter(same))
     })?;
     require(again.is_some(), run.unless_guessed(failed("task-lost").with(field(&task, "user"))))

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::thread::sleep;
 
 use serde_json::json;
 
 use super::caller::Caller;
 use super::dialect::{NAME, Style, ack, address, compare, field, kind, routine, text, usable};
 use super::*;
-use crate::socket::{TICK, pause};
+use crate::socket::TICK;
 
 const ANSWERS: &[&str] = &["accepted", "rejected"];
 /// The checker's own workers: two to be lent, and one that a master may keep.
@@ -208,10 +209,10 @@ pub(super) fn releases(run: &Run) -> Outcome {
     let asked = request.map(|(link, request)| link.send(&offer(&request, Some(&worker)))).is_ok();
     // A master need not know what to do with a worker that it has not asked for.
     let blame = |key| if asked && !run.is_lenient() { failed(key) } else { not_reached(key) };
-    pause(MOMENT);
+    sleep(MOMENT);
     register(run, &mut worker).map_err(Finding::blocks)?;
     let order = within(wait, || {
-        pause(MOMENT);
+        sleep(MOMENT);
         Ok(Some(worker.work(|_| false)?).filter(|order| matches!(kind(order), "release" | "redirect")))
     });
     let order = order?.ok_or(blame("no-release"))?;
@@ -241,7 +242,7 @@ fn borrow<'a>(run: &'a Run, crew: &mut [Caller], count: usize) -> Outcome<(Calle
             busy += usize::from(kind(&worker.work(|_| true).map_err(Finding::blocks)?) == "task" && !reason.is_empty());
             worker.work(|_| false)?;
         }
-        pause(MOMENT);
+        sleep(MOMENT);
         let (asker, answer) = response(run, request(run, count, 150)?)?;
         reason = text(&answer, "reason");
         Ok((kind(&answer) == "accepted").then_some((asker, answer)))
@@ -273,7 +274,7 @@ pub(super) fn loan(run: &Run, count: usize, notify: bool) -> Outcome<Vec<String>
     }
     let (mut moved, mut away) = (Vec::new(), Vec::new());
     within(run.options.wait, || {
-        pause(MOMENT);
+        sleep(MOMENT);
         require(asker.hear(&["redirect"], Duration::ZERO).is_err(), failed("redirect-to-master"))?;
         for mut worker in std::mem::take(&mut crew) {
             let order = worker.hear(&["redirect"], TICK).or_else(|_| worker.poll_once())?;

@@ -1,12 +1,13 @@
 //! The cases for a worker before 2026/2. Each leaves the worker at home.
 
+use std::thread::sleep;
+
 use serde_json::json;
 
 use super::Role::Worker;
 use super::dialect::{Style, ack, address, field, kind, text};
 use super::stage::{AWAY, HOME, ONE_MASTER, stage};
 use super::*;
-use crate::socket::pause;
 
 /// This many connections or searches within [`WINDOW`] show that the worker does not pause.
 const STORM: u32 = 15;
@@ -54,7 +55,7 @@ fn unconfirmed(run: &Run, master: usize, task: &str, limit: Duration) -> Outcome
         run.note(failed("missing-key").with("WORKER_UUID"));
     }
     for (at, piece) in task.split('\0').enumerate() {
-        pause(MOMENT * at as u32);
+        sleep(MOMENT * at as u32);
         link.send_raw(&if run.style.get() == Style::Lower { piece.to_lowercase() } else { piece.to_owned() });
     }
     stage(run)?.until(run, master, &["result"], limit)
@@ -210,7 +211,7 @@ fn busy(run: &Run) -> Outcome {
     stage.open(run, AWAY, None)?;
     let (link, result) = unconfirmed(run, HOME, TASK, run.options.wait)?.ok_or(not_reached("no-result"))?;
     link.send(&run.style.get().redirect(run.uuid(), stage.address(run, AWAY)));
-    pause(MOMENT);
+    sleep(MOMENT);
     stage.reply(run, &link, ack(&result));
     require(stage.comes(run, AWAY, run.options.timeout * 2)?, differs("missed-redirect"))?;
     welcome(run)?;

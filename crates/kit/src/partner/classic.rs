@@ -5,12 +5,13 @@ use std::io::{self, BufReader};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::{Generation, PATIENCE, Partner, address, lock, pause, serve};
+use super::{Generation, PATIENCE, Partner, address, lock, serve};
 use mutirao_wire::Address;
 
 const SATURATED_ABOVE: u32 = 10;
@@ -70,7 +71,7 @@ pub(super) fn master(partner: Arc<Partner>, listener: TcpListener) {
         thread::spawn(move || {
             loop {
                 let _ = master.visit(&peer);
-                pause(Duration::from_secs(2));
+                sleep(Duration::from_secs(2));
             }
         });
     }
@@ -226,7 +227,7 @@ pub(super) fn worker(partner: &Partner) {
     loop {
         let at = worker.order.take().unwrap_or(partner.plan.home.clone());
         if worker.stay(&at).is_err() {
-            pause(Duration::from_secs(1));
+            sleep(Duration::from_secs(1));
         }
         worker.link = None;
     }
@@ -254,7 +255,7 @@ impl Worker<'_> {
                 let payload = json!({"worker_id": self.id, "original_master_address": plan.home.to_string()});
                 let link = self.link.insert(connect(self.partner, at)?);
                 self.partner.send(link.get_ref(), typed("register_temporary_worker", payload))?;
-                pause(Duration::from_millis(100));
+                sleep(Duration::from_millis(100));
             }
         }
         while self.order.is_none() {
@@ -263,10 +264,10 @@ impl Worker<'_> {
                 self.owner = got.get("SERVER_UUID").unwrap_or(&self.owner).clone();
                 beat = Instant::now() + Duration::from_secs(10);
             } else if self.ask(at, &alive, &["QUERY", "NO_TASK"])?["TASK"] == "QUERY" {
-                pause(plan.work);
+                sleep(plan.work);
                 self.ask(at, &json!({"STATUS": "OK", "TASK": "QUERY", "WORKER_UUID": self.id}), &["ACK"])?;
             } else if self.order.is_none() {
-                pause(Duration::from_secs(1));
+                sleep(Duration::from_secs(1));
             }
         }
         Ok(())

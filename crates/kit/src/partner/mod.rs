@@ -11,6 +11,7 @@ use std::net::{Shutdown, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, select, unbounded};
@@ -18,7 +19,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::check::Generation;
-use super::socket::{lock, pause};
+use super::socket::lock;
 use mutirao_wire::Address;
 use mutirao_wire::text::printable;
 
@@ -77,7 +78,7 @@ fn serve(listener: TcpListener, each: impl Fn(TcpStream) -> io::Result<()> + Clo
         for stream in listener.incoming() {
             let each = each.clone();
             if stream.and_then(|stream| thread::Builder::new().spawn(move || each(stream))).is_err() {
-                pause(Duration::from_millis(100));
+                sleep(Duration::from_millis(100));
             }
         }
     });
@@ -116,7 +117,7 @@ impl Partner {
 
     /// Sends a message. What happens to the n-th one depends only on the seed.
     fn send(&self, mut to: &TcpStream, mut message: Value) -> io::Result<()> {
-        pause(self.plan.slow);
+        sleep(self.plan.slow);
         let (who, number) = (to.peer_addr()?, self.sent.fetch_add(1, Ordering::Relaxed) + 1);
         let dice = Uuid::new_v5(&Uuid::from_u64_pair(self.plan.seed, number), b"").into_bytes();
         let is = |kind, one_in: u8| self.plan.rude.contains(&kind) && dice[kind as usize].is_multiple_of(one_in);
@@ -143,7 +144,7 @@ impl Partner {
         let _ = to.set_nodelay(true);
         if is(Rudeness::Split, 4) {
             rest = &rest[to.write(&rest[..=usize::from(dice[15]) % (rest.len() - 1)]).unwrap_or(0)..];
-            pause(Duration::from_millis(50));
+            sleep(Duration::from_millis(50));
         }
         let written = to.write_all(rest);
         if number == self.plan.die_after {

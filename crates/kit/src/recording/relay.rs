@@ -36,7 +36,7 @@ pub fn serve(listener: &TcpListener, to: &Address, records: &Sender<Record>) {
             (Connection { number, client: OnceLock::new(), started, records: records.clone() }, to.clone());
         if client.and_then(|client| thread::Builder::new().spawn(move || connection.relay(&client, &to))).is_err() {
             // Out of files or threads, until other connections end.
-            thread::park_timeout(PAUSE);
+            thread::sleep(PAUSE);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::io::{BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, after};
+use crossbeam_channel::Receiver;
 
 use super::differences::{Finding, Ids};
 use super::{Direction, Event, MAX_LINE, Record, clipped, connect, is_pause, kind, parse, parties, shown};
@@ -82,7 +82,7 @@ impl Replay {
             let pause = Duration::from_secs_f64((t - steps[index.saturating_sub(1)].t).clamp(0.0, 60.0));
             let ours = (*dir == Direction::ToServer) == matches!(self.side, Side::Client(_));
             if ours && self.pace {
-                let _ = after(pause).recv();
+                std::thread::sleep(pause);
             }
             let failed =
                 |why: String| format!("stopped at step {} of {}, on connection {conn}: {why}", index + 1, steps.len());

@@ -149,7 +149,7 @@ pub fn adopt_orphans() {
         for _ in signals.forever() {
             reap_orphans();
             // Limit the rate: reading all processes takes a millisecond, and thousands of children may end in a second.
-            let _ = crossbeam_channel::after(std::time::Duration::from_millis(50)).recv();
+            std::thread::sleep(std::time::Duration::from_millis(50));
         }
     };
     let signals = signal_hook::iterator::Signals::new([signal_hook::consts::SIGCHLD]);

@@ -74,17 +74,13 @@ fn mark(command: &mut Command) -> String {
 /// Waits for the end of a killed process. If the system does not release it soon (for example because of a hanging
 /// disk), a thread continues to wait. `known` is called when the exit status is known.
 fn reap(mut child: Child, known: impl FnOnce() + Send + 'static) -> Option<ExitStatus> {
-    // Nobody sends on this channel; it only serves as a timer.
-    let (_kept, nothing) = crossbeam_channel::bounded::<()>(0);
     for _ in 0..500 {
         match child.try_wait() {
             Ok(Some(status)) => {
                 known();
                 return Some(status);
             }
-            Ok(None) => {
-                let _ = nothing.recv_timeout(Duration::from_millis(2));
-            }
+            Ok(None) => std::thread::sleep(Duration::from_millis(2)),
             Err(_) => return None,
         }
     }

@@ -46,14 +46,12 @@ impl Tree {
     pub fn when_ended(&self, tell: impl FnOnce() + Send + 'static) -> io::Result<()> {
         let child = Arc::clone(&self.child);
         small_thread("process-wait", move || {
-            // Nobody sends on this channel; it only serves as a timer.
-            let (_kept, nothing) = crossbeam_channel::bounded::<()>(0);
             let lives = || {
                 let mut child = child.lock().expect("no holder of this lock panics");
                 child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
             };
             while lives() {
-                let _ = nothing.recv_timeout(LOOK);
+                std::thread::sleep(LOOK);
             }
             tell();
         })

@@ -5,6 +5,7 @@
 use std::error::Error;
 use std::sync::OnceLock;
 use std::thread;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, value_parser};
@@ -15,7 +16,7 @@ use super::{exchange, identify, probe, request, say};
 use crate::cli::node_args::NodeArgs;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{all_pages, question};
-use mutirao_api::waiting::{nobody_offers, pass, status_query};
+use mutirao_api::waiting::{nobody_offers, status_query};
 use mutirao_api::{Master, Setup, Worker};
 use mutirao_command::credentials;
 use mutirao_command::values::Span;
@@ -106,7 +107,7 @@ impl Load {
         let sender = &|first: u32| {
             let talk = &mut Connection::new(address.clone(), patience).showing(credentials::current());
             for number in (first..self.tasks).step_by(SENDERS as usize).take_while(|_| failure.get().is_none()) {
-                pass((self.every.0 * number).saturating_sub(started.elapsed()));
+                sleep((self.every.0 * number).saturating_sub(started.elapsed()));
                 let (id, task_kind) = (task_id(seed, number), SUM_RANGE.to_owned());
                 let task =
                     request(master, Payload::Submit { task_id: id.clone(), task_kind, parameters: json!(RANGE) });

@@ -5,6 +5,7 @@ mod show;
 
 use std::error::Error;
 use std::path::PathBuf;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -15,7 +16,6 @@ use crate::cli::{exit, path};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{AGREEMENT, question};
-use mutirao_api::waiting::pass;
 use mutirao_wire::fleet::{Declaration, FleetChange, FleetChanged, InstanceState, MAX_COPIES, ServiceView};
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, ServiceName, literal};
@@ -219,7 +219,7 @@ fn await_result(master: &mut Connection, name: &ServiceName, revision: u64) -> R
             Ok(None) => return Ok(say(format!("{name} is stopped"))),
             Err(error) if error.retry() && answered.elapsed() < AWAY => {
                 master.hang_up();
-                pass(Duration::from_millis(250));
+                sleep(Duration::from_millis(250));
                 placed = Instant::now();
                 continue;
             }
@@ -257,6 +257,6 @@ fn await_result(master: &mut Connection, name: &ServiceName, revision: u64) -> R
             eprintln!("{summary}");
             told = summary;
         }
-        pass(Duration::from_millis(100));
+        sleep(Duration::from_millis(100));
     }
 }

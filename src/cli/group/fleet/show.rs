@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Write};
+use std::thread::sleep;
 use std::time::Duration;
 
 use clap::Args;
@@ -14,7 +15,6 @@ use crate::cli::output::table::{Columns, grid};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{AGREEMENT, Told, all_pages, question};
-use mutirao_api::waiting::pass;
 use mutirao_wire::fleet::{FleetAnswer, FleetLines, FleetLogs, FleetQuery, InstanceState, InstanceView, ServiceView};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
@@ -115,7 +115,7 @@ pub(super) fn logs(args: &LogsArgs) -> Result<u8, AskError> {
                     eprintln!("warning: {error}; trying again");
                 }
                 master.hang_up();
-                pass(Duration::from_millis(500));
+                sleep(Duration::from_millis(500));
                 continue;
             }
             Err(error) => return Err(error),
@@ -140,7 +140,7 @@ pub(super) fn logs(args: &LogsArgs) -> Result<u8, AskError> {
             return Ok(exit::OK);
         }
         if !answer.more {
-            pass(Duration::from_millis(200));
+            sleep(Duration::from_millis(200));
         }
     }
 }

@@ -8,6 +8,7 @@ mod tests;
 mod view;
 
 use std::error::Error;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
@@ -21,7 +22,6 @@ use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
-use mutirao_api::waiting::pass;
 use mutirao_command::credentials;
 use mutirao_command::interrupts::interrupts;
 use view::{Action, View};
@@ -62,7 +62,7 @@ fn repeat<T: Send + 'static>(pause: Duration, mut next: impl FnMut() -> T + Send
     let (sender, receiver) = bounded(0);
     thread::spawn(move || {
         while sender.send(next()).is_ok() {
-            pass(pause);
+            sleep(pause);
         }
     });
     receiver

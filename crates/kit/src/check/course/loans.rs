@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::slice::from_ref;
 use std::sync::{Arc, Mutex};
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -13,7 +14,7 @@ use super::catalogue::{IDENTITY, envelope, located, now_ms, number, own_master, 
 use super::master::{dial, drain, enrol, register, submit};
 use super::talk::{Call, PLACE, Talk, answer_plainly, arrival, is_refusal, payload, reason, same};
 use crate::check::{Outcome, Run, differs, failed, not_applicable, not_reached, require, within};
-use crate::socket::{Server, lock, pause};
+use crate::socket::{Server, lock};
 use mutirao_wire::Address;
 
 /// A little more than a lender refuses an asker after its last request.
@@ -118,7 +119,7 @@ fn ask_for_help(run: &Run, me: &Value, load: u64) -> Outcome<Value> {
 
 /// Keeps the queue empty and the workers alive.
 fn idle(workers: &[Talk], time: Duration) -> Outcome {
-    within(time, || drain(workers).map(|_| pause(MOMENT)).map(|()| None::<()>)).map(drop)
+    within(time, || drain(workers).map(|_| sleep(MOMENT)).map(|()| None::<()>)).map(drop)
 }
 
 /// An offer of the checked master, to which the checker has added two idle workers.
@@ -238,7 +239,7 @@ impl<'a> Lending<'a> {
 
     pub(super) fn lost_answer(&mut self) -> Outcome {
         self.run.connect()?.send(&self.confirmation());
-        pause(MOMENT);
+        sleep(MOMENT);
         self.is("committed").or_else(|_| self.confirm(&self.confirmation()))?;
         self.travel(1, || self.is("committed"))
     }
@@ -346,7 +347,7 @@ pub(super) fn borrow(run: &Run, twist: Twist) -> Outcome {
     } else {
         link.send(&answer(&confirmation, "loan_committed", json!({"loan": loan, "loan_state": "committed"})));
     }
-    pause(MOMENT);
+    sleep(MOMENT);
     let mut guest = dial(run, &worker)?;
     guest.place = loan.clone();
     let outcome = arrive(&guest).and_then(|welcome| stay(&guest, &welcome, before));

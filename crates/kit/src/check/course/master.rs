@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::thread::sleep;
 
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -10,7 +11,6 @@ use super::catalogue::{envelope, located, number, own_master, pick, text, worker
 use super::talk::{PLACE, Talk, is_refusal, payload, reason, same};
 use super::{MOMENT, version};
 use crate::check::{Outcome, Run, differs, failed, not_reached, require, within};
-use crate::socket::pause;
 use mutirao_wire::Address;
 
 /// The checked master, and the last known epochs of the checker's two workers there.
@@ -102,7 +102,7 @@ pub(super) fn drain(workers: &[Talk]) -> Outcome<BTreeSet<String>> {
 }
 
 fn poll(worker: &Talk) -> Outcome<Option<Value>> {
-    take(worker).inspect(|task| pause(MOMENT * u32::from(task.is_none())))
+    take(worker).inspect(|task| sleep(MOMENT * u32::from(task.is_none())))
 }
 
 /// A worker that holds the master's only task.
@@ -117,7 +117,7 @@ fn busy(run: &Run) -> Outcome<(Talk<'_>, Value)> {
 pub(super) fn identities(run: &Run) -> Outcome {
     let second = enrol(run, 1)?;
     enrol(run, 0)?.link.close();
-    pause(MOMENT);
+    sleep(MOMENT);
     let first = enrol(run, 0).map_err(|cause| failed("ct-no-comeback").with(cause.detail))?;
     let mut again = first.message("register_worker", pick(&first.place, PLACE, json!({"home_master": first.other})));
     same(&first.exchange(&again)?, &first.exchange(&again)?, "type payload")?;
@@ -135,7 +135,7 @@ pub(super) fn many_tasks(run: &Run) -> Outcome {
     let (workers, mut left) = ([enrol(run, 0)?, enrol(run, 1)?], submit(run, 200)?);
     let done = within(run.options.timeout, || {
         left = &left - &drain(&workers)?;
-        pause(MOMENT);
+        sleep(MOMENT);
         Ok(left.is_empty().then_some(()))
     });
     done?.ok_or(not_reached("ct-not-alone"))

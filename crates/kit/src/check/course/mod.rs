@@ -6,6 +6,7 @@ mod master;
 mod talk;
 mod worker;
 
+use std::thread::sleep;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -17,7 +18,6 @@ use self::talk::{Talk, is_refusal, payload, reason};
 use self::worker::visited;
 use super::Role::{Master, Peer, Worker};
 use super::{Case, Generation, Outcome, case, differs, failed, not_applicable, require};
-use crate::socket::pause;
 
 const ONLY: &[Generation] = &[Generation::G2026_2];
 /// Between two polls, and how long to listen for what need not come.
@@ -87,7 +87,7 @@ fn framing(talk: &Talk) -> Outcome {
     let line = format!("{split}\n");
     // The first key is ASCII.
     talk.link.send_raw(&line[..5]);
-    pause(MOMENT);
+    sleep(MOMENT);
     talk.link.send_raw(&line[5..]);
     answered(&split).map_err(|_| failed("ct-split"))?;
     talk.link.send_raw(&format!("{first}\n{second}\n"));
