@@ -15,8 +15,7 @@ use socket2::{SockRef, TcpKeepalive};
 
 use super::ask::{is_denial, refusal};
 use super::credentials::{Credentials, Login};
-use mutirao_net::tls::TlsStream;
-pub use mutirao_net::tls::handshake;
+use mutirao_net::blocking::{SHORTEST, Stream, is_timeout};
 use mutirao_wire as wire;
 use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Host, Message};
 
@@ -101,9 +100,7 @@ pub struct Connection {
 
 /// An open connection with the received bytes that are not processed yet.
 struct Link {
-    stream: TcpStream,
-    /// TLS over a clone of `stream`.
-    tls: Option<Box<TlsStream<TcpStream>>>,
+    stream: Stream,
     buffer: Vec<u8>,
     /// Start of the next line in the buffer.
     start: usize,
@@ -141,7 +138,7 @@ impl Connection {
 
     /// The patience as a timeout for the operating system, which rejects zero.
     fn wait(&self) -> Duration {
-        self.patience.max(Duration::from_millis(1))
+        self.patience.max(SHORTEST)
     }
 
     /// Sends `line` (without newline) and reads one answer line.
@@ -191,7 +188,7 @@ impl Connection {
 
     /// Sends complete lines, each with its newline, and connects first if necessary. A failure closes the connection.
     pub fn send_bytes(&mut self, bytes: &[u8]) -> Result<(), ConnectionError> {
-        if self.link.as_mut().is_none_or(Link::is_closed) {
+        if self.link.as_mut().is_none_or(|link| link.stream.is_closed()) {
             self.open().inspect_err(|_| self.hang_up())?;
         }
         self.write(bytes)
@@ -200,10 +197,12 @@ impl Connection {
     fn write(&mut self, bytes: &[u8]) -> Result<(), ConnectionError> {
         let (address, wait) = (self.address.clone(), self.wait());
         let Some(link) = &mut self.link else { return Err(ConnectionError::Closed(address)) };
-        let written = link.stream.set_write_timeout(Some(wait)).and_then(|()| match &mut link.tls {
-            Some(tls) => tls.write_all(bytes).and_then(|()| tls.flush()),
-            None => link.stream.write_all(bytes),
-        });
+        let stream = &mut link.stream;
+        let written = stream
+            .socket
+            .set_write_timeout(Some(wait))
+            .and_then(|()| stream.write_all(bytes))
+            .and_then(|()| stream.flush());
         written.inspect_err(|_| self.hang_up()).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => ConnectionError::NoAnswer(address, wait),
             io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => ConnectionError::Closed(address),
@@ -297,13 +296,13 @@ impl Connection {
             // If this fails, the node only notices the closed connection later.
             let _: io::Result<()> = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
         }
-        let tls = self.credentials.certificates.as_ref().map(|own| handshake(own, &stream, &address.host, wait));
-        let tls = tls.transpose().map_err(|error| match error.kind() {
+        let stream = Stream::new(stream, None).secure(self.credentials.certificates.as_ref(), &address.host, wait);
+        let stream = stream.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => ConnectionError::Tls(address.clone(), error),
             _ if is_timeout(&error) => ConnectionError::NoAnswer(address.clone(), wait),
             _ => ConnectionError::Connect(address.clone(), error),
         })?;
-        self.link = Some(Link { stream, tls, buffer: Vec::new(), start: 0, answers: 0 });
+        self.link = Some(Link { stream, buffer: Vec::new(), start: 0, answers: 0 });
         Ok(())
     }
 
@@ -346,37 +345,16 @@ impl Link {
     }
 
     fn read(&mut self, pause: Option<Duration>) -> io::Result<usize> {
-        let pause = pause.map(|pause| pause.max(Duration::from_millis(1)));
-        self.stream.set_read_timeout(pause)?;
+        self.stream.socket.set_read_timeout(pause.map(|pause| pause.max(SHORTEST)))?;
         let mut chunk = [0; 16 * 1024];
-        let count = match &mut self.tls {
-            Some(tls) => tls.read(&mut chunk)?,
-            None => self.stream.read(&mut chunk)?,
-        };
+        let count = self.stream.read(&mut chunk)?;
         self.buffer.extend_from_slice(&chunk[..count]);
         Ok(count)
-    }
-
-    /// Whether the operating system already knows that the peer has closed the connection.
-    fn is_closed(&mut self) -> bool {
-        let peeked = self
-            .stream
-            .set_nonblocking(true)
-            .and_then(|()| match &mut self.tls {
-                Some(tls) => tls.is_at_end(),
-                None => self.stream.peek(&mut [0]).map(|count| count == 0),
-            })
-            .unwrap_or_else(|error| error.kind() != io::ErrorKind::WouldBlock);
-        self.stream.set_nonblocking(false).is_err() || peeked
     }
 }
 
 fn tell_waiting(address: &Address, what: &str, left: Duration) {
     eprintln!("waiting: {address} {what} yet; giving up in {} s", left.as_secs_f64().round() as u64);
-}
-
-pub fn is_timeout(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
 fn text(line: Vec<u8>, address: &Address) -> Result<String, ConnectionError> {

@@ -1,10 +1,10 @@
 //! Starts, checks and stops the processes of instances, as the core orders.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::io::{self, Read};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::bounded;
 use mutirao_agree::fleet::{Launch, Limits, ProcessNews, ProcessOrder};
@@ -14,8 +14,9 @@ use mutirao_wire::time::Time;
 use super::background::Continuation;
 use super::mailbox::Note;
 use super::reactor::Reactor;
+use crate::blocking::{Stream, http, is_timeout};
 
-/// The time for each step of a health check.
+/// The time for the connection of a health check, and again for its answer.
 const CHECK_WITHIN: Duration = Duration::from_secs(2);
 
 /// A process under a guard. The guard ends it if this process ends.
@@ -84,18 +85,16 @@ impl Reactor {
 
 /// Requests a path. A status from 200 to 399 is a success.
 fn check(address: SocketAddr, path: &str) -> io::Result<()> {
-    let mut stream = TcpStream::connect_timeout(&address, CHECK_WITHIN)?;
-    stream.set_read_timeout(Some(CHECK_WITHIN)).and(stream.set_write_timeout(Some(CHECK_WITHIN)))?;
-    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").as_bytes())?;
-    let (mut answer, mut line) = (BufReader::new((&stream).take(64 << 10)), Vec::new());
-    answer.read_until(b'\n', &mut line).map_err(|error| match error.kind() {
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => io::Error::other("no answer in time"),
-        _ => error,
-    })?;
+    let mut answer = http::get(Stream::connect(address, CHECK_WITHIN)?, path, address, "")?;
+    let status = match http::read_status(&mut answer) {
+        Err(error) if is_timeout(&error) => return Err(io::Error::other("no answer in time")),
+        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),
+        status => status.ok().and_then(Result::ok),
+    };
     // Servers log an error if the client hangs up before the response is written.
-    let _ = stream.set_read_timeout(Some(CHECK_WITHIN / 20)).and(io::copy(&mut answer, &mut io::sink()));
-    let line = String::from_utf8_lossy(&line);
-    match line.strip_prefix("HTTP/").and_then(|rest| rest.split_whitespace().nth(1)?.parse::<u16>().ok()) {
+    answer.get_mut().until = Some(Instant::now() + CHECK_WITHIN / 20);
+    let _ = io::copy(&mut answer.take(64 << 10), &mut io::sink());
+    match status {
         Some(200..400) => Ok(()),
         Some(status) => Err(io::Error::other(format!("status {status}"))),
         None => Err(io::Error::other("the answer is not HTTP")),

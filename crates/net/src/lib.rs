@@ -30,6 +30,7 @@
 //!   stopping     the shutdown
 //!   busy_poll    polls briefly before sleeping, under load
 //!   spin_guard   slows down a loop that spins because of a bug
+//!   blocking     connections and the HTTP client of other threads and of programs
 //!   limits       all limits, with their reasons
 //!   os           differences between operating systems
 //! ```
@@ -49,6 +50,7 @@ use mutirao_store::Writer;
 use mutirao_wire::{DialectMemory, Event, LoadAnswer, NodeEntry};
 
 mod background;
+pub mod blocking;
 mod busy_poll;
 pub mod class;
 mod clock;

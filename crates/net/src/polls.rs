@@ -1,11 +1,11 @@
 //! Looks up and polls the HTTP servers that register here. Both happen off the event loop.
 
-use std::io::{self, Read, Write};
+use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
 use std::time::{Duration, Instant};
 
+use crate::blocking::{Stream, http};
 use mutirao_core::CoreInput;
-use mutirao_http::framing::{MAX_FIELDS, MAX_HEAD_BYTES};
 use mutirao_http::{Polled, Registration, Response};
 use mutirao_machine::LinkId;
 use mutirao_wire::gossip::WebServer;
@@ -100,26 +100,17 @@ fn choose(address: &Address, from: Option<IpAddr>, mut found: Vec<SocketAddr>) -
     })
 }
 
-/// Asks a server for its load. Any status below 500 shows that it works. HTTP/1.0 makes it close after the body.
+/// Asks a server for its load. Any status below 500 shows that it works.
 fn poll(host: &Address, socket: SocketAddr) -> io::Result<Polled> {
     let begun = Instant::now();
-    let mut stream = TcpStream::connect_timeout(&socket, POLL_WITHIN)?;
+    let stream = TcpStream::connect_timeout(&socket, POLL_WITHIN)?;
     let rtt = begun.elapsed();
-    stream.write_all(format!("GET /load HTTP/1.0\r\nHost: {host}\r\nAccept: application/json\r\n\r\n").as_bytes())?;
-    let (mut bytes, mut filled) = ([0; MAX_HEAD_BYTES], 0);
-    while filled < bytes.len() {
-        stream.set_read_timeout(Some(POLL_WITHIN.checked_sub(begun.elapsed()).ok_or(io::ErrorKind::TimedOut)?))?;
-        match stream.read(&mut bytes[filled..])? {
-            0 => break,
-            count => filled += count,
-        }
+    let stream = Stream::new(stream, Some(begun + POLL_WITHIN));
+    let (status, body) = http::read_short(http::get(stream, "/load", host, "Accept: application/json\r\n")?)?;
+    if status >= 500 {
+        return Err(io::Error::other(format!("status {status}")));
     }
-    let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
-    let mut response = httparse::Response::new(&mut fields);
-    let (Ok(httparse::Status::Complete(head)), Some(..500)) = (response.parse(&bytes[..filled]), response.code) else {
-        return Err(io::Error::other("it answered with an error, or not with HTTP"));
-    };
-    let body: serde_json::Value = serde_json::from_slice(&bytes[head..filled]).unwrap_or_default();
+    let body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
     Ok(Polled { cpu: body["cpuLoad"].as_f64().map(|percent| Permille::new((percent * 10.0).round() as u64)), rtt })
 }
 

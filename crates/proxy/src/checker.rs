@@ -1,9 +1,9 @@
 //! Active health checks. Each backend has a thread for them, so a frozen server or name server delays no other backend.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Weak;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crossbeam_channel::Receiver;
 use serde_json::Value;
@@ -11,8 +11,8 @@ use serde_json::Value;
 use super::config::DEFAULT_HEALTH_PATH;
 use super::health::Input;
 use super::{Backend, Checks};
-use mutirao_api::connection::{handshake, is_timeout, resolve};
-use mutirao_http::framing::{BodyDecoder, Length, MAX_FIELDS, MAX_HEAD_BYTES};
+use mutirao_api::connection::resolve;
+use mutirao_net::blocking::{Stream, http, is_timeout};
 use mutirao_wire::Address;
 
 /// Checks a backend until it is removed. `changes` tells when a check may be due earlier.
@@ -43,15 +43,10 @@ fn check(backend: &Backend, address: &Address, checks: &Checks) -> io::Result<()
     let found = resolve(address, checks.timeout).or_else(|error| backend.address().map(|it| vec![it]).ok_or(error));
     let found = found.map_err(io::Error::other)?;
     let (Some(socket), Some(path)) = (locate(backend, found, checks)?, &checks.path) else { return Ok(()) };
-    let request = format!(
-        "GET {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: mutirao-health-check\r\nConnection: close\r\n\r\n"
-    );
-    let deadline = Instant::now() + checks.timeout;
-    let (status, body) = match &backend.tls {
-        Some(tls) => exchange(handshake(tls, &socket, &address.host, checks.timeout)?, &socket, &request, deadline),
-        None => exchange(&socket, &socket, &request, deadline),
-    }?;
-    if status >= 500 || (status >= 400 && path != DEFAULT_HEALTH_PATH) {
+    let stream = Stream::new(socket, Some(Instant::now() + checks.timeout));
+    let stream = stream.secure(backend.tls.as_ref(), &address.host, checks.timeout)?;
+    let (status, body) = http::read_short(http::get(stream, path, address, "User-Agent: mutirao-health-check\r\n")?)?;
+    if !is_healthy(status, path) {
         return Err(io::Error::other(format!("GET {path} was answered with status {status}")));
     }
     backend.describe(&serde_json::from_slice(&body).unwrap_or(Value::Null));
@@ -77,43 +72,16 @@ fn locate(backend: &Backend, mut found: Vec<SocketAddr>, checks: &Checks) -> io:
     Ok(None)
 }
 
-/// Returns the status, and as much of the body as is short and in time. `stream` runs over `socket`.
-pub fn exchange(
-    mut stream: impl Read + Write,
-    socket: &TcpStream,
-    request: &str,
-    deadline: Instant,
-) -> io::Result<(u16, Vec<u8>)> {
-    stream.write_all(request.as_bytes()).and_then(|()| stream.flush())?;
-    let (mut bytes, mut piece, mut reply) = (Vec::new(), [0; 2048], None);
-    while bytes.len() < 2 * MAX_HEAD_BYTES && Instant::now() < deadline {
-        socket.set_read_timeout(Some((deadline - Instant::now()).max(Duration::from_millis(1))))?;
-        match stream.read(&mut piece) {
-            Ok(0) => break,
-            Ok(count) => bytes.extend_from_slice(&piece[..count]),
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return reply.ok_or(error),
-        }
-        let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
-        let mut head = httparse::Response::new(&mut fields);
-        let Ok(parsed) = head.parse(&bytes) else { break };
-        let (httparse::Status::Complete(start), Some(status)) = (parsed, head.code) else { continue };
-        let field =
-            |name| str::from_utf8(head.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name))?.value).ok();
-        let fixed = Length::Fixed(field("content-length").and_then(|it| it.parse().ok()).unwrap_or(u64::MAX));
-        let mut decoder = BodyDecoder::new(field("transfer-encoding").map_or(fixed, |_| Length::Chunked));
-        let mut rest = &bytes[start..];
-        reply = Some((status, std::iter::from_fn(|| decoder.next(&mut rest).ok()?).flatten().copied().collect()));
-        if decoder.is_done() {
-            break;
-        }
-    }
-    reply.ok_or_else(|| io::Error::other("it did not answer the health check with an HTTP response"))
+/// Whether a server that answers a check of `path` with this status is healthy. It need not have the default path,
+/// but must have any other that was chosen.
+pub fn is_healthy(status: u16, path: &str) -> bool {
+    status < 400 || (status < 500 && path == DEFAULT_HEALTH_PATH)
 }
 
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
+    use std::time::Duration;
 
     use socket2::{Domain, Socket, Type};
 

@@ -1,13 +1,14 @@
-//! HTTP requests on a [`Connection`], with its token and certificates. It reads what nodes send: bodies with a length.
+//! HTTP requests on a [`Connection`], with its token and certificates.
 
-use std::io::ErrorKind;
+use std::io::{self, BufReader, ErrorKind};
 use std::time::Instant;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{Connection, ConnectionError, Link, is_timeout};
+use super::{Connection, ConnectionError, is_timeout};
 use crate::ask::{AskError, unexpected};
+use mutirao_net::blocking::http::{self, Head};
 use mutirao_wire::{Address, ErrorAnswer, ErrorCode, MAX_HOPS};
 
 /// Enough for the state of a cluster with 100,000 workers.
@@ -27,7 +28,7 @@ impl Connection {
     fn request<T: DeserializeOwned>(&mut self, method: &str, target: &str, body: &str) -> Result<T, AskError> {
         let what = format!("{method} {target}");
         for _ in 0..=MAX_HOPS {
-            match self.request_once(&what, body).inspect_err(|_| self.hang_up())? {
+            match self.request_once(method, target, body).inspect_err(|_| self.hang_up())? {
                 (307, Some(address), _) => (self.address, self.link) = (address, None),
                 (status, _, body) => {
                     let strange = || unexpected(&self.address, &format!("{status} {}", String::from_utf8_lossy(&body)));
@@ -46,8 +47,13 @@ impl Connection {
     }
 
     /// Returns the status, the node in `Location`, and the body.
-    fn request_once(&mut self, what: &str, body: &str) -> Result<(u16, Option<Address>, Vec<u8>), AskError> {
-        if self.link.as_mut().is_none_or(Link::is_closed) {
+    fn request_once(
+        &mut self,
+        method: &str,
+        target: &str,
+        body: &str,
+    ) -> Result<(u16, Option<Address>, Vec<u8>), AskError> {
+        if self.link.as_mut().is_none_or(|link| link.stream.is_closed()) {
             self.dial()?;
         }
         let (address, wait, began) = (self.address.clone(), self.wait(), Instant::now());
@@ -55,38 +61,23 @@ impl Connection {
             self.credentials.login.as_ref().map(|it| format!("Authorization: Bearer {}\r\n", it.token().expose()));
         let length = (!body.is_empty()).then(|| format!("Content-Length: {}\r\n", body.len()));
         let fields: String = token.into_iter().chain(length).collect();
-        self.write(format!("{what} HTTP/1.1\r\nHost: {address}\r\n{fields}\r\n{body}").as_bytes())?;
-        let link = self.link.as_mut().expect("the request was written to it");
-        let error = loop {
-            let mut fields = [httparse::EMPTY_HEADER; 64];
-            let mut head = httparse::Response::new(&mut fields);
-            let strange = || unexpected(&address, String::from_utf8_lossy(&link.buffer).lines().next().unwrap_or(""));
-            let parsed = head.parse(&link.buffer).ok().filter(|_| link.buffer.len() <= MAX_RESPONSE_BYTES);
-            if let httparse::Status::Complete(start) = parsed.ok_or_else(strange)? {
-                let field = |name| {
-                    str::from_utf8(head.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name))?.value).ok()
-                };
-                let length: usize = field("content-length").and_then(|text| text.parse().ok()).ok_or_else(strange)?;
-                if link.buffer.len() - start >= length {
-                    let location = field("location").and_then(|url| url.split('/').nth(2)?.parse().ok());
-                    let closes = field("connection") == Some("close");
-                    let response =
-                        (head.code.unwrap_or(0), location, std::mem::take(&mut link.buffer).split_off(start));
-                    if closes {
-                        self.hang_up();
-                    }
-                    return Ok(response);
-                }
-            }
-            let Some(left) = wait.checked_sub(began.elapsed()) else { break ConnectionError::NoAnswer(address, wait) };
-            match link.read(Some(left)) {
-                Ok(0) => break ConnectionError::Closed(address),
-                Ok(_) => {}
-                Err(error) if is_timeout(&error) || error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == ErrorKind::InvalidData => break ConnectionError::Tls(address, error),
-                Err(error) => break ConnectionError::Broken(address, error),
-            }
+        self.write((http::request(method, target, &address, &fields) + body).as_bytes())?;
+        let stream = &mut self.link.as_mut().expect("the request was written to it").stream;
+        stream.until = Some(began + wait);
+        let failed = |error: io::Error| match error.kind() {
+            ErrorKind::UnexpectedEof => ConnectionError::Closed(address.clone()),
+            ErrorKind::InvalidData => ConnectionError::Tls(address.clone(), error),
+            _ if is_timeout(&error) => ConnectionError::NoAnswer(address.clone(), wait),
+            _ => ConnectionError::Broken(address.clone(), error),
         };
-        Err(error.into())
+        let mut from = BufReader::new(&mut *stream);
+        let head = Head::read(&mut from).map_err(failed)?.map_err(|line| unexpected(&address, &line))?;
+        let mut body = Vec::new();
+        head.read_body(&mut from, MAX_RESPONSE_BYTES, &mut body).map_err(failed)?;
+        stream.until = None;
+        if !head.keep_alive {
+            self.hang_up();
+        }
+        Ok((head.status, head.location.and_then(|url| url.split('/').nth(2)?.parse().ok()), body))
     }
 }

@@ -1,7 +1,7 @@
 //! Keeps one server or the proxy running: starts it, checks its health, and replaces it after a growing pause.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{ChildStdin, Command, Stdio};
 use std::thread;
 use std::thread::sleep;
@@ -12,9 +12,9 @@ use crossbeam_channel::{Receiver, bounded};
 use super::WebOptions;
 use super::output::{Label, Output};
 use crate::{merge::LogLine, seconds};
-use mutirao_api::connection::is_timeout;
 use mutirao_net::Listener;
-use mutirao_proxy::checker::exchange;
+use mutirao_net::blocking::{Stream, http, is_timeout};
+use mutirao_proxy::checker::is_healthy;
 use mutirao_service::tree::Tree;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::Backoff;
@@ -174,12 +174,12 @@ impl<'a> Member<'a> {
     }
 }
 
-/// Judges a server as the proxy does: it need not have `/health`, but must have any other chosen path.
+/// Judges a server as the proxy does.
 fn check(port: u16, path: &str, timeout: Duration) -> io::Result<()> {
-    let request = format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nConnection: close\r\n\r\n");
-    let socket = TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, port).into(), timeout);
-    let why = match socket.and_then(|socket| exchange(&socket, &socket, &request, Instant::now() + timeout)) {
-        Ok((status, _)) if status < 400 || (status < 500 && path == "/health") => return Ok(()),
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    let response = Stream::connect(address, timeout).and_then(|stream| http::get(stream, path, address, ""));
+    let why = match response.and_then(http::read_short) {
+        Ok((status, _)) if is_healthy(status, path) => return Ok(()),
         Ok((status, _)) => format!("status {status}"),
         Err(error) if is_timeout(&error) => format!("no answer within {}", seconds(timeout)),
         Err(error) => error.to_string(),

@@ -3,7 +3,7 @@
 //! A transfer that is cut continues where it was. It fails when the master refuses it, or after [`AWAY`] without progress.
 
 use std::cell::Cell;
-use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,8 +13,9 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use crate::Certificates;
-use crate::tls::handshake;
-use mutirao_http::framing::MAX_HEAD_BYTES;
+use crate::blocking::Stream;
+use crate::blocking::http::{self, Head};
+use mutirao_http::framing::Length;
 use mutirao_wire::Address;
 use mutirao_wire::files::{Listing, is_file_name};
 use mutirao_wire::text::printable;
@@ -32,9 +33,7 @@ const AWAY: Duration = Duration::from_secs(60);
 /// More than the longest listing.
 const MAX_JSON_BYTES: u64 = 1 << 20;
 
-trait Socket: Read + Write {}
-impl<T: Read + Write> Socket for T {}
-type Link = BufReader<Box<dyn Socket>>;
+type Link = BufReader<Stream>;
 
 /// A folder on a master.
 #[derive(Clone)]
@@ -182,36 +181,23 @@ impl Remote {
         for socket in self.address.to_string().to_socket_addrs()? {
             stream = stream.or_else(|_: io::Error| TcpStream::connect_timeout(&socket, self.patience));
         }
-        let stream = stream?;
-        stream.set_nodelay(true)?;
-        let mut socket: Box<dyn Socket> = match &self.certificates {
-            Some(own) => handshake(own, &stream, &self.address.host, self.patience)?,
-            None => Box::new(stream.try_clone()?),
-        };
-        stream.set_read_timeout(Some(STALLED))?;
-        stream.set_write_timeout(Some(STALLED))?;
+        let stream = Stream::new(stream?, None);
+        stream.socket.set_nodelay(true)?;
+        let mut stream = stream.secure(self.certificates.as_ref(), &self.address.host, self.patience)?;
+        stream.socket.set_read_timeout(Some(STALLED))?;
+        stream.socket.set_write_timeout(Some(STALLED))?;
         let target = format!("{}/{}", self.path, utf8_percent_encode(name, NON_ALPHANUMERIC));
         // A master accepts any IP address as its host, but only the names that it knows.
-        let (target, host) = (target.trim_end_matches('/'), Address::of(stream.peer_addr()?));
-        let head = format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\n{}{fields}\r\n", (self.fields)());
-        socket.write_all(head.as_bytes()).and_then(|()| socket.flush())?;
-        Ok(BufReader::new(socket))
+        let (target, host) = (target.trim_end_matches('/'), Address::of(stream.socket.peer_addr()?));
+        stream.write_all(http::request(method, target, host, &((self.fields)() + fields)).as_bytes())?;
+        stream.flush()?;
+        Ok(BufReader::new(stream))
     }
 
     /// Reads the head of a response with the expected status, and returns the length of its body.
     fn response(&self, link: &mut Link, expected: u16) -> Result<u64, Fault> {
-        let (mut text, mut limited) = (Vec::new(), link.take(MAX_HEAD_BYTES as u64));
-        let (status, length) = loop {
-            if limited.read_until(b'\n', &mut text)? == 0 {
-                return Err(Fault::Cut(io::Error::other("the connection was closed")));
-            }
-            let mut fields = [httparse::EMPTY_HEADER; 32];
-            let mut head = httparse::Response::new(&mut fields);
-            if head.parse(&text).map_err(|_| strange())?.is_complete() {
-                let length = head.headers.iter().find(|field| field.name.eq_ignore_ascii_case("content-length"));
-                let length = length.and_then(|field| str::from_utf8(field.value).ok()?.parse().ok());
-                break (head.code.unwrap_or(0), length.or((head.code == Some(100)).then_some(0)).ok_or_else(strange)?);
-            }
+        let Ok(Head { status, length: Some(Length::Fixed(length)), .. }) = Head::read(link)? else {
+            return Err(strange());
         };
         self.is_known.set(true);
         if status == expected {

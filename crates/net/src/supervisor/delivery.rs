@@ -1,12 +1,13 @@
 //! Sends one report: looks up the name, connects, sends and closes, all within [`REPORT_WITHIN`].
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
 
+use crate::blocking::{SHORTEST, Stream, http};
 use mutirao_wire::{Address, Host};
 
 use super::tls::Tls;
@@ -37,27 +38,25 @@ impl Courier {
 
     /// Sends a report as an HTTP POST. `Ok` means that the answer has a status of 2xx.
     pub(super) fn post(&mut self, path: &str, body: &[u8]) -> Result<(), String> {
-        let (mut stream, host, length) = (self.open(REPORT_WITHIN)?, &self.address, body.len());
-        let head = format!(
-            "POST {path} HTTP/1.1\r\nHost: {host}\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\
-             Connection: close\r\n\r\n"
-        );
+        let mut stream = self.open(REPORT_WITHIN)?;
+        let fields =
+            format!("Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n", body.len());
+        let head = http::request("POST", path, &self.address, &fields);
         stream.write_all(&[head.as_bytes(), body].concat()).map_err(|error| unsent(&error))?;
-        let mut start = [0; "HTTP/1.1 200".len()];
-        let is_http = stream.read_exact(&mut start).is_ok() && start.starts_with(b"HTTP/");
-        stream.finish();
-        match &start["HTTP/1.1 ".len()..] {
-            _ if !is_http => Err("it sent no HTTP answer in time; for plain TCP, leave out http://".to_owned()),
-            [b'2', ..] => Ok(()),
-            status => Err(format!("it answered POST {path} with the status {}", status.escape_ascii())),
+        let status = http::read_status(&mut BufReader::new(&mut stream));
+        finish(stream);
+        match status {
+            Ok(Ok(200..300)) => Ok(()),
+            Ok(Ok(status)) => Err(format!("it answered POST {path} with the status {status}")),
+            _ => Err("it sent no HTTP answer in time; for plain TCP, leave out http://".to_owned()),
         }
     }
 
-    fn open(&mut self, within: Duration) -> Result<DeadlineStream, String> {
+    fn open(&mut self, within: Duration) -> Result<Stream, String> {
         let until = Instant::now() + within;
         let addresses = self.addresses(until)?;
         let stream = connect(&addresses, self.address.port, until)?;
-        Ok(DeadlineStream { stream, until })
+        Ok(Stream::new(stream, Some(until)))
     }
 
     fn deliver_within(&mut self, line: &[u8], within: Duration) -> Result<(), String> {
@@ -66,7 +65,7 @@ impl Courier {
             None => stream.write_all(line).map_err(|error| unsent(&error))?,
             Some(tls) => tls.send(&mut stream, &self.address.host, line)?,
         }
-        stream.finish();
+        finish(stream);
         Ok(())
     }
 
@@ -113,9 +112,6 @@ fn connect(addresses: &[IpAddr], port: u16, until: Instant) -> Result<TcpStream,
     Err(trouble)
 }
 
-/// The shortest timeout: the operating system does not accept zero.
-const SHORTEST: Duration = Duration::from_millis(1);
-
 fn left(until: Instant) -> Duration {
     until.saturating_duration_since(Instant::now())
 }
@@ -133,45 +129,14 @@ pub(super) fn unsent(error: &io::Error) -> String {
     }
 }
 
-/// A connection with one deadline for all its operations together.
-pub(super) struct DeadlineStream {
-    stream: TcpStream,
-    until: Instant,
-}
-
-impl DeadlineStream {
-    fn left(&self) -> io::Result<Duration> {
-        let left = left(self.until);
-        if left.is_zero() { Err(ErrorKind::TimedOut.into()) } else { Ok(left.max(SHORTEST)) }
+/// Closes the connection so that everything sent arrives. Reads and discards what the supervisor sends, because
+/// unread input would cause a reset, which may overtake the report.
+fn finish(mut stream: Stream) {
+    if stream.socket.shutdown(Shutdown::Write).is_err() {
+        return;
     }
-
-    /// Closes the connection so that everything sent arrives. Reads and discards what the supervisor sends, because
-    /// unread input would cause a reset, which may overtake the report.
-    fn finish(mut self) {
-        if self.stream.shutdown(Shutdown::Write).is_err() {
-            return;
-        }
-        self.until = self.until.min(Instant::now() + LINGER);
-        let _ = io::copy(&mut self.take(u64::from(LINGER_BYTES)), &mut io::sink());
-    }
-}
-
-impl Read for DeadlineStream {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.stream.set_read_timeout(Some(self.left()?))?;
-        self.stream.read(buffer)
-    }
-}
-
-impl Write for DeadlineStream {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.stream.set_write_timeout(Some(self.left()?))?;
-        self.stream.write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.stream.flush()
-    }
+    stream.until = stream.until.min(Some(Instant::now() + LINGER));
+    let _ = io::copy(&mut stream.take(u64::from(LINGER_BYTES)), &mut io::sink());
 }
 
 #[cfg(test)]

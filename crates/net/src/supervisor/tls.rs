@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use rustls::{ClientConfig, ClientConnection, Error, RootCertStore};
 
+use crate::blocking::Stream;
 use crate::tls::{add_authorities, client_builder, explain, read, server_name};
 use mutirao_wire::Host;
 
-use super::delivery::{DeadlineStream, unsent};
+use super::delivery::unsent;
 
 /// The certificates that are accepted from a supervisor.
 #[derive(Clone)]
@@ -67,7 +68,7 @@ impl Tls {
 
     /// Sends the line to the host, which must show a certificate for its name or address, and then closes the TLS
     /// session.
-    pub(super) fn send(&self, stream: &mut DeadlineStream, host: &Host, line: &[u8]) -> Result<(), String> {
+    pub(super) fn send(&self, stream: &mut Stream, host: &Host, line: &[u8]) -> Result<(), String> {
         let connection = ClientConnection::new(Arc::clone(&self.0), server_name(host)?);
         let mut connection = connection.map_err(|error| format!("cannot start TLS: {error}"))?;
         connection.set_buffer_limit(None);

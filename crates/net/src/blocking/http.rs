@@ -1,0 +1,147 @@
+//! The HTTP/1.1 client: writes requests, and reads responses with the framing of the server.
+//!
+//! The outer error of a read is that of the connection. An inner one is the first line of an answer that is not HTTP.
+
+use std::fmt::Display;
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+
+use super::Stream;
+use mutirao_http::framing::{BodyDecoder, Length, MAX_HEAD_BYTES, ResponseHead, field_space};
+
+/// The head of a request. Each line of `fields` ends with CR LF.
+pub fn request(method: &str, target: &str, host: impl Display, fields: &str) -> String {
+    format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\n{fields}\r\n")
+}
+
+/// Sends a GET as the only request of a connection, and returns the reader of its response.
+pub fn get(mut stream: Stream, path: &str, host: impl Display, fields: &str) -> io::Result<BufReader<Stream>> {
+    stream.write_all(request("GET", path, host, &format!("{fields}Connection: close\r\n")).as_bytes())?;
+    stream.flush()?;
+    Ok(BufReader::new(stream))
+}
+
+/// Reads a status, and as much of the body as is short and in time.
+pub fn read_short(mut from: BufReader<Stream>) -> io::Result<(u16, Vec<u8>)> {
+    let head = match Head::read(&mut from) {
+        Ok(Ok(head)) => head,
+        Err(error) if error.kind() != ErrorKind::UnexpectedEof => return Err(error),
+        _ => return Err(io::Error::other("it did not answer the health check with an HTTP response")),
+    };
+    let mut body = Vec::new();
+    // The status counts, even if the body is cut.
+    let _ = head.read_body(&mut from, 2 * MAX_HEAD_BYTES, &mut body);
+    Ok((head.status, body))
+}
+
+/// Reads only the first line of a response, for callers that accept whatever follows it.
+pub fn read_status(from: &mut dyn BufRead) -> io::Result<Result<u16, String>> {
+    status_line(from, &mut Vec::new())
+}
+
+fn status_line(from: &mut dyn BufRead, line: &mut Vec<u8>) -> io::Result<Result<u16, String>> {
+    // Other protocols are told by their first byte, since they may never end their line.
+    if from.take(1).read_to_end(line)? == 0 {
+        return Err(closed());
+    } else if line == b"H" {
+        from.take(MAX_HEAD_BYTES as u64).read_until(b'\n', line)?;
+    } else {
+        line.extend_from_slice(from.fill_buf().unwrap_or_default());
+    }
+    let text = String::from_utf8_lossy(line);
+    let status = text.strip_prefix("HTTP/").and_then(|rest| rest.split_whitespace().nth(1)?.parse().ok());
+    Ok(status.ok_or_else(|| text.lines().next().unwrap_or_default().to_owned()))
+}
+
+fn closed() -> io::Error {
+    io::Error::new(ErrorKind::UnexpectedEof, "the connection was closed")
+}
+
+/// What a client needs of the head of a response.
+#[derive(Debug, Default)]
+pub struct Head {
+    /// The status.
+    pub status: u16,
+    /// `None`: the body ends with the connection.
+    pub length: Option<Length>,
+    /// Whether the connection may carry another request.
+    pub keep_alive: bool,
+    /// The value of `Location`.
+    pub location: Option<String>,
+}
+
+impl Head {
+    /// Reads a head, and nothing behind it. If its fields are invalid, only its status counts.
+    pub fn read(from: &mut dyn BufRead) -> io::Result<Result<Head, String>> {
+        let mut text = Vec::new();
+        let mut head = match status_line(from, &mut text)? {
+            Ok(status) => Head { status, ..Head::default() },
+            Err(line) => return Ok(Err(line)),
+        };
+        let mut limited = from.take(MAX_HEAD_BYTES as u64);
+        while !text.ends_with(b"\n\r\n") && !text.ends_with(b"\n\n") && limited.limit() > 0 {
+            if limited.read_until(b'\n', &mut text)? == 0 {
+                return Err(closed());
+            }
+        }
+        if let Ok(Some(parsed)) = ResponseHead::parse(&text, &mut field_space()) {
+            let location = parsed.fields.iter().find(|field| field.name.eq_ignore_ascii_case("location"));
+            head.location = location.map(|field| String::from_utf8_lossy(field.value).into_owned());
+            head.length = if matches!(head.status, ..200 | 204 | 304) { Some(Length::Fixed(0)) } else { parsed.length };
+            head.keep_alive = parsed.keep_alive;
+        }
+        Ok(Ok(head))
+    }
+
+    /// Appends the body that follows this head. It is an error if it ends early or has more than `most` bytes.
+    pub fn read_body(&self, from: &mut dyn BufRead, most: usize, body: &mut Vec<u8>) -> io::Result<()> {
+        let mut decoder = BodyDecoder::new(self.length.unwrap_or(Length::Fixed(u64::MAX)));
+        while !decoder.is_done() {
+            let mut input = match from.fill_buf() {
+                Ok([]) => return self.length.map_or(Ok(()), |_| Err(closed())),
+                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+                input => input?,
+            };
+            let before = input.len();
+            body.extend(decoder.next(&mut input).map_err(|why| io::Error::other(why.detail))?.unwrap_or_default());
+            let taken = before - input.len();
+            from.consume(taken);
+            if body.len() > most {
+                return Err(io::Error::other(format!("the response is longer than {most} bytes")));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(mut bytes: &[u8]) -> io::Result<(u16, String)> {
+        let head = Head::read(&mut bytes)?.map_err(io::Error::other)?;
+        let mut body = Vec::new();
+        head.read_body(&mut bytes, 5, &mut body)?;
+        Ok((head.status, String::from_utf8(body).unwrap()))
+    }
+
+    #[test]
+    fn a_body_ends_with_its_length_its_last_chunk_or_the_connection() {
+        for response in [
+            "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi and more",
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nh\r\n1\r\ni\r\n0\r\n\r\nmore",
+            "HTTP/1.0 200 OK\n\nhi",
+            "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nhi",
+        ] {
+            assert_eq!(read(response.as_bytes()).unwrap(), (200, "hi".to_owned()), "{response}");
+        }
+    }
+
+    #[test]
+    fn what_is_cut_too_long_or_not_http_is_an_error() {
+        let error = |response: &str| read(response.as_bytes()).unwrap_err().to_string();
+        assert_eq!(error("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nhi"), "the connection was closed");
+        assert_eq!(error("HTTP/1.1 200 OK\r\n"), "the connection was closed");
+        assert_eq!(error("HTTP/1.1 200 OK\r\n\r\ntoo long"), "the response is longer than 5 bytes");
+        assert_eq!(error("{\"A\":1}\n{}"), "{\"A\":1}");
+    }
+}
