@@ -138,9 +138,9 @@ impl Member {
         let former = self.address.filter(|former| bind.port() == 0 && former.ip() == bind.ip());
         let listener = former.and_then(|former| listen(former).ok()).map_or_else(|| listen(bind), Ok)?;
         let (address, client) = (listener.local_addr(), own_client(&setup, listener.local_addr()));
-        let light =
-            Settings { stored_group: None, group: None, loans: None, services: None, ..setup.open_all(&listener)? };
-        self.running = Some((net::start(listener, light, |_: &Event| ())?, client));
+        let mut launch = setup.open_all(listener)?;
+        launch.settings = Settings { stored_group: None, group: None, loans: None, services: None, ..launch.settings };
+        self.running = Some((launch.start(|_: &Event| ())?, client));
         Ok(*self.address.insert(address))
     }
 

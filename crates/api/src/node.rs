@@ -13,8 +13,7 @@ use serde_json::Value;
 use super::setup::{Setup, StartError, StatePlace, listen};
 use mutirao_auth::Secret;
 use mutirao_machine::{Config, WorkerConfig};
-use mutirao_net as net;
-use mutirao_net::{Certificates, DISCOVERY_PORT, Listener, Running, Settings, Stop};
+use mutirao_net::{Certificates, DISCOVERY_PORT, Launch, Running, Stop};
 use mutirao_service::{Context, ExecutorConfig, Failure, Redis, Service, System};
 use mutirao_store::SealKey;
 use mutirao_wire::Target;
@@ -63,15 +62,14 @@ impl Parts {
     }
 
     /// Opens the port, the state and the stores.
-    fn open(self) -> Result<(Listener, Settings, OnEvent), StartError> {
+    fn open(self) -> Result<(Launch, OnEvent), StartError> {
         let Parts { mut setup, methods, events, fault } = self;
         fault.map_or(Ok(()), Err)?;
         let methods = methods.into_iter().map(|(name, methods)| Box::new(Methods(name, methods)) as Box<dyn Service>);
         setup.services.services.extend(methods);
         setup.check()?;
         let listener = listen(setup.config.bind)?;
-        let settings = setup.open_all(&listener)?;
-        Ok((listener, settings, events))
+        Ok((setup.open_all(listener)?, events))
     }
 }
 
@@ -163,14 +161,14 @@ macro_rules! builder {
 
             /// Starts the node on its own thread. It runs until [`Running::stop`] is called or the result is dropped.
             pub fn start(self) -> Result<Running, StartError> {
-                let (listener, settings, events) = self.0.open()?;
-                Ok(net::start(listener, settings, events)?)
+                let (launch, events) = self.0.open()?;
+                Ok(launch.start(events)?)
             }
 
             /// Runs the node on this thread until Ctrl-C or a signal to end stops it. A second signal ends it at once.
             pub fn run(self) -> Result<Stop, StartError> {
-                let (listener, settings, mut events) = self.0.open()?;
-                Ok(net::run(listener, settings, &mut events)?)
+                let (launch, mut events) = self.0.open()?;
+                Ok(launch.run(&mut events)?)
             }
         }
     };

@@ -14,7 +14,8 @@ use mutirao_farm::LoanConfig;
 use mutirao_machine::{Config, Identity, StoredGroup};
 use mutirao_net as net;
 use mutirao_net::{
-    BindError, Discovery, GroupAtRest, JobsAtRest, Listener, RunError, Security, Settings, Supervisor, Tls,
+    BindError, Discovery, GroupAtRest, JobsAtRest, Launch, Listener, Protocols, RunError, Security, Settings, Storage,
+    Supervisor, Tls,
 };
 use mutirao_service::{ExecutorConfig, Redis};
 use mutirao_store as store;
@@ -23,7 +24,7 @@ use mutirao_store::group::GroupStore;
 use mutirao_store::jobs::{JobStore, Recovered};
 use mutirao_store::{Owner, SealError, StateDir, StateError, Writer, default_base};
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Address, AddressError, Dialect, DialectMemory, Durability, Role, ServerId, TargetError, literal};
+use mutirao_wire::{Address, AddressError, Dialect, DialectMemory, Durability, Role, ServerId, TargetError};
 
 /// Threads of a worker for calls, in addition to those for its slots.
 const CALL_THREADS: usize = 64;
@@ -134,6 +135,9 @@ pub struct Setup {
     pub security: Security,
     /// The server in which nodes share cached results. Default none.
     pub redis: Option<Redis>,
+    /// What only the command line sets.
+    #[doc(hidden)]
+    pub protocols: Protocols,
 }
 
 /// The parts of a node that survive a restart.
@@ -162,6 +166,7 @@ impl Setup {
             tls: None,
             security: Security::default(),
             redis: None,
+            protocols: Protocols::default(),
         }
     }
 
@@ -186,8 +191,8 @@ impl Setup {
     }
 
     /// Takes all steps that follow the opening of the port.
-    pub(super) fn open_all(self, listener: &Listener) -> Result<Settings, StartError> {
-        let mut dir = self.find_state(listener)?;
+    pub(super) fn open_all(self, listener: Listener) -> Result<Launch, StartError> {
+        let mut dir = self.find_state(&listener)?;
         if let Some(dir) = &mut dir {
             let brake = listener.brake().clone();
             dir.keep_marked(move |lost| {
@@ -254,10 +259,11 @@ impl Setup {
 
     /// Opens the stores of a master and puts everything together.
     #[doc(hidden)]
-    pub fn open(self, listener: &Listener, state: State) -> Result<Settings, StartError> {
-        let Setup { mut config, mut services, .. } = self;
+    pub fn open(self, listener: Listener, state: State) -> Result<Launch, StartError> {
+        let Setup { mut config, mut services, mut protocols, security, .. } = self;
         let State { dir, identity, mut dialects, writer } = state;
-        listener.secure(literal!(Security { state_dir: dir.as_ref().map(StateDir::dir), ..self.security }));
+        let storage = storage(&security).dir(dir.as_ref().map(StateDir::dir));
+        protocols.set_no_udp(security.no_udp);
         for (address, dialect) in &self.dialects {
             dialects.tell(address, *dialect);
         }
@@ -285,7 +291,7 @@ impl Setup {
         let directory = dir.as_ref().map_or_else(|| ".".into(), |dir| dir.path().to_owned());
         let supervisor = config.supervisor.clone();
         let discovery = self.discovery.map(if is_master { Discovery::listen } else { Discovery::ask });
-        Ok(Settings {
+        let settings = Settings {
             dialects,
             writer: writer.zip(dir).map(|(writer, dir)| writer.hold(dir)),
             boot,
@@ -304,8 +310,16 @@ impl Setup {
             discovery: discovery.transpose().map_err(StartError::Discovery)?,
             supervisor: supervisor.map(|address| Supervisor { address, tls: self.tls, directory }),
             ..Settings::new(config, identity, seed())
-        })
+        };
+        Ok(Launch::new(listener, settings).security(security).storage(storage).protocols(protocols))
     }
+}
+
+/// The settings for storage that programs give in [`Security`].
+fn storage(security: &Security) -> Storage {
+    let storage = Storage::default().sealed(security.seal_key.is_some());
+    let storage = security.copies.into_iter().fold(storage, Storage::copies);
+    security.max_file_bytes.into_iter().fold(storage, Storage::max_file_bytes)
 }
 
 /// Opens the port.

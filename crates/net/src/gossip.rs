@@ -16,7 +16,7 @@ use super::clock::wall_clock;
 use super::limits::DATAGRAMS_PER_TURN;
 use super::reactor::Reactor;
 use super::udp::Window;
-use super::{Certificates, DISCOVERY_PORT, Discovery, LOG, Listener, tokens};
+use super::{Certificates, DISCOVERY_PORT, Discovery, LOG, Security, tokens};
 
 use mio::net::UdpSocket;
 use mio::{Interest, Registry};
@@ -37,14 +37,15 @@ impl GossipSocket {
     /// Opens the socket, or logs and returns why this node has none.
     pub(super) fn open(
         role: Role,
-        listener: &Listener,
+        address: SocketAddr,
+        security: &Security,
+        no_udp: bool,
         discovery: Option<&Discovery>,
         registry: &Registry,
     ) -> Result<GossipSocket, UdpState> {
-        let (address, security) = (listener.local_addr(), listener.security());
         let state = if role == Role::Worker {
             return Err(UdpState::Worker);
-        } else if security.no_udp {
+        } else if no_udp {
             UdpState::Off
         } else if security.secret.is_none() && security.certificates.as_ref().is_some_and(Certificates::has_authority) {
             UdpState::NoSecret

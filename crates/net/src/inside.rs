@@ -12,7 +12,7 @@ use mutirao_wire::{Event, EventKind, Message};
 use super::background::Continuation;
 use super::mailbox::{Note, Post};
 use super::reactor::Reactor;
-use super::{Listener, RunError, Settings, Stop, Watcher};
+use super::{Launch, RunError, Stop, Watcher};
 
 pub(super) const INSIDE_LINK: LinkId = LinkId(u64::MAX - 5);
 
@@ -67,13 +67,12 @@ impl Teller {
 
 /// Like [`super::run`], and gives `start` a link to the node. What `start` returns is dropped after the node has ended.
 pub fn run_beside<T>(
-    listener: Listener,
-    settings: Settings,
+    launch: Launch,
     watcher: &mut dyn Watcher,
     start: impl FnOnce(Inside) -> io::Result<T>,
 ) -> Result<Stop, RunError> {
-    let here = listener.local_addr();
-    let mut reactor = Reactor::new(listener, settings)?;
+    let here = launch.listener.local_addr();
+    let mut reactor = Reactor::new(launch)?;
     reactor.watch_signals()?;
     let (sender, heard) = unbounded();
     reactor.inside = Teller(Some(sender));

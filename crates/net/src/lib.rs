@@ -6,6 +6,7 @@
 //!
 //! ```text
 //!   mod          the public interface: Listener, Settings, Watcher, run, start
+//!   launch       all that a node starts with: Launch, Storage, Protocols
 //!   reactor      the event loop: wait, read, fire timers, write
 //!   core_io      passes inputs to the core and carries out its outputs
 //!   traffic      reads, decodes and answers the input of a connection
@@ -38,7 +39,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use ring::rand::{SecureRandom, SystemRandom};
@@ -67,6 +68,7 @@ mod history;
 mod incoming;
 pub mod inside;
 pub mod instances;
+mod launch;
 mod lifecycle;
 mod limits;
 pub mod listener;
@@ -102,6 +104,7 @@ mod web;
 mod tests;
 
 pub use clock::wall_clock;
+pub use launch::{Launch, Protocols, Storage};
 pub use listener::Listener;
 pub use mutirao_service::{Services, ServicesAtRest};
 #[cfg(unix)]
@@ -111,8 +114,6 @@ pub use stores::{GroupAtRest, GroupLog, GroupNote, Jobs, JobsAtRest, StoreNote, 
 pub use supervisor::{Reporting, Supervisor, Tls, TlsError};
 pub use tls::{CertificateError, CertificateFiles, Certificates};
 pub use udp::{DISCOVERY_PORT, Discovery};
-
-use reactor::Reactor;
 
 /// The log target of the event loop and the core. It begins with the library's name, so that one filter covers all
 /// targets.
@@ -290,9 +291,7 @@ pub enum Stop {
 /// does, [`RunError::Io`] if the operating system refuses something that the event loop needs. In all cases the node
 /// has ended.
 pub fn run(listener: Listener, settings: Settings, watcher: &mut dyn Watcher) -> Result<Stop, RunError> {
-    let mut reactor = Reactor::new(listener, settings)?;
-    reactor.watch_signals()?;
-    reactor.run(watcher)
+    Launch::new(listener, settings).run(watcher)
 }
 
 /// Runs a node on its own thread until [`Running::stop`] is called. It does not handle signals. For tests, benchmarks
@@ -303,13 +302,9 @@ pub fn run(listener: Listener, settings: Settings, watcher: &mut dyn Watcher) ->
 pub fn start(
     listener: Listener,
     settings: Settings,
-    mut watcher: impl Watcher + Send + 'static,
+    watcher: impl Watcher + Send + 'static,
 ) -> Result<Running, RunError> {
-    let address = listener.local_addr();
-    let reactor = Reactor::new(listener, settings)?;
-    let (stopper, post) = (reactor.stopper(), reactor.mailbox.post.clone());
-    let thread = thread::Builder::new().name("node".into()).spawn(move || reactor.run(&mut watcher))?;
-    Ok(Running { address, stopper, post, thread: Some(thread) })
+    Launch::new(listener, settings).start(watcher)
 }
 
 /// A node on its own thread. Dropping this asks the node to stop and does not wait.

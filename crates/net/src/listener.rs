@@ -2,14 +2,13 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::OnceLock;
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Registry, Token};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 use super::limits::{ACCEPTS_PER_TURN, BACKLOG};
-use super::{BindError, Brake, Security, os};
+use super::{BindError, Brake, os};
 
 /// A bound listening socket. The operating system completes connections from now on; they wait to be accepted.
 #[derive(Debug)]
@@ -18,7 +17,6 @@ pub struct Listener {
     pub socket: std::net::TcpListener,
     local: SocketAddr,
     brake: Brake,
-    security: OnceLock<Security>,
 }
 
 impl Listener {
@@ -32,22 +30,12 @@ impl Listener {
             _ => BindError::Other(address, error),
         })?;
         let local = socket.local_addr().map_err(|error| BindError::Other(address, error))?;
-        Ok(Listener { socket, local, brake: Brake::default(), security: OnceLock::new() })
+        Ok(Listener { socket, local, brake: Brake::default() })
     }
 
     /// The address on which it listens, with the actual port if 0 was requested.
     pub fn local_addr(&self) -> SocketAddr {
         self.local
-    }
-
-    /// Decides who may use the node that will listen here.
-    #[doc(hidden)]
-    pub fn secure(&self, security: Security) {
-        self.security.set(security).expect("a listener serves one node");
-    }
-
-    pub(super) fn security(&self) -> Security {
-        self.security.get().cloned().unwrap_or_default()
     }
 
     /// Stops the node that will listen here.

@@ -23,7 +23,7 @@ use super::limits::{
     CATCH_UP_ROUNDS, CONNECTIONS, DESCRIPTORS_FOR_SERVICES, DESCRIPTORS_PER_RUN, EVENTS_PER_TURN, FIRST_REGISTRY,
     READ_BUFFER, RESERVED_DESCRIPTORS, SERVICES_DEADLINE, STOP_AFTER_GRACE, STOP_DEADLINE,
 };
-use super::listener::{Acceptor, Listener};
+use super::listener::Acceptor;
 use super::mailbox::{Mailbox, Note, Stopper};
 use super::metrics::Metrics;
 use super::outbox::Pool;
@@ -42,7 +42,7 @@ use super::udp::Udp;
 use super::values::ValueSaver;
 use super::viewers::Board;
 use super::web::Web;
-use super::{RunError, Security, Settings, Stop, Watcher, os};
+use super::{Launch, Protocols, RunError, Settings, Stop, Watcher, os};
 
 use mio::{Events, Poll};
 
@@ -161,7 +161,8 @@ fn random() -> u64 {
 
 impl Reactor {
     /// Prepares a node. Its socket already listens, but nothing is answered before it runs.
-    pub(super) fn new(listener: Listener, settings: Settings) -> Result<Reactor, RunError> {
+    pub(super) fn new(launch: Launch) -> Result<Reactor, RunError> {
+        let Launch { listener, settings, security, storage, protocols } = launch;
         let Settings { mut config, identity, seed, boot, jobs, group, services, discovery, supervisor, .. } = settings;
         config.bind = listener.local_addr();
         config.supervisor = supervisor.as_ref().map(|supervisor| supervisor.address.clone());
@@ -181,15 +182,16 @@ impl Reactor {
         let mut clock = Clock::default();
         let now = clock.now();
         let prepared = Prepared::new(&identity.server_id);
-        let (web, guard) = (Web::new(&listener.security(), &config), Guard::new(listener.security())?);
-        let files = Files::new(&listener.security(), &config);
+        let web = Web::new(&security, &config);
+        let guard = Guard::new(security.clone(), storage.dir.clone())?;
+        let files = Files::new(&storage, &config);
         let poll = Poll::new()?;
         let role = config.role;
         let own = identity.server_id.clone();
         let mut startup = Startup::new(config, identity, boot, seed)?;
         startup.jobs(settings.stored);
         startup.stop_grace(settings.stop_grace);
-        startup.default_copies(listener.security().copies.unwrap_or(1));
+        startup.default_copies(storage.copies);
         startup.protected(guard.authority.is_protected());
         if super::instances::LAUNCHER.get().is_some() {
             startup.instances(random().rotate_left(16));
@@ -200,12 +202,14 @@ impl Reactor {
         if let Some(loans) = settings.loans {
             startup.loans(loans, boot, seed.rotate_left(16));
         }
-        let Security { course, reporting, state_dir, .. } = listener.security();
+        let Protocols { no_udp, course, reporting } = protocols;
+        let state_dir = storage.dir;
         let master_dir = state_dir.as_ref().filter(|_| role == Role::Master);
         let history = master_dir.map(|dir| HistorySaver::open(dir, &own, &mut startup, boot, now)).transpose()?;
         startup.course(course, state_dir.as_ref().map(mutirao_store::course::load).transpose()?, random());
         let values = ValueSaver::open(master_dir, &mut startup)?;
-        let gossip = GossipSocket::open(role, &listener, discovery.as_ref(), poll.registry());
+        let gossip =
+            GossipSocket::open(role, listener.local_addr(), &security, no_udp, discovery.as_ref(), poll.registry());
         startup.gossip(random(), gossip.is_ok());
         let node = Core::start(startup, wall_clock(), now).map_err(RunError::Group)?;
         let mut busy = Vec::new();

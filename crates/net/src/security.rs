@@ -1,9 +1,12 @@
 //! The settings that decide who may use a node.
+//!
+//! Programs also set gossip over UDP, files, copies and encryption here, since these fields are published. They are
+//! passed on to [`Protocols`](crate::Protocols) and [`Storage`](crate::Storage), where new settings belong.
 
 use ipnet::IpNet;
 
 use mutirao_auth::Secret;
-use mutirao_store::{Dir, SealKey};
+use mutirao_store::SealKey;
 use mutirao_wire::Token;
 
 /// Who may use a node. By default, everybody who reaches its port.
@@ -24,12 +27,6 @@ pub struct Security {
     pub origins: Vec<String>,
     /// A master opens no UDP port for gossip, which then uses only TCP and is slower.
     pub no_udp: bool,
-    /// Who is who in generation 2026/2.
-    #[doc(hidden)]
-    pub course: mutirao_farm::course::Settings,
-    /// The form of reports to the supervisor.
-    #[doc(hidden)]
-    pub reporting: super::Reporting,
     /// The size of the largest file of a job that a master takes. `None`: 1 GiB.
     pub max_file_bytes: Option<u64>,
     /// How many masters store a job that does not say so itself: 1 or 2. `None`: 1.
@@ -38,7 +35,4 @@ pub struct Security {
     pub seal_key: Option<SealKey>,
     /// Converts state that is encrypted with `seal_key` back to plain at the start.
     pub unseal: bool,
-    /// The state directory. `None`: nothing is stored.
-    #[doc(hidden)]
-    pub state_dir: Option<Dir>,
 }

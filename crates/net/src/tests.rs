@@ -12,6 +12,7 @@ mod work;
 use super::connection::{Connection, Phase};
 use super::limits::{IDLE_DEADLINE, LINGER, STOP_DEADLINE, WRITE_DEADLINE};
 use super::*;
+use crate::reactor::Reactor;
 use mutirao_wire::{Address, EventKind, ServerId, Session, Status};
 
 const ALIVE: &str = "{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",\"SERVER_ID\":\"self\"}\n";
@@ -47,25 +48,7 @@ fn settings(id: &str, peers: &[SocketAddr], timeout: Duration) -> Settings {
         ..Config::default()
     };
     let identity = Identity { server_id: ServerId::new(id).unwrap(), name: id.to_owned() };
-    Settings {
-        config,
-        identity,
-        seed: 7,
-        dialects: DialectMemory::default(),
-        writer: None,
-        boot: 1,
-        stored: Vec::new(),
-        jobs: None,
-        stored_group: None,
-        group: None,
-        agreement: AgreementConfig::default(),
-        loans: None,
-        stop_grace: Duration::ZERO,
-        entropy: [0; 32],
-        services: None,
-        discovery: None,
-        supervisor: None,
-    }
+    Settings { entropy: [0; 32], ..Settings::new(config, identity, 7) }
 }
 
 fn node(id: &str, peers: &[SocketAddr]) -> (Running, Receiver<Shown>) {
@@ -231,7 +214,7 @@ fn a_client_that_does_not_read_waits_and_others_do_not() {
 fn without_room_a_connection_is_told_so_and_room_that_is_freed_is_given() {
     let listener = listener();
     let address = listener.local_addr();
-    let mut reactor = Reactor::new(listener, settings("self", &[], PATIENCE)).unwrap();
+    let mut reactor = Reactor::new(Launch::new(listener, settings("self", &[], PATIENCE))).unwrap();
     reactor.max_accepted = 2;
     let stopper = reactor.stopper();
     let thread = thread::spawn(move || reactor.run(&mut Notes(channel().0)));
@@ -318,7 +301,7 @@ fn stopping_answers_what_is_asked_and_refuses_what_is_new() {
 
 #[test]
 fn who_is_told_twice_ends_at_once() {
-    let reactor = Reactor::new(listener(), settings("self", &[], PATIENCE)).unwrap();
+    let reactor = Reactor::new(Launch::new(listener(), settings("self", &[], PATIENCE))).unwrap();
     let stopper = reactor.stopper();
     stopper.stop();
     stopper.stop();
@@ -329,7 +312,7 @@ fn who_is_told_twice_ends_at_once() {
 fn at_rest() -> (Reactor, usize, TcpStream) {
     let listener = listener();
     let address = listener.local_addr();
-    let mut reactor = Reactor::new(listener, settings("self", &[], PATIENCE)).unwrap();
+    let mut reactor = Reactor::new(Launch::new(listener, settings("self", &[], PATIENCE))).unwrap();
     let stream = connect(address);
     let give_up = Instant::now() + PATIENCE;
     while reactor.connections.inbound() == 0 {

@@ -185,7 +185,7 @@ impl Options {
             // The workers of a master run the jobs.
             services.services = vec![Box::new(System::new())];
         }
-        let setup = literal!(Setup {
+        let mut setup = literal!(Setup {
             name: args.name.map(|label| label.0),
             state,
             fresh,
@@ -197,12 +197,12 @@ impl Options {
                 no_udp: args.no_udp == Some(true),
                 max_file_bytes: args.max_file_bytes.map(|bytes| bytes.0),
                 copies: args.copies,
-                reporting,
                 ..security
             }),
             redis,
             ..Setup::new(config, services)
         });
+        setup.protocols.set_reporting(reporting);
         setup.check().map_err(|error| OptionError(error.to_string()))?;
         let RunArgs { supervisor, supervisor_ca, .. } = args;
         let options =
@@ -214,7 +214,8 @@ impl Options {
     pub(crate) fn knowing(mut self, peers: &[Peer], team: Team) -> Options {
         self.setup.dialects = peers.iter().filter_map(|peer| Some((peer.address.clone(), peer.dialect?))).collect();
         let speakers = peers.iter().filter(|peer| peer.speaks_course).map(|peer| peer.address.clone()).collect();
-        self.setup.security.course = mutirao_farm::course::Settings { speakers, ..team.settings };
+        self.setup.protocols.set_course(team.settings);
+        self.setup.protocols.set_speakers(speakers);
         Options { manifests: team.files, ..self }
     }
 

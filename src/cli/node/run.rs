@@ -18,9 +18,8 @@ use crate::cli::exit;
 use mutirao_api::setup::{listen, written};
 use mutirao_api::{Setup, StartError, StatePlace};
 use mutirao_command::options::OptionError;
-use mutirao_net as net;
 use mutirao_net::inside::run_beside;
-use mutirao_net::{Listener, RunError, Settings, Stop, Tls, TlsError};
+use mutirao_net::{Launch, Listener, RunError, Stop, Tls, TlsError};
 use mutirao_store as store;
 use mutirao_store::{StateDir, StateError};
 use mutirao_wire::{Address, literal};
@@ -92,13 +91,13 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
         log::info!("manifests: {}", manifests.iter().map(|it| it.to_string_lossy()).collect::<Vec<_>>().join(", "));
     }
     let name_lasts = setup.name.is_some() || setup.state != StatePlace::Memory;
-    let outcome = open_state(setup, open, &listener, &console).and_then(|settings| {
+    let outcome = open_state(setup, open, listener, &console).and_then(|launch| {
         let stop = match mqtt {
             Some(mqtt) => {
-                let master = settings.identity.clone();
-                run_beside(listener, settings, &mut console, |node| mutirao_mqtt::start(mqtt, master, name_lasts, node))
+                let master = launch.settings.identity.clone();
+                run_beside(launch, &mut console, |node| mutirao_mqtt::start(mqtt, master, name_lasts, node))
             }
-            None => net::run(listener, settings, &mut console),
+            None => launch.run(&mut console),
         };
         Ok(stop.map_err(StartError::from)?)
     });
@@ -108,8 +107,8 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
 }
 
 /// Opens the state and announces the node, which clients can reach since it listens. `open`: other machines can, too.
-fn open_state(setup: Setup, open: bool, listener: &Listener, console: &Console) -> Result<Settings, Failure> {
-    let mut dir = setup.find_state(listener).map_err(explain)?;
+fn open_state(setup: Setup, open: bool, listener: Listener, console: &Console) -> Result<Launch, Failure> {
+    let mut dir = setup.find_state(&listener).map_err(explain)?;
     if let Some(dir) = &mut dir {
         mind(dir, setup.fresh)?;
     }

@@ -26,13 +26,13 @@ use mutirao_wire::files::{FileOrder, folder_of};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Durability, JobOrder, Role, ServiceName};
 
-use super::Security;
+use super::Storage;
 use super::clock::wall_clock;
 use super::reactor::Reactor;
 
 pub use client::Remote;
 
-const DEFAULT_MAX_BYTES: u64 = 1 << 30;
+pub(crate) const DEFAULT_MAX_BYTES: u64 = 1 << 30;
 
 /// A set that no job uses is deleted after this time. Until then its upload can be resumed.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
@@ -61,19 +61,19 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub(super) fn new(security: &Security, config: &Config) -> Files {
+    pub(super) fn new(storage: &Storage, config: &Config) -> Files {
         let temporary = || std::env::temp_dir().join(format!("mutirao-{}", nonce()));
-        let scratch = security.state_dir.as_ref().map_or_else(temporary, |dir| dir.join(WORK));
+        let scratch = storage.dir.as_ref().map_or_else(temporary, |dir| dir.join(WORK));
         // Commands run in other directories.
         let scratch = std::path::absolute(&scratch).unwrap_or(scratch);
         // A node that was killed has left it behind.
         let _ = fs::remove_dir_all(&scratch);
-        let (dir, seal) = match &security.state_dir {
+        let (dir, seal) = match &storage.dir {
             Some(dir) => (dir.join(FILES), dir.seal.clone()),
-            None if security.seal_key.is_some() => (scratch.join(FILES), Seal::temporary()),
+            None if storage.is_sealed => (scratch.join(FILES), Seal::temporary()),
             None => (scratch.join(FILES), Seal::default()),
         };
-        let max_bytes = security.max_file_bytes.unwrap_or(DEFAULT_MAX_BYTES);
+        let max_bytes = storage.max_file_bytes;
         Files {
             store: Arc::new(FileStore::new(dir, seal, max_bytes, config.queue.durability == Durability::Fsync)),
             scratch,
@@ -83,7 +83,7 @@ impl Files {
             released: Vec::new(),
             sweep_at: if config.role == Role::Master { Time::ZERO } else { Time::FAR },
             // With jobs in memory, stored sets may belong to a job log that this start has left alone.
-            search_at: match (&security.state_dir, config.queue.durability) {
+            search_at: match (&storage.dir, config.queue.durability) {
                 (Some(dir), Durability::Memory) if dir.join("jobs").exists() => Time::FAR,
                 (Some(dir), _) if dir.join(FILES).exists() => Time::ZERO,
                 _ => super::now() + HOUR,

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use mutirao_auth::{Authority, Key, Rights, unauthorized};
 use mutirao_core::{CoreInput, CoreView, Forbidden};
 use mutirao_machine::{LinkId, Output};
-use mutirao_store::revocations;
+use mutirao_store::{Dir, revocations};
 use mutirao_wire::course::{Payload, SUM_RANGE};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::{
@@ -59,8 +59,8 @@ struct Asker {
 
 impl Guard {
     /// Fails if the stored revocations cannot be read.
-    pub(super) fn new(security: Security) -> io::Result<Guard> {
-        let Security { secret, token, allow_open, certificates, state_dir, .. } = security;
+    pub(super) fn new(security: Security, state_dir: Option<Dir>) -> io::Result<Guard> {
+        let Security { secret, token, allow_open, certificates, .. } = security;
         let dir = state_dir.filter(|_| secret.is_some());
         let revoked = dir.as_ref().map(revocations::load).transpose()?.unwrap_or_default();
         let authority = Authority { secret, token, revoked };

@@ -37,7 +37,7 @@ impl Bench {
         change(&mut settings);
         let listener = listener();
         let address = listener.local_addr();
-        let reactor = Reactor::new(listener, settings).unwrap();
+        let reactor = Reactor::new(Launch::new(listener, settings)).unwrap();
         let (events, buffer) = (Events::with_capacity(EVENTS_PER_TURN), vec![0; READ_BUFFER]);
         Bench { reactor, watcher: Notes(channel().0), events, buffer, address }
     }

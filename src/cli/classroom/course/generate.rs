@@ -150,16 +150,17 @@ impl Load {
     fn run(&self, groups: &[u8], work: Duration) -> Outcome<(f64, String)> {
         let (mut nodes, mut masters) = (Vec::new(), Vec::new());
         for name in groups.iter().map(|group| format!("grupo_{group:02}_master_01")) {
-            let master = Master::new().port(0).ephemeral().name(&name).with(|Setup { config, security, .. }| {
+            let master = Master::new().port(0).ephemeral().name(&name).with(|Setup { config, protocols, .. }| {
                 config.load = LoadConfig { capacity: 10, release: 4, cpu_threshold: Permille::new(0), ..config.load };
-                (config.peers, security.course.speakers) = (masters.clone(), masters.clone());
+                config.peers = masters.clone();
+                protocols.set_speakers(masters.clone());
             });
             let master = master.start()?;
             masters.push(Address::of(master.address()));
             for number in 1..=2 {
                 let worker = Worker::new().ephemeral().name(format!("{name}_worker_{number:02}")).slots(1);
                 let worker = worker.master(master.address()).service(SumRange(work));
-                nodes.push(worker.with(|it| it.security.course.speakers = masters.clone()).start()?);
+                nodes.push(worker.with(|it| it.protocols.set_speakers(masters.clone())).start()?);
             }
             nodes.push(master);
         }

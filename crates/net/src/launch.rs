@@ -1,0 +1,131 @@
+//! All that a node starts with. [`Settings`] is published and cannot grow, so other settings stand beside it, by subject.
+
+use std::thread;
+
+use crate::reactor::Reactor;
+use crate::{Listener, Reporting, RunError, Running, Security, Settings, Stop, Watcher};
+use mutirao_farm::course;
+use mutirao_store::Dir;
+use mutirao_wire::Address;
+
+/// What a node keeps, and where. By default nothing survives the process.
+#[derive(Clone, Debug)]
+pub struct Storage {
+    pub(crate) dir: Option<Dir>,
+    pub(crate) copies: u32,
+    pub(crate) max_file_bytes: u64,
+    pub(crate) is_sealed: bool,
+}
+
+impl Default for Storage {
+    fn default() -> Storage {
+        Storage { dir: None, copies: 1, max_file_bytes: crate::files::DEFAULT_MAX_BYTES, is_sealed: false }
+    }
+}
+
+impl Storage {
+    /// The state directory. `None`: nothing is stored.
+    pub fn dir(self, dir: Option<Dir>) -> Storage {
+        Storage { dir, ..self }
+    }
+
+    /// How many masters store a job that does not say so itself: 1 or 2. Default 1.
+    pub fn copies(self, copies: u32) -> Storage {
+        Storage { copies, ..self }
+    }
+
+    /// The size of the largest file of a job that a master takes. Default 1 GiB.
+    pub fn max_file_bytes(self, max_file_bytes: u64) -> Storage {
+        Storage { max_file_bytes, ..self }
+    }
+
+    /// Whether the files of jobs are encrypted even without a state directory, which has its own key.
+    pub fn sealed(self, is_sealed: bool) -> Storage {
+        Storage { is_sealed, ..self }
+    }
+}
+
+/// How a node speaks to others, beside its own protocol over TCP.
+#[derive(Clone, Debug, Default)]
+pub struct Protocols {
+    pub(crate) no_udp: bool,
+    pub(crate) course: course::Settings,
+    pub(crate) reporting: Reporting,
+}
+
+impl Protocols {
+    /// Whether a master opens no UDP port for gossip.
+    pub fn set_no_udp(&mut self, no_udp: bool) {
+        self.no_udp = no_udp;
+    }
+
+    /// Who is who in generation 2026/2.
+    pub fn set_course(&mut self, course: course::Settings) {
+        self.course = course;
+    }
+
+    /// The nodes that are known to speak generation 2026/2.
+    pub fn set_speakers(&mut self, speakers: Vec<Address>) {
+        self.course.speakers = speakers;
+    }
+
+    /// The form of reports to the supervisor.
+    pub fn set_reporting(&mut self, reporting: Reporting) {
+        self.reporting = reporting;
+    }
+}
+
+/// A node that is ready to start.
+#[must_use = "it does nothing until it is started"]
+pub struct Launch {
+    /// The published settings.
+    pub settings: Settings,
+    pub(crate) listener: Listener,
+    pub(crate) security: Security,
+    pub(crate) storage: Storage,
+    pub(crate) protocols: Protocols,
+}
+
+impl Launch {
+    /// A node that everybody may use, with the default storage and protocols.
+    pub fn new(listener: Listener, settings: Settings) -> Launch {
+        Launch {
+            settings,
+            listener,
+            security: Security::default(),
+            storage: Storage::default(),
+            protocols: Protocols::default(),
+        }
+    }
+
+    /// Who may use the node.
+    pub fn security(self, security: Security) -> Launch {
+        Launch { security, ..self }
+    }
+
+    /// What the node keeps.
+    pub fn storage(self, storage: Storage) -> Launch {
+        Launch { storage, ..self }
+    }
+
+    /// How the node speaks to others.
+    pub fn protocols(self, protocols: Protocols) -> Launch {
+        Launch { protocols, ..self }
+    }
+
+    /// As [`crate::run`].
+    pub fn run(self, watcher: &mut dyn Watcher) -> Result<Stop, RunError> {
+        let mut reactor = Reactor::new(self)?;
+        reactor.watch_signals()?;
+        reactor.run(watcher)
+    }
+
+    /// As [`crate::start`].
+    pub fn start(self, mut watcher: impl Watcher + Send + 'static) -> Result<Running, RunError> {
+        let address = self.listener.local_addr();
+        let reactor = Reactor::new(self)?;
+        let (stopper, post) = (reactor.stopper(), reactor.mailbox.post.clone());
+        let thread = thread::Builder::new().name("node".into()).spawn(move || reactor.run(&mut watcher))?;
+        Ok(Running { address, stopper, post, thread: Some(thread) })
+    }
+}
