@@ -19,7 +19,6 @@ use super::ask::AskError as Error;
 use super::client::Client;
 use super::credentials::{Credentials, Login};
 use super::setup::{Setup, StartError, StatePlace, listen};
-use mutirao_net as net;
 
 /// How long a stopping member waits for a peer to fetch its last writes.
 const HANDOVER: Duration = Duration::from_secs(3);
