@@ -63,7 +63,8 @@ enum Revoke {
 }
 
 pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| Span::EXPECTED.to_owned())
+    // `+90d` has always been accepted here.
+    parse_duration(text.strip_prefix('+').unwrap_or(text)).ok_or_else(|| Span::EXPECTED.to_owned())
 }
 
 /// Prints a new token, or revokes one.
