@@ -6,7 +6,7 @@ import schemathesis
 from schemathesis.core import NOT_SET
 from schemathesis.openapi.checks import RejectedPositiveData
 
-DURATION = re.compile(r"([0-9]+\.?[0-9]*|\.[0-9]+)(ms|s|m|h)?")
+DURATION = re.compile(r"([0-9]+\.?[0-9]*|\.[0-9]+) *(ms|s|m|min|h|d)?")
 
 # A request that fits its schema may get 400 only for these reasons: patterns for the operation and for `detail`.
 RULES = [
