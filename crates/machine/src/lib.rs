@@ -57,21 +57,9 @@ pub struct FarmView {
 pub struct LinkId(pub u64);
 
 impl LinkId {
-    /// The `nth` link that the registry opens.
-    #[doc(hidden)]
-    pub const fn of_registry(nth: u64) -> LinkId {
-        LinkId(nth * 4 + 1)
-    }
-
-    /// The `nth` link that a worker opens to its master.
-    #[doc(hidden)]
-    pub const fn of_worker(nth: u64) -> LinkId {
-        LinkId(nth * 4 + 3)
-    }
-
     /// Stands for this node itself when it sends a request to its own group. No real connection has this id.
     #[doc(hidden)]
-    pub const OWN: LinkId = LinkId(u64::MAX - 1);
+    pub const OWN: LinkId = links::LinkOwner::Node.link(0);
 
     /// Whether this node opened the connection.
     pub const fn is_outbound(self) -> bool {

@@ -1,10 +1,61 @@
-//! The open links: their addresses, and the nodes at their other ends.
+//! Links: who numbers them, their addresses, and the nodes at their other ends.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::LinkId;
 use mutirao_wire::{RequestId, ServerId, Turn};
+
+/// Who gives a link its id. Each has ids of its own, so nobody has to ask the others which ids are free.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkOwner {
+    /// The event loop, for the connections that it accepts.
+    Listener,
+    /// The registry, for heartbeats.
+    Registry,
+    /// A worker, for its masters. A master uses these ids for its requests about loans.
+    Worker,
+    /// Generation 2026/2, for its requests.
+    Course,
+    /// Gossip, shared values and copies, for their requests.
+    Requests,
+    /// Another thread of this process, which asks the core. This link and the following ones are no connections.
+    Thread,
+    /// The event loop, which asks the core.
+    EventLoop,
+    /// The node, which asks its own group.
+    Node,
+}
+
+impl LinkOwner {
+    /// The first id, the distance between two ids, and the last id.
+    const fn ids(self) -> (u64, u64, u64) {
+        match self {
+            LinkOwner::Listener => (0, 2, u64::MAX - 7),
+            LinkOwner::Registry => (1, 4, u64::MAX - 2),
+            LinkOwner::Worker => (3, 4, (1 << 57) - 1),
+            LinkOwner::Course => ((1 << 57) + 3, 4, (1 << 58) - 1),
+            LinkOwner::Requests => ((1 << 58) + 3, 4, u64::MAX),
+            LinkOwner::Thread => (u64::MAX - 5, 2, u64::MAX - 5),
+            LinkOwner::EventLoop => (u64::MAX - 3, 2, u64::MAX - 3),
+            LinkOwner::Node => (u64::MAX - 1, 2, u64::MAX - 1),
+        }
+    }
+
+    /// The id of its `nth` link, counted from 0.
+    #[inline]
+    pub const fn link(self, nth: u64) -> LinkId {
+        let (first, step, _) = self.ids();
+        LinkId(first + nth * step)
+    }
+
+    /// Whether this id is one of its own.
+    #[inline]
+    pub const fn owns(self, LinkId(id): LinkId) -> bool {
+        let (first, step, last) = self.ids();
+        first <= id && id <= last && (id - first).is_multiple_of(step)
+    }
+}
 
 /// The right to answer one request. Its owner must use it exactly once, to answer or to give it back without an answer.
 /// The session of the connection keeps the answers in order.

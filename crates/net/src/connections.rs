@@ -7,6 +7,7 @@ use mio::net::TcpStream;
 use slab::Slab;
 
 use mutirao_machine::LinkId;
+use mutirao_machine::links::LinkOwner;
 use mutirao_wire::Session;
 use mutirao_wire::time::Time;
 
@@ -31,7 +32,7 @@ impl Connections {
     pub(super) fn accepted(&mut self, stream: TcpStream, session: Session, now: Time) -> Option<usize> {
         let slot = self.vacant()?;
         self.serial += 1;
-        let link = LinkId(((self.serial << SLOT_BITS) | slot as u64) << 1);
+        let link = LinkOwner::Listener.link((self.serial << SLOT_BITS) | slot as u64);
         self.slots.insert(Connection::new(Stream::Plain(stream), link, session, now));
         Some(slot)
     }

@@ -117,7 +117,7 @@ impl Reactor {
             self.complete_diagnosis(answer);
         }
         match output {
-            Output::Send { link: OWN_LINK, message } => _ = self.questions.take_answer(OWN_LINK, &message),
+            Output::Send { link: OWN_LINK, message } => _ = self.questions.take_answer(OWN_LINK, &message, self.now),
             Output::Send { link: INSIDE_LINK, message } => self.inside.answer(message),
             Output::Send { link, mut message } => {
                 if let Body::Job(order) = &mut message.body {

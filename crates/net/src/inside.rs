@@ -5,6 +5,7 @@ use std::io;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mutirao_core::CoreView;
+use mutirao_machine::links::LinkOwner;
 use mutirao_machine::{Input, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Event, EventKind, Message};
@@ -14,7 +15,7 @@ use super::mailbox::{Note, Post};
 use super::reactor::Reactor;
 use super::{Launch, RunError, Stop, Watcher};
 
-pub(super) const INSIDE_LINK: LinkId = LinkId(u64::MAX - 5);
+pub(super) const INSIDE_LINK: LinkId = LinkOwner::Thread.link(0);
 
 /// Events are dropped while this many items wait for the other thread.
 const MAX_WAITING: usize = 20_000;

@@ -296,7 +296,7 @@ impl Reactor {
         self.cancel_timer(slot, connection.armed);
         self.metrics.edge_errors(&mut connection.session);
         if connection.link.is_outbound() {
-            self.questions.link_ended(connection.link);
+            self.questions.requests.ended(connection.link, "the link has ended", self.now);
         }
         self.web.connections -= usize::from(connection.http.is_some());
         if let Some(outbound) = &connection.outbound

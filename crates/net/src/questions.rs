@@ -3,19 +3,20 @@
 //! They use the links of the heartbeats, which are authenticated already. Each gets its answer once, or none if the link
 //! ends or the time is over. The core sees neither requests to peers nor their answers.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::guard::hide_results;
 use super::reactor::Reactor;
 use mutirao_auth::{Rights, forbidden};
 use mutirao_http::{MAX_RELAYED_WAIT, Response};
-use mutirao_machine::{Input, LinkId};
+use mutirao_machine::links::LinkOwner;
+use mutirao_machine::requests::{Outcome, Policy, Request, Requests, Unanswered};
+use mutirao_machine::{Effect, Input, LinkId, Machine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, ServerId};
 
 /// The link on which this node asks its own core. No connection has this id.
-pub(super) const OWN_LINK: LinkId = LinkId(u64::MAX - 3);
+pub(super) const OWN_LINK: LinkId = LinkOwner::EventLoop.link(0);
 
 /// The beginning of the `ID` of these requests.
 const MARK: &str = "ask-";
@@ -33,48 +34,32 @@ pub(super) enum Purpose {
     Relay(LinkId),
 }
 
-struct Question {
-    link: LinkId,
-    until: Time,
-    purpose: Purpose,
+pub(super) struct Questions {
+    pub(super) requests: Requests<Purpose>,
+    /// How many were sent.
+    count: u64,
 }
 
-#[derive(Default)]
-pub(super) struct Questions {
-    /// By their numbers, and so by their deadlines.
-    open: BTreeMap<u64, Question>,
-    next: u64,
-    ended: Vec<(Purpose, Option<Body>)>,
+impl Default for Questions {
+    fn default() -> Questions {
+        let policy = Policy { owner: LinkOwner::EventLoop, shares: true, patience: Some(ANSWER_WITHIN) };
+        Questions { requests: Requests::new(policy), count: 0 }
+    }
 }
 
 impl Questions {
     /// Takes the answer to one of these requests, even a late one. Returns `false` for other messages.
-    pub(super) fn take_answer(&mut self, link: LinkId, message: &Message) -> bool {
-        let Some(number) = message.id.as_ref().and_then(|id| id.as_str().strip_prefix(MARK)?.parse().ok()) else {
-            return false;
-        };
-        if self.open.get(&number).is_some_and(|question| question.link == link) {
-            self.ended.extend(self.open.remove(&number).map(|question| (question.purpose, Some(message.body.clone()))));
+    pub(super) fn take_answer(&mut self, link: LinkId, message: &Message, now: Time) -> bool {
+        let number = message.id.as_ref().and_then(|id| id.as_str().strip_prefix(MARK)?.parse::<u64>().ok());
+        if number.is_some() {
+            self.requests.answered(link, message.clone(), now);
         }
-        true
-    }
-
-    /// Gives up the requests on a link that has ended.
-    pub(super) fn link_ended(&mut self, link: LinkId) {
-        self.give_up(|question| question.link == link);
-    }
-
-    fn give_up(&mut self, is_lost: impl Fn(&Question) -> bool) {
-        let (lost, open): (BTreeMap<_, _>, _) =
-            std::mem::take(&mut self.open).into_iter().partition(|(_, it)| is_lost(it));
-        self.open = open;
-        self.ended.extend(lost.into_values().map(|question| (question.purpose, None)));
+        number.is_some()
     }
 
     /// When [`Reactor::deliver_answers`] has something to do.
     pub(super) fn deadline(&self) -> Time {
-        let first = self.open.first_key_value().map_or(Time::FAR, |(_, question)| question.until);
-        if self.ended.is_empty() { first } else { Time::ZERO }
+        if self.requests.has_effects() { Time::ZERO } else { self.requests.deadline().unwrap_or(Time::FAR) }
     }
 }
 
@@ -86,15 +71,17 @@ impl Reactor {
 
     /// Sends a request. Without a link it ends without an answer.
     pub(super) fn ask(&mut self, link: Option<LinkId>, body: Body, purpose: Purpose) {
-        if self.questions.next == 0 && link.is_some() {
+        let Some(link) = link else {
+            let request = Request::new(Message::plain(body), purpose);
+            return self.questions.requests.fail(request, Unanswered::Failed, "there is no link");
+        };
+        if self.questions.count == 0 {
             let here = self.node.view().config().bind;
             self.tell(Input::LinkOpened { link: OWN_LINK, local: here, remote: here });
         }
-        let questions = &mut self.questions;
-        let Some(link) = link else { return questions.ended.push((purpose, None)) };
-        questions.next += 1;
-        questions.open.insert(questions.next, Question { link, until: self.now + ANSWER_WITHIN, purpose });
-        let message = Message { id: RequestId::new(format!("{MARK}{}", questions.next)), body };
+        self.questions.count += 1;
+        let message = Message { id: RequestId::new(format!("{MARK}{}", self.questions.count)), body };
+        self.questions.requests.expect(link, Request::new(message.clone(), purpose), self.now);
         if link == OWN_LINK { self.tell(Input::Message { link, message }) } else { self.send(link, &message) }
     }
 
@@ -105,9 +92,11 @@ impl Reactor {
             return;
         }
         self.worked = true;
-        self.questions.give_up(|question| question.until <= now);
-        for ended in std::mem::take(&mut self.questions.ended) {
-            match ended {
+        self.questions.requests.tick(now);
+        // An answer may lead to the next request. If that ends at once, it waits for the next turn of the loop.
+        for effect in std::iter::from_fn(|| self.questions.requests.poll_effect()).collect::<Vec<_>>() {
+            let Effect::Notice(Outcome { request, answer }) = effect else { continue };
+            match (request.purpose, answer.ok()) {
                 (Purpose::Board(master), answer) => self.board_answered(master, answer),
                 (Purpose::Relay(client), mut answer) => {
                     if let Some(page) = &mut answer {
@@ -144,7 +133,8 @@ impl Reactor {
         if may_touch_commands && (!self.rights(slot).has_all_methods() || self.node.view().would_expose(link)) {
             return Err(forbidden("only an admin may do this through another node; ask that master directly"));
         }
-        if self.questions.open.values().filter(|it| matches!(it.purpose, Purpose::Relay(_))).count() >= MAX_RELAYED {
+        let relayed = self.questions.requests.purposes().filter(|(_, it)| matches!(it, Purpose::Relay(_)));
+        if relayed.count() >= MAX_RELAYED {
             return Err(ErrorAnswer::new("", ErrorCode::Busy, "too many requests to other masters are waiting"));
         }
         Ok(link)

@@ -282,7 +282,7 @@ impl Reactor {
         if self.guard.is_active && !self.admit(slot, turn, &mut message) {
             return;
         }
-        if turn.is_none() && self.questions.take_answer(link, &message) {
+        if turn.is_none() && self.questions.take_answer(link, &message, self.now) {
             return;
         }
         let input = match turn {

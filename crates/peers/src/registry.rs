@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::heartbeat::{Heartbeat, Step};
 use super::peer::Peer;
+use mutirao_machine::links::LinkOwner;
 use mutirao_machine::masters::{Sight, View};
 use mutirao_machine::rng::Rng;
 use mutirao_machine::{Config, LinkId, LogLevel, Machine, Outbox, Output, masters};
@@ -161,7 +162,7 @@ impl Registry {
                     self.hang_up(Some(link));
                 }
                 Some(Step::Dial { within }) => {
-                    let link = LinkId::of_registry(self.next_link);
+                    let link = LinkOwner::Registry.link(self.next_link);
                     self.next_link += 1;
                     peer.beat.dialling(link);
                     self.by_link.insert(link, key);

@@ -1,6 +1,7 @@
 //! Connects the farm with the node: lists the workers, and tells the queue, the calls and the loans what happens to them.
 
 use super::Node;
+use super::outgoing::AnswerTo;
 use mutirao_farm::calls::CallKey;
 use mutirao_farm::farm::Notice;
 use mutirao_farm::loans::Counts;
@@ -36,7 +37,7 @@ impl Node {
                 }
             }
             Notice::Call { worker, address, order } => self.call_worker(worker, address, *order, now),
-            Notice::HangUp { worker } => self.hang_up_worker(worker),
+            Notice::HangUp { worker } => self.cancel_outgoing(&AnswerTo::Worker(worker), now),
             Notice::Lost { attempt, reason, taken, .. } => {
                 match taken {
                     true => self.queue.taken_away(&attempt, &reason, now),

@@ -12,12 +12,11 @@ use mutirao_wire::gossip::{Bits, Packet, Profile, Request, WebServer};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, HeartbeatAnswer, MAX_NAME_BYTES, Role};
 
-/// The machine that waits for the answer to a request.
+/// The machine that waits for the answer to a request, and the master that was asked.
 #[derive(Debug)]
 pub(super) enum Purpose {
-    Gossip(gossip::Purpose),
-    Values,
-    /// With the id of the master that was asked.
+    Gossip(Address, gossip::Purpose),
+    Values(Address),
     Copies(mutirao_wire::ServerId),
 }
 
@@ -129,7 +128,7 @@ impl Node {
                 }
             }
             Notice::Ask { to, request, purpose } => {
-                self.requests.ask(to, Body::Gossip(Box::new(request)), Purpose::Gossip(purpose), now);
+                self.requests.ask(to.clone(), Body::Gossip(Box::new(request)), Purpose::Gossip(to, purpose), now);
             }
             Notice::Describe => {
                 self.describe(None, now);
@@ -145,18 +144,18 @@ impl Node {
         }
     }
 
-    pub(super) fn on_outcome(&mut self, Outcome { to, purpose, answer }: Outcome<Purpose>, now: Time) {
-        match purpose {
+    pub(super) fn on_outcome(&mut self, Outcome { request, answer }: Outcome<Purpose>, now: Time) {
+        match request.purpose {
             _ if self.stopped => {}
             Purpose::Copies(partner) => self.copy_answered(&partner, answer.ok(), now),
-            Purpose::Values => {
+            Purpose::Values(to) => {
                 if let Some(values) = &mut self.values {
                     values.answered(to, answer.ok(), now);
                 }
             }
-            Purpose::Gossip(purpose) => {
+            Purpose::Gossip(to, purpose) => {
                 if let Some(gossip) = &mut self.gossip {
-                    gossip.answered(&to, purpose, answer, now);
+                    gossip.answered(&to, purpose, answer.map_err(|(why, _)| why), now);
                 }
             }
         }

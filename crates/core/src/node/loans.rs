@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Node;
+use super::outgoing::AnswerTo;
 use super::ownership::ADOPTION;
 use mutirao_farm::loans::{Asked, Counts, LoanConfig, Loans, LocalMaster, Notice, Party, Proposal, Unagreed};
 use mutirao_machine::links::Reply;
@@ -232,11 +233,7 @@ impl Node {
                     self.log(LogLevel::Warn, text);
                 }
             }
-            Notice::Drop { token } => {
-                if let Some(link) = self.outgoing.drop(token) {
-                    self.hang_up(link);
-                }
-            }
+            Notice::Drop { token } => self.cancel_outgoing(&AnswerTo::Loans(token), now),
             Notice::Completed { link, to, answer } => {
                 let message = Message::plain(Body::ReleaseAnswer(Box::new(answer)));
                 match to {

@@ -65,8 +65,8 @@ use mutirao_farm::course::Course;
 use mutirao_farm::farm::Farm;
 use mutirao_farm::loans::Loans;
 use mutirao_farm::worker::Worker;
-use mutirao_machine::links::{Links, Reply};
-use mutirao_machine::requests::Requests;
+use mutirao_machine::links::{LinkOwner, Links, Reply};
+use mutirao_machine::requests::{Policy, Requests};
 use mutirao_machine::worker_timing::lost_after;
 use mutirao_machine::{
     Command, Config, ConfigError, Identity, Input, JobNumber, LinkId, Machine, Output, StoredJob, Timer,
@@ -122,7 +122,7 @@ machines::node! {
         course: Course = Course::new(Default::default(), Default::default(), seed.rotate_left(8)) => Node::on_course,
         /// `None` until a worker of version 1.0 registers.
         version1: Option<Box<variants::Registrations>> = None => Node::on_offline,
-        requests: Requests<gossip::Purpose> = Requests::new() => Node::on_outcome,
+        requests: Requests<gossip::Purpose> = Requests::new(Policy::SHARED) => Node::on_outcome,
         orphan_check: Timer = Timer::default() => Node::check_orphans,
         /// Runs while this master is drained or about to stop.
         handover: Timer = Timer::default() => Node::hand_over,
@@ -184,7 +184,7 @@ machines::node! {
         loan_options: LoanConfig,
         /// Whether a request for new owners of orphans waits for the group's answer.
         adopting: bool,
-        outgoing: outgoing::OutgoingRequests,
+        outgoing: Requests<outgoing::AnswerTo> = Requests::new(outgoing::POLICY),
         /// The load that the loans were last told.
         reported: needs::ReportedLoad,
         /// The latest decisions, for `WHY`.
@@ -296,14 +296,19 @@ impl Node {
             | Input::LinkRefused { link, .. }
             | Input::LinkClosed { link, .. }
             | Input::Message { link, .. }
-                if Course::owns(link) =>
+                if LinkOwner::Course.owns(link) =>
             {
-                self.course.exchange_input(link, input, now)
+                self.course.exchange_input(input, now)
             }
-            Input::LinkOpened { link, .. } if self.requests.owns(link) => self.requests.opened(link),
-            Input::LinkRefused { link, reason } if self.requests.owns(link) => self.requests.refused(link, &reason),
-            Input::LinkClosed { link, .. } if self.requests.owns(link) => self.requests.closed(link, now),
-            Input::Message { link, message } if self.requests.owns(link) => self.requests.message(link, message, now),
+            Input::LinkOpened { link, .. } if LinkOwner::Requests.owns(link) => self.requests.opened(link),
+            Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason }
+                if LinkOwner::Requests.owns(link) =>
+            {
+                self.requests.ended(link, &reason, now)
+            }
+            Input::Message { link, message } if LinkOwner::Requests.owns(link) => {
+                self.requests.answered(link, message, now);
+            }
             Input::LinkOpened { link, local, remote } => {
                 self.links.opened(link, local, remote);
                 let outgoing = self.outgoing.is_dialled(link);
@@ -313,7 +318,7 @@ impl Node {
                         worker.listens_at(callable);
                         worker.opened(link, now);
                     }
-                    _ if outgoing => self.outgoing_opened(link),
+                    _ if outgoing => self.outgoing_opened(link, now),
                     _ if link.is_outbound() => self.registry.opened(link, now),
                     _ => {}
                 }

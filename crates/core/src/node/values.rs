@@ -82,7 +82,7 @@ impl Node {
                 self.read_marks(now);
             }
             Notice::Ask { to, request } => {
-                self.requests.ask(to, Body::Replicate(Box::new(request)), Purpose::Values, now)
+                self.requests.ask(to.clone(), Body::Replicate(Box::new(request)), Purpose::Values(to), now)
             }
         }
     }

@@ -1,21 +1,18 @@
 //! Requests to other nodes. Each has a connection of its own, and is sent again on a new one if it gets no answer. Each ends
 //! with one [`Notice::Outcome`].
 
-use std::collections::BTreeMap;
-
 use uuid::Uuid;
 
 use super::{ANSWER_WITHIN, Asker, Course, Notice, SENDS, trace};
 use crate::loans::Token;
-use mutirao_machine::{Effect, Input, LinkId, Output};
+use mutirao_machine::links::LinkOwner;
+use mutirao_machine::requests::{Outcome, Policy, Request};
+use mutirao_machine::{Effect, Input, Machine, Output};
 use mutirao_wire::course::{Envelope, Loan, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Message};
 
-/// The numbers of these links lie between those of a worker and those of `requests`.
-const FIRST_LINK: u64 = 1 << 55;
-
-const MAX_RUNNING: usize = 256;
+pub(super) const POLICY: Policy = Policy { owner: LinkOwner::Course, shares: false, patience: Some(ANSWER_WITHIN) };
 
 /// Why a request is sent.
 #[derive(Debug)]
@@ -35,81 +32,64 @@ pub enum Purpose {
     Tell,
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Exchanges {
-    running: BTreeMap<LinkId, Exchange>,
-    links: u64,
-}
-
-#[derive(Debug)]
-struct Exchange {
-    to: Address,
-    request: Envelope,
-    purpose: Purpose,
-    sends_left: u32,
-    due: Time,
-}
-
 impl Course {
     pub fn ask(&mut self, to: Address, request: Envelope, purpose: Purpose, now: Time) {
-        let sends_left = match request.payload {
-            _ if self.exchanges.running.len() >= MAX_RUNNING => 0,
-            // Without an answer to a confirmation, the protocol asks for the status instead.
-            Payload::Confirm { .. } | Payload::Report(_) => 1,
-            _ => SENDS,
-        };
-        self.dial(Exchange { to, request, purpose, sends_left, due: now }, "too many requests are under way", now);
+        // Without an answer to a confirmation, the protocol asks for the status instead.
+        let is_sent_once = matches!(request.payload, Payload::Confirm { .. } | Payload::Report(_));
+        let repeats = if is_sent_once { 0 } else { SENDS - 1 };
+        let needs_answer = !matches!(purpose, Purpose::Report);
+        self.requests.send(to, Request { message: request.into(), purpose, repeats, needs_answer }, now);
+        self.carry_out_requests(now);
     }
 
     /// The purposes of the requests that are under way.
     pub fn purposes(&mut self) -> impl Iterator<Item = &mut Purpose> {
-        self.exchanges.running.values_mut().map(|exchange| &mut exchange.purpose)
+        self.requests.purposes().map(|(_, purpose)| purpose)
     }
 
-    /// Whether this link is or was that of a request.
-    pub fn owns(link: LinkId) -> bool {
-        link.is_outbound() && (LinkId::of_worker(FIRST_LINK)..LinkId::of_worker(FIRST_LINK * 2)).contains(&link)
-    }
-
-    /// Handles an input about such a link.
-    pub fn exchange_input(&mut self, link: LinkId, input: Input, now: Time) {
-        let Some(exchange) = self.exchanges.running.remove(&link) else { return };
-        let answer = match input {
-            Input::LinkRefused { reason, .. } | Input::LinkClosed { reason, .. } => {
-                return self.dial(exchange, &reason, now);
+    /// Handles an input about a link of [`LinkOwner::Course`].
+    pub fn exchange_input(&mut self, input: Input, now: Time) {
+        match input {
+            Input::LinkOpened { link, .. } => self.requests.opened(link),
+            Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } => {
+                self.requests.ended(link, &reason, now);
             }
-            Input::LinkOpened { .. } => {
-                self.send(link, exchange.request.clone());
-                matches!(exchange.purpose, Purpose::Report).then(|| exchange.request.payload.clone())
-            }
-            Input::Message { message: Message { body: Body::Course(answer), .. }, .. } => {
+            Input::Message { link, message: Message { body: Body::Course(answer), .. } }
+                if self.requests.is_dialled(link) =>
+            {
                 self.out.push(trace("received", &answer));
                 // The connection has only one request, so a wrong `request_id` does no harm.
-                Some(answer.payload).filter(|it| !matches!(it, Payload::Heartbeat { .. }))
+                if !matches!(answer.payload, Payload::Heartbeat { .. }) {
+                    self.requests.answered(link, Message::plain(Body::Course(answer)), now);
+                }
             }
-            _ => None,
-        };
-        let Some(answer) = answer else { return drop(self.exchanges.running.insert(link, exchange)) };
-        self.when_stored(Effect::Output(Output::Close { link }));
-        self.out.notice(Notice::Outcome(Box::new(exchange.purpose), Ok(Box::new(answer))));
-    }
-
-    pub(super) fn repeat_overdue(&mut self, now: Time) {
-        while let Some((&link, _)) = self.exchanges.running.iter().find(|(_, exchange)| exchange.due <= now) {
-            self.when_stored(Effect::Output(Output::Close { link }));
-            self.exchange_input(link, Input::LinkClosed { link, reason: "no answer within 5 s".to_owned() }, now);
+            _ => {}
         }
+        self.carry_out_requests(now);
     }
 
-    /// Makes the next attempt, or fails for the reason `why`.
-    fn dial(&mut self, exchange: Exchange, why: &str, now: Time) {
-        let Some(sends_left) = exchange.sends_left.checked_sub(1) else {
-            return self.out.notice(Notice::Outcome(Box::new(exchange.purpose), Err(why.to_owned())));
-        };
-        self.exchanges.links += 1;
-        let link = LinkId::of_worker(FIRST_LINK + self.exchanges.links);
-        self.when_stored(Effect::Output(Output::Open { link, address: exchange.to.clone(), within: ANSWER_WITHIN }));
-        self.exchanges.running.insert(link, Exchange { sends_left, due: now + ANSWER_WITHIN, ..exchange });
-        self.check_later(now);
+    /// Takes over the effects of the requests. What other nodes can see waits until the book is stored.
+    pub(super) fn carry_out_requests(&mut self, now: Time) {
+        while let Some(effect) = self.requests.poll_effect() {
+            match effect {
+                Effect::Output(Output::Send { link, message: Message { body: Body::Course(request), .. } }) => {
+                    self.send(link, *request);
+                }
+                Effect::Output(open) => {
+                    self.when_stored(Effect::Output(open));
+                    self.check_later(now);
+                }
+                Effect::Close { link } => self.when_stored(Effect::Output(Output::Close { link })),
+                Effect::Notice(Outcome { request, answer }) => {
+                    let answer = match answer {
+                        Ok(Body::Course(answer)) => Ok(Box::new(answer.payload)),
+                        Ok(_) => unreachable!("only envelopes are taken as answers"),
+                        Err((_, reason)) => Err(reason),
+                    };
+                    self.out.notice(Notice::Outcome(Box::new(request.purpose), answer));
+                }
+                _ => unreachable!("requests have no other effects"),
+            }
+        }
     }
 }

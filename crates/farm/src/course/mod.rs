@@ -17,6 +17,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use mutirao_machine::links::Reply;
+use mutirao_machine::requests::Requests;
 use mutirao_machine::rng::Rng;
 use mutirao_machine::{Effect, LinkId, LogLevel, Machine, Outbox, Output};
 use mutirao_wire::course::{Envelope, LoanState, Master, Party, Payload};
@@ -186,7 +187,7 @@ pub struct Course {
     held: VecDeque<(u64, Effect<Notice>)>,
     pending: BTreeMap<(LinkId, RequestId), Pending>,
     replies: replies::Replies,
-    exchanges: exchanges::Exchanges,
+    requests: Requests<Purpose>,
     next_check: Option<Time>,
     out: Outbox<Notice>,
 }
@@ -211,7 +212,7 @@ impl Course {
             store_at: Time::ZERO,
             held: VecDeque::new(),
             pending: BTreeMap::new(),
-            exchanges: exchanges::Exchanges::default(),
+            requests: Requests::new(exchanges::POLICY),
             next_check: None,
             out: Outbox::default(),
         }
@@ -324,7 +325,8 @@ impl Machine for Course {
 
     fn tick(&mut self, now: Time) {
         if self.next_check.take_if(|due| *due <= now).is_some() {
-            self.repeat_overdue(now);
+            self.requests.tick(now);
+            self.carry_out_requests(now);
             self.out.notice(Notice::Check);
             if self.stored < self.changes || self.purposes().next().is_some() {
                 self.check_later(now);

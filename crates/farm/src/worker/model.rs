@@ -18,6 +18,7 @@ use super::masters::Masters;
 use super::phases::{Line, Place, Source};
 use super::session::Stage;
 use super::{Effect, Notice, Worker};
+use mutirao_machine::links::LinkOwner;
 use mutirao_machine::rng::Rng;
 use mutirao_machine::worker_timing::lost_after;
 use mutirao_machine::{LinkId, Machine, Outcome, Output, RunId, WorkerConfig};
@@ -157,7 +158,7 @@ impl World {
     }
 
     fn worker_link(&self) -> LinkId {
-        LinkId::of_worker(0)
+        LinkOwner::Worker.link(0)
     }
 
     fn session_of(&mut self, master: usize) -> Option<&mut Link> {
@@ -229,9 +230,9 @@ impl World {
         tie.away = tie.away.map(|_| NOW);
         match &mut tie.line {
             Line::Down { due } => *due = LATER,
-            Line::Dialling { link, since } => (*link, *since) = (LinkId::of_worker(0), NOW),
+            Line::Dialling { link, since } => (*link, *since) = (LinkOwner::Worker.link(0), NOW),
             Line::Up { link, since, stage } => {
-                (*link, *since) = (LinkId::of_worker(0), NOW);
+                (*link, *since) = (LinkOwner::Worker.link(0), NOW);
                 match stage {
                     Stage::Asked { until } => *until = LATER,
                     Stage::Native { refresh, asked } => (*refresh, *asked) = (LATER, asked.map(|_| LATER)),

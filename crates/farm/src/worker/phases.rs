@@ -16,6 +16,7 @@ use super::jobs::{Ended, Held, Jobs};
 use super::masters::{Masters, Next, ROUND_FIRST, backoff};
 use super::session::Stage;
 use super::{Effect, Notice, Phase, Standing};
+use mutirao_machine::links::LinkOwner;
 use mutirao_machine::rng::Rng;
 use mutirao_machine::worker_timing::{AGAIN, ANSWER, DIAL, lost_after};
 use mutirao_machine::{LinkId, LogLevel, Machine, Outbox, Outcome, Output, RunId, WorkerConfig};
@@ -538,7 +539,7 @@ impl Worker {
     }
 
     fn dial(&mut self, now: Time) {
-        let link = LinkId::of_worker(self.next_link);
+        let link = LinkOwner::Worker.link(self.next_link);
         let owner = self.is_native_owner();
         let within = DIAL_WITHIN.min(self.timeout);
         let Some(tie) = self.tie() else { return };
