@@ -4,10 +4,10 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::Node;
-use mutirao_farm::loans::{FOREIGN_SERVICE, Guest, Notice, Party};
+use super::subjects::Arrivals;
+use mutirao_farm::loans::{FOREIGN_SERVICE, Guest, Party};
 use mutirao_machine::links::Reply;
-use mutirao_machine::{Effect, LinkId, LogLevel, Machine};
+use mutirao_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, Epoch, REGISTER_WAIT, Registration, ServerId, ServiceName, StatusAck, Terms, WorkerAlive,
@@ -17,44 +17,86 @@ use mutirao_wire::{
 /// on another link since then, the registration is obsolete.
 const SINCE: Duration = REGISTER_WAIT.saturating_mul(4);
 
-impl Node {
-    /// Handles a message of a worker on a link that is not this node's own connection to a master.
-    pub(super) fn worker_says(&mut self, reply: Reply, body: Body, now: Time) {
+/// A worker that waits for its answer. The loans know of it, the farm may not yet.
+pub(super) struct Arrival {
+    reply: Reply,
+    host: IpAddr,
+    alive: WorkerAlive,
+    wish: Wish,
+    seen: Seen,
+}
+
+/// What a worker has asked for.
+enum Wish {
+    Welcome,
+    Ack,
+    /// A task, for the worker that the request names, if any.
+    Task(Option<ServerId>),
+}
+
+/// What follows from telling the loans of a worker.
+#[derive(Default)]
+struct Seen {
+    /// The owner and epoch for a native worker, as far as they are known before the effects of the loans.
+    terms: Option<Terms>,
+    /// Whether it is here on a loan, whose terms it gets.
+    is_borrowed: bool,
+    /// Whether the effects of the loans come before the answer.
+    waits_for_loans: bool,
+}
+
+impl Arrival {
+    /// The worker, if the effects of the loans must be carried out before [`Arrivals::welcome`].
+    pub(super) fn waits_for_loans(&self) -> Option<&ServerId> {
+        self.seen.waits_for_loans.then_some(&self.alive.worker)
+    }
+}
+
+impl Arrivals<'_> {
+    /// Handles a message of a worker on a link that is not this node's own connection to a master. Returns
+    /// the worker if its answer is left to [`Arrivals::welcome`].
+    pub(super) fn worker_says(&mut self, reply: Reply, body: Body, now: Time) -> Option<Arrival> {
         if self.worker.is_some() {
             // Two workers that mistake each other for a master would otherwise ask each other for ever.
-            return self.unanswered(&reply);
+            self.comm.unanswered(&reply);
+            return None;
         }
-        let Some(host) = self.links.get(reply.link).map(|link| link.remote.ip()) else {
-            return self.unanswered(&reply);
+        let Some(host) = self.comm.links.get(reply.link).map(|link| link.remote.ip()) else {
+            self.comm.unanswered(&reply);
+            return None;
         };
         match body {
             Body::WorkerAlive(mut alive) => {
                 alive.listens = self.directory().checked_listen_address(alive.listens.take(), host);
                 if self.is_impostor(host, &alive) {
-                    return self.reply(&reply, Body::NoTask);
+                    self.comm.reply(&reply, Body::NoTask);
+                    return None;
                 }
                 // Some programs name their own master as owner. These workers are not guests.
                 alive.owner.take_if(|owner| alive.native.is_none() && self.directory().is_own(owner, reply.link));
-                let terms = self.worker_seen(reply.link, &alive, None, now);
-                self.farm.alive_with(reply, host, *alive, terms, now);
+                let seen = self.worker_seen(reply.link, &alive, None, now);
+                Some(Arrival { reply, host, alive: *alive, wish: Wish::Welcome, seen })
             }
             Body::Register(registration) => self.registers(reply, host, *registration, now),
             Body::TaskRequest { worker } => self.worker_requests(reply, host, worker, now),
             Body::ElectionAck { worker, selected } => {
                 let text = format!("worker {worker} has elected `{selected}`, and asks this master");
-                self.log_limited(LogLevel::Info, "ELECTION_ACK of workers", text, now);
-                let master = self.identity.name.clone();
-                self.reply(&reply, Body::ElectionAccepted { master });
+                self.comm.log_limited(LogLevel::Info, "ELECTION_ACK of workers", text, now);
+                let master = self.own.identity.name.clone();
+                self.comm.reply(&reply, Body::ElectionAccepted { master });
+                None
             }
-            _ => self.unanswered(&reply),
+            _ => {
+                self.comm.unanswered(&reply);
+                None
+            }
         }
     }
 
-    /// Tells the loans that a worker is here. `home`: the address of its owner, if it names one. Returns the owner and
-    /// epoch to tell a native worker.
-    fn worker_seen(&mut self, link: LinkId, alive: &WorkerAlive, home: Option<Address>, now: Time) -> Option<Terms> {
+    /// Tells the loans that a worker is here. `home`: the address of its owner, if it names one.
+    fn worker_seen(&mut self, link: LinkId, alive: &WorkerAlive, home: Option<Address>, now: Time) -> Seen {
         let terms = self.roster().terms_for(alive);
-        let own_id = self.identity.server_id.clone();
+        let own_id = self.own.identity.server_id.clone();
         let (worker, native) = (alive.worker.clone(), alive.native.as_deref());
         let owner = match &terms {
             Some(terms) => (terms.owner != own_id).then(|| terms.owner.clone()),
@@ -72,11 +114,11 @@ impl Node {
             self.directory().peer_named(owner.as_str()).or_else(at_home)
         });
         let older = |lender: &&Party| {
-            let hint = lender.address.as_ref().and_then(|address| self.config.hints.get(address));
+            let hint = lender.address.as_ref().and_then(|address| self.own.config.hints.get(address));
             hint.is_some_and(|hint| hint.older)
         };
         let older = lender.as_ref().filter(older).map(|lender| lender.peer.clone());
-        let Some(loans) = &mut self.loans else { return terms };
+        let Some(loans) = &mut self.loans else { return Seen { terms, ..Seen::default() } };
         if let Some(owner) = owner {
             older.into_iter().for_each(|lender| loans.speaks_older(&lender, true));
             // A native worker that has an owner elsewhere but no loan is an orphan, or has not heard of its new owner
@@ -101,70 +143,76 @@ impl Node {
                     services,
                 };
                 loans.came(guest, now);
-                // An order to a worker that the farm does not know yet must wait until it does.
-                if self.farm.is_borrowed(&worker).is_some() {
-                    self.carry_out_before_welcome(&worker, now);
-                }
             } else if let Some(native) = native {
                 loans.offers(&worker, native.services.iter().map(|offer| &offer.name), now);
             }
-            let lent = self.loans.as_ref().filter(|_| !orphan).and_then(|loans| loans.terms(&worker, now));
-            // The registry may know the owner's address if the loan does not.
-            return match (terms, lent.filter(|_| native.is_some())) {
-                (Some(terms), Some(lent)) => {
-                    let owner_address = lent.owner_address.or(terms.owner_address);
-                    let epoch = lent.epoch.max(terms.epoch);
-                    Some(Terms { owner_address, epoch, ..lent })
-                }
-                (terms, _) => terms,
-            };
+            // An order to a worker that the farm does not know yet must wait until it does.
+            let waits_for_loans = fresh && !orphan && self.farm.is_borrowed(&worker).is_some();
+            return Seen { terms, is_borrowed: !orphan, waits_for_loans };
         }
         if !fresh {
             let known = self.farm.epoch_of(&worker).unwrap_or_default();
-            return terms.map(|terms| Terms { epoch: terms.epoch.max(known), ..terms });
+            let terms = terms.map(|terms| Terms { epoch: terms.epoch.max(known), ..terms });
+            return Seen { terms, ..Seen::default() };
         }
         let generation = terms.as_ref().map_or(0, |terms| terms.epoch.generation);
         // A restarted worker process does not know its loan any more.
         loans.gone(&worker, now);
         loans.home(&worker, epoch, generation, now);
         // An order to a worker that the farm does not know yet must wait until it does.
-        let known = native.is_some() || self.farm.is_borrowed(&worker).is_some();
-        let home = known.then(|| self.carry_out_before_welcome(&worker, now)).flatten();
-        terms.map(|terms| Terms { epoch: terms.epoch.max(home.unwrap_or_default()), ..terms })
+        let waits_for_loans = native.is_some() || self.farm.is_borrowed(&worker).is_some();
+        Seen { terms, is_borrowed: false, waits_for_loans }
     }
 
-    /// Carries out what the arrival of a worker means for loans. Returns the epoch for its welcome if it has come home.
-    fn carry_out_before_welcome(&mut self, arrived: &ServerId, now: Time) -> Option<Epoch> {
-        let mut home = None;
-        while let Some(effect) = self.loans.poll_effect() {
-            match effect {
-                Effect::Notice(Notice::AtHome { worker, epoch }) if worker == *arrived => home = Some(epoch),
-                effect => self.apply(effect, Node::on_loans, now),
+    /// Answers a worker. `home`: the epoch that the loans have given it, if it has come back from a loan.
+    pub(super) fn welcome(
+        &mut self,
+        Arrival { reply, host, alive, wish, seen }: Arrival,
+        home: Option<Epoch>,
+        now: Time,
+    ) {
+        match wish {
+            Wish::Welcome => {
+                let terms = seen.terms.map(|terms| match seen.is_borrowed {
+                    true => self.terms_of_loan(&alive.worker, terms, now),
+                    false => Terms { epoch: terms.epoch.max(home.unwrap_or_default()), ..terms },
+                });
+                self.farm.alive_with(reply, host, alive, terms, now);
             }
+            Wish::Ack => {
+                let ack = StatusAck { worker: Some(alive.worker), attempt: None };
+                self.comm.reply(&reply, Body::StatusAck(Box::new(ack)));
+            }
+            Wish::Task(worker) => self.farm.request(reply, host, worker, now),
         }
-        home
+    }
+
+    /// Completes the terms of a guest from its loan.
+    fn terms_of_loan(&self, worker: &ServerId, terms: Terms, now: Time) -> Terms {
+        let Some(lent) = self.loans.as_ref().and_then(|loans| loans.terms(worker, now)) else { return terms };
+        // The registry may know the owner's address if the loan does not.
+        let owner_address = lent.owner_address.or(terms.owner_address);
+        Terms { owner_address, epoch: lent.epoch.max(terms.epoch), ..lent }
     }
 
     /// Handles `register_temporary_worker` that no ALIVE follows.
-    fn registers(&mut self, reply: Reply, host: IpAddr, registration: Registration, now: Time) {
+    fn registers(&mut self, reply: Reply, host: IpAddr, registration: Registration, now: Time) -> Option<Arrival> {
         let Registration { worker, home, owner, listens, wants_ack } = registration;
         // The worker has spoken on another link since it sent this, so nobody waits for the answer.
         if self.farm.spoke_elsewhere(&worker, reply.link, now - SINCE) {
-            return self.unanswered(&reply);
+            self.comm.unanswered(&reply);
+            return None;
         }
         let owner = owner.or_else(|| home.as_ref().map(Address::to_string));
         let owner = owner.filter(|owner| !self.directory().is_own(owner, reply.link));
         let listens = self.directory().checked_listen_address(listens.map(Into::into), host);
-        let alive = WorkerAlive { worker: worker.clone(), owner, listens, native: None };
+        let alive = WorkerAlive { worker, owner, listens, native: None };
         if self.is_impostor(host, &alive) {
-            return self.reply(&reply, Body::NoTask);
+            self.comm.reply(&reply, Body::NoTask);
+            return None;
         }
-        self.worker_seen(reply.link, &alive, home, now);
-        if wants_ack {
-            let ack = StatusAck { worker: Some(worker), attempt: None };
-            return self.reply(&reply, Body::StatusAck(Box::new(ack)));
-        }
-        self.farm.alive_with(reply, host, alive, None, now);
+        let seen = self.worker_seen(reply.link, &alive, home, now);
+        Some(Arrival { reply, host, alive, wish: if wants_ack { Wish::Ack } else { Wish::Welcome }, seen })
     }
 
     /// A worker has disconnected. It may be an own worker that leaves for a borrower, or a guest that goes home.
@@ -192,22 +240,25 @@ impl Node {
         let (worker, is) = (&alive.worker, if lent { "is lent" } else { "is here" });
         let text =
             format!("a program at {host} uses the id {worker}, which belongs to a native worker that {is}: NO_TASK");
-        self.log_limited(LogLevel::Warn, "programs that use the id of a native worker", text, self.now);
+        self.comm.log_limited(LogLevel::Warn, "programs that use the id of a native worker", text, self.own.now);
         true
     }
 
     /// Handles TASK REQUEST. From a lent worker it shows that the worker has come back.
-    fn worker_requests(&mut self, reply: Reply, host: IpAddr, worker: Option<ServerId>, now: Time) {
+    fn worker_requests(&mut self, reply: Reply, host: IpAddr, worker: Option<ServerId>, now: Time) -> Option<Arrival> {
         let who = worker.as_ref().or_else(|| self.farm.pushed_away_on(reply.link)).cloned();
         let lent = |worker: &ServerId| self.loans.as_ref().is_some_and(|loans| loans.has_lent(worker));
         if let Some(who) = who.filter(lent) {
             let alive = WorkerAlive { worker: who, owner: None, listens: None, native: None };
             if self.is_impostor(host, &alive) {
-                return self.reply(&reply, Body::NoTask);
+                self.comm.reply(&reply, Body::NoTask);
+                return None;
             }
-            self.worker_seen(reply.link, &alive, None, now);
+            let seen = self.worker_seen(reply.link, &alive, None, now);
+            return Some(Arrival { reply, host, alive, wish: Wish::Task(worker), seen });
         }
         self.farm.request(reply, host, worker, now);
+        None
     }
 }
 
@@ -217,6 +268,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::node::Node;
     use mutirao_farm::loans::{Counts, LoanConfig};
     use mutirao_machine::{Config, Identity, Input, Output, PeerHint};
     use mutirao_wire::{
@@ -505,7 +557,7 @@ mod tests {
     #[test]
     fn the_bare_host_that_another_master_shares_is_not_ones_own() {
         let mut fixture = Fixture::new();
-        fixture.node.config.peers.push("10.0.0.1:9105".parse().unwrap());
+        fixture.node.own.config.peers.push("10.0.0.1:9105".parse().unwrap());
         assert!(
             !fixture.node.directory().is_own("10.0.0.1", LinkId(6)) && fixture.node.directory().is_own(OWN, LinkId(6))
         );

@@ -1,32 +1,29 @@
 //! CALL, BROADCAST and REDIRECT: finds nodes and workers that can serve a call, and asks them.
 
-use super::Node;
+use super::subjects::Caller;
 use mutirao_farm::calls::{CallKey, Candidate, Notice, Place};
 use mutirao_machine::links::Reply;
 use mutirao_machine::{Outcome, Output, Run};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Attempt, Body, Broadcast, Call, ErrorAnswer, ErrorCode, INSTANCES_PAGE, Instance, JobOrder, MAX_HOPS, MAX_SERVICES,
-    Message, Place as Where, Redirect, RequestId, Role, ServiceName, ServiceOffer, Status, Watch,
+    Attempt, Body, Broadcast, Call, ErrorAnswer, ErrorCode, INSTANCES_PAGE, Instance, JobOrder, MAX_HOPS, Message,
+    Place as Where, Redirect, RequestId, Role, ServiceName, ServiceOffer, Status, Watch,
 };
 
 /// A hot node redirects clients only to a peer whose score is lower by this much, in thousandths. Below that, the extra
 /// hop costs more than it saves.
 const REALLY_BETTER: u64 = 10_000;
 
-impl Node {
+impl Caller<'_> {
     pub(super) fn call(&mut self, reply: Reply, call: Call, now: Time) {
-        if self.stopped {
-            return self.reply_error(&reply, Self::stopping("CALL"));
-        }
         if let Some(redirect) = self.redirect_call(&call) {
-            return self.reply(&reply, Body::Redirect(Box::new(redirect)));
+            return self.comm.reply(&reply, Body::Redirect(Box::new(redirect)));
         }
         let candidates = self.candidates(&call);
         let mut missing = String::new();
         if candidates.is_empty() {
             let Call { service, method, .. } = &call;
-            let what = match self.known_services().iter().any(|offer| offer.name == *service) {
+            let what = match self.own.known_services(self.farm).iter().any(|offer| offer.name == *service) {
                 true => format!("the method `{method}` of `{service}`"),
                 false => format!("the service `{service}`"),
             };
@@ -36,13 +33,9 @@ impl Node {
     }
 
     pub(super) fn broadcast(&mut self, reply: Reply, request: &Broadcast, now: Time) {
-        let stopping = self.stopped.then(|| Self::stopping("BROADCAST"));
-        if let Some(error) = stopping.or_else(|| self.not_a_master("BROADCAST")) {
-            return self.reply_error(&reply, error);
-        }
         let (call, mut targets) = (request.call(), Vec::new());
-        if request.role != Some(Role::Worker) && offers(&self.offers, &call).is_some() {
-            targets.push((self.identity.server_id.clone(), Ok(Place::Here)));
+        if request.role != Some(Role::Worker) && offers(&self.own.offers, &call).is_some() {
+            targets.push((self.own.identity.server_id.clone(), Ok(Place::Here)));
         }
         if request.role != Some(Role::Master) {
             let workers = self.farm.offering(&call.service, &call.method);
@@ -55,7 +48,7 @@ impl Node {
             let masters = peers.filter(|peer| peer.role == Some(Role::Master) && peer.status != Status::Left);
             for server_id in masters.filter_map(|peer| peer.server_id) {
                 let place = match alive.iter().find(|peer| peer.presence.server_id == server_id) {
-                    Some(peer) if !self.withholds(&call, peer.link) => Ok(Place::Peer(peer.link)),
+                    Some(peer) if !self.directory().withholds(&call, peer.link) => Ok(Place::Peer(peer.link)),
                     Some(_) => Err("not called: a master that is open to other machines does not pass commands to it"),
                     None => Err("not called: this master and its workers cannot be reached"),
                 };
@@ -67,16 +60,19 @@ impl Node {
 
     /// The peer to which a hot node redirects this call instead of serving it.
     fn redirect_call(&self, call: &Call) -> Option<Redirect> {
-        if !(self.load.is_hot() || self.is_retiring()) || call.hops >= MAX_HOPS {
+        if !(self.load.is_hot() || self.availability().is_retiring()) || call.hops >= MAX_HOPS {
             return None;
         }
-        if self.is_retiring() {
+        if self.availability().is_retiring() {
             // `system` tells about the node that is asked, and peers do not announce it.
-            let other = self.masters_in_service().find(|other| offers(&other.presence.services, call).is_some())?;
-            return Some(self.redirect_to(&other, "CALL", call.hops));
+            let other = self
+                .availability()
+                .masters_in_service()
+                .find(|other| offers(&other.presence.services, call).is_some())?;
+            return Some(self.availability().redirect_to(&other, "CALL", call.hops));
         }
         let own = self.load.score();
-        let better = self.masters_in_service().find(|neighbour| {
+        let better = self.availability().masters_in_service().find(|neighbour| {
             neighbour.score.0 + REALLY_BETTER <= own.0 && offers(&neighbour.presence.services, call).is_some()
         })?;
         let reason = format!("CPU above {} % here", self.load.config().cpu_threshold.get() / 10);
@@ -85,15 +81,17 @@ impl Node {
 
     /// Answers where a new client should connect.
     pub(super) fn where_to(&mut self, reply: &Reply, hops: u32) {
-        if let Some(other) = self.stand_in().filter(|_| self.is_retiring() && hops < MAX_HOPS) {
-            let redirect = self.redirect_to(&other, "REDIRECT", hops);
-            return self.reply(reply, Body::Redirect(Box::new(redirect)));
+        if let Some(other) =
+            self.availability().stand_in().filter(|_| self.availability().is_retiring() && hops < MAX_HOPS)
+        {
+            let redirect = self.availability().redirect_to(&other, "REDIRECT", hops);
+            return self.comm.reply(reply, Body::Redirect(Box::new(redirect)));
         }
         let load = self.load.report();
         let own = self.load.score();
         let busy = self.load.is_hot() || load.saturated;
         let better = (busy && hops < MAX_HOPS)
-            .then(|| self.masters_in_service().find(|n| n.takes_clients() && n.score < own))
+            .then(|| self.availability().masters_in_service().find(|n| n.takes_clients() && n.score < own))
             .flatten();
         let redirect = match better {
             Some(neighbour) => Redirect {
@@ -108,14 +106,14 @@ impl Node {
                 Redirect { task: "REDIRECT".to_owned(), target, hops, reason: reason.to_owned() }
             }
         };
-        self.reply(reply, Body::Redirect(Box::new(redirect)));
+        self.comm.reply(reply, Body::Redirect(Box::new(redirect)));
     }
 
     /// Everybody who can serve a call: first this node, then its workers, then its peers by score.
     fn candidates(&self, call: &Call) -> Vec<Candidate> {
         let mut found = Vec::new();
-        if let Some(idempotent) = offers(&self.offers, call) {
-            let server_id = self.identity.server_id.clone();
+        if let Some(idempotent) = offers(&self.own.offers, call) {
+            let server_id = self.own.identity.server_id.clone();
             found.push(Candidate { server_id, at: Place::Here, idempotent });
         }
         for (worker, server_id) in self.farm.call_candidates(&call.service, &call.method) {
@@ -123,9 +121,9 @@ impl Node {
             found.push(Candidate { server_id, at: Place::Worker(worker), idempotent });
         }
         if call.hops < MAX_HOPS {
-            for neighbour in self.masters_in_service() {
+            for neighbour in self.availability().masters_in_service() {
                 if let Some(idempotent) = offers(&neighbour.presence.services, call)
-                    && !self.withholds(call, neighbour.link)
+                    && !self.directory().withholds(call, neighbour.link)
                 {
                     let server_id = neighbour.presence.server_id.clone();
                     found.push(Candidate { server_id, at: Place::Peer(neighbour.link), idempotent });
@@ -138,10 +136,10 @@ impl Node {
     /// Answers a CALL without fields: lists who offers which service.
     pub(super) fn list_instances(&mut self, reply: &Reply) {
         let here = Instance {
-            server_id: self.identity.server_id.clone(),
-            name: self.identity.name.clone(),
+            server_id: self.own.identity.server_id.clone(),
+            name: self.own.identity.name.clone(),
             place: Where::Here,
-            services: self.offers.clone(),
+            services: self.own.offers.clone(),
         };
         let peers = self.registry.masters().into_iter().map(|neighbour| Instance {
             server_id: neighbour.presence.server_id.clone(),
@@ -151,22 +149,8 @@ impl Node {
         });
         let mut instances: Vec<Instance> = std::iter::once(here).chain(self.farm.instances()).chain(peers).collect();
         instances.truncate(INSTANCES_PAGE);
-        let server_id = self.identity.server_id.clone();
-        self.reply(reply, Body::CallsAnswer { server_id, instances });
-    }
-
-    /// The services of this node and its workers, as announced in heartbeats.
-    pub(super) fn known_services(&self) -> Vec<ServiceOffer> {
-        let mut known = self.offers.clone();
-        for offer in self.farm.offers() {
-            if !known.iter().any(|own| own.name == offer.name) {
-                known.push(offer);
-            }
-        }
-        // Every node offers it for itself.
-        known.retain(|offer| offer.name.as_str() != "system");
-        known.truncate(MAX_SERVICES);
-        known
+        let server_id = self.own.identity.server_id.clone();
+        self.comm.reply(reply, Body::CallsAnswer { server_id, instances });
     }
 
     /// Handles a peer's answer to a call that was passed on to it.
@@ -197,10 +181,11 @@ impl Node {
         match notice {
             Notice::Try { call, at, request } => self.try_call(call, &at, request, now),
             Notice::Pass { call, link, request } => {
-                self.send(link, Message { id: RequestId::new(call.id()), body: Body::Broadcast(Box::new(request)) });
+                self.comm
+                    .send(link, Message { id: RequestId::new(call.id()), body: Body::Broadcast(Box::new(request)) });
             }
             Notice::Stop { call, at } => match at {
-                Place::Here => self.outputs.push_back(Output::StopRun { run: call.run() }),
+                Place::Here => self.comm.outputs.push_back(Output::StopRun { run: call.run() }),
                 Place::Worker(_) => self.farm.call_stop(&call.job_id()),
                 // The peer stops the call by itself at the same deadline.
                 Place::Peer(_) => {}
@@ -214,7 +199,7 @@ impl Node {
             Place::Here => {
                 let run = call.run();
                 let run = Run { run, service, method, params, timeout, attempt: None, output: Watch::No };
-                self.outputs.push_back(Output::Start(Box::new(run)));
+                self.comm.outputs.push_back(Output::Start(Box::new(run)));
             }
             Place::Worker(worker) => {
                 let attempt = Attempt { job_id: call.job_id(), attempt: 1 };
@@ -227,7 +212,7 @@ impl Node {
             }
             Place::Peer(link) => {
                 let request = Call { service, method, params, timeout, hops: hops + 1, ignored: None };
-                self.send(link, Message { id: RequestId::new(call.id()), body: Body::Call(Box::new(request)) });
+                self.comm.send(link, Message { id: RequestId::new(call.id()), body: Body::Call(Box::new(request)) });
             }
         }
     }
@@ -246,6 +231,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::node::Node;
     use mutirao_machine::{Config, Identity, Input, LinkId, LoadConfig, LoadSample, Outcome, QueueConfig};
     use mutirao_wire::{
         CallAnswer, Durability, GroupPresence, HeartbeatAnswer, Json, LoadReport, Permille, Presence, Role, ServerId,

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Node;
 use super::maintenance::counted_as;
-use mutirao_machine::LogLevel;
+use super::subjects::Operator;
 use mutirao_machine::links::Reply;
+use mutirao_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Control, ControlAction, ControlAnswer, DrainMark, ErrorAnswer, ErrorCode, MAX_QUOTE, ServerId, quote,
@@ -26,16 +26,21 @@ enum Target {
     },
 }
 
+/// A drained node of which an operator asks whether it can be switched off.
+pub(super) struct Check {
+    id: ServerId,
+    name: String,
+    address: Option<Address>,
+}
+
 /// What happens now or why nothing does, as a sentence without its subject.
 type Outcome = Result<&'static str, &'static str>;
 
-impl Node {
-    pub(super) fn control(&mut self, reply: &Reply, control: &Control, now: Time) {
-        let refusal = self.stopped.then(|| Self::stopping(TASK)).or_else(|| self.not_a_master(TASK));
-        let (id, target) = match refusal.map_or_else(|| self.find_target(control, now), Err) {
-            Ok(found) => found,
-            Err(error) => return self.reply_error(reply, error),
-        };
+impl Operator<'_> {
+    /// Serves CONTROL. Only the check of this master itself is left to the caller, because that needs its next steps
+    /// of retiring first: pass what is returned to [`Operator::answer_check`].
+    pub(super) fn control(&mut self, reply: &Reply, control: &Control, now: Time) -> Option<Check> {
+        let (id, target) = self.find_target(control, now).map_err(|error| self.comm.reply_error(reply, error)).ok()?;
         let (mark, address) = match target {
             Target::Worker => (self.mark_of_worker(&id), None),
             Target::Master { name, address } => {
@@ -47,9 +52,14 @@ impl Node {
         let outcome = match control.action {
             ControlAction::Resume | ControlAction::Check if !is_drained => Err(NOT_DRAINED),
             ControlAction::Check => {
-                let (safe, what) = if mark.master { self.check_master(&id, now) } else { self.check_worker(&id, now) };
-                let answer = ControlAnswer { detail: format!("{} {what}", mark.name), worker: id, safe, address };
-                return self.answer_control(reply, Box::new(answer), None);
+                let check = Check { id, name: mark.name, address };
+                let verdict = match mark.master {
+                    true if check.id == self.own.identity.server_id => return Some(check),
+                    true => (false, "is drained; only that master knows whether it can be switched off".to_owned()),
+                    false => self.check_worker(&check.id, now),
+                };
+                self.answer_check(reply, check, verdict);
+                return None;
             }
             ControlAction::Drain if !is_stored => {
                 self.farm.set_drained(&id, true);
@@ -69,24 +79,37 @@ impl Node {
         };
         let detail = format!("{} {}", mark.name, outcome.unwrap_or_else(|why| why));
         if outcome.is_err() {
-            return self.reply_error(reply, ErrorAnswer::new(TASK, ErrorCode::WrongState, detail));
+            self.comm.reply_error(reply, ErrorAnswer::new(TASK, ErrorCode::WrongState, detail));
+            return None;
         }
-        self.log(LogLevel::Info, format!("{} {detail}", if mark.master { "master" } else { "worker" }));
-        self.decisions.note(id.to_string(), detail.clone(), now);
+        self.comm.log(LogLevel::Info, format!("{} {detail}", if mark.master { "master" } else { "worker" }));
+        self.comm.decisions.note(id.to_string(), detail.clone(), now);
         let answer = Box::new(ControlAnswer { worker: id, detail, safe: false, address });
         match control.action {
             action @ (ControlAction::Drain | ControlAction::Resume) if is_stored => {
                 self.store_mark(reply, (&mark, action == ControlAction::Drain), answer, now);
             }
-            _ => self.answer_control(reply, answer, None),
+            _ => self.comm.answer_control(reply, answer, None),
         }
+        None
+    }
+
+    /// Says whether a node can be switched off. `what` is a sentence on that without its subject.
+    pub(super) fn answer_check(
+        &mut self,
+        reply: &Reply,
+        Check { id, name, address }: Check,
+        (safe, what): (bool, String),
+    ) {
+        let answer = ControlAnswer { detail: format!("{name} {what}"), worker: id, safe, address };
+        self.comm.answer_control(reply, Box::new(answer), None);
     }
 
     /// The mark that a worker has, or would get.
     fn mark_of_worker(&self, worker: &ServerId) -> DrainMark {
         self.marks.stored(worker).filter(|mark| !mark.master).cloned().unwrap_or_else(|| {
             let is_native = self.farm.is_native(worker) || self.loans.iter().any(|it| it.has_lent_native(worker));
-            let at = (!is_native).then(|| self.identity.server_id.to_string());
+            let at = (!is_native).then(|| self.own.identity.server_id.to_string());
             DrainMark { id: worker.to_string(), name: self.farm.name_of(worker).to_owned(), master: false, at }
         })
     }
@@ -124,16 +147,7 @@ impl Node {
         ended.unwrap_or(Err("is neither lent nor borrowed"))
     }
 
-    /// Whether a drained master can be switched off, and a sentence on that without its subject.
-    fn check_master(&mut self, master: &ServerId, now: Time) -> (bool, String) {
-        if *master != self.identity.server_id {
-            return (false, "is drained; only that master knows whether it can be switched off".to_owned());
-        }
-        self.hand_over((), now);
-        self.verdict()
-    }
-
-    /// The same for a drained worker.
+    /// Whether a drained worker can be switched off, and a sentence on that without its subject.
     fn check_worker(&self, worker: &ServerId, now: Time) -> (bool, String) {
         let borrower = self.loans.iter().flat_map(|loans| loans.lent()).find(|(id, _)| *id == worker);
         // After a restart, this master learns which jobs a worker runs only when that has reconnected.
@@ -173,9 +187,12 @@ impl Node {
     fn masters_called(&self, word: &str, now: Time) -> BTreeMap<ServerId, Target> {
         let mut found = BTreeMap::new();
         let drained = self.marks.masters.iter().map(|(id, name)| (id.clone(), name.clone(), None));
-        let known = self.masters(now).into_iter().filter_map(|it| Some((it.server_id?, it.name?, Some(it.address))));
-        for (id, name, address) in drained.chain(known) {
-            let is_own = id == self.identity.server_id;
+        let own_address = self.directory().address_on(LinkId::OWN);
+        let own = (self.own.identity.server_id.clone(), self.own.identity.name.clone(), Some(own_address));
+        let known =
+            self.members().entries(now).into_iter().filter_map(|it| Some((it.server_id?, it.name?, Some(it.address))));
+        for (id, name, address) in drained.chain([own]).chain(known) {
+            let is_own = id == self.own.identity.server_id;
             let fits = [id.as_str(), id.tag(), &name].contains(&word)
                 || address.as_ref().is_some_and(|address| address.to_string() == word);
             if fits && (is_own || self.shares_marks(&id) || self.marks.has_master(&id)) {
@@ -207,5 +224,21 @@ impl Node {
             }
         };
         Err(ErrorAnswer { retry: false, ..ErrorAnswer::new(TASK, code, detail) })
+    }
+
+    /// Stores a mark or its removal, and answers when that is durable.
+    fn store_mark(
+        &mut self,
+        reply: &Reply,
+        (mark, drained): (&DrainMark, bool),
+        answer: Box<ControlAnswer>,
+        now: Time,
+    ) {
+        let value = drained.then(|| serde_json::to_vec(mark).expect("a mark has only strings and flags").into());
+        match self.values.as_mut().map(|values| values.publish(&mark.key(), value, None, now)) {
+            Some(Ok(())) => self.value_clients.await_write(reply, Some(answer)),
+            Some(Err((_, why))) => self.comm.answer_control(reply, answer, Some(&why)),
+            None => self.comm.answer_control(reply, answer, None),
+        }
     }
 }

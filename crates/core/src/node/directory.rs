@@ -6,54 +6,48 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::Node;
-use mutirao_agree::group::Group;
-use mutirao_farm::loans::{Party, of_borrower};
-use mutirao_machine::links::Links;
+use super::subjects::Directory;
+use mutirao_farm::loans::{LocalMaster, Party, of_borrower};
+use mutirao_machine::LinkId;
 use mutirao_machine::masters::Neighbour;
-use mutirao_machine::{Config, Identity, LinkId};
-use mutirao_peers::registry::Registry;
-use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Host, Listens, LoanRequest, ServerId, ServiceName, Status};
-
-/// All known masters, including this node, at one moment.
-pub(super) struct Directory<'a> {
-    config: &'a Config,
-    identity: &'a Identity,
-    registry: &'a Registry,
-    links: &'a Links,
-    group: Option<&'a Group>,
-    now: Time,
-}
-
-impl Node {
-    pub(super) fn directory(&self) -> Directory<'_> {
-        let Node { config, identity, registry, links, group, now, .. } = self;
-        Directory { config, identity, registry, links, group: group.as_deref(), now: *now }
-    }
-}
+use mutirao_wire::{Address, GroupPresence, Host, Listens, LoanRequest, ServerId, ServiceName, Status};
 
 impl Directory<'_> {
+    /// What heartbeats contain about the group.
+    pub(super) fn group_presence(&self) -> GroupPresence {
+        self.group.as_ref().map(|group| group.presence().clone()).unwrap_or_default()
+    }
+
+    /// This master, as the loans describe it to others.
+    pub(super) fn local_master(&self) -> LocalMaster {
+        LocalMaster {
+            server_id: self.own.identity.server_id.clone(),
+            name: self.own.identity.name.clone(),
+            group: self.own.config.group.clone(),
+            address: self.own_address(),
+        }
+    }
+
     /// Whether the ledger names this master as a member of the group.
     pub(super) fn is_member(&self, master: &ServerId) -> bool {
-        self.group.is_some_and(|group| group.has_member(master))
+        self.group.as_deref().is_some_and(|group| group.has_member(master))
     }
 
     /// Whether this master is a member, and this node has announced its own membership.
     pub(super) fn is_fellow(&self, master: &ServerId) -> bool {
-        self.group.is_some_and(|group| group.presence().group_id.is_some()) && self.is_member(master)
+        self.group.as_deref().is_some_and(|group| group.presence().group_id.is_some()) && self.is_member(master)
     }
 
     /// The status of a master, how long it has been silent, and its address. `None`: this node does not call it.
     pub(super) fn standing_of(&self, master: &ServerId) -> Option<(Status, Duration, Address)> {
-        self.registry.standing_of(master, self.now)
+        self.registry.standing_of(master, self.own.now)
     }
 
     /// The address of this node for others, as far as it is known without a link: the advertised one, otherwise the
     /// bound one. For a wildcard, this end of a link to another master.
     pub(super) fn own_address(&self) -> Address {
-        let bound = Address::of(self.config.bind);
-        if let Some(advertise) = &self.config.advertise {
+        let bound = Address::of(self.own.config.bind);
+        if let Some(advertise) = &self.own.config.advertise {
             return advertise.clone();
         }
         let link = self.registry.native_links().find(|_| bound.is_wildcard());
@@ -63,11 +57,11 @@ impl Directory<'_> {
     /// The address that others are told to call: the advertised one, otherwise the bound one. For a wildcard, this end
     /// of the link.
     pub(super) fn address_on(&self, link: LinkId) -> Address {
-        if let Some(advertise) = &self.config.advertise {
+        if let Some(advertise) = &self.own.config.advertise {
             return advertise.clone();
         }
-        let bound = Address::of(self.config.bind);
-        match self.links.get(link) {
+        let bound = Address::of(self.own.config.bind);
+        match self.comm.links.get(link) {
             Some(link) if bound.is_wildcard() => Address { port: bound.port, ..Address::of(link.local) },
             _ => bound,
         }
@@ -75,17 +69,17 @@ impl Directory<'_> {
 
     /// The address at which the other end of a link can call this node. `None` if this node does not listen there.
     pub(super) fn callable_on(&self, link: LinkId) -> Option<Address> {
-        let bound = self.config.bind.ip();
-        let local = self.links.get(link)?.local.ip();
+        let bound = self.own.config.bind.ip();
+        let local = self.comm.links.get(link)?.local.ip();
         let reachable = bound.is_unspecified() || bound.to_canonical() == local.to_canonical();
-        (self.config.advertise.is_some() || reachable).then(|| self.address_on(link)).filter(|at| at.port != 0)
+        (self.own.config.advertise.is_some() || reachable).then(|| self.address_on(link)).filter(|at| at.port != 0)
     }
 
     /// The known masters, native and foreign.
     pub(super) fn neighbours(&self) -> Vec<Neighbour> {
         let mut known = self.registry.neighbours();
         for neighbour in &mut known {
-            neighbour.asks_back = self.config.hints.get(&neighbour.address).is_some_and(|hint| hint.older);
+            neighbour.asks_back = self.own.config.hints.get(&neighbour.address).is_some_and(|hint| hint.older);
             neighbour.member &= self.is_fellow(&neighbour.peer);
             // Heartbeats leave out `system`, because every node offers it. An empty list already stands for any service.
             if !neighbour.services.is_empty() {
@@ -97,9 +91,9 @@ impl Directory<'_> {
 
     /// The native node at the other end of a link. A member of the group must have proved its identity there.
     pub(super) fn speaker(&self, link: LinkId) -> Option<ServerId> {
-        let accepted = self.links.get(link).and_then(|link| link.speaker.clone());
+        let accepted = self.comm.links.get(link).and_then(|link| link.speaker.clone());
         let named = accepted.or_else(|| self.registry.peer_of(link).cloned())?;
-        let member = self.group.filter(|group| group.has_member(&named));
+        let member = self.group.as_deref().filter(|group| group.has_member(&named));
         match member {
             Some(group) => group.proved_on(link).cloned().filter(|proved| *proved == named),
             None => Some(named),
@@ -109,14 +103,14 @@ impl Directory<'_> {
     /// The address of a master, as far as this node knows it.
     pub(super) fn address_of(&self, master: &ServerId) -> Option<Address> {
         let known = self.standing_of(master).map(|(_, _, address)| address);
-        known.or_else(|| self.group.and_then(|group| group.member_address(master)))
+        known.or_else(|| self.group.as_deref().and_then(|group| group.member_address(master)))
     }
 
     /// Whether a link from this host can belong to this master: the master's address names this host, or this node has
     /// reached the master there by its host name.
     fn is_at(&self, neighbour: &Neighbour, from: IpAddr) -> bool {
         let from = from.to_canonical();
-        let reached = || self.registry.link_to(&neighbour.peer).and_then(|link| self.links.get(link));
+        let reached = || self.registry.link_to(&neighbour.peer).and_then(|link| self.comm.links.get(link));
         match &neighbour.address.host {
             // All loopback addresses mean this machine.
             Host::Ip(ip) => ip.to_canonical() == from || ip.to_canonical().is_loopback() && from.is_loopback(),
@@ -134,7 +128,7 @@ impl Directory<'_> {
         speaker: Option<ServerId>,
     ) -> (Option<Neighbour>, Vec<Address>) {
         let all = self.neighbours();
-        let mut trusted = self.config.peers.clone();
+        let mut trusted = self.own.config.peers.clone();
         trusted.extend(all.iter().filter(|neighbour| neighbour.member).map(|neighbour| neighbour.address.clone()));
         // A sender that claims to be a member of the group without proof is treated as unknown.
         let proved = speaker.is_some();
@@ -157,13 +151,13 @@ impl Directory<'_> {
 
     /// Whether a master with this address uses this port, either for masters or for workers.
     fn has_port(&self, called: &Address, port: u16) -> bool {
-        let hinted = self.config.hints.get(called).and_then(|hint| hint.workers);
+        let hinted = self.own.config.hints.get(called).and_then(|hint| hint.workers);
         called.port == port || hinted == Some(port)
     }
 
     /// Where this master serves workers: at its address, unless the operator has configured another port.
     pub(super) fn address_for_workers(&self, called: Address) -> Address {
-        let hints = &self.config.hints;
+        let hints = &self.own.config.hints;
         if hints.values().all(|hint| hint.workers.is_none()) {
             return called;
         }
@@ -181,14 +175,14 @@ impl Directory<'_> {
     /// Whether `said` means this master: its id, its name, its address on this link, or its bare host if no other
     /// master is known there.
     pub(super) fn is_own(&self, said: &str, link: LinkId) -> bool {
-        if said == self.identity.server_id.as_str() {
+        if said == self.own.identity.server_id.as_str() {
             return true;
         }
         let others = || self.registry.neighbours().into_iter();
-        if said == self.identity.name {
+        if said == self.own.identity.name {
             return !others().any(|other| other.peer.as_str() == said || other.name == said);
         }
-        let own = [Some(self.own_address()), self.links.get(link).map(|link| Address::of(link.local))];
+        let own = [Some(self.own_address()), self.comm.links.get(link).map(|link| Address::of(link.local))];
         let mut own = own.into_iter().flatten();
         let is_host = |one: &Host, other: &Host| match (one, other) {
             (Host::Ip(one), Host::Ip(other)) => one.to_canonical() == other.to_canonical(),
@@ -208,7 +202,7 @@ impl Directory<'_> {
     /// The configured peers without this master itself.
     fn peers_but_self(&self) -> impl Iterator<Item = &Address> {
         let own = self.own_address();
-        self.config.peers.iter().filter(move |peer| **peer != own)
+        self.own.config.peers.iter().filter(move |peer| **peer != own)
     }
 
     /// Finds the master that an owner's id, name or address means, with its address. `None` if no peer or several peers
@@ -248,7 +242,7 @@ impl Directory<'_> {
             None => own,
             Some(Host::Ip(ip)) if ip.to_canonical() == host.to_canonical() || ip.is_unspecified() => own,
             Some(Host::Name(name)) if name == "localhost" && host.to_canonical().is_loopback() => own,
-            Some(said) if self.config.peers.iter().any(|peer| peer.host == said) => {
+            Some(said) if self.own.config.peers.iter().any(|peer| peer.host == said) => {
                 Some(Listens { host: Some(said), port })
             }
             Some(_) => None,

@@ -1,20 +1,30 @@
 //! Connects the queue with the farm: assigns jobs to workers, records their results, and explains why a job waits.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::Node;
+use super::subjects::{Jobs, Waits};
 use mutirao_farm::farm::{Ended, WorkerKey};
 use mutirao_machine::JobNumber;
 use mutirao_machine::links::Reply;
 use mutirao_queue::queue;
 use mutirao_queue::queue::{Cause, Finish};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
+use mutirao_wire::{Attempt, Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
 
-impl Node {
+/// What is still to be done between the queue and the farm.
+#[derive(Debug, Default)]
+pub(super) struct Assignments {
+    /// Whether a job may have become ready since jobs were last assigned.
+    pub(super) may_assign: bool,
+    /// Attempts whose results are not on disk yet. Each is acknowledged to its worker after the write.
+    pub(super) unacknowledged: BTreeMap<JobNumber, Vec<Attempt>>,
+}
+
+impl Jobs<'_> {
     /// Assigns jobs to idle workers, the most urgent first.
     pub(super) fn dispatch(&mut self, now: Time) {
-        if !(std::mem::take(&mut self.may_assign) | self.farm.changed()) || self.stopped {
+        if !(std::mem::take(&mut self.assignments.may_assign) | self.farm.changed()) || self.own.stopped {
             return;
         }
         // If the next job is of the same kind as the last one and the same worker is still the best choice, the search
@@ -49,7 +59,7 @@ impl Node {
             order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
             let order = Arc::new(order);
             if let Some(link) = self.farm.assign(worker, &order, now) {
-                self.send(link, Message::plain(Body::Job(order)));
+                self.comm.send(link, Message::plain(Body::Job(order)));
             }
         }
         let cause_of = |service: &_, method: &_| match self.farm.census(service, method) {
@@ -98,8 +108,8 @@ impl Node {
 
     /// Records the end of an attempt, as reported by its worker. The worker gets its ACK when the record is durable.
     pub(super) fn status(&mut self, reply: Reply, status: WorkerStatus, now: Time) {
-        if self.worker.is_some() || self.links.get(reply.link).is_none() {
-            return self.unanswered(&reply);
+        if self.worker.is_some() || self.comm.links.get(reply.link).is_none() {
+            return self.comm.unanswered(&reply);
         }
         let Some(Ended { attempt, outcome, ack }) = self.farm.status(reply, status, now) else { return };
         if let Some(loans) = self.loans.as_mut().filter(|loans| loans.counts().1 > 0) {
@@ -107,19 +117,21 @@ impl Node {
         }
         match self.queue.finish(&attempt, &ack.worker, outcome, now) {
             Finish::Recorded(number) if !self.queue.is_settled(number) => {
-                self.unacknowledged.entry(number).or_default().push(attempt.clone());
+                self.assignments.unacknowledged.entry(number).or_default().push(attempt.clone());
                 self.farm.await_record(attempt, ack);
             }
             // The ACK changes nothing in the farm for a native worker.
             _ if ack.native => {
                 let answer = StatusAck { worker: Some(ack.worker), attempt: Some(attempt) };
-                self.reply(&ack.reply, Body::StatusAck(Box::new(answer)));
+                self.comm.reply(&ack.reply, Body::StatusAck(Box::new(answer)));
             }
             _ => self.farm.acknowledge(attempt, ack),
         }
-        self.may_assign = true;
+        self.assignments.may_assign = true;
     }
+}
 
+impl Waits<'_> {
     /// Why a job waits for a worker, in one sentence. `None` if it does not.
     pub(super) fn why_queued(&self, number: JobNumber) -> Option<String> {
         let ahead = self.queue.ahead_of(number)?;

@@ -4,8 +4,6 @@ use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::{Address, ErrorAnswer, ErrorCode, JobOptions, ServiceName, Submit};
 
-use super::Node;
-
 /// Work that the event loop has not taken yet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FileWork {
@@ -22,22 +20,22 @@ pub(super) fn refusal(submit: &Submit, options: &JobOptions) -> Option<ErrorAnsw
     Some(ErrorAnswer::new("SUBMIT", ErrorCode::BadField, format!("the service `{}` takes no FILES", submit.service)))
 }
 
-impl Node {
+impl FileWork {
     /// Has a set deleted, unless it is still in use then.
     pub(super) fn release_files(&mut self, set: ServiceName) {
-        self.files.released.push(set);
+        self.released.push(set);
     }
 
     pub(super) fn take_released_files(&mut self) -> Vec<ServiceName> {
-        std::mem::take(&mut self.files.released)
+        std::mem::take(&mut self.released)
     }
 
-    /// Has the complete files of a set copied to another master. [`Node::files_pushed`] follows.
+    /// Has the complete files of a set copied to another master. [`super::Node::files_pushed`] follows.
     pub(super) fn push_files(&mut self, set: ServiceName, to: Address) {
-        self.files.pushes.push((set, to));
+        self.pushes.push((set, to));
     }
 
     pub(super) fn take_file_pushes(&mut self) -> Vec<(ServiceName, Address)> {
-        std::mem::take(&mut self.files.pushes)
+        std::mem::take(&mut self.pushes)
     }
 }

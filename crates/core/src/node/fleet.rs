@@ -4,46 +4,18 @@
 //! A worker reports only to a master that has asked for that. So workers of a group without services send nothing, and
 //! older masters get no message that they do not know.
 
-use mutirao_agree::fleet::{Keeper, ProcessNews, ProcessOrder, is_report};
+use super::subjects::{Agreement, Work};
+use mutirao_agree::fleet::{Keeper, is_report};
 use mutirao_machine::LinkId;
 use mutirao_wire::fleet::FleetChange;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId};
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, RequestId};
 
-use super::Node;
-
-impl Node {
-    /// The next thing to do with a process.
-    #[inline]
-    pub(super) fn poll_process(&mut self) -> Option<(u64, ProcessOrder)> {
-        self.keeper.as_mut()?.processes.pop_front()
-    }
-
-    pub(super) fn process_news(&mut self, process: u64, news: ProcessNews, now: Time) {
-        self.settle(now);
-        let now = self.begin_input(now);
-        if let Some(keeper) = self.keeper.as_mut().filter(|_| !self.stopped) {
-            keeper.heard(process, news, now);
-        }
-        self.settle(now);
-    }
-
-    /// Asks the native worker on this link for reports, if there are services.
-    pub(super) fn invite(&mut self, link: LinkId, now: Time) {
-        let has_services = self.group.as_ref().is_some_and(|group| !group.services().records.is_empty());
-        if has_services && self.farm.native_on(link).is_some() {
-            // Its welcome comes first.
-            while let Some(effect) = mutirao_machine::Machine::poll_effect(&mut self.farm) {
-                self.apply(effect, Node::on_farm, now);
-            }
-            self.send(link, Message::plain(Body::FleetOrders(Box::default())));
-        }
-    }
-
+impl Agreement<'_> {
     /// Passes a request about services to the group, with what only this master knows about its sender.
     pub(super) fn fleet_request(&mut self, link: LinkId, id: Option<RequestId>, mut body: Body, now: Time) {
         let is_member = self.group.as_ref().is_some_and(|group| group.proved_on(link).is_some());
-        let is_open = self.config.is_open() && !self.protected;
+        let is_open = self.own.config.is_open() && !self.own.protected;
         match &mut body {
             Body::FleetChange(change) => {
                 if let FleetChange::Run(it) | FleetChange::Update(it) | FleetChange::Apply(it) = &mut **change {
@@ -57,18 +29,20 @@ impl Node {
                     loan.zip(self.group.as_ref()).is_some_and(|((_, owner), group)| !group.has_member(owner));
                 said.drained = is_stranger || self.farm.is_drained(&said.worker);
                 // Anybody who reaches an unprotected member can join the group, and then lead it.
-                said.open |= !self.protected && self.group.as_ref().is_some_and(|group| group.has_far_member());
+                said.open |= !self.own.protected && self.group.as_ref().is_some_and(|group| group.has_far_member());
             }
             Body::FleetSync(_) if !is_member => {
                 let detail = "only a worker may report its instances, on the connection on which it has registered";
                 let error = ErrorAnswer::new("FLEET", ErrorCode::NotNative, detail);
-                return self.answer(link, id, Body::Error(Box::new(error)));
+                return self.comm.answer(link, id, Body::Error(Box::new(error)));
             }
             _ => {}
         }
         self.group_says(link, id, body, now);
     }
+}
 
+impl Work<'_> {
     /// Handles what a master says to this worker about instances. Returns any other message.
     pub(super) fn unless_for_keeper(
         &mut self,
@@ -84,18 +58,19 @@ impl Node {
             other => return Some(other),
         };
         let worker = self.worker.as_mut().filter(|worker| worker.native_link() == Some(link))?;
-        let session = self.instance_session.filter(|_| self.offers.iter().any(|it| it.name.as_str() == "shell"))?;
+        let session =
+            self.permits.instance_session.filter(|_| self.own.offers.iter().any(|it| it.name.as_str() == "shell"))?;
         if self.keeper.is_none() && worker.is_draining() {
             return None;
         }
-        let new = || Box::new(Keeper::new(&self.identity, session, self.config.commands_for_anybody));
+        let new = || Box::new(Keeper::new(&self.own.identity, session, self.own.config.commands_for_anybody));
         let keeper = self.keeper.get_or_insert_with(new);
-        keeper.own.open = self.master_is_open;
+        keeper.own.open = self.permits.master_is_open;
         match id {
             Some(id) => keeper.answered(id, *orders, now),
             None => {
-                let bound = Some(self.config.bind.ip()).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
-                keeper.invited(link, bound.unwrap_or(self.links.get(link)?.local.ip()).to_canonical(), now);
+                let bound = Some(self.own.config.bind.ip()).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
+                keeper.invited(link, bound.unwrap_or(self.comm.links.get(link)?.local.ip()).to_canonical(), now);
             }
         }
         worker.hurries_until = keeper.holds_until();

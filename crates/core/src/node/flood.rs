@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Node;
+use super::comm::Comm;
 use mutirao_machine::{LogLevel, Machine, Outbox};
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, RequestId, ServerId};
@@ -137,7 +137,6 @@ impl Floods {
 
 impl Machine for Floods {
     type Notice = ();
-    const RUNS_WHILE_STOPPING: bool = true;
 
     fn deadline(&self) -> Option<Time> {
         self.of.values().chain([&self.all]).filter_map(Count::due).min()
@@ -159,7 +158,7 @@ impl Machine for Floods {
     }
 }
 
-impl Node {
+impl Comm {
     /// Logs a line that others can cause as often as they like. `of` names its kind in the line with the count.
     pub(super) fn log_limited(&mut self, level: LogLevel, of: &str, text: String, now: Time) {
         if self.floods.tells(Subject::Lines(of.to_owned()), level, now) {
@@ -190,6 +189,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use super::*;
+    use crate::node::Node;
     use mutirao_farm::LoanConfig;
     use mutirao_machine::{Config, Identity, Input, LinkId, Output};
     use mutirao_wire::decode;
@@ -264,8 +264,8 @@ mod tests {
         assert!(log.len() < 100, "{} lines", log.len());
         let refusals: Vec<String> = events.into_iter().filter(|event| event.starts_with("LOAN_REFUSED")).collect();
         assert!(refusals.len() < 40 && counted(&refusals, "") > 4900, "{refusals:?}");
-        assert_eq!(node.decisions.about("10.0.0.7:9000").len(), 1, "folded into one");
-        assert!(node.decisions.about("10.0.0.7:9000")[0].contains("5000"));
+        assert_eq!(node.comm.decisions.about("10.0.0.7:9000").len(), 1, "folded into one");
+        assert!(node.comm.decisions.about("10.0.0.7:9000")[0].contains("5000"));
     }
 
     #[test]

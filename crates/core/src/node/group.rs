@@ -1,74 +1,18 @@
 //! Connects the group with the node: passes on what members and clients say, and carries out the effects.
 
-use std::time::Duration;
-
+use super::comm::stopping;
+use super::subjects::Agreement;
+use super::work::not_a_master;
 use mutirao_agree::election::PeerMessage;
-use mutirao_agree::group::{AgreementConfig, Entropy, Group, GroupStanding, LocalNode, Notice, is_forwarded};
-use mutirao_machine::{LinkId, StoredGroup};
+use mutirao_agree::group::is_forwarded;
+use mutirao_machine::LinkId;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorAnswer, ErrorCode, GroupPresence, RequestId};
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, RequestId};
 
-use super::Node;
-use super::ownership::ADOPTION;
-
-impl Node {
-    /// Makes this master take part in agreement, starting from the stored state. Call it once, before the first input.
-    /// `entropy` must come from the operating system, because keys and challenges are derived from it.
-    ///
-    /// # Errors
-    /// If the settings are out of range or the stored state contradicts itself. The node then takes no part in agreement.
-    pub fn agree(
-        &mut self,
-        settings: AgreementConfig,
-        stored: StoredGroup,
-        entropy: [u8; 32],
-        seed: u64,
-        now: Time,
-    ) -> Result<(), String> {
-        settings.check().map_err(|error| error.to_string())?;
-        let own = LocalNode {
-            server_id: self.identity.server_id.clone(),
-            name: self.identity.name.clone(),
-            address: self.directory().own_address(),
-            group: self.config.group.clone(),
-        };
-        let times = (self.config.timeout, self.config.forget);
-        let group = Group::new(settings, own, times, stored, Entropy::new(entropy), seed, now)?;
-        self.group = Some(Box::new(group));
-        self.ledger_check.due = Some(now);
-        self.registry.ask_doubles();
-        self.carry_out(now);
-        Ok(())
-    }
-
-    /// Passes the wall-clock time since 1970, as read at `now`. A master needs it for fencing numbers and timetables.
-    /// It may jump.
-    pub fn wall_clock(&mut self, unix: Duration, now: Time) {
-        self.course.stamper.wall = (unix, now);
-        self.values.iter_mut().for_each(|values| values.wall_clock(unix, now));
-        if let Some(group) = &mut self.group {
-            group.wall_clock(unix, now);
-        }
-    }
-
-    /// What heartbeats contain about the group.
-    pub(super) fn group_presence(&self) -> GroupPresence {
-        self.group.as_ref().map(|group| group.presence().clone()).unwrap_or_default()
-    }
-
-    /// The role of this node in its group. `None` if it takes no part in agreement.
-    pub fn group_standing(&self) -> Option<GroupStanding> {
-        self.group.as_ref().map(|group| group.standing())
-    }
-
-    /// A short description of the group for people. `None` if this node takes no part in agreement.
-    pub fn group_summary(&self, now: Time) -> Option<String> {
-        self.group.as_ref().map(|group| group.summary(now))
-    }
-
+impl Agreement<'_> {
     /// Shows the group the current state of the peers if it is due.
     pub(super) fn look_for_group(&mut self, now: Time) {
-        if self.stopped || !self.group.as_ref().is_some_and(|group| group.wants_look(now)) {
+        if self.own.stopped || !self.group.as_ref().is_some_and(|group| group.wants_look(now)) {
             return;
         }
         let (mut view, address) = (self.registry.masters_seen(), self.directory().own_address());
@@ -79,16 +23,11 @@ impl Node {
         }
     }
 
-    /// Tells the group that a peer or a link to a peer has changed.
-    pub(super) fn group_may_see(&mut self, now: Time) {
-        if let Some(group) = &mut self.group {
-            group.look_soon(now);
-        }
-    }
-
     /// Handles a message for the group.
     pub(super) fn group_says(&mut self, link: LinkId, id: Option<RequestId>, body: Body, now: Time) {
-        let Some(group) = self.group.as_mut().filter(|_| !self.stopped) else { return self.no_group(link, id, &body) };
+        let Some(group) = self.group.as_mut().filter(|_| !self.own.stopped) else {
+            return self.no_group(link, id, &body);
+        };
         let peer_message = match body {
             Body::Elect(elect) => PeerMessage::Elect(*elect),
             Body::ElectVote(vote) => PeerMessage::Vote(*vote),
@@ -97,7 +36,7 @@ impl Node {
             Body::Proof(proof) => {
                 let asks =
                     matches!(*proof, mutirao_wire::Proof::Challenge { .. } | mutirao_wire::Proof::Response { .. });
-                let reply = (asks && !link.is_outbound()).then(|| self.links.take(link, id.clone()));
+                let reply = (asks && !link.is_outbound()).then(|| self.comm.links.take(link, id.clone()));
                 return group.proof(link, id, &proof, reply, now);
             }
             other => {
@@ -108,9 +47,9 @@ impl Node {
                         Some(answer) => Body::MembersAnswer(Box::new(answer)),
                         None => Body::Error(Box::new(group.no_group())),
                     },
-                    request => return group.asked(link, self.links.take(link, id), request, now),
+                    request => return group.asked(link, self.comm.links.take(link, id), request, now),
                 };
-                return self.answer(link, id, answer);
+                return self.comm.answer(link, id, answer);
             }
         };
         let task = if matches!(peer_message, PeerMessage::Elect(_) | PeerMessage::Vote(_)) { "ELECT" } else { "AGREE" };
@@ -118,7 +57,7 @@ impl Node {
         if !group.peer_message(link, peer_message, now) && asks && !link.is_outbound() {
             let detail = "only members that have proved on this connection that they know the group key may send this";
             let error = ErrorAnswer::new(task, ErrorCode::NotAMember, detail);
-            self.answer(link, id, Body::Error(Box::new(error)));
+            self.comm.answer(link, id, Body::Error(Box::new(error)));
         }
     }
 
@@ -128,10 +67,10 @@ impl Node {
             return;
         }
         let task = body.task();
-        let error = if self.stopped { Some(Self::stopping(task)) } else { self.not_a_master(task) };
+        let error = if self.own.stopped { Some(stopping(task)) } else { not_a_master(self.worker.as_deref(), task) };
         let error =
             error.unwrap_or_else(|| ErrorAnswer::new(task, ErrorCode::NoGroup, "this node takes no part in agreement"));
-        self.answer(link, id, Body::Error(Box::new(error)));
+        self.comm.answer(link, id, Body::Error(Box::new(error)));
     }
 
     /// Passes an answer on a link that this node opened to the group. Returns whether it was for the group.
@@ -152,30 +91,14 @@ impl Node {
         }
         true
     }
-
-    pub(super) fn on_group(&mut self, notice: Notice, now: Time) {
-        match notice {
-            Notice::Watch(address) => self.registry.watch(&address, now),
-            Notice::Unwatch(address) => {
-                if !self.config.peers.contains(&address) {
-                    self.registry.unwatch(&address);
-                }
-            }
-            Notice::Itself(link) => self.registry.is_self(link, now),
-            Notice::Hurry => self.registry.hurry(now),
-            Notice::Setting { name, value } => self.apply_setting(name, value),
-            Notice::Adopted(adoptions) => self.adopted(adoptions, now),
-            Notice::Answered { mark: ADOPTION, body } => self.adoption_answered(&body, now),
-            Notice::Answered { mark, body } => self.proposal_answered(mark, &body, now),
-            Notice::Services => self.farm.links().into_iter().for_each(|link| self.invite(link, now)),
-            Notice::LoansChanged => self.check_ledger_soon(now),
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
+
+    use crate::node::Node;
     use mutirao_machine::{Config, Identity, Input, Output, QueueConfig};
     use mutirao_wire::{Durability, EventKind, ServerId, ServiceName, SettingName, Submit};
 
@@ -195,28 +118,28 @@ mod tests {
         let mut node = node();
         assert_eq!(limits(&node), (100, 60));
         for (capacity, expected) in [(Some(5), (5, 5)), (Some(200), (200, 60)), (Some(5), (5, 5)), (None, (100, 60))] {
-            node.apply_setting(SettingName::Capacity, capacity);
+            node.agreement().apply_setting(SettingName::Capacity, capacity);
             assert_eq!(limits(&node), expected);
         }
         // In either order.
-        node.apply_setting(SettingName::Release, Some(80));
-        node.apply_setting(SettingName::Capacity, Some(70));
+        node.agreement().apply_setting(SettingName::Release, Some(80));
+        node.agreement().apply_setting(SettingName::Capacity, Some(70));
         assert_eq!(limits(&node), (70, 70));
-        node.apply_setting(SettingName::Capacity, Some(90));
+        node.agreement().apply_setting(SettingName::Capacity, Some(90));
         assert_eq!(limits(&node), (90, 80));
-        node.apply_setting(SettingName::Hold, Some(7));
-        node.apply_setting(SettingName::Release, None);
+        node.agreement().apply_setting(SettingName::Hold, Some(7));
+        node.agreement().apply_setting(SettingName::Release, None);
         assert_eq!((limits(&node), node.load.config().hold), ((90, 60), Duration::from_millis(7)));
-        node.apply_setting(SettingName::Capacity, None);
-        node.apply_setting(SettingName::Hold, None);
-        assert_eq!(*node.load.config(), node.config.load);
+        node.agreement().apply_setting(SettingName::Capacity, None);
+        node.agreement().apply_setting(SettingName::Hold, None);
+        assert_eq!(*node.load.config(), node.own.config.load);
     }
 
     #[test]
     fn events_name_the_limits_that_hold() {
         let mut node = node();
-        node.apply_setting(SettingName::Capacity, Some(5));
-        node.apply_setting(SettingName::Hold, Some(0));
+        node.agreement().apply_setting(SettingName::Capacity, Some(5));
+        node.agreement().apply_setting(SettingName::Hold, Some(0));
         let at = std::net::SocketAddr::from(([127, 0, 0, 1], 9101));
         node.handle(Input::LinkOpened { link: LinkId(2), local: at, remote: at }, Time::ZERO);
         for _ in 0..6 {

@@ -1,46 +1,43 @@
 //! HISTORY: records ended jobs and events, and chooses the masters for a search.
 
+use super::subjects::Historian;
 use mutirao_machine::links::Reply;
 use mutirao_queue::history::classify;
 use mutirao_queue::history::search::Peer;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, Event, HistoryKind, HistoryQuery, Role, ServerId, Status, Unreached};
+use mutirao_wire::{Body, Event, HistoryQuery, Role, ServerId, Status, Unreached};
 
-use super::Node;
-
-impl Node {
+impl Historian<'_> {
     #[inline]
     pub(super) fn record_jobs(&mut self) {
-        self.queue.move_ends(&mut self.history, self.now);
+        self.queue.move_ends(self.history, self.own.now);
     }
 
+    /// Adds an event that is not about a job.
     pub(super) fn record_event(&mut self, event: &Event) {
-        let (kind, is_worker) = classify(event.kind);
-        if self.worker.is_some() || kind == HistoryKind::Job {
+        if self.worker.is_some() {
             return;
         }
+        let (_, is_worker) = classify(event.kind);
         self.record_jobs();
-        let Node { history, farm, registry, identity, .. } = self;
         // A peer that has never answered is known by its address.
         let node = event.server_id.clone().or_else(|| ServerId::new(event.address.as_ref()?.to_string()));
         if let Some(node) = &node {
-            let is_here = |id: &ServerId| farm.is_borrowed(id).is_some();
-            let name = if is_worker { is_here(node).then(|| farm.name_of(node)) } else { registry.name_of(node) };
-            if let Some(name) = name.or((*node == identity.server_id).then_some(&identity.name)) {
-                history.learn_name(node, name, is_here);
+            let is_here = |id: &ServerId| self.farm.is_borrowed(id).is_some();
+            let name =
+                if is_worker { is_here(node).then(|| self.farm.name_of(node)) } else { self.registry.name_of(node) };
+            if let Some(name) = name.or((*node == self.own.identity.server_id).then_some(&self.own.identity.name)) {
+                self.history.learn_name(node, name, is_here);
             }
         }
-        history.add_event(event.kind, node, &event.detail, self.now);
+        self.history.add_event(event.kind, node, &event.detail, self.own.now);
     }
 
     /// Answers HISTORY.
     pub(super) fn search(&mut self, reply: Reply, query: HistoryQuery, now: Time) {
-        if let Some(error) = self.not_a_master("HISTORY") {
-            return self.reply_error(&reply, error);
-        }
-        let page = self.history.page(&query, &self.identity, &|number| self.queue.id(number), now);
+        let page = self.history.page(&query, &self.own.identity, &|number| self.queue.id(number), now);
         if query.local || query.since.is_some() {
-            return self.reply(&reply, Body::HistoryAnswer(Box::new(page)));
+            return self.comm.reply(&reply, Body::HistoryAnswer(Box::new(page)));
         }
         let alive = self.registry.masters();
         let peers = self.registry.view(now).into_iter().filter(|peer| peer.role != Some(Role::Worker)).map(|peer| {
@@ -56,6 +53,6 @@ impl Node {
             let link = peer.server_id.zip(native.map(|native| native.link));
             Peer { link, unreached: Unreached { name, address, reason: reason.to_owned() } }
         });
-        self.searches.begin(reply, query, (self.identity.server_id.clone(), page), peers.collect(), now);
+        self.searches.begin(reply, query, (self.own.identity.server_id.clone(), page), peers.collect(), now);
     }
 }

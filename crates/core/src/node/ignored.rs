@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Node;
+use super::subjects::Unread;
 use mutirao_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, LoanAnswer, Message};
@@ -33,7 +33,7 @@ impl Ignored {
     }
 }
 
-impl Node {
+impl Unread<'_> {
     /// Handles a line on an accepted link that gets no answer, or only this refusal.
     pub(super) fn ignore(&mut self, link: LinkId, why: &str, line: &str, refusal: Option<Box<Message>>, now: Time) {
         match refusal {
@@ -44,27 +44,29 @@ impl Node {
 
     /// Refuses a request for workers that cannot be read completely, because its sender waits for an answer.
     fn refuse_unread(&mut self, link: LinkId, why: &str, line: &str, refusal: Message, now: Time) {
-        let Some(peer) = self.links.get(link).map(|link| link.remote.ip().to_canonical().to_string()) else { return };
-        self.trace(false, "request_help", refusal.id.as_ref(), &peer, now);
+        let Some(peer) = self.comm.links.get(link).map(|link| link.remote.ip().to_canonical().to_string()) else {
+            return;
+        };
+        self.comm.trace(false, "request_help", refusal.id.as_ref(), &peer, now);
         let text = format!("a request for workers from {peer} is refused: {why}: `{line}`");
-        self.log_limited(LogLevel::Warn, &format!("unreadable requests for workers from {peer}"), text, now);
+        self.comm.log_limited(LogLevel::Warn, &format!("unreadable requests for workers from {peer}"), text, now);
         let mut body = refusal.body;
         if let Body::LoanAnswer(answer) = &mut body {
             let (LoanAnswer::Accepted { master, .. } | LoanAnswer::Rejected { master, .. }) = &mut **answer;
-            *master = Some(self.identity.server_id.clone());
+            *master = Some(self.own.identity.server_id.clone());
         }
-        self.trace(true, "response_rejected", refusal.id.as_ref(), &peer, now);
-        self.answer(link, refusal.id, body);
+        self.comm.trace(true, "response_rejected", refusal.id.as_ref(), &peer, now);
+        self.comm.answer(link, refusal.id, body);
     }
 
     fn note_ignored(&mut self, link: LinkId, why: &str, line: &str, now: Time) {
-        let Some((nth, from)) = self.links.ignored(link) else { return };
+        let Some((nth, from)) = self.comm.links.ignored(link) else { return };
         let Some(untold) = self.ignored.tell(nth, now) else { return };
         let mut text = format!("a line from {from} is ignored: {why}: `{line}`");
         if untold > 0 {
             text.push_str(&format!("; {untold} more ignored since the last log line"));
         }
-        self.log(LogLevel::Warn, text);
+        self.comm.log(LogLevel::Warn, text);
     }
 }
 
@@ -73,6 +75,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use super::*;
+    use crate::node::Node;
     use mutirao_machine::{Config, Identity, Input, Output};
     use mutirao_wire::{RequestId, ServerId};
 

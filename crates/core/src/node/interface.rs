@@ -170,10 +170,10 @@ impl Core {
         if let Some(book) = self.node.poll_book() {
             self.more.push_back(CoreOutput::StoreBook(Box::new(book)));
         }
-        for (set, to) in self.node.take_file_pushes() {
+        for (set, to) in self.node.files.take_file_pushes() {
             self.more.push_back(CoreOutput::PushFiles(Box::new(FilePush { set, to })));
         }
-        for set in self.node.take_released_files() {
+        for set in self.node.files.take_released_files() {
             self.more.push_back(CoreOutput::ReleaseFiles(set));
         }
     }
@@ -210,7 +210,7 @@ impl Core {
     }
 
     fn send_change(&mut self, link: LinkId, now: Time) {
-        let Some(body) = self.node.poll_change(link, now) else { return };
+        let Some(body) = self.node.value_requests().poll_change(link, now) else { return };
         let is_over = matches!(body, Body::Error(_));
         self.more.push_back(CoreOutput::Basic(Output::Send { link, message: Message::plain(body) }));
         if is_over {
@@ -219,7 +219,7 @@ impl Core {
     }
 
     fn refuse(&mut self, Forbidden { link, turn, id, request, error }: Forbidden) {
-        let message = self.node.refuse_envelope(&request, &error).map(|body| Message { id, body });
+        let message = self.node.classroom().refuse_envelope(&request, &error).map(|body| Message { id, body });
         let output = match turn {
             Some(turn) => Some(Output::Answer { link, turn, message }),
             None => message.map(|message| Output::Send { link, message }),

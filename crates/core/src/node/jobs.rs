@@ -2,84 +2,34 @@
 
 use std::time::Duration;
 
-use super::Node;
+use super::comm::stopping;
+use super::subjects::Jobs;
 use super::waiters::{MAX_WAITERS, Until, Waiter};
 use mutirao_machine::links::Reply;
 use mutirao_machine::{JobNumber, LogLevel};
 use mutirao_queue::queue::{Notice, Submitted};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Body, ErrorAnswer, ErrorCode, JobAnswer, JobOptions, JobRef, JobStatus, JobTask, JobsAnswer, JobsQuery, Json,
-    MAX_HOPS, MAX_WAIT, Redirect, ResultQuery, ServiceName, Submit, Watch, literal,
+    Body, ErrorAnswer, ErrorCode, JobAnswer, JobOptions, JobRef, JobStatus, JobTask, MAX_WAIT, ResultQuery, Submit,
+    Watch,
 };
 
 /// How long a client without a timeout of its own waits until its change is on disk. A busy disk needs less, and
 /// clients wait longer for an answer.
 const SETTLE_WITHIN: Duration = Duration::from_secs(10);
 
-/// After this time saturated and without borrowed workers, a node redirects clients that follow redirects.
-const NO_HELP: Duration = Duration::from_secs(5);
-
-impl Node {
-    /// The error for requests that only a master can serve. `None` on a master.
-    pub(super) fn not_a_master(&self, task: &str) -> Option<ErrorAnswer> {
-        let worker = self.worker.as_ref()?;
-        let detail = match worker.state().master {
-            Some(master) => format!("this node is a worker and keeps no jobs; ask its master at {master}"),
-            None => "this node is a worker and keeps no jobs; it has no master now".to_owned(),
-        };
-        Some(ErrorAnswer::new(task, ErrorCode::NotAMaster, detail))
-    }
-
+impl Jobs<'_> {
+    /// Queues a job that this master takes.
     #[inline]
-    pub(super) fn submit(&mut self, reply: Reply, mut submit: Submit, options: Option<&JobOptions>, now: Time) {
-        if let Some(error) = self.not_a_master("SUBMIT") {
-            return self.reply_error(&reply, error);
-        }
-        if self.stopped {
-            return self.reply_error(&reply, Self::stopping("SUBMIT"));
-        }
-        if let Some(error) = options.and_then(|options| super::files::refusal(&submit, options)) {
-            return self.reply_error(&reply, error);
-        }
-        let copied;
-        let options = if self.copies_by_default && options.is_none_or(|options| options.copies.is_none()) {
-            copied = literal!(JobOptions { copies: Some(2), ..options.cloned().unwrap_or_default() });
-            Some(&copied)
-        } else {
-            options
-        };
-        if options.is_some_and(|options| options.copies == Some(2))
-            && let Some(error) = self.cannot_copy(&submit, now)
-        {
-            return self.reply_error(&reply, error);
-        }
-        let long = |since: Time| since + NO_HELP <= now;
-        let helpless = self.load.saturated_since().is_some_and(long) && self.helped.is_none_or(long);
-        // The jobs of a batch stay together, and files are here already.
-        let stays = options.is_some_and(|it| it.batch.is_some() || it.files.is_some());
-        if self.is_retiring()
-            && let Some(answer) = self.turn_away(&submit, stays)
-        {
-            return self.reply(&reply, answer);
-        }
-        if submit.follow && !stays && submit.hops < MAX_HOPS && helpless && !self.is_retiring() {
-            let better = self.masters_in_service().find(|neighbour| neighbour.takes_clients());
-            if let Some(neighbour) = better {
-                let reason = format!("saturated and without borrowed workers for more than {} s", NO_HELP.as_secs());
-                let (target, hops) = (neighbour.address.clone(), submit.hops + 1);
-                let redirect = Redirect { task: "SUBMIT".to_owned(), target, hops, reason };
-                return self.reply(&reply, Body::Redirect(Box::new(redirect)));
-            }
-        }
+    pub(super) fn accept(&mut self, reply: Reply, mut submit: Submit, options: Option<&JobOptions>, now: Time) {
         if submit.wait.is_some() && self.waiters.is_full() {
-            return self.reply_error(&reply, too_many_wait("SUBMIT"));
+            return self.comm.reply_error(&reply, too_many_wait("SUBMIT"));
         }
         let (wait, output, ignored) = (submit.wait, submit.output, submit.ignored.take());
         match self.queue.submit_with(submit, options, now) {
-            Err(error) => self.reply_error(&reply, error),
+            Err(error) => self.comm.reply_error(&reply, error),
             Ok(submitted) => {
-                self.may_assign = true;
+                self.assignments.may_assign = true;
                 let (number, duplicate) = match submitted {
                     Submitted::New(number) => (number, false),
                     Submitted::Known(number) => (number, true),
@@ -90,17 +40,10 @@ impl Node {
         }
     }
 
-    /// Turns `{"TASK":"QUERY","USER":...}` of a client into a job of the service `query`.
-    pub(super) fn query(&mut self, reply: Reply, user: &Json, now: Time) {
-        let service = ServiceName::new("query").expect("a valid name");
-        let params = Json::trusted(format!("{{\"USER\":{user}}}"));
-        self.submit(reply, Submit::new(service, ServiceName::run(), params), None, now);
-    }
-
     pub(super) fn result(&mut self, reply: Reply, query: &ResultQuery, now: Time) {
         let Some(number) = self.known(&reply, JobTask::Result, &query.job) else { return };
         if query.wait.is_some() && self.waiters.is_full() {
-            return self.reply_error(&reply, too_many_wait("RESULT"));
+            return self.comm.reply_error(&reply, too_many_wait("RESULT"));
         }
         self.answer_when(number, waiter(reply, JobTask::Result, query.wait, query.output, now), now);
     }
@@ -115,50 +58,12 @@ impl Node {
         };
         match changed {
             Ok(()) => self.answer_when(number, waiter(reply, task, None, Watch::No, now), now),
-            Err(error) => self.reply_error(&reply, error),
+            Err(error) => self.comm.reply_error(&reply, error),
         }
-    }
-
-    pub(super) fn jobs(&mut self, reply: &Reply, query: &JobsQuery, now: Time) {
-        if let Some(error) = self.cannot_list("JOBS", query.after.as_ref()) {
-            return self.reply_error(reply, error);
-        }
-        let config = &self.config.queue;
-        let (jobs, more) = if query.list {
-            let (mut jobs, more) = self.queue.list(query, now);
-            for job in &mut jobs {
-                if let Some(why) = self.queue.number(&job.job_id).and_then(|number| self.why_queued(number)) {
-                    job.reason = Some(why);
-                }
-            }
-            (Some(jobs), more)
-        } else {
-            (None, false)
-        };
-        let answer = JobsAnswer {
-            counts: self.queue.counts(),
-            bytes: self.queue.bytes(),
-            oldest: self.queue.oldest_queued(now),
-            max_jobs: config.max_jobs,
-            max_bytes: config.max_bytes,
-            durability: config.durability,
-            disk: self.queue.disk_trouble(now),
-            jobs,
-            more,
-        };
-        self.reply(reply, Body::JobsAnswer(Box::new(answer)));
     }
 
     /// Finds the job of a request. If there is none, sends the error.
     fn known(&mut self, reply: &Reply, task: JobTask, job: &JobRef) -> Option<JobNumber> {
-        if let Some(error) = self.not_a_master(task.as_str()) {
-            self.reply_error(reply, error);
-            return None;
-        }
-        if self.stopped {
-            self.reply_error(reply, Self::stopping(task.as_str()));
-            return None;
-        }
         let found = self.queue.find(job);
         if found.is_none() {
             let detail = match job {
@@ -167,7 +72,7 @@ impl Node {
             };
             let mut error = ErrorAnswer::new(task.as_str(), ErrorCode::NotFound, detail);
             error.retry = false;
-            self.reply_error(reply, error);
+            self.comm.reply_error(reply, error);
         }
         found
     }
@@ -176,7 +81,7 @@ impl Node {
     #[inline]
     fn answer_when(&mut self, number: JobNumber, mut waiter: Waiter, now: Time) {
         if matches!(waiter.until, Until::Ended(_)) {
-            self.postpone(&mut waiter.reply);
+            self.comm.postpone(&mut waiter.reply);
         }
         if self.can_answer(number, &waiter) {
             return self.answer_waiter(number, &waiter, now);
@@ -184,7 +89,7 @@ impl Node {
         if matches!(waiter.until, Until::Settled(_))
             && let Some(error) = self.unstored(number, waiter.task)
         {
-            return self.reply_error(&waiter.reply, error);
+            return self.comm.reply_error(&waiter.reply, error);
         }
         self.waiters.add(number, waiter);
     }
@@ -231,7 +136,7 @@ impl Node {
             }
             for waiter in self.waiters.take(number, |waiter| matches!(waiter.until, Until::Settled(_))) {
                 if let Some(error) = self.unstored(number, waiter.task) {
-                    self.reply_error(&waiter.reply, error);
+                    self.comm.reply_error(&waiter.reply, error);
                 }
             }
         }
@@ -248,32 +153,32 @@ impl Node {
         if waiter.duplicate
             && let Some(error) = self.never_copied(number)
         {
-            return self.reply_error(&waiter.reply, error);
+            return self.comm.reply_error(&waiter.reply, error);
         }
         let answer = |job| Box::new(JobAnswer { task: waiter.task, duplicate: waiter.duplicate, job });
         let Some(mut answer) = self.queue.view(number, now, false).map(answer) else {
             let mut error = ErrorAnswer::new(waiter.task.as_str(), ErrorCode::NotFound, "the job has been forgotten");
             error.retry = false;
-            return self.reply_error(&waiter.reply, error);
+            return self.comm.reply_error(&waiter.reply, error);
         };
         let job = &mut answer.job;
         let asked = waiter.task == JobTask::Result || matches!(waiter.until, Until::Ended(_));
         if job.status == JobStatus::Queued {
             // A client that has just submitted the job does not need the reason.
-            job.reason = asked.then(|| self.why_queued(number)).flatten();
+            job.reason = asked.then(|| self.waits().why_queued(number)).flatten();
         }
         if let Some(ignored) = &waiter.ignored {
             job.reason =
                 Some(job.reason.take().map_or_else(|| ignored.clone(), |reason| format!("{reason}; {ignored}")));
         }
-        self.reply(&waiter.reply, Body::JobAnswer(answer));
+        self.comm.reply(&waiter.reply, Body::JobAnswer(answer));
     }
 
     /// This node stops: sends errors to clients that wait for the end of a job.
     pub(super) fn release_waiters(&mut self) {
         for number in self.waiters.jobs() {
             for waiter in self.waiters.take(number, |waiter| matches!(waiter.until, Until::Ended(_))) {
-                self.reply_error(&waiter.reply, Self::stopping(waiter.task.as_str()));
+                self.comm.reply_error(&waiter.reply, stopping(waiter.task.as_str()));
             }
         }
     }
@@ -284,46 +189,46 @@ impl Node {
         if self.queue.is_settled(number) {
             self.answer_waiter(number, &waiter, now);
         } else if let Some(error) = self.unstored(number, waiter.task) {
-            self.reply_error(&waiter.reply, error);
+            self.comm.reply_error(&waiter.reply, error);
         } else if self.queue.is_uncopied(number) && matches!(waiter.until, Until::Ended(_)) {
             self.waiters.add(number, Waiter { until: Until::Settled(now + SETTLE_WITHIN), ..waiter });
         } else if let Some(at) = self.queue.slow_at().filter(|at| *at > now) {
             self.waiters.add(number, Waiter { until: Until::Settled(at), ..waiter });
         } else {
-            self.reply_error(&waiter.reply, self.too_slow(number, waiter.task, now));
+            self.comm.reply_error(&waiter.reply, self.too_slow(number, waiter.task, now));
         }
     }
 
     pub(super) fn on_queue(&mut self, notice: Notice, now: Time) {
         match notice {
-            Notice::FilesUnused(set) => self.release_files(set),
+            Notice::FilesUnused(set) => self.files.release_files(set),
             Notice::Accepted(number) => {
-                self.may_assign = true;
+                self.assignments.may_assign = true;
                 self.answer_ready_waiters(number, now);
             }
             Notice::Refused { number, error } => {
                 for waiter in self.waiters.take(number, |_| true) {
                     let error = ErrorAnswer { task: waiter.task.as_str().to_owned(), ..error.clone() };
-                    self.reply_error(&waiter.reply, error);
+                    self.comm.reply_error(&waiter.reply, error);
                 }
             }
             Notice::Settled(number) => {
-                for attempt in self.unacknowledged.remove(&number).unwrap_or_default() {
+                for attempt in self.assignments.unacknowledged.remove(&number).unwrap_or_default() {
                     self.farm.recorded(&attempt);
                 }
-                self.may_assign = true;
+                self.assignments.may_assign = true;
                 self.answer_ready_waiters(number, now);
             }
             Notice::Unwanted { attempt, worker, reason } => {
                 self.farm.unwanted(&worker, &attempt, reason, now);
-                self.may_assign = true;
+                self.assignments.may_assign = true;
             }
             Notice::Ended { kind, mut detail, worker } => {
                 if let Some(known) = worker.and_then(|worker| self.farm.describe(&worker)) {
                     detail.push_str("; ");
                     detail.push_str(&known);
                 }
-                self.event(kind, None, None, detail);
+                self.comm.event(kind, None, None, detail);
             }
         }
     }
@@ -348,9 +253,16 @@ impl Node {
         let kept = counts.ok + counts.nok + counts.cancelled + counts.buried;
         if open + kept > 0 {
             let text = format!("restored {open} waiting jobs and {kept} ended ones");
-            self.log(LogLevel::Info, text);
+            self.comm.log(LogLevel::Info, text);
         }
-        self.may_assign = true;
+        self.assignments.may_assign = true;
+    }
+
+    /// The error for a repeated SUBMIT of a job that was restored, and may never have had its second copy.
+    fn never_copied(&self, number: JobNumber) -> Option<ErrorAnswer> {
+        let state = self.copies.as_ref().filter(|copies| copies.is_unconfirmed(number))?.describe(number)?;
+        let detail = format!("job {} has this KEY and goes on, but {state}; ask for its RESULT", self.queue.id(number));
+        Some(ErrorAnswer::new("SUBMIT", ErrorCode::StoreFailed, detail))
     }
 }
 
@@ -371,8 +283,10 @@ fn waiter(reply: Reply, task: JobTask, wait: Option<Duration>, output: Watch, no
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::Node;
     use mutirao_machine::{Config, Identity, Input, LinkId, Machine, Output, QueueConfig};
     use mutirao_wire::{Attempt, Durability, JobStatus, Message, NativeWorker, ServerId, ServiceOffer, WorkerAlive};
+    use mutirao_wire::{JobsQuery, Json, ServiceName};
     use proptest::prelude::*;
 
     fn node(durability: Durability) -> Node {
@@ -409,7 +323,7 @@ mod tests {
         let mut node = node(Durability::Fsync);
         for wait in [0, 5] {
             let submit = Submit { wait: Some(Duration::from_millis(wait)), ..job("sleep", "run") };
-            let begun = node.now;
+            let begun = node.own.now;
             assert_eq!(says(&mut node, 0, Body::Submit(Box::new(submit)), begun), []);
             let later = begun + Duration::from_millis(10);
             node.handle(Input::Tick, later);
@@ -430,7 +344,7 @@ mod tests {
             node.handle(Input::Tick, due);
             while let Some(output) = node.poll_output() {
                 if let Output::Send { link, message } = output {
-                    told.push((node.now.as_micros() / 1000, link.0, message.body));
+                    told.push((node.own.now.as_micros() / 1000, link.0, message.body));
                 }
             }
         }
@@ -467,14 +381,14 @@ mod tests {
         assert_eq!(slow(third), (format!("{SLOW} 10.0 s; {maybe}0; ask again with its KEY or JOB_ID").as_str(), true));
 
         let query = ResultQuery { job: JobRef::Key("k".to_owned()), wait: Some(Duration::ZERO), output: Watch::No };
-        let now = node.now;
+        let now = node.own.now;
         assert_eq!(says(&mut node, 6, Body::Result(Box::new(query)), now), []);
         let told = pass(&mut node, 10_600);
         assert!(
             matches!(told.as_slice(), [(10_500, 6, body)] if slow(body).1),
             "who asks now hears it at once: {told:?}"
         );
-        let now = node.now;
+        let now = node.own.now;
         assert_eq!(says(&mut node, 8, submit(Some("k"), 0), now), []);
         node.handle(Input::Written { through: mutirao_machine::Ticket(2) }, now);
         let answers = said(&mut node, 8);
@@ -491,7 +405,7 @@ mod tests {
         let it = || JobRef::Id(answer.job.job_id.clone());
         assert_eq!(says(&mut node, 2, Body::Bury(it()), Time::ZERO), []);
         assert_eq!(pass(&mut node, 4000), []);
-        let now = node.now;
+        let now = node.own.now;
         assert_eq!(says(&mut node, 4, Body::Cancel(it()), now), []);
         let told = pass(&mut node, 14_000);
         let [(10_000, 2, buried), (14_000, 4, cancelled)] = told.as_slice() else { panic!("{told:?}") };
@@ -499,7 +413,7 @@ mod tests {
             assert!(slow(body).0.contains("a crash would undo it") && slow(body).1, "{body:?}");
         }
         let answers = {
-            let now = node.now;
+            let now = node.own.now;
             says(&mut node, 6, Body::Jobs(Box::default()), now)
         };
         let [Body::JobsAnswer(jobs)] = answers.as_slice() else { panic!("{answers:?}") };
@@ -513,7 +427,7 @@ mod tests {
             let (link, now) = (2 * (nth % 5), Time::ZERO + Duration::from_millis(nth * 500));
             assert_eq!(says(&mut node, link, Body::Submit(Box::new(job("sleep", "run"))), now), []);
             assert_eq!(pass(&mut node, nth * 500 + 400), []);
-            let now = node.now;
+            let now = node.own.now;
             node.handle(Input::Written { through: mutirao_machine::Ticket(nth + 1) }, now);
             assert!(matches!(said(&mut node, link).as_slice(), [Body::JobAnswer(_)]));
         }
@@ -551,7 +465,7 @@ mod tests {
             let alive = WorkerAlive { worker, owner: None, listens: None, native: Some(Box::new(native)) };
             says(node, 2 + 2 * nth, Body::WorkerAlive(Box::new(alive)), Time::ZERO);
         };
-        let why = |node: &Node| node.why_waits(&ServiceName::new("x").unwrap(), &ServiceName::run(), 0);
+        let why = |node: &Node| node.waits().why_waits(&ServiceName::new("x").unwrap(), &ServiceName::run(), 0);
         assert_eq!(why(&node), "waits: no worker offers the service `x`");
         comes(&mut node, 0, 0);
         assert_eq!(why(&node), "waits: the only worker that offers `x` is draining");
@@ -600,7 +514,7 @@ mod tests {
                 let (name, method) = (["a", "b", "c", "d"][service], ["x", "y", "run"][method]);
                 let now = Time::from_micros(step as u64);
                 // Assign nothing meanwhile, so that there is a choice at each step.
-                node.stopped = true;
+                node.own.stopped = true;
                 if worker {
                     let offer = ServiceOffer {
                         name: ServiceName::new(name).unwrap(),
@@ -619,12 +533,12 @@ mod tests {
                     let _ = node.queue.submit_with(Submit { priority, ..job(name, method) }, None, now);
                     node.handle(Input::Tick, now);
                 }
-                prop_assert_eq!(node.next_by_waiting(), node.next_by_room());
-                if let Some((number, worker)) = node.next_assignment().filter(|_| step % 3 == 0) {
+                prop_assert_eq!(node.jobs().next_by_waiting(), node.jobs().next_by_room());
+                if let Some((number, worker)) = node.jobs().next_assignment().filter(|_| step % 3 == 0) {
                     let id = node.farm.id_of(worker).unwrap().clone();
                     let order = node.queue.start(number, &id, now).unwrap();
                     node.farm.assign(worker, &order.into(), now);
-                    prop_assert_eq!(node.next_by_waiting(), node.next_by_room());
+                    prop_assert_eq!(node.jobs().next_by_waiting(), node.jobs().next_by_room());
                 }
             }
         }
@@ -650,7 +564,7 @@ mod tests {
             let rest = (0..).map(|nth: u64| (3 + nth % 2, !nth.is_multiple_of(3)));
             for (at, (step, many)) in steps.into_iter().chain(rest).enumerate() {
                 if at > last && orders.iter().all(Vec::is_empty) {
-                    node.settle(node.now);
+                    node.settle(node.own.now);
                     take_all(&mut node, &mut orders, &mut answers, &mut acks);
                     if orders.iter().all(Vec::is_empty) {
                         break;
@@ -795,7 +709,7 @@ mod tests {
     #[test]
     fn workers_that_are_promised_are_not_called_busy() {
         let mut node = node(Durability::Memory);
-        let why = |node: &Node| node.why_waits(&ServiceName::new("sleep").unwrap(), &ServiceName::run(), 0);
+        let why = |node: &Node| node.waits().why_waits(&ServiceName::new("sleep").unwrap(), &ServiceName::run(), 0);
         let comes = |node: &mut Node, link: u64, worker: &str| {
             let offer =
                 ServiceOffer { name: ServiceName::new("sleep").unwrap(), methods: Vec::new(), idempotent: Vec::new() };

@@ -1,106 +1,42 @@
-//! Connects the state machine for loans with the node: passes on what other masters say, and tells the farm and the
-//! group what the loans need of them.
+//! Connects the state machine for loans with the node: passes on what other masters and the ledger say.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::Node;
-use super::outgoing::AnswerTo;
+use super::comm::stopping;
 use super::ownership::ADOPTION;
-use mutirao_farm::loans::{Asked, Counts, LoanConfig, Loans, LocalMaster, Notice, Party, Proposal, Unagreed};
+use super::subjects::Lending;
+use super::work::not_a_master;
+use mutirao_farm::loans::{Asked, Proposal, Unagreed};
+use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
-use mutirao_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Body, ErrorAnswer, ErrorCode, EventKind, LoanAction, LoanAnswer, LoanView, MAX_QUOTE, Message, ReleaseAnswer,
-    RequestId, ServerId, StatusAck, WorkerMove, quote,
+    Body, ErrorAnswer, ErrorCode, LoanAction, LoanAnswer, MAX_QUOTE, ReleaseAnswer, RequestId, ServerId, StatusAck,
+    quote,
 };
 
 /// Time from a change of the loans in the ledger until they are checked. Changes come in bursts, and the leader may
 /// confirm an entry before this member has applied it.
-const CHECK_AFTER: Duration = Duration::from_secs(1);
+pub(super) const CHECK_AFTER: Duration = Duration::from_secs(1);
 
-impl Node {
-    /// Enables lending and borrowing with these settings. Call it once, on a master, before the first input. `boot` is the one
-    /// of [`Node::restored`].
-    ///
-    /// # Errors
-    /// If the settings are out of range. The node then lends and borrows nothing.
-    pub fn lend(&mut self, settings: LoanConfig, boot: u32, seed: u64, now: Time) -> Result<(), String> {
-        settings.check().map_err(|error| error.to_string())?;
-        let loans = Loans::new(self.loan_own(), settings.clone(), u64::from(boot), seed, now);
-        (self.loans, self.loan_options) = (Some(Box::new(loans)), settings);
-        self.ledger_check.due = self.group.is_some().then_some(now);
-        Ok(())
-    }
-
-    /// All current loans in both directions, for invariant checks.
-    pub(super) fn loan_views(&self, now: Time) -> Vec<LoanView> {
-        self.loans.as_ref().map_or_else(Vec::new, |loans| loans.views(now))
-    }
-
-    fn loan_own(&self) -> LocalMaster {
-        LocalMaster {
-            server_id: self.identity.server_id.clone(),
-            name: self.identity.name.clone(),
-            group: self.config.group.clone(),
-            address: self.directory().own_address(),
-        }
-    }
-
-    pub(super) fn check_ledger_soon(&mut self, now: Time) {
-        self.ledger_check.due.get_or_insert(now + CHECK_AFTER);
-    }
-
-    /// Finds loans of this master that only the ledger knows, because they are from before a restart.
-    pub(super) fn check_ledger(&mut self, (): (), now: Time) {
-        let (Some(loans), Some(group)) = (&mut self.loans, &self.group) else { return };
-        let own = group.loans_of(&self.identity.server_id);
-        // Masters outside the group do not renew leases, so the ledger cannot tell whether their borrowed workers are
-        // still on the way.
-        let of_member: BTreeSet<&ServerId> =
-            own.iter().filter(|loan| group.has_member(&loan.borrower)).map(|loan| &loan.worker).collect();
-        let here = |worker: &ServerId| !of_member.contains(worker) || self.farm.is_borrowed(worker) == Some(false);
-        loans.in_ledger(&own, here, now);
-    }
-
-    /// Passes the known neighbours to the state machine if it wants to ask for workers.
-    pub(super) fn offer_neighbours(&mut self, now: Time) {
-        let wanted = |node: &Node| node.loans.as_ref().is_some_and(|loans| loans.wants_neighbours(now));
-        if self.stopped || !wanted(self) {
-            return;
-        }
-        self.tell_loans_load_now(now);
-        if !wanted(self) {
-            return;
-        }
-        let mut known = self.directory().neighbours();
-        known.retain(|neighbour| !self.marks.has_master(&neighbour.peer));
-        for neighbour in &mut known {
-            if let Some(it) = self.course.neighbours.get(&neighbour.address) {
-                (neighbour.name, neighbour.services) = (it.party.node_label.clone(), vec![super::course::sum_range()]);
-            }
-        }
-        let own = self.loan_own();
-        if let Some(loans) = &mut self.loans {
-            loans.rename(own);
-            loans.neighbours(known, now);
-        }
-    }
-
+impl Lending<'_> {
     /// Handles a request about loans.
     pub(super) fn loan_request(&mut self, reply: Reply, body: Body, now: Time) {
-        let Some(from) = self.links.get(reply.link).map(|link| link.remote.ip()) else {
-            return self.unanswered(&reply);
+        let Some(from) = self.comm.links.get(reply.link).map(|link| link.remote.ip()) else {
+            return self.comm.unanswered(&reply);
         };
-        if self.loans.is_none() || self.stopped || (self.is_retiring() && matches!(body, Body::LoanRequest(_))) {
+        if self.loans.is_none()
+            || self.own.stopped
+            || (self.availability().is_retiring() && matches!(body, Body::LoanRequest(_)))
+        {
             return self.no_loans(&reply, &body);
         }
         let speaker = self.directory().speaker(reply.link);
         match body {
             Body::LoanRequest(request) => {
                 let (known, trusted) = self.directory().borrower(&request, from, speaker);
-                let candidates = self.farm.own(&self.links).collect();
+                let candidates = self.farm.own(&self.comm.links).collect();
                 let Some(loans) = &mut self.loans else { return };
                 loans.asked(Asked { reply, from, request: *request, known, trusted, candidates }, now);
             }
@@ -115,14 +51,14 @@ impl Node {
                 // Only native masters name the loan. For others the protocol defines no answer, but a sender that sets
                 // a request ID may wait for one.
                 match worker.is_some() || reply.id.is_some() {
-                    true => self.reply(&reply, Body::StatusAck(Box::new(StatusAck { worker, attempt: None }))),
-                    false => self.unanswered(&reply),
+                    true => self.comm.reply(&reply, Body::StatusAck(Box::new(StatusAck { worker, attempt: None }))),
+                    false => self.comm.unanswered(&reply),
                 }
             }
             Body::LoanAction(action) => {
                 let Some(peer) = speaker else {
                     let detail = "only a native master that has identified itself on this connection may send this";
-                    return self.reply_error(&reply, ErrorAnswer::new("LOANS", ErrorCode::NotAMember, detail));
+                    return self.comm.reply_error(&reply, ErrorAnswer::new("LOANS", ErrorCode::NotAMember, detail));
                 };
                 let member = self.directory().is_fellow(&peer);
                 let Some(loans) = &mut self.loans else { return };
@@ -132,7 +68,6 @@ impl Node {
                 }
             }
             Body::Loans { after } => {
-                self.tell_loans_load_now(now);
                 let counts = self.roster().counts();
                 let Some(loans) = &self.loans else { return };
                 let mut answer = loans.answer(after.as_ref(), counts, now);
@@ -141,9 +76,9 @@ impl Node {
                     let guests = answer.loans.iter_mut().filter(|view| !view.out && !view.agreed);
                     guests.for_each(|view| view.agreed = group.holds(&view.loan_id));
                 }
-                self.reply(&reply, Body::LoansAnswer(Box::new(answer)));
+                self.comm.reply(&reply, Body::LoansAnswer(Box::new(answer)));
             }
-            _ => self.unanswered(&reply),
+            _ => self.comm.unanswered(&reply),
         }
     }
 
@@ -152,39 +87,44 @@ impl Node {
     fn no_loans(&mut self, reply: &Reply, body: &Body) {
         match body {
             Body::LoanRequest(_) => {
-                let master = Some(self.identity.server_id.clone());
+                let master = Some(self.own.identity.server_id.clone());
                 let answer = LoanAnswer::Rejected { master, reason: "refused".to_owned() };
-                self.reply(reply, Body::LoanAnswer(Box::new(answer)));
+                self.comm.reply(reply, Body::LoanAnswer(Box::new(answer)));
             }
             Body::Loans { .. } | Body::LoanAction(_) => {
-                let error = if self.stopped {
-                    Self::stopping("LOANS")
+                let error = if self.own.stopped {
+                    stopping("LOANS")
                 } else {
                     let none =
                         || ErrorAnswer::new("LOANS", ErrorCode::NotAMaster, "this node lends and borrows no workers");
-                    self.not_a_master("LOANS").unwrap_or_else(none)
+                    not_a_master(self.worker.as_deref(), "LOANS").unwrap_or_else(none)
                 };
-                self.reply_error(reply, error);
+                self.comm.reply_error(reply, error);
             }
-            _ => self.unanswered(reply),
+            _ => self.comm.unanswered(reply),
         }
     }
 
     /// Logs that an owner with protocol version 2025/2 confirms the return of workers. Nothing depends on it.
     pub(super) fn release_told(&mut self, link: LinkId, id: Option<&RequestId>, answer: &ReleaseAnswer, now: Time) {
-        let Some(remote) = self.links.get(link).map(|link| link.remote).filter(|_| self.loans.is_some()) else {
+        let Some(remote) = self.comm.links.get(link).map(|link| link.remote).filter(|_| self.loans.is_some()) else {
             return;
         };
         let kind = if answer.completed { "release_completed" } else { "release_ack" };
         let who = answer.master.as_ref().map_or_else(|| remote.to_string(), |master| quote(master.as_str(), MAX_QUOTE));
-        self.trace(false, kind, id, &who, now);
+        self.comm.trace(false, kind, id, &who, now);
     }
 
-    /// Adds a request ID to an order for a foreign worker. Strict programs ignore envelopes without one.
-    pub(super) fn mark_order(&mut self, id: &mut Option<RequestId>, body: &Body) {
-        if matches!(body, Body::Move(order) if order.native.is_none()) && id.is_none() {
-            *id = self.loans.as_mut().map(|loans| loans.mark());
-        }
+    /// Finds loans of this master that only the ledger knows, because they are from before a restart.
+    pub(super) fn check_ledger(&mut self, (): (), now: Time) {
+        let (Some(loans), Some(group)) = (&mut self.loans, &self.group) else { return };
+        let own = group.loans_of(&self.own.identity.server_id);
+        // Masters outside the group do not renew leases, so the ledger cannot tell whether their borrowed workers are
+        // still on the way.
+        let of_member: BTreeSet<&ServerId> =
+            own.iter().filter(|loan| group.has_member(&loan.borrower)).map(|loan| &loan.worker).collect();
+        let here = |worker: &ServerId| !of_member.contains(worker) || self.farm.is_borrowed(worker) == Some(false);
+        loans.in_ledger(&own, here, now);
     }
 
     /// Passes the group's answer to a loan proposal on.
@@ -203,91 +143,21 @@ impl Node {
         };
         loans.agreed(Proposal(mark - ADOPTION), outcome, now);
     }
-
-    pub(super) fn on_loans(&mut self, notice: Notice, now: Time) {
-        match notice {
-            Notice::Ask { token, to: Party { address: Some(to), .. }, request, .. }
-                if self.ask_for_help(token, &to, request.load) => {}
-            Notice::Order { worker, order } if self.lend_enrolled(&worker, &order) => {}
-            Notice::Release { worker, .. } if self.release_enrolled(&worker, now) => {}
-            Notice::Notify { returned, .. }
-                if returned.loan_id.is_none() && self.was_enrolled_guest(&returned.worker) => {}
-            Notice::Ask { token, to, link, request_id, request } => {
-                let message = Message { id: Some(request_id), body: Body::LoanRequest(Box::new(request)) };
-                // If this fails, the state machine learns it by the token.
-                let _ = self.send_to_master(Some(token), &to, link, message, now);
-            }
-            Notice::Act { token, to, request_id, action } => {
-                let message = Message { id: Some(request_id), body: Body::LoanAction(Box::new(action)) };
-                let _ = self.send_to_master(Some(token), &to, None, message, now);
-            }
-            Notice::GiveBack { token, to, release } => {
-                let message = Message::plain(Body::Release(Box::new(release)));
-                let _ = self.send_to_master(Some(token), &to, None, message, now);
-            }
-            Notice::Notify { to, request_id, returned } => {
-                let worker = returned.worker.clone();
-                let message = Message { id: request_id, body: Body::Returned(Box::new(returned)) };
-                if let Err(why) = self.send_to_master(None, &to, None, message, now) {
-                    let text = format!("{} is not told that its worker {worker} returns: {why}", to.peer);
-                    self.log(LogLevel::Warn, text);
-                }
-            }
-            Notice::Drop { token } => self.cancel_outgoing(&AnswerTo::Loans(token), now),
-            Notice::Completed { link, to, answer } => {
-                let message = Message::plain(Body::ReleaseAnswer(Box::new(answer)));
-                match to {
-                    _ if self.links.get(link).is_some() => self.send(link, message),
-                    Some(peer) => {
-                        let _ = self.send_to_master(None, &Party { peer, address: None }, None, message, now);
-                    }
-                    None => {}
-                }
-            }
-            Notice::Reserve { worker } => self.farm.reserve(&worker, true, now),
-            Notice::Free { worker } => self.farm.reserve(&worker, false, now),
-            Notice::Order { worker, order } | Notice::Release { worker, order } => {
-                let target = order.target.map(|target| self.directory().address_for_workers(target));
-                self.farm.send_off(&worker, WorkerMove { target, ..order }, now);
-            }
-            Notice::TakeBack { worker, epoch, reason } => {
-                self.log(LogLevel::Info, format!("worker {worker} is not lent: {reason}"));
-                self.farm.take_back(&worker, epoch, now);
-            }
-            Notice::Stop { worker, reason } => self.farm.cut_off(&worker, &reason, now),
-            Notice::Changed { kind, worker, peer, detail } => {
-                let Counts { local, lent, borrowed } = self.roster().counts();
-                let detail = format!("{detail}; {local} own workers here, {lent} lent, {borrowed} borrowed");
-                match (kind, worker, peer) {
-                    (EventKind::LoanRefused, None, Some(peer)) => self.refusal(peer, detail, now),
-                    (kind, worker, peer) => self.event(kind, worker.or(peer), None, detail),
-                }
-            }
-            Notice::Trace { out, kind, request_id, peer } => self.trace(out, kind, request_id.as_ref(), &peer, now),
-            Notice::Propose { proposal, record } => match (&mut self.group, &mut self.loans) {
-                (Some(group), _) => group.ask(ADOPTION + proposal.0, LoanAction::Record(record), now),
-                (None, Some(loans)) => {
-                    let why = "this master is not part of a group that agrees on loans".to_owned();
-                    loans.agreed(proposal, Err(Unagreed::Never(why)), now);
-                }
-                (None, None) => {}
-            },
-            // Only the welcome of a native worker has an epoch, and `worker_seen` takes the notice for that.
-            Notice::AtHome { .. } => {}
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::Node;
     use mutirao_farm::loans::Saturation;
+    use mutirao_farm::loans::{Counts, LoanConfig, Loans, Notice};
     use mutirao_machine::masters::Neighbour;
     use mutirao_machine::{Config, Effect, Identity, Input, Machine, Output};
     use mutirao_wire::{
         Epoch, GroupId, LentWorker, LoanId, LoanRecord, LoanRequest, MoveKind, NativeWorker, OfferTerms, OfferedWorker,
         ServiceName, ServiceOffer, WorkerAlive,
     };
+    use mutirao_wire::{EventKind, Message};
     use std::net::SocketAddr;
     use std::time::Duration;
 
@@ -508,7 +378,7 @@ mod tests {
     #[test]
     fn a_loan_that_only_the_ledger_knows_is_ended_there_and_a_quiet_ledger_is_not_checked() {
         let run = |node: &mut Node, span: Duration| {
-            let until = node.now + span;
+            let until = node.own.now + span;
             while let Some(due) = node.deadline().filter(|due| *due <= until) {
                 node.handle(Input::Tick, due);
                 while let Some(output) = node.poll_output() {
@@ -531,7 +401,7 @@ mod tests {
         let (loan_id, lease) = (LoanId::new("A-1").unwrap(), Duration::from_secs(30));
         let epoch = Epoch { generation: 0, counter: 1 };
         let loan = LentWorker { loan_id: loan_id.clone(), worker, owner, borrower, epoch, lease };
-        node.group.as_mut().unwrap().ask(99, LoanAction::Record(LoanRecord::Lend(loan)), node.now);
+        node.group.as_mut().unwrap().ask(99, LoanAction::Record(LoanRecord::Lend(loan)), node.own.now);
         run(&mut node, CHECK_AFTER / 2);
         assert!(node.group.as_ref().unwrap().holds(&loan_id));
         run(&mut node, CHECK_AFTER * 5);

@@ -1,6 +1,7 @@
 //! Drives all state machines of a node in the same way, from one table.
 
 use super::Node;
+use super::outgoing::mark_order;
 use mutirao_machine::{Effect, Machine, Output};
 use mutirao_wire::Body;
 use mutirao_wire::time::Time;
@@ -12,7 +13,7 @@ pub(super) const ROUNDS: u32 = 1000;
 macro_rules! node {
     (
         |$config:ident, $identity:ident, $boot:ident, $seed:ident, $now:ident|
-        machines { $($(#[$about:meta])* $name:ident: $machine:ty = $new:expr => $handler:path,)+ }
+        machines { $($(#[$about:meta])* $name:ident: $machine:ty = $new:expr => $handler:ident $(in $subject:ident)?,)+ }
         state { $($(#[$doc:meta])* $field:ident: $type:ty $(= $value:expr)?,)+ }
     ) => {
         /// A node with all its state, for programs that drive one themselves: call [`Node::handle`] with one input, then
@@ -23,6 +24,18 @@ macro_rules! node {
         pub struct Node {
             $($(#[$about])* $name: $machine,)+
             $($(#[$doc])* $field: $type,)+
+        }
+
+        /// The type of each field of the node, by its name. Subjects are declared with these.
+        #[allow(non_camel_case_types, dead_code)]
+        trait Parts {
+            $(type $name;)+
+            $(type $field;)+
+        }
+
+        impl Parts for Node {
+            $(type $name = $machine;)+
+            $(type $field = $type;)+
         }
 
         impl Node {
@@ -59,7 +72,7 @@ macro_rules! node {
             fn round(&mut self, now: Time) {
                 $(while self.$name.outbox().is_some_and(|outbox| !outbox.is_empty()) {
                     if let Some(effect) = self.$name.poll_effect() {
-                        self.apply(effect, $handler, now);
+                        self.apply(effect, |node, notice, now| node$(.$subject())?.$handler(notice, now), now);
                     }
                 })+
             }
@@ -72,11 +85,12 @@ pub(super) use node;
 
 impl Node {
     pub(super) fn runs<M: Machine>(&self) -> bool {
-        !self.stopped || (M::RUNS_WHILE_STOPPING && !self.ended)
+        !self.own.stopped || (M::RUNS_WHILE_STOPPING && !self.own.ended)
     }
 
     /// Carries out the effects of all state machines until none is left. Returns whether there were any.
     pub(super) fn carry_out_effects(&mut self, now: Time) -> bool {
+        self.follow_up(now);
         for round in 0..ROUNDS {
             if !self.has_effects() {
                 return round > 0;
@@ -94,25 +108,38 @@ impl Node {
             Effect::Notice(notice) => handler(self, notice, now),
             Effect::Output(Output::Send { link, mut message }) => {
                 if let Body::Move(order) = &message.body {
-                    self.precede_order(link, order);
+                    self.classroom().precede_order(link, order);
                 }
-                self.mark_order(&mut message.id, &message.body);
-                self.send(link, message);
+                mark_order(self.loans.as_deref_mut(), &mut message.id, &message.body);
+                self.comm.send(link, message);
             }
-            Effect::Output(output) => self.outputs.push_back(output),
+            Effect::Output(output) => self.comm.outputs.push_back(output),
             Effect::Answer { mut reply, body } => {
-                self.mark_order(&mut reply.id, &body);
-                self.reply(&reply, body);
+                mark_order(self.loans.as_deref_mut(), &mut reply.id, &body);
+                self.comm.reply(&reply, body);
             }
-            Effect::Unanswered { reply } => self.unanswered(&reply),
-            Effect::Close { link } => {
-                self.forget_link(link, "closed here", now);
-                self.outputs.push_back(Output::Close { link });
-            }
-            Effect::Event { kind, server_id, address, detail } => self.event(kind, server_id, address, detail),
-            Effect::LogLimited { level, subject, text } => self.log_limited(level, &subject, text, now),
-            Effect::Decision { about, text, folds: true } => self.decisions.fold(about, text, now),
-            Effect::Decision { about, text, folds: false } => self.decisions.note(about, text, now),
+            Effect::Unanswered { reply } => self.comm.unanswered(&reply),
+            Effect::Close { link } => self.close(link, now),
+            Effect::Event { kind, server_id, address, detail } => self.comm.event(kind, server_id, address, detail),
+            Effect::LogLimited { level, subject, text } => self.comm.log_limited(level, &subject, text, now),
+            Effect::Decision { about, text, folds: true } => self.comm.decisions.fold(about, text, now),
+            Effect::Decision { about, text, folds: false } => self.comm.decisions.note(about, text, now),
+        }
+        self.follow_up(now);
+    }
+
+    /// Carries out the effects of the farm before those of the other machines.
+    pub(super) fn carry_out_farm(&mut self, now: Time) {
+        while let Some(effect) = self.farm.poll_effect() {
+            self.apply(effect, Node::on_farm, now);
+        }
+    }
+
+    /// Does what the last handler has left to the node.
+    #[inline]
+    pub(super) fn follow_up(&mut self, now: Time) {
+        while let Some(next) = self.comm.follow_ups.pop_front() {
+            self.on_follow_up(next, now);
         }
     }
 

@@ -12,11 +12,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Node;
+use super::subjects::{Duties, Operator};
 use mutirao_machine::LogLevel;
-use mutirao_peers::registry::Neighbour;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, Durability, ErrorAnswer, ErrorCode, JobRef, MAX_HOPS, Redirect, ServerId, Status, Submit};
+use mutirao_wire::{Durability, ServerId, Status};
 
 /// Time between two steps of a drained master, and of one that is about to stop.
 const STEP: Duration = Duration::from_millis(250);
@@ -37,7 +36,7 @@ const FORGET_TRIES: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(super) struct Maintenance {
     /// How long this master may go on with its jobs after it is told to stop.
-    grace: Duration,
+    pub(super) grace: Duration,
     /// When it stops at the latest, once it was told to.
     stops_by: Option<Time>,
     /// How often each worker was handed over, and when last.
@@ -52,41 +51,28 @@ impl Maintenance {
     pub(super) fn is_stopping(&self) -> bool {
         self.stops_by.is_some()
     }
+
+    /// This master is told to stop. Returns whether that is the first time.
+    pub(super) fn begin_to_stop(&mut self, now: Time) -> bool {
+        self.stops_by.replace(now + self.grace.max(LEAD_WITHIN)).is_none()
+    }
 }
 
-impl Node {
-    /// Lets this master go on with its jobs for `grace` after it is told to stop. Default zero.
-    pub(super) fn stop_within(&mut self, grace: Duration) {
-        self.maintenance.grace = grace;
-    }
+/// What the node must do after a step of its retirement.
+pub(super) enum Next {
+    GoOn,
+    Stop,
+    /// First send the workers their orders to go.
+    StopAfterOrders,
+}
 
-    #[inline]
-    pub(super) fn is_drained(&self) -> bool {
-        self.marks.has_master(&self.identity.server_id)
-    }
-
-    #[inline]
-    pub(super) fn is_retiring(&self) -> bool {
-        self.maintenance.is_stopping() || self.is_drained()
-    }
-
-    /// This master is told to stop. The second time it does so at once.
-    pub(super) fn begin_to_stop(&mut self, now: Time) {
-        if self.maintenance.stops_by.replace(now + self.maintenance.grace.max(LEAD_WITHIN)).is_some() {
-            return self.stop_now();
-        }
-        self.hand_over((), now);
-        if !self.stopped && !self.maintenance.grace.is_zero() {
-            let waits = self.duties().join(", ");
-            self.log(LogLevel::Info, format!("stopping: waiting for {waits}; a second signal ends this at once"));
-        }
-    }
-
+impl Operator<'_> {
     /// Takes the next steps of a master that retires.
-    pub(super) fn hand_over(&mut self, (): (), now: Time) {
-        if !self.is_retiring() {
+    pub(super) fn retire(&mut self, now: Time) -> Next {
+        if !self.availability().is_retiring() {
             self.maintenance.sent.clear();
-            return self.group.iter_mut().for_each(|group| group.serve_again());
+            self.group.iter_mut().for_each(|group| group.serve_again());
+            return Next::GoOn;
         }
         if let Some(group) = &mut self.group {
             group.retire(|voter| !self.marks.has_master(voter), now);
@@ -94,38 +80,21 @@ impl Node {
         let Some(end) = self.maintenance.stops_by else {
             self.handover.due = Some(now + STEP);
             self.recall_lent(now);
-            return self.send_workers_away(now);
+            self.send_workers_away(now);
+            return Next::GoOn;
         };
         let has_grace = !self.maintenance.grace.is_zero();
-        let is_done = !self.has_heir() && (!has_grace || self.open_jobs() == 0);
+        let is_done = !self.duties().has_heir() && (!has_grace || self.duties().open_jobs() == 0);
         if !is_done && now < end {
-            return self.handover.due = Some(end.min(now + STOP_STEP));
+            self.handover.due = Some(end.min(now + STOP_STEP));
+            return Next::GoOn;
         }
         if has_grace && is_done {
             // Only now, because without a mark their hosts would send them back to a master that is alive.
             self.send_workers_away(now);
-            self.carry_out_effects(now);
+            return Next::StopAfterOrders;
         }
-        self.stop_now();
-    }
-
-    /// Whether this master leads, and another could.
-    fn has_heir(&self) -> bool {
-        self.group.as_ref().is_some_and(|group| group.heir(|voter| !self.marks.has_master(voter)).is_some())
-    }
-
-    /// The jobs that run, and those that a worker here will run.
-    fn open_jobs(&self) -> u64 {
-        self.queue.running() + self.runnable_jobs()
-    }
-
-    /// The queued jobs and coming retries that a worker here will run.
-    fn runnable_jobs(&self) -> u64 {
-        let waiting = self.queue.waiting_services().into_iter().filter(|(service, _)| self.farm.serves(service));
-        let retrying = self.queue.retrying().filter(|service| self.farm.serves(service)).count() as u64;
-        // A queue at its limit continues when one of its jobs ends.
-        let limited = if self.queue.running() > 0 { self.queue.counts().queued - self.queue.pending() } else { 0 };
-        waiting.map(|(_, jobs)| jobs).sum::<u64>() + retrying + limited
+        Next::Stop
     }
 
     /// Ends the loans of own workers, whose leases nobody would renew.
@@ -135,20 +104,10 @@ impl Node {
         self.maintenance.recalled = lent.iter().filter(comes).count();
     }
 
-    /// Ends the loan of a worker because of a mark. Returns whether it comes home. `None`: it is not lent.
-    pub(super) fn bring_home(&mut self, worker: &ServerId, why: &str, now: Time) -> Option<bool> {
-        let (_, borrower) = self.loans.as_ref()?.lent().find(|(id, _)| *id == worker)?;
-        // A borrower that sees the mark lets the worker finish its jobs. A recall would cut them short.
-        if self.shares_marks(borrower) && self.farm.runs_of(worker).is_none() {
-            return Some(true);
-        }
-        Some(self.loans.as_mut()?.call_home(worker, why, now)?.is_ok())
-    }
-
     /// Sends away the workers that are not needed any more. A busy one stays, because its job may need another attempt.
     fn send_workers_away(&mut self, now: Time) {
         self.maintenance.sent.retain(|_, (_, last)| now < *last + FORGET_TRIES);
-        if self.runnable_jobs() + self.queue.held() > 0 {
+        if self.duties().runnable_jobs() + self.queue.held() > 0 {
             return;
         }
         let is_idle = |worker: &&ServerId| self.farm.runs_of(worker).is_none_or(|runs| runs == 0);
@@ -161,7 +120,8 @@ impl Node {
         for worker in guests {
             self.loans.as_mut().and_then(|loans| loans.dismiss(&worker, "this master is being switched off", now));
         }
-        let mut hosts: Vec<_> = self.hosts().map(|it| (it.presence.server_id.clone(), it.address.clone())).collect();
+        let mut hosts: Vec<_> =
+            self.availability().hosts().map(|it| (it.presence.server_id.clone(), it.address.clone())).collect();
         if hosts.is_empty() {
             return;
         }
@@ -182,59 +142,48 @@ impl Node {
             let Some(epoch) = epoch else { return };
             let host = hosts[(self.maintenance.sent.len() + tries) % hosts.len()].clone();
             let text = format!("{} is handed over to the master at {}", self.farm.name_of(&worker), host.1);
-            self.log(LogLevel::Info, format!("worker {text}"));
-            self.decisions.note(worker.to_string(), text, now);
+            self.comm.log(LogLevel::Info, format!("worker {text}"));
+            self.comm.decisions.note(worker.to_string(), text, now);
             self.farm.send_to_host(&worker, epoch, host, now);
             self.maintenance.sent.insert(worker, (tries + 1, now));
         }
     }
 
-    /// The other native masters that are alive and not drained, best score first.
-    pub(super) fn masters_in_service(&self) -> impl Iterator<Item = Neighbour<'_>> {
-        self.registry.masters().into_iter().filter(|other| !self.marks.has_master(&other.presence.server_id))
-    }
-
-    /// The masters that may get the workers of this one.
-    fn hosts(&self) -> impl Iterator<Item = Neighbour<'_>> {
-        self.masters_in_service().filter(|other| self.directory().is_fellow(&other.presence.server_id))
-    }
-
-    /// The master that clients should use instead of this one.
-    pub(super) fn stand_in(&self) -> Option<Neighbour<'_>> {
-        self.masters_in_service().find(|other| other.takes_clients()).or_else(|| self.hosts().next())
-    }
-
-    fn state_word(&self) -> &'static str {
-        if self.maintenance.is_stopping() { "stopping" } else { "drained" }
-    }
-
-    pub(super) fn redirect_to(&self, other: &Neighbour<'_>, task: &str, hops: u32) -> Redirect {
-        let reason = format!("this master is {}", self.state_word());
-        Redirect { task: task.to_owned(), target: other.address.clone(), hops: hops + 1, reason }
-    }
-
-    /// The answer to a new job. `None`: its key is known, so it is no new job. `stays`: it cannot be redirected.
-    pub(super) fn turn_away(&self, submit: &Submit, stays: bool) -> Option<Body> {
-        if submit.key.as_ref().is_some_and(|key| self.queue.find(&JobRef::Key(key.clone())).is_some()) {
-            return None;
+    /// Says what a master with a grace period waits for before it stops.
+    pub(super) fn log_duties(&mut self) {
+        if !self.own.stopped && !self.maintenance.grace.is_zero() {
+            let waits = self.duties().list_duties().join(", ");
+            self.comm.log(LogLevel::Info, format!("stopping: waiting for {waits}; a second signal ends this at once"));
         }
-        let advice = match self.stand_in() {
-            Some(other) if submit.follow && !stays && submit.hops < MAX_HOPS => {
-                return Some(Body::Redirect(Box::new(self.redirect_to(&other, "SUBMIT", submit.hops))));
-            }
-            Some(other) => format!("submit it to {} at {}", other.presence.name, other.address),
-            None => "submit it again later".to_owned(),
-        };
-        let detail = format!("this master is {}, and has not accepted the job; {advice}", self.state_word());
-        Some(Body::Error(Box::new(ErrorAnswer::new("SUBMIT", ErrorCode::Stopping, detail))))
+    }
+}
+
+impl Duties<'_> {
+    /// Whether this master leads, and another could.
+    fn has_heir(&self) -> bool {
+        self.group.as_ref().is_some_and(|group| group.heir(|voter| !self.marks.has_master(voter)).is_some())
+    }
+
+    /// The jobs that run, and those that a worker here will run.
+    fn open_jobs(&self) -> u64 {
+        self.queue.running() + self.runnable_jobs()
+    }
+
+    /// The queued jobs and coming retries that a worker here will run.
+    fn runnable_jobs(&self) -> u64 {
+        let waiting = self.queue.waiting_services().into_iter().filter(|(service, _)| self.farm.serves(service));
+        let retrying = self.queue.retrying().filter(|service| self.farm.serves(service)).count() as u64;
+        // A queue at its limit continues when one of its jobs ends.
+        let limited = if self.queue.running() > 0 { self.queue.counts().queued - self.queue.pending() } else { 0 };
+        waiting.map(|(_, jobs)| jobs).sum::<u64>() + retrying + limited
     }
 
     /// What must still happen before this master can be switched off. Each item continues "it waits for".
-    fn duties(&self) -> Vec<String> {
+    fn list_duties(&self) -> Vec<String> {
         let (running, runnable) = (self.queue.running(), self.runnable_jobs());
-        let lost = if self.config.queue.durability == Durability::Memory { self.jobs_left() } else { 0 };
+        let lost = if self.own.config.queue.durability == Durability::Memory { self.jobs_left() } else { 0 };
         let may_go = |worker| self.maintenance.sent.get(worker).is_none_or(|(tries, _)| *tries < TRIES);
-        let has_host = self.hosts().next().is_some();
+        let has_host = self.availability().hosts().next().is_some();
         let moving = self.farm.movable().filter(|(worker, goes)| *goes || (has_host && may_go(*worker))).count();
         let guests = self.loans.iter().flat_map(|loans| loans.guests()).count();
         let counted = [
@@ -248,7 +197,7 @@ impl Node {
         let counted = counted.into_iter().filter(|(count, ..)| *count > 0);
         let mut duties: Vec<String> = counted.map(|(count, what, rest)| counted_as(count, what) + rest).collect();
         let unserved = self.queue.held() > 0 || self.queue.pending() > runnable;
-        if unserved && self.now < self.maintenance.workers_back_by {
+        if unserved && self.own.now < self.maintenance.workers_back_by {
             duties.push("its workers to reconnect after its restart".to_owned());
         }
         duties.extend(self.queue.is_writing().then(|| "its disk".to_owned()));
@@ -271,7 +220,8 @@ impl Node {
     /// a group of two.
     fn absent_voters(&self) -> Option<Vec<&str>> {
         let others = self.group.as_ref()?.fellow_voters();
-        let is_there = |id| self.member(id).is_some_and(|member| member.state.is_live()) && !self.doubts(id);
+        let is_there =
+            |id| self.members().member(id).is_some_and(|member| member.state.is_live()) && !self.members().doubts(id);
         let absent: Vec<&str> = others.iter().filter(|(id, _)| !is_there(*id)).map(|(_, name)| *name).collect();
         let (voters, present) = (others.len() + 1, others.len() + 1 - absent.len());
         (voters > 1 && present == voters / 2 + 1).then_some(absent)
@@ -279,7 +229,7 @@ impl Node {
 
     /// Whether this drained master can be switched off, and a sentence on that without its subject.
     pub(super) fn verdict(&self) -> (bool, String) {
-        let duties = self.duties();
+        let duties = self.list_duties();
         if !duties.is_empty() {
             return (false, format!("waits for {}", duties.join(", ")));
         }
@@ -298,7 +248,9 @@ impl Node {
 
     /// What `WHY` says first about a master that retires.
     pub(super) fn why_retiring(&self) -> Option<String> {
-        self.is_retiring().then(|| format!("it is {}, accepts no jobs, and {}", self.state_word(), self.verdict().1))
+        self.availability()
+            .is_retiring()
+            .then(|| format!("it is {}, accepts no jobs, and {}", self.availability().state_word(), self.verdict().1))
     }
 }
 

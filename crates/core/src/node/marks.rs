@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use super::Node;
+use super::comm::Comm;
+use super::subjects::Operator;
 use mutirao_machine::LogLevel;
 use mutirao_machine::links::Reply;
 use mutirao_wire::time::Time;
@@ -32,7 +33,7 @@ impl Marks {
     }
 }
 
-impl Node {
+impl Operator<'_> {
     /// Must be called when shared values have changed. A value that is no valid mark counts as none.
     pub(super) fn read_marks(&mut self, now: Time) {
         let Some(values) = &self.values else { return };
@@ -40,7 +41,7 @@ impl Node {
         let marks = records.take_while(|(key, _)| key.starts_with(DRAIN_PREFIX)).filter_map(|(key, record)| {
             let mark: DrainMark = serde_json::from_slice(record.value.as_ref()?).ok()?;
             let counts =
-                mark.key() == **key && mark.at.as_ref().is_none_or(|at| at == self.identity.server_id.as_str());
+                mark.key() == **key && mark.at.as_ref().is_none_or(|at| at == self.own.identity.server_id.as_str());
             counts.then_some((ServerId::new(mark.id.as_str())?, mark))
         });
         let marks: BTreeMap<ServerId, DrainMark> = marks.collect();
@@ -55,16 +56,18 @@ impl Node {
 
     /// Drains or resumes a node, as far as this master is concerned. Repeating it changes nothing.
     pub(super) fn apply_mark(&mut self, id: &ServerId, mark: &DrainMark, drained: bool, now: Time) {
-        let (name, was_drained) = (quote(&mark.name, MAX_NAME_BYTES), self.is_drained());
+        let name = quote(&mark.name, MAX_NAME_BYTES);
+        let own_id = &self.own.identity.server_id;
+        let was_drained = self.marks.has_master(own_id);
         match (mark.master, drained) {
             (true, true) => drop(self.marks.masters.insert(id.clone(), name)),
             (true, false) => drop(self.marks.masters.remove(id)),
             (false, true) => self.farm.drain_everywhere(id, &name),
             (false, false) => self.farm.set_drained(id, false),
         }
-        if was_drained != self.is_drained() {
+        if was_drained != self.marks.has_master(own_id) {
             let text = if drained { "is drained: it accepts no jobs until `node resume`" } else { "is resumed" };
-            self.log(LogLevel::Info, format!("this master {text}"));
+            self.comm.log(LogLevel::Info, format!("this master {text}"));
             self.handover.due = Some(now);
         }
         if self.farm.has_guests() {
@@ -72,44 +75,28 @@ impl Node {
         }
     }
 
-    /// Stores a mark or its removal, and answers when that is durable.
-    pub(super) fn store_mark(
-        &mut self,
-        reply: &Reply,
-        (mark, drained): (&DrainMark, bool),
-        answer: Box<ControlAnswer>,
-        now: Time,
-    ) {
-        let value = drained.then(|| serde_json::to_vec(mark).expect("a mark has only strings and flags").into());
-        match self.values.as_mut().map(|values| values.publish(&mark.key(), value, None, now)) {
-            Some(Ok(())) => self.value_clients.await_write(reply, Some(answer)),
-            Some(Err((_, why))) => self.answer_control(reply, answer, Some(&why)),
-            None => self.answer_control(reply, answer, None),
+    /// Ends the loan of a worker because of a mark. Returns whether it comes home. `None`: it is not lent.
+    pub(super) fn bring_home(&mut self, worker: &ServerId, why: &str, now: Time) -> Option<bool> {
+        let (_, borrower) = self.loans.as_ref()?.lent().find(|(id, _)| *id == worker)?;
+        // A borrower that sees the mark lets the worker finish its jobs. A recall would cut them short.
+        if self.shares_marks(borrower) && self.farm.runs_of(worker).is_none() {
+            return Some(true);
         }
+        Some(self.loans.as_mut()?.call_home(worker, why, now)?.is_ok())
     }
 
+    /// Whether that master gets the marks that this one stores.
+    pub(super) fn shares_marks(&self, master: &ServerId) -> bool {
+        self.members().member(master).is_some()
+    }
+}
+
+impl Comm {
     /// Answers `CONTROL`. `unstored`: why the change could not be stored.
     pub(super) fn answer_control(&mut self, reply: &Reply, mut answer: Box<ControlAnswer>, unstored: Option<&String>) {
         if let Some(why) = unstored {
             answer.detail += &format!("; but only this master knows that, and only until it restarts: {why}");
         }
         self.reply(reply, Body::ControlAnswer(answer));
-    }
-
-    /// Whether this master gets the marks that this one stores.
-    pub(super) fn shares_marks(&self, master: &ServerId) -> bool {
-        self.member(master).is_some()
-    }
-
-    /// Ends the loans of guests that are drained or whose owner is. They finish their jobs first.
-    pub(super) fn dismiss_drained(&mut self, now: Time) {
-        let Some(loans) = &mut self.loans else { return };
-        let leaving = loans.guests().filter_map(|(worker, owner)| match self.marks.has_master(owner) {
-            true => Some((worker.clone(), "its owner is drained")),
-            false => self.farm.is_drained_everywhere(worker).then(|| (worker.clone(), "an operator has drained it")),
-        });
-        for (worker, why) in leaving.collect::<Vec<_>>() {
-            loans.dismiss(&worker, why, now);
-        }
     }
 }

@@ -5,18 +5,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Node;
+use super::subjects::{Members, Peers};
 use mutirao_machine::{FEW_MASTERS, LinkId};
 use mutirao_peers::gossip::Member;
 use mutirao_peers::peer::Hearsay;
 use mutirao_wire::gossip::{State, WebServer};
 use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{Address, DRAINED, EventKind, Learnt, NodeEntry, Role, ServerId, ServiceName, ServiceOffer, Status};
+use mutirao_wire::{
+    Address, Body, DRAINED, ErrorAnswer, ErrorCode, EventKind, Learnt, NODES_PAGE, NodeEntry, NodesAnswer, NodesQuery,
+    Role, ServerId, ServiceName, ServiceOffer, Status,
+};
 
 /// What the node remembers for this.
 #[derive(Debug, Default)]
 pub(super) struct Cluster {
-    is_large: bool,
+    /// Whether gossip has replaced the heartbeats between masters.
+    pub(super) is_large: bool,
     /// The status of each member, as events have told it.
     told: BTreeMap<ServerId, Status>,
     next_turn: Time,
@@ -38,9 +42,9 @@ fn status_of(member: &Member) -> Status {
     }
 }
 
-impl Node {
+impl<'a> Members<'a> {
     /// The known nodes, as `NODES` reports them, ordered by key.
-    pub fn registry(&self, now: Time) -> Vec<NodeEntry> {
+    pub(super) fn entries(&self, now: Time) -> Vec<NodeEntry> {
         let mut entries = self.registry.view(now);
         let Some(gossip) = &self.gossip else { return entries };
         for entry in entries.iter_mut().filter(|_| self.cluster.is_large) {
@@ -81,20 +85,36 @@ impl Node {
         entries
     }
 
-    /// Whether gossip has replaced the heartbeats between masters.
-    pub(super) fn is_in_large_cluster(&self) -> bool {
-        self.cluster.is_large
+    pub(super) fn nodes(&self, query: &NodesQuery, service: Option<&ServiceName>, now: Time) -> Body {
+        let asked = |entry: &NodeEntry| {
+            query.server_id.as_ref().is_none_or(|id| entry.server_id.as_ref() == Some(id))
+                && query.address.as_ref().is_none_or(|address| entry.address == *address)
+                && query.name.as_ref().is_none_or(|name| entry.name.as_ref() == Some(name))
+                && service.is_none_or(|it| entry.server_id.as_ref().is_some_and(|id| self.is_offered_by(id, it)))
+        };
+        let after = |entry: &NodeEntry| query.after.as_ref().is_none_or(|after| entry.key > *after);
+        let all = self.entries(now);
+        let mut nodes: Vec<NodeEntry> = all.into_iter().filter(|entry| asked(entry) && after(entry)).collect();
+        let one = query.server_id.is_some() || query.address.is_some() || query.name.is_some();
+        if one && nodes.is_empty() && query.after.is_none() {
+            let detail = "no such node in the registry; NODES without fields lists all";
+            return Body::Error(Box::new(ErrorAnswer::new("NODES", ErrorCode::NotFound, detail)));
+        }
+        let more = nodes.len() > NODES_PAGE;
+        nodes.truncate(NODES_PAGE);
+        Body::NodesAnswer(Box::new(NodesAnswer { server_id: self.own.identity.server_id.clone(), nodes, more }))
     }
 
     /// Whether there are signs that a native master is gone: a suspicion, or the loss of the connection to it.
     pub(super) fn doubts(&self, master: &ServerId) -> bool {
         let was_connected = self.registry.rows_of(master).any(|row| row.seen.is_some());
         let is_suspected = self.member(master).is_some_and(|member| member.state != State::Alive);
-        (was_connected && self.link_to(master).is_none()) || (is_suspected && (self.cluster.is_large || !was_connected))
+        (was_connected && self.registry.native_link_to(master).is_none())
+            || (is_suspected && (self.cluster.is_large || !was_connected))
     }
 
     /// The healthy web servers of the other live masters, but for those on the loopback of another machine.
-    pub(super) fn remote_servers(&self) -> impl Iterator<Item = &WebServer> {
+    pub(super) fn remote_servers(self) -> impl Iterator<Item = &'a WebServer> {
         let own = self.gossip.as_ref().map(|gossip| &gossip.own().profile.address.host);
         self.other_members().filter(|member| member.state.is_live()).flat_map(move |Member { profile, .. }| {
             let is_here = profile.address.is_loopback() || Some(&profile.address.host) == own;
@@ -103,7 +123,7 @@ impl Node {
     }
 
     /// Whether a native node or one of its workers offers this service.
-    pub(super) fn is_offered_by(&self, id: &ServerId, service: &ServiceName) -> bool {
+    fn is_offered_by(&self, id: &ServerId, service: &ServiceName) -> bool {
         let offered = self.member(id).map(|member| member.profile.services.contains(service)).or_else(|| {
             let presence = self.registry.rows_of(id).find_map(|row| row.presence.as_ref())?;
             Some(presence.services.iter().any(|offer| offer.name == *service))
@@ -111,101 +131,13 @@ impl Node {
         offered.is_some_and(|offered| offered || service.as_str() == "system")
     }
 
-    pub(super) fn member_changed(&mut self, before: Option<&Member>, member: &Member, now: Time) {
-        let (id, status) = (&member.server_id, status_of(member));
-        if before.map_or(State::Alive, |before| before.state) != member.state && status != Status::Left {
-            self.note_suspicion(before, member, now);
-        }
-        self.pass_hearsay(id, now);
-        if before.is_some_and(|before| status_of(before) == status && before.profile.run == member.profile.run) {
-            return;
-        }
-        let (address, reason) = (&member.profile.address, self.reason_for(member, now));
-        let answered = || self.registry.rows().filter(|row| row.status != Status::Unknown);
-        if let Some(row) = answered().find(|row| row.server_id.as_ref() == Some(id)) {
-            self.cluster.told.entry(id.clone()).or_insert(row.status);
-        } else if answered().all(|row| row.address != *address)
-            && self.cluster.told.insert(id.clone(), status) != Some(status)
-            && let Some((_, kind)) = EVENTS.into_iter().find(|(of, _)| *of == status)
-        {
-            self.event(kind, Some(id.clone()), Some(address.clone()), reason.clone());
-        }
-        if self.cluster.is_large {
-            match status {
-                Status::Timeout => self.registry.time_out(id, &reason, now),
-                Status::Left => self.registry.left(id, now),
-                _ => self.registry.call(id, Some(address), now),
-            }
-            self.group_may_see(now);
-        }
-        let is_large = self.gossip.as_ref().is_some_and(|gossip| gossip.members().live() > FEW_MASTERS);
-        if std::mem::replace(&mut self.cluster.is_large, is_large) != is_large {
-            let peers: Vec<ServerId> = self.registry.rows().filter_map(|row| row.server_id.clone()).collect();
-            peers.iter().for_each(|peer| self.pass_hearsay(peer, now));
-        }
-    }
-
-    pub(super) fn member_forgotten(&mut self, Member { server_id, profile, .. }: &Member) {
-        let has_row =
-            self.registry.rows().any(|row| row.server_id.as_ref() == Some(server_id) || row.address == profile.address);
-        if self.cluster.told.remove(server_id).is_some() && !has_row {
-            let detail = format!("gone for {} s", Seconds(self.config.forget));
-            self.event(EventKind::PeerForgotten, Some(server_id.clone()), Some(profile.address.clone()), detail);
-        }
-    }
-
-    /// Takes note of an event about a row. Returns whether it tells something that gossip has not told.
-    pub(super) fn is_news(&mut self, kind: EventKind, peer: &ServerId) -> bool {
-        let Some(told) = self.cluster.told.get_mut(peer) else { return true };
-        match EVENTS.into_iter().find(|(_, of)| *of == kind) {
-            Some((status, _)) => std::mem::replace(told, status) != status,
-            None => kind == EventKind::PeerReplaced,
-        }
-    }
-
-    /// Tells the registry what gossip says about a peer.
-    pub(super) fn pass_hearsay(&mut self, peer: &ServerId, now: Time) {
-        let member = self.member(peer).filter(|_| self.cluster.is_large);
-        let hearsay = member.map(|member| Hearsay { is_live: member.state.is_live(), load: member.profile.load });
-        self.registry.set_hearsay(peer, hearsay, now);
-    }
-
-    /// The other side has closed this link. If it led to a spared member, that is probed at once.
-    pub(super) fn doubt_peer_on(&mut self, link: LinkId, now: Time) {
-        let peer = self.registry.peer_of(link).filter(|_| self.cluster.is_large && !self.stopped);
-        if let (Some(peer), Some(gossip)) = (peer, &mut self.gossip) {
-            gossip.doubt(peer, now);
-        }
-    }
-
-    /// Sends the heartbeats that remain in a large cluster. Called with each probe, so that they need no wake-up.
-    pub(super) fn call_spared(&mut self, now: Time) {
-        if !self.cluster.is_large {
-            return;
-        }
-        let current = (self.group_presence().leader.as_ref() == Some(&self.identity.server_id), self.known_services());
-        if self.cluster.announced != current {
-            self.cluster.announced = current;
-            self.registry.hurry(now);
-        }
-        if self.cluster.next_turn <= now {
-            self.cluster.next_turn = now + self.config.interval;
-            self.registry.call_next(now);
-            // Heartbeats renew the loans between groups.
-            let partners = self.loans.iter().flat_map(|loans| loans.lent().chain(loans.guests()));
-            for partner in partners.map(|(_, master)| master).collect::<BTreeSet<_>>() {
-                self.registry.call(partner, None, now);
-            }
-        }
-    }
-
-    pub(super) fn member(&self, id: &ServerId) -> Option<&Member> {
+    pub(super) fn member(self, id: &ServerId) -> Option<&'a Member> {
         self.gossip.as_ref()?.members().get(id).map(|member| &**member)
     }
 
-    fn other_members(&self) -> impl Iterator<Item = &Member> {
+    fn other_members(self) -> impl Iterator<Item = &'a Member> {
         let all = self.gossip.iter().flat_map(|gossip| gossip.members().iter());
-        all.map(|member| &**member).filter(|member| member.server_id != self.identity.server_id)
+        all.map(|member| &**member).filter(move |member| member.server_id != self.own.identity.server_id)
     }
 
     fn entry_of(&self, member: &Member, now: Time) -> NodeEntry {
@@ -242,24 +174,118 @@ impl Node {
         format!("suspected by {} {} s ago; {rest}", self.accuser_of(member), Seconds(now.since(when)))
     }
 
+    fn accuser_of(&self, member: &Member) -> String {
+        let Some((by, _)) = &member.suspicion else { return "another master".to_owned() };
+        self.member(by)
+            .map_or_else(|| by.tag().to_owned(), |it| format!("{} at {}", it.profile.name, it.profile.address))
+    }
+}
+
+impl Peers<'_> {
+    pub(super) fn member_changed(&mut self, before: Option<&Member>, member: &Member, now: Time) {
+        let (id, status) = (&member.server_id, status_of(member));
+        if before.map_or(State::Alive, |before| before.state) != member.state && status != Status::Left {
+            self.note_suspicion(before, member, now);
+        }
+        self.pass_hearsay(id, now);
+        if before.is_some_and(|before| status_of(before) == status && before.profile.run == member.profile.run) {
+            return;
+        }
+        let address = &member.profile.address;
+        let reason = self.members().reason_for(member, now);
+        let answered = || self.registry.rows().filter(|row| row.status != Status::Unknown);
+        if let Some(row) = answered().find(|row| row.server_id.as_ref() == Some(id)) {
+            self.cluster.told.entry(id.clone()).or_insert(row.status);
+        } else if answered().all(|row| row.address != *address)
+            && self.cluster.told.insert(id.clone(), status) != Some(status)
+            && let Some((_, kind)) = EVENTS.into_iter().find(|(of, _)| *of == status)
+        {
+            self.comm.event(kind, Some(id.clone()), Some(address.clone()), reason.clone());
+        }
+        if self.cluster.is_large {
+            match status {
+                Status::Timeout => self.registry.time_out(id, &reason, now),
+                Status::Left => self.registry.left(id, now),
+                _ => self.registry.call(id, Some(address), now),
+            }
+            self.group.iter_mut().for_each(|group| group.look_soon(now));
+        }
+        let is_large = self.gossip.as_ref().is_some_and(|gossip| gossip.members().live() > FEW_MASTERS);
+        if std::mem::replace(&mut self.cluster.is_large, is_large) != is_large {
+            let peers: Vec<ServerId> = self.registry.rows().filter_map(|row| row.server_id.clone()).collect();
+            peers.iter().for_each(|peer| self.pass_hearsay(peer, now));
+        }
+    }
+
+    pub(super) fn member_forgotten(&mut self, Member { server_id, profile, .. }: &Member) {
+        let has_row =
+            self.registry.rows().any(|row| row.server_id.as_ref() == Some(server_id) || row.address == profile.address);
+        if self.cluster.told.remove(server_id).is_some() && !has_row {
+            let detail = format!("gone for {} s", Seconds(self.own.config.forget));
+            self.comm.event(EventKind::PeerForgotten, Some(server_id.clone()), Some(profile.address.clone()), detail);
+        }
+    }
+
+    /// Takes note of an event about a row. Returns whether it tells something that gossip has not told.
+    pub(super) fn is_news(&mut self, kind: EventKind, peer: &ServerId) -> bool {
+        let Some(told) = self.cluster.told.get_mut(peer) else { return true };
+        match EVENTS.into_iter().find(|(_, of)| *of == kind) {
+            Some((status, _)) => std::mem::replace(told, status) != status,
+            None => kind == EventKind::PeerReplaced,
+        }
+    }
+
+    /// Tells the registry what gossip says about a peer.
+    pub(super) fn pass_hearsay(&mut self, peer: &ServerId, now: Time) {
+        let member = self.members().member(peer).filter(|_| self.cluster.is_large);
+        let hearsay = member.map(|member| Hearsay { is_live: member.state.is_live(), load: member.profile.load });
+        self.registry.set_hearsay(peer, hearsay, now);
+    }
+
+    /// The other side has closed this link. If it led to a spared member, that is probed at once.
+    pub(super) fn doubt_peer_on(&mut self, link: LinkId, now: Time) {
+        let peer = self.registry.peer_of(link).filter(|_| self.cluster.is_large && !self.own.stopped);
+        if let (Some(peer), Some(gossip)) = (peer, &mut self.gossip) {
+            gossip.doubt(peer, now);
+        }
+    }
+
+    /// Sends the heartbeats that remain in a large cluster. Called with each probe, so that they need no wake-up.
+    pub(super) fn call_spared(&mut self, now: Time) {
+        if !self.cluster.is_large {
+            return;
+        }
+        let current = (
+            self.directory().group_presence().leader.as_ref() == Some(&self.own.identity.server_id),
+            self.own.known_services(self.farm),
+        );
+        if self.cluster.announced != current {
+            self.cluster.announced = current;
+            self.registry.hurry(now);
+        }
+        if self.cluster.next_turn <= now {
+            self.cluster.next_turn = now + self.own.config.interval;
+            self.registry.call_next(now);
+            // Heartbeats renew the loans between groups.
+            let partners = self.loans.iter().flat_map(|loans| loans.lent().chain(loans.guests()));
+            for partner in partners.map(|(_, master)| master).collect::<BTreeSet<_>>() {
+                self.registry.call(partner, None, now);
+            }
+        }
+    }
+
     /// Keeps the steps of a suspicion for `WHY`, because the member itself forgets one that is refuted.
     fn note_suspicion(&mut self, before: Option<&Member>, member: &Member, now: Time) {
-        let (name, by) = (&member.profile.name, self.accuser_of(member));
+        let (name, by) = (&member.profile.name, self.members().accuser_of(member));
         let text = match (member.state, before) {
             (State::Suspect, _) => format!("{name} is suspected by {by}: it did not answer a probe"),
             (State::Refused, _) => format!("{name} is suspected by {by}: it no longer listens at its address"),
             (State::Timeout, _) => format!("{name} did not refute the suspicion of {by} in time"),
             (State::Alive, Some(before)) if before.state != State::Left => {
-                format!("{name} has refuted the suspicion of {}", self.accuser_of(before))
+                format!("{name} has refuted the suspicion of {}", self.members().accuser_of(before))
             }
             _ => return,
         };
-        self.decisions.note(member.server_id.to_string(), text, now);
-    }
-
-    fn accuser_of(&self, member: &Member) -> String {
-        let Some((by, _)) = &member.suspicion else { return "another master".to_owned() };
-        self.member(by)
-            .map_or_else(|| by.tag().to_owned(), |it| format!("{} at {}", it.profile.name, it.profile.address))
+        self.comm.decisions.note(member.server_id.to_string(), text, now);
     }
 }

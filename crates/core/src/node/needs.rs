@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::Node;
+use super::subjects::Demand;
 use mutirao_farm::loans::{MAX_NEEDS, Need, Saturation};
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::Time;
@@ -20,7 +20,7 @@ pub(super) struct ReportedLoad {
     borrowing: bool,
 }
 
-impl Node {
+impl Demand<'_> {
     /// Reports the load after a possible change of the queue or the farm. Almost every input changes the number of
     /// waiting jobs, so a change of that number alone is reported only every [`TELL_EVERY`].
     pub(super) fn tell_loans_load(&mut self, now: Time) {
@@ -37,7 +37,7 @@ impl Node {
         self.tell_loans_load_now(now);
     }
 
-    /// Like [`Node::tell_loans_load`], but without delay.
+    /// Like [`Demand::tell_loans_load`], but without delay.
     pub(super) fn tell_loans_load_now(&mut self, now: Time) {
         let Some(borrowing) = self.loans.as_ref().map(|loans| loans.is_borrowing()) else { return };
         // The waiting services matter only when they decide which master is asked or which guest goes home.
@@ -46,7 +46,7 @@ impl Node {
         let Some(loans) = &mut self.loans else { return };
         let told = ReportedLoad { load: load.clone(), at: now, borrowing };
         self.load_report.due = None;
-        let before = std::mem::replace(&mut self.reported, told);
+        let before = std::mem::replace(&mut *self.reported, told);
         if before.load != load {
             loans.load(load, now);
         }
@@ -86,6 +86,30 @@ impl Node {
         let all = waiting.into_iter().zip(own);
         all.map(|((service, waiting), own)| Need { service, waiting, own }).collect()
     }
+
+    /// Passes the known neighbours to the state machine if it wants to ask for workers.
+    pub(super) fn offer_neighbours(&mut self, now: Time) {
+        let wanted = |lenders: &Self| lenders.loans.as_ref().is_some_and(|loans| loans.wants_neighbours(now));
+        if self.own.stopped || !wanted(self) {
+            return;
+        }
+        self.tell_loans_load_now(now);
+        if !wanted(self) {
+            return;
+        }
+        let mut known = self.directory().neighbours();
+        known.retain(|neighbour| !self.marks.has_master(&neighbour.peer));
+        for neighbour in &mut known {
+            if let Some(it) = self.course.neighbours.get(&neighbour.address) {
+                (neighbour.name, neighbour.services) = (it.party.node_label.clone(), vec![super::course::sum_range()]);
+            }
+        }
+        let own = self.directory().local_master();
+        if let Some(loans) = &mut self.loans {
+            loans.rename(own);
+            loans.neighbours(known, now);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -93,6 +117,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use super::*;
+    use crate::node::Node;
     use mutirao_farm::loans::{LoanConfig, Notice};
     use mutirao_machine::masters::Neighbour;
     use mutirao_machine::{Config, Effect, Identity, Input, LinkId, LoadConfig, Machine, Output, QueueConfig};
@@ -174,7 +199,7 @@ mod tests {
         }
         (0..2).for_each(|_| submit(&mut node, "s299", Time::ZERO));
         alive(&mut node, &["query"], None, Time::ZERO);
-        let needs = node.needs();
+        let needs = node.demand().needs();
         assert_eq!(needs.len(), MAX_NEEDS);
         assert!(needs.is_sorted_by(|a, b| a.service < b.service));
         assert_eq!(
@@ -189,7 +214,7 @@ mod tests {
         ["query", "query", "slepp"].into_iter().for_each(|name| submit(&mut node, name, Time::ZERO));
         alive(&mut node, &["query", "sleep"], None, Time::ZERO);
         let told = |name: &str, own| Need { service: service(name), waiting: 1, own };
-        assert_eq!(node.needs(), [told("query", true), told("slepp", false)]);
+        assert_eq!(node.demand().needs(), [told("query", true), told("slepp", false)]);
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Requests about loans that this master sends to other masters and to foreign workers. A request uses the native link
 //! to its receiver if there is one, otherwise a connection of its own.
 
-use super::Node;
-use mutirao_farm::loans::{Party, Token};
+use super::subjects::Lending;
+use mutirao_farm::loans::{Loans, Party, Token};
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::requests::{Outcome, Policy, Request, Unanswered};
 use mutirao_machine::{Effect, LinkId, LogLevel, Machine, Output};
@@ -23,7 +23,7 @@ pub(super) enum AnswerTo {
     Worker(ServerId),
 }
 
-impl Node {
+impl Lending<'_> {
     /// Whether a message on a link that this master opened answers one of its requests. If so, it is handled here.
     pub(super) fn outgoing_answered(&mut self, link: LinkId, id: Option<&RequestId>, body: &Body, now: Time) -> bool {
         let answers = matches!(
@@ -46,10 +46,10 @@ impl Node {
         while let Some(effect) = self.outgoing.poll_effect() {
             match effect {
                 Effect::Output(Output::Send { link, message }) => self.send_traced(link, message),
-                Effect::Output(open) => self.outputs.push_back(open),
+                Effect::Output(open) => self.comm.outputs.push_back(open),
                 Effect::Close { link } => {
-                    self.links.closed(link);
-                    self.outputs.push_back(Output::Close { link });
+                    self.comm.links.closed(link);
+                    self.comm.outputs.push_back(Output::Close { link });
                 }
                 Effect::Notice(outcome) => self.tell_outcome(outcome, now),
                 _ => unreachable!("requests have no other effects"),
@@ -60,7 +60,7 @@ impl Node {
     fn tell_outcome(&mut self, Outcome { request, answer }: Outcome<AnswerTo>, now: Time) {
         if let (Body::Returned(returned), Err((_, reason))) = (&request.message.body, &answer) {
             let text = format!("notify_worker_returned for {} could not be sent: {reason}", returned.worker);
-            self.log_limited(LogLevel::Warn, "notify_worker_returned that could not be sent", text, now);
+            self.comm.log_limited(LogLevel::Warn, "notify_worker_returned that could not be sent", text, now);
         }
         let Some(loans) = &mut self.loans else { return };
         match request.purpose {
@@ -109,9 +109,9 @@ impl Node {
             _ => "loans_recalled",
         };
         let peer = self.registry.peer_of(link).map_or_else(|| "somebody".to_owned(), ToString::to_string);
-        self.trace(false, kind, id, &peer, now);
+        self.comm.trace(false, kind, id, &peer, now);
         let text = format!("{kind} of {peer} is ignored: it came too late, or was not requested");
-        self.log_limited(LogLevel::Info, &format!("{kind} of {peer} that nobody waits for"), text, now);
+        self.comm.log_limited(LogLevel::Info, &format!("{kind} of {peer} that nobody waits for"), text, now);
     }
 
     /// The connection for a single request is open: sends the request.
@@ -130,7 +130,7 @@ impl Node {
     /// Calls a foreign worker to tell it where to go.
     pub(super) fn call_worker(&mut self, worker: ServerId, address: Address, order: WorkerMove, now: Time) {
         let mut message = Message::plain(Body::Move(Box::new(order)));
-        self.mark_order(&mut message.id, &message.body);
+        mark_order(self.loans.as_deref_mut(), &mut message.id, &message.body);
         if let Err(why) = self.dial(AnswerTo::Worker(worker.clone()), address, message, now) {
             self.farm.called(&worker, Err(why), now);
         }
@@ -153,7 +153,7 @@ impl Node {
         now: Time,
     ) -> Result<(), &'static str> {
         let link = link.or_else(|| self.registry.native_link_to(&to.peer));
-        if let Some(link) = link.filter(|link| self.links.get(*link).is_some()) {
+        if let Some(link) = link.filter(|link| self.comm.links.get(*link).is_some()) {
             if let Some(token) = token.filter(|_| message.id.is_some()) {
                 self.outgoing.expect(link, Request::new(message.clone(), AnswerTo::Loans(token)), now);
             }
@@ -184,13 +184,20 @@ impl Node {
     /// Sends a message, and logs it if it is `notify_worker_returned`. That gets no answer, so it leaves no other trace.
     fn send_traced(&mut self, link: LinkId, message: Message) {
         if let Body::Returned(returned) = &message.body
-            && let Some(to) = self.links.get(link).map(|link| link.remote)
+            && let Some(to) = self.comm.links.get(link).map(|link| link.remote)
         {
             let mark = message.id.as_ref().map_or("none", RequestId::as_str);
             let worker = &returned.worker;
             let text = format!("loan message notify_worker_returned to {to}, request_id {mark}: worker {worker}");
-            self.log(LogLevel::Info, text);
+            self.comm.log(LogLevel::Info, text);
         }
-        self.send(link, message);
+        self.comm.send(link, message);
+    }
+}
+
+/// Adds a request ID to an order for a foreign worker. Strict programs ignore envelopes without one.
+pub(super) fn mark_order(loans: Option<&mut Loans>, id: &mut Option<RequestId>, body: &Body) {
+    if matches!(body, Body::Move(order) if order.native.is_none()) && id.is_none() {
+        *id = loans.map(Loans::mark);
     }
 }

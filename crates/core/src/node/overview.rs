@@ -1,32 +1,66 @@
-//! How this node and the other masters appear to those who ask.
-
-use mutirao_machine::LinkId;
-use mutirao_wire::time::Time;
-use mutirao_wire::{Body, Heartbeat, HeartbeatAnswer, NodeEntry, ServerId};
+//! What is read of a node without a request, where several subjects have a part of the answer.
 
 use super::Node;
+use super::statistics::Statistics;
+use mutirao_agree::group::GroupStanding;
+use mutirao_farm::loans::Counts;
+use mutirao_machine::{FarmView, LinkId};
+use mutirao_wire::time::Time;
+use mutirao_wire::{LoanView, NodeEntry, Role};
 
 impl Node {
+    /// The farm of a master. `None` on a worker.
+    pub fn farm_view(&self, now: Time) -> Option<FarmView> {
+        if self.own.config.role != Role::Master {
+            return None;
+        }
+        let Counts { local, lent, borrowed } = self.roster().counts();
+        Some(FarmView { local, lent, borrowed, workers: self.farm.view(None, now).0 })
+    }
+
+    /// The role of this node in its group. `None` if it takes no part in agreement.
+    pub fn group_standing(&self) -> Option<GroupStanding> {
+        self.group.as_ref().map(|group| group.standing())
+    }
+
+    /// A short description of the group for people. `None` if this node takes no part in agreement.
+    pub fn group_summary(&self, now: Time) -> Option<String> {
+        self.group.as_ref().map(|group| group.summary(now))
+    }
+
+    /// All current loans in both directions, for invariant checks.
+    pub(super) fn loan_views(&self, now: Time) -> Vec<LoanView> {
+        self.loans.as_ref().map_or_else(Vec::new, |loans| loans.views(now))
+    }
+
+    pub(super) fn statistics(&self, now: Time) -> Statistics<'_> {
+        let group = self.group.as_deref();
+        Statistics {
+            uptime: now.since(self.own.started),
+            heartbeats: self.comm.heartbeats,
+            workers: self.roster().report(),
+            jobs: self.queue.counts_by_service(),
+            job_bytes: self.queue.bytes(),
+            oldest_job: self.queue.oldest_queued(now).unwrap_or_default(),
+            disk_works: self.queue.disk_trouble(now).or_else(|| group?.disk_trouble(now)).is_none(),
+            group: group.map(|group| (group.elect_answer(now), group.ledger_answer())),
+        }
+    }
+
     /// An entry for this node, followed by those of all other known nodes.
     pub(super) fn masters(&self, now: Time) -> Vec<NodeEntry> {
-        let own = NodeEntry::own(self.presence(LinkId::OWN));
-        let mut all: Vec<NodeEntry> = [own].into_iter().chain(self.registry(now)).collect();
+        let own = NodeEntry::own(self.description().presence(LinkId::OWN));
+        let mut all: Vec<NodeEntry> = [own].into_iter().chain(self.members().entries(now)).collect();
         // The group knows of a new leader before the next heartbeat tells of it.
-        let (group_id, leader) = (all[0].group_id.clone(), self.group_presence().leader);
+        let (group_id, leader) = (all[0].group_id.clone(), self.directory().group_presence().leader);
         for member in all.iter_mut().filter(|entry| group_id.is_some() && entry.group_id == group_id) {
             member.leads = member.server_id == leader;
         }
         all
     }
 
-    /// The open link to a native master that is ALIVE.
-    pub(super) fn link_to(&self, master: &ServerId) -> Option<LinkId> {
-        self.registry.native_link_to(master)
-    }
-
-    /// The answer to a heartbeat. Nothing is learnt from it.
-    pub(super) fn heartbeat_answer(&self, link: LinkId, heartbeat: &Heartbeat) -> Body {
-        let presence = heartbeat.presence.as_ref().map(|_| Box::new(self.presence(link)));
-        Body::HeartbeatAnswer(HeartbeatAnswer { server_id: self.identity.server_id.clone(), presence })
+    /// The known nodes, as `NODES` reports them, ordered by key.
+    pub fn registry(&self, now: Time) -> Vec<NodeEntry> {
+        self.members().entries(now)
     }
 }

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use super::Node;
+use super::subjects::Ownership;
 use mutirao_machine::LogLevel;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Adoption, Body, Epoch, EventKind, LoanAction, MAX_ADOPTED, Orphan, Status};
@@ -20,10 +20,10 @@ const AGAIN: Duration = Duration::from_secs(5);
 /// The mark of a request to the group for new owners. There is one at a time. Higher marks are proposals of loans.
 pub(super) const ADOPTION: u64 = 1;
 
-impl Node {
+impl Ownership<'_> {
     /// Sends guests home whose owner is back. Asks the group to adopt those whose owner is gone for good.
     pub(super) fn check_orphans(&mut self, (): (), now: Time) {
-        self.orphan_check.due = self.farm.has_guests().then(|| now + self.config.interval);
+        self.orphan_check.due = self.farm.has_guests().then(|| now + self.own.config.interval);
         self.dismiss_drained(now);
         let mut orphans = Vec::new();
         for (worker, owner, epoch) in self.roster().orphans() {
@@ -31,24 +31,26 @@ impl Node {
                 // A drained master keeps its workers, however long it is switched off.
                 _ if self.marks.has_master(&owner) => {}
                 Some((Status::Alive, _, address)) => self.farm.send_to_owner(&worker, &owner, epoch, address, now),
-                Some((_, silent, _)) if silent >= self.config.forget_owner && self.directory().is_member(&owner) => {
+                Some((_, silent, _))
+                    if silent >= self.own.config.forget_owner && self.directory().is_member(&owner) =>
+                {
                     orphans.push(Orphan { worker, owner, generation: epoch.generation });
                 }
                 _ => {}
             }
         }
-        if orphans.is_empty() || std::mem::replace(&mut self.adopting, true) {
+        if orphans.is_empty() || std::mem::replace(&mut *self.adopting, true) {
             return;
         }
         orphans.truncate(MAX_ADOPTED);
-        let (count, span) = (orphans.len(), Seconds(self.config.forget_owner));
+        let (count, span) = (orphans.len(), Seconds(self.own.config.forget_owner));
         let Orphan { worker, owner, .. } = &orphans[0];
         let text = format!(
             "{count} workers here have had no owner for {span} s, the first is {worker} of {owner}: asking the group \
              for new owners"
         );
-        self.log(LogLevel::Info, text);
-        let master = self.identity.server_id.clone();
+        self.comm.log(LogLevel::Info, text);
+        let master = self.own.identity.server_id.clone();
         if let Some(group) = &mut self.group {
             group.ask(ADOPTION, LoanAction::Adopt { master, workers: orphans }, now);
         }
@@ -56,11 +58,11 @@ impl Node {
 
     /// Handles the group's answer to the request for new owners.
     pub(super) fn adoption_answered(&mut self, body: &Body, now: Time) {
-        self.adopting = false;
+        *self.adopting = false;
         if let Body::Error(error) = body {
             self.orphan_check.due = self.orphan_check.due.max(Some(now + AGAIN));
             let (code, detail) = (error.code.as_str(), &error.detail);
-            self.log(
+            self.comm.log(
                 LogLevel::Info,
                 format!("the group has not assigned new owners to orphaned workers yet: {code}: {detail}"),
             );
@@ -69,15 +71,15 @@ impl Node {
 
     /// The ledger has recorded new owners for these workers.
     pub(super) fn adopted(&mut self, adoptions: Vec<Adoption>, now: Time) {
-        let own_id = self.identity.server_id.clone();
+        let own_id = self.own.identity.server_id.clone();
         for Adoption { worker, from, owner, generation } in adoptions {
             let here = self.farm.is_native(&worker);
             if owner != own_id && from != own_id && !here {
                 continue;
             }
             let detail = format!("worker {worker} of {from} belongs to {owner} now, generation {generation}");
-            self.decisions.note(worker.as_str().to_owned(), detail.clone(), now);
-            self.event(EventKind::WorkerAdopted, Some(worker.clone()), None, detail);
+            self.comm.decisions.note(worker.as_str().to_owned(), detail.clone(), now);
+            self.comm.event(EventKind::WorkerAdopted, Some(worker.clone()), None, detail);
             if let Some(loans) = self.loans.as_mut().filter(|_| from == own_id) {
                 loans.disowned(&worker, now);
             }
@@ -90,6 +92,18 @@ impl Node {
             } else if let Some(address) = self.directory().address_of(&owner) {
                 self.farm.send_to_owner(&worker, &owner, epoch, address, now);
             }
+        }
+    }
+
+    /// Ends the loans of guests that are drained or whose owner is. They finish their jobs first.
+    fn dismiss_drained(&mut self, now: Time) {
+        let Some(loans) = &mut self.loans else { return };
+        let leaving = loans.guests().filter_map(|(worker, owner)| match self.marks.has_master(owner) {
+            true => Some((worker.clone(), "its owner is drained")),
+            false => self.farm.is_drained_everywhere(worker).then(|| (worker.clone(), "an operator has drained it")),
+        });
+        for (worker, why) in leaving.collect::<Vec<_>>() {
+            loans.dismiss(&worker, why, now);
         }
     }
 }

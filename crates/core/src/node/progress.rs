@@ -98,7 +98,7 @@ impl Node {
     pub fn deadline(&self) -> Option<Time> {
         debug_assert!(!self.unsettled, "unsettled work may have a deadline");
         // A node that calls nobody cannot misjudge a silence, so it needs no regular wake-up.
-        let pulse = self.registry.deadline().filter(|_| !self.stopped).map(|_| self.progress.pulse);
+        let pulse = self.registry.deadline().filter(|_| !self.own.stopped).map(|_| self.progress.pulse);
         self.deadlines().iter().map(|(machine, due)| self.progress.deadline(machine, *due)).fold(pulse, earlier)
     }
 
@@ -106,16 +106,16 @@ impl Node {
     /// count as silence of the peers.
     pub(super) fn advance(&mut self, now: Time) {
         let lost = self.deadline().map_or(Duration::ZERO, |due| now.since(due.max(self.progress.excused)));
-        if lost > PAUSE.min(self.config.interval) {
+        if lost > PAUSE.min(self.own.config.interval) {
             self.progress.excused = now;
             self.excuse_machines(lost, now);
             let lost = Seconds(lost);
             let text = format!("this process was suspended for {lost} s; this time does not count as silence of peers");
-            self.log(LogLevel::Info, text);
+            self.comm.log(LogLevel::Info, text);
         }
-        self.now = now;
+        self.own.now = now;
         if self.progress.pulse <= now {
-            self.progress.pulse = now + self.config.interval;
+            self.progress.pulse = now + self.own.config.interval;
         }
     }
 
@@ -126,7 +126,7 @@ impl Node {
 
     /// Repeats a tick for work that it has made due itself, then checks that nothing is left.
     pub(super) fn finish_tick(&mut self) {
-        let now = self.now;
+        let now = self.own.now;
         for _ in 0..FOLLOWING {
             if !self.left_due().iter().any(|(_, due)| due.is_some_and(|due| due <= now)) {
                 break;
@@ -141,7 +141,7 @@ impl Node {
         let news = self.progress.ticked(&left, now);
         debug_assert!(self.progress.broken.is_none(), "{}", self.progress.broken.as_deref().unwrap_or_default());
         if let Some(text) = news {
-            self.log(LogLevel::Warn, text);
+            self.comm.log(LogLevel::Warn, text);
         }
     }
 

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Node;
+use super::subjects::Jobs;
 use mutirao_machine::{JobNumber, LinkId};
 use mutirao_wire::{Attempt, Body, JobOutput, Message, OutputTaken, Stream, Watch};
 
@@ -28,7 +28,7 @@ pub(super) struct Readers {
 /// Shown on standard error by programs of version 0.1, which take text only.
 const REPLACED: &str = "\n[bytes that are not UTF-8 are replaced: this client takes text only]\n";
 
-impl Node {
+impl Jobs<'_> {
     /// Forwards the output of a job to the clients that watch it.
     pub(super) fn printed(&mut self, worker: LinkId, output: &JobOutput) {
         let Some(number) = self.queue.number(&output.job_id) else { return };
@@ -42,10 +42,10 @@ impl Node {
             if output.altered && is_news {
                 let (at, stream, data, altered) = (None, Stream::Err, REPLACED.into(), false);
                 let note = JobOutput { at, stream, data, altered, ..output.clone() };
-                self.send(link, Message { id: id.clone(), body: Body::JobOutput(Box::new(note)) });
+                self.comm.send(link, Message { id: id.clone(), body: Body::JobOutput(Box::new(note)) });
                 self.readers.told.insert(number);
             }
-            self.send(link, Message { id, body: Body::JobOutput(Box::new(output)) });
+            self.comm.send(link, Message { id, body: Body::JobOutput(Box::new(output)) });
         }
         // A worker of version 0.1 does not wait for acknowledgements.
         let (Some(at), Some(through)) = (output.at, output.end()) else { return };
@@ -54,13 +54,13 @@ impl Node {
         if self.has_slow_reader(number) {
             self.readers.held.insert(number, (worker, taken));
         } else if self.readers.held.remove(&number).is_some() || at / TELL_EVERY != through / TELL_EVERY {
-            self.send(worker, Message::plain(Body::OutputTaken(Box::new(taken))));
+            self.comm.send(worker, Message::plain(Body::OutputTaken(Box::new(taken))));
         }
     }
 
     /// Notes that a client that watches output has fallen behind or caught up.
     pub(super) fn reader(&mut self, link: LinkId, slow: bool) {
-        if slow && self.links.get(link).is_some() {
+        if slow && self.comm.links.get(link).is_some() {
             self.readers.slow.insert(link);
         } else {
             self.readers.slow.remove(&link);
@@ -80,7 +80,7 @@ impl Node {
         let free: Vec<JobNumber> = self.readers.held.keys().copied().filter(free).collect();
         for number in free {
             if let Some((worker, taken)) = self.readers.held.remove(&number) {
-                self.send(worker, Message::plain(Body::OutputTaken(Box::new(taken))));
+                self.comm.send(worker, Message::plain(Body::OutputTaken(Box::new(taken))));
             }
         }
     }
@@ -94,6 +94,7 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::Node;
     use mutirao_machine::{Config, Identity, Input, Output, QueueConfig};
     use mutirao_wire::time::Time;
     use mutirao_wire::{Durability, JobId, NativeWorker, ServerId, ServiceName, ServiceOffer, Submit, WorkerAlive};

@@ -1,19 +1,20 @@
-//! Answers RECORDS, BATCHES and QUEUES, and passes the shares of queues from the shared values to the queue.
+//! Answers JOBS, RECORDS, BATCHES and QUEUES, and passes the shares of queues from the shared values to the queue.
 
 use std::ops::Bound;
 
-use super::Node;
+use super::subjects::Jobs;
 use mutirao_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Body, ErrorAnswer, ErrorCode, JobId, RecordsAnswer, RecordsQuery, SHARE_PREFIX, ServerId, ServiceName, Share, quote,
+    Body, ErrorAnswer, ErrorCode, JobId, JobsAnswer, JobsQuery, RecordsAnswer, RecordsQuery, SHARE_PREFIX, ServerId,
+    ServiceName, Share, quote,
 };
 
-impl Node {
+impl Jobs<'_> {
     pub(super) fn records_request(&mut self, reply: &Reply, request: &Body, now: Time) {
         let after = if let Body::Records(query) = request { query.after.as_ref() } else { None };
         if let Some(error) = self.cannot_list(request.task(), after) {
-            return self.reply_error(reply, error);
+            return self.comm.reply_error(reply, error);
         }
         let answer = match request {
             Body::Records(query) => Body::RecordsAnswer(Box::new(self.records(query, now))),
@@ -21,27 +22,56 @@ impl Node {
             Body::Queues(query) => Body::QueuesAnswer(Box::new(self.queue.queues(query))),
             _ => unreachable!("only requests for records are routed here"),
         };
-        self.reply(reply, answer);
+        self.comm.reply(reply, answer);
     }
 
-    /// The error for a listing at a worker, or after a job of another master.
-    pub(super) fn cannot_list(&self, task: &str, after: Option<&JobId>) -> Option<ErrorAnswer> {
-        self.not_a_master(task).or_else(|| {
-            let after = quote(after.filter(|after| !self.queue.is_id(after))?.as_str(), 80);
-            let detail = format!("`AFTER` is `{after}`; expected the JOB_ID of a job of this master");
-            Some(ErrorAnswer::new(task, ErrorCode::BadField, detail))
-        })
+    /// The error for a listing after a job of another master.
+    fn cannot_list(&self, task: &str, after: Option<&JobId>) -> Option<ErrorAnswer> {
+        let after = quote(after.filter(|after| !self.queue.is_id(after))?.as_str(), 80);
+        let detail = format!("`AFTER` is `{after}`; expected the JOB_ID of a job of this master");
+        Some(ErrorAnswer::new(task, ErrorCode::BadField, detail))
     }
 
     fn records(&self, query: &RecordsQuery, now: Time) -> RecordsAnswer {
         let name_of = |worker: &ServerId| self.history.known_name(worker);
         let mut page = self.queue.records(query, &name_of, now);
         for view in page.jobs.iter_mut().map(|record| &mut record.view) {
-            if let Some(why) = self.queue.number(&view.job_id).and_then(|number| self.why_queued(number)) {
+            if let Some(why) = self.queue.number(&view.job_id).and_then(|number| self.waits().why_queued(number)) {
                 view.reason = Some(why);
             }
         }
         page
+    }
+
+    /// Answers JOBS.
+    pub(super) fn list_jobs(&mut self, reply: &Reply, query: &JobsQuery, now: Time) {
+        if let Some(error) = self.cannot_list("JOBS", query.after.as_ref()) {
+            return self.comm.reply_error(reply, error);
+        }
+        let config = &self.own.config.queue;
+        let (jobs, more) = if query.list {
+            let (mut jobs, more) = self.queue.list(query, now);
+            for job in &mut jobs {
+                if let Some(why) = self.queue.number(&job.job_id).and_then(|number| self.waits().why_queued(number)) {
+                    job.reason = Some(why);
+                }
+            }
+            (Some(jobs), more)
+        } else {
+            (None, false)
+        };
+        let answer = JobsAnswer {
+            counts: self.queue.counts(),
+            bytes: self.queue.bytes(),
+            oldest: self.queue.oldest_queued(now),
+            max_jobs: config.max_jobs,
+            max_bytes: config.max_bytes,
+            durability: config.durability,
+            disk: self.queue.disk_trouble(now),
+            jobs,
+            more,
+        };
+        self.comm.reply(reply, Body::JobsAnswer(Box::new(answer)));
     }
 
     /// Must be called when shared values have changed. A value that is no valid share counts as none.
@@ -53,7 +83,7 @@ impl Node {
             .take(MAX_SHARES)
             .filter_map(|(name, record)| Some((ServiceName::new(name)?, Share::parse(record.value.as_ref()?)?)));
         self.queue.set_shares(shares);
-        self.may_assign = true;
+        self.assignments.may_assign = true;
     }
 }
 

@@ -1,6 +1,6 @@
 //! Reports to the supervisor, with the same figures as `LOAD`, `WORKERS`, `LOANS`, `JOBS` and `NODES` at that moment.
 
-use super::Node;
+use super::subjects::Figures;
 use crate::report::{REPORT_EVERY, ReportNews};
 use mutirao_machine::Output;
 use mutirao_wire::time::{Seconds, Time};
@@ -14,30 +14,30 @@ const NEVER: Permille = Permille::MAX;
 /// The longest reason for a failed report, in characters. Certificate errors are long.
 const REASON: usize = 300;
 
-impl Node {
+impl Figures<'_> {
     /// Sends a report if it is due. Called after all effects of an input, so that the figures include them.
     pub(super) fn report_if_due(&mut self, now: Time) {
-        let Some(reports) = self.reports.as_mut().filter(|_| !self.stopped) else { return };
+        let Some(reports) = self.reports.as_mut().filter(|_| !self.own.stopped) else { return };
         if reports.take(now) {
             let report = Box::new(self.report(now));
-            self.outputs.push_back(Output::Report(report));
+            self.comm.outputs.push_back(Output::Report(report));
         }
     }
 
     /// Handles the outcome of a report.
     pub(super) fn reported(&mut self, outcome: Result<(), String>) {
         let Some(reports) = &mut self.reports else { return };
-        let address = self.config.supervisor.clone();
+        let address = self.own.config.supervisor.clone();
         match reports.told(outcome) {
             None => {}
             Some(ReportNews::Reached) => {
                 let detail = format!("reports reach the supervisor, one every {} s", Seconds(REPORT_EVERY));
-                self.event(EventKind::SupervisorReached, None, address, detail);
+                self.comm.event(EventKind::SupervisorReached, None, address, detail);
             }
             Some(ReportNews::Unreachable(reason)) => {
                 let (reason, every) = (quote(&reason, REASON), Seconds(REPORT_EVERY));
                 let detail = format!("reports do not reach the supervisor: {reason}; retrying every {every} s");
-                self.event(EventKind::SupervisorUnreachable, None, address, detail);
+                self.comm.event(EventKind::SupervisorUnreachable, None, address, detail);
             }
         }
     }
@@ -48,7 +48,7 @@ impl Node {
         let (completed, failed) = self.queue.ended();
         let oldest = self.queue.oldest_queued(now).unwrap_or_default();
         MasterReport {
-            server_id: self.identity.server_id.clone(),
+            server_id: self.own.identity.server_id.clone(),
             cpu: load.cpu,
             workers: self.roster().report(),
             tasks: TasksReport { pending: load.pending, running: load.running, completed, failed, oldest },
@@ -80,6 +80,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::node::Node;
     use mutirao_farm::LoanConfig;
     use mutirao_machine::{
         Command, Config, Identity, Input, LinkId, LoadConfig, LoadSample, QueueConfig, WorkerConfig,
@@ -325,7 +326,9 @@ mod tests {
         let jobs = world.jobs();
         assert_eq!((tasks.completed, tasks.failed), (jobs.counts.ok, jobs.counts.nok + jobs.counts.buried));
         assert_eq!(Some(tasks.oldest), jobs.oldest);
-        let Body::NodesAnswer(nodes) = world.node.nodes(&NodesQuery::default(), None, world.now) else { panic!() };
+        let Body::NodesAnswer(nodes) = world.node.members().nodes(&NodesQuery::default(), None, world.now) else {
+            panic!()
+        };
         let nodes: Vec<NeighbourReport> = nodes
             .nodes
             .into_iter()
@@ -408,7 +411,7 @@ mod tests {
         let identity = Identity { server_id: ServerId::new("alpha").unwrap(), name: "a".to_owned() };
         let load = LoadConfig { cpu_threshold: Permille::new(0), ..LoadConfig::default() };
         let config = Config { load, ..Config::default() };
-        let node = Node::new(config, identity, 7, at(0)).unwrap();
-        assert_eq!(node.report(at(0)).thresholds.warn_cpu, Permille::MAX);
+        let mut node = Node::new(config, identity, 7, at(0)).unwrap();
+        assert_eq!(node.figures().report(at(0)).thresholds.warn_cpu, Permille::MAX);
     }
 }

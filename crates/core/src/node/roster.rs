@@ -10,37 +10,16 @@
 
 use std::collections::BTreeMap;
 
-use super::Node;
-use super::directory::Directory;
-use mutirao_agree::group::Group;
-use mutirao_farm::farm::Farm;
+use super::subjects::Roster;
 use mutirao_farm::loans::{Counts, Loans};
-use mutirao_wire::time::Time;
 use mutirao_wire::{BorrowedWorker, Epoch, ServerId, Terms, WorkerAlive, WorkersReport};
-
-/// All workers that a master owns or hosts, at one moment.
-pub(super) struct Roster<'a> {
-    own_id: &'a ServerId,
-    farm: &'a Farm,
-    loans: Option<&'a Loans>,
-    group: Option<&'a Group>,
-    directory: Directory<'a>,
-    now: Time,
-}
-
-impl Node {
-    pub(super) fn roster(&self) -> Roster<'_> {
-        let (own_id, loans, group) = (&self.identity.server_id, self.loans.as_deref(), self.group.as_deref());
-        Roster { own_id, farm: &self.farm, loans, group, directory: self.directory(), now: self.now }
-    }
-}
 
 impl Roster<'_> {
     /// The owner and epoch that a native worker gets in the answer to ALIVE.
     pub(super) fn terms_for(&self, alive: &WorkerAlive) -> Option<Terms> {
         let seen = alive.native.as_ref()?.epoch.unwrap_or_default();
-        let own_id = self.own_id;
-        let adoption = self.group.and_then(|group| group.adoption(&alive.worker));
+        let own_id = &self.own.identity.server_id;
+        let adoption = self.group.as_deref().and_then(|group| group.adoption(&alive.worker));
         // The worker may have seen a later adoption than this node. Then its own report counts.
         let (owner, epoch) = match adoption.filter(|it| it.generation >= seen.generation) {
             Some(it) => (it.owner.clone(), seen.max(Epoch { generation: it.generation, counter: 0 })),
@@ -49,7 +28,7 @@ impl Roster<'_> {
                 (said.unwrap_or_else(|| own_id.clone()), seen)
             }
         };
-        let owner_address = if owner == *own_id { None } else { self.directory.address_of(&owner) };
+        let owner_address = if owner == *own_id { None } else { self.directory().address_of(&owner) };
         Some(Terms { owner, owner_address, epoch, loan_id: None, lease: None })
     }
 
@@ -66,7 +45,7 @@ impl Roster<'_> {
 
     /// The native guests without a loan that have no order to go, each with its owner and epoch.
     pub(super) fn orphans(&self) -> Vec<(ServerId, ServerId, Epoch)> {
-        let loan = |worker: &ServerId| self.loans?.terms(worker, self.now)?.loan_id;
+        let loan = |worker: &ServerId| self.loans.as_deref()?.terms(worker, self.own.now)?.loan_id;
         self.farm.staying_guests().filter(|(worker, ..)| loan(worker).is_none()).collect()
     }
 
@@ -76,17 +55,18 @@ impl Roster<'_> {
         let guests: BTreeMap<&ServerId, &str> = self.farm.owners().chain(self.arriving()).collect();
         let guests = guests.into_values().map(|owner| BorrowedWorker { out: false, peer: owner.to_owned() });
         let away_from_home = lent.chain(guests).collect();
-        WorkersReport { home: self.counts().local, away_from_home, ..self.farm.figures(self.now) }
+        WorkersReport { home: self.counts().local, away_from_home, ..self.farm.figures(self.own.now) }
     }
 
     /// Own workers that are reserved, on their way or at a borrower, each with its borrower.
     fn lent(&self) -> impl Iterator<Item = (&ServerId, &ServerId)> {
-        self.loans.into_iter().flat_map(Loans::lent)
+        self.loans.as_deref().into_iter().flat_map(Loans::lent)
     }
 
     /// Guests that have registered but not asked for work yet, each with its owner. The farm does not know them.
     fn arriving(&self) -> impl Iterator<Item = (&ServerId, &str)> {
-        let guests = self.loans.into_iter().flat_map(Loans::guests).map(|(worker, owner)| (worker, owner.as_str()));
+        let guests =
+            self.loans.as_deref().into_iter().flat_map(Loans::guests).map(|(worker, owner)| (worker, owner.as_str()));
         guests.filter(|(worker, _)| self.farm.is_borrowed(worker).is_none())
     }
 }

@@ -1,10 +1,17 @@
 //! Passes each message to the handler of its task.
 
 use super::Node;
-use mutirao_machine::LinkId;
+use super::comm::stopping;
+use super::intake::query_job;
+use super::work::not_a_master;
+use mutirao_farm::loans::Notice;
+use mutirao_machine::links::Reply;
+use mutirao_machine::{Effect, LinkId, Machine};
 use mutirao_queue::history::search::Searches;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, Heartbeat, JobTask, LoanAction, MAX_QUOTE, Message, RequestId, quote};
+use mutirao_wire::{
+    Body, Epoch, ErrorAnswer, JobOptions, JobTask, LoanAction, MAX_QUOTE, Message, RequestId, ServerId, Submit, quote,
+};
 
 impl Node {
     pub(super) fn message(&mut self, link: LinkId, message: Message, now: Time) {
@@ -15,37 +22,22 @@ impl Node {
         if self.is_session(link) && !matches!(body, Body::Heartbeat(_)) {
             return self.master_says(link, id, body, now);
         }
-        if link.is_outbound() && self.outgoing_answered(link, id.as_ref(), &body, now) {
+        if link.is_outbound() && self.lending().outgoing_answered(link, id.as_ref(), &body, now) {
             return;
         }
-        if link.is_outbound() && self.group_answered(link, id.as_ref(), &body, now) {
+        if link.is_outbound() && self.agreement().group_answered(link, id.as_ref(), &body, now) {
             return;
         }
         match body {
-            Body::Heartbeat(heartbeat) => {
-                self.borrower_may_live(link, &heartbeat, now);
-                self.heartbeat(link, id, heartbeat, now);
-            }
-            Body::HeartbeatAnswer(answer) => {
-                let sequence = id.as_ref().map(RequestId::as_str);
-                if let Some(loans) = &mut self.loans {
-                    loans.peer_alive(&answer.server_id, now);
-                }
-                self.join_gossip(link, &answer, now);
-                if !answer.presence.as_ref().is_some_and(|said| self.registry.is_routine(said)) {
-                    self.group_may_see(now);
-                }
-                let peer = answer.server_id.clone();
-                self.registry.answered(link, sequence, answer, now);
-                self.pass_hearsay(&peer, now);
-            }
-            Body::Leave { server_id } => self.leave(link, id, &server_id, now),
+            Body::Heartbeat(heartbeat) => self.peers().heartbeat(link, id, heartbeat, now),
+            Body::HeartbeatAnswer(answer) => self.peers().heartbeat_answered(link, id.as_ref(), answer, now),
+            Body::Leave { server_id } => self.peers().leave(link, id, &server_id, now),
             Body::HistoryAnswer(_) | Body::Error(_) if id.as_ref().is_some_and(Searches::has_sent) => {
                 self.searches.answered(link, id, body, now);
             }
             Body::Error(error) if self.registry.peer_of_link(link) => {
                 if id.as_ref().is_some_and(|id| mutirao_farm::calls::CallKey::of_id(id.as_str()).is_some()) {
-                    return self.call_answered(id.as_ref(), Body::Error(error), now);
+                    return self.caller().call_answered(id.as_ref(), Body::Error(error), now);
                 }
                 // The peer's text goes to logs and screens, so shorten it to one line.
                 let (code, detail) = (quote(error.code.as_str(), 40), quote(&error.detail, MAX_QUOTE));
@@ -53,24 +45,30 @@ impl Node {
                 self.registry.rejected(link, reason, now);
             }
             Body::CallAnswer(_) | Body::BroadcastAnswer(_) | Body::Redirect(_) if link.is_outbound() => {
-                self.call_answered(id.as_ref(), body, now);
+                self.caller().call_answered(id.as_ref(), body, now);
             }
             Body::Hello | Body::Login(_) | Body::Nodes(_) | Body::NodesOffering(_) | Body::Load | Body::Events
-                if self.stopped =>
+                if self.own.stopped =>
             {
-                let error = Self::stopping(body.task());
-                self.answer(link, id, Body::Error(Box::new(error)));
+                let error = stopping(body.task());
+                self.comm.answer(link, id, Body::Error(Box::new(error)));
             }
             Body::Hello | Body::Login(_) => {
-                let hello = self.hello(link, now);
-                self.answer(link, id, Body::HelloAnswer(Box::new(hello)));
+                let hello = self.figures().hello(link, now);
+                self.comm.answer(link, id, Body::HelloAnswer(Box::new(hello)));
             }
-            Body::Nodes(query) => self.answer(link, id, self.nodes(&query, None, now)),
-            Body::NodesOffering(it) => self.answer(link, id, self.nodes(&it.query, Some(&it.service), now)),
-            Body::Load => self.answer(link, id, Body::LoadAnswer(Box::new(self.load()))),
-            Body::Events => self.subscribe(link, id),
-            Body::AuthQuestion | Body::Auth(_) => self.answer(link, id, super::info::without_secret(&body)),
-            Body::Usage(task) => self.answer(link, id, Body::UsageAnswer(task)),
+            Body::Nodes(query) => {
+                let answer = self.members().nodes(&query, None, now);
+                self.comm.answer(link, id, answer);
+            }
+            Body::NodesOffering(it) => {
+                let answer = self.members().nodes(&it.query, Some(&it.service), now);
+                self.comm.answer(link, id, answer);
+            }
+            Body::Load => self.comm.answer(link, id, Body::LoadAnswer(Box::new(self.load()))),
+            Body::Events => self.comm.subscribe(link, id),
+            Body::AuthQuestion | Body::Auth(_) => self.comm.answer(link, id, super::info::without_secret(&body)),
+            Body::Usage(task) => self.comm.answer(link, id, Body::UsageAnswer(task)),
             Body::Elect(_)
             | Body::ElectVote(_)
             | Body::Agree(_)
@@ -82,82 +80,160 @@ impl Node {
             | Body::Members(_)
             | Body::Settings(_)
             | Body::LeaseQuestion { .. }
-            | Body::Lease(_) => self.group_says(link, id, body, now),
+            | Body::Lease(_) => self.agreement().group_says(link, id, body, now),
             Body::LoanAction(ref action) if matches!(**action, LoanAction::Record(_) | LoanAction::Adopt { .. }) => {
-                self.group_says(link, id, body, now);
+                self.agreement().group_says(link, id, body, now);
             }
             Body::Fleet(_) | Body::FleetChange(_) | Body::FleetLogs(_) | Body::FleetSync(_) if !link.is_outbound() => {
-                self.fleet_request(link, id, body, now)
+                self.agreement().fleet_request(link, id, body, now)
             }
-            Body::Version1(line) => self.version1_says(link, &line, now),
-            Body::Piggyback(line) => self.piggyback_says(link, *line, now),
+            Body::Version1(line) => self.classroom().version1_says(link, &line, now),
+            Body::Piggyback(line) => self.classroom().piggyback_says(link, *line, now),
             Body::JobOutput(output) => self.farm.printed(link, *output, now),
             Body::Pong { worker } => self.farm.pong(link, worker, now),
-            Body::ReleaseAnswer(answer) => self.release_told(link, id.as_ref(), &answer, now),
+            Body::ReleaseAnswer(answer) => self.lending().release_told(link, id.as_ref(), &answer, now),
             Body::LoanAnswer(_) | Body::LoanDone(_) if link.is_outbound() => {
-                self.late_answer(link, id.as_ref(), &body, now)
+                self.lending().late_answer(link, id.as_ref(), &body, now)
             }
-            Body::Query { user } if link.is_outbound() => self.task_after_heartbeat(link, &user, now),
+            Body::Query { user } if link.is_outbound() => self.work().task_after_heartbeat(link, &user, now),
             Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_) | Body::Broadcast(_) if link.is_outbound() => {
-                self.refuse_work(link, id, &body)
+                self.comm.refuse_work(link, id, &body)
             }
-            request => self.request(link, id, request, now),
+            request => {
+                let reply = self.comm.links.take(link, id);
+                self.serve(reply, request, now);
+            }
         }
     }
 
-    /// A heartbeat from a borrower shows that it is alive, even if this master does not call it.
-    fn borrower_may_live(&mut self, link: LinkId, heartbeat: &Heartbeat, now: Time) {
-        if link.is_outbound() || self.stopped {
-            return;
+    /// Handles a message on a link of this worker to its master.
+    fn master_says(&mut self, link: LinkId, id: Option<RequestId>, body: Body, now: Time) {
+        if let Body::WorkerWelcome(welcome) = &body {
+            self.work().welcomed(link, welcome);
         }
-        let speaker = heartbeat.presence.as_ref().map(|presence| &presence.server_id).or(heartbeat.sender.as_ref());
-        let from = self.links.get(link).map(|link| link.remote.ip());
-        if let (Some(loans), Some(speaker), Some(from)) = (&mut self.loans, speaker, from) {
-            loans.borrower_heard(speaker, from, now);
+        let Some(body) = self.work().unless_for_keeper(link, id.as_ref(), body, now) else { return };
+        if let Some(worker) = &mut self.worker {
+            worker.message(link, id, body, now);
+        }
+    }
+
+    /// Whether this link is a connection of this worker to its master.
+    fn is_session(&self, link: LinkId) -> bool {
+        self.worker.as_ref().is_some_and(|worker| worker.is_session(link))
+    }
+
+    /// Asks the native worker on this link for reports, if there are services.
+    pub(super) fn invite(&mut self, link: LinkId, now: Time) {
+        let has_services = self.group.as_ref().is_some_and(|group| !group.services().records.is_empty());
+        if has_services && self.farm.native_on(link).is_some() {
+            // Its welcome comes first.
+            self.carry_out_farm(now);
+            self.comm.send(link, Message::plain(Body::FleetOrders(Box::default())));
         }
     }
 
     /// Handles a request that gets an answer, now or later.
-    fn request(&mut self, link: LinkId, id: Option<RequestId>, body: Body, now: Time) {
-        let reply = self.links.take(link, id);
+    pub(super) fn serve(&mut self, reply: Reply, body: Body, now: Time) {
+        let link = reply.link;
+        if (self.own.stopped || self.worker.is_some())
+            && let Some(error) = self.cannot_serve(link, &body)
+        {
+            return self.comm.reply_error(&reply, error);
+        }
         match body {
             Body::Submit(submit) => self.submit(reply, *submit, None, now),
             Body::SubmitWith(with) => self.submit(reply, with.submit, Some(&with.options), now),
-            Body::WorkerStatus(status) => self.status(reply, *status, now),
-            Body::Result(query) => self.result(reply, &query, now),
-            Body::Cancel(job) => self.change_job(reply, JobTask::Cancel, &job, now),
-            Body::Bury(job) => self.change_job(reply, JobTask::Bury, &job, now),
-            Body::Kick(job) => self.change_job(reply, JobTask::Kick, &job, now),
-            Body::Jobs(query) => self.jobs(&reply, &query, now),
-            Body::Records(_) | Body::Batches(_) | Body::Queues(_) => self.records_request(&reply, &body, now),
-            Body::Copy(request) if !link.is_outbound() => self.copy_request(reply, *request, now),
-            Body::Doctor => self.doctor(&reply),
-            Body::Stats => self.stats(&reply, now),
-            Body::Call(call) => self.call(reply, *call, now),
-            Body::Broadcast(broadcast) => self.broadcast(reply, &broadcast, now),
-            Body::Calls => self.list_instances(&reply),
-            Body::WhereTo { hops } => self.where_to(&reply, hops),
-            Body::Workers { after } => self.workers(&reply, after.as_ref(), now),
-            Body::Query { user } => self.query(reply, &user, now),
-            Body::History(query) => self.search(reply, *query, now),
-            Body::Control(control) => self.control(&reply, &control, now),
-            Body::Gossip(request) => self.gossip_request(&reply, *request, now),
+            Body::WorkerStatus(status) => self.jobs().status(reply, *status, now),
+            Body::Result(query) => self.jobs().result(reply, &query, now),
+            Body::Cancel(job) => self.jobs().change_job(reply, JobTask::Cancel, &job, now),
+            Body::Bury(job) => self.jobs().change_job(reply, JobTask::Bury, &job, now),
+            Body::Kick(job) => self.jobs().change_job(reply, JobTask::Kick, &job, now),
+            Body::Jobs(query) => self.jobs().list_jobs(&reply, &query, now),
+            Body::Records(_) | Body::Batches(_) | Body::Queues(_) => self.jobs().records_request(&reply, &body, now),
+            Body::Copy(request) if !link.is_outbound() => self.copier().copy_request(reply, *request, now),
+            Body::Doctor => self.figures().doctor(&reply),
+            Body::Stats => self.figures().stats(&reply, now),
+            Body::Call(call) => self.caller().call(reply, *call, now),
+            Body::Broadcast(broadcast) => self.caller().broadcast(reply, &broadcast, now),
+            Body::Calls => self.caller().list_instances(&reply),
+            Body::WhereTo { hops } => self.caller().where_to(&reply, hops),
+            Body::Workers { after } => self.figures().workers(&reply, after.as_ref(), now),
+            Body::Query { user } => self.submit(reply, query_job(&user), None, now),
+            Body::History(query) => self.historian().search(reply, *query, now),
+            Body::Control(control) => {
+                if let Some(own_check) = self.operator().control(&reply, &control, now) {
+                    self.hand_over((), now);
+                    let verdict = self.duties().verdict();
+                    self.operator().answer_check(&reply, own_check, verdict);
+                }
+            }
+            Body::Gossip(request) => self.peers().gossip_request(&reply, *request, now),
             Body::Publish(_) | Body::Read(_) | Body::Keys(_) | Body::Watch { .. } | Body::Replicate(_)
                 if !link.is_outbound() =>
             {
-                self.values_request(reply, body, now)
+                self.value_requests().values_request(reply, body, now)
             }
-            Body::Why(query) => self.why(&reply, &query, now),
+            Body::Why(query) => {
+                // All figures in a sentence must be of the same moment.
+                self.demand().tell_loans_load_now(now);
+                let answer = self.explainer().why(&query, now);
+                self.comm.reply(&reply, answer);
+            }
             Body::LoanRequest(_) | Body::Release(_) | Body::Returned(_) | Body::Loans { .. } | Body::LoanAction(_) => {
-                self.loan_request(reply, body, now)
+                if matches!(body, Body::Loans { .. }) && !self.own.stopped {
+                    self.demand().tell_loans_load_now(now);
+                }
+                self.lending().loan_request(reply, body, now);
             }
-            Body::Move(order) => self.called_to_go(&reply, *order, now),
+            Body::Move(order) => self.work().called_to_go(&reply, *order, now),
             Body::WorkerAlive(_) | Body::TaskRequest { .. } | Body::ElectionAck { .. } | Body::Register(_) => {
-                self.worker_says(reply, body, now);
+                if let Some(arrival) = self.arrivals().worker_says(reply, body, now) {
+                    let home = arrival.waits_for_loans().and_then(|worker| self.carry_out_before_welcome(worker, now));
+                    self.arrivals().welcome(arrival, home, now);
+                }
                 self.invite(link, now);
             }
             // Unexpected answers, and orders from nodes that may not give any.
-            _ => self.unanswered(&reply),
+            _ => self.comm.unanswered(&reply),
         }
+    }
+
+    /// The error for a request that a worker does not serve, or a node that stops.
+    fn cannot_serve(&self, link: LinkId, request: &Body) -> Option<ErrorAnswer> {
+        let task = if let Body::Query { .. } = request { "SUBMIT" } else { request.task() };
+        let is_worker = || not_a_master(self.worker.as_deref(), task);
+        let stops = || self.own.stopped.then(|| stopping(task));
+        match request {
+            Body::Submit(_) | Body::SubmitWith(_) | Body::Query { .. } => is_worker().or_else(stops),
+            Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) => is_worker().or_else(stops),
+            Body::Copy(_) if !link.is_outbound() => is_worker().or_else(stops),
+            Body::Control(_) | Body::Broadcast(_) => stops().or_else(is_worker),
+            Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Queues(_) => is_worker(),
+            Body::Workers { .. } | Body::Stats | Body::History(_) => is_worker(),
+            Body::Call(_) | Body::Gossip(_) => stops(),
+            _ => None,
+        }
+    }
+
+    #[inline]
+    fn submit(&mut self, reply: Reply, submit: Submit, options: Option<&JobOptions>, now: Time) {
+        let copied = self.reception.with_copies(options);
+        let options = copied.as_ref().or(options);
+        match self.intake().check(&submit, options, now) {
+            Some(answer) => self.comm.reply(&reply, answer),
+            None => self.jobs().accept(reply, submit, options, now),
+        }
+    }
+
+    /// Carries out what the arrival of a worker means for loans. Returns the epoch for its welcome if it has come home.
+    fn carry_out_before_welcome(&mut self, arrived: &ServerId, now: Time) -> Option<Epoch> {
+        let mut home = None;
+        while let Some(effect) = self.loans.poll_effect() {
+            match effect {
+                Effect::Notice(Notice::AtHome { worker, epoch }) if worker == *arrived => home = Some(epoch),
+                effect => self.apply(effect, Node::on_loans, now),
+            }
+        }
+        home
     }
 }

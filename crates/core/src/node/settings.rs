@@ -1,11 +1,21 @@
 //! Settings of the group. They override this node's own options.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Node;
+use super::subjects::Agreement;
 use mutirao_farm::loans::{Lend, LoanConfig};
 use mutirao_machine::{LoadConfig, LogLevel};
 use mutirao_wire::{Permille, SettingName, for_each_setting};
+
+/// What is needed to compute the options in force.
+#[derive(Debug, Default)]
+pub(super) struct Settings {
+    /// What the group has agreed on.
+    agreed: BTreeMap<SettingName, u64>,
+    /// This node's own options for loans. Its others are in its `Config`.
+    pub(super) loan_options: LoanConfig,
+}
 
 /// The options of a node that the group can override.
 struct Options {
@@ -72,30 +82,30 @@ impl Agreed for Lend {
     }
 }
 
-impl Node {
+impl Agreement<'_> {
     /// Applies a setting of the group. `None`: the group has none any more, and this node's own option applies again.
     pub(super) fn apply_setting(&mut self, name: SettingName, value: Option<u64>) {
         match value {
-            Some(value) => drop(self.agreed.insert(name, value)),
-            None => drop(self.agreed.remove(&name)),
+            Some(value) => drop(self.settings.agreed.insert(name, value)),
+            None => drop(self.settings.agreed.remove(&name)),
         }
         // Computed from all settings each time, so that all members get the same result whatever the order of changes
         // and restarts.
-        let loans = self.loan_options.clone();
-        let mut options = Options { load: self.config.load.clone(), loans, forget: self.config.forget };
-        self.agreed.iter().for_each(|(name, number)| options.set(*name, *number));
+        let loans = self.settings.loan_options.clone();
+        let mut options = Options { load: self.own.config.load.clone(), loans, forget: self.own.config.forget };
+        self.settings.agreed.iter().for_each(|(name, number)| options.set(*name, *number));
         // The agreed capacity may be below this node's own release threshold.
         options.load.release = options.load.release.min(options.load.capacity);
         if let Err(error) = options.load.check().and_then(|()| options.loans.check()) {
             let what = format!("the group's setting {name} does not fit this master and is ignored: {error}");
-            return self.log(LogLevel::Warn, what);
+            return self.comm.log(LogLevel::Warn, what);
         }
         self.load.configure(options.load);
         if let Some(loans) = &mut self.loans {
             loans.configure(options.loans);
         }
         if let Some(group) = &mut self.group {
-            group.forget_after(options.forget.max(self.config.timeout));
+            group.forget_after(options.forget.max(self.own.config.timeout));
         }
     }
 }

@@ -4,13 +4,18 @@ use std::time::Duration;
 
 use super::Node;
 use mutirao_agree::AgreementConfig;
-use mutirao_farm::LoanConfig;
-use mutirao_farm::course::{self, Book};
+use mutirao_agree::group::{Entropy, Group, LocalNode};
+use mutirao_farm::course::{Book, Course, Settings};
+use mutirao_farm::loans::Loans;
+use mutirao_farm::{LoanConfig, course};
 use mutirao_machine::{Config, ConfigError, Identity, StoredGroup, StoredJob};
+use mutirao_peers::gossip::Gossip;
+use mutirao_peers::values::Values;
 use mutirao_queue::history::History;
-use mutirao_wire::Role;
+use mutirao_wire::gossip::{Bits, Profile};
 use mutirao_wire::shared::Entry;
 use mutirao_wire::time::Time;
+use mutirao_wire::{MAX_NAME_BYTES, Role};
 
 /// The settings and the stored state with which [`super::Core::start`] starts a node.
 #[derive(Debug)]
@@ -130,15 +135,15 @@ impl Startup {
         let is_master = self.config.role == Role::Master;
         let mut node = Node::restored(self.config, self.identity, self.boot, self.jobs, self.seed, now)
             .map_err(|error| error.to_string())?;
-        node.stop_within(self.stop_grace);
+        node.maintenance.grace = self.stop_grace;
         // Other programs read numbers exactly only up to 2^53.
-        node.instance_session = self.instance_session.map(|session| session >> 16);
+        node.permits.instance_session = self.instance_session.map(|session| session >> 16);
         if let Some(history) = self.history {
             node.history = history;
         }
-        node.copies_by_default = self.default_copies > 1;
+        node.reception.copies_by_default = self.default_copies > 1;
         if self.is_protected {
-            node.protected = true;
+            node.own.protected = true;
             node.farm.protect();
         }
         if let Some((settings, stored, entropy, seed)) = self.group {
@@ -161,5 +166,105 @@ impl Startup {
             node.start_values(stored, wall, now);
         }
         Ok(node)
+    }
+}
+
+impl Node {
+    /// Makes this master take part in agreement, starting from the stored state. Call it once, before the first input.
+    /// `entropy` must come from the operating system, because keys and challenges are derived from it.
+    ///
+    /// # Errors
+    /// If the settings are out of range or the stored state contradicts itself. The node then takes no part in agreement.
+    pub fn agree(
+        &mut self,
+        settings: AgreementConfig,
+        stored: StoredGroup,
+        entropy: [u8; 32],
+        seed: u64,
+        now: Time,
+    ) -> Result<(), String> {
+        settings.check().map_err(|error| error.to_string())?;
+        let own = LocalNode {
+            server_id: self.own.identity.server_id.clone(),
+            name: self.own.identity.name.clone(),
+            address: self.directory().own_address(),
+            group: self.own.config.group.clone(),
+        };
+        let times = (self.own.config.timeout, self.own.config.forget);
+        let group = Group::new(settings, own, times, stored, Entropy::new(entropy), seed, now)?;
+        self.group = Some(Box::new(group));
+        self.ledger_check.due = Some(now);
+        self.registry.ask_doubles();
+        self.carry_out(now);
+        Ok(())
+    }
+
+    /// Enables lending and borrowing with these settings. Call it once, on a master, before the first input. `boot` is the one
+    /// of [`Node::restored`].
+    ///
+    /// # Errors
+    /// If the settings are out of range. The node then lends and borrows nothing.
+    pub fn lend(&mut self, settings: LoanConfig, boot: u32, seed: u64, now: Time) -> Result<(), String> {
+        settings.check().map_err(|error| error.to_string())?;
+        let loans = Loans::new(self.directory().local_master(), settings.clone(), u64::from(boot), seed, now);
+        (self.loans, self.settings.loan_options) = (Some(Box::new(loans)), settings);
+        self.ledger_check.due = self.group.is_some().then_some(now);
+        Ok(())
+    }
+
+    /// Makes this master take part in gossip. Call it once, before the first input. `run` must come from the operating
+    /// system, because it keeps strangers from forging packets. With `has_udp`, call [`Node::poll_packet`] after each input.
+    fn start_gossip(&mut self, run: u64, has_udp: bool, seed: u64, now: Time) {
+        if self.worker.is_some() || self.own.identity.server_id.as_str().len() > MAX_NAME_BYTES {
+            return;
+        }
+        let profile = Profile {
+            version: 0,
+            run: Bits(run),
+            name: self.own.identity.name.clone(),
+            address: self.directory().own_address(),
+            group: self.own.config.group.clone(),
+            load: self.load.report(),
+            services: Vec::new(),
+            servers: Vec::new(),
+        };
+        let mut gossip = Gossip::new(self.own.identity.server_id.clone(), profile, &self.own.config, seed, now);
+        if !has_udp {
+            gossip.expect_no_udp();
+        }
+        (self.gossip, self.packets) = (Some(Box::new(gossip)), has_udp.then(Default::default));
+    }
+
+    /// Makes this master keep shared values. Call it once, after [`Node::start_gossip`]. See [`Values::new`].
+    fn start_values(&mut self, stored: Vec<(Duration, Entry)>, wall: Duration, now: Time) {
+        let values = Values::new(self.own.identity.server_id.clone(), stored, wall, now);
+        self.gossip.iter_mut().for_each(|gossip| gossip.set_values_digest(values.table().digest));
+        self.values = Some(Box::new(values));
+        self.jobs().read_shares();
+        self.operator().read_marks(now);
+        self.value_requests().check_value_sources();
+    }
+
+    /// Continues with a stored book, and looks for masters of this generation. Call it once, after [`Node::lend`] and before the
+    /// first input. With a book, call [`Node::poll_book`] after each input. `wall` is the time since 1970.
+    pub(super) fn start_course(
+        &mut self,
+        settings: Settings,
+        book: Option<Book>,
+        seed: u64,
+        wall: Duration,
+        now: Time,
+    ) {
+        let (is_durable, book) = (book.is_some(), book.unwrap_or_default());
+        if let Some(worker) = &mut self.worker {
+            worker.enrol(settings.clone(), book.standing.clone(), (wall, now));
+        }
+        // The masters of this generation neither take orphans nor send them home.
+        self.farm.limit_failover(|peer| !settings.speaks(peer));
+        self.course = Course::new(settings, book, seed);
+        (self.course.is_durable, self.course.stamper.wall) = (is_durable, (wall, now));
+        self.course.probes = Some(Default::default());
+        self.classroom().restore_lent(now);
+        self.course.check_later(now);
     }
 }

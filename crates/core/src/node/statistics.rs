@@ -3,13 +3,17 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::subjects::Figures;
+use crate::report::Reports;
+use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
 use mutirao_queue::queue::{Queue, ServiceCounts};
 use mutirao_wire::doctor::{DoctorAnswer, UdpState};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ElectAnswer, JobStatus, LedgerAnswer, ServiceStats, StatsAnswer, WorkersReport};
-
-use super::Node;
+use mutirao_wire::{
+    Body, Dialect, ElectAnswer, HelloAnswer, JobStatus, LedgerAnswer, MAX_LINE_BYTES, ServerId, ServiceStats,
+    StatsAnswer, WorkersAnswer, WorkersReport,
+};
 
 /// The figures that [`Node::load`] and [`Node::registry`] do not have.
 pub struct Statistics<'a> {
@@ -61,48 +65,53 @@ impl Throughput {
     }
 }
 
-impl Node {
+impl Figures<'_> {
     /// Answers STATS.
     pub(super) fn stats(&mut self, reply: &Reply, now: Time) {
-        if let Some(error) = self.not_a_master("STATS") {
-            return self.reply_error(reply, error);
-        }
         let services = self.queue.counts_by_service().iter().map(|jobs| ServiceStats {
             name: jobs.service.as_ref().map_or("(other)", |name| name.as_str()).to_owned(),
             waiting: jobs.current(JobStatus::Queued) + jobs.current(JobStatus::Delayed),
             running: jobs.current(JobStatus::Running),
             failed: jobs.current(JobStatus::Nok) + jobs.current(JobStatus::Buried),
         });
-        let ended = [self.throughput.current(&self.queue)].into_iter().chain(self.throughput.past.clone()).collect();
+        let ended = [self.throughput.current(self.queue)].into_iter().chain(self.throughput.past.clone()).collect();
         let answer = StatsAnswer { oldest: self.queue.oldest_queued(now), ended, services: services.collect() };
-        self.reply(reply, Body::StatsAnswer(Box::new(answer)));
+        self.comm.reply(reply, Body::StatsAnswer(Box::new(answer)));
     }
 
     /// Answers DOCTOR. The event loop adds the clock and the secrets, and why it has no UDP socket.
     pub(super) fn doctor(&mut self, reply: &Reply) {
         let gossip = self.gossip.as_ref().filter(|gossip| gossip.members().live() > 1);
         let answer = DoctorAnswer {
-            server_id: self.identity.server_id.clone(),
+            server_id: self.own.identity.server_id.clone(),
             address: gossip
                 .map_or_else(|| self.directory().address_on(reply.link), |it| it.own().profile.address.clone()),
             clock: Duration::ZERO,
             udp: if gossip.is_none_or(|it| it.has_udp()) { UdpState::On } else { UdpState::Unanswered },
             secrets: Vec::new(),
         };
-        self.reply(reply, Body::DoctorAnswer(Box::new(answer)));
+        self.comm.reply(reply, Body::DoctorAnswer(Box::new(answer)));
     }
 
-    pub(super) fn statistics(&self, now: Time) -> Statistics<'_> {
-        let group = self.group.as_deref();
-        Statistics {
-            uptime: now.since(self.started),
-            heartbeats: self.heartbeats,
-            workers: self.roster().report(),
-            jobs: self.queue.counts_by_service(),
-            job_bytes: self.queue.bytes(),
-            oldest_job: self.queue.oldest_queued(now).unwrap_or_default(),
-            disk_works: self.queue.disk_trouble(now).or_else(|| group?.disk_trouble(now)).is_none(),
-            group: group.map(|group| (group.elect_answer(now), group.ledger_answer())),
+    pub(super) fn hello(&self, link: LinkId, now: Time) -> HelloAnswer {
+        HelloAnswer {
+            presence: self.description().presence(link),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            dialects: Dialect::ALL.iter().map(|dialect| dialect.as_str().to_owned()).collect(),
+            line_bytes: MAX_LINE_BYTES as u64,
+            secret: self.own.protected,
+            uptime: now.since(self.own.started),
+            heartbeats: self.comm.heartbeats,
+            interval: self.own.config.interval,
+            timeout: self.own.config.timeout,
+            supervisor: self.own.config.supervisor.clone(),
+            supervisor_reached: self.reports.as_deref().and_then(Reports::reached),
         }
+    }
+
+    pub(super) fn workers(&mut self, reply: &Reply, after: Option<&ServerId>, now: Time) {
+        let (workers, more) = self.farm.view(after, now);
+        let answer = WorkersAnswer { server_id: self.own.identity.server_id.clone(), workers, more };
+        self.comm.reply(reply, Body::WorkersAnswer(Box::new(answer)));
     }
 }

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::time::Duration;
 
-use super::Node;
-use super::gossip::Purpose;
+use super::comm::stopping;
+use super::subjects::ValueRequests;
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
-use mutirao_peers::values::{Batch, Notice, Refusal, Table, Values};
+use mutirao_peers::values::{Refusal, Table, Values};
 use mutirao_wire::shared::{
     Change, Entry, KeyPage, Keys, MAX_TTL, MAX_VALUE_BYTES, PIECE_BYTES, Publish, Published, is_valid_key,
 };
@@ -51,17 +51,7 @@ struct Watcher {
     is_current: bool,
 }
 
-impl Node {
-    /// Makes this master keep shared values. Call it once, after [`Node::start_gossip`]. See [`Values::new`].
-    pub(super) fn start_values(&mut self, stored: Vec<(Duration, Entry)>, wall: Duration, now: Time) {
-        let values = Values::new(self.identity.server_id.clone(), stored, wall, now);
-        self.gossip.iter_mut().for_each(|gossip| gossip.set_values_digest(values.table().digest));
-        self.values = Some(Box::new(values));
-        self.read_shares();
-        self.read_marks(now);
-        self.check_value_sources();
-    }
-
+impl ValueRequests<'_> {
     /// Ends the wait for values if all peers are down, foreign or too old for gossip.
     pub(super) fn check_value_sources(&mut self) {
         if let Some(values) = self.values.as_mut().filter(|values| !values.is_ready())
@@ -72,25 +62,10 @@ impl Node {
         }
     }
 
-    pub(super) fn on_values(&mut self, notice: Notice, now: Time) {
-        let (Some(values), Some(gossip), false) = (&self.values, &mut self.gossip, self.stopped) else { return };
-        match notice {
-            Notice::Changed(note) => {
-                gossip.set_values_digest(values.table().digest);
-                note.into_iter().for_each(|note| gossip.spread_value(note, now));
-                self.read_shares();
-                self.read_marks(now);
-            }
-            Notice::Ask { to, request } => {
-                self.requests.ask(to.clone(), Body::Replicate(Box::new(request)), Purpose::Values(to), now)
-            }
-        }
-    }
-
     pub(super) fn values_request(&mut self, reply: Reply, request: Body, now: Time) {
         let task = request.task();
-        if self.stopped {
-            return self.reply_error(&reply, Self::stopping(task));
+        if self.own.stopped {
+            return self.comm.reply_error(&reply, stopping(task));
         }
         let result = match &mut self.values {
             Some(values) => self.value_clients.serve(values, &reply, request, now),
@@ -98,46 +73,9 @@ impl Node {
         };
         match result {
             Ok(None) => {}
-            Ok(Some(answer)) => self.reply(&reply, answer),
-            Err((code, detail)) => self.reply_error(&reply, ErrorAnswer::new(task, code, detail)),
+            Ok(Some(answer)) => self.comm.reply(&reply, answer),
+            Err((code, detail)) => self.comm.reply_error(&reply, ErrorAnswer::new(task, code, detail)),
         }
-    }
-
-    /// What to store next. Report the result to [`Node::values_stored`].
-    pub(super) fn poll_values_batch(&mut self) -> Option<Batch> {
-        self.values.as_mut()?.poll_batch()
-    }
-
-    /// Like [`Node::handle`]: the batch is durable, or has failed for this reason.
-    pub(super) fn values_stored(&mut self, result: &Result<(), String>, now: Time) {
-        self.settle(now);
-        let now = self.begin_input(now);
-        for record in self.values.as_mut().map(|values| values.stored(result.is_ok(), now)).unwrap_or_default() {
-            let (reply, control) = self.value_clients.writers.pop_front().expect("each write has a writer");
-            if let Some(answer) = control {
-                self.answer_control(&reply, answer, result.as_ref().err());
-            } else if let Err(reason) = result {
-                let detail = format!("the value is not published: {reason}");
-                self.reply_error(&reply, ErrorAnswer::new("PUBLISH", ErrorCode::StoreFailed, detail));
-            } else {
-                let (key, version) = (record.key.to_string(), Some(record.version.clone()));
-                self.reply(
-                    &reply,
-                    Body::PublishAnswer(Box::new(Published { key, version, size: record.size() as u64 })),
-                );
-            }
-            for (reply, request) in self.value_clients.written(reply.link) {
-                self.values_request(reply, request, now);
-            }
-        }
-        self.settle(now);
-    }
-
-    /// The links for which [`Node::poll_change`] may have something.
-    pub(super) fn watchers_behind(&self) -> Vec<LinkId> {
-        let latest = self.values.as_ref().map_or(0, |values| values.table().latest);
-        let behind = self.value_clients.watchers.iter().filter(|(_, it)| it.sent < latest || !it.is_current);
-        behind.map(|(link, _)| *link).collect()
     }
 
     /// The next line of a `WATCH`. Call it while the link has room. After an error, close the link.
@@ -169,9 +107,38 @@ impl Node {
         clients.held -= clients.writing.remove(&link).map_or(0, |(_, held)| held.len());
         self.values.iter_mut().for_each(|values| _ = values.unpin(link));
     }
+
+    /// Answers those who have waited for the last batch, and serves their later requests.
+    pub(super) fn answer_writers(&mut self, result: &Result<(), String>, now: Time) {
+        for record in self.values.as_mut().map(|values| values.stored(result.is_ok(), now)).unwrap_or_default() {
+            let (reply, control) = self.value_clients.writers.pop_front().expect("each write has a writer");
+            if let Some(answer) = control {
+                self.comm.answer_control(&reply, answer, result.as_ref().err());
+            } else if let Err(reason) = result {
+                let detail = format!("the value is not published: {reason}");
+                self.comm.reply_error(&reply, ErrorAnswer::new("PUBLISH", ErrorCode::StoreFailed, detail));
+            } else {
+                let (key, version) = (record.key.to_string(), Some(record.version.clone()));
+                self.comm.reply(
+                    &reply,
+                    Body::PublishAnswer(Box::new(Published { key, version, size: record.size() as u64 })),
+                );
+            }
+            for (reply, request) in self.value_clients.written(reply.link) {
+                self.values_request(reply, request, now);
+            }
+        }
+    }
 }
 
 impl Clients {
+    /// The links for which [`ValueRequests::poll_change`] may have something.
+    pub(super) fn watchers_behind(&self, values: Option<&Values>) -> Vec<LinkId> {
+        let latest = values.map_or(0, |values| values.table().latest);
+        let behind = self.watchers.iter().filter(|(_, it)| it.sent < latest || !it.is_current);
+        behind.map(|(link, _)| *link).collect()
+    }
+
     /// `None`: the answer comes later.
     fn serve(&mut self, values: &mut Values, reply: &Reply, request: Body, now: Time) -> Result<Option<Body>, Refusal> {
         if let Some((_, held)) = self.writing.get_mut(&reply.link)

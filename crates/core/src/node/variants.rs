@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::Node;
-use mutirao_machine::{Effect, LinkId, Machine, Outbox};
+use super::subjects::Classroom;
+use mutirao_machine::{LinkId, Machine, Outbox};
 use mutirao_wire::time::Time;
 use mutirao_wire::version1::{Line, OFFLINE_AFTER, Said, accepted, error};
 use mutirao_wire::{Body, HeartbeatAnswer, Piggyback, ServerId, WorkerStatus};
@@ -50,7 +50,7 @@ impl Machine for Registrations {
     }
 }
 
-impl Node {
+impl Classroom<'_> {
     pub(super) fn version1_says(&mut self, link: LinkId, line: &Line, now: Time) {
         let (sender, said) = line.read();
         if link.is_outbound() {
@@ -73,7 +73,7 @@ impl Node {
             self.farm.pong(link, None, now);
         }
         let (id, unix_ms) = (self.course.stamper.id(), self.course.stamper.unix_ms(now));
-        self.answer(link, None, sender.message(&self.identity.name, answer, id, unix_ms).body);
+        self.comm.answer(link, None, sender.message(&self.own.identity.name, answer, id, unix_ms).body);
     }
 
     /// The worker of version 1.0 on this link, unless a worker of another dialect has taken its id or its link.
@@ -101,7 +101,7 @@ impl Node {
             0 => "registered",
             _ => "reconnected",
         };
-        accepted(status, &worker, &label, &self.identity.server_id, count)
+        accepted(status, &worker, &label, &self.own.identity.server_id, count)
     }
 
     /// Takes a worker into the farm, or returns the `reason` and `detail` of the rejection.
@@ -112,7 +112,7 @@ impl Node {
         label: &str,
         now: Time,
     ) -> Result<(), (&'static str, &'static str)> {
-        let open = self.links.get(link).filter(|_| self.worker.is_none() && !self.stopped);
+        let open = self.comm.links.get(link).filter(|_| self.worker.is_none() && !self.own.stopped);
         let host = open.ok_or(("unavailable", "this node is a worker, or it stops; ask another"))?.remote.ip();
         if self.farm.worker_on(link).is_some() {
             return Err(("connection_already_bound", "this connection belongs to another worker; open a new one"));
@@ -129,7 +129,7 @@ impl Node {
 
     pub(super) fn on_offline(&mut self, link: LinkId, now: Time) {
         self.unregister(link, "it has sent no heartbeat for 15 s", now);
-        self.apply(Effect::Close { link }, Node::nothing, now);
+        self.comm.close(link);
     }
 
     /// Removes the worker of version 1.0 on this link, if there is one.
@@ -141,18 +141,15 @@ impl Node {
     }
 
     pub(super) fn piggyback_says(&mut self, link: LinkId, line: Piggyback, now: Time) {
-        let reply = self.links.take(link, None);
-        let host = self.links.get(link).filter(|_| self.worker.is_none()).map(|link| link.remote.ip());
+        let reply = self.comm.links.take(link, None);
+        let host = self.comm.links.get(link).filter(|_| self.worker.is_none()).map(|link| link.remote.ip());
         match (line, link.is_outbound(), host) {
             (Piggyback::Heartbeat(worker), false, Some(host)) => self.farm.polls(reply, host, worker, now),
-            (Piggyback::Heartbeat(_), false, None) => self.reply(&reply, Body::NoTask),
+            (Piggyback::Heartbeat(_), false, None) => self.comm.reply(&reply, Body::NoTask),
             (Piggyback::Result(worker, result), false, Some(_)) => {
                 let (worker, result) = (Some(worker), Some(result));
-                self.status(
-                    reply,
-                    WorkerStatus { worker, attempt: None, ok: true, result, detail: None, retry: true },
-                    now,
-                );
+                let status = WorkerStatus { worker, attempt: None, ok: true, result, detail: None, retry: true };
+                self.comm.pass_on(reply, Body::WorkerStatus(Box::new(status)));
             }
             (Piggyback::Ack(task), true, _) => {
                 if let (Some(worker), Some(row)) = (&mut self.worker, self.registry.row_on(link))
@@ -164,7 +161,7 @@ impl Node {
                 // Each further heartbeat could take a task away from its workers.
                 self.registry.gives_tasks(link);
             }
-            _ => self.unanswered(&reply),
+            _ => self.comm.unanswered(&reply),
         }
     }
 

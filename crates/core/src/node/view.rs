@@ -41,18 +41,18 @@ impl<'a> CoreView<'a> {
     /// The identity of this node.
     #[inline]
     pub fn identity(self) -> &'a Identity {
-        &self.node().identity
+        &self.node().own.identity
     }
 
     /// The settings with which the node was started.
     #[inline]
     pub fn config(self) -> &'a Config {
-        &self.node().config
+        &self.node().own.config
     }
 
     /// The time since the start.
     pub fn uptime(self, now: Time) -> Duration {
-        now.since(self.node().started)
+        now.since(self.node().own.started)
     }
 
     /// The load, as `LOAD` reports it.
@@ -72,8 +72,8 @@ impl<'a> CoreView<'a> {
         match node.worker.as_ref().map(|worker| worker.state().phase) {
             Some(phase) => vec![("shutdown", phase != Phase::Draining), ("master", phase == Phase::Serving)],
             None => vec![
-                ("shutdown", !node.stopped && !node.maintenance.is_stopping()),
-                ("drain", !node.is_drained()),
+                ("shutdown", !node.own.stopped && !node.maintenance.is_stopping()),
+                ("drain", !node.availability().is_drained()),
                 ("disk", node.queue.disk_trouble(now).is_none()),
                 ("values", node.values.as_ref().is_none_or(|values| values.is_ready())),
             ],
@@ -88,12 +88,12 @@ impl<'a> CoreView<'a> {
 
     /// The answer to a heartbeat. Nothing is learnt from it.
     pub fn heartbeat_answer(self, link: LinkId, heartbeat: &Heartbeat) -> Body {
-        self.node().heartbeat_answer(link, heartbeat)
+        self.node().description().heartbeat_answer(link, heartbeat)
     }
 
     /// Whether anybody can reach this node, while the peer on this link may serve only its own machine.
     pub fn would_expose(self, link: LinkId) -> bool {
-        self.node().would_expose(link)
+        self.node().directory().would_expose(link)
     }
 
     /// What the last tick has wrongly left due. `None` if nothing.
@@ -116,18 +116,18 @@ impl<'a> CoreView<'a> {
 
     /// The open link to a native master that is ALIVE.
     pub fn link_to(self, master: &ServerId) -> Option<LinkId> {
-        self.node().link_to(master)
+        self.node().registry.native_link_to(master)
     }
 
     /// Whether there are signs that a native master is gone: a suspicion, or the loss of the connection to it.
     pub fn doubts(self, master: &ServerId) -> bool {
-        self.node().doubts(master)
+        self.node().members().doubts(master)
     }
 
     /// Whether gossip has replaced the heartbeats between masters.
     #[inline]
     pub fn is_in_large_cluster(self) -> bool {
-        self.node().is_in_large_cluster()
+        self.node().cluster.is_large
     }
 
     /// Whether datagrams of gossip get through.
@@ -153,7 +153,7 @@ impl<'a> CoreView<'a> {
 
     /// The healthy web servers of the other live masters, but for those on the loopback of another machine.
     pub fn remote_servers(self) -> impl Iterator<Item = &'a WebServer> {
-        self.node().remote_servers()
+        self.node().members().remote_servers()
     }
 
     /// The shared values, without the writes that are not durable yet. `None` on a worker.
@@ -163,7 +163,7 @@ impl<'a> CoreView<'a> {
 
     /// The links that watch shared values, and may not have been sent every change.
     pub fn watchers_behind(self) -> Vec<LinkId> {
-        self.node().watchers_behind()
+        self.node().value_clients.watchers_behind(self.node().values.as_deref())
     }
 }
 
@@ -217,8 +217,8 @@ impl<'a> CoreView<'a> {
     /// The services of this node and of its workers.
     pub fn local_services(self) -> Vec<ServiceOffer> {
         let node = self.node();
-        let is_new = |offer: &ServiceOffer| !node.offers.iter().any(|own| own.name == offer.name);
-        node.offers.iter().cloned().chain(node.farm.offers().into_iter().filter(is_new)).collect()
+        let is_new = |offer: &ServiceOffer| !node.own.offers.iter().any(|own| own.name == offer.name);
+        node.own.offers.iter().cloned().chain(node.farm.offers().into_iter().filter(is_new)).collect()
     }
 
     /// The number of own workers that are lent or promised, and of borrowed workers.

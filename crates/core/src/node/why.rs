@@ -4,9 +4,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::Node;
+use super::subjects::Explainer;
 use mutirao_machine::Identity;
-use mutirao_machine::links::Reply;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, Decision, ErrorAnswer, ErrorCode, JobRef, JobStatus, LoanId, MAX_QUOTE, ServerId, WHY_PAGE, WhyAnswer,
@@ -104,10 +103,8 @@ impl Decisions {
     }
 }
 
-impl Node {
-    pub(super) fn why(&mut self, reply: &Reply, query: &WhyQuery, now: Time) {
-        // All figures in a sentence must be of the same moment.
-        self.tell_loans_load_now(now);
+impl Explainer<'_> {
+    pub(super) fn why(&self, query: &WhyQuery, now: Time) -> Body {
         let (why, about, before) = match query {
             WhyQuery::Latest { before } => (Ok(None), None, *before),
             WhyQuery::Job(job) => (self.why_job(job, now).map(Some), None, None),
@@ -121,15 +118,15 @@ impl Node {
             },
             WhyQuery::Loan(loan) => (self.why_loan(loan, now).map(Some), Some(loan.as_str().to_owned()), None),
         };
-        let answer = match why {
+        match why {
             Ok(why) => {
                 let why = why.map(|why| self.with_names(why, now));
                 let named = why.is_none() || about.is_some();
                 let (decisions, more) = match named {
-                    true => self.decisions.latest(before, about.as_deref(), now),
+                    true => self.comm.decisions.latest(before, about.as_deref(), now),
                     false => (Vec::new(), false),
                 };
-                let server_id = self.identity.server_id.clone();
+                let server_id = self.own.identity.server_id.clone();
                 Body::WhyAnswer(Box::new(WhyAnswer { server_id, why, decisions, more }))
             }
             Err(detail) => {
@@ -137,8 +134,7 @@ impl Node {
                 error.retry = false;
                 Body::Error(Box::new(error))
             }
-        };
-        self.reply(reply, answer);
+        }
     }
 
     /// Replaces the ids of masters in a sentence by their names.
@@ -166,7 +162,7 @@ impl Node {
                 quote(job, MAX_QUOTE)
             ));
         };
-        let reason = self.why_queued(number).or(view.reason).unwrap_or_default();
+        let reason = self.waits().why_queued(number).or(view.reason).unwrap_or_default();
         let worker = view.worker.as_ref().map(|worker| format!(" on worker {worker}")).unwrap_or_default();
         let attempt = view.attempt;
         let past = self.queue.past(number, now).map(|past| format!("; {past}")).unwrap_or_default();
@@ -182,7 +178,7 @@ impl Node {
 
     /// Finds the id of a worker by its id or name: a worker of the farm, or this node itself.
     fn named_worker(&self, worker: &ServerId) -> ServerId {
-        let Identity { server_id, name } = &self.identity;
+        let Identity { server_id, name } = &self.own.identity;
         match self.farm.named(worker) {
             Some(known) => known,
             None if self.worker.is_some() && worker.as_str() == name => server_id.clone(),
@@ -191,11 +187,11 @@ impl Node {
     }
 
     fn why_worker(&self, worker: &ServerId, now: Time) -> Result<String, String> {
-        if let Some(machine) = self.worker.as_ref().filter(|_| *worker == self.identity.server_id) {
+        if let Some(machine) = self.worker.as_ref().filter(|_| *worker == self.own.identity.server_id) {
             return Ok(machine.why(now));
         }
         let here = self.farm.reason_of(worker, now);
-        let own: Vec<_> = self.farm.own(&self.links).collect();
+        let own: Vec<_> = self.farm.own(&self.comm.links).collect();
         let lent = self.loans.as_ref().and_then(|loans| loans.why(worker, &own, now));
         match (here, lent) {
             (Some(here), Some(lent)) => Ok(format!("{here}; {lent}")),
@@ -207,11 +203,11 @@ impl Node {
     }
 
     fn why_peer(&self, peer: &str, now: Time) -> Result<(String, String), String> {
-        let entry = self.registry(now).into_iter().find(|entry| {
+        let entry = self.members().entries(now).into_iter().find(|entry| {
             entry.key == peer || entry.name.as_deref() == Some(peer) || entry.address.to_string() == peer
         });
         if self.is_this_master(peer, entry.is_some()) {
-            return Ok((self.identity.server_id.as_str().to_owned(), self.why_itself(now)));
+            return Ok((self.own.identity.server_id.as_str().to_owned(), self.why_itself(now)));
         }
         let Some(entry) = entry else {
             return Err(format!("no peer `{}` is known here; NODES lists them", quote(peer, MAX_QUOTE)));
@@ -223,7 +219,7 @@ impl Node {
 
     /// Whether `peer` means this master: by its id, its address, or its name if no peer has the same.
     fn is_this_master(&self, peer: &str, known: bool) -> bool {
-        let Identity { server_id, name } = &self.identity;
+        let Identity { server_id, name } = &self.own.identity;
         let called = peer == server_id.as_str()
             || peer == self.directory().own_address().to_string()
             || (peer == name && !known);
@@ -240,7 +236,7 @@ impl Node {
         let (pending, capacity, release) = (report.pending, config.capacity, config.release);
         let asks =
             self.loans.as_ref().map_or_else(|| "neither lends nor borrows".to_owned(), |loans| loans.why_asks(now));
-        let drained = self.why_retiring().map(|why| format!("{why}; ")).unwrap_or_default();
+        let drained = self.duties().why_retiring().map(|why| format!("{why}; ")).unwrap_or_default();
         format!(
             "{drained}it is this master itself, {saturated}: {pending} jobs pending, capacity={capacity}, release={release}; \
              for workers it {asks}"

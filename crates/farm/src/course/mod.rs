@@ -16,13 +16,12 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use mutirao_machine::links::Reply;
 use mutirao_machine::requests::Requests;
 use mutirao_machine::rng::Rng;
 use mutirao_machine::{Effect, LinkId, LogLevel, Machine, Outbox, Output};
 use mutirao_wire::course::{Envelope, LoanState, Master, Party, Payload};
 use mutirao_wire::time::{Time, micros};
-use mutirao_wire::{Address, Attempt, Body, RequestId, ServerId, quote};
+use mutirao_wire::{Address, Attempt, Body, ServerId, quote};
 
 pub(crate) use book::Standing;
 pub use book::{Book, Record, Seat};
@@ -185,7 +184,6 @@ pub struct Course {
     store_at: Time,
     /// Effects, each with the change that must be stored first.
     held: VecDeque<(u64, Effect<Notice>)>,
-    pending: BTreeMap<(LinkId, RequestId), Pending>,
     replies: replies::Replies,
     requests: Requests<Purpose>,
     next_check: Option<Time>,
@@ -211,7 +209,6 @@ impl Course {
             stored: 0,
             store_at: Time::ZERO,
             held: VecDeque::new(),
-            pending: BTreeMap::new(),
             requests: Requests::new(exchanges::POLICY),
             next_check: None,
             out: Outbox::default(),
@@ -260,22 +257,9 @@ impl Course {
         self.when_stored(Effect::Output(Output::Send { link, message: envelope.into() }));
     }
 
-    /// A reply whose answer comes back as [`Notice::Resumed`] instead of going to the link.
-    pub fn suspend(&mut self, link: LinkId, pending: Pending) -> Reply {
-        let id = RequestId::new(self.stamper.id().to_string()).expect("a UUID is a valid id");
-        self.pending.insert((link, id.clone()), pending);
-        Reply { link, id: Some(id), turn: None }
-    }
-
-    /// Takes the answer to a reply of [`Course::suspend`]. Returns any other answer.
-    pub fn resume(&mut self, reply: &Reply, body: Option<Body>) -> Option<Body> {
-        let Some(pending) = reply.id.clone().and_then(|id| self.pending.remove(&(reply.link, id))) else { return body };
-        self.out.notice(Notice::Resumed(Box::new(pending), body));
-        None
-    }
-
-    pub fn link_gone(&mut self, link: LinkId) {
-        self.pending.retain(|(on, _), _| *on != link);
+    /// The farm or the queue has answered a request, or never will. [`Notice::Resumed`] follows, after earlier effects.
+    pub fn resume(&mut self, pending: Box<Pending>, answer: Option<Body>) {
+        self.out.notice(Notice::Resumed(pending, answer));
     }
 
     /// The link on which this worker has registered.

@@ -10,8 +10,9 @@
 
 use uuid::Uuid;
 
-use super::sessions::registered;
-use super::{Node, sum_range};
+use super::sessions::{Admission, registered};
+use super::sum_range;
+use crate::node::subjects::Classroom;
 use mutirao_farm::course::{ANSWER_WITHIN, Asker, Purpose, Record, SENDS};
 use mutirao_farm::loans;
 use mutirao_farm::loans::{Guest, Token};
@@ -22,7 +23,7 @@ use mutirao_wire::{Address, LoanAnswer, OfferedWorker, ServerId};
 /// A loan is closed if its owner does not answer and it has not changed for this long.
 const GIVE_UP_MS: u64 = 600_000;
 
-impl Node {
+impl Classroom<'_> {
     /// The loans ask a master for workers. Returns whether it speaks this generation, and so is asked here.
     pub(in crate::node) fn ask_for_help(&mut self, token: Token, address: &Address, tasks_pending: u64) -> bool {
         let Some(neighbour) = self.course.neighbours.get(address) else { return false };
@@ -85,7 +86,7 @@ impl Node {
     }
 
     fn record_borrowed(&mut self, loan: Loan, state: LoanState) {
-        let since_ms = self.course.stamper.unix_ms(self.now);
+        let since_ms = self.course.stamper.unix_ms(self.own.now);
         Record { loan, state, since_ms, native: None, owes_notice: false }.add_to(&mut self.course.edit().borrowed);
     }
 
@@ -145,17 +146,24 @@ impl Node {
     }
 
     /// Handles `register_temporary_worker`. If the commit is not known here yet, the owner is asked.
-    pub(super) fn register_guest(&mut self, asker: Asker, loan: Box<Loan>, now: Time) {
+    pub(super) fn register_guest(&mut self, asker: Asker, loan: Box<Loan>, now: Time) -> Option<Admission> {
         let owner = match self.course.book().borrowed(loan.loan_id) {
             Some(record) => (record.state == LoanState::Offered).then(|| record.loan.home_master.clone()),
             None => Some(loan.home_master.clone()).filter(|it| self.may_call(&it.address(), asker.reply.link)),
         };
         let Some(owner) = owner else { return self.guest_checked(asker, *loan, None, now) };
         self.ask_master(&owner, Payload::GetStatus { loan_id: loan.loan_id }, Purpose::Admit(Box::new(asker), loan));
+        None
     }
 
     /// Admits a guest if the book or the owner's answer shows that its loan is committed.
-    pub(super) fn guest_checked(&mut self, asker: Asker, said: Loan, status: Option<Payload>, now: Time) {
+    pub(super) fn guest_checked(
+        &mut self,
+        asker: Asker,
+        said: Loan,
+        status: Option<Payload>,
+        now: Time,
+    ) -> Option<Admission> {
         let loan_id = said.loan_id;
         if let Some(Payload::Status { loan_state: LoanState::Committed, loan: Some(loan), .. }) = status {
             match self.course.book().borrowed(loan_id).map(|record| record.state) {
@@ -180,20 +188,21 @@ impl Node {
                 format!("identity_conflict: this is the loan of {}", it.loan.worker)
             }
             (_, Some(clash)) => clash,
-            (Some(record), None) => return self.admit_guest(asker, &record, now),
+            (Some(record), None) => {
+                if record.state == LoanState::WaitingWorker {
+                    self.set_borrowed(loan_id, LoanState::Active, now);
+                }
+                return Some(Admission { asker, epoch: record.loan.assignment_epoch, record: Some(record) });
+            }
         };
         self.course.answer(asker, registered(said.assignment_epoch, Some(refusal)), now);
+        None
     }
 
-    fn admit_guest(&mut self, asker: Asker, record: &Record, now: Time) {
+    /// Tells the loans that a guest has joined the farm.
+    pub(super) fn guest_joined(&mut self, record: &Record, now: Time) {
+        let Some(loans) = &mut self.loans else { return };
         let (loan, worker) = (&record.loan, record.worker());
-        if record.state == LoanState::WaitingWorker {
-            self.set_borrowed(loan.loan_id, LoanState::Active, now);
-        }
-        let (true, Some(loans)) = (self.open_session(asker, loan.assignment_epoch, Some(loan), now), &mut self.loans)
-        else {
-            return;
-        };
         let (owner, home) = (loan.home_master.party.server_id(), Some(loan.home_master.address()));
         let (lender, services) = (Some(loans::Party { peer: owner.clone(), address: home.clone() }), vec![sum_range()]);
         let guest = Guest {
@@ -231,12 +240,9 @@ impl Node {
     /// Sends all guests home, because this master stops.
     pub(in crate::node) fn release_for_shutdown(&mut self) {
         let guests = self.course.sessions.iter().filter_map(|(link, it)| Some((*link, it.loan_id?, it.epoch)));
+        let now = self.own.now;
         for (link, loan_id, assignment_epoch) in guests.collect::<Vec<_>>() {
-            self.order_worker(
-                link,
-                Payload::Release { loan_id, assignment_epoch, reason: "shutdown".to_owned() },
-                self.now,
-            );
+            self.order_worker(link, Payload::Release { loan_id, assignment_epoch, reason: "shutdown".to_owned() }, now);
         }
     }
 

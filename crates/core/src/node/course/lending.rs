@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::{Node, sum_range};
+use super::sum_range;
+use crate::node::subjects::Classroom;
 use mutirao_farm::course::{Asker, Notice, Purpose, Record, Seat};
 use mutirao_farm::loans;
 use mutirao_farm::loans::Offer;
@@ -25,11 +26,11 @@ use mutirao_wire::{Address, Host, ServerId, WorkerMove};
 /// How long an offer waits for its confirmation.
 const RESERVATION_MS: u64 = 15_000;
 
-impl Node {
+impl Classroom<'_> {
     /// Whether this node may call an address that was named on this link, or send a worker there: it is on the sender's machine
     /// or on that of a known master.
     pub(super) fn may_call(&self, address: &Address, link: LinkId) -> bool {
-        let from = self.links.get(link).map(|link| link.remote.ip().to_canonical());
+        let from = self.comm.links.get(link).map(|link| link.remote.ip().to_canonical());
         let is_sender =
             from.is_some_and(|ip| address.host == Host::Ip(ip) || (ip.is_loopback() && address.is_loopback()));
         // For a sender on another machine, a loopback address is a mistake.
@@ -43,7 +44,8 @@ impl Node {
         if target.party.node_id != asker.party.node_id {
             return Payload::error("identity_conflict", "requester_master is not the source of the message");
         } else if !self.may_call(&address, link) {
-            let from = self.links.get(link).map(|link| link.remote.ip().to_canonical().to_string()).unwrap_or_default();
+            let from =
+                self.comm.links.get(link).map(|link| link.remote.ip().to_canonical().to_string()).unwrap_or_default();
             let detail = format!("requester_master has the host {}, but calls from {from}; announce that", target.host);
             return Payload::error("identity_conflict", &detail);
         }
@@ -51,7 +53,7 @@ impl Node {
             self.warn_of_mismatch(&target, &known, now);
         }
         let (candidates, is_busy) =
-            (self.farm.own(&self.links).collect(), self.queue.pending() >= self.load.config().release.max(1));
+            (self.farm.own(&self.comm.links).collect(), self.queue.pending() >= self.load.config().release.max(1));
         let loans = self.loans.as_mut().filter(|_| Record::fits(&self.course.book().lent));
         let borrower = (&target.party.server_id(), target.party.node_label.as_str());
         let worker =
@@ -76,7 +78,7 @@ impl Node {
             (0..=u8::MAX).map(party).find(is_free).unwrap_or_else(|| party(0))
         });
         let epoch = session.map_or_else(|| book.epoch_of(&worker), |session| session.epoch);
-        let (loan_id, since_ms) = (self.course.stamper.id(), self.course.stamper.unix_ms(self.now));
+        let (loan_id, since_ms) = (self.course.stamper.id(), self.course.stamper.unix_ms(self.own.now));
         let book = self.course.edit();
         book.offers += 1;
         book.seat(Seat { party: worker.clone(), epoch, is_native: native.is_some() });
@@ -106,7 +108,7 @@ impl Node {
             .insert(record.loan.loan_id, now + Duration::from_millis(RESERVATION_MS.saturating_sub(age)));
     }
 
-    pub(super) fn restore_lent(&mut self, now: Time) {
+    pub(in crate::node) fn restore_lent(&mut self, now: Time) {
         for record in self.course.book().lent.clone().iter().filter(|it| it.state.is_open()) {
             self.hold_offer(record, now);
             if let (LoanState::Committed, Some(loans)) = (record.state, &mut self.loans) {
@@ -120,7 +122,7 @@ impl Node {
     }
 
     fn set_lent(&mut self, loan_id: Uuid, state: LoanState) {
-        let since_ms = self.course.stamper.unix_ms(self.now);
+        let since_ms = self.course.stamper.unix_ms(self.own.now);
         self.course.loans_due.remove(&loan_id);
         self.edit_lent(loan_id, |it| {
             (it.state, it.since_ms, it.owes_notice) = (state, since_ms, state == LoanState::Closed)
@@ -187,7 +189,7 @@ impl Node {
         let id = order.native.as_ref().and_then(|native| native.loan_id.as_ref()?.as_str().parse().ok());
         if let Some(loan) = id.and_then(|id| self.course.book().lent(id)).map(|it| Box::new(it.loan.clone())) {
             let message = self.envelope(loan.worker.clone(), Payload::Redirect { loan }).into();
-            self.outputs.push_back(Output::Send { link, message });
+            self.comm.outputs.push_back(Output::Send { link, message });
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::Node;
+use crate::node::subjects::Classroom;
 use mutirao_farm::course::Neighbour;
 use mutirao_machine::{LinkId, LogLevel};
 use mutirao_wire::course::{Envelope, Party, Payload};
@@ -16,7 +16,7 @@ use mutirao_wire::{Address, HeartbeatAnswer, MAX_QUOTE, Status, quote};
 /// How long a first heartbeat may be unanswered before this generation is tried.
 const PROBE_AFTER: Duration = Duration::from_secs(1);
 
-impl Node {
+impl Classroom<'_> {
     /// A heartbeat is due on this link. Returns whether the peer speaks this generation, and so has got it here.
     pub(in crate::node) fn beat_in_course(&mut self, link: LinkId, now: Time) -> bool {
         let Some(row) = self.registry.row_on(link) else { return false };
@@ -28,7 +28,7 @@ impl Node {
         if speaks {
             self.send_probe(link, &row.address.clone());
         } else if let Some(probes) = self.course.probes.as_mut().filter(|_| row.status != Status::Alive) {
-            probes.insert(link, now + PROBE_AFTER.min(self.config.timeout / 3));
+            probes.insert(link, now + PROBE_AFTER.min(self.own.config.timeout / 3));
             self.course.check_later(now);
         }
         speaks
@@ -51,7 +51,7 @@ impl Node {
             self.course.neighbours.get(address).map(|it| &it.party).or(listed).cloned().unwrap_or_else(Party::unknown);
         let loan_id = self.course.stamper.id();
         let probe = self.envelope(to, Payload::GetStatus { loan_id });
-        self.send(link, probe.into());
+        self.comm.send(link, probe.into());
     }
 
     pub(super) fn peer_answered(&mut self, link: LinkId, answer: &Envelope, now: Time) {
@@ -79,7 +79,12 @@ impl Node {
             _ => None,
         };
         if let Some(news) = trouble.as_ref().filter(|_| trouble != row.remark) {
-            self.log_limited(LogLevel::Warn, "peers that refuse this master", format!("peer {address}: {news}"), now);
+            self.comm.log_limited(
+                LogLevel::Warn,
+                "peers that refuse this master",
+                format!("peer {address}: {news}"),
+                now,
+            );
         }
         let server_id = party.server_id();
         self.loans.iter_mut().for_each(|loans| loans.peer_alive(&server_id, now));

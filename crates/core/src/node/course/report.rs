@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::Node;
+use crate::node::subjects::Classroom;
 use mutirao_farm::course::{BEAT, Purpose, Record};
 use mutirao_wire::course::{Master, Party, Payload};
 use mutirao_wire::time::{Time, micros};
@@ -13,12 +13,13 @@ use mutirao_wire::{EventKind, ServerId, Status};
 /// The most loans in a report, and the most neighbours, so that it fits on a line.
 const MAX_LISTED: usize = 48;
 
-impl Node {
+impl Classroom<'_> {
     pub(super) fn report_to_collector(&mut self, now: Time) {
         let is_due = self.course.next_report <= now && self.worker.is_none();
         if let Some(collector) = self.course.settings.collector.as_ref().filter(|_| is_due).cloned() {
             self.course.next_report = now + BEAT;
-            self.ask_master(&collector, Payload::Report(self.performance(now)), Purpose::Report);
+            let report = Payload::Report(self.performance(now));
+            self.ask_master(&collector, report, Purpose::Report);
         }
     }
 
@@ -31,7 +32,7 @@ impl Node {
                     format!("reports do not reach the collector: {why}; retrying every 10 s"),
                 ),
             };
-            self.event(kind, None, self.course.settings.collector.as_ref().map(Master::address), detail);
+            self.comm.event(kind, None, self.course.settings.collector.as_ref().map(Master::address), detail);
         }
     }
 
@@ -51,7 +52,7 @@ impl Node {
         });
         let saturation = config.capacity.max(1);
         json!({
-            "uptime_seconds": now.since(self.started).as_secs(),
+            "uptime_seconds": now.since(self.own.started).as_secs(),
             "tasks_pending": self.queue.pending(),
             "tasks_running": self.queue.running(),
             "tasks_completed": completed,

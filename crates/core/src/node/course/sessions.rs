@@ -3,10 +3,11 @@
 
 use uuid::Uuid;
 
-use super::{Node, sum_range};
-use mutirao_farm::course::{ANSWER_WITHIN, Asker, BEAT, SILENCE, Seat, Session};
-use mutirao_machine::{Effect, LinkId, LogLevel};
-use mutirao_wire::course::{Loan, LoanState, Master, Party, Payload};
+use super::sum_range;
+use crate::node::subjects::Classroom;
+use mutirao_farm::course::{ANSWER_WITHIN, Asker, BEAT, Record, SILENCE, Seat, Session};
+use mutirao_machine::{LinkId, LogLevel};
+use mutirao_wire::course::{LoanState, Master, Party, Payload};
 use mutirao_wire::time::Time;
 
 /// The most workers of this generation that are connected at a time.
@@ -16,14 +17,37 @@ pub(super) fn registered(assignment_epoch: u64, refusal: Option<String>) -> Payl
     Payload::Registered { accepted: refusal.is_none(), assignment_epoch, reason: refusal }
 }
 
-impl Node {
-    /// Handles `register_worker`.
-    pub(super) fn register_own(&mut self, asker: Asker, home: &Master, epoch: u64, proof: Option<Uuid>, now: Time) {
+/// A worker whose registration is in order, and that is not in the farm yet.
+pub(super) struct Admission {
+    pub(super) asker: Asker,
+    pub(super) epoch: u64,
+    /// The loan of a guest.
+    pub(super) record: Option<Record>,
+}
+
+impl Admission {
+    fn is_same_as(&self, session: &Session) -> bool {
+        let loan_id = self.record.as_ref().map(|record| record.loan.loan_id);
+        session.party == self.asker.party && session.epoch == self.epoch && session.loan_id == loan_id
+    }
+}
+
+impl Classroom<'_> {
+    /// Handles `register_worker`. Returns the worker unless it is refused.
+    pub(super) fn register_own(
+        &mut self,
+        asker: Asker,
+        home: &Master,
+        epoch: u64,
+        proof: Option<Uuid>,
+        now: Time,
+    ) -> Option<Admission> {
         let (link, party, worker) = (asker.reply.link, asker.party.clone(), asker.party.server_id());
         let (book, refusal) = (self.course.book(), self.wrong_home(&party, home).or_else(|| self.clash(&party)));
         let (known, open) = (book.epoch_of(&party), book.open_loan(&worker).cloned());
         if refusal.is_some() {
-            return self.course.answer(asker, registered(known, refusal), now);
+            self.course.answer(asker, registered(known, refusal), now);
+            return None;
         }
         let at_home = epoch.saturating_add(u64::from(proof.is_some()));
         match open.map(|record| (record.state, record.loan)) {
@@ -33,20 +57,19 @@ impl Node {
             {
                 self.course.answer(asker, registered(known, Some("redirect_pending".to_owned())), now);
                 let order = self.envelope(party, Payload::Redirect { loan: Box::new(loan) });
-                return self.course.send(link, order);
+                self.course.send(link, order);
+                return None;
             }
             Some((LoanState::Committed, loan)) if (proof, epoch) != (Some(loan.loan_id), loan.assignment_epoch) => {
                 let detail =
                     format!("expected the loan_id {} and assignment_epoch {}", loan.loan_id, loan.assignment_epoch);
-                return self.course.answer(asker, Payload::error("invalid_state", &detail), now);
+                self.course.answer(asker, Payload::error("invalid_state", &detail), now);
+                return None;
             }
             Some((LoanState::Committed, loan)) => self.close_lent(&loan, false),
             _ if at_home < known => {
-                return self.course.answer(
-                    asker,
-                    Payload::error("stale_epoch", &format!("expected epoch {known}")),
-                    now,
-                );
+                self.course.answer(asker, Payload::error("stale_epoch", &format!("expected epoch {known}")), now);
+                return None;
             }
             Some((_, offer)) if at_home > known => {
                 self.end_offer(offer.loan_id, LoanState::Cancelled, "the worker has a newer epoch", now);
@@ -57,15 +80,14 @@ impl Node {
         if !self.course.book().workers.contains(&seat) {
             self.course.edit().seat(seat);
         }
-        self.warn_of_mismatch(home, &self.own_master(&home.address()), now);
-        self.open_session(asker, at_home, None, now);
-        self.loans.iter_mut().for_each(|loans| loans.home(&worker, None, 0, now));
-        self.check_lent(now);
+        let own = self.own_master(&home.address());
+        self.warn_of_mismatch(home, &own, now);
+        Some(Admission { asker, epoch: at_home, record: None })
     }
 
     /// Why a worker belongs to another master. A master without a label takes every worker.
     fn wrong_home(&self, worker: &Party, home: &Master) -> Option<String> {
-        let own = Some(self.own_party()).filter(|own| own.node_label == self.identity.name)?;
+        let own = Some(self.own_party()).filter(|own| own.node_label == self.own.identity.name)?;
         if home.party.node_id != own.node_id && home.party.node_label != own.node_label {
             return Some(format!("home_master mismatch: this is {own} ({})", own.node_id));
         }
@@ -97,29 +119,38 @@ impl Node {
                 "a message names {said}, but it is known here as {known}. Other programs compare these as text and refuse the \
                  message; give all nodes the same manifests"
             );
-            self.log_limited(LogLevel::Warn, "messages that differ from the manifest", text, now);
+            self.comm.log_limited(LogLevel::Warn, "messages that differ from the manifest", text, now);
         }
     }
 
-    /// Takes a worker into the farm, and answers its registration. Returns whether it is there.
-    pub(super) fn open_session(&mut self, asker: Asker, epoch: u64, loan: Option<&Loan>, now: Time) -> bool {
-        let (link, party, loan_id) = (asker.reply.link, asker.party.clone(), loan.map(|loan| loan.loan_id));
-        let Some(host) = self.links.get(link).map(|link| link.remote.ip()) else { return false };
-        if self
-            .course
-            .sessions
-            .get(&link)
-            .is_some_and(|it| (&it.party, it.epoch, it.loan_id) == (&party, epoch, loan_id))
+    /// Ends the former sessions of a worker and of its link. Returns whether a new session must be opened.
+    pub(super) fn make_way(&mut self, admission: &Admission, now: Time) -> bool {
+        let link = admission.asker.reply.link;
+        if self.comm.links.get(link).is_none()
+            || self.course.sessions.get(&link).is_some_and(|it| admission.is_same_as(it))
         {
+            return false;
+        }
+        self.end_session(link, "it has registered anew", now);
+        if let Some(old) = self.course.link_of(&admission.asker.party.server_id()) {
+            self.close_session(old, "it has registered on another connection", now);
+        }
+        true
+    }
+
+    /// Takes a worker into the farm, and answers its registration. Returns whether it is there.
+    pub(super) fn open_session(&mut self, admission: Admission, now: Time) -> bool {
+        let link = admission.asker.reply.link;
+        let Some(host) = self.comm.links.get(link).map(|link| link.remote.ip()) else { return false };
+        let is_open = self.course.sessions.get(&link).is_some_and(|it| admission.is_same_as(it));
+        let Admission { asker, epoch, record } = admission;
+        if is_open {
             self.course.answer(asker, registered(epoch, None), now);
             return true;
         }
-        self.end_session(link, "it has registered anew", now);
-        if let Some(old) = self.course.link_of(&party.server_id()) {
-            self.close_session(old, "it has registered on another connection", now);
-        }
-        // The loans must hear of the end of the old stay before the new one begins.
-        self.carry_out_farm(now);
+        let party = asker.party.clone();
+        let loan = record.map(|record| record.loan);
+        let loan_id = loan.as_ref().map(|loan| loan.loan_id);
         let owner = loan.map(|loan| loan.home_master.party.node_id.to_string());
         let has_joined =
             self.farm.enrol(link, host, (party.server_id(), party.node_label.clone()), owner, Some(sum_range()), now);
@@ -134,12 +165,6 @@ impl Node {
         has_joined
     }
 
-    fn carry_out_farm(&mut self, now: Time) {
-        while let Some(effect) = mutirao_machine::Machine::poll_effect(&mut self.farm) {
-            self.apply(effect, Node::on_farm, now);
-        }
-    }
-
     /// Removes the worker of this link, if there is one. Its task is free at once, and the attempt does not count.
     pub(in crate::node) fn end_session(&mut self, link: LinkId, why: &str, now: Time) {
         if self.course.sessions.remove(&link).is_some() {
@@ -149,18 +174,7 @@ impl Node {
 
     pub(super) fn close_session(&mut self, link: LinkId, why: &str, now: Time) {
         self.end_session(link, why, now);
-        self.apply(Effect::Close { link }, Node::on_course, now);
-    }
-
-    /// Sends an order to leave, and repeats it until the worker does. It gets no more tasks.
-    pub(super) fn order_worker(&mut self, link: LinkId, order: Payload, now: Time) {
-        let Some(party) = self.course.sessions.get(&link).map(|session| session.party.clone()) else { return };
-        let order = self.envelope(party, order);
-        self.course
-            .sessions
-            .entry(link)
-            .and_modify(|session| session.order = Some((order.clone(), now + ANSWER_WITHIN)));
-        self.course.send(link, order);
+        self.comm.close(link);
     }
 
     pub(super) fn check_sessions(&mut self, now: Time) {

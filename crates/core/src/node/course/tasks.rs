@@ -7,14 +7,16 @@
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::{Node, sum_range};
+use super::sum_range;
+use crate::node::subjects::Classroom;
 use mutirao_farm::course::{ANSWER_WITHIN, Asker, Pending, TASK_TIME};
+use mutirao_machine::links::Reply;
 use mutirao_machine::{JobNumber, LinkId};
 use mutirao_wire::course::{Assignment, Payload, Range, SUM_RANGE, TaskResult, derived_id};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Attempt, Body, JobId, JobRef, JobStatus, Json, MAX_ID_BYTES, MAX_QUOTE, ResultQuery, ServerId, ServiceName, Submit,
-    Watch, WorkerStatus, quote,
+    Attempt, Body, JobId, JobRef, JobStatus, Json, MAX_ID_BYTES, MAX_QUOTE, RequestId, ResultQuery, ServerId,
+    ServiceName, Submit, Watch, WorkerStatus, quote,
 };
 
 const ATTEMPTS: u32 = 3;
@@ -38,7 +40,7 @@ fn submitted(task_id: String, number: JobNumber, refusal: Option<String>) -> Pay
     Payload::Submitted { task_id, task_label: label(number), accepted, reason }
 }
 
-impl Node {
+impl Classroom<'_> {
     /// The `task_id` under which a job was submitted, if it was.
     fn submitted_id(&self, job: &JobId) -> Option<String> {
         let key = self.queue.key_of(self.queue.number(job)?)?;
@@ -60,8 +62,8 @@ impl Node {
             (Ok((range, key)), _) => {
                 let job = Submit::new(sum_range(), ServiceName::run(), Json::of(&json!(range)));
                 let job = Submit { key: Some(key), timeout: Some(TASK_TIME), attempts: Some(ATTEMPTS), ..job };
-                let reply = self.course.suspend(asker.reply.link, Pending::Submit(asker, task_id));
-                return self.submit(reply, job, None, now);
+                let reply = self.defer(asker.reply.link, Pending::Submit(asker, task_id));
+                return self.comm.pass_on(reply, Body::Submit(Box::new(job)));
             }
         };
         self.course.answer(asker, refusal, now);
@@ -80,7 +82,7 @@ impl Node {
             }
             Some(session) if session.rests_until > now || self.farm.awaited_on(link).is_some() => NO_TASK,
             Some(_) if is_here => {
-                let reply = self.course.suspend(link, Pending::Task(asker));
+                let reply = self.defer(link, Pending::Task(asker));
                 return self.farm.enrolled_asks(reply, now);
             }
             _ => Payload::error("invalid_state", "this worker has not registered on this connection"),
@@ -94,7 +96,7 @@ impl Node {
         let job = &order.attempt.job_id;
         let range = Range::of(&order.params.value());
         // A strict worker would drop the message, so the job fails here, as it would at a native worker.
-        let range = range.map_err(|why| self.end_attempt(link, Err(why.to_owned()), now)).ok()?;
+        let range = range.map_err(|why| self.end_attempt(link, Err(why.to_owned()))).ok()?;
         let (task_id, number) = (self.submitted_id(job).unwrap_or_else(|| job.to_string()), self.queue.number(job)?);
         let session = self.course.sessions.get_mut(&link)?;
         session.attempt = Some((order.attempt.clone(), now + TASK_TIME));
@@ -116,8 +118,9 @@ impl Node {
         let TaskResult { task_id, attempt_id, .. } = result;
         let ack = Payload::TaskAck { task_id, attempt_id, accepted: verdict.is_ok(), reason: Some(reason.to_owned()) };
         let Ok((_, job)) = verdict else { return self.course.answer(asker, ack, now) };
-        let reply = self.course.suspend(asker.reply.link, Pending::Ack(asker, Box::new(ack)));
-        self.result(reply, &ResultQuery { job: JobRef::Id(job), wait: None, output: Watch::No }, now);
+        let reply = self.defer(asker.reply.link, Pending::Ack(asker, Box::new(ack)));
+        let query = ResultQuery { job: JobRef::Id(job), wait: None, output: Watch::No };
+        self.comm.pass_on(reply, Body::Result(Box::new(query)));
     }
 
     /// Returns the `reason` of the answer, and the job if the result is accepted.
@@ -158,17 +161,17 @@ impl Node {
         // The course's masters do not check the sum of a submitted task.
         let is_spared = sum != right && self.spare_job(link, &attempt, &why, now);
         if !is_spared {
-            self.end_attempt(link, sum.ok_or(why), now);
+            self.end_attempt(link, sum.ok_or(why));
         }
         Ok((if is_spared || sum.is_none() { "attempt_failed" } else { "completed" }, job.job_id))
     }
 
-    fn end_attempt(&mut self, link: LinkId, sum: Result<u64, String>, now: Time) {
+    fn end_attempt(&mut self, link: LinkId, sum: Result<u64, String>) {
         let result = sum.as_ref().ok().map(|sum| Json::of(&json!({ "sum": sum })));
         let status =
             WorkerStatus { worker: None, attempt: None, ok: sum.is_ok(), result, detail: sum.err(), retry: true };
-        let reply = self.course.suspend(link, Pending::Nobody);
-        self.status(reply, status, now);
+        let reply = self.defer(link, Pending::Nobody);
+        self.comm.pass_on(reply, Body::WorkerStatus(Box::new(status)));
     }
 
     /// Takes an attempt from the worker on this link without counting it, and lets the others go first. Returns false, and does
@@ -197,10 +200,18 @@ impl Node {
                 (submitted(task_id, JobNumber(0), Some(error.detail)), asker)
             }
             // The result is not durable. Without an answer, the worker sends it again.
-            (Pending::Ack(asker, _), Some(Body::Error(error))) if error.retry => return self.unanswered(&asker.reply),
+            (Pending::Ack(asker, _), Some(Body::Error(error))) if error.retry => {
+                return self.comm.unanswered(&asker.reply);
+            }
             (Pending::Ack(asker, ack), _) => (*ack, asker),
-            (Pending::Submit(asker, _), _) => return self.unanswered(&asker.reply),
+            (Pending::Submit(asker, _), _) => return self.comm.unanswered(&asker.reply),
         };
         self.course.answer(asker, answer, now);
+    }
+
+    /// A reply whose answer comes back to [`Classroom::resume_request`].
+    fn defer(&mut self, link: LinkId, pending: Pending) -> Reply {
+        let id = RequestId::new(self.course.stamper.id().to_string()).expect("a UUID is a valid id");
+        self.comm.suspend(link, id, pending)
     }
 }

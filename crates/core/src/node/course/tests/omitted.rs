@@ -122,7 +122,8 @@ impl Replay<'_> {
     pub(super) fn register_omitted(&mut self, name: &str) {
         let number = self.place.strip_prefix("master").and_then(|it| name.strip_prefix("worker")?.strip_prefix(it));
         let Some(number) = number.filter(|_| self.host.run.lines_of(name).next().is_none()) else { return };
-        let home = self.host.node.own_master(&Address::of(self.host.node.config.bind));
+        let bind = Address::of(self.host.node.own.config.bind);
+        let home = self.host.node.classroom().own_master(&bind);
         let worker = Party::labelled(derived_id(name), &format!("{}_worker_0{number}", home.party));
         let link = self.host.accept();
         self.ask(link, &json!(worker), "register_worker", &json!({"home_master": home, "assignment_epoch": 0}));
@@ -175,7 +176,7 @@ impl Replay<'_> {
         self.omitted.messages += 1;
         let id = json!(derived_id(&self.omitted.messages.to_string()));
         let line = json!({"version": VERSION, "type": kind, "message_id": id, "request_id": request_id.unwrap_or(&id),
-            "timestamp_ms": 0, "source": source, "destination": self.host.node.own_party(), "payload": payload});
+            "timestamp_ms": 0, "source": source, "destination": self.host.node.classroom().own_party(), "payload": payload});
         self.host.receive(link, &format!("{line}\n"));
         id
     }

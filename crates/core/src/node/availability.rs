@@ -1,0 +1,41 @@
+//! Which masters take work: whether this one retires, and which others can stand in for it.
+
+use super::subjects::Availability;
+use mutirao_peers::registry::Neighbour;
+use mutirao_wire::Redirect;
+
+impl<'a> Availability<'a> {
+    #[inline]
+    pub(super) fn is_drained(&self) -> bool {
+        self.marks.has_master(&self.own.identity.server_id)
+    }
+
+    #[inline]
+    pub(super) fn is_retiring(&self) -> bool {
+        self.maintenance.is_stopping() || self.is_drained()
+    }
+
+    pub(super) fn state_word(&self) -> &'static str {
+        if self.maintenance.is_stopping() { "stopping" } else { "drained" }
+    }
+
+    /// The other native masters that are alive and not drained, best score first.
+    pub(super) fn masters_in_service(self) -> impl Iterator<Item = Neighbour<'a>> {
+        self.registry.masters().into_iter().filter(move |other| !self.marks.has_master(&other.presence.server_id))
+    }
+
+    /// The masters that may get the workers of this one.
+    pub(super) fn hosts(self) -> impl Iterator<Item = Neighbour<'a>> {
+        self.masters_in_service().filter(move |other| self.directory().is_fellow(&other.presence.server_id))
+    }
+
+    /// The master that clients should use instead of this one.
+    pub(super) fn stand_in(self) -> Option<Neighbour<'a>> {
+        self.masters_in_service().find(|other| other.takes_clients()).or_else(|| self.hosts().next())
+    }
+
+    pub(super) fn redirect_to(&self, other: &Neighbour<'_>, task: &str, hops: u32) -> Redirect {
+        let reason = format!("this master is {}", self.state_word());
+        Redirect { task: task.to_owned(), target: other.address.clone(), hops: hops + 1, reason }
+    }
+}

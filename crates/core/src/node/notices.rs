@@ -1,0 +1,270 @@
+//! Passes on the notices that concern several subjects. The table of the node names the handlers of the others.
+
+use super::Node;
+use super::comm::FollowUp;
+use super::gossip::Purpose;
+use super::loans::CHECK_AFTER;
+use super::outgoing::AnswerTo;
+use super::ownership::ADOPTION;
+use mutirao_agree::group;
+use mutirao_farm::calls::CallKey;
+use mutirao_farm::loans::{Counts, Party, Unagreed};
+use mutirao_farm::{course, farm, loans, worker};
+use mutirao_machine::LogLevel;
+use mutirao_machine::requests::Outcome;
+use mutirao_peers::{gossip, registry, values};
+use mutirao_queue::copies;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, EventKind, LoanAction, Message, WorkerMove};
+
+impl Node {
+    pub(super) fn on_registry(&mut self, notice: registry::Notice, now: Time) {
+        use registry::Notice;
+        match notice {
+            Notice::Ask { link, .. } if self.classroom().beat_in_course(link, now) => {}
+            Notice::Ask { link, sequence } => self.peers().send_heartbeat(link, sequence),
+            Notice::Changed { kind, server_id, address, detail } => {
+                self.work().master_news(kind, &address, now);
+                if let (EventKind::PeerTimeout | EventKind::PeerLeft, Some(peer), Some(loans)) =
+                    (kind, &server_id, &mut self.loans)
+                {
+                    loans.peer_timeout(peer, now);
+                }
+                if server_id.as_ref().is_none_or(|peer| self.peers().is_news(kind, peer)) {
+                    self.comm.event(kind, server_id, Some(address), detail);
+                }
+            }
+        }
+    }
+
+    pub(super) fn on_copies(&mut self, notice: copies::Notice, now: Time) {
+        use copies::Notice;
+        match notice {
+            Notice::Due => {
+                self.copier().look_for_backups(now);
+                self.copier().step_copies(now);
+            }
+            Notice::Ask { to, request } => {
+                let purpose = Purpose::Copies(request.to.clone());
+                self.requests.ask(to, Body::Copy(request), purpose, now);
+            }
+            Notice::Push { to, set } => self.files.push_files(set, to),
+        }
+    }
+
+    pub(super) fn on_farm(&mut self, notice: farm::Notice, now: Time) {
+        use farm::Notice;
+        match notice {
+            Notice::WentAway { worker } => {
+                if let Some(loans) = &mut self.loans {
+                    loans.left(&worker, now);
+                }
+            }
+            Notice::Call { worker, address, order } => self.lending().call_worker(worker, address, *order, now),
+            Notice::HangUp { worker } => self.lending().cancel_outgoing(&AnswerTo::Worker(worker), now),
+            Notice::Lost { attempt, reason, taken, .. } => {
+                match taken {
+                    true => self.queue.taken_away(&attempt, &reason, now),
+                    false => self.queue.lost(&attempt, &reason, now),
+                }
+                self.assignments.may_assign = true;
+            }
+            Notice::Claim { worker, attempt } => {
+                let id = self.farm.id_of(worker).cloned();
+                let kept = id.is_some_and(|id| self.queue.claim(&attempt, &id, now));
+                self.farm.claimed(worker, &attempt, kept);
+            }
+            Notice::Welcomed { worker } | Notice::ForeignJoined { worker } => {
+                self.assignments.may_assign |= self.queue.returned(&worker, now)
+            }
+            Notice::CallEnded { call, worker, outcome } => {
+                if let Some(call) = CallKey::of_job(&call) {
+                    self.calls.ended(call, Some(worker), outcome, now);
+                }
+            }
+            Notice::CallLost { call, reason } => {
+                if let Some(call) = CallKey::of_job(&call) {
+                    self.calls.lost(call, &reason, now);
+                }
+            }
+            Notice::Printed(worker, output) => self.jobs().printed(worker, &output),
+            Notice::Gone { worker } => self.arrivals().worker_gone(&worker, now),
+        }
+    }
+
+    pub(super) fn on_worker(&mut self, notice: worker::Notice, now: Time) {
+        use worker::Notice;
+        match notice {
+            Notice::Start(run) => self.work().run_for_master(run, now),
+            Notice::Watch(address) => self.registry.watch(&address, now),
+            Notice::Unwatch(address) => self.registry.unwatch(&address),
+            Notice::Stands(standing) => self.course.edit().standing = standing,
+            Notice::Deliver(to, result) => self.course.ask(to, *result, course::Purpose::Tell, now),
+            Notice::Drained => self.stop_now(),
+            Notice::TaskReported(link) => self.registry.go_on(link, now),
+        }
+    }
+
+    pub(super) fn on_group(&mut self, notice: group::Notice, now: Time) {
+        use group::Notice;
+        match notice {
+            Notice::Watch(address) => self.registry.watch(&address, now),
+            Notice::Unwatch(address) => {
+                if !self.own.config.peers.contains(&address) {
+                    self.registry.unwatch(&address);
+                }
+            }
+            Notice::Itself(link) => self.registry.is_self(link, now),
+            Notice::Hurry => self.registry.hurry(now),
+            Notice::Setting { name, value } => self.agreement().apply_setting(name, value),
+            Notice::Adopted(adoptions) => self.ownership().adopted(adoptions, now),
+            Notice::Answered { mark: ADOPTION, body } => self.ownership().adoption_answered(&body, now),
+            Notice::Answered { mark, body } => self.lending().proposal_answered(mark, &body, now),
+            Notice::Services => self.farm.links().into_iter().for_each(|link| self.invite(link, now)),
+            Notice::LoansChanged => _ = self.ledger_check.due.get_or_insert(now + CHECK_AFTER),
+        }
+    }
+
+    pub(super) fn on_loans(&mut self, notice: loans::Notice, now: Time) {
+        use loans::Notice;
+        match notice {
+            Notice::Ask { token, to: Party { address: Some(to), .. }, request, .. }
+                if self.classroom().ask_for_help(token, &to, request.load) => {}
+            Notice::Order { worker, order } if self.classroom().lend_enrolled(&worker, &order) => {}
+            Notice::Release { worker, .. } if self.classroom().release_enrolled(&worker, now) => {}
+            Notice::Notify { returned, .. }
+                if returned.loan_id.is_none() && self.classroom().was_enrolled_guest(&returned.worker) => {}
+            Notice::Ask { token, to, link, request_id, request } => {
+                let message = Message { id: Some(request_id), body: Body::LoanRequest(Box::new(request)) };
+                // If this fails, the state machine learns it by the token.
+                let _ = self.lending().send_to_master(Some(token), &to, link, message, now);
+            }
+            Notice::Act { token, to, request_id, action } => {
+                let message = Message { id: Some(request_id), body: Body::LoanAction(Box::new(action)) };
+                let _ = self.lending().send_to_master(Some(token), &to, None, message, now);
+            }
+            Notice::GiveBack { token, to, release } => {
+                let message = Message::plain(Body::Release(Box::new(release)));
+                let _ = self.lending().send_to_master(Some(token), &to, None, message, now);
+            }
+            Notice::Notify { to, request_id, returned } => {
+                let worker = returned.worker.clone();
+                let message = Message { id: request_id, body: Body::Returned(Box::new(returned)) };
+                if let Err(why) = self.lending().send_to_master(None, &to, None, message, now) {
+                    let text = format!("{} is not told that its worker {worker} returns: {why}", to.peer);
+                    self.comm.log(LogLevel::Warn, text);
+                }
+            }
+            Notice::Drop { token } => self.lending().cancel_outgoing(&AnswerTo::Loans(token), now),
+            Notice::Completed { link, to, answer } => {
+                let message = Message::plain(Body::ReleaseAnswer(Box::new(answer)));
+                match to {
+                    _ if self.comm.links.get(link).is_some() => self.comm.send(link, message),
+                    Some(peer) => {
+                        let to = Party { peer, address: None };
+                        let _ = self.lending().send_to_master(None, &to, None, message, now);
+                    }
+                    None => {}
+                }
+            }
+            Notice::Reserve { worker } => self.farm.reserve(&worker, true, now),
+            Notice::Free { worker } => self.farm.reserve(&worker, false, now),
+            Notice::Order { worker, order } | Notice::Release { worker, order } => {
+                let target = order.target.map(|target| self.directory().address_for_workers(target));
+                self.farm.send_off(&worker, WorkerMove { target, ..order }, now);
+            }
+            Notice::TakeBack { worker, epoch, reason } => {
+                self.comm.log(LogLevel::Info, format!("worker {worker} is not lent: {reason}"));
+                self.farm.take_back(&worker, epoch, now);
+            }
+            Notice::Stop { worker, reason } => self.farm.cut_off(&worker, &reason, now),
+            Notice::Changed { kind, worker, peer, detail } => {
+                let Counts { local, lent, borrowed } = self.roster().counts();
+                let detail = format!("{detail}; {local} own workers here, {lent} lent, {borrowed} borrowed");
+                match (kind, worker, peer) {
+                    (EventKind::LoanRefused, None, Some(peer)) => self.comm.refusal(peer, detail, now),
+                    (kind, worker, peer) => self.comm.event(kind, worker.or(peer), None, detail),
+                }
+            }
+            Notice::Trace { out, kind, request_id, peer } => {
+                self.comm.trace(out, kind, request_id.as_ref(), &peer, now)
+            }
+            Notice::Propose { proposal, record } => match (&mut self.group, &mut self.loans) {
+                (Some(group), _) => group.ask(ADOPTION + proposal.0, LoanAction::Record(record), now),
+                (None, Some(loans)) => {
+                    let why = "this master is not part of a group that agrees on loans".to_owned();
+                    loans.agreed(proposal, Err(Unagreed::Never(why)), now);
+                }
+                (None, None) => {}
+            },
+            // Only the welcome of a native worker has an epoch, and `carry_out_before_welcome` takes the notice for that.
+            Notice::AtHome { .. } => {}
+        }
+    }
+
+    pub(super) fn on_gossip(&mut self, notice: gossip::Notice, now: Time) {
+        use gossip::Notice;
+        match notice {
+            Notice::Send { to, packet } => {
+                if let Some(packets) = &mut self.packets {
+                    packets.push_back((to, packet));
+                }
+            }
+            Notice::Ask { to, request, purpose } => {
+                self.requests.ask(to.clone(), Body::Gossip(Box::new(request)), Purpose::Gossip(to, purpose), now);
+            }
+            Notice::Describe => {
+                self.peers().describe(None, now);
+                self.peers().call_spared(now);
+            }
+            Notice::Changed { before, after } => self.peers().member_changed(before.as_deref(), &after, now),
+            Notice::Forgotten(member) => self.peers().member_forgotten(&member),
+            Notice::Values { at, notes } => self.values.iter_mut().for_each(|it| it.announced(at.clone(), &notes, now)),
+            Notice::ValuesDigest { at, digest } => {
+                self.values.iter_mut().for_each(|it| it.compare(at.clone(), digest, now))
+            }
+        }
+    }
+
+    pub(super) fn on_values(&mut self, notice: values::Notice, now: Time) {
+        use values::Notice;
+        let (Some(values), Some(gossip), false) = (&self.values, &mut self.gossip, self.own.stopped) else { return };
+        match notice {
+            Notice::Changed(note) => {
+                gossip.set_values_digest(values.table().digest);
+                note.into_iter().for_each(|note| gossip.spread_value(note, now));
+                self.jobs().read_shares();
+                self.operator().read_marks(now);
+            }
+            Notice::Ask { to, request } => {
+                self.requests.ask(to.clone(), Body::Replicate(Box::new(request)), Purpose::Values(to), now)
+            }
+        }
+    }
+
+    pub(super) fn on_outcome(&mut self, Outcome { request, answer }: Outcome<Purpose>, now: Time) {
+        match request.purpose {
+            _ if self.own.stopped => {}
+            Purpose::Copies(partner) => self.copier().copy_answered(&partner, answer.ok(), now),
+            Purpose::Values(to) => {
+                if let Some(values) = &mut self.values {
+                    values.answered(to, answer.ok(), now);
+                }
+            }
+            Purpose::Gossip(to, purpose) => {
+                if let Some(gossip) = &mut self.gossip {
+                    gossip.answered(&to, purpose, answer.map_err(|(why, _)| why), now);
+                }
+            }
+        }
+    }
+
+    pub(super) fn on_follow_up(&mut self, next: FollowUp, now: Time) {
+        match next {
+            FollowUp::Record(event) => self.historian().record_event(&event),
+            FollowUp::Close(link) => self.close(link, now),
+            FollowUp::Serve(reply, request) => self.serve(reply, request, now),
+            FollowUp::Resume(pending, answer) => self.course.resume(pending, answer),
+        }
+    }
+}

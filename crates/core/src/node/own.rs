@@ -1,0 +1,44 @@
+//! What a node knows about itself. Every handler may read it, and only the node changes it.
+
+use mutirao_farm::farm::Farm;
+use mutirao_machine::{Config, Identity};
+use mutirao_wire::time::Time;
+use mutirao_wire::{MAX_SERVICES, ServiceOffer};
+
+/// This node.
+#[derive(Debug)]
+pub(super) struct Own {
+    pub(super) config: Config,
+    pub(super) identity: Identity,
+    pub(super) started: Time,
+    /// The latest `now` that was passed in.
+    pub(super) now: Time,
+    /// It has said goodbye, and only waits for the disk.
+    pub(super) stopped: bool,
+    /// It has emitted `Output::Stopped`.
+    pub(super) ended: bool,
+    /// Whether the event loop authenticates connections.
+    pub(super) protected: bool,
+    /// The services that this node itself can run.
+    pub(super) offers: Vec<ServiceOffer>,
+}
+
+impl Own {
+    pub(super) fn new(config: Config, identity: Identity, now: Time) -> Own {
+        Own { config, identity, started: now, now, stopped: false, ended: false, protected: false, offers: Vec::new() }
+    }
+
+    /// The services of this node and its workers, as announced in heartbeats.
+    pub(super) fn known_services(&self, farm: &Farm) -> Vec<ServiceOffer> {
+        let mut known = self.offers.clone();
+        for offer in farm.offers() {
+            if !known.iter().any(|own| own.name == offer.name) {
+                known.push(offer);
+            }
+        }
+        // Every node offers it for itself.
+        known.retain(|offer| offer.name.as_str() != "system");
+        known.truncate(MAX_SERVICES);
+        known
+    }
+}
