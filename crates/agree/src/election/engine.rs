@@ -693,6 +693,8 @@ impl Engine {
         self.raw.mut_store().install(head.clone(), &text);
         self.members = VecDeque::from([(head.index, head.members.clone())]);
         self.applied = head.index;
+        // The snapshot replaces these entries, so there is nothing to search, however many they were.
+        self.looked_through = self.looked_through.max(head.index);
         self.write(GroupWrite::Snapshot { head: head.clone(), text: text.clone() });
         self.effects.push_back(Action::Install { head, text });
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use super::super::check::{MAX_TERM_STEP, invalid_sets};
+use super::super::check::{MAX_INDEX, MAX_TERM_STEP, invalid_sets};
 use super::super::convert::conf_state_of;
 use super::super::*;
 use super::bench::*;
@@ -15,7 +15,8 @@ use mutirao_wire::{
 
 /// Numbers close to valid ones, and some far from them.
 fn number() -> impl Strategy<Value = u64> {
-    prop_oneof![12 => 0..9_u64, 2 => 9..700_u64, 1 => Just(u64::MAX), 1 => Just(u64::MAX - 1), 1 => any::<u64>()]
+    let extreme = prop::sample::select(vec![MAX_INDEX - 1, MAX_INDEX, u64::MAX - 1, u64::MAX]);
+    prop_oneof![12 => 0..9_u64, 2 => 9..700_u64, 3 => extreme, 1 => any::<u64>()]
 }
 
 fn term() -> impl Strategy<Value = u64> {
@@ -270,11 +271,22 @@ impl Victim {
     }
 }
 
+#[test]
+fn a_snapshot_with_a_huge_index_is_installed_at_once() {
+    let mut engine = Engine::new(&joiner(1), Pace::default(), 7, LogTicket(1), Time::ZERO).unwrap();
+    let envelope = Envelope { group_id: group(), from: RaftId(2), to: RaftId(1), term: 1 };
+    let members = VoterSets { voters: vec![RaftId(2)], ..VoterSets::default() };
+    let kind =
+        AgreeKind::Snapshot { last_index: MAX_INDEX, last_term: 1, members, offset: 0, data: "x".into(), done: true };
+    engine.step(PeerMessage::Agree(Agree { envelope, kind }), Time::ZERO).unwrap();
+    assert_eq!(engine.view().applied, MAX_INDEX);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 600, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_letter_brings_an_engine_down(
+    fn no_message_brings_an_engine_down(
         begin in 0..3_u64,
         steps in prop::collection::vec(step(), 1..60),
     ) {
