@@ -8,10 +8,6 @@ use crate::support::lending::{Lab, Step};
 use crate::support::netns::{Machine, Switch, machines};
 use crate::support::wait::watch;
 
-/// A borrower that is still saturated asks again when the worker is back at home. That worker cannot reach it, and the
-/// borrower would wait for it for longer than a test does.
-const ONE_LOAN: [&str; 2] = ["--cooldown", "600"];
-
 /// The machines of the borrower, the owner and the worker, and the loan on them.
 struct Field {
     lab: Lab,
@@ -122,9 +118,10 @@ fn an_owner_that_is_not_heard_by_the_borrower_has_its_worker_back() {
 #[test]
 #[ignore = "needs root, ip and nft"]
 fn a_worker_that_is_cut_off_from_its_borrower_goes_home() {
-    let mut field = Field::lent(&ONE_LOAN);
+    let mut field = Field::lent(&[]);
     field.cut(&[Way::WorkerBorrower, Way::BorrowerWorker]);
     // The borrower renews what it takes for its guest until that is TIMEOUT there; the worker is at home sooner or later, and only once.
+    // The borrower is still saturated and may be promised the worker again. It gives that up after 10 s.
     field.lab.wait_home();
     field.lab.owner_works();
     field.lab.open_all();
@@ -136,7 +133,7 @@ fn a_worker_that_is_cut_off_from_its_borrower_goes_home() {
 #[test]
 #[ignore = "needs root, ip and nft"]
 fn a_worker_that_does_not_hear_its_borrower_goes_home() {
-    let mut field = Field::lent(&ONE_LOAN);
+    let mut field = Field::lent(&[]);
     field.cut(&[Way::BorrowerWorker]);
     field.lab.wait_home();
     field.lab.open_all();

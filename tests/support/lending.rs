@@ -139,6 +139,16 @@ impl Node {
         self.lines().iter().filter(|line| parts.iter().all(|part| line.contains(part))).count()
     }
 
+    /// For how long it says that it did not run. Its timeouts do not count that time.
+    fn time_lost(&self) -> Duration {
+        let lost = |line: &String| {
+            let (_, rest) = line.split_once("this process was suspended for ")?;
+            let (seconds, _) = rest.split_once(' ')?;
+            seconds.parse().ok().map(Duration::from_secs_f64)
+        };
+        self.lines().iter().filter_map(lost).sum()
+    }
+
     /// Waits until it has logged so many such lines.
     pub(crate) fn wait_logged(&self, count: usize, parts: &[&str]) {
         wait_until(&format!("{} to log {parts:?} {count} times", self.name), || self.logged(parts) >= count);
@@ -437,7 +447,10 @@ impl Lab {
         loop {
             self.watch();
             let Err(missing) = probe(self) else { return };
-            assert!(started.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain for {what}: {missing}");
+            // The borrower waits for a promised worker for 10 s in which it runs. On a busy machine that takes longer.
+            let waited = started.elapsed();
+            let has_time = waited < DEADLINE || waited < DEADLINE + self.borrower.time_lost();
+            assert!(has_time, "waited {waited:?} in vain for {what}: {missing}");
             sleep(Duration::from_millis(20));
         }
     }
