@@ -9,7 +9,7 @@ use super::{alive, status, submit, wait_log};
 use crate::support::farm::Master;
 use crate::support::ports::free_port;
 use crate::support::student::{FakeMaster, Student, Talk, one_shot};
-use crate::support::{wait_for, wait_until};
+use crate::support::{Client, wait_for, wait_until};
 
 /// Saturated above one job, at once; quick to see who is there.
 pub(super) const BUSY: [&str; 10] =
@@ -221,9 +221,10 @@ fn a_foreign_master_is_asked_for_what_its_workers_can_do_and_for_nothing_else() 
     wait_until("it to say that nobody can help", || says("none that is ALIVE, not saturated, and offers sleep"));
     let is_request = |line: &Value| line["type"] == "request_help";
     assert_eq!(lender.count(is_request), 0, "its workers know `query` alone");
-    for nth in 0..3 {
-        submit(&master, Value::from(format!("user-{nth}")));
-    }
+    // In one write, so that the next round of asking cannot begin between them.
+    let job = json!({"TASK": "SUBMIT", "SERVICE": "query", "PARAMS": {"USER": "user"}});
+    let mut client = Client::connect(master.node.port).expect("it listens");
+    client.send(format!("{job}\n").repeat(3).as_bytes()).expect("it reads");
     lender.wait_count("request_help", 1, is_request);
     let request = lender.lines().into_iter().find(|line| is_request(line)).expect("it was asked");
     assert_eq!(request["payload"]["current_load"], 23, "{request}");

@@ -153,7 +153,7 @@ fn short_jobs_do_not_wait_for_a_long_one() {
     let master = Master::start(&[]);
     let _one = worker(&master, "w1", &["--slots", "1"]);
     let _two = worker(&master, "w2", &["--slots", "1"]);
-    let long = master.submit("sleep", json!({"ms": 10_000}));
+    let long = master.submit("sleep", json!({"ms": 600_000}));
     let short: Vec<String> = (0..50).map(|_| master.submit("sleep", json!({"ms": 10}))).collect();
     for job in &short {
         assert_eq!(master.result(job)["STATUS"], "OK");

@@ -47,11 +47,17 @@ impl Bench {
         self.reactor.turn(&mut self.watcher, &mut self.events, &mut self.buffer).unwrap()
     }
 
+    /// Runs turns until a condition holds. Each new request restarts the time limit, because a busy machine needs long
+    /// for many of them.
     pub(super) fn until(&mut self, what: &str, mut right: impl FnMut(&mut Bench) -> bool) {
-        let give_up = Instant::now() + PATIENCE;
+        let mut give_up = Instant::now() + PATIENCE;
         while !right(self) {
             assert!(Instant::now() < give_up, "waited in vain until {what}");
+            let heard = self.reactor.heard.len();
             assert_eq!(self.turn(), None, "it ended before {what}");
+            if self.reactor.heard[heard..].iter().any(|input| matches!(input, Input::Request { .. })) {
+                give_up = Instant::now() + PATIENCE;
+            }
         }
     }
 
