@@ -51,6 +51,7 @@ macro_rules! subjects {
                 };
             }
         )+
+        #[allow(dead_code, reason = "some subjects are used only by other subjects")]
         impl Node {
             $($look!();)+
             $($get!();)+
