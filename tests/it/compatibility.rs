@@ -174,7 +174,7 @@ fn a_release_writes_its_fixture() {
     let foreign: u16 = FOREIGN.rsplit_once(':').unwrap().1.parse().unwrap();
     // A master of 2026/1 knows nothing of the fields of a native one.
     let alive = r#"{"SERVER_UUID":"OLD_1","TASK":"HEARTBEAT","RESPONSE":"ALIVE"}"#;
-    let _peer = FakePeer::start(foreign, alive, Closing::Never);
+    let _peer = FakePeer::repeating(foreign, alive, Closing::Never);
     let port = free_port();
     let mut command = Command::new(program);
     command.args(["--port", &port.to_string(), "--interval", "0.5", "--timeout", "2", "--data-dir"]).arg(&data);

@@ -29,7 +29,7 @@ fn survive(kills: u32, seed: u64) {
             while !stop.load(Ordering::Acquire) {
                 let key = format!("job-{number}");
                 let submit = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": number % 7}, "KEY": key});
-                match Master::try_ask(port, &submit) {
+                match Client::try_ask(port, &submit) {
                     Some(answer) if answer["RESPONSE"] == "OK" => {
                         accepted.push(key);
                         number += 1;

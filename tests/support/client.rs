@@ -1,6 +1,6 @@
-//! A client that speaks lines.
+//! One end of a connection that carries lines.
 
-use std::io::{self, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
@@ -22,16 +22,31 @@ pub(crate) enum Line {
 /// A connection to a node.
 pub(crate) struct Client {
     pub(crate) stream: TcpStream,
-    pub(crate) unread: Vec<u8>,
+    unread: Vec<u8>,
 }
 
 impl Client {
     /// Connects to a port of this machine.
     pub(crate) fn connect(port: u16) -> io::Result<Client> {
-        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
-        stream.set_nodelay(true)?;
-        stream.set_write_timeout(Some(DEADLINE))?;
-        Ok(Client { stream, unread: Vec::new() })
+        TcpStream::connect((Ipv4Addr::LOCALHOST, port)).map(Client::on)
+    }
+
+    /// Takes over a connection.
+    pub(crate) fn on(stream: TcpStream) -> Client {
+        // Some systems refuse options once the peer has gone. The next read tells.
+        let _ = stream.set_nodelay(true);
+        let _ = stream.set_write_timeout(Some(DEADLINE));
+        Client { stream, unread: Vec::new() }
+    }
+
+    /// The answer to one request on a connection of its own; `None` where the connection broke.
+    pub(crate) fn try_ask(port: u16, request: &Value) -> Option<Value> {
+        let mut client = Client::connect(port).ok()?;
+        client.send(format!("{request}\n").as_bytes()).ok()?;
+        match client.line_within(DEADLINE) {
+            Line::Text(text) => serde_json::from_str(&text).ok(),
+            Line::Closed | Line::Nothing => None,
+        }
     }
 
     /// Writes these bytes and nothing else.
@@ -62,16 +77,30 @@ impl Client {
             if left.is_zero() {
                 return Line::Nothing;
             }
-            self.stream.set_read_timeout(Some(left)).expect("a timeout above zero is accepted");
             let mut chunk = [0; 16 * 1024];
-            match self.stream.read(&mut chunk) {
-                Ok(0) => return self.rest(),
-                Ok(count) => self.unread.extend_from_slice(&chunk[..count]),
-                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {}
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // A reset is a way of closing too.
-                Err(_) => return self.rest(),
+            match self.receive(&mut chunk, left) {
+                Some(0) => return self.rest(),
+                Some(count) => self.unread.extend_from_slice(&chunk[..count]),
+                None => return Line::Nothing,
             }
+        }
+    }
+
+    /// One `recv`, waiting at most `within`: the number of bytes, which is 0 at the end. `None` if nothing came.
+    pub(crate) fn receive(&mut self, chunk: &mut [u8], within: Duration) -> Option<usize> {
+        // A timeout cannot be zero.
+        let _ = if within.is_zero() {
+            self.stream.set_nonblocking(true)
+        } else {
+            self.stream.set_read_timeout(Some(within))
+        };
+        let read = self.stream.read(chunk).map_err(|error| error.kind());
+        let _ = self.stream.set_nonblocking(false);
+        match read {
+            Err(ErrorKind::WouldBlock | ErrorKind::TimedOut) => None,
+            Err(ErrorKind::Interrupted) => self.receive(chunk, within),
+            // A reset is a way of closing too.
+            read => Some(read.unwrap_or(0)),
         }
     }
 

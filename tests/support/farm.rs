@@ -6,7 +6,6 @@ use std::process::Command;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::client::{Client, Line};
 use super::ports::free_port;
 use super::process::{NodeProcess, Process, command};
 use super::wait::{DEADLINE, wait_for, wait_until};
@@ -57,16 +56,6 @@ impl Master {
     /// The answer to one request.
     pub(crate) fn ask(&self, request: &Value) -> Value {
         self.node.ask(&request.to_string())
-    }
-
-    /// The answer to one request; `None` where the connection broke.
-    pub(crate) fn try_ask(port: u16, request: &Value) -> Option<Value> {
-        let mut client = Client::connect(port).ok()?;
-        client.send(format!("{request}\n").as_bytes()).ok()?;
-        match client.line_within(DEADLINE) {
-            Line::Text(text) => serde_json::from_str(&text).ok(),
-            Line::Closed | Line::Nothing => None,
-        }
     }
 
     /// Submits a job and returns its id.

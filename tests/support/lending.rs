@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::client::{Client, Line};
+use super::client::Client;
 use super::netns::{Machine, PORT};
 use super::ports::free_port;
 use super::process::{NodeProcess, Output, Process, command};
@@ -164,16 +164,7 @@ impl Node {
 
     /// The answer of a master to one request. `None` where it cannot be asked.
     pub(crate) fn try_ask(&self, request: &Value) -> Option<Value> {
-        let port = self.port.expect("only masters are asked");
-        let text = self.within(|| {
-            let mut client = Client::connect(port).ok()?;
-            client.send(format!("{request}\n").as_bytes()).ok()?;
-            match client.line_within(DEADLINE) {
-                Line::Text(text) => Some(text),
-                Line::Closed | Line::Nothing => None,
-            }
-        });
-        serde_json::from_str(&text?).ok()
+        self.within(|| Client::try_ask(self.port.expect("only masters are asked"), request))
     }
 
     /// The same of one that must answer.

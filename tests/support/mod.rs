@@ -33,6 +33,6 @@ pub(crate) mod wait;
 pub(crate) mod web;
 
 pub(crate) use client::{Client, Line};
-pub(crate) use fake_peer::FakePeer;
+pub(crate) use fake_peer::{FakePeer, Talk};
 pub(crate) use process::NodeProcess;
 pub(crate) use wait::{DEADLINE, wait_for, wait_until, watch};

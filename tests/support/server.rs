@@ -1,4 +1,4 @@
-//! The one listener behind every server that a test plays.
+//! The listeners behind every server that a test plays.
 
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, Weak};
@@ -6,6 +6,7 @@ use std::thread::{self, JoinHandle};
 
 use super::ports::free_port;
 use super::wait::wait_for;
+use super::web::Wire;
 
 /// A listener with a thread for each connection. When it is dropped, its port and all its connections close.
 pub(crate) struct Server {
@@ -38,6 +39,23 @@ impl Server {
         Server { port, streams, acceptor: Some(acceptor) }
     }
 
+    /// Joins each connection on `port` with one to the port `to`. `copy` gets each direction: 0 towards `to` or 1 back, the
+    /// source and the sink.
+    pub(crate) fn forwarding(
+        port: u16,
+        to: u16,
+        copy: impl Fn(usize, &TcpStream, &TcpStream) + Send + Sync + 'static,
+    ) -> Server {
+        let serve = move |outer: &TcpStream, _| {
+            let Ok(inner) = TcpStream::connect((Ipv4Addr::LOCALHOST, to)) else { return };
+            thread::scope(|scope| {
+                scope.spawn(|| copy(1, &inner, outer));
+                copy(0, outer, &inner);
+            });
+        };
+        Server::on(port, Arc::new(serve))
+    }
+
     /// `127.0.0.1:port`.
     pub(crate) fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
@@ -46,6 +64,11 @@ impl Server {
     /// The number of connections that it has accepted.
     pub(crate) fn accepted(&self) -> usize {
         self.streams.lock().expect("no holder of this lock panics").as_ref().map_or(0, Vec::len)
+    }
+
+    /// Lets it serve until the test program ends.
+    pub(crate) fn forever(self) -> &'static Server {
+        Box::leak(Box::new(self))
     }
 }
 
@@ -61,5 +84,34 @@ impl Drop for Server {
         for stream in streams.iter().filter_map(Weak::upgrade) {
             let _ = stream.shutdown(Shutdown::Both);
         }
+    }
+}
+
+/// A listener whose connections the test takes one by one.
+pub(crate) struct ManualServer {
+    /// Its port on 127.0.0.1.
+    pub(crate) port: u16,
+    /// `http://127.0.0.1:port`.
+    pub(crate) url: String,
+    listener: TcpListener,
+}
+
+impl ManualServer {
+    pub(crate) fn start() -> ManualServer {
+        let listener = wait_for("a free port", || TcpListener::bind((Ipv4Addr::LOCALHOST, free_port())).ok());
+        listener.set_nonblocking(true).expect("a listener can be made not to block");
+        let address = listener.local_addr().expect("it is bound");
+        ManualServer { port: address.port(), url: format!("http://{address}"), listener }
+    }
+
+    pub(crate) fn try_accept(&self) -> Option<TcpStream> {
+        let (stream, _) = self.listener.accept().ok()?;
+        stream.set_nonblocking(false).expect("a stream can be made to block");
+        Some(stream)
+    }
+
+    /// Waits for a connection that speaks HTTP.
+    pub(crate) fn accept(&self) -> Wire {
+        Wire::new(wait_for("a connection", || self.try_accept()))
     }
 }

@@ -1,12 +1,13 @@
 //! A master behind a forwarded port, which records the datagrams that it passes on and can drop them.
 
 use std::io;
-use std::net::{Shutdown, TcpListener, TcpStream, UdpSocket};
+use std::net::{Shutdown, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread;
 use std::time::Duration;
 
 use super::ports::free_port;
+use super::server::Server;
 use super::site::Site;
 use super::{NodeProcess, wait_for};
 
@@ -15,6 +16,7 @@ pub(crate) struct Tap {
     pub(crate) node: NodeProcess,
     pub(crate) address: String,
     state: Arc<Mutex<State>>,
+    _tcp: Server,
 }
 
 pub(crate) struct State {
@@ -26,29 +28,21 @@ pub(crate) struct State {
 
 impl Tap {
     pub(crate) fn start(site: &Site, options: &str) -> Tap {
-        let (tcp, udp, address) = wait_for("a free port", || {
-            let address = format!("127.0.0.1:{}", free_port());
-            Some((TcpListener::bind(&address).ok()?, UdpSocket::bind(&address).ok()?, address))
-        });
+        let udp = wait_for("a free port", || UdpSocket::bind(("127.0.0.1", free_port())).ok());
+        let address = udp.local_addr().unwrap();
         let node = site.node(&format!("{options} --advertise {address}"));
         let state = Arc::new(Mutex::new(State { max_bytes: usize::MAX, captured: Vec::new() }));
         let (port, shared) = (node.port, Arc::downgrade(&state));
-        thread::spawn(move || forward_connections(&tcp, port));
+        let tcp = Server::forwarding(address.port(), port, |_, mut source, mut sink| {
+            let _ = sink.set_nodelay(true).and_then(|()| io::copy(&mut source, &mut sink));
+            let _ = sink.shutdown(Shutdown::Both);
+        });
         thread::spawn(move || forward_datagrams(&udp, port, &shared));
-        Tap { node, address, state }
+        Tap { node, address: address.to_string(), state, _tcp: tcp }
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap()
-    }
-}
-
-fn forward_connections(listener: &TcpListener, port: u16) {
-    for outer in listener.incoming().flatten() {
-        let Ok(inner) = TcpStream::connect(("127.0.0.1", port)) else { return };
-        for (mut from, mut to) in [(outer.try_clone().unwrap(), inner.try_clone().unwrap()), (inner, outer)] {
-            thread::spawn(move || (to.set_nodelay(true), io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
-        }
     }
 }
 

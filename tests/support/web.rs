@@ -1,59 +1,195 @@
-//! A small HTTP client that shares no code with the node.
+//! HTTP for both ends of a connection. It shares no code with the node.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
 use serde_json::Value;
+use socket2::SockRef;
 
 use super::DEADLINE;
 
-/// A response.
-#[derive(Debug)]
-pub(crate) struct Reply {
+/// A request or a response.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Message {
+    /// The request line or the status line.
+    pub(crate) line: String,
+    /// 0 in a request.
     pub(crate) status: u16,
-    pub(crate) head: String,
+    /// Names are in lower case, here and in the trailers.
+    pub(crate) fields: Vec<(String, String)>,
     pub(crate) body: Vec<u8>,
+    pub(crate) trailers: Vec<(String, String)>,
 }
 
-impl Reply {
-    /// Reads a head, and leaves the body.
-    pub(crate) fn read_head(from: &mut impl BufRead) -> Reply {
-        let mut head = String::new();
-        while !head.ends_with("\r\n\r\n") {
-            assert_ne!(from.read_line(&mut head).unwrap(), 0, "the connection ended after {head:?}");
-        }
-        let status = head.strip_prefix("HTTP/1.1 ").and_then(|rest| rest[..3].parse().ok());
-        Reply { status: status.unwrap_or_else(|| panic!("not HTTP: {head:?}")), head, body: Vec::new() }
-    }
-
-    /// Reads a response, with its body if it has a length.
-    pub(crate) fn read(from: &mut impl BufRead) -> Reply {
-        let mut reply = Reply::read_head(from);
-        reply.body = vec![0; reply.field("content-length").map_or(0, |length| length.parse().unwrap())];
-        Read::read_exact(from, &mut reply.body).unwrap();
-        reply
-    }
-
+impl Message {
+    /// The first value of a field.
     pub(crate) fn field(&self, name: &str) -> Option<&str> {
-        let mut fields = self.head.lines().filter_map(|line| line.split_once(": "));
-        fields.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+        self.fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+    }
+
+    /// All values of a field, joined by `, `. Empty if there is none.
+    pub(crate) fn values(&self, name: &str) -> String {
+        let found = self.fields.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name));
+        found.map(|(_, value)| value.as_str()).collect::<Vec<_>>().join(", ")
+    }
+
+    pub(crate) fn target(&self) -> &str {
+        self.line.split(' ').nth(1).unwrap_or_default()
+    }
+
+    pub(crate) fn json(&self) -> Value {
+        serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {}: {}", self.line, self.text()))
     }
 
     pub(crate) fn text(&self) -> &str {
         str::from_utf8(&self.body).unwrap()
     }
+}
 
-    pub(crate) fn json(&self) -> Value {
-        serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {}{}", self.head, self.text()))
+/// Either end of an HTTP connection. It reads strictly: whatever RFC 9112 forbids a sender to do with the framing is an
+/// error of the kind `InvalidData`.
+pub(crate) struct Wire<S = TcpStream>(pub(crate) BufReader<S>);
+
+impl Wire {
+    pub(crate) fn new(socket: TcpStream) -> Wire {
+        // Some systems refuse options once the peer has gone. The next read tells.
+        let _ = socket.set_nodelay(true);
+        let _ = socket.set_read_timeout(Some(DEADLINE));
+        let _ = socket.set_write_timeout(Some(DEADLINE));
+        Wire(BufReader::new(socket))
+    }
+
+    pub(crate) fn socket(&self) -> &TcpStream {
+        self.0.get_ref()
+    }
+
+    /// Closes with RST instead of FIN.
+    pub(crate) fn reset(self) {
+        SockRef::from(self.socket()).set_linger(Some(Duration::ZERO)).unwrap();
     }
 }
 
+impl<S: Read + Write> Wire<S> {
+    pub(crate) fn try_send(&mut self, bytes: impl AsRef<[u8]>) -> io::Result<()> {
+        self.0.get_mut().write_all(bytes.as_ref())?;
+        self.0.get_mut().flush()
+    }
+
+    #[track_caller]
+    pub(crate) fn send(&mut self, bytes: impl AsRef<[u8]>) {
+        self.try_send(bytes).unwrap();
+    }
+
+    /// Reads a head, and leaves the body.
+    #[track_caller]
+    pub(crate) fn head(&mut self) -> Message {
+        self.try_head().unwrap()
+    }
+
+    #[track_caller]
+    pub(crate) fn message(&mut self) -> Message {
+        self.try_message().unwrap()
+    }
+
+    /// Reads a response, with its body if it has a length: a stream of events has no end.
+    #[track_caller]
+    pub(crate) fn response(&mut self) -> Message {
+        let head = self.head();
+        assert!(head.line.starts_with("HTTP/1.1 "), "not a response: {head:?}");
+        if head.field("content-length").is_some() { self.body(head).unwrap() } else { head }
+    }
+
+    pub(crate) fn try_head(&mut self) -> io::Result<Message> {
+        let line = self.line()?;
+        let status = line.strip_prefix("HTTP/1.").and_then(|rest| rest.get(2..5)?.parse().ok()).unwrap_or(0);
+        Ok(Message { line, status, fields: self.fields()?, ..Message::default() })
+    }
+
+    pub(crate) fn try_message(&mut self) -> io::Result<Message> {
+        self.try_head().and_then(|head| self.body(head))
+    }
+
+    /// Reads the body that belongs to a head.
+    pub(crate) fn body(&mut self, mut message: Message) -> io::Result<Message> {
+        let is_response = message.line.starts_with("HTTP/");
+        match (&*message.values("transfer-encoding").to_lowercase(), &*message.values("content-length")) {
+            _ if is_response && matches!(message.status, 100..200 | 204 | 304) => {}
+            ("", "") if is_response => _ = self.0.read_to_end(&mut message.body)?,
+            ("", "") => {}
+            ("", length) => message.body = self.bytes(number(length, 10)?)?,
+            ("chunked", "") => {
+                while let Some(chunk) = self.chunk()? {
+                    message.body.extend(chunk);
+                }
+                message.trailers = self.fields()?;
+            }
+            _ => return Err(invalid("the framing fields")),
+        }
+        Ok(message)
+    }
+
+    /// The next chunk, or `None` where the trailers begin.
+    pub(crate) fn chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let size = number(self.line()?.split(';').next().unwrap_or_default(), 16)?;
+        if size == 0 {
+            return Ok(None);
+        }
+        let chunk = self.bytes(size)?;
+        if self.line()?.is_empty() { Ok(Some(chunk)) } else { Err(invalid("the end of a chunk")) }
+    }
+
+    pub(crate) fn bytes(&mut self, count: u64) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        let read = self.0.by_ref().take(count).read_to_end(&mut bytes)?;
+        if read as u64 == count { Ok(bytes) } else { Err(ErrorKind::UnexpectedEof.into()) }
+    }
+
+    /// What comes until the peer closes or resets the connection, which it must do.
+    #[track_caller]
+    pub(crate) fn rest(&mut self) -> String {
+        let mut rest = Vec::new();
+        let outcome = self.0.read_to_end(&mut rest).map_err(|error| error.kind());
+        assert!(matches!(outcome, Ok(_) | Err(ErrorKind::ConnectionReset)), "not closed: {outcome:?}");
+        String::from_utf8_lossy(&rest).into_owned()
+    }
+
+    fn line(&mut self) -> io::Result<String> {
+        let mut line = Vec::new();
+        self.0.read_until(b'\n', &mut line)?;
+        let line = String::from_utf8_lossy(line.strip_suffix(b"\n").ok_or(ErrorKind::UnexpectedEof)?);
+        let text = line.strip_suffix('\r').filter(|text| !text.contains(['\r', '\0']));
+        text.map(str::to_owned).ok_or_else(|| invalid(&line))
+    }
+
+    fn fields(&mut self) -> io::Result<Vec<(String, String)>> {
+        let mut fields = Vec::new();
+        loop {
+            let line = self.line()?;
+            match line.split_once(':') {
+                None if line.is_empty() => return Ok(fields),
+                Some((name, value)) if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic()) => {
+                    fields.push((name.to_lowercase(), value.trim_matches([' ', '\t']).to_owned()));
+                }
+                _ => return Err(invalid(&line)),
+            }
+        }
+    }
+}
+
+fn number(digits: &str, radix: u32) -> io::Result<u64> {
+    u64::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+')).ok_or_else(|| invalid(digits))
+}
+
+fn invalid(what: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, format!("not valid HTTP: {what:?}"))
+}
+
 /// Connects and sends these bytes.
-pub(crate) fn send(port: u16, bytes: impl AsRef<[u8]>) -> BufReader<TcpStream> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    stream.set_read_timeout(Some(DEADLINE)).unwrap();
-    stream.write_all(bytes.as_ref()).unwrap();
-    BufReader::new(stream)
+pub(crate) fn send(port: u16, bytes: impl AsRef<[u8]>) -> Wire {
+    let mut wire = Wire::new(TcpStream::connect(("127.0.0.1", port)).unwrap());
+    wire.send(bytes);
+    wire
 }
 
 /// The text of a request. `what`: method and target. `fields`: lines such as `Accept: text/html`.
@@ -64,15 +200,22 @@ pub(crate) fn text_of(what: &str, fields: &[&str], body: &str) -> String {
 }
 
 /// One request on a connection of its own.
-pub(crate) fn request(port: u16, what: &str, fields: &[&str], body: &str) -> Reply {
-    Reply::read(&mut send(port, text_of(what, fields, body)))
+pub(crate) fn request(port: u16, what: &str, fields: &[&str], body: &str) -> Message {
+    send(port, text_of(what, fields, body)).response()
 }
 
-pub(crate) fn get(port: u16, target: &str) -> Reply {
+pub(crate) fn get(port: u16, target: &str) -> Message {
     request(port, &format!("GET {target}"), &[], "")
 }
 
-pub(crate) fn post(port: u16, target: &str, body: &Value) -> Reply {
+/// The same where nobody may listen yet.
+pub(crate) fn try_get(port: u16, target: &str) -> io::Result<Message> {
+    let mut wire = Wire::new(TcpStream::connect(("127.0.0.1", port))?);
+    wire.try_send(text_of(&format!("GET {target}"), &[], ""))?;
+    wire.try_message()
+}
+
+pub(crate) fn post(port: u16, target: &str, body: &Value) -> Message {
     request(port, &format!("POST {target}"), &[], &body.to_string())
 }
 

@@ -11,10 +11,11 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::masters::{Queue, is_alive, official};
 use super::{alive, wait_log};
+use crate::support::fake_peer::FakePeer;
 use crate::support::farm::Master;
 use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
-use crate::support::student::{FakeMaster, Heard, Student, python};
+use crate::support::student::{Heard, Student, python};
 use crate::support::{wait_for, wait_until};
 
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
@@ -74,19 +75,13 @@ impl Drop for Beacon {
 
 /// A whole master of the classroom: it answers discovery, elections, heartbeats and workers.
 struct Announced {
-    tcp: FakeMaster,
+    tcp: FakePeer,
     _beacon: Beacon,
 }
 
 impl Announced {
     fn start(udp: u16, name: &str) -> Announced {
-        let tcp = FakeMaster::start(free_port(), name, true, |talk| {
-            let queue = Queue::default();
-            while let Some(line) = talk.hear() {
-                let answer = official(&queue, &line);
-                talk.say(&answer);
-            }
-        });
+        let tcp = FakePeer::master(name, |talk, line| talk.say(&official(&Queue::default(), &line)));
         let beacon = Beacon::start(udp, Some(reply(name, tcp.port)));
         Announced { tcp, _beacon: beacon }
     }
@@ -224,11 +219,10 @@ fn s21_ct05_a_reply_without_a_port_is_dropped_with_a_warning_and_the_others_coun
 fn a_master_that_does_not_answer_the_election_or_closes_after_it_is_served() {
     for closes in [true, false] {
         let udp = free_port();
-        let tcp = FakeMaster::start(free_port(), "MASTER_1", true, move |talk| {
+        let tcp = FakePeer::start(free_port(), "MASTER_1", true, move |talk| {
             while let Some(line) = talk.hear() {
                 if line["TYPE"] != "ELECTION_ACK" || closes {
-                    let answer = official(&Queue::default(), &line);
-                    talk.say(&answer);
+                    talk.say(&official(&Queue::default(), &line));
                 }
                 if closes {
                     return;

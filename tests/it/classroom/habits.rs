@@ -6,9 +6,10 @@ use serde_json::{Value, json};
 
 use super::loans::lender;
 use super::{alive, status, submit};
+use crate::support::fake_peer::{FakePeer, Talk};
 use crate::support::farm::Master;
 use crate::support::ports::free_port;
-use crate::support::student::{FakeMaster, Heard, Student, Talk, one_shot};
+use crate::support::student::{Heard, Student, one_shot};
 use crate::support::wait::sleep;
 use crate::support::{wait_for, wait_until, watch};
 
@@ -102,7 +103,7 @@ fn a_worker_that_says_in_a_heartbeat_where_it_listens_is_told_to_go_there_and_ne
         json!({"WORKER": "ALIVE", "WORKER_UUID": "W"}),
     ] {
         // It reads its order, closes the connection, and goes.
-        let listener = FakeMaster::start(free_port(), "W", false, |talk: &mut Talk| drop(talk.hear()));
+        let listener = FakePeer::start(free_port(), "W", false, |talk: &mut Talk| drop(talk.hear()));
         let master = lender(&[], &[]);
         let mut said = said;
         let key = if said["task"].is_null() { "WORKER_PORT" } else { "worker_port" };

@@ -6,9 +6,10 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::{alive, status, submit, wait_log};
+use crate::support::fake_peer::FakePeer;
 use crate::support::farm::Master;
 use crate::support::ports::free_port;
-use crate::support::student::{FakeMaster, Student, Talk, one_shot};
+use crate::support::student::{Student, one_shot};
 use crate::support::{Client, wait_for, wait_until};
 
 /// Saturated above one job, at once; quick to see who is there.
@@ -85,21 +86,19 @@ fn s3_ct03_two_requests_at_once_have_each_its_own_request_id() {
 }
 
 /// A foreign master that lends one worker when it is asked, and notes what it is told.
-fn foreign_lender(name: &str, answers: bool) -> FakeMaster {
+fn foreign_lender(name: &str, answers: bool) -> FakePeer {
     let owner = name.to_owned();
-    FakeMaster::start(free_port(), name, true, move |talk: &mut Talk| {
-        while let Some(line) = talk.hear() {
-            if line["type"] == "request_help" && answers {
-                talk.say(&json!({"type": "response_accepted", "request_id": line["request_id"], "payload": {
-                    "workers_offered": 1, "worker_details": [{"id": "B1", "address": "127.0.0.1:7001"}], "master_id": owner,
-                }}));
-            }
+    FakePeer::master(name, move |talk, line| {
+        if line["type"] == "request_help" && answers {
+            talk.say(&json!({"type": "response_accepted", "request_id": line["request_id"], "payload": {
+                "workers_offered": 1, "worker_details": [{"id": "B1", "address": "127.0.0.1:7001"}], "master_id": owner,
+            }}));
         }
     })
 }
 
 /// A master of ours that knows these foreign ones, with so many jobs that wait.
-fn borrower(peers: &[&FakeMaster], jobs: usize) -> Master {
+fn borrower(peers: &[&FakePeer], jobs: usize) -> Master {
     let mut options: Vec<String> = BUSY.iter().map(|option| (*option).to_owned()).collect();
     options.extend(["--timeout".to_owned(), "1".to_owned()]);
     for peer in peers {
@@ -124,18 +123,18 @@ pub(super) fn wait_alive(master: &Master, address: &str) -> bool {
         .is_some_and(|nodes| nodes.iter().any(|node| node["ADDRESS"] == address && node["STATUS"] == "ALIVE"))
 }
 
-pub(super) fn register(owner: &FakeMaster) -> Value {
+pub(super) fn register(owner: &FakePeer) -> Value {
     json!({"type": "register_temporary_worker", "request_id": "r1", "payload": {
         "worker_id": "B1", "original_master_address": owner.address(), "original_master_id": "Master_B",
     }})
 }
 
-fn borrowed(owner: &FakeMaster) -> Value {
+fn borrowed(owner: &FakePeer) -> Value {
     json!({"WORKER": "ALIVE", "WORKER_UUID": "B1", "SERVER_UUID": owner.address()})
 }
 
 /// A master of ours with three jobs and one worker, which a foreign master has lent it and which has registered; and the answer to that.
-fn borrowed_one() -> (FakeMaster, Master, Value) {
+fn borrowed_one() -> (FakePeer, Master, Value) {
     let owner = foreign_lender("Master_B", true);
     let master = borrower(&[&owner], 3);
     owner.wait_count("request_help", 1, |line| line["type"] == "request_help");
@@ -328,18 +327,16 @@ fn s3_ct09_an_unknown_type_is_logged_and_ignored() {
 fn a_lender_of_2025_2_gets_its_workers_back_by_command_release() {
     let noted: Arc<Mutex<Vec<Value>>> = Arc::default();
     let heard = Arc::clone(&noted);
-    let owner = FakeMaster::start(free_port(), "SERVER_2", true, move |talk: &mut Talk| {
-        while let Some(line) = talk.hear() {
-            heard.lock().expect("no holder of this lock panics").push(line.clone());
-            match line["TASK"].as_str() {
-                Some("WORKER_REQUEST") => {
-                    talk.say(&json!({"SERVER_UUID": "SERVER_2", "RESPONSE": "AVAILABLE", "WORKERS_UUID": ["W-B2"]}));
-                }
-                Some("COMMAND_RELEASE") => talk.say(
-                    &json!({"SERVER_UUID": "SERVER_2", "RESPONSE": "RELEASE_ACK", "WORKERS_UUID": line["WORKERS_UUID"]}),
-                ),
-                _ => {}
+    let owner = FakePeer::master("SERVER_2", move |talk, line| {
+        heard.lock().expect("no holder of this lock panics").push(line.clone());
+        match line["TASK"].as_str() {
+            Some("WORKER_REQUEST") => {
+                talk.say(&json!({"SERVER_UUID": "SERVER_2", "RESPONSE": "AVAILABLE", "WORKERS_UUID": ["W-B2"]}));
             }
+            Some("COMMAND_RELEASE") => talk.say(
+                &json!({"SERVER_UUID": "SERVER_2", "RESPONSE": "RELEASE_ACK", "WORKERS_UUID": line["WORKERS_UUID"]}),
+            ),
+            _ => {}
         }
     });
     let mut options: Vec<&str> = BUSY.to_vec();

@@ -8,10 +8,11 @@ use serde_json::{Value, json};
 
 use super::discovery::{Beacon, reply, start_worker as start_discovering};
 use super::wait_log;
+use crate::support::fake_peer::{FakePeer, Talk};
 use crate::support::farm::worker_command;
 use crate::support::ports::free_port;
 use crate::support::process::Process;
-use crate::support::student::{FakeMaster, Heard, Talk};
+use crate::support::student::Heard;
 use crate::support::wait::sleep;
 use crate::support::{wait_until, watch};
 
@@ -62,7 +63,7 @@ fn is_request(line: &Value) -> bool {
     line["TASK"] == "REQUEST" && line["WORKER_UUID"].is_string()
 }
 
-fn is_beat(line: &Value) -> bool {
+pub(super) fn is_beat(line: &Value) -> bool {
     line["TASK"] == "HEARTBEAT"
 }
 
@@ -90,12 +91,11 @@ pub(super) fn official(queue: &Queue, line: &Value) -> Value {
 /// Serves a kept connection.
 fn keep(queue: &Queue, talk: &mut Talk) {
     while let Some(line) = talk.hear() {
-        let answer = official(queue, &line);
-        talk.say(&answer);
+        talk.say(&official(queue, &line));
     }
 }
 
-fn start_worker(masters: &[&FakeMaster], options: &[&str]) -> Process {
+pub(super) fn start_worker(masters: &[&FakePeer], options: &[&str]) -> Process {
     let addresses: Vec<String> = masters.iter().map(|master| master.address()).collect();
     let mut all = options.to_vec();
     for address in &addresses[1..] {
@@ -105,7 +105,7 @@ fn start_worker(masters: &[&FakeMaster], options: &[&str]) -> Process {
 }
 
 /// The STATUS lines say each user's task done, none twice.
-fn assert_done_once(master: &FakeMaster, tasks: usize) {
+fn assert_done_once(master: &FakePeer, tasks: usize) {
     watch(Duration::from_millis(400), || assert_eq!(master.count(is_status), tasks, "{:#?}", master.lines()));
     assert_eq!(master.count(is_ok), tasks, "{:#?}", master.lines());
 }
@@ -114,7 +114,7 @@ fn assert_done_once(master: &FakeMaster, tasks: usize) {
 fn an_official_master_that_is_asked_on_a_kept_connection() {
     let queue = ten();
     let serves = queue.clone();
-    let master = FakeMaster::start(free_port(), "MASTER_1", true, move |talk| keep(&serves, talk));
+    let master = FakePeer::start(free_port(), "MASTER_1", true, move |talk| keep(&serves, talk));
     let worker = start_worker(&[&master], &[]);
     master.wait_count("STATUS OK", 10, is_ok);
     assert_done_once(&master, 10);
@@ -148,10 +148,9 @@ fn an_official_master_that_is_asked_on_a_kept_connection() {
 fn a_master_that_closes_after_each_answer() {
     let queue = ten();
     let serves = queue.clone();
-    let master = FakeMaster::start(free_port(), "MASTER_1", true, move |talk| {
+    let master = FakePeer::start(free_port(), "MASTER_1", true, move |talk| {
         if let Some(line) = talk.hear() {
-            let answer = official(&serves, &line);
-            talk.say(&answer);
+            talk.say(&official(&serves, &line));
         }
     });
     let worker = start_worker(&[&master], &[]);
@@ -173,7 +172,7 @@ fn a_master_that_closes_after_each_answer() {
 fn a_master_that_pushes_and_says_neither_ack_nor_no_task() {
     let queue = ten();
     let serves = queue.clone();
-    let master = FakeMaster::start(free_port(), "SERVER_1", true, move |talk| {
+    let master = FakePeer::start(free_port(), "SERVER_1", true, move |talk| {
         let Some(first) = talk.hear() else { return };
         assert!(is_alive(&first), "{first}");
         loop {
@@ -202,7 +201,7 @@ fn a_master_that_pushes_and_says_neither_ack_nor_no_task() {
 
 #[test]
 fn a_master_that_pushes_after_a_long_silence() {
-    let master = FakeMaster::start(free_port(), "SERVER_1", true, move |talk| {
+    let master = FakePeer::start(free_port(), "SERVER_1", true, move |talk| {
         let Some(first) = talk.hear() else { return };
         assert!(is_alive(&first), "{first}");
         // Longer than the worker waits for an answer.
@@ -221,15 +220,13 @@ fn a_master_that_pushes_after_a_long_silence() {
 fn a_master_that_acknowledges_alive_and_wants_a_request() {
     let queue = ten();
     let serves = queue.clone();
-    let master = FakeMaster::start(free_port(), "MASTER_1", true, move |talk| {
-        while let Some(line) = talk.hear() {
-            let answer = match &line {
-                line if is_alive(line) || is_status(line) => ack(),
-                line if is_request(line) => serves.next(),
-                other => panic!("{other}"),
-            };
-            talk.say(&answer);
-        }
+    let master = FakePeer::master("MASTER_1", move |talk, line| {
+        let answer = match &line {
+            line if is_alive(line) || is_status(line) => ack(),
+            line if is_request(line) => serves.next(),
+            other => panic!("{other}"),
+        };
+        talk.say(&answer);
     });
     let _worker = start_worker(&[&master], &[]);
     master.wait_count("STATUS OK", 10, is_ok);
@@ -247,7 +244,7 @@ fn a_master_that_acknowledges_alive_and_wants_a_request() {
 fn the_same_with_one_message_a_connection() {
     let queue = Queue::of([json!("1"), json!("2")]);
     let serves = queue.clone();
-    let master = FakeMaster::start(free_port(), "MASTER_1", true, move |talk| {
+    let master = FakePeer::start(free_port(), "MASTER_1", true, move |talk| {
         let Some(line) = talk.hear() else { return };
         let answer = if is_request(&line) { serves.next() } else { ack() };
         talk.say(&answer);
@@ -262,7 +259,7 @@ fn a_master_that_never_acknowledges_a_status() {
     for closes in [false, true] {
         let queue = Queue::of([json!("1"), json!("2")]);
         let serves = queue.clone();
-        let master = FakeMaster::start(free_port(), "MASTER_1", true, move |talk| {
+        let master = FakePeer::start(free_port(), "MASTER_1", true, move |talk| {
             while let Some(line) = talk.hear() {
                 if is_alive(&line) {
                     let answer = serves.next();
@@ -285,18 +282,16 @@ fn a_master_that_never_acknowledges_a_status() {
 fn a_master_in_lower_case_that_reads_nothing_else() {
     let queue = ten();
     let serves = queue.clone();
-    let master = FakeMaster::start(free_port(), "master_1", true, move |talk| {
-        while let Some(line) = talk.hear() {
-            assert!(line["worker_uuid"].is_string(), "{line}");
-            let answer = match (line["worker"].as_str(), line["status"].as_str()) {
-                (Some("alive"), _) => {
-                    serves.pop().map_or(json!({"task": "no_task"}), |user| json!({"task": "query", "user": user}))
-                }
-                (None, Some("ok")) if line["task"] == "query" => json!({"status": "ack"}),
-                _ => panic!("{line}"),
-            };
-            talk.say(&answer);
-        }
+    let master = FakePeer::master("master_1", move |talk, line| {
+        assert!(line["worker_uuid"].is_string(), "{line}");
+        let answer = match (line["worker"].as_str(), line["status"].as_str()) {
+            (Some("alive"), _) => {
+                serves.pop().map_or(json!({"task": "no_task"}), |user| json!({"task": "query", "user": user}))
+            }
+            (None, Some("ok")) if line["task"] == "query" => json!({"status": "ack"}),
+            _ => panic!("{line}"),
+        };
+        talk.say(&answer);
     });
     let _worker = start_worker(&[&master], &[]);
     let is_done = |line: &Value| line["status"] == "ok";
@@ -311,15 +306,13 @@ fn a_master_that_reads_known_keys_only_and_answers_what_it_does_not_know_with_no
     // As a chain of `if message.get(...) ==` does, the task before the status and the worker last.
     let queue = ten();
     let serves = queue.clone();
-    let master = FakeMaster::start(free_port(), "MASTER_1", true, move |talk| {
-        while let Some(line) = talk.hear() {
-            let (worker, status) = (line.get("WORKER"), line.get("STATUS"));
-            if worker == Some(&json!("ALIVE")) {
-                let answer = serves.next();
-                talk.say(&answer);
-            } else if status == Some(&json!("OK")) || status == Some(&json!("NOK")) {
-                talk.say(&ack());
-            }
+    let master = FakePeer::master("MASTER_1", move |talk, line| {
+        let (worker, status) = (line.get("WORKER"), line.get("STATUS"));
+        if worker == Some(&json!("ALIVE")) {
+            let answer = serves.next();
+            talk.say(&answer);
+        } else if status == Some(&json!("OK")) || status == Some(&json!("NOK")) {
+            talk.say(&ack());
         }
     });
     let _worker = start_worker(&[&master], &[]);
@@ -331,11 +324,9 @@ fn a_master_that_reads_known_keys_only_and_answers_what_it_does_not_know_with_no
 fn a_master_that_never_sends_a_newline() {
     let queue = Queue::of([json!("1"), json!("2")]);
     let serves = queue.clone();
-    let master = FakeMaster::start(free_port(), "MASTER_1", true, move |talk| {
-        while let Some(line) = talk.hear() {
-            let answer = official(&serves, &line).to_string();
-            talk.send(&answer);
-        }
+    let master = FakePeer::master("MASTER_1", move |talk, line| {
+        let answer = official(&serves, &line).to_string();
+        talk.send(&answer);
     });
     let _worker = start_worker(&[&master], &[]);
     master.wait_count("STATUS OK", 2, is_ok);
@@ -346,7 +337,7 @@ fn a_master_that_never_sends_a_newline() {
 fn users_in_a_list_are_looked_up_and_nonsense_is_nok() {
     let queue = Queue::of([json!(["1", "2"]), json!({"no": "user"}), json!(7)]);
     let serves = queue.clone();
-    let master = FakeMaster::start(free_port(), "MASTER_1", true, move |talk| keep(&serves, talk));
+    let master = FakePeer::start(free_port(), "MASTER_1", true, move |talk| keep(&serves, talk));
     let _worker = start_worker(&[&master], &[]);
     master.wait_count("STATUS", 3, is_status);
     let words: Vec<Value> = master.lines().into_iter().filter(is_status).map(|line| line["STATUS"].clone()).collect();
@@ -357,7 +348,7 @@ fn users_in_a_list_are_looked_up_and_nonsense_is_nok() {
 fn a_master_that_answers_no_heartbeats_is_served_all_the_same() {
     let queue = ten();
     let serves = queue.clone();
-    let master = FakeMaster::start(free_port(), "MASTER_1", false, move |talk| keep(&serves, talk));
+    let master = FakePeer::start(free_port(), "MASTER_1", false, move |talk| keep(&serves, talk));
     let worker = start_worker(&[&master], &[]);
     master.wait_count("HEARTBEAT", 1, is_beat);
     master.wait_count("STATUS OK", 10, is_ok);
@@ -375,7 +366,7 @@ fn a_master_that_answers_no_heartbeats_is_served_all_the_same() {
 #[test]
 fn heartbeats_of_sprint_1_come_every_interval_with_a_sender() {
     let queue = Queue::default();
-    let master = FakeMaster::start(free_port(), "MASTER_1", true, move |talk| keep(&queue, talk));
+    let master = FakePeer::start(free_port(), "MASTER_1", true, move |talk| keep(&queue, talk));
     let _worker = start_worker(&[&master], &[]);
     master.wait_count("HEARTBEAT", 10, is_beat);
     let beats: Vec<Value> = master.noted().into_iter().map(|noted| noted.line).filter(is_beat).collect();
@@ -390,8 +381,8 @@ fn heartbeats_of_sprint_1_come_every_interval_with_a_sender() {
 fn the_second_master_is_served_when_the_first_one_dies() {
     let (ones, twos) = (Queue::of([json!("1")]), Queue::of([json!("2")]));
     let (first, second) = (ones.clone(), twos.clone());
-    let one = FakeMaster::start(free_port(), "MASTER_1", true, move |talk| keep(&first, talk));
-    let two = FakeMaster::start(free_port(), "MASTER_2", true, move |talk| keep(&second, talk));
+    let one = FakePeer::start(free_port(), "MASTER_1", true, move |talk| keep(&first, talk));
+    let two = FakePeer::start(free_port(), "MASTER_2", true, move |talk| keep(&second, talk));
     let worker = start_worker(&[&one, &two], &[]);
     one.wait_count("STATUS OK", 1, is_ok);
     assert!(two.noted().is_empty(), "one master at a time");
@@ -408,8 +399,8 @@ fn the_second_master_is_served_when_the_first_one_dies() {
 fn a_master_that_is_silent_is_given_up_for_one_that_answers() {
     let queue = Queue::of([json!("2")]);
     let serves = queue.clone();
-    let mute = FakeMaster::start(free_port(), "MASTER_1", false, |talk| while talk.hear().is_some() {});
-    let two = FakeMaster::start(free_port(), "MASTER_2", true, move |talk| keep(&serves, talk));
+    let mute = FakePeer::start(free_port(), "MASTER_1", false, |talk| while talk.hear().is_some() {});
+    let two = FakePeer::start(free_port(), "MASTER_2", true, move |talk| keep(&serves, talk));
     let worker = start_worker(&[&mute, &two], &[]);
     two.wait_count("STATUS OK", 1, is_ok);
     wait_log(&worker, &["FALLBACK", &mute.address(), "5 s"]);
@@ -431,16 +422,15 @@ fn a_master_that_serves_workers_on_the_port_after_its_own_is_served_there_and_fo
         let (queue, (port, next)) = (ten(), port_and_next());
         let serves = queue.clone();
         // Masters speak on the first port; workers have a room of their own, where nobody answers heartbeats.
-        let front = FakeMaster::start(port, "MASTER_1", true, |talk| {
+        let front = FakePeer::start(port, "MASTER_1", true, |talk| {
             while let Some(line) = talk.hear() {
                 assert_eq!(line["TASK"], "HEARTBEAT", "here is nothing for workers");
             }
         });
-        let room = FakeMaster::start(next, "MASTER_1", false, move |talk| {
+        let room = FakePeer::start(next, "MASTER_1", false, move |talk| {
             while let Some(line) = talk.hear() {
                 if line["TYPE"] != "ELECTION_ACK" {
-                    let answer = official(&serves, &line);
-                    talk.say(&answer);
+                    talk.say(&official(&serves, &line));
                 }
             }
         });

@@ -4,13 +4,14 @@ use serde_json::{Value, json};
 
 use super::loans::{BUSY, lender, order_to};
 use super::{alive, submit};
+use crate::support::fake_peer::{FakePeer, Talk};
 use crate::support::farm::Master;
 use crate::support::ports::free_port;
-use crate::support::student::{FakeMaster, Talk, one_shot};
+use crate::support::student::one_shot;
 use crate::support::{wait_for, wait_until};
 
 /// A master of ours that knows this neighbour by its address alone, and has more to do than it can.
-fn saturated(neighbour: &FakeMaster) -> Master {
+fn saturated(neighbour: &FakePeer) -> Master {
     let master = Master::start(&[&BUSY[..], &["--timeout", "3", "--peer", &neighbour.address()]].concat());
     (0..4).for_each(|nth| drop(submit(&master, Value::from(format!("user-{nth}")))));
     master
@@ -47,7 +48,7 @@ fn a_neighbour_is_asked_for_workers_whatever_it_replies_to_a_heartbeat() {
         (|_| None, ""),
     ];
     for (nth, (reply, name)) in replies.into_iter().enumerate() {
-        let neighbour = FakeMaster::replying(free_port(), "B", reply, refuses);
+        let neighbour = FakePeer::replying(free_port(), "B", reply, refuses);
         let master = saturated(&neighbour);
         neighbour.wait_count("request_help", 1, is_request);
         if nth == 4 {
@@ -62,7 +63,7 @@ fn a_neighbour_is_asked_for_workers_whatever_it_replies_to_a_heartbeat() {
 
 #[test]
 fn a_neighbour_is_told_the_name_of_who_asks_as_its_master_id() {
-    let neighbour = FakeMaster::start(free_port(), "B", true, refuses);
+    let neighbour = FakePeer::start(free_port(), "B", true, refuses);
     let master = saturated(&neighbour);
     neighbour.wait_count("request_help", 1, is_request);
     let request = neighbour.lines().into_iter().find(is_request).expect("it was waited for");
@@ -83,7 +84,7 @@ fn a_neighbour_that_knows_another_form_is_asked_in_that_one_and_it_is_remembered
     let cases: [(Knows, Value, Option<Value>); 3] =
         [(older, no.clone(), None), (older, no, Some(error)), (upper, upper_no, None)];
     for (knows, answer, otherwise) in cases {
-        let neighbour = FakeMaster::start(free_port(), "B", true, move |talk: &mut Talk| {
+        let neighbour = FakePeer::start(free_port(), "B", true, move |talk: &mut Talk| {
             while let Some(line) = talk.hear() {
                 match (knows(&line), &otherwise) {
                     (true, _) => talk.say(&answer),
@@ -103,11 +104,9 @@ fn a_neighbour_that_knows_another_form_is_asked_in_that_one_and_it_is_remembered
 
 #[test]
 fn a_neighbour_that_says_nothing_to_what_it_does_not_know_is_asked_in_the_next_form_later() {
-    let neighbour = FakeMaster::start(free_port(), "B", true, |talk: &mut Talk| {
-        while let Some(line) = talk.hear() {
-            if line["TASK"] == "WORKER_REQUEST" {
-                talk.say(&json!({"SERVER_UUID": "B", "RESPONSE": "UNAVAILABLE"}));
-            }
+    let neighbour = FakePeer::master("B", |talk, line| {
+        if line["TASK"] == "WORKER_REQUEST" {
+            talk.say(&json!({"SERVER_UUID": "B", "RESPONSE": "UNAVAILABLE"}));
         }
     });
     let _master = saturated(&neighbour);

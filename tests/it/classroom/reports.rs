@@ -1,7 +1,6 @@
 //! The reports of real masters to real supervisors: good ones, over plain TCP and TLS, and bad ones, which disturb nothing.
 
-use std::io::{ErrorKind, Read};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -15,18 +14,14 @@ use serde_json::{Value, json};
 use crate::support::farm::{Master, worker};
 use crate::support::ports::free_port;
 use crate::support::process::{NodeProcess, Process, command};
-use crate::support::{DEADLINE, wait_for, wait_until, watch};
+use crate::support::server::{ManualServer, Server};
+use crate::support::{wait_for, wait_until, watch};
 
 /// A little more than the time between two reports.
 const TWO_REPORTS: Duration = Duration::from_millis(11_500);
 
 /// Longer than any answer takes on a busy machine, and far shorter than a report may take.
 const FAST: Duration = Duration::from_secs(2);
-
-fn listener() -> (TcpListener, u16) {
-    let port = free_port();
-    (TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("a port that was free"), port)
-}
 
 /// What a supervisor got on one connection, up to its end.
 struct Got {
@@ -35,33 +30,21 @@ struct Got {
 }
 
 /// A supervisor that reads reports: each connection up to its end, one object a connection.
-#[derive(Clone)]
 struct Supervisor {
-    port: u16,
+    server: Server,
     got: Arc<Mutex<Vec<Got>>>,
 }
 
 impl Supervisor {
     fn start() -> Supervisor {
-        let (listener, port) = listener();
-        let supervisor = Supervisor { port, got: Arc::default() };
-        let got = Arc::clone(&supervisor.got);
-        thread::spawn(move || {
-            for stream in listener.incoming() {
-                let mut stream = stream.expect("a connection");
-                let at = Instant::now();
-                stream.set_read_timeout(Some(DEADLINE)).expect("a time-out");
-                let mut text = String::new();
-                stream.read_to_string(&mut text).expect("a report and its end");
-                let report = object(&text);
-                got.lock().expect("no holder panics").push(Got { at, report });
-            }
+        let got = Arc::<Mutex<Vec<Got>>>::default();
+        let book = Arc::clone(&got);
+        let server = Server::start(move |stream| {
+            let at = Instant::now();
+            let report = object(&std::io::read_to_string(stream).expect("a report and its end"));
+            book.lock().expect("no holder panics").push(Got { at, report });
         });
-        supervisor
-    }
-
-    fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
+        Supervisor { server, got }
     }
 
     /// The reports of the master with this id so far.
@@ -99,7 +82,7 @@ fn kinds(node: &NodeProcess) -> Vec<String> {
 fn two_masters_report_every_ten_seconds_what_they_say_of_themselves() {
     let supervisor = Supervisor::start();
     let quick = ["--interval", "0.2", "--timeout", "2", "--hold", "0.1", "--cooldown", "0"];
-    let to = supervisor.address();
+    let to = supervisor.server.address();
     let beta = Master::start(&[&quick[..], &["--name", "beta", "--supervisor", &to]].concat());
     let (peer, capacity) = (beta.address(), ["--capacity", "5", "--retry-pause", "0", "--attempts", "1"]);
     let of_alpha = ["--peer", &peer, "--supervisor", &to];
@@ -228,23 +211,18 @@ type Secret = (Option<String>, Result<Value, String>);
 
 /// A supervisor over TLS.
 fn secret_supervisor(config: &Arc<ServerConfig>) -> (u16, Arc<Mutex<Vec<Secret>>>) {
-    let (listener, port) = listener();
     let got: Arc<Mutex<Vec<Secret>>> = Arc::default();
     let (book, config) = (Arc::clone(&got), Arc::clone(config));
-    thread::spawn(move || {
-        for stream in listener.incoming() {
-            let stream = stream.expect("a connection");
-            stream.set_read_timeout(Some(DEADLINE)).expect("a time-out");
-            let mut stream = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).expect("a config"), stream);
-            let mut text = String::new();
-            // Fails where the other side ends without close_notify.
-            let read = stream.read_to_string(&mut text);
-            let name = stream.conn.server_name().map(str::to_owned);
-            let outcome = read.map(|_| object(&text)).map_err(|error| error.to_string());
-            book.lock().expect("no holder panics").push((name, outcome));
-        }
+    let server = Server::start(move |stream| {
+        let mut stream = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).expect("a config"), stream);
+        let mut text = String::new();
+        // Fails where the other side ends without close_notify.
+        let read = stream.read_to_string(&mut text);
+        let name = stream.conn.server_name().map(str::to_owned);
+        let outcome = read.map(|_| object(&text)).map_err(|error| error.to_string());
+        book.lock().expect("no holder panics").push((name, outcome));
     });
-    (port, got)
+    (server.forever().port, got)
 }
 
 #[test]
@@ -306,28 +284,22 @@ fn what_cannot_be_trusted_or_understood_is_refused_at_the_start() {
     }
 }
 
-/// Accepts connections and does this with each.
-fn accepting(mut with: impl FnMut(TcpStream) + Send + 'static) -> u16 {
-    let (listener, port) = listener();
-    thread::spawn(move || listener.incoming().for_each(|stream| with(stream.expect("a connection"))));
-    port
-}
-
 #[test]
 fn supervisors_that_are_absent_silent_or_rude_disturb_nothing_and_are_told_of_once() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let authority = Authority::new(directory.path(), "ca.pem", "127.0.0.1");
     let ca = authority.file.to_str().expect("a plain name");
     // Kept open, and never accepted from.
-    let (_deaf, deaf_port) = listener();
-    let (reads_nothing, rude) = (Arc::new(Mutex::new(Vec::new())), accepting(drop));
-    let kept = Arc::clone(&reads_nothing);
-    let silent = accepting(move |stream| kept.lock().expect("no holder panics").push(stream));
-    let garbage = accepting(|mut stream| {
+    let deaf = ManualServer::start();
+    let deaf_port = deaf.port;
+    let rude = Server::start(|_| {}).forever().port;
+    let kept = Mutex::new(Vec::new());
+    let silent =
+        Server::start(move |stream| kept.lock().expect("no holder panics").push(stream.try_clone())).forever().port;
+    let garbage = Server::start(|mut stream| {
         // It says something that is no TLS, and reads what it is told.
         let _ = std::io::Write::write_all(&mut stream, b"220 mail ready\r\n");
-        let read = stream.read_to_end(&mut Vec::new());
-        assert!(read.is_ok() || read.is_err_and(|error| error.kind() == ErrorKind::ConnectionReset));
+        let _ = stream.read_to_end(&mut Vec::new());
     });
     let (lost, reached) = ("supervisor_unreachable", "supervisor_reached");
     let cases = [
@@ -338,7 +310,7 @@ fn supervisors_that_are_absent_silent_or_rude_disturb_nothing_and_are_told_of_on
         ("closes at once", format!("127.0.0.1:{rude}"), None, reached),
         ("closes TLS at once", format!("tls://127.0.0.1:{rude}"), Some(ca), lost),
         ("never reads", format!("127.0.0.1:{silent}"), None, reached),
-        ("speaks no TLS", format!("tls://127.0.0.1:{garbage}"), Some(ca), lost),
+        ("speaks no TLS", format!("tls://{}", garbage.address()), Some(ca), lost),
     ];
     let nodes: Vec<(&str, NodeProcess, &str)> = cases
         .into_iter()

@@ -5,41 +5,30 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::masters::{Queue, is_alive, is_status, official};
+use super::masters::{Queue, is_alive, is_beat, is_status, official, start_worker};
 use super::wait_log;
-use crate::support::farm::{Master, worker_command};
+use crate::support::fake_peer::{FakePeer, Talk};
+use crate::support::farm::Master;
 use crate::support::ports::free_port;
-use crate::support::process::Process;
-use crate::support::student::{FakeMaster, Student, Talk};
+use crate::support::student::Student;
 use crate::support::{wait_until, watch};
-
-fn start_worker(master: &FakeMaster, options: &[&str]) -> Process {
-    let quick = ["--interval", "0.2", "--timeout", "1"];
-    Process::spawn(&mut worker_command(&master.address(), "w", &[&quick[..], options].concat()))
-}
-
-fn is_beat(line: &Value) -> bool {
-    line["TASK"] == "HEARTBEAT"
-}
 
 fn alive_answer() -> Value {
     json!({"SERVER_UUID": "MASTER_1", "TASK": "HEARTBEAT", "RESPONSE": "ALIVE"})
 }
 
 /// Gives one task after ALIVE, and never says ACK.
-fn owes_ack(talk: &mut Talk) {
-    while let Some(line) = talk.hear() {
-        if is_alive(&line) {
-            talk.say(&json!({"TASK": "QUERY", "USER": "1"}));
-        }
+fn owes_ack(talk: &mut Talk, line: Value) {
+    if is_alive(&line) {
+        talk.say(&json!({"TASK": "QUERY", "USER": "1"}));
     }
 }
 
 #[test]
 fn a_worker_that_is_stopped_while_an_ack_is_owed_ends_within_its_grace() {
     for (grace, most) in [("1", 4), ("30", 10)] {
-        let master = FakeMaster::start(free_port(), "MASTER_1", true, owes_ack);
-        let mut worker = start_worker(&master, &["--grace", grace]);
+        let master = FakePeer::master("MASTER_1", owes_ack);
+        let mut worker = start_worker(&[&master], &["--grace", grace]);
         master.wait_count("STATUS", 1, is_status);
         worker.signal(Signal::TERM);
         let (status, took) = worker.wait();
@@ -52,7 +41,7 @@ fn a_worker_that_is_stopped_while_an_ack_is_owed_ends_within_its_grace() {
 fn a_master_that_only_pushes_keeps_its_worker_on_one_connection() {
     let tasks = Queue::of([json!("1")]);
     let pushed = tasks.clone();
-    let master = FakeMaster::start(free_port(), "MASTER_1", false, move |talk| {
+    let master = FakePeer::start(free_port(), "MASTER_1", false, move |talk| {
         // Heartbeats have connections of their own, which it closes.
         let Some(first) = talk.hear_all().filter(is_alive) else { return };
         assert_eq!(first["WORKER"], "ALIVE");
@@ -69,7 +58,7 @@ fn a_master_that_only_pushes_keeps_its_worker_on_one_connection() {
             }
         }
     });
-    let worker = start_worker(&master, &[]);
+    let worker = start_worker(&[&master], &[]);
     master.wait_count("STATUS", 1, is_status);
     // The ACK and the answer to the next ALIVE would each have had five seconds.
     master.wait_count("ALIVE", 2, is_alive);
@@ -84,25 +73,21 @@ fn a_master_that_only_pushes_keeps_its_worker_on_one_connection() {
 
 #[test]
 fn a_lent_worker_starts_without_an_answer_to_its_registration() {
-    let guest = FakeMaster::start(free_port(), "Master_A", true, |talk| {
-        while let Some(line) = talk.hear() {
-            if is_alive(&line) {
-                talk.say(&json!({"TASK": "QUERY", "USER": "1"}));
-            } else if is_status(&line) {
-                talk.say(&json!({"STATUS": "ACK"}));
-            }
+    let guest = FakePeer::master("Master_A", |talk, line| {
+        if is_alive(&line) {
+            talk.say(&json!({"TASK": "QUERY", "USER": "1"}));
+        } else if is_status(&line) {
+            talk.say(&json!({"STATUS": "ACK"}));
         }
     });
     let target = guest.address();
-    let home = FakeMaster::start(free_port(), "Master_B", true, move |talk| {
-        while let Some(line) = talk.hear() {
-            if is_alive(&line) {
-                let payload = json!({"new_master_address": target});
-                talk.say(&json!({"type": "command_redirect", "request_id": "r", "payload": payload}));
-            }
+    let home = FakePeer::master("Master_B", move |talk, line| {
+        if is_alive(&line) {
+            let payload = json!({"new_master_address": target});
+            talk.say(&json!({"type": "command_redirect", "request_id": "r", "payload": payload}));
         }
     });
-    let _worker = start_worker(&home, &[]);
+    let _worker = start_worker(&[&home], &[]);
     guest.wait_count("STATUS", 1, is_status);
     let noted = guest.noted();
     let at = |is: &dyn Fn(&Value) -> bool| noted.iter().find(|noted| is(&noted.line)).expect("it was heard").at;
@@ -131,8 +116,8 @@ fn gives_after_heartbeats(talk: &mut Talk, most: usize, given: &Queue) {
 fn tasks_behind_heartbeats_are_done_by_a_worker_which_says_so_on_the_same_connection() {
     let tasks = Queue::of((0..3).map(|user| json!(format!("user-{user}"))));
     let given = tasks.clone();
-    let master = FakeMaster::start(free_port(), "MASTER_1", true, move |talk| gives_after_heartbeats(talk, 3, &given));
-    let _worker = start_worker(&master, &[]);
+    let master = FakePeer::start(free_port(), "MASTER_1", true, move |talk| gives_after_heartbeats(talk, 3, &given));
+    let _worker = start_worker(&[&master], &[]);
     master.wait_count("STATUS OK", 3, |line| is_status(line) && line["STATUS"] == "OK");
     let beats = master.count(is_beat);
     master.wait_count("HEARTBEAT", beats + 3, is_beat);
@@ -141,7 +126,7 @@ fn tasks_behind_heartbeats_are_done_by_a_worker_which_says_so_on_the_same_connec
 
 #[test]
 fn a_neighbour_that_gives_tasks_behind_heartbeats_loses_one_task_to_a_master_and_stays_alive() {
-    let neighbour = FakeMaster::start(free_port(), "MASTER_1", true, |talk| {
+    let neighbour = FakePeer::start(free_port(), "MASTER_1", true, |talk| {
         while let Some(line) = talk.hear_all() {
             if is_beat(&line) {
                 talk.say(&alive_answer());
@@ -164,21 +149,18 @@ fn a_neighbour_that_gives_tasks_behind_heartbeats_loses_one_task_to_a_master_and
 
 #[test]
 fn a_worker_says_where_it_listens_in_heartbeats_and_in_alive_and_can_be_called_there() {
-    let guest = FakeMaster::start(free_port(), "Master_A", true, |talk| {
-        while let Some(line) = talk.hear() {
-            if is_alive(&line) {
-                talk.say(&json!({"TASK": "NO_TASK"}));
-            }
+    let guest = FakePeer::master("Master_A", |talk, line| {
+        if is_alive(&line) {
+            talk.say(&json!({"TASK": "NO_TASK"}));
         }
     });
     let none = Queue::default();
-    let master = FakeMaster::start(free_port(), "MASTER_1", true, move |talk| {
+    let master = FakePeer::start(free_port(), "MASTER_1", true, move |talk| {
         if let Some(line) = talk.hear() {
-            let answer = official(&none, &line);
-            talk.say(&answer);
+            talk.say(&official(&none, &line));
         }
     });
-    let worker = start_worker(&master, &[]);
+    let worker = start_worker(&[&master], &[]);
     master.wait_count("HEARTBEAT", 3, is_beat);
     master.wait_count("ALIVE", 2, is_alive);
     let noted = master.noted();

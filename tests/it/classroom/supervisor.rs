@@ -1,6 +1,6 @@
 //! `node supervisor` with the reports of teams and of real masters.
 
-use std::io::{BufRead, Read, Write};
+use std::io::BufRead;
 use std::net::Shutdown;
 
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::support::process::Process;
 use crate::support::site::{Site, says};
 use crate::support::wait_for;
-use crate::support::web::{Reply, get, post, request, send, text_of};
+use crate::support::web::{Wire, get, post, request, send, text_of};
 
 pub(crate) fn supervisor(site: &Site, options: &str) -> (Process, u16) {
     let process = site.spawn(&format!("supervisor --port 0 {options}"));
@@ -31,10 +31,9 @@ fn reports_are_taken_in_any_framing_and_never_answered() {
     let (process, port) = supervisor(&Site::new(), "");
     let [a, b, c, d] = ["a", "b", "ç", "d"].map(report);
     let mut sender = send(port, "");
-    sender.get_ref().set_nodelay(true).unwrap();
-    format!("{a}\r\n{b}{c}{d}").bytes().for_each(|byte| sender.get_mut().write_all(&[byte]).unwrap());
-    sender.get_ref().shutdown(Shutdown::Write).unwrap();
-    assert_eq!(sender.read(&mut [0]).unwrap(), 0);
+    format!("{a}\r\n{b}{c}{d}").bytes().for_each(|byte| sender.send([byte]));
+    sender.socket().shutdown(Shutdown::Write).unwrap();
+    assert_eq!(sender.rest(), "");
     let _open = send(port, report("open").to_string());
     send(port, format!("\u{feff}{:#}", report("pretty")));
     send(port, format!("{{'a': 1}}\n{}\n", report("after a mistake")));
@@ -88,9 +87,9 @@ fn the_page_is_served_but_not_to_other_sites() {
 fn a_viewer_gets_a_snapshot_and_then_patches() {
     let (_process, port) = supervisor(&Site::new(), "");
     let mut viewer = send(port, text_of("GET /cluster/stream", &[], ""));
-    assert_eq!(Reply::read_head(&mut viewer).field("content-type"), Some("text/event-stream"));
+    assert_eq!(viewer.head().field("content-type"), Some("text/event-stream"));
     send(port, report("new").to_string());
-    let mut lines = viewer.lines().map(Result::unwrap).take(60);
+    let mut lines = viewer.0.lines().map(Result::unwrap).take(60);
     for part in ["event: snapshot", r#""masters":{}"#, "event: patch", r#""name":"new""#] {
         assert!(lines.any(|line| line.contains(part)), "{part}");
     }
@@ -103,10 +102,10 @@ fn many_and_slow_viewers_do_not_keep_reports_out() {
     let (_process, port) = supervisor(&Site::new(), "");
     let mut slow: Vec<_> = (0..260).map(|_| send(port, "GET / HT")).collect();
     let mut viewers: Vec<_> = (0..260).map(|_| send(port, text_of("GET /cluster/stream", &[], ""))).collect();
-    assert_eq!(viewers.iter_mut().map(Reply::read_head).filter(|reply| reply.status == 503).count(), 4);
+    assert_eq!(viewers.iter_mut().map(Wire::head).filter(|reply| reply.status == 503).count(), 4);
     send(port, report("late").to_string());
     assert_eq!(farm(port, "late")["waiting"], 7);
-    assert_eq!(slow[0].read(&mut [0]).unwrap(), 0, "the oldest connection made room");
+    assert_eq!(slow[0].rest(), "", "the oldest connection made room");
 }
 
 #[cfg(unix)]

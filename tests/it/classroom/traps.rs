@@ -17,9 +17,10 @@ use serde_json::{Value, json};
 
 use super::loans::{BUSY, lender, order_to, register, wait_alive};
 use super::{alive, status, submit, wait_log};
+use crate::support::fake_peer::{FakePeer, Talk};
 use crate::support::farm::Master;
 use crate::support::ports::free_port;
-use crate::support::student::{FakeMaster, Heard, Student, Talk, one_shot, python};
+use crate::support::student::{Heard, Student, one_shot, python};
 use crate::support::wait_until;
 
 /// A request with these fields in its payload.
@@ -28,8 +29,8 @@ fn asks(payload: Value) -> Value {
 }
 
 /// A foreign master that answers heartbeats and says nothing else.
-fn silent(name: &str) -> FakeMaster {
-    FakeMaster::start(free_port(), name, true, |talk: &mut Talk| while talk.hear().is_some() {})
+fn silent(name: &str) -> FakePeer {
+    FakePeer::master(name, |_, _| {})
 }
 
 #[test]
@@ -164,7 +165,7 @@ fn a_worker_that_says_where_it_listens_is_called_and_where_it_does_not_answer_to
     let heard: Arc<Mutex<Vec<Value>>> = Arc::default();
     let port = free_port();
     let noted = Arc::clone(&heard);
-    let called = FakeMaster::start(port, "B1", false, move |talk: &mut Talk| {
+    let called = FakePeer::start(port, "B1", false, move |talk: &mut Talk| {
         while let Some(line) = talk.hear() {
             talk.say(&json!({"STATUS": "ACK", "WORKER_UUID": "B1", "request_id": line["request_id"]}));
             noted.lock().expect("no holder of this lock panics").push(line);
@@ -203,18 +204,16 @@ fn a_worker_that_says_where_it_listens_is_called_and_where_it_does_not_answer_to
 
 /// Saturates a master of ours that knows a lender which answers notices so, and promises so many workers of which one comes. Returns them
 /// when that one was sent home.
-fn loan_with(offered: usize, answer: Option<Value>) -> (Master, FakeMaster) {
-    let owner = FakeMaster::start(free_port(), "Master_B", true, move |talk: &mut Talk| {
-        while let Some(line) = talk.hear() {
-            let mark = line["request_id"].clone();
-            if line["type"] == "request_help" {
-                talk.say(&json!({"type": "response_accepted", "request_id": mark, "payload": {
-                    "workers_offered": offered, "worker_details": [{"id": "B1", "address": "127.0.0.1:7001"}],
-                }}));
-            } else if let Some(answer) = answer.clone().filter(|_| line["type"] == "notify_worker_returned") {
-                let answer = python(&answer).replace("\"MARK\"", &python(&mark));
-                talk.send(&format!("{answer}\n"));
-            }
+fn loan_with(offered: usize, answer: Option<Value>) -> (Master, FakePeer) {
+    let owner = FakePeer::master("Master_B", move |talk, line| {
+        let mark = line["request_id"].clone();
+        if line["type"] == "request_help" {
+            talk.say(&json!({"type": "response_accepted", "request_id": mark, "payload": {
+                "workers_offered": offered, "worker_details": [{"id": "B1", "address": "127.0.0.1:7001"}],
+            }}));
+        } else if let Some(answer) = answer.clone().filter(|_| line["type"] == "notify_worker_returned") {
+            let answer = python(&answer).replace("\"MARK\"", &python(&mark));
+            talk.send(&format!("{answer}\n"));
         }
     });
     let told = format!("{},dialect=2026-1", owner.address());

@@ -1,6 +1,5 @@
 //! The findings of `node doctor`.
 
-use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, UdpSocket};
 use std::time::UNIX_EPOCH;
 
@@ -27,7 +26,7 @@ pub(crate) fn finds(site: &Site, arguments: &str, kind: &str, text: &str) {
 }
 
 fn answering(line: &Value) -> FakePeer {
-    FakePeer::start(free_port(), &line.to_string(), Closing::Never)
+    FakePeer::repeating(free_port(), &line.to_string(), Closing::Never)
 }
 
 #[test]
@@ -56,7 +55,7 @@ fn wrong_addresses_are_named() {
         let node = site.node(&format!("--secret-file secret --advertise {told}"));
         finds(&site, &format!("{} --secret-file secret", node.address()), "address PROBLEM", text);
     }
-    assert!(stranger.heard().iter().all(|line| line == r#"{"TASK":"DOCTOR"}"#), "it gets no token");
+    assert!(stranger.noted().iter().all(|it| it.line == json!({"TASK": "DOCTOR"})), "it gets no token");
     finds(&site, &site.node("--advertise localhost").address(), "udp WARNING", "an IP address");
 }
 
@@ -107,7 +106,7 @@ fn a_wrong_clock_an_old_version_and_a_peer_that_only_the_doctor_reaches_are_name
     let (site, port) = (Site::new(), free_port());
     let (address, clock) = (format!("127.0.0.1:{port}"), (UNIX_EPOCH.elapsed().unwrap().as_secs() + 3600) * 1000);
     let answer = json!({"TASK": "DOCTOR", "RESPONSE": "OK", "SERVER_ID": "a", "ADDRESS": address, "CLOCK_MS": clock, "UDP": "OFF"});
-    let _ahead = FakePeer::start(port, &answer.to_string(), Closing::Never);
+    let _ahead = FakePeer::repeating(port, &answer.to_string(), Closing::Never);
     let node = site.node(&format!("--peer {address}"));
     finds(&site, &address, "clock PROBLEM", "ahead of this machine");
     finds(&site, &node.address(), "clock PROBLEM", &format!("ahead of {}", node.address()));
@@ -128,29 +127,21 @@ fn silent_peers_are_checked_concurrently() {
 }
 
 /// A node whose registry has an entry with a wrong id at the address of `peer`. With `more`, its pages never end.
-fn listing(peer: String, more: bool) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let mut answer =
-        json!({"RESPONSE": "OK", "SERVER_ID": "a", "ADDRESS": address, "CLOCK_MS": 0, "UDP": "OFF", "MORE": more});
-    answer["NODES"] =
-        json!([{"SERVER_ID": "b", "ADDRESS": peer, "ROLE": "master", "STATUS": "ALIVE", "LEARNT": "heartbeat"}]);
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            for (nth, line) in BufReader::new(&stream).lines().map_while(Result::ok).enumerate() {
-                answer["TASK"] = line.parse::<Value>().unwrap()["TASK"].take();
-                answer["NODES"][0]["KEY"] = json!(nth.to_string());
-                let _ = (&stream).write_all(format!("{answer}\n").as_bytes());
-            }
-        }
-    });
-    address
+fn listing(peer: String, more: bool) -> FakePeer {
+    let port = free_port();
+    FakePeer::answering(port, Closing::Never, move |request| {
+        let key = uuid::Uuid::new_v4();
+        let entry = json!({"KEY": key, "SERVER_ID": "b", "ADDRESS": peer, "ROLE": "master", "STATUS": "ALIVE", "LEARNT": "heartbeat"});
+        let answer = json!({"TASK": request["TASK"], "RESPONSE": "OK", "SERVER_ID": "a", "ADDRESS": format!("127.0.0.1:{port}"),
+            "CLOCK_MS": 0, "UDP": "OFF", "MORE": more, "NODES": [entry]});
+        Some(answer.to_string())
+    })
 }
 
 #[test]
 fn a_wrong_registry_is_named_and_an_endless_one_does_not_hold_up_the_report() {
     let site = Site::new();
     let peer = site.node("");
-    finds(&site, &listing(peer.address(), false), "tcp PROBLEM", "another node answers");
-    finds(&site, &format!("{} --patience 0.5", listing(peer.address(), true)), "time PROBLEM", "--patience");
+    finds(&site, &listing(peer.address(), false).address(), "tcp PROBLEM", "another node answers");
+    finds(&site, &format!("{} --patience 0.5", listing(peer.address(), true).address()), "time PROBLEM", "--patience");
 }

@@ -1,14 +1,14 @@
 //! What a team of 2026/2 types: labels, manifests, the collector and the load.
 
+use std::fs;
 use std::io::{BufReader, Write};
-use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
-use std::{fs, thread};
 
 use serde_json::{Value, json};
 
 use crate::support::ports::free_port;
 use crate::support::process::Process;
+use crate::support::server::Server;
 use crate::support::site::{Site, says};
 use crate::support::web::{get, post};
 use crate::support::{NodeProcess, wait_for, wait_until};
@@ -127,10 +127,9 @@ fn the_collector_names_wrong_counters_and_appends_to_its_files() {
 
 #[test]
 fn another_program_gets_the_load_until_it_refuses() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, (heard, tasks)) = (listener.local_addr().unwrap(), mpsc::channel());
-    let serve = move |mut stream: TcpStream| {
-        let lines = serde_json::Deserializer::from_reader(BufReader::new(&stream)).into_iter::<Value>();
+    let (heard, tasks) = mpsc::channel();
+    let server = Server::start(move |mut stream| {
+        let lines = serde_json::Deserializer::from_reader(BufReader::new(stream)).into_iter::<Value>();
         let mut line = lines.map(Result::unwrap).find(|it| it["source"]["node_role"] == "worker").unwrap();
         heard.send(line["payload"]["parameters"].take()).unwrap();
         let id = line["payload"]["task_id"].take();
@@ -141,9 +140,8 @@ fn another_program_gets_the_load_until_it_refuses() {
         };
         line["source"] = line["destination"].clone();
         stream.write_all(format!("{line}\n").as_bytes()).unwrap();
-    };
-    thread::spawn(move || listener.incoming().flatten().for_each(serve));
-    let (site, line) = (Site::new(), format!("generate --to {address} --seed 45"));
+    });
+    let (site, line) = (Site::new(), format!("generate --to {} --seed 45", server.address()));
     assert!(site.ok(&format!("{line} --tasks 3")).contains("cannot be asked"));
     assert_eq!(tasks.try_iter().filter(|it| *it == json!({"start": 1, "end": 1000})).count(), 3);
     site.fails(&line, 1, "cannot submit load-0045-0003");

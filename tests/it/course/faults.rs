@@ -11,8 +11,9 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::teams::*;
+use crate::support::fake_peer::FakePeer;
 use crate::support::keys::Keys;
-use crate::support::student::{FakeMaster, Student, one_shot};
+use crate::support::student::{Student, one_shot};
 
 /// A step that no loan has, for a run without a crash.
 pub(crate) const NEVER: u8 = 0;
@@ -392,7 +393,7 @@ fn one_worker_is_lent_to_2026_1_and_then_to_2026_2_on_the_same_port() {
     let (master, _worker) = (b.our_master(&[], &EAGER), b.native_worker(0, 0));
     master.wait_worker(label(&b.workers[0]), "IDLE");
     let (way_home, has_worked) = (json!({"original_master_address": b.address()}), AtomicBool::new(false));
-    let old = FakeMaster::start(a.port, "A", true, move |talk| {
+    let old = FakePeer::start(a.port, "A", true, move |talk| {
         while let Some(line) = talk.hear() {
             if line["STATUS"].is_string() {
                 has_worked.store(true, Ordering::Relaxed);
@@ -424,7 +425,7 @@ fn one_worker_is_lent_to_2026_1_and_then_to_2026_2_on_the_same_port() {
 fn our_master_borrows_from_both_generations_at_once() {
     let [a, b, c] = teams();
     let has_lent = AtomicBool::new(false);
-    let old = FakeMaster::start(c.port, "C", true, move |talk| {
+    let old = FakePeer::start(c.port, "C", true, move |talk| {
         while let Some(line) = talk.hear() {
             if line["type"] == "request_help" {
                 let answer = match has_lent.swap(true, Ordering::Relaxed) {

@@ -1,6 +1,6 @@
 //! Teams of generation 2026/2. Each node of a team can be our program, `fixtures/team.py`, or a script of the test.
 
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
@@ -13,6 +13,7 @@ use uuid::Uuid;
 use crate::support::farm::Master;
 use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
+use crate::support::server::Server;
 use crate::support::{Client, DEADLINE, Line};
 pub(crate) use crate::support::{wait_for, wait_until};
 
@@ -421,7 +422,7 @@ impl Link {
 /// other request waits until the script takes it.
 pub(crate) struct Desk {
     inbox: Arc<Mutex<Inbox>>,
-    port: u16,
+    _server: Server,
 }
 
 #[derive(Default)]
@@ -434,16 +435,12 @@ struct Inbox {
 
 impl Desk {
     pub(crate) fn open(team: &Team) -> Desk {
-        let listener = wait_for("the port to be free", || TcpListener::bind(team.address()).ok());
-        let desk = Desk { inbox: Arc::default(), port: team.port };
-        let (inbox, master) = (Arc::downgrade(&desk.inbox), team.master.clone());
-        thread::spawn(move || {
-            while let (Ok((stream, _)), Some(inbox)) = (listener.accept(), inbox.upgrade()) {
-                let link = Link::new(Client { stream, unread: vec![] }, &master, &Value::Null);
-                thread::spawn(move || Desk::receive(link, &inbox));
-            }
-        });
-        desk
+        let inbox = Arc::default();
+        let (shared, master) = (Arc::clone(&inbox), team.master.clone());
+        let serve = move |stream: &TcpStream, _| {
+            Desk::receive(Link::new(Client::on(stream.try_clone().unwrap()), &master, &Value::Null), &shared);
+        };
+        Desk { inbox, _server: Server::on(team.port, Arc::new(serve)) }
     }
 
     fn receive(mut link: Link, inbox: &Mutex<Inbox>) {
@@ -508,13 +505,5 @@ impl Desk {
     pub(crate) fn acknowledge_return(&self, loan: &Value) {
         let mut call = self.take("notify_worker_returned", returned(loan));
         call.answer("return_ack", pick(&returned(loan), &["loan_id", "loan_state"]));
-    }
-}
-
-impl Drop for Desk {
-    fn drop(&mut self) {
-        // Wakes the listening thread, which ends if nobody holds the inbox any more.
-        self.inbox = Arc::default();
-        let _ = TcpStream::connect(("127.0.0.1", self.port));
     }
 }

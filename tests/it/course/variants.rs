@@ -1,7 +1,5 @@
 //! The dialects of docs/protocol/variants.md. Their long timeouts are tested on virtual time.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
 use std::sync::Mutex;
 
 use mutirao::core::{Config, Identity, Input, LinkId, Node, Output, WorkerConfig};
@@ -9,11 +7,13 @@ use mutirao::time::Time;
 use mutirao::wire::{Role, ServerId, decode, encode};
 use serde_json::{Value, json};
 
+use crate::support::fake_peer::FakePeer;
 use crate::support::farm::{Master, worker_command};
 use crate::support::ports::free_port;
 use crate::support::process::Process;
+use crate::support::server::ManualServer;
 use crate::support::site::{Site, says};
-use crate::support::student::{FakeMaster, Student, one_shot};
+use crate::support::student::{Student, one_shot};
 use crate::support::{NodeProcess, pattern, wait_until};
 
 fn envelope(kind: &str, payload: Value) -> Value {
@@ -56,7 +56,7 @@ fn ask_for_help(master: &Master, address: &str) -> Value {
     master.ask(&official("request_help", need))["type"].take()
 }
 
-fn worker_of(master: &FakeMaster) -> Process {
+fn worker_of(master: &FakePeer) -> Process {
     Process::spawn(&mut worker_command(&master.address(), "ours", &["--interval", "0.2"]))
 }
 
@@ -97,7 +97,7 @@ fn a_master_gives_every_status_and_error_of_version_1() {
 
 #[test]
 fn a_master_of_version_1_is_a_living_peer_and_gets_our_worker_on_each_connection() {
-    let master = FakeMaster::start(free_port(), "s", false, |talk| {
+    let master = FakePeer::start(free_port(), "s", false, |talk| {
         while let Some(line) = talk.hear_all().filter(|line| line["type"] != "heartbeat") {
             talk.say(&answer(&line));
         }
@@ -196,7 +196,7 @@ fn a_worker_that_asks_by_heartbeats_gets_each_job_once_and_is_not_lent() {
 fn tasks_in_the_answers_to_heartbeats_are_run_by_a_worker_and_avoided_by_a_peer() {
     for closes in [false, true] {
         let tasks = Mutex::new(vec!["ana", "bia", ""]);
-        let master = FakeMaster::start(free_port(), "t", false, move |talk| {
+        let master = FakePeer::start(free_port(), "t", false, move |talk| {
             while let Some(line) = talk.hear_all() {
                 if line["TASK"] == "HEARTBEAT" {
                     talk.say(&ack(tasks.lock().unwrap().pop()));
@@ -219,7 +219,7 @@ fn tasks_in_the_answers_to_heartbeats_are_run_by_a_worker_and_avoided_by_a_peer(
 
 #[test]
 fn a_worker_with_one_connection_for_each_cycle_gets_its_orders_in_answer_to_alive() {
-    let other = FakeMaster::start(free_port(), "O", true, |talk| while talk.hear().is_some() {});
+    let other = FakePeer::master("O", |_, _| {});
     let master = Master::start(&["--keep", "0"]);
     // Returns once the master has seen the end of the connection.
     let cycle = |line: Value| {
@@ -249,7 +249,7 @@ fn our_worker_follows_orders_that_answer_alive_and_end_the_connection() {
     let (home, away) = (free_port(), free_port());
     let master = |port, kind, key: &str, other| {
         let order = Mutex::new(Some(official(kind, json!({key: format!("127.0.0.1:{other}")}))));
-        FakeMaster::start(port, "O", true, move |talk| {
+        FakePeer::start(port, "O", true, move |talk| {
             if talk.hear().is_some_and(|line| line["WORKER"] == "ALIVE") {
                 talk.say(&order.lock().unwrap().take().unwrap_or(json!({"TASK": "NO_TASK"})));
             }
@@ -271,11 +271,12 @@ fn a_report_is_posted_under_the_chosen_name_and_a_refusal_is_told() {
     says(&supervisor, "farm_7 reports from 127.0.0.1");
     wait_until("the answer", || master.ask(r#"{"TASK":"HELLO"}"#)["SUPERVISOR_REACHED"] == true);
 
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let master = site.node(&format!("--supervisor http://{}/api/report", listener.local_addr().unwrap()));
-    let (mut stream, _) = listener.accept().unwrap();
-    assert_eq!(BufReader::new(&stream).lines().next().unwrap().unwrap(), "POST /api/report HTTP/1.1");
-    stream.write_all(b"HTTP/1.0 404 Not Found\r\n\r\n").unwrap();
+    let server = ManualServer::start();
+    let master = site.node(&format!("--supervisor {}/api/report", server.url));
+    let mut wire = server.accept();
+    assert_eq!(wire.message().line, "POST /api/report HTTP/1.1");
+    wire.send("HTTP/1.0 404 Not Found\r\n\r\n");
+    drop(wire);
     says(&master.process, "POST /api/report with the status 404");
     site.fails("--supervisor-name farm_7", 2, "needs --supervisor");
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::support::farm::worker_command;
 use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
-use crate::support::web::{Reply, get, post, request, send, text_of};
+use crate::support::web::{get, post, request, send, text_of};
 use crate::support::{NodeProcess, wait_for, wait_until};
 
 /// A master that never counts as hot, with one worker.
@@ -59,12 +59,12 @@ fn the_paths_of_dinc_and_p2p_core_have_their_fields() {
 fn a_job_is_submitted_awaited_and_seen_as_an_event() {
     let (master, _worker) = farm();
     let mut events = send(master.port, text_of("GET /events", &[], ""));
-    assert_eq!(Reply::read_head(&mut events).field("content-type"), Some("text/event-stream"));
+    assert_eq!(events.head().field("content-type"), Some("text/event-stream"));
     let accepted = post(master.port, "/jobs", &json!({"service": "system.echo", "params": "hi", "delay_ms": 100}));
     assert_eq!(accepted.status, 202);
     let place = accepted.field("location").unwrap();
     assert_eq!(get(master.port, &format!("{place}?wait=1m")).json()["RESULT"], "hi");
-    let mut data = events.lines().filter_map(|line| line.unwrap().strip_prefix("data: ")?.parse::<Value>().ok());
+    let mut data = events.0.lines().filter_map(|line| line.unwrap().strip_prefix("data: ")?.parse::<Value>().ok());
     assert!(data.any(|event| event["EVENT"] == "JOB_ENDED"));
 
     assert_eq!(post(master.port, "/jobs?wait=1m", &json!({"service": "system.echo"})).status, 200);

@@ -32,7 +32,7 @@ fn the_stream_shows_a_loan_its_jobs_and_the_death_of_a_master_before_its_timeout
         ["--name", "busy", "--peer", &owner.address(), "--interval", "0.2", "--capacity", "2", "--hold", "0.1"];
     let mut busy = NodeProcess::start(&options);
     let _worker = Process::spawn(&mut worker_command(&owner.address(), "w", &["--slots", "1"]));
-    let mut lines = send(owner.port, "GET /cluster/stream HTTP/1.0\r\n\r\n").lines().map(Result::unwrap);
+    let mut lines = send(owner.port, "GET /cluster/stream HTTP/1.0\r\n\r\n").0.lines().map(Result::unwrap);
     let mut state = Value::Null;
     let mut until = |what: &str, holds: &dyn Fn(&Value) -> bool| {
         wait_until(what, || {

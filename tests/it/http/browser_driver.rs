@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::support::ports::free_port;
 use crate::support::process::Process;
 use crate::support::wait::sleep;
-use crate::support::web::{Reply, send, text_of};
+use crate::support::web::{send, text_of};
 use crate::support::{Client, wait_until};
 
 const PATIENCE: Duration = Duration::from_secs(40);
@@ -57,9 +57,9 @@ impl Browser {
 
     fn call(&self, method: &str, path: &str, body: &str) -> Result<Value, Value> {
         let mut stream = send(self.port, text_of(&format!("{method} {}{path}", self.session), &[], body));
-        stream.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
-        let status = Reply::read_head(&mut stream).status;
-        let mut values = serde_json::Deserializer::from_reader(stream).into_iter::<Value>();
+        stream.socket().set_read_timeout(Some(PATIENCE)).unwrap();
+        let status = stream.head().status;
+        let mut values = serde_json::Deserializer::from_reader(stream.0).into_iter::<Value>();
         let value = values.next().unwrap().unwrap()["value"].take();
         if status == 200 { Ok(value) } else { Err(value["message"].clone()) }
     }

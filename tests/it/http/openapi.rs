@@ -31,7 +31,7 @@ fn the_example_of_each_operation_is_a_valid_request() {
         let reply =
             post(master.node.port, &target, &operation["requestBody"]["content"]["application/json"]["example"]);
         assert_ne!(reply.status, 400, "{path}: {}", reply.text());
-        assert_ne!(operation["responses"][reply.status.to_string()], json!(null), "{path}: {}", reply.head);
+        assert_ne!(operation["responses"][reply.status.to_string()], json!(null), "{path}: {}", reply.line);
         successes += usize::from(reply.status < 300);
     }
     assert!(successes >= 15, "{successes}");

@@ -1,19 +1,11 @@
 //! What RFC 9110 and 9112 require of responses and connections, and what a page in a browser could try.
 
-use std::io::{Read, Write};
 use std::net::Shutdown;
 
 use serde_json::json;
 
 use crate::support::NodeProcess;
-use crate::support::web::{Reply, get, post, request, send, text_of};
-
-/// Everything that the node sends until it closes.
-fn rest(mut stream: impl Read) -> String {
-    let mut bytes = Vec::new();
-    stream.read_to_end(&mut bytes).unwrap();
-    String::from_utf8_lossy(&bytes).into_owned()
-}
+use crate::support::web::{get, post, request, send, text_of};
 
 #[test]
 fn responses_are_written_as_the_rfcs_require() {
@@ -40,15 +32,15 @@ fn responses_are_written_as_the_rfcs_require() {
         ("9110 15.5.6: wrong method", "TRACE /health", "Cookie: private", 405, "Allow: GET, HEAD, OPTIONS", "private"),
     ] {
         // 9112 9.6: nothing is processed after `close`.
-        let text = rest(send(node.port, text_of(what, &[field, "Connection: close"], "").repeat(2)));
+        let text = send(node.port, text_of(what, &[field, "Connection: close"], "").repeat(2)).rest();
         assert!(text.starts_with(&format!("HTTP/1.1 {status} ")), "{rule}: {text}");
         assert!(text.contains(has) && !text.contains(lacks) && !text[1..].contains("HTTP/1.1 "), "{rule}: {text}");
         assert!(text.contains("nosniff") && text.contains("frame-ancestors 'none'"), "{rule}: {text}");
     }
-    let old = Reply::read_head(&mut send(node.port, "GET /events HTTP/1.0\r\n\r\n"));
+    let old = send(node.port, "GET /events HTTP/1.0\r\n\r\n").head();
     assert_eq!(old.field("transfer-encoding"), None, "9112 6.1: HTTP/1.0 gets no chunks");
     let packed = request(node.port, "GET /metrics", &["Accept-Encoding: br, gzip"], "");
-    assert!(rest(flate2::read::GzDecoder::new(&packed.body[..])).starts_with("# HELP"));
+    assert!(std::io::read_to_string(flate2::read::GzDecoder::new(&packed.body[..])).unwrap().starts_with("# HELP"));
 }
 
 #[test]
@@ -57,13 +49,13 @@ fn pipelined_requests_are_answered_in_order_even_after_the_client_has_stopped_se
     let slow = text_of("POST /jobs?wait=200ms", &[], r#"{"service":"nobody"}"#);
     let pair = |n| text_of("POST /rpc/system/echo", &[], &format!(r#"{{"id":{n}}}"#)) + &text_of("GET /livez", &[], "");
     let mut stream = send(node.port, slow + &(0..200).map(pair).collect::<String>());
-    stream.get_ref().shutdown(Shutdown::Write).unwrap();
-    assert_eq!(Reply::read(&mut stream).status, 202);
+    stream.socket().shutdown(Shutdown::Write).unwrap();
+    assert_eq!(stream.response().status, 202);
     for n in 0..200 {
-        assert_eq!(Reply::read(&mut stream).json()["id"], n);
-        assert_eq!(Reply::read(&mut stream).text(), "ok");
+        assert_eq!(stream.response().json()["id"], n);
+        assert_eq!(stream.response().text(), "ok");
     }
-    assert_eq!(rest(stream), "");
+    assert_eq!(stream.rest(), "");
 }
 
 #[test]
@@ -71,15 +63,15 @@ fn a_client_that_expects_it_is_told_to_continue() {
     let node = NodeProcess::start(&[]);
     let fields = "Host: localhost\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked";
     let mut stream = send(node.port, format!("POST /local/call/system/echo HTTP/1.1\r\n{fields}\r\n\r\n"));
-    assert_eq!(Reply::read(&mut stream).status, 100);
-    stream.get_mut().write_all(b"1\r\n4\r\n1\r\n2\r\n0\r\n\r\n").unwrap();
-    assert_eq!(Reply::read(&mut stream).json()["result"], 42);
+    assert_eq!(stream.response().status, 100);
+    stream.send(b"1\r\n4\r\n1\r\n2\r\n0\r\n\r\n");
+    assert_eq!(stream.response().json()["result"], 42);
 }
 
 #[test]
 fn a_head_that_never_ends_gets_408() {
     let node = NodeProcess::start(&[]);
-    assert!(rest(send(node.port, "GET /health HTTP/1.1\r\nHo")).starts_with("HTTP/1.1 408 "));
+    assert!(send(node.port, "GET /health HTTP/1.1\r\nHo").rest().starts_with("HTTP/1.1 408 "));
 }
 
 #[test]
@@ -89,7 +81,7 @@ fn a_line_overtakes_a_flood_of_expensive_requests() {
     let flood = text_of("HEAD /metrics", &["Accept-Encoding: gzip"], "").repeat(600);
     let flood = flood + &text_of("POST /jobs", &[], r#"{"service":"last"}"#);
     let mut clients: Vec<_> = (0..40).map(|_| send(node.port, &flood)).collect();
-    assert_eq!(Reply::read_head(&mut clients[0]).status, 200);
+    assert_eq!(clients[0].head().status, 200);
     assert_eq!(line.ask(r#"{"TASK":"JOBS"}"#)["QUEUED"], 0, "no client has reached its last request");
 }
 
@@ -109,14 +101,18 @@ fn pages_of_other_sites_get_nothing_done() {
     ] {
         for (what, body) in [("POST /jobs", line), ("GET /jobs", ""), ("OPTIONS /jobs", "")] {
             let reply = request(node.port, what, fields, body);
-            assert_eq!((reply.status, reply.head.contains("Access-Control")), (403, false), "{what} {fields:?}");
+            assert_eq!(
+                (reply.status, format!("{:?}", reply.fields).contains("access-control")),
+                (403, false),
+                "{what} {fields:?}"
+            );
         }
     }
     // After DNS rebinding, a page may choose any method.
     for method in ["PUT", "patch", "X", "2", "20", "'", "true", &"X".repeat(30_000)] {
         for target in ["/", "/[", "/{", "/?{", "/?{}{", "/[]"] {
             let text =
-                rest(send(node.port, text_of(&format!("{method} {target}"), &["Connection: close"], &line.repeat(3))));
+                send(node.port, text_of(&format!("{method} {target}"), &["Connection: close"], &line.repeat(3))).rest();
             assert!(!text.contains("JOB_ID"), "{target}: {text}");
         }
     }
@@ -157,7 +153,7 @@ fn every_ambiguous_request_of_desync_guardian_gets_400() {
         let fields = case["headers"].as_array().unwrap().iter();
         let fields: String =
             fields.map(|field| format!("{}: {}\r\n", text(&field["name"]), text(&field["value"]))).collect();
-        let answer = rest(send(node.port, format!("{method} {uri} {version}\r\nHost: localhost\r\n{fields}\r\n")));
+        let answer = send(node.port, format!("{method} {uri} {version}\r\nHost: localhost\r\n{fields}\r\n")).rest();
         assert!(answer.starts_with("HTTP/1.1 400 "), "{}: {answer}", case["name"]);
     }
 }

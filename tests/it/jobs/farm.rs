@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::support::farm::{Master, worker, worker_command};
 use crate::support::process::{Process, command, example, run};
-use crate::support::{FakePeer, NodeProcess, wait_for, wait_until, watch};
+use crate::support::{Client, FakePeer, NodeProcess, wait_for, wait_until, watch};
 
 /// Fast enough that a lost worker is noticed within a second.
 const QUICK: [&str; 4] = ["--interval", "0.2", "--timeout", "1"];
@@ -58,13 +58,13 @@ fn a_worker_counts_what_it_runs() {
     let port = wait_for("its port", || worker.stdout.text().rsplit_once(':')?.1.parse::<u16>().ok());
     let jobs = [0; 3].map(|_| master.submit("sleep", json!({"ms": 60_000})));
     wait_until("two to run", || {
-        Master::try_ask(port, &json!({"TASK": "LOAD"})).is_some_and(|load| load["RUNNING"] == 2)
+        Client::try_ask(port, &json!({"TASK": "LOAD"})).is_some_and(|load| load["RUNNING"] == 2)
     });
     for job in jobs {
         master.ask(&json!({"TASK": "CANCEL", "JOB_ID": job}));
     }
     wait_until("none to run", || {
-        Master::try_ask(port, &json!({"TASK": "LOAD"})).is_some_and(|load| load["RUNNING"] == 0)
+        Client::try_ask(port, &json!({"TASK": "LOAD"})).is_some_and(|load| load["RUNNING"] == 0)
     });
 }
 

@@ -2,18 +2,19 @@
 
 use std::fs;
 use std::io::{self, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::Shutdown;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::thread;
 
 use serde_json::json;
 
 use crate::support::farm::{Master, worker};
+use crate::support::ports::free_port;
+use crate::support::server::Server;
 use crate::support::site::{Site, succeeds};
 use crate::support::wait_until;
-use crate::support::web::{Reply, get, post, request, send};
+use crate::support::web::{get, post, request, send};
 
 /// Large enough for a record of its upload.
 const BIG: u64 = 9 << 20;
@@ -51,32 +52,22 @@ struct Relay {
 
 impl Relay {
     fn to(master: &Master) -> Relay {
-        let (listener, port) = (TcpListener::bind("127.0.0.1:0").unwrap(), master.node.port);
-        let relay = Relay { address: listener.local_addr().unwrap().to_string(), passed: Arc::default() };
-        let passed = Arc::clone(&relay.passed);
-        thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else { continue };
-                let ends = Arc::new([client, server]);
-                for way in [0, 1] {
-                    let (ends, passed) = (Arc::clone(&ends), Arc::clone(&passed));
-                    thread::spawn(move || {
-                        let most = if passed[way].load(SeqCst) < BIG / 2 { BIG / 2 } else { u64::MAX };
-                        let (mut from, mut buffer) = ((&ends[way]).take(most), [0; 65536]);
-                        while let Ok(count @ 1..) = from.read(&mut buffer) {
-                            passed[way].fetch_add(count as u64, SeqCst);
-                            let _ = (&ends[1 - way]).write_all(&buffer[..count]);
-                        }
-                        let _ = io::copy(&mut &ends[way], &mut io::sink());
-                        // A download that has lost its rest hangs until its client is gone.
-                        if way == 0 || from.limit() > 0 {
-                            let _ = ends[1 - way].shutdown(Shutdown::Write);
-                        }
-                    });
-                }
+        let passed = Arc::<[AtomicU64; 2]>::default();
+        let (counts, port) = (Arc::clone(&passed), master.node.port);
+        let server = Server::forwarding(free_port(), port, move |way, mut source, mut sink| {
+            let most = if counts[way].load(SeqCst) < BIG / 2 { BIG / 2 } else { u64::MAX };
+            let (mut from, mut buffer) = (source.take(most), [0; 65536]);
+            while let Ok(count @ 1..) = from.read(&mut buffer) {
+                counts[way].fetch_add(count as u64, SeqCst);
+                let _ = sink.write_all(&buffer[..count]);
+            }
+            let _ = io::copy(&mut source, &mut io::sink());
+            // A download that has lost its rest hangs until its client is gone.
+            if way == 0 || from.limit() > 0 {
+                let _ = sink.shutdown(Shutdown::Write);
             }
         });
-        relay
+        Relay { address: server.forever().address(), passed }
     }
 
     fn has_resumed(&self, way: usize) -> bool {
@@ -144,8 +135,7 @@ fn plain_http_uploads_resumes_and_downloads_until_the_job_is_forgotten() {
             .json()
     };
     let put = |range, body| request(port, "PUT /files/s/a", &[&format!("Content-Range: bytes {range}/6")], body);
-    let raw =
-        |rest| Reply::read(&mut send(port, format!("PUT /files/s/b HTTP/1.1\r\nHost: localhost\r\n{rest}"))).status;
+    let raw = |rest| send(port, format!("PUT /files/s/b HTTP/1.1\r\nHost: localhost\r\n{rest}")).response().status;
     assert_eq!(put("0-2", "abc").json(), json!({"bytes": 3, "complete": false}));
     assert_eq!(get(port, "/files/s").json(), json!({"files": {}, "partial": {"a": 3}}));
     assert_eq!([put("4-5", "ef").status, put("3-5", "d").status, get(port, "/files/s/a").status], [416, 400, 404]);

@@ -1,9 +1,10 @@
 //! WHY says one true sentence with the figures: each reason brought about at a real master, with workers and neighbours typed by hand.
 
+use crate::support::fake_peer::FakePeer;
 use crate::support::farm::{Master, worker};
 use crate::support::ports::free_port;
 use crate::support::process::{NodeProcess, Process, command, run};
-use crate::support::student::{FakeMaster, Talk, one_shot};
+use crate::support::student::one_shot;
 use crate::support::{Client, wait_for, wait_until};
 use serde_json::{Value, json};
 
@@ -415,14 +416,12 @@ fn short_ids_names_and_leases_are_understood_as_other_commands_print_them() {
 #[test]
 fn a_worker_says_itself_why_it_is_where_it_is_and_what_it_did_not_obey() {
     // A master of the classroom that sends home who is at home.
-    let master = FakeMaster::start(free_port(), "Master_B", true, |talk: &mut Talk| {
-        while let Some(line) = talk.hear() {
-            if line["WORKER"] == "ALIVE" {
-                talk.say(&json!({"TASK": "NO_TASK"}));
-                talk.say(&json!({"type": "command_release", "request_id": "r1", "payload": {
-                    "original_master_address": "127.0.0.1:9999",
-                }}));
-            }
+    let master = FakePeer::master("Master_B", |talk, line| {
+        if line["WORKER"] == "ALIVE" {
+            talk.say(&json!({"TASK": "NO_TASK"}));
+            talk.say(&json!({"type": "command_release", "request_id": "r1", "payload": {
+                "original_master_address": "127.0.0.1:9999",
+            }}));
         }
     });
     let (port, at) = (free_port(), master.address());

@@ -1,15 +1,15 @@
 //! `node load` against scripted servers and a node. Only counts and lower bounds of times are checked.
 
+use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use std::{fs, thread};
 
 use serde_json::{Value, json};
 
 use crate::support::NodeProcess;
 use crate::support::process::{command, run};
+use crate::support::server::Server;
 use crate::support::wait::sleep;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi";
@@ -17,32 +17,27 @@ const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi";
 const TWENTY: &str = "--rate 1000 --duration 20ms --timeout 60";
 
 /// Answers lines and HTTP requests, and keeps them. A `$` at the end of an answer closes the connection.
-fn serve(answer: impl Fn(&str) -> String + Clone + Send + 'static) -> (String, Arc<Mutex<Vec<String>>>) {
-    let (listener, seen) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::<Mutex<Vec<String>>>::default());
-    let result = (listener.local_addr().unwrap().to_string(), seen.clone());
-    thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let (answer, seen) = (answer.clone(), seen.clone());
-            thread::spawn(move || {
-                let (mut input, mut request) = (BufReader::new(&stream), String::new());
-                while input.read_line(&mut request).is_ok_and(|bytes| bytes > 0) {
-                    if !request.starts_with('{') && !request.ends_with("\r\n\r\n") {
-                        continue;
-                    }
-                    let length = request.lines().find_map(|it| it.strip_prefix("Content-Length: ")?.parse().ok());
-                    input.by_ref().take(length.unwrap_or(0)).read_to_string(&mut request).unwrap();
-                    let answer = answer(&request);
-                    seen.lock().unwrap().push(std::mem::take(&mut request));
-                    if (&stream).write_all(answer.trim_end_matches('$').as_bytes()).is_err() || answer.ends_with('$') {
-                        // Closing with unread requests would reset the connection.
-                        let _ = stream.shutdown(std::net::Shutdown::Write);
-                        let _ = input.read_to_end(&mut Vec::new());
-                    }
-                }
-            });
+fn serve(answer: impl Fn(&str) -> String + Send + Sync + 'static) -> (String, Arc<Mutex<Vec<String>>>) {
+    let seen = Arc::<Mutex<Vec<String>>>::default();
+    let kept = Arc::clone(&seen);
+    let server = Server::start(move |mut stream| {
+        let (mut input, mut request) = (BufReader::new(stream), String::new());
+        while input.read_line(&mut request).is_ok_and(|bytes| bytes > 0) {
+            if !request.starts_with('{') && !request.ends_with("\r\n\r\n") {
+                continue;
+            }
+            let length = request.lines().find_map(|it| it.strip_prefix("Content-Length: ")?.parse().ok());
+            input.by_ref().take(length.unwrap_or(0)).read_to_string(&mut request).unwrap();
+            let answer = answer(&request);
+            kept.lock().unwrap().push(std::mem::take(&mut request));
+            if stream.write_all(answer.trim_end_matches('$').as_bytes()).is_err() || answer.ends_with('$') {
+                // Closing with unread requests would reset the connection.
+                let _ = stream.shutdown(std::net::Shutdown::Write);
+                let _ = input.read_to_end(&mut Vec::new());
+            }
         }
     });
-    result
+    (server.forever().address(), seen)
 }
 
 fn load(line: &str) -> Value {

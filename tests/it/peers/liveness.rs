@@ -199,12 +199,11 @@ fn a_node_learns_a_native_peer_from_its_heartbeat() {
 #[test]
 fn a_peer_of_2026_1_that_answers_with_server_uuid_is_alive() {
     let answer = r#"{"SERVER_UUID": "Master_B", "TASK": "HEARTBEAT", "RESPONSE": "ALIVE"}"#;
-    let peer = FakePeer::start(free_port(), answer, Closing::Never);
+    let peer = FakePeer::repeating(free_port(), answer, Closing::Never);
     let node = node(&[&peer.address()]);
     node.wait_status(&peer.address(), "ALIVE");
     assert_eq!(node.entry_of(&peer.address()).unwrap()["SERVER_ID"], "Master_B");
-    let heard = peer.heard();
-    let first: Value = serde_json::from_str(&heard[0]).expect("a heartbeat is JSON");
+    let first = &peer.noted()[0].line;
     assert_eq!(first["TASK"], "HEARTBEAT", "{first}");
     assert!(first["SERVER_UUID"].is_string(), "a 2026/1 peer is shown SERVER_UUID: {first}");
 }
@@ -212,12 +211,12 @@ fn a_peer_of_2026_1_that_answers_with_server_uuid_is_alive() {
 #[test]
 fn a_peer_that_closes_after_each_answer_has_not_failed() {
     let answer = r#"{"TASK": "HEARTBEAT", "RESPONSE": "ALIVE", "SERVER_ID": "seed-1"}"#;
-    let peer = FakePeer::start(free_port(), answer, Closing::AfterAnswer);
+    let peer = FakePeer::repeating(free_port(), answer, Closing::AfterAnswer);
     let node = node(&[&peer.address()]);
     let mut stream = node.client();
     stream.ask(r#"{"TASK":"EVENTS"}"#);
     // More answers than the timeout has room for without a fresh one among them.
-    wait_until("twenty heartbeats to be answered", || peer.heard().len() >= 20);
+    wait_until("twenty heartbeats to be answered", || peer.noted().len() >= 20);
     assert_eq!(node.status_of(&peer.address()).as_deref(), Some("ALIVE"));
     node.process.signal(Signal::TERM);
     let events = stream.until_closed().join("\n");

@@ -1,7 +1,6 @@
 //! Shared values as users reach them: commands, HTTP, `Client` and `Member`.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::io::{BufRead, Read};
 use std::time::Duration;
 
 use mutirao::settings::StatePlace;
@@ -11,7 +10,7 @@ use crate::support::farm::Master;
 use crate::support::ports::free_port;
 use crate::support::process::{NodeProcess, Process, command, run};
 use crate::support::wait_until;
-use crate::support::web::{Reply, get, request, send, text_of};
+use crate::support::web::{Wire, get, request, send, text_of};
 
 const MIB: usize = 1 << 20;
 
@@ -20,17 +19,17 @@ fn binary(size: usize) -> Vec<u8> {
 }
 
 /// Sends only a head, and returns the status of the first response.
-fn announce(port: u16, what: &str, fields: &str) -> (u16, BufReader<TcpStream>) {
+fn announce(port: u16, what: &str, fields: &str) -> (u16, Wire) {
     let mut stream =
         send(port, format!("{what} HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\n{fields}\r\n\r\n"));
-    (Reply::read(&mut stream).status, stream)
+    (stream.response().status, stream)
 }
 
 fn upload(port: u16, fields: &str, body: &[u8]) -> u16 {
     let (status, mut stream) = announce(port, "PUT /values/a/long", fields);
     assert_eq!(status, 100);
-    stream.get_mut().write_all(body).unwrap();
-    Reply::read(&mut stream).status
+    stream.send(body);
+    stream.response().status
 }
 
 #[test]
@@ -107,8 +106,8 @@ fn a_watch_reports_only_what_has_changed_while_it_was_cut_off() {
 fn http_stores_raw_bodies_and_streams_changes() {
     let node = NodeProcess::start(&[]);
     let mut stream = send(node.port, text_of("GET /watch?prefix=p/", &[], ""));
-    assert_eq!(Reply::read_head(&mut stream).field("content-type"), Some("text/event-stream"));
-    let mut events = stream.lines().filter_map(|line| line.unwrap().strip_prefix("data: ")?.parse::<Value>().ok());
+    assert_eq!(stream.head().field("content-type"), Some("text/event-stream"));
+    let mut events = stream.0.lines().filter_map(|line| line.unwrap().strip_prefix("data: ")?.parse::<Value>().ok());
     assert_eq!(events.next().unwrap()["EVENT"], "CURRENT");
 
     assert_eq!(upload(node.port, "Content-Length: 1048576", &binary(MIB)), 200);
@@ -156,7 +155,7 @@ fn long_uploads_are_limited_in_size_and_number() {
     let mut open: Vec<_> = (0..32).map(|_| begin("PUT /values/a", MIB)).collect();
     assert!(open.iter().all(|(status, _)| *status == 100));
     let (status, mut refused) = begin("PUT /values/a", MIB);
-    assert_eq!((status, refused.read(&mut [0]).unwrap()), (503, 0));
+    assert_eq!((status, refused.0.read(&mut [0]).unwrap()), (503, 0));
     assert_eq!(request(node.port, "PUT /values/short", &[], "x").status, 200);
     open.pop();
     wait_until("room for an upload", || begin("PUT /values/a", MIB).0 == 100);

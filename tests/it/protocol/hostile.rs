@@ -1,7 +1,6 @@
 //! Clients that are slow, many, deaf, or speak something else.
 
-use std::io::{ErrorKind, Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
+use std::io::{ErrorKind, Write};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -9,6 +8,7 @@ use crate::support::group::{Masters, QUICK};
 use crate::support::ports::free_port;
 use crate::support::process::{PROGRAM, Process};
 use crate::support::wait::sleep;
+use crate::support::web::send;
 use crate::support::{Client, DEADLINE, Line, NodeProcess, wait_until};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
@@ -25,28 +25,6 @@ fn raise_open_files() -> usize {
     limit.maximum.map_or(usize::MAX, |most| usize::try_from(most).unwrap_or(usize::MAX)).saturating_sub(spare)
 }
 
-fn connect(port: u16) -> TcpStream {
-    let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("the node listens");
-    stream.set_nodelay(true).unwrap();
-    stream
-}
-
-/// Everything that the node sends until it closes.
-fn read_all(stream: &mut TcpStream) -> String {
-    stream.set_read_timeout(Some(DEADLINE)).unwrap();
-    let mut all = Vec::new();
-    let mut chunk = [0; 4096];
-    loop {
-        match stream.read(&mut chunk) {
-            Ok(0) => break,
-            Ok(count) => all.extend_from_slice(&chunk[..count]),
-            Err(error) if error.kind() == ErrorKind::ConnectionReset => break,
-            Err(error) => panic!("the node does not close: {error}, after {:?}", String::from_utf8_lossy(&all)),
-        }
-    }
-    String::from_utf8_lossy(&all).into_owned()
-}
-
 #[test]
 fn five_thousand_idle_connections_and_a_slow_drip_keep_nobody_from_an_answer() {
     let count = raise_open_files().min(5000);
@@ -56,7 +34,7 @@ fn five_thousand_idle_connections_and_a_slow_drip_keep_nobody_from_an_answer() {
     let text = format!("{HEARTBEAT}\n");
     let mut dripped = text.bytes();
     for index in 0..count {
-        idle.push(connect(node.port));
+        idle.push(node.client());
         if index % 200 == 0 {
             if let Some(byte) = dripped.next() {
                 drip.send(&[byte]).unwrap();
@@ -65,14 +43,8 @@ fn five_thousand_idle_connections_and_a_slow_drip_keep_nobody_from_an_answer() {
         }
     }
     // They are served, not only in the backlog: the first, the last and some between.
-    for stream in idle.iter().step_by((count / 20).max(1)).chain(idle.last()) {
-        let mut stream = stream;
-        stream.write_all(text.as_bytes()).unwrap();
-        stream.set_read_timeout(Some(DEADLINE)).unwrap();
-        let mut answer = [0; 512];
-        let read = stream.read(&mut answer).expect("an idle connection is still served");
-        let answer = String::from_utf8_lossy(&answer[..read]).into_owned();
-        assert!(answer.contains(r#""RESPONSE":"ALIVE""#), "{answer}");
+    for index in (0..count).step_by((count / 20).max(1)).chain([count - 1]) {
+        assert_eq!(idle[index].ask(HEARTBEAT)["RESPONSE"], "ALIVE");
     }
     drip.send(&dripped.collect::<Vec<u8>>()).unwrap();
     assert_eq!(drip.json()["RESPONSE"], "ALIVE");
@@ -84,7 +56,7 @@ fn five_thousand_idle_connections_and_a_slow_drip_keep_nobody_from_an_answer() {
 #[ignore = "slow: waits until the node gives up on a client"]
 fn a_client_that_never_reads_is_disconnected_and_nobody_else_notices() {
     let node = NodeProcess::start(&[]);
-    let mut deaf = connect(node.port);
+    let mut deaf = node.client().stream;
     deaf.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
     let requests = "{\"TASK\":\"LOAD\"}\n".repeat(4096);
     let started = Instant::now();
@@ -149,11 +121,10 @@ fn a_node_out_of_file_descriptors_serves_whom_it_has_and_does_not_spin() {
 fn http_is_recognised_when_its_method_comes_in_pieces() {
     let node = NodeProcess::start(&[]);
     for cut in 1..4 {
-        let mut stream = connect(node.port);
-        stream.write_all(&b"GET / HTTP/1.0\r\n\r\n"[..cut]).unwrap();
+        let mut stream = send(node.port, &b"GET / HTTP/1.0\r\n\r\n"[..cut]);
         sleep(Duration::from_millis(20));
-        stream.write_all(&b"GET / HTTP/1.0\r\n\r\n"[cut..]).unwrap();
-        let answer = read_all(&mut stream);
+        stream.send(&b"GET / HTTP/1.0\r\n\r\n"[cut..]);
+        let answer = stream.rest();
         assert!(answer.starts_with("HTTP/1.1 200 "), "cut at {cut}: {answer:?}");
     }
     node.assert_healthy();
@@ -177,15 +148,15 @@ fn lines_in_the_body_of_a_post_are_never_tasks() {
         vec![head.clone(), body.clone()],
         vec!["P".to_owned(), head[1..].to_owned(), body.clone()],
     ] {
-        let mut stream = connect(node.port);
+        let mut stream = send(node.port, "");
         for piece in &pieces {
             // The node may have closed already; that is an answer too.
-            if stream.write_all(piece.as_bytes()).is_err() {
+            if stream.try_send(piece).is_err() {
                 break;
             }
             sleep(Duration::from_millis(20));
         }
-        let answer = read_all(&mut stream);
+        let answer = stream.rest();
         assert!(!answer.contains("ALIVE"), "a task in a body was answered: {answer}");
     }
     assert_eq!(heartbeats(&node), before, "a task in a body was dispatched");
@@ -194,9 +165,7 @@ fn lines_in_the_body_of_a_post_are_never_tasks() {
 #[test]
 fn tls_is_told_to_speak_plain_text_and_closed() {
     let node = NodeProcess::start(&[]);
-    let mut stream = connect(node.port);
-    stream.write_all(&[0x16, 0x03, 0x01, 0x00, 0x05, b'h', b'e', b'l', b'l', b'o']).unwrap();
-    let answer = read_all(&mut stream);
+    let answer = send(node.port, [0x16, 0x03, 0x01, 0x00, 0x05, b'h', b'e', b'l', b'l', b'o']).rest();
     assert!(answer.lines().count() == 1 && answer.contains("connect without TLS"), "{answer}");
     node.assert_healthy();
 }

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use crate::support::keys::{Keys, bearer};
 use crate::support::process::{Process, command};
-use crate::support::proxy::{Backend, ManualBackend, Proxy, ok, refusing};
+use crate::support::proxy::{Backend, Proxy, ok, refusing};
+use crate::support::server::ManualServer;
 use crate::support::web::{get, post, request, text_of};
 use crate::support::{NodeProcess, wait_until};
 
@@ -147,7 +148,7 @@ fn backends_are_added_listed_and_removed_and_bad_changes_change_nothing() {
 
 #[test]
 fn drain_succeeds_only_after_the_last_request_and_websocket() {
-    let server = ManualBackend::new();
+    let server = ManualServer::start();
     let proxy = Proxy::to(&[&server.url], "");
     let mut client = proxy.send(text_of("GET /", &[], ""));
     let mut running = server.accept();
@@ -157,7 +158,7 @@ fn drain_succeeds_only_after_the_last_request_and_websocket() {
     let mut far = server.accept();
     far.message();
     far.send(format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}"));
-    assert_eq!(near.head().status(), 101);
+    assert_eq!(near.head().status, 101);
 
     let drain = format!("drain {}/ --json", server.url);
     let says = |process: &Process, text| wait_until(text, || process.stderr.text().contains(text));

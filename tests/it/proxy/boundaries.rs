@@ -24,7 +24,8 @@ use std::thread;
 
 use crate::support::ports::free_port;
 use crate::support::process::Process;
-use crate::support::proxy::{Backend, Message, Proxy, Wire};
+use crate::support::proxy::{Backend, Proxy};
+use crate::support::web::{Message, Wire, send};
 use crate::support::{wait_for, wait_until};
 
 const CLIENTS: usize = 16;
@@ -189,8 +190,7 @@ impl Parser {
     }
 
     fn report(&self, bytes: &[u8]) -> Vec<String> {
-        let mut wire = Wire::new(TcpStream::connect(("127.0.0.1", self.port)).unwrap());
-        wire.send(bytes);
+        let mut wire = send(self.port, bytes);
         let _ = wire.socket().shutdown(Shutdown::Write);
         wire.rest().lines().map(|line| line.trim_end().to_owned()).collect()
     }
@@ -216,7 +216,7 @@ impl Tally {
     fn compare(&mut self, Recording { bytes, requests, ends_malformed }: &Recording, parsers: &[Parser; 2]) {
         let has_stamp_inside =
             |request: &Message| String::from_utf8_lossy(&request.body).to_lowercase().contains(STAMP);
-        if requests.iter().any(|(request, _)| request.field(STAMP).is_empty() || has_stamp_inside(request)) {
+        if requests.iter().any(|(request, _)| request.values(STAMP).is_empty() || has_stamp_inside(request)) {
             self.note("boundaries unknown to the proxy", bytes);
         }
         let from = |index: usize| &bytes[index.checked_sub(1).map_or(0, |previous| requests[previous].1)..];
@@ -243,7 +243,7 @@ impl Tally {
                 }
                 self.agreed += 1;
                 // Node.js drops what it has read together with an upgrade request. A proxy sends that only after the response.
-                if !requests[next - 1].0.field("upgrade").is_empty() {
+                if !requests[next - 1].0.values("upgrade").is_empty() {
                     break;
                 }
             }
@@ -253,8 +253,7 @@ impl Tally {
 
 /// Sends one input. Returns what the backend saw of its first request, if that was answered.
 fn exchange(port: u16, input: &[u8]) -> Option<String> {
-    let mut wire = Wire::new(TcpStream::connect(("127.0.0.1", port)).unwrap());
-    wire.send(input);
+    let mut wire = send(port, input);
     // Otherwise a request that has become incomplete would be waited for.
     let _ = wire.socket().shutdown(Shutdown::Write);
     let responses = wire.rest();

@@ -1,8 +1,6 @@
 //! `node cluster --nodes`: web servers and the proxy as a unit.
 
-use std::io::Read;
-use std::io::Write;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -14,8 +12,8 @@ use tempfile::TempDir;
 
 use crate::support::ports::free_port;
 use crate::support::process::{PROGRAM, Process, command};
-use crate::support::web::{Reply, get, request, send, text_of};
-use crate::support::{DEADLINE, wait::sleep, wait_for, wait_until};
+use crate::support::web::{get, request, send, text_of, try_get};
+use crate::support::{wait::sleep, wait_for, wait_until};
 
 /// The command, its directory, and the port of the proxy. The ports of the servers follow.
 fn prepare(nodes: u16, options: &[&str]) -> (Command, TempDir, u16) {
@@ -85,7 +83,7 @@ fn demo_servers_answer_behind_a_proxy_with_the_chosen_options() {
     assert_eq!((&stats["active_nodes"], &stats["algorithm"]), (&json!(urls), &json!("least_connections")));
     assert_eq!(stats["stats"][&urls[usize::from(id == "server-2")]], json!({"connections": 0, "requests": 5}));
     assert_eq!(get(port, "/?delay=soon").status, 400);
-    assert_eq!(Reply::read(&mut send(port + 1, "nonsense\r\n\r\n")).status, 400);
+    assert_eq!(send(port + 1, "nonsense\r\n\r\n").response().status, 400);
 }
 
 #[test]
@@ -123,7 +121,7 @@ fn running_requests_finish_and_servers_may_clean_up() {
         let mut slow = send(cluster.port, text_of("POST /slow?delay=0.8", &[], ""));
         cluster.prints("POST /slow", times);
         cluster.process.signal(signal);
-        assert_eq!(Reply::read(&mut slow).status, 200);
+        assert_eq!(slow.response().status, 200);
         drop(slow);
         cluster.prints("server-1 cleaned up", times);
         cluster.prints(end, 1);
@@ -136,15 +134,7 @@ fn output_that_nobody_reads_stops_no_server() {
     let (mut command, _dir, port) = prepare(1, &["--command", "seq 50000; \"$NODE_PROGRAM\" webserver"]);
     let mut child = command.args(["--start-timeout", "20"]).stdout(Stdio::piped()).spawn().unwrap();
     // The cluster binds the port for a moment to see whether it is free, and resets who connects just then.
-    let answers = || {
-        let mut status = [0; 12];
-        let asked = TcpStream::connect(("127.0.0.1", port)).and_then(|mut stream| {
-            stream.set_read_timeout(Some(DEADLINE))?;
-            stream.write_all(text_of("GET /", &[], "").as_bytes())?;
-            stream.read_exact(&mut status)
-        });
-        asked.is_ok() && status == *b"HTTP/1.1 200"
-    };
+    let answers = || try_get(port, "/").is_ok_and(|response| response.status == 200);
     let answered = std::panic::catch_unwind(|| wait_until("an answer", answers));
     child.kill().and_then(|()| child.wait()).unwrap();
     answered.unwrap();
@@ -210,8 +200,8 @@ fn a_rolling_restart_under_load_loses_and_repeats_nothing() {
                         sleep((number * Duration::from_millis(1)).saturating_sub(began.elapsed()));
                         let (method, body) = [("POST", "body"), ("GET", "")][number as usize % 2];
                         let what = format!("{method} /{number}?delay=5ms");
-                        client.get_mut().write_all(text_of(&what, &[], body).as_bytes()).unwrap();
-                        let reply = Reply::read(&mut client);
+                        client.send(text_of(&what, &[], body));
+                        let reply = client.response();
                         assert_eq!(reply.status, 200, "{what}: {}", reply.text());
                     }
                 });

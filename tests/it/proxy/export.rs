@@ -1,7 +1,6 @@
 //! `node export`, alone and with the real nginx and HAProxy.
 
 use std::fs;
-use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -12,8 +11,8 @@ use tempfile::{TempDir, tempdir};
 use super::admin::ends_with;
 use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
-use crate::support::proxy::{Backend, Wire, ok};
-use crate::support::web::{post, text_of};
+use crate::support::proxy::{Backend, ok};
+use crate::support::web::{post, try_get};
 use crate::support::{NodeProcess, wait_until};
 
 /// A server that closes after each response, as the polls of the registry expect.
@@ -104,16 +103,12 @@ fn follows_the_registry(program: &str, options: &str, config: &str, reload: &str
     ends_with(0, export(node.port, &dir, &words, None));
     fs::write(dir.path().join("main.conf"), config.replace("ADDRESS", &format!("127.0.0.1:{port}"))).unwrap();
     let running = Group::spawn(Command::new(program).args(options.split(' ')).current_dir(&dir));
-    let fetch = || {
-        let mut wire = Wire::new(TcpStream::connect(("127.0.0.1", port))?);
-        wire.try_send(text_of("GET /", &[], "")).and_then(|()| wire.try_message())
-    };
-    wait_until("an error response", || fetch().is_ok_and(|it| it.status() == without_servers));
+    wait_until("an error response", || try_get(port, "/").is_ok_and(|it| it.status == without_servers));
     fs::write(dir.path().join("pid"), running.0.id().to_string()).unwrap();
     let _watch = Group::spawn(export(node.port, &dir, &words, Some(reload)).args(["--watch", "--interval", "0.1"]));
     for (name, server) in &["a", "b"].map(|name| (name, server(name))) {
         register(&node, server);
-        wait_until(name, || fetch().is_ok_and(|it| it.text() == *name));
+        wait_until(name, || try_get(port, "/").is_ok_and(|it| it.text() == *name));
     }
 }
 

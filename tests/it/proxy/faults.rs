@@ -4,8 +4,9 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use super::semantics::{CHUNKED_OK, CHUNKED_POST, EXPECTING, GET, Stage, UPGRADE, UPGRADED, assert_in_step, reason};
-use crate::support::proxy::{Backend, ManualBackend, Proxy, Wire, ok, refusing};
-use crate::support::web::text_of;
+use crate::support::proxy::{Backend, Proxy, ok, refusing};
+use crate::support::server::ManualServer;
+use crate::support::web::{Wire, text_of};
 use crate::support::{wait_for, wait_until, watch};
 
 const HALF_A_POST: &str = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 8\r\n\r\nhalf";
@@ -15,17 +16,19 @@ const DEATHS: [fn(Wire); 2] = [drop, Wire::reset];
 /// A proxy with three backends, so that it could retry.
 struct Trio {
     proxy: Proxy,
-    backends: [ManualBackend; 3],
+    backends: [ManualServer; 3],
 }
 
 impl Trio {
     fn new(options: &str) -> Trio {
-        let backends = [(); 3].map(|()| ManualBackend::new());
+        let backends = [(); 3].map(|()| ManualServer::start());
         Trio { proxy: Proxy::to(&backends.each_ref().map(|backend| &*backend.url), options), backends }
     }
 
     fn accept(&self) -> Wire {
-        wait_for("a connection from the proxy", || self.backends.iter().find_map(ManualBackend::try_accept))
+        wait_for("a connection from the proxy", || {
+            self.backends.iter().find_map(ManualServer::try_accept).map(Wire::new)
+        })
     }
 
     #[track_caller]
@@ -51,7 +54,7 @@ fn a_refused_connection_is_a_502_that_reveals_no_address() {
         "{}",
         response.text()
     );
-    assert_eq!(response.field("proxy-status"), "mutirao; error=connection_refused");
+    assert_eq!(response.values("proxy-status"), "mutirao; error=connection_refused");
     assert!(proxy.send(text_of("HEAD /", &["Connection: close"], "")).rest().ends_with("\r\n\r\n"));
     let answers = proxy.send(text_of("POST /", &[], GET) + &text_of("HEAD /", &["Connection: close"], "")).rest();
     assert_eq!(answers.matches("\"reason\"").count(), 1, "the body was taken for a request: {answers}");
@@ -192,12 +195,12 @@ fn a_client_that_waits_for_100_continue_is_not_blamed_for_the_silence() {
     let stage = Stage::new("--timeout 0.5");
     let (mut client, mut server, _) = stage.begin(EXPECTING);
     let _ = server.try_send("HTTP/1.1 103 Early Hints\r\n\r\n");
-    reason(&std::iter::repeat_with(|| client.message()).find(|response| response.status() != 103).unwrap(), 504);
+    reason(&std::iter::repeat_with(|| client.message()).find(|response| response.status != 103).unwrap(), 504);
 }
 
 #[test]
 fn a_backend_that_closes_during_the_handshake_is_a_502() {
-    let (site, backend) = (crate::support::site::Site::new(), ManualBackend::new());
+    let (site, backend) = (crate::support::site::Site::new(), ManualServer::start());
     let options = format!("--connect-timeout 600 --backend-ca {}", site.path("certs/ca.pem").display());
     let proxy = Proxy::to(&[&backend.url.replace("http", "https")], &options);
     let (mut client, server) = (proxy.send(GET), backend.accept());
@@ -287,7 +290,7 @@ fn a_frozen_backend_is_a_504_and_gets_a_post_once() {
     let trio = Trio::new("--timeout 0.5");
     let response = trio.proxy.send(text_of("POST /", &[], "")).message();
     reason(&response, 504);
-    assert!(response.field("proxy-status").contains("timeout"), "{response:?}");
+    assert!(response.values("proxy-status").contains("timeout"), "{response:?}");
     assert!(trio.accept().rest().starts_with("POST / "));
     trio.assert_no_further_attempt();
 }
@@ -302,7 +305,7 @@ fn a_get_leaves_frozen_backends_until_its_retries_are_used_up() {
 
 #[test]
 fn a_backend_that_never_finishes_the_handshake_is_a_504() {
-    let (site, backend) = (crate::support::site::Site::new(), ManualBackend::new());
+    let (site, backend) = (crate::support::site::Site::new(), ManualServer::start());
     let options = format!("--connect-timeout 0.1 --timeout 600 --backend-ca {}", site.path("certs/ca.pem").display());
     let why = reason(&Proxy::to(&[&backend.url.replace("http", "https")], &options).send(GET).message(), 504);
     assert!(why.contains("connect"), "{why}");
@@ -337,7 +340,7 @@ fn the_timeout_ends_silence_but_neither_slow_messages_nor_quiet_websockets() {
     chat.send("hi");
     assert_eq!(chatter.bytes(2).unwrap(), b"hi");
     assert_cut_short(abandoned.body(cut));
-    assert_eq!((stalled.message().status(), &*waiting.rest()), (408, "half"));
+    assert_eq!((stalled.message().status, &*waiting.rest()), (408, "half"));
     assert_ne!(flood.join().unwrap().unwrap_err().kind(), ErrorKind::WouldBlock);
     assert_eq!(stage.proxy.total("errors"), 1, "the backend is not to blame for slow clients");
 }

@@ -10,9 +10,10 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection, StreamOwned};
 use serde_json::Value;
 
-use crate::support::proxy::{Backend, ManualBackend, Message, Proxy, Wire, ok};
+use crate::support::proxy::{Backend, Proxy, ok};
+use crate::support::server::ManualServer;
 use crate::support::site::Site;
-use crate::support::web::text_of;
+use crate::support::web::{Message, Wire, text_of};
 use crate::support::{wait_for, wait_until};
 
 pub(crate) const GET: &str = "GET / HTTP/1.1\r\nHost: shop.test\r\n\r\n";
@@ -28,12 +29,12 @@ pub(crate) const EXPECTING: &str =
 /// A proxy with one backend.
 pub(crate) struct Stage {
     pub(crate) proxy: Proxy,
-    pub(crate) backend: ManualBackend,
+    pub(crate) backend: ManualServer,
 }
 
 impl Stage {
     pub(crate) fn new(options: &str) -> Stage {
-        let backend = ManualBackend::new();
+        let backend = ManualServer::start();
         Stage { proxy: Proxy::to(&[&backend.url], options), backend }
     }
 
@@ -62,8 +63,8 @@ pub(crate) fn assert_in_step(client: &mut Wire, server: &mut Wire) {
 /// Checks an error of the proxy itself, and returns its reason.
 #[track_caller]
 pub(crate) fn reason(response: &Message, status: u16) -> String {
-    assert_eq!(response.status(), status, "{} {}", response.line, response.text());
-    assert!(response.field("proxy-status").starts_with("mutirao; error="), "{response:?}");
+    assert_eq!(response.status, status, "{} {}", response.line, response.text());
+    assert!(response.values("proxy-status").starts_with("mutirao; error="), "{response:?}");
     let body: Value = serde_json::from_slice(&response.body).unwrap();
     assert!(["error", "reason", "request_id"].iter().all(|key| body[key].as_str() > Some("")), "{body}");
     body["reason"].as_str().unwrap().to_lowercase()
@@ -81,16 +82,16 @@ fn messages_arrive_unchanged() {
     let (mut client, mut server, head) = stage.begin(text_of(what, &["Host: shop.test:81", "A: 1", "A: ação"], "body"));
     let request = server.body(head).unwrap();
     assert_eq!(request.line, format!("{what} HTTP/1.1"));
-    assert_eq!([&request.field("host"), &request.field("a"), request.text()], ["shop.test:81", "1, ação", "body"]);
+    assert_eq!([&request.values("host"), &request.values("a"), request.text()], ["shop.test:81", "1, ação", "body"]);
     server.send("HTTP/1.1 299 Odd\r\nSet-Cookie: a=1\r\nSet-Cookie: b=2\r\nContent-Length: 2\r\n\r\nhi");
     let response = client.message();
-    assert_eq!((response.status(), response.text()), (299, "hi"));
+    assert_eq!((response.status, response.text()), (299, "hi"));
     assert_eq!(response.fields.iter().filter(|(name, _)| name == "set-cookie").count(), 2);
 }
 
 #[test]
 fn every_form_of_target_is_forwarded() {
-    let backend = Backend::answering(|request| ok(&format!("{} {}", request.field("host"), request.target())));
+    let backend = Backend::answering(|request| ok(&format!("{} {}", request.values("host"), request.target())));
     let proxy = Proxy::to(&[&backend.url], "");
     for (what, seen) in [
         ("GET http://shop.test/a?b", "shop.test /a?b"),
@@ -237,9 +238,9 @@ fn bodies_of_many_sizes_pass_through_two_event_loops() {
 fn the_backend_decides_about_100_continue() {
     let stage = Stage::new("");
     let (mut client, mut server, head) = stage.begin(EXPECTING);
-    assert_eq!(head.field("expect"), "100-continue");
+    assert_eq!(head.values("expect"), "100-continue");
     server.send("HTTP/1.1 100 Continue\r\n\r\n");
-    assert_eq!(client.head().status(), 100);
+    assert_eq!(client.head().status, 100);
     client.send("hello");
     assert_eq!(server.body(head).unwrap().text(), "hello");
     server.send(ok("stored"));
@@ -248,7 +249,7 @@ fn the_backend_decides_about_100_continue() {
     client.send(EXPECTING);
     server.head();
     server.send("HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n");
-    assert_eq!(client.message().status(), 401);
+    assert_eq!(client.message().status, 401);
     assert_eq!([client.rest(), server.rest()], ["", ""], "nobody knows whether the body follows");
 }
 
@@ -277,8 +278,8 @@ fn some_responses_have_no_body_whatever_their_fields_say() {
     let stage = Stage::new("");
     let (mut client, mut server, _) = stage.begin(GET);
     server.send(format!("HTTP/1.1 102 Processing\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n{}", ok("page")));
-    assert_eq!(client.head().status(), 102);
-    assert_eq!(client.head().field("link"), "</a>");
+    assert_eq!(client.head().status, 102);
+    assert_eq!(client.head().values("link"), "</a>");
     assert_eq!(client.message().text(), "page");
     for (what, status, field, length) in [
         ("HEAD /", 200, "Content-Length: 50", "50"),
@@ -292,7 +293,7 @@ fn some_responses_have_no_body_whatever_their_fields_say() {
         server.message();
         server.send(format!("HTTP/1.1 {status} \r\n{field}\r\n\r\n"));
         let head = client.head();
-        assert_eq!((head.status(), &*head.field("content-length")), (status, length));
+        assert_eq!((head.status, &*head.values("content-length")), (status, length));
         assert_in_step(&mut client, &mut server);
     }
 }
@@ -303,14 +304,14 @@ fn an_http_10_client_gets_neither_chunks_nor_interim_responses() {
     let request = "GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n";
     let (mut client, mut server, head) = stage.begin(request);
     assert_eq!(head.line, "GET / HTTP/1.1");
-    assert!(head.fields.iter().any(|(name, _)| name == "host") && head.field("via").starts_with("1.0 "), "{head:?}");
+    assert!(head.fields.iter().any(|(name, _)| name == "host") && head.values("via").starts_with("1.0 "), "{head:?}");
     server.send(ok("first"));
-    assert_eq!(client.message().field("connection"), "keep-alive");
+    assert_eq!(client.message().values("connection"), "keep-alive");
     client.send(request);
     server.head();
     server.send(format!("HTTP/1.1 103 Early Hints\r\n\r\n{CHUNKED_OK}1\r\na\r\n1\r\nb\r\n0\r\nSum: 2\r\n\r\n"));
     let head = client.head();
-    assert_eq!((head.status(), &*head.field("transfer-encoding"), &*client.rest()), (200, "", "ab"));
+    assert_eq!((head.status, &*head.values("transfer-encoding"), &*client.rest()), (200, "", "ab"));
 }
 
 #[test]
@@ -339,8 +340,8 @@ fn a_websocket_is_a_tunnel_that_either_side_may_close_first() {
         server.send(format!("{UPGRADED}welcome"));
         let response = client.head();
         for (head, key) in [(request, "sec-websocket-key"), (response, "sec-websocket-accept")] {
-            assert_eq!([head.field("connection").to_lowercase(), head.field("upgrade")], ["upgrade", "websocket"]);
-            assert_ne!(head.field(key), "");
+            assert_eq!([head.values("connection").to_lowercase(), head.values("upgrade")], ["upgrade", "websocket"]);
+            assert_ne!(head.values(key), "");
         }
         assert_eq!(client.bytes(7).unwrap(), b"welcome");
         assert_eq!(stage.proxy.total("connections"), 1);
@@ -357,7 +358,7 @@ fn a_websocket_is_a_tunnel_that_either_side_may_close_first() {
 
 #[test]
 fn a_declined_upgrade_opens_no_tunnel() {
-    let backend = Backend::answering(|request| ok(&request.field("x-forwarded-for")));
+    let backend = Backend::answering(|request| ok(&request.values("x-forwarded-for")));
     let proxy = Proxy::to(&[&backend.url], "");
     let mut client = proxy.send(format!("{UPGRADE}{GET}"));
     assert_eq!([client.message().text(), client.message().text()], ["127.0.0.1"; 2]);
@@ -373,7 +374,7 @@ fn hop_by_hop_fields_stop_at_the_proxy() {
     server.send(format!("HTTP/1.1 200 OK\r\n{fields}"));
     for head in [request, client.head()] {
         assert!(head.fields.iter().all(|(name, value)| name != "connection" && value != "hop"), "{head:?}");
-        assert_eq!(head.field("kept"), "yes");
+        assert_eq!(head.values("kept"), "yes");
     }
 }
 
@@ -382,7 +383,7 @@ fn connection_removes_neither_the_framing_nor_what_the_proxy_adds() {
     let stage = Stage::new("");
     let named = "Connection: Content-Length, Host, X-Forwarded-For, Forwarded, Via, X-Request-ID";
     let (mut client, mut server, head) = stage.begin(text_of("POST /", &[named], GET));
-    assert!(named.split([':', ',']).skip(1).all(|name| !head.field(name.trim()).is_empty()), "{head:?}");
+    assert!(named.split([':', ',']).skip(1).all(|name| !head.values(name.trim()).is_empty()), "{head:?}");
     assert_eq!(server.body(head).unwrap().text(), GET);
     server.send(format!("HTTP/1.1 200 OK\r\n{named}\r\nContent-Length: 2\r\n\r\nhi"));
     assert_eq!(client.message().text(), "hi");
@@ -394,24 +395,24 @@ fn forwarding_fields_are_believed_only_from_trusted_proxies() {
     let claims = "GET / HTTP/1.1\r\nHost: shop.test:81\r\nX-Forwarded-For: 192.0.2.1\r\nx-forwarded-for: 192.0.2.2\r\n\
         X-Forwarded-Host: claim\r\nX-Forwarded-Proto: https\r\nForwarded: for=192.0.2.1\r\nX-Forwarded-Port: claim\r\n\
         X_Forwarded_For: claim\r\nX-Real-IP: claim\r\nX-Request-ID: claim\r\nX-Proxy-ID: claim\r\nVia: 1.1 edge\r\n\r\n";
-    let forwarded = |head: &Message| ["for", "host", "proto"].map(|name| head.field(&format!("x-forwarded-{name}")));
+    let forwarded = |head: &Message| ["for", "host", "proto"].map(|name| head.values(&format!("x-forwarded-{name}")));
 
     let stage = Stage::new("--trusted-proxy 127.0.0.0/8");
     let (.., head) = stage.begin(claims);
     assert_eq!(forwarded(&head), ["192.0.2.1, 192.0.2.2, 127.0.0.1", "claim", "https"]);
-    assert!(head.field("forwarded").starts_with("for=192.0.2.1, for=127.0.0.1"), "{head:?}");
-    assert!(head.field("via").starts_with("1.1 edge, 1.1 "), "{head:?}");
-    assert_eq!(head.field("x-request-id"), "claim");
+    assert!(head.values("forwarded").starts_with("for=192.0.2.1, for=127.0.0.1"), "{head:?}");
+    assert!(head.values("via").starts_with("1.1 edge, 1.1 "), "{head:?}");
+    assert_eq!(head.values("x-request-id"), "claim");
 
     let stage = Stage::new("--trusted-proxy 192.0.2.0/24");
     let exchanges = [stage.begin(claims), stage.begin(claims)];
     let [(.., head), (.., other)] = &exchanges;
     assert_eq!(forwarded(head), ["127.0.0.1", "shop.test:81", "http"]);
-    let mut pairs: Vec<String> = head.field("forwarded").split(';').map(str::to_owned).collect();
+    let mut pairs: Vec<String> = head.values("forwarded").split(';').map(str::to_owned).collect();
     pairs.sort();
     assert_eq!(pairs, ["for=127.0.0.1", "host=\"shop.test:81\"", "proto=http"]);
-    assert_eq!(stage.proxy.status()["proxy_id"], head.field("x-proxy-id"));
-    assert_ne!(head.field("x-request-id"), other.field("x-request-id"));
+    assert_eq!(stage.proxy.status()["proxy_id"], head.values("x-proxy-id"));
+    assert_ne!(head.values("x-request-id"), other.values("x-request-id"));
     assert!(head.fields.iter().all(|(_, value)| value != "claim"), "{head:?}");
 }
 
@@ -436,11 +437,11 @@ fn tls_ends_at_the_proxy() {
         scope.spawn(|| client.send(text_of("POST /", &["Connection: close"], &text)));
         let mut server = stage.backend.accept();
         let request = server.message();
-        assert!(request.text() == text && request.field("x-forwarded-proto") == "https", "{:?}", request.fields);
+        assert!(request.text() == text && request.values("x-forwarded-proto") == "https", "{:?}", request.fields);
         server
     });
     server.send(CHUNKED_OK);
-    assert_eq!(client.head().status(), 200);
+    assert_eq!(client.head().status, 200);
     #[cfg(target_os = "linux")]
     {
         assert_back_pressure(&stage.proxy, &mut server, &mut client);
@@ -457,7 +458,7 @@ fn a_websocket_works_over_tls() {
     let mut server = stage.backend.accept();
     server.head();
     server.send(UPGRADED);
-    assert_eq!(client.head().status(), 101);
+    assert_eq!(client.head().status, 101);
     client.send("ping");
     assert_eq!(server.bytes(4).unwrap(), b"ping");
     server.send("pong");
@@ -535,7 +536,7 @@ fn the_access_log_has_a_line_of_json_for_each_request() {
     let lines = wait_for("two lines", || Some(stage.proxy.process.stdout.lines()).filter(|lines| lines.len() == 2));
     let [first, second] = [0, 1].map(|index| serde_json::from_str::<Value>(&lines[index]).unwrap());
     assert_eq!([&first["status"], &second["status"]], [200, 502]);
-    for expected in ["GET", "/a\"b\\", &stage.backend.url, &head.field("x-request-id")] {
+    for expected in ["GET", "/a\"b\\", &stage.backend.url, &head.values("x-request-id")] {
         assert!(first.as_object().unwrap().values().any(|value| value == expected), "no {expected} in {first}");
     }
     assert!(!lines[0].contains("hush"), "{first}");
@@ -554,7 +555,7 @@ fn a_stop_finishes_running_requests_and_closes_idle_connections() {
     wait_until("the port to close", || TcpStream::connect(("127.0.0.1", stage.proxy.port)).is_err());
     server.send(ok("finished"));
     let response = client.message();
-    assert_eq!([response.text(), &response.field("connection")], ["finished", "close"]);
+    assert_eq!([response.text(), &response.values("connection")], ["finished", "close"]);
     drop((client, idle));
     assert!(stage.proxy.process.wait().0.success());
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::support::NodeProcess;
 use crate::support::keys::{Keys, bearer};
-use crate::support::web::{Reply, request, send, text_of};
+use crate::support::web::{Wire, request, send, text_of};
 
 /// Each request with who may send it: a(dmin), c(lient), l(imited to `system.*`), w(orker), n(o token), o(pen address).
 const TASKS: &[(&str, &str, &str)] = &[
@@ -106,29 +106,29 @@ struct Asker<'a> {
 }
 
 impl Asker<'_> {
-    fn send(&self, text: &str) -> BufReader<Box<dyn Channel>> {
-        let socket = send(self.port, "").into_inner();
-        socket.set_nodelay(true).unwrap();
+    fn send(&self, text: &str) -> Wire<Box<dyn Channel>> {
+        let socket = send(self.port, "").0.into_inner();
         let tls = self.tls.map(|tls| rustls::ClientConnection::new(tls.clone(), "localhost".try_into().unwrap()));
         let mut channel: Box<dyn Channel> = match tls {
             Some(tls) => Box::new(rustls::StreamOwned::new(tls.unwrap(), socket)),
             None => Box::new(socket),
         };
         channel.write_all(text.as_bytes()).unwrap();
-        BufReader::new(channel)
+        Wire(BufReader::new(channel))
     }
 
     /// 401, 403, or `None` if the request got through.
     fn http(&self, what: &str, body: &str) -> Option<u16> {
         let field = self.token.map(bearer);
-        let reply = Reply::read(&mut self.send(&text_of(what, field.as_deref().as_slice(), body)));
+        let reply = self.send(&text_of(what, field.as_deref().as_slice(), body)).response();
         assert_eq!(reply.status == 401, reply.field("www-authenticate").is_some());
         Some(reply.status).filter(|status| matches!(status, 401 | 403))
     }
 
     fn line(&self, line: &str) -> Option<u16> {
         let hello = json!({"TASK": "HELLO", "TOKEN": self.token});
-        let answer: Value = self.send(&format!("{hello}\n{line}\n")).lines().nth(1).unwrap().unwrap().parse().unwrap();
+        let answer: Value =
+            self.send(&format!("{hello}\n{line}\n")).0.lines().nth(1).unwrap().unwrap().parse().unwrap();
         assert!(!matches!(answer["ERROR"].as_str(), Some("BAD_FIELD" | "MISSING_FIELD")), "{answer}");
         [("UNAUTHORIZED", 401), ("FORBIDDEN", 403)]
             .into_iter()

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use crate::support::ports::free_port;
 use crate::support::site::{Site, says};
-use crate::support::web::{Reply, get, request};
+use crate::support::web::{Message, get, request};
 use crate::support::{NodeProcess, wait_for, wait_until};
 
 const KEY: &str = "--seal-key-file key";
@@ -61,7 +61,7 @@ impl Vault {
         self.site.ok(&line.replace("{}", &format!("--to 127.0.0.1:{} --token-file admin", self.port)))
     }
 
-    fn http(&self, what: &str, fields: &[&str], body: &str) -> Reply {
+    fn http(&self, what: &str, fields: &[&str], body: &str) -> Message {
         request(self.port, what, &[fields, &[&format!("Authorization: Bearer {}", self.token)]].concat(), body)
     }
 

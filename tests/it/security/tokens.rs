@@ -1,6 +1,5 @@
 //! Protected clusters: who gets in, and the life of a token.
 
-use std::io::{Read, Write};
 use std::time::UNIX_EPOCH;
 
 use base64::prelude::*;
@@ -12,7 +11,7 @@ use crate::support::farm::worker_command;
 use crate::support::keys::{Keys, bearer, sign};
 use crate::support::ports::free_port;
 use crate::support::process::Process;
-use crate::support::web::{Reply, python, request, send, text_of};
+use crate::support::web::{python, request, send, text_of};
 use crate::support::{FakePeer, NodeProcess, wait_for, wait_until};
 
 fn status(node: &NodeProcess, token: &str) -> u16 {
@@ -60,18 +59,19 @@ fn a_false_master_gets_no_token_and_a_classroom_peer_no_challenge() {
     let keys = Keys::new();
     let proof = json!({"TASK": "AUTH", "RESPONSE": "OK", "NONCE": "0".repeat(32), "PROOF": "0".repeat(64)});
     let (false_master, token) =
-        (FakePeer::start(free_port(), &proof.to_string(), Closing::Never), keys.token(Worker, &[]));
+        (FakePeer::repeating(free_port(), &proof.to_string(), Closing::Never), keys.token(Worker, &[]));
     let options = ["--token-file", &keys.file("token", &token)];
     let worker = Process::spawn(&mut worker_command(&false_master.address(), "w", &options));
     wait_until("the worker has given up once", || worker.stderr.text().contains("did not prove"));
     let signature = token.rsplit('.').next().unwrap();
-    assert!(false_master.heard().iter().all(|line| line.contains("CHALLENGE") && !line.contains(signature)));
+    let mut heard = false_master.noted().into_iter().map(|noted| noted.line.to_string());
+    assert!(heard.all(|line| line.contains("CHALLENGE") && !line.contains(signature)));
 
     let alive = r#"{"TASK":"HEARTBEAT","RESPONSE":"ALIVE","SERVER_ID":"student"}"#;
-    let student = FakePeer::start(free_port(), alive, Closing::Never);
+    let student = FakePeer::repeating(free_port(), alive, Closing::Never);
     let node = keys.master(&["--allow-open", "127.0.0.1", "--peer", &student.address()]);
     node.wait_status(&student.address(), "ALIVE");
-    assert!(student.heard().iter().all(|line| line.contains("HEARTBEAT")));
+    assert_eq!(student.lines(), [Value::Null; 0]);
 }
 
 #[test]
@@ -109,12 +109,12 @@ fn a_revocation_ends_derived_tokens_survives_a_crash_and_reaches_late_nodes() {
     // A proxy sends the requests of different users on one connection.
     let (with, without) = (text_of("GET /ping", &[&bearer(&child)], ""), text_of("GET /ping", &[], ""));
     let mut kept = send(port, format!("{with}{without}{with}"));
-    assert_eq!([(); 3].map(|()| Reply::read(&mut kept).status), [200, 401, 200]);
+    assert_eq!([(); 3].map(|()| kept.response().status), [200, 401, 200]);
 
     keys.ask(&node, "POST /auth/revoke", &json!({"token": parent}).to_string());
     assert!(line.until_closed()[0].contains("revoked"));
-    kept.get_mut().write_all(with.as_bytes()).unwrap();
-    assert_eq!(Reply::read(&mut kept).status, 401);
+    kept.send(with.as_bytes());
+    assert_eq!(kept.response().status, 401);
     node.process.kill();
     let node = NodeProcess::start_on(port, &[&options[..], &["--allow-open", "127.0.0.1"]].concat());
     assert_eq!(status(&node, &child), 401);
@@ -130,13 +130,13 @@ fn streams_end_when_their_token_expires() {
         let token = keys.expiring_at(UNIX_EPOCH.elapsed().unwrap().as_secs() + 2);
         let (mut events, mut line) = (send(node.port, text_of("GET /events", &[&bearer(&token)], "")), node.client());
         line.ask(&json!({"TASK": "HELLO", "TOKEN": token}).to_string());
-        let open = line.ask(r#"{"TASK":"EVENTS"}"#)["RESPONSE"] == "OK" && Reply::read_head(&mut events).status == 200;
+        let open = line.ask(r#"{"TASK":"EVENTS"}"#)["RESPONSE"] == "OK" && events.head().status == 200;
         open.then_some((token, events, line))
     });
     wait_until("it has expired", || status(&node, &token) == 401);
     let _peer = keys.master(&["--peer", &node.address()]);
     let mut seen = line.until_closed().concat();
-    events.read_to_string(&mut seen).unwrap();
+    seen += &events.rest();
     assert!(seen.contains("expired") && !seen.contains("PEER_"), "{seen}");
 }
 
@@ -144,7 +144,7 @@ fn streams_end_when_their_token_expires() {
 fn a_browser_is_asked_for_the_token_as_a_password() {
     let keys = Keys::new();
     let node = keys.master(&[]);
-    assert!(request(node.port, "GET /", &["Accept: text/html"], "").head.contains("WWW-Authenticate: Basic"));
+    assert!(request(node.port, "GET /", &["Accept: text/html"], "").values("www-authenticate").contains("Basic"));
     let basic = format!("Authorization: Basic {}", BASE64_STANDARD.encode(format!(":{}", keys.token(Admin, &[]))));
     assert_eq!(request(node.port, "GET /", &[&basic], "").status, 200);
     assert_eq!(request(node.port, "POST /jobs?service=a", &[&basic, "Origin: http://evil.test"], "").status, 403);

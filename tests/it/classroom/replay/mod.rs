@@ -9,7 +9,6 @@ mod cycle;
 mod recording;
 mod seed;
 mod stage;
-mod wire;
 
 use std::collections::BTreeSet;
 

@@ -55,7 +55,7 @@ fn a_recorded_peer_is_alive_while_it_answers_and_timeout_once_it_is_killed() {
         let exchanges = exchanges();
         // What our node hears in this place: the answers to the requests that this place sent.
         let exchange = exchanges.iter().find(|exchange| exchange.asker == place).expect("both places asked");
-        let peer = FakePeer::start(free_port(), exchange.answer.trim_end(), Closing::AfterAnswer);
+        let peer = FakePeer::repeating(free_port(), exchange.answer.trim_end(), Closing::AfterAnswer);
         let address = peer.address();
         // The recording's 2 s and 6 s, ten and five times as fast.
         let node = NodeProcess::start(&["--peer", &address, "--interval", "0.2", "--timeout", "1.2"]);
@@ -63,7 +63,7 @@ fn a_recorded_peer_is_alive_while_it_answers_and_timeout_once_it_is_killed() {
         stream.ask(r#"{"TASK":"EVENTS"}"#);
         node.wait_status(&address, "ALIVE");
         // Longer than the timeout by far: were the closes failures, it would show.
-        wait_until("fifteen heartbeats to be answered", || peer.heard().len() >= 15);
+        wait_until("fifteen heartbeats to be answered", || peer.noted().len() >= 15);
         assert_eq!(node.status_of(&address).as_deref(), Some("ALIVE"));
         let log = node.process.stderr.text();
         assert!(!log.contains("TIMEOUT") && !log.contains("WARN"), "a close after an answer is no failure: {log}");
@@ -86,12 +86,10 @@ fn a_recorded_peer_is_alive_while_it_answers_and_timeout_once_it_is_killed() {
 #[test]
 fn what_the_node_asks_is_understood_by_a_reader_of_the_seed() {
     let exchange = &exchanges()[0];
-    let peer = FakePeer::start(free_port(), exchange.answer.trim_end(), Closing::AfterAnswer);
+    let peer = FakePeer::repeating(free_port(), exchange.answer.trim_end(), Closing::AfterAnswer);
     let told = format!("{},dialect=seed", peer.address());
     let node = NodeProcess::start(&["--peer", &told, "--interval", "0.2", "--timeout", "2"]);
     node.wait_status(&peer.address(), "ALIVE");
     let recorded: Value = serde_json::from_str(&exchange.request).expect("a request is JSON");
-    for line in peer.heard() {
-        assert_eq!(serde_json::from_str::<Value>(&line).expect("a heartbeat is JSON"), recorded);
-    }
+    assert_eq!(peer.heard(|line| *line != recorded), [Value::Null; 0]);
 }

@@ -6,16 +6,15 @@
 //! recorded answer comes, and a task that it gives beyond the recorded ones is done.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::{Ipv4Addr, TcpListener};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use super::compare::serves;
 use super::recording::{Record, Recording, is_order, kind};
-use super::wire::Wire;
-use crate::support::ports::free_port;
-use crate::support::student::python;
+use crate::support::Client;
+use crate::support::server::ManualServer;
+use crate::support::student::{Heard, Student, python};
 use crate::support::wait::sleep;
 
 /// How long the play may stand still: the longest wait of a protocol is five seconds.
@@ -33,6 +32,32 @@ struct Hand {
     reports: bool,
     /// It asks our node for work, the next time then: on which connection of the recording it did.
     polls: Option<(u64, Option<Instant>)>,
+}
+
+/// One connection between our node and somebody who is played.
+struct Wire {
+    student: Student,
+    /// Who is played at this end.
+    party: String,
+    is_open: bool,
+}
+
+impl Wire {
+    fn new(party: &str, student: Student) -> Wire {
+        Wire { student, party: party.to_owned(), is_open: true }
+    }
+
+    /// A line that has come.
+    fn hear(&mut self) -> Option<Value> {
+        let heard = if self.is_open { self.student.hear_within(Duration::ZERO) } else { Heard::Closed };
+        self.is_open = heard != Heard::Closed;
+        heard.line()
+    }
+
+    fn close(&mut self) {
+        self.is_open = false;
+        self.student.close();
+    }
 }
 
 /// What a test tells the stage.
@@ -57,7 +82,7 @@ pub(crate) struct Stage<'r> {
     wires: Vec<Wire>,
     /// The connection of ours that stands for one of the recording.
     real: BTreeMap<u64, usize>,
-    listeners: BTreeMap<String, TcpListener>,
+    listeners: BTreeMap<String, ManualServer>,
     ports: BTreeMap<String, u16>,
     /// Recorded marks, and those that our node gave in their place.
     marks: Vec<(String, String)>,
@@ -76,11 +101,9 @@ impl<'r> Stage<'r> {
     pub(crate) fn new(cast: Cast<'r>) -> Stage<'r> {
         let (mut listeners, mut ports) = (BTreeMap::new(), BTreeMap::new());
         for party in cast.recording.addresses.keys().filter(|party| *party != cast.place) {
-            let port = free_port();
-            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("the port is free");
-            listener.set_nonblocking(true).expect("a listener can be made not to block");
+            let listener = ManualServer::start();
+            ports.insert(party.clone(), listener.port);
             listeners.insert(party.clone(), listener);
-            ports.insert(party.clone(), port);
         }
         let workers =
             cast.recording.records.iter().map(|record| &record.from).filter(|from| from.starts_with("worker"));
@@ -160,12 +183,12 @@ impl<'r> Stage<'r> {
 
     fn step(&mut self, feeds: &mut dyn FnMut(Value)) {
         for (party, listener) in &self.listeners {
-            while let Some(wire) = Wire::accept(party, listener) {
-                self.wires.push(wire);
+            while let Some(stream) = listener.try_accept() {
+                self.wires.push(Wire::new(party, Student(Client::on(stream))));
             }
         }
         for at in 0..self.wires.len() {
-            while let Some(line) = self.wires[at].is_open().then(|| self.wires[at].hear()).flatten() {
+            while let Some(line) = self.wires[at].hear() {
                 self.heard(at, &line);
             }
         }
@@ -252,7 +275,7 @@ impl<'r> Stage<'r> {
         assert_eq!(opener, Some(&record.from), "our node has not opened the connection of {record:?}\n{}", self.told());
         let port = self.ports.get(self.cast.place).copied();
         let port = port.unwrap_or_else(|| panic!("our node has not said where it listens\n{}", self.told()));
-        self.wires.push(Wire::dial(&record.from, port));
+        self.wires.push(Wire::new(&record.from, Student::connect(port)));
         let wire = self.wires.len() - 1;
         self.real.insert(record.conn, wire);
         wire
@@ -260,7 +283,7 @@ impl<'r> Stage<'r> {
 
     fn say_on(&mut self, wire: usize, from: &str, raw: &str) {
         let line = self.replaced(raw);
-        let said = self.wires[wire].say(&line);
+        let said = self.wires[wire].student.0.send(line.as_bytes()).is_ok();
         if let Some(hand) = self.hands.get_mut(from).filter(|_| raw.contains("\"STATUS\": \"OK\"")) {
             hand.reports = true;
         }
@@ -360,7 +383,7 @@ impl<'r> Stage<'r> {
         }
         if let Some(answer) = recording.said(party, "HEARTBEAT ALIVE") {
             let line = self.replaced(&answer.raw);
-            self.wires[wire].say(&line);
+            self.wires[wire].student.send(&line);
         }
     }
 
@@ -448,9 +471,9 @@ impl<'r> Stage<'r> {
             });
             let Some((_, alive)) = alive else { continue };
             let alive = alive.clone();
-            if self.cast.one_message || !self.real.get(&conn).is_some_and(|wire| self.wires[*wire].is_open()) {
+            if self.cast.one_message || !self.real.get(&conn).is_some_and(|wire| self.wires[*wire].is_open) {
                 let port = self.ports[place];
-                self.wires.push(Wire::dial(&party, port));
+                self.wires.push(Wire::new(&party, Student::connect(port)));
                 self.real.insert(conn, self.wires.len() - 1);
             }
             let wire = self.real[&conn];
