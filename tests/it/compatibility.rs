@@ -11,9 +11,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::support::files::entries;
 use crate::support::ports::free_port;
-use crate::support::process::Process;
-use crate::support::{FakePeer, NodeProcess, fake_peer::Closing, wait_until};
+use crate::support::process::{Process, succeeds};
+use crate::support::{FakePeer, NodeProcess, fake_peer::Closing, wait_until, with};
 use mutirao::store::{Owner, StateDir};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -43,8 +44,8 @@ fn run_jobs(node: &NodeProcess, endings: &[(&str, Value)]) {
     for (key, ending) in endings {
         ask(node, &json!({"TASK": "SUBMIT", "SERVICE": "now", "KEY": key, "PARAMS": key}));
         let job = worker.json();
-        let mut report = json!({"TASK": "JOB", "WORKER_UUID": "w", "JOB_ID": job["JOB_ID"], "ATTEMPT": 1});
-        report.as_object_mut().unwrap().extend(ending.as_object().unwrap().clone());
+        let report =
+            with(&json!({"TASK": "JOB", "WORKER_UUID": "w", "JOB_ID": job["JOB_ID"], "ATTEMPT": 1}), ending.clone());
         worker.ask(&report.to_string());
     }
 }
@@ -55,8 +56,7 @@ fn fill(node: &NodeProcess) -> Value {
         ask(node, &json!({"TASK": "SETTINGS", "NAME": name, "VALUE": value}));
     }
     let lease = |action: &str, name: &str, more: Value| {
-        let mut request = json!({"TASK": "LEASE", "ACTION": action, "NAME": name, "HOLDER": "ana"});
-        request.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        let request = with(&json!({"TASK": "LEASE", "ACTION": action, "NAME": name, "HOLDER": "ana"}), more);
         ask(node, &request)["FENCE"].clone()
     };
     let held = lease("ACQUIRE", "backup", json!({"TTL_MS": 3_600_000}));
@@ -88,8 +88,7 @@ fn master_with_a_group(node: &NodeProcess) {
 }
 
 fn tar(args: &[&str], directory: &Path) {
-    let status = Command::new("tar").args(args).current_dir(directory).status().expect("tar is there");
-    assert!(status.success(), "tar {args:?}: {status}");
+    succeeds(Command::new("tar").args(args).current_dir(directory));
 }
 
 fn fixture(release: &str) -> PathBuf {
@@ -98,7 +97,7 @@ fn fixture(release: &str) -> PathBuf {
 
 /// The only directory under `base`.
 fn only(base: &Path) -> PathBuf {
-    let all: Vec<PathBuf> = fs::read_dir(base).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let all = entries(base);
     assert_eq!(all.len(), 1, "{all:?}");
     all[0].clone()
 }

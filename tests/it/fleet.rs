@@ -11,19 +11,16 @@ use serde_json::{Value, json};
 
 use crate::support::farm::{Master, worker, worker_command};
 use crate::support::group::{Masters, QUICK};
-use crate::support::process::{NodeProcess, PROGRAM, Process, command};
+use crate::support::process::{NodeProcess, PROGRAM, Process, command, succeeds};
 use crate::support::proxy::Proxy;
-use crate::support::site::{Site, says, succeeds};
-use crate::support::web;
-use crate::support::{wait_for, wait_until};
+use crate::support::site::{Site, says};
+use crate::support::{wait_for, wait_until, web};
 
 const EXEC: [&str; 1] = ["--allow-exec"];
 
 /// The exit code of a command, and all that it prints. `rest` follows after `--`.
 fn node(master: &NodeProcess, line: &str, rest: &[&str]) -> (i32, String) {
-    let mut command = command(line.split(' '));
-    command.args(["--to", &master.address()]).args(rest.first().map(|_| "--")).args(rest);
-    let output = command.output().unwrap();
+    let output = master.command(line).args(rest.first().map(|_| "--")).args(rest).output().unwrap();
     (output.status.code().unwrap(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::support::farm::{Master, worker};
 use crate::support::ports::free_port;
-use crate::support::process::Process;
-use crate::support::site::{Site, says, succeeds};
+use crate::support::process::{Process, succeeds};
+use crate::support::site::{Site, says};
 use crate::support::{wait_for, wait_until};
 
 /// A broker with a port for everybody, which the tests use.

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::support::netns::{Machine, PORT, Tcp, two_machines};
+use crate::support::wait::wait_ok;
 use crate::support::{NodeProcess, wait_until, watch};
 use serde_json::Value;
 
@@ -116,12 +117,11 @@ fn nothing_lingers<'a>(left: &Seat<'a>, right: &Seat<'a>) {
     for seat in [left, right] {
         seat.call();
         let what = format!("{} to have one connection each way and no other", seat.machine.ip);
-        let mut last = Vec::new();
-        let started = Instant::now();
-        wait_until(&what, || {
-            last = seat.machine.connections();
-            assert!(started.elapsed() < Duration::from_secs(18), "connections linger: {last:#?}");
-            last.len() == 2 && last.iter().all(|tcp| tcp.state == "ESTAB")
+        wait_ok(&what, || {
+            let all = seat.machine.connections();
+            (all.len() == 2 && all.iter().all(|tcp| tcp.state == "ESTAB"))
+                .then_some(())
+                .ok_or_else(|| format!("{all:#?}"))
         });
     }
 }

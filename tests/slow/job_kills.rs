@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use crate::support::Client;
 use crate::support::farm::{Master, worker_command};
+use crate::support::group::QUICK;
 use crate::support::process::Process;
 use crate::support::wait::{sleep, wait_until};
-
-/// Fast enough that a lost worker is noticed within a second.
-const QUICK: [&str; 4] = ["--interval", "0.2", "--timeout", "1"];
 
 /// Jobs are submitted while master and workers are killed at random moments; every accepted one is done in the end.
 fn survive(kills: u32, seed: u64) {

@@ -1,14 +1,15 @@
 //! A farm of real processes: a master that keeps its jobs on disk, and workers.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::files::entries;
 use super::ports::free_port;
 use super::process::{NodeProcess, Process, command};
-use super::wait::{DEADLINE, wait_for, wait_until};
+use super::wait::{DEADLINE, wait_until};
 
 /// A master with a state directory of its own.
 pub(crate) struct Master {
@@ -40,6 +41,11 @@ impl Master {
     /// Where its state is.
     pub(crate) fn directory(&self) -> &Path {
         self.directory.path()
+    }
+
+    /// A file or directory of its state.
+    pub(crate) fn state(&self, name: &str) -> PathBuf {
+        entries(self.directory()).into_iter().find(|path| path.is_dir()).expect("it has created its state").join(name)
     }
 
     /// `kill -9`, and a new process on the same state.
@@ -81,9 +87,7 @@ impl Master {
 
     /// The worker of this name, if the master has it.
     pub(crate) fn worker(&self, name: &str) -> Option<Value> {
-        let answer = self.ask(&json!({"TASK": "WORKERS"}));
-        let workers = answer["WORKERS"].as_array().unwrap_or_else(|| panic!("no WORKERS in {answer}")).clone();
-        workers.into_iter().find(|worker| worker["NAME"] == name)
+        self.node.worker(name)
     }
 
     /// Waits until a worker of this name has this status.
@@ -101,9 +105,11 @@ pub(crate) fn worker_command(master: &str, name: &str, options: &[&str]) -> Comm
     command(all)
 }
 
-/// A worker of this master, once the master has it.
+/// A worker of this master, once the master has it and knows its services.
 pub(crate) fn worker(master: &Master, name: &str, options: &[&str]) -> Process {
     let process = Process::spawn(&mut worker_command(&master.address(), name, options));
-    wait_for(&format!("worker {name} to join"), || master.worker(name).filter(|worker| worker["STATUS"] == "IDLE"));
+    // The first ALIVE must be short, so `system` with its many methods may only follow in the second.
+    let is_ready = |worker: Value| worker["STATUS"] == "IDLE" && worker["SERVICES"].to_string().contains("\"system\"");
+    wait_until(&format!("worker {name} to join"), || master.worker(name).is_some_and(is_ready));
     process
 }

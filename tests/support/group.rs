@@ -1,10 +1,12 @@
 //! Masters of one group as real processes.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::files::entries;
 use super::ports::free_port;
 use super::process::{NodeProcess, Process, command};
 use super::{DEADLINE, wait_for, wait_until};
@@ -44,25 +46,18 @@ impl Masters {
 
     /// Starts one.
     pub(crate) fn start(&mut self, nth: usize) {
-        let mut args = vec![
-            "--name".to_owned(),
-            format!("m{nth}"),
-            "--data-dir".to_owned(),
-            self.state.path().join(format!("m{nth}")).display().to_string(),
-        ];
-        for (other, port) in self.ports.iter().enumerate() {
-            if other != nth {
-                args.extend(["--peer".to_owned(), format!("127.0.0.1:{port}")]);
-            }
+        self.nodes[nth] = Some(self.run(nth, self.ports[nth], &self.state.path().join(format!("m{nth}"))));
+    }
+
+    /// Starts a process in the place of one, at this port and with this state.
+    fn run(&self, nth: usize, port: u16, data: &Path) -> NodeProcess {
+        let mut command = command(["--port", &port.to_string(), "--name", &format!("m{nth}")]);
+        for other in (0..self.ports.len()).filter(|other| *other != nth) {
+            command.args(["--peer", &self.address(other)]);
         }
-        args.extend(self.options.iter().cloned());
-        let port = self.ports[nth].to_string();
-        let all = ["--port", port.as_str()].into_iter().map(str::to_owned).chain(args);
+        command.arg("--data-dir").arg(data).args(&self.options);
         // The port may be in its last moments of a process that was killed.
-        let started = wait_for("the port to be free", || {
-            NodeProcess::listening(Process::spawn(&mut command(all.clone())), self.ports[nth])
-        });
-        self.nodes[nth] = Some(started);
+        wait_for("the port to be free", || NodeProcess::listening(Process::spawn(&mut command), port))
     }
 
     /// Starts a second process with a copy of the state of one that does not run, at another port.
@@ -74,14 +69,7 @@ impl Masters {
         let name = own.file_name().into_string().expect("plain letters");
         let name = name.replace(&format!("-{}", self.ports[nth]), &format!("-{port}"));
         copy_all(&own.path(), &to.join(name));
-        let (data, port_text) = (to.display().to_string(), port.to_string());
-        let mut args =
-            vec!["--port".to_owned(), port_text, "--name".to_owned(), format!("m{nth}"), "--data-dir".to_owned(), data];
-        for (_, port) in self.ports.iter().enumerate().filter(|(other, _)| *other != nth) {
-            args.extend(["--peer".to_owned(), format!("127.0.0.1:{port}")]);
-        }
-        args.extend(self.options.iter().cloned());
-        NodeProcess::listening(Process::spawn(&mut command(args)), port).expect("the port is free")
+        self.run(nth, port, &to)
     }
 
     /// Kills one, as a power cut would.
@@ -178,16 +166,10 @@ impl Masters {
 }
 
 /// Copies a directory and all in it.
-fn copy_all(from: &std::path::Path, to: &std::path::Path) {
+fn copy_all(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a directory");
-    for entry in std::fs::read_dir(from).expect("readable") {
-        let entry = entry.expect("readable");
-        let to = to.join(entry.file_name());
-        match entry.path().is_dir() {
-            true => copy_all(&entry.path(), &to),
-            false => {
-                std::fs::copy(entry.path(), to).expect("a copy");
-            }
-        }
+    for path in entries(from) {
+        let to = to.join(path.file_name().expect("an entry has a name"));
+        if path.is_dir() { copy_all(&path, &to) } else { _ = std::fs::copy(path, to).expect("a copy") }
     }
 }

@@ -13,10 +13,11 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::client::Client;
+use super::group::QUICK;
 use super::netns::{Machine, PORT};
 use super::ports::free_port;
 use super::process::{NodeProcess, Output, Process, command};
-use super::wait::{DEADLINE, sleep, wait_for, wait_until};
+use super::wait::{DEADLINE, sleep, wait_for, wait_ok, wait_until};
 
 /// Jobs that saturate a master: one runs, and the others are above the capacity.
 const JOBS: usize = 7;
@@ -45,9 +46,6 @@ const MASTER: [&str; 18] = [
     "--forget-owner",
     "60",
 ];
-
-/// What every node is told.
-const QUICK: [&str; 4] = ["--interval", "0.2", "--timeout", "1"];
 
 /// Whoever takes part in a loan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -311,7 +309,7 @@ impl Lab {
         for node in [&mut lab.borrower, &mut lab.owner, &mut lab.worker, &mut lab.own] {
             node.start();
         }
-        wait_well("all to be ready", || {
+        wait_ok("all to be ready", || {
             lab.seen_well()?;
             let quorum = |node: &Node| node.ask(&json!({"TASK": "ELECT"}))["QUORUM"] == true;
             let ready = quorum(&lab.borrower) && quorum(&lab.owner);
@@ -519,12 +517,4 @@ impl Lab {
 /// That there are none.
 fn none(loans: &[Value]) -> Result<(), String> {
     if loans.is_empty() { Ok(()) } else { Err(json!(loans).to_string()) }
-}
-
-fn wait_well(what: &str, mut probe: impl FnMut() -> Result<(), String>) {
-    let started = Instant::now();
-    while let Err(missing) = probe() {
-        assert!(started.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain for {what}: {missing}");
-        sleep(Duration::from_millis(10));
-    }
 }

@@ -9,6 +9,7 @@
 pub(crate) mod client;
 pub(crate) mod fake_peer;
 pub(crate) mod farm;
+pub(crate) mod files;
 pub(crate) mod group;
 pub(crate) mod keys;
 #[cfg(target_os = "linux")]
@@ -34,5 +35,6 @@ pub(crate) mod web;
 
 pub(crate) use client::{Client, Line};
 pub(crate) use fake_peer::{FakePeer, Talk};
+pub(crate) use pattern::with;
 pub(crate) use process::NodeProcess;
 pub(crate) use wait::{DEADLINE, wait_for, wait_until, watch};

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use super::files::files;
+
 /// The English lessons. Their translations are in a directory below, and are compared instead of run.
 pub(crate) const LESSONS: &str = "docs/lessons";
 
@@ -13,17 +15,8 @@ pub(crate) fn root() -> &'static Path {
 /// The READMEs, protocol.md and every page below docs/, from the root.
 pub(crate) fn pages() -> Vec<PathBuf> {
     let mut found = vec![PathBuf::from("README.md"), PathBuf::from("README.pt-BR.md"), PathBuf::from("protocol.md")];
-    let mut waiting = vec![PathBuf::from("docs")];
-    while let Some(directory) = waiting.pop() {
-        for entry in fs::read_dir(root().join(&directory)).expect("docs/ can be read") {
-            let path = directory.join(entry.expect("docs/ can be read").file_name());
-            if root().join(&path).is_dir() {
-                waiting.push(path);
-            } else if path.extension().is_some_and(|extension| extension == "md") {
-                found.push(path);
-            }
-        }
-    }
+    let below = files(&root().join("docs")).into_iter().filter(|path| path.extension().is_some_and(|it| it == "md"));
+    found.extend(below.map(|path| path.strip_prefix(root()).expect("it is below the root").to_owned()));
     found.sort();
     found
 }

@@ -14,6 +14,11 @@ pub(crate) fn matches(pattern: &Value, value: &Value) -> Result<(), String> {
     compare(pattern, value, "answer")
 }
 
+/// `object`, with the keys of `changes` added or replaced.
+pub(crate) fn with(object: &Value, changes: Value) -> Value {
+    Value::Object([object, &changes].into_iter().flat_map(|it| it.as_object().expect("an object").clone()).collect())
+}
+
 fn compare(pattern: &Value, value: &Value, at: &str) -> Result<(), String> {
     match (pattern, value) {
         (Value::String(text), value) if text.starts_with('<') && text.ends_with('>') => {

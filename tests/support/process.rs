@@ -11,13 +11,16 @@ use serde_json::Value;
 
 use super::client::Client;
 use super::ports::free_port;
-use super::wait::{DEADLINE, sleep, wait_for};
+use super::wait::wait_for;
 
 /// The program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_node");
 
-/// The exit code of a node whose port is taken.
+/// The exit codes of a node that does not start.
+pub(crate) const EXIT_USAGE: i32 = 2;
 pub(crate) const EXIT_PORT_TAKEN: i32 = 3;
+pub(crate) const EXIT_STATE_IN_USE: i32 = 4;
+pub(crate) const EXIT_STATE_UNUSABLE: i32 = 5;
 
 /// Ticks of a second in `/proc/PID/stat`: USER_HZ, which Linux fixes at 100 for all common machines.
 #[cfg(target_os = "linux")]
@@ -102,6 +105,16 @@ impl Process {
         let _ = self.child.wait();
     }
 
+    /// Waits until it has logged where it listens, behind these words, and returns the port.
+    pub(crate) fn logged_port(&mut self, words: &str) -> u16 {
+        wait_for("the port", || {
+            assert_eq!(self.ended(), None, "it has ended before it listened");
+            let log = self.stderr.text();
+            let (_, rest) = log.split_once(&format!("{words} 127.0.0.1:"))?;
+            rest.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
+        })
+    }
+
     /// Sends a signal.
     #[cfg(unix)]
     pub(crate) fn signal(&self, signal: rustix::process::Signal) {
@@ -160,6 +173,29 @@ pub(crate) fn run<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> std::pr
     command(args).stdin(Stdio::null()).output().expect("the program under test starts")
 }
 
+/// Standard output and standard error of a command that must end with this code.
+#[track_caller]
+pub(crate) fn exits(code: i32, command: &mut Command) -> (String, String) {
+    let output = command.output().unwrap_or_else(|error| panic!("starting {command:?}: {error}"));
+    assert_eq!(output.status.code(), Some(code), "{command:?}: {output:?}");
+    (String::from_utf8_lossy(&output.stdout).into_owned(), String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+/// Standard output of a command that must succeed.
+#[track_caller]
+pub(crate) fn succeeds(command: &mut Command) -> String {
+    exits(0, command).0
+}
+
+/// Standard error of the program under test, which must end with this code and say `cause` there.
+#[track_caller]
+pub(crate) fn fails<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>, code: i32, cause: &str) -> String {
+    let mut command = command(args);
+    let (_, text) = exits(code, &mut command);
+    assert!(text.contains(cause), "{command:?} does not say `{cause}`: {text}");
+    text
+}
+
 /// A node that listens.
 pub(crate) struct NodeProcess {
     /// Its process.
@@ -193,18 +229,12 @@ impl NodeProcess {
 
     /// Waits until `process` listens on `port`; `None` if it ended because the port was taken.
     pub(crate) fn listening(mut process: Process, port: u16) -> Option<NodeProcess> {
-        let started = Instant::now();
-        loop {
-            if Client::connect(port).is_ok() {
-                return Some(NodeProcess { process, port });
-            }
-            match process.ended() {
-                Some(status) if status.code() == Some(EXIT_PORT_TAKEN) => return None,
-                Some(status) => panic!("the node ended before it listened: {status}"),
-                None => assert!(started.elapsed() < DEADLINE, "the node does not listen on port {port}"),
-            }
-            sleep(Duration::from_millis(5));
-        }
+        let listens = wait_for(&format!("a node to listen on port {port}"), || match process.ended() {
+            Some(status) if status.code() == Some(EXIT_PORT_TAKEN) => Some(false),
+            Some(status) => panic!("the node ended before it listened: {status}"),
+            None => Client::connect(port).ok().map(|_| true),
+        });
+        listens.then_some(NodeProcess { process, port })
     }
 
     /// `127.0.0.1:port`.
@@ -222,6 +252,28 @@ impl NodeProcess {
         self.client().ask(request)
     }
 
+    /// The list in its answer to a task that has the name of the task, such as `WORKERS`.
+    pub(crate) fn list(&self, task: &str) -> Vec<Value> {
+        let answer = self.ask(&format!(r#"{{"TASK":"{task}"}}"#));
+        answer[task].as_array().unwrap_or_else(|| panic!("no list {task} in {answer}")).clone()
+    }
+
+    /// Its worker of this name, if it has one.
+    pub(crate) fn worker(&self, name: &str) -> Option<Value> {
+        self.list("WORKERS").into_iter().find(|worker| worker["NAME"] == name)
+    }
+
+    /// A command with these words that is sent to this node.
+    pub(crate) fn command(&self, line: &str) -> Command {
+        command(line.split(' ').chain(["--to", &self.address()]))
+    }
+
+    /// What such a command prints. It must succeed.
+    #[track_caller]
+    pub(crate) fn ok(&self, line: &str) -> String {
+        succeeds(&mut self.command(line))
+    }
+
     /// Its id, as its heartbeat says it.
     pub(crate) fn server_id(&self) -> String {
         let answer = self.ask(r#"{"TASK":"HEARTBEAT"}"#);
@@ -230,8 +282,7 @@ impl NodeProcess {
 
     /// Its registry: the first page of `NODES`.
     pub(crate) fn nodes(&self) -> Vec<Value> {
-        let answer = self.ask(r#"{"TASK":"NODES"}"#);
-        answer["NODES"].as_array().unwrap_or_else(|| panic!("no list NODES in {answer}")).clone()
+        self.list("NODES")
     }
 
     /// The entry of the peer at this address, if there is one. A configured peer that has called before it has answered

@@ -8,7 +8,6 @@ use socket2::{Domain, Socket, Type};
 
 use super::process::{Process, command};
 use super::server::Server;
-use super::wait_for;
 use super::web::{self, Message, Wire};
 
 /// A running `node proxy`.
@@ -24,12 +23,7 @@ impl Proxy {
         let state = tempfile::tempdir().unwrap();
         let mut command = command(format!("proxy --port 0 {options}").split_whitespace());
         let mut process = Process::spawn(command.env("XDG_STATE_HOME", state.path()));
-        let port = wait_for("the proxy to listen", || {
-            assert_eq!(process.ended(), None, "the proxy has ended");
-            let log = process.stderr.text();
-            let (_, rest) = log.split_once("proxy listening on 127.0.0.1:")?;
-            rest.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
-        });
+        let port = process.logged_port("proxy listening on");
         Proxy { process, port, _state: state }
     }
 

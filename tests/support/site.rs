@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use super::ports::free_port;
-use super::process::{Process, command};
+use super::process::{Process, command, succeeds};
 use super::{NodeProcess, wait_for, wait_until};
 
 /// A directory in which commands run. It has the file `secret`, and the directory `certs`.
@@ -58,12 +58,6 @@ impl Site {
         fs::write(self.path(name), &token).unwrap();
         token.trim().to_owned()
     }
-}
-
-pub(crate) fn succeeds(command: &mut Command) -> String {
-    let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
 }
 
 pub(crate) fn says(process: &Process, text: &str) {

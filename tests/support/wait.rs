@@ -11,13 +11,28 @@ pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 /// Blocks until `probe` finds something, or panics after [`DEADLINE`] naming `what` was waited for.
-pub(crate) fn wait_for<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn wait_for<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
+    wait_within(DEADLINE, what, probe)
+}
+
+/// The same with another deadline.
+pub(crate) fn wait_within<T>(deadline: Duration, what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
+    poll(deadline, || probe().ok_or(())).unwrap_or_else(|()| panic!("waited {deadline:?} in vain for: {what}"))
+}
+
+/// Blocks until `probe` succeeds, or panics after [`DEADLINE`] with its last error, which says what is missing.
+pub(crate) fn wait_ok(what: &str, probe: impl FnMut() -> Result<(), String>) {
+    poll(DEADLINE, probe).unwrap_or_else(|missing| panic!("waited {DEADLINE:?} in vain for {what}: {missing}"));
+}
+
+/// The first success of `probe`, or its last error once `deadline` has passed.
+pub(crate) fn poll<T, E>(deadline: Duration, mut probe: impl FnMut() -> Result<T, E>) -> Result<T, E> {
     let started = Instant::now();
     loop {
-        if let Some(found) = probe() {
-            return found;
+        let outcome = probe();
+        if outcome.is_ok() || started.elapsed() >= deadline {
+            return outcome;
         }
-        assert!(started.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain for: {what}");
         // A long wait probes less often: each probe takes CPU from the node that is waited for.
         sleep((started.elapsed() / 8).clamp(Duration::from_millis(5), Duration::from_millis(50)));
     }

@@ -8,6 +8,7 @@ use serde_json::Value;
 use socket2::SockRef;
 
 use super::DEADLINE;
+use super::process::succeeds;
 
 /// A request or a response.
 #[derive(Clone, Debug, Default)]
@@ -221,7 +222,5 @@ pub(crate) fn post(port: u16, target: &str, body: &Value) -> Message {
 
 /// What a script prints in the Python of the system, which has the modules of its packages.
 pub(crate) fn python(script: &str, args: &[&str]) -> String {
-    let output = std::process::Command::new("/usr/bin/python3").args(["-c", script]).args(args).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    succeeds(std::process::Command::new("/usr/bin/python3").args(["-c", script]).args(args)).trim().to_owned()
 }

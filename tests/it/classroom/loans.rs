@@ -107,20 +107,10 @@ fn borrower(peers: &[&FakePeer], jobs: usize) -> Master {
     let options: Vec<&str> = options.iter().map(String::as_str).collect();
     let master = Master::start(&options);
     for peer in peers {
-        let address = peer.address();
-        wait_until("the foreign master to be ALIVE", || {
-            master.ask(&json!({"TASK": "NODES"})).to_string().contains(&address) && wait_alive(&master, &address)
-        });
+        master.node.wait_status(&peer.address(), "ALIVE");
     }
     (0..jobs).for_each(|nth| drop(submit(&master, Value::from(format!("user-{nth}")))));
     master
-}
-
-pub(super) fn wait_alive(master: &Master, address: &str) -> bool {
-    let nodes = master.ask(&json!({"TASK": "NODES"}));
-    nodes["NODES"]
-        .as_array()
-        .is_some_and(|nodes| nodes.iter().any(|node| node["ADDRESS"] == address && node["STATUS"] == "ALIVE"))
 }
 
 pub(super) fn register(owner: &FakePeer) -> Value {
@@ -250,7 +240,7 @@ fn s3_ct08_when_a_configured_borrower_dies_its_loan_is_over_and_its_workers_serv
     let borrower = foreign_lender("Master_A", false);
     let peer = format!("{},dialect=2026-1", borrower.address());
     let master = lender(&["B1"], &["--peer", &peer]);
-    wait_until("the borrower to be ALIVE", || wait_alive(&master, &borrower.address()));
+    master.node.wait_status(&borrower.address(), "ALIVE");
     lend_b1(&master, borrower.port);
     drop(borrower);
     // The worker has not come home, and need not.
@@ -274,7 +264,7 @@ fn when_a_configured_borrower_of_2025_2_dies_that_has_named_nobody_its_loan_is_o
     let borrower = foreign_lender("SERVER_1", false);
     let peer = format!("{},dialect=2025-2", borrower.address());
     let master = lender(&["B1"], &["--peer", &peer]);
-    wait_until("the borrower to be ALIVE", || wait_alive(&master, &borrower.address()));
+    master.node.wait_status(&borrower.address(), "ALIVE");
     let requestor = json!({"ip": "127.0.0.1", "port": borrower.port});
     let answer = one_shot(master.node.port, &json!({"TASK": "WORKER_REQUEST", "REQUESTOR_INFO": requestor}));
     assert_eq!(answer["RESPONSE"], "AVAILABLE", "{answer}");
@@ -343,7 +333,7 @@ fn a_lender_of_2025_2_gets_its_workers_back_by_command_release() {
     let peer = format!("{},dialect=2025-2", owner.address());
     options.extend(["--timeout", "1", "--peer", &peer]);
     let master = Master::start(&options);
-    wait_until("the foreign master to be ALIVE", || wait_alive(&master, &owner.address()));
+    master.node.wait_status(&owner.address(), "ALIVE");
     (0..3).for_each(|nth| drop(submit(&master, Value::from(format!("user-{nth}")))));
     owner.wait_count("WORKER_REQUEST", 1, |line| line["TASK"] == "WORKER_REQUEST");
     let worker = json!({"WORKER": "ALIVE", "WORKER_UUID": "W-B2", "SERVER_UUID": "SERVER_2"});

@@ -10,14 +10,12 @@ use super::discovery::{Beacon, reply, start_worker as start_discovering};
 use super::wait_log;
 use crate::support::fake_peer::{FakePeer, Talk};
 use crate::support::farm::worker_command;
+use crate::support::group::QUICK;
 use crate::support::ports::free_port;
 use crate::support::process::Process;
 use crate::support::student::Heard;
 use crate::support::wait::sleep;
 use crate::support::{wait_until, watch};
-
-/// Fast enough for a test, slow enough for two cores.
-const QUICK: [&str; 4] = ["--interval", "0.2", "--timeout", "1"];
 
 /// Tasks that a fake master still has.
 #[derive(Clone, Default)]

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::support::farm::{Master, worker};
 use crate::support::ports::free_port;
-use crate::support::process::{NodeProcess, Process, command};
+use crate::support::process::{NodeProcess, Process, fails};
 use crate::support::server::{ManualServer, Server};
 use crate::support::{wait_for, wait_until, watch};
 
@@ -277,10 +277,7 @@ fn what_cannot_be_trusted_or_understood_is_refused_at_the_start() {
         (vec!["--supervisor", "lab"], "has no port"),
         (vec!["worker", "--supervisor", "lab:8000"], "unexpected argument"),
     ] {
-        let ended = command(&options).output().expect("the program under test starts");
-        let told_us = String::from_utf8_lossy(&ended.stderr).into_owned();
-        assert_eq!(ended.status.code(), Some(2), "{options:?}: {told_us}");
-        assert!(told_us.contains(told), "{options:?}: {told_us}");
+        fails(options, 2, told);
     }
 }
 

@@ -11,9 +11,8 @@ use crate::support::wait_for;
 use crate::support::web::{Wire, get, post, request, send, text_of};
 
 pub(crate) fn supervisor(site: &Site, options: &str) -> (Process, u16) {
-    let process = site.spawn(&format!("supervisor --port 0 {options}"));
-    let port = || process.stderr.text().split_once("on 127.0.0.1:")?.1.split_once(';')?.0.parse().ok();
-    let port = wait_for("the port", port);
+    let mut process = site.spawn(&format!("supervisor --port 0 {options}"));
+    let port = process.logged_port("on");
     (process, port)
 }
 

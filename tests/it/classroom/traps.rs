@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::loans::{BUSY, lender, order_to, register, wait_alive};
+use super::loans::{BUSY, lender, order_to, register};
 use super::{alive, status, submit, wait_log};
 use crate::support::fake_peer::{FakePeer, Talk};
 use crate::support::farm::Master;
@@ -62,7 +62,7 @@ fn a_requester_that_says_no_address_is_looked_up_by_its_master_id() {
     let peer = silent("Master_A");
     let told = format!("{},dialect=2026-1", peer.address());
     let master = lender(&["B1"], &["--peer", &told]);
-    wait_until("the peer to be ALIVE", || wait_alive(&master, &peer.address()));
+    master.node.wait_status(&peer.address(), "ALIVE");
     let answer = one_shot(master.node.port, &asks(json!({"master_id": "Master_A", "workers_needed": 1})));
     assert_eq!(answer["type"], "response_accepted", "{answer}");
     assert_eq!(order_to(&master, &alive("B1"))["payload"]["new_master_address"], peer.address());
@@ -218,7 +218,7 @@ fn loan_with(offered: usize, answer: Option<Value>) -> (Master, FakePeer) {
     });
     let told = format!("{},dialect=2026-1", owner.address());
     let master = Master::start(&[&BUSY[..], &["--timeout", "1", "--peer", &told]].concat());
-    wait_until("the lender to be ALIVE", || wait_alive(&master, &owner.address()));
+    master.node.wait_status(&owner.address(), "ALIVE");
     let jobs: Vec<String> = (0..3).map(|nth| submit(&master, Value::from(format!("user-{nth}")))).collect();
     owner.wait_count("request_help", 1, |line| line["type"] == "request_help");
     assert_eq!(one_shot(master.node.port, &register(&owner))["STATUS"], "ACK");

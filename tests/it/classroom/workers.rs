@@ -18,9 +18,7 @@ use crate::support::wait_until;
 
 /// A foreign worker as `WORKERS` shows it.
 pub(super) fn shown(master: &Master, worker: &str) -> Option<Value> {
-    let answer = master.ask(&json!({"TASK": "WORKERS"}));
-    let workers = answer["WORKERS"].as_array().expect("a list").clone();
-    workers.into_iter().find(|shown| shown["WORKER_UUID"] == worker)
+    master.node.list("WORKERS").into_iter().find(|shown| shown["WORKER_UUID"] == worker)
 }
 
 /// Whether a line is the ACK of this worker's STATUS, in either of the forms that the course's document shows.

@@ -9,8 +9,8 @@ use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use crate::support::ports::free_port;
-use crate::support::process::{Output, Process, command, run};
-use crate::support::wait::sleep;
+use crate::support::process::{Output, Process, command, exits, fails, run, succeeds};
+use crate::support::wait::wait_within;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -34,12 +34,12 @@ impl Cluster {
 
     /// Waits until it has printed a line with all of these in it.
     fn wait_line(&self, parts: &[&str]) -> String {
-        wait_long(&format!("a line with {parts:?}"), || line_with(&self.process.stdout, parts))
+        wait_within(LONG, &format!("a line with {parts:?}"), || line_with(&self.process.stdout, parts))
     }
 
     fn wait_end(&mut self) -> ExitStatus {
         let Cluster { process, .. } = self;
-        wait_long("the cluster to end", || process.ended())
+        wait_within(LONG, "the cluster to end", || process.ended())
     }
 
     /// How many nodes of it live.
@@ -48,18 +48,7 @@ impl Cluster {
     }
 
     fn wait_no_node(&self) {
-        wait_long("all nodes to be gone", || (self.nodes() == 0).then_some(()));
-    }
-}
-
-fn wait_long<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-    let started = Instant::now();
-    loop {
-        if let Some(found) = probe() {
-            return found;
-        }
-        assert!(started.elapsed() < LONG, "waited {LONG:?} in vain for: {what}");
-        sleep(Duration::from_millis(20));
+        wait_within(LONG, "all nodes to be gone", || (self.nodes() == 0).then_some(()));
     }
 }
 
@@ -84,7 +73,7 @@ const PHASES: [&str; 7] = ["saturated", "asked", "agreed", "redirected", "workin
 fn a_cluster_shows_every_phase_and_ends_with_all_at_home_and_nobody_left() {
     let mut cluster = Cluster::start(&["--jobs", "60", "--job-ms", "50"]);
     let status = cluster.wait_end();
-    let text = wait_long("all that it prints", || {
+    let text = wait_within(LONG, "all that it prints", || {
         let text = cluster.process.stdout.text();
         text.contains("nodes were ended").then_some(text)
     });
@@ -195,9 +184,7 @@ fn process_of(cluster: &Cluster, name: &str) -> rustix::process::Pid {
 #[test]
 fn the_tour_has_all_captions_with_their_proofs_and_ends_by_itself() {
     let started = Instant::now();
-    let done = run(["demo"]);
-    let text = String::from_utf8(done.stdout).expect("text");
-    assert_eq!(done.status.code(), Some(0), "{text}");
+    let text = succeeds(&mut command(["demo"]));
     assert!(started.elapsed() < LONG);
     let captions = [
         ("0. At home.", "local 3  lent 0  borrowed 0"),
@@ -220,12 +207,12 @@ fn the_tour_has_all_captions_with_their_proofs_and_ends_by_itself() {
 
 #[test]
 fn loans_are_listed_and_followed() {
-    let port = wait_long("two free ports side by side", || {
+    let port = wait_within(LONG, "two free ports side by side", || {
         let port = free_port();
         TcpListener::bind((Ipv4Addr::LOCALHOST, port + 1)).is_ok().then_some(port)
     });
     let address = format!("127.0.0.1:{port}");
-    let seen = |output: &Output, parts: &[&str]| wait_long(&format!("{parts:?}"), || line_with(output, parts));
+    let seen = |output: &Output, parts: &[&str]| wait_within(LONG, &format!("{parts:?}"), || line_with(output, parts));
     // Before there is anybody to follow: it tries again until there is.
     let follow = Process::spawn(&mut command(["loans", &address, "--follow"]));
     let json = Process::spawn(&mut command(["loans", &address, "--follow", "--output", "json"]));
@@ -243,7 +230,9 @@ fn loans_are_listed_and_followed() {
     assert_eq!((&event["local"], &event["lent"]), (&3.into(), &0.into()), "{event}");
     seen(&follow.stdout, &["WORKER_RETURNED"]);
     cluster.wait_line(&["8 nodes were ended"]);
-    wait_long("the end to be told", || (follow.stdout.text().matches("tries again").count() == 2).then_some(()));
+    wait_within(LONG, "the end to be told", || {
+        (follow.stdout.text().matches("tries again").count() == 2).then_some(())
+    });
     assert!(!follow.stdout.text().contains("JOB_ENDED"));
 }
 
@@ -255,19 +244,14 @@ fn what_cannot_be_is_refused_before_anything_is_started() {
         (&["__cluster-node"], 2, "not a command"),
         (&["loans", "127.0.0.1:1"], 1, "nobody listens"),
     ] {
-        let done = run(args);
-        let text = String::from_utf8_lossy(&done.stderr).into_owned();
-        assert_eq!(done.status.code(), Some(code), "{args:?}: {text}");
-        assert!(text.contains(what), "{args:?}: {text}");
+        fails(args, code, what);
     }
     let full = tempfile::tempdir().expect("a directory");
     fs::write(full.path().join("x"), "").expect("a file");
-    let done = run(["cluster", "--keep-dir", full.path().to_str().expect("plain letters")]);
-    assert_eq!(done.status.code(), Some(2), "{}", String::from_utf8_lossy(&done.stderr));
+    exits(2, &mut command(["cluster", "--keep-dir", full.path().to_str().expect("plain letters")]));
     // Not the child of who says that it has started it.
     let done = run(["__cluster-node", "1", "--port", "0", "--ephemeral"]);
     assert_eq!((done.status.code(), done.stdout.len()), (Some(1), 0));
     let taken = crate::support::NodeProcess::start(&[]);
-    let done = run(["cluster", "--port", &taken.port.to_string()]);
-    assert_eq!(done.status.code(), Some(3), "{}", String::from_utf8_lossy(&done.stderr));
+    exits(3, &mut command(["cluster", "--port", &taken.port.to_string()]));
 }

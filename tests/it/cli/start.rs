@@ -4,29 +4,16 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
-use crate::support::NodeProcess;
+use crate::support::files::files;
 use crate::support::ports::free_port;
-use crate::support::process::{Process, command, run};
-use crate::support::wait_until;
-
-/// The options may not be used like this.
-const EXIT_USAGE: i32 = 2;
-const EXIT_PORT_TAKEN: i32 = 3;
-const EXIT_STATE_IN_USE: i32 = 4;
-const EXIT_STATE_UNUSABLE: i32 = 5;
-
-/// Runs a node that must not start; returns its exit code and what it said.
-fn refused(args: &[&str]) -> (Option<i32>, String) {
-    let output = run(args);
-    (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
-}
+use crate::support::process::{
+    EXIT_PORT_TAKEN, EXIT_STATE_IN_USE, EXIT_STATE_UNUSABLE, EXIT_USAGE, Process, command, fails, run, succeeds,
+};
+use crate::support::{NodeProcess, wait_until};
 
 /// The file of this name below `directory`.
 fn find(directory: &Path, name: &str) -> Option<PathBuf> {
-    let entries = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
-    let (directories, files): (Vec<_>, Vec<_>) = entries.partition(|path| path.is_dir());
-    let here = files.into_iter().find(|path| path.file_name().is_some_and(|found| found == name));
-    here.or_else(|| directories.iter().find_map(|directory| find(directory, name)))
+    files(directory).into_iter().find(|path| path.ends_with(name))
 }
 
 /// A state directory in which a node has run on `port`.
@@ -41,9 +28,7 @@ fn used_state(port: u16) -> tempfile::TempDir {
 fn a_taken_port_is_exit_3_and_named() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port().to_string();
-    let (code, text) = refused(&["--port", &port, "--ephemeral"]);
-    assert_eq!(code, Some(EXIT_PORT_TAKEN), "{text}");
-    assert!(text.contains(&port), "{text}");
+    fails(["--port", &port, "--ephemeral"], EXIT_PORT_TAKEN, &port);
 }
 
 #[test]
@@ -55,9 +40,7 @@ fn state_that_another_process_holds_is_exit_4() {
     let held = open();
     held.lock().unwrap();
     let args = ["--port", &port.to_string(), "--data-dir", state.path().to_str().unwrap()];
-    let (code, text) = refused(&args);
-    assert_eq!(code, Some(EXIT_STATE_IN_USE), "{text}");
-    assert!(text.contains("in use"), "{text}");
+    fails(args, EXIT_STATE_IN_USE, "in use");
     drop(held);
     // A process that another test is just starting may hold a copy of the lock until it is the program it shall be.
     wait_until("the lock to be free", || open().try_lock().is_ok());
@@ -72,9 +55,8 @@ fn a_damaged_identity_is_exit_5_and_fresh_gets_over_it() {
     for damaged in ["", "{", "[]", r#"{"format":1}"#, r#"{"format":1,"server_id":""}"#] {
         fs::write(&identity, damaged).unwrap();
         let args = ["--port", &port.to_string(), "--data-dir", state.path().to_str().unwrap()];
-        let (code, text) = refused(&args);
-        assert_eq!(code, Some(EXIT_STATE_UNUSABLE), "with `{damaged}`: {text}");
-        assert!(text.contains("identity.json") && text.contains("--fresh"), "{text}");
+        let text = fails(args, EXIT_STATE_UNUSABLE, "identity.json");
+        assert!(text.contains("--fresh"), "with `{damaged}`: {text}");
         assert_eq!(fs::read_to_string(&identity).unwrap(), damaged, "a refused start changes nothing");
     }
     let args = ["--data-dir", state.path().to_str().unwrap(), "--fresh"];
@@ -102,9 +84,7 @@ fn options_that_cannot_be_are_exit_2_and_named() {
         (&["--interval", "2", "--wings"], "--wings"),
     ];
     for (args, named) in wrong {
-        let (code, text) = refused(&[args, &["--ephemeral"]].concat());
-        assert_eq!(code, Some(EXIT_USAGE), "{args:?}: {text}");
-        assert!(text.contains(named), "{args:?} does not name {named}: {text}");
+        fails([args, &["--ephemeral"]].concat(), EXIT_USAGE, named);
     }
 }
 
@@ -150,9 +130,7 @@ fn a_file_with_an_unknown_option_is_exit_2_and_names_it() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("node.toml");
     fs::write(&file, "nome = \"x\"\n").unwrap();
-    let (code, text) = refused(&["--config", file.to_str().unwrap(), "--ephemeral"]);
-    assert_eq!(code, Some(EXIT_USAGE), "{text}");
-    assert!(text.contains("nome"), "{text}");
+    fails(["--config", file.to_str().unwrap(), "--ephemeral"], EXIT_USAGE, "nome");
 }
 
 #[test]
@@ -192,9 +170,7 @@ fn status_shows_the_node_and_its_registry() {
     let peer = NodeProcess::start(&["--name", "beta"]);
     let node = NodeProcess::start(&["--name", "alpha", "--peer", &peer.address()]);
     node.wait_status(&peer.address(), "ALIVE");
-    let output = run(["status", &node.address()]);
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
+    let text = succeeds(&mut command(["status", &node.address()]));
     for word in ["alpha", "beta", "ALIVE", &peer.address(), &node.server_id()[..8]] {
         assert!(text.contains(word), "status does not show {word}:\n{text}");
     }
@@ -237,11 +213,10 @@ fn a_port_that_kubernetes_sets_for_a_service_is_ignored_with_a_warning() {
 fn a_time_that_does_not_belong_to_wait_is_told() {
     let port = free_port().to_string();
     let to = format!("127.0.0.1:{port}");
-    let (_, text) = refused(&["submit", "--to", &to, "sleep.run", "--wait", "10"]);
+    let text = String::from_utf8(run(["submit", "--to", &to, "sleep.run", "--wait", "10"]).stderr).unwrap();
     assert!(
         text.starts_with("note: `10` is sent as PARAMS, and --wait has no time limit") && text.contains("--wait=10"),
         "{text}"
     );
-    let (code, text) = refused(&["submit", "sleep.run", "--wait", "10s"]);
-    assert!(code == Some(EXIT_USAGE) && text.contains("write --wait=10s"), "{text}");
+    fails(["submit", "sleep.run", "--wait", "10s"], EXIT_USAGE, "write --wait=10s");
 }

@@ -4,13 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::support::files::entries;
 use crate::support::ports::free_port;
-use crate::support::process::{Process, command};
+use crate::support::process::{EXIT_STATE_IN_USE, EXIT_STATE_UNUSABLE, Process, command};
 use crate::support::{NodeProcess, wait_until};
 use rustix::process::Signal;
-
-const EXIT_STATE_IN_USE: i32 = 4;
-const EXIT_STATE_UNUSABLE: i32 = 5;
 
 fn start(port: u16, data: &Path, more: &[&str]) -> NodeProcess {
     NodeProcess::start_on(port, &[&["--data-dir", data.to_str().unwrap()], more].concat())
@@ -32,13 +30,6 @@ fn leave_a_job(port: u16, data: &Path, more: &[&str]) -> String {
     id
 }
 
-/// The state directories under `data`.
-fn directories(data: &Path) -> Vec<PathBuf> {
-    let mut all: Vec<PathBuf> = fs::read_dir(data).unwrap().map(|entry| entry.unwrap().path()).collect();
-    all.sort();
-    all
-}
-
 /// What a new container, or a new address, makes of the state of a master: its directory has the name of another machine.
 fn forget_machine(dir: &Path, machine: &str, port: u16) -> PathBuf {
     let name = dir.with_file_name(format!("{machine}-172.17.0.2-{port}"));
@@ -57,7 +48,7 @@ fn paste(line: &str, port: u16) -> NodeProcess {
 fn a_master_finds_its_jobs_in_a_new_container() {
     let (data, port) = (tempfile::tempdir().unwrap(), free_port());
     let id = leave_a_job(port, data.path(), &[]);
-    forget_machine(&directories(data.path())[0], "11111111", port);
+    forget_machine(&entries(data.path())[0], "11111111", port);
     let node = start(port, data.path(), &[]);
     assert_eq!(node.server_id(), id);
     assert_eq!(node.ask(r#"{"TASK":"RESULT","KEY":"k"}"#)["STATUS"], "QUEUED");
@@ -70,15 +61,15 @@ fn of_several_states_the_operator_chooses_by_a_command_that_is_printed() {
     for machine in ["11111111", "22222222"] {
         let aside = tempfile::tempdir_in(data.path()).unwrap();
         ids.push(leave_a_job(port, aside.path(), &[]));
-        let dir = forget_machine(&directories(aside.path())[0], machine, port);
+        let dir = forget_machine(&entries(aside.path())[0], machine, port);
         fs::rename(&dir, data.path().join(dir.file_name().unwrap())).unwrap();
     }
-    let before = directories(data.path());
+    let before = entries(data.path());
     let mut refused =
         Process::spawn(&mut command(["--port", &port.to_string(), "--data-dir", data.path().to_str().unwrap()]));
     assert_eq!(refused.wait().0.code(), Some(EXIT_STATE_UNUSABLE));
     wait_until("the commands to be read", || refused.stderr.text().contains("--fresh"));
-    assert_eq!(directories(data.path()), before);
+    assert_eq!(entries(data.path()), before);
     let lines = refused.stderr.lines();
     let commands: Vec<&String> = lines.iter().filter(|line| line.starts_with("  ")).collect();
     assert_eq!(commands.len(), 2, "{lines:?}");
@@ -97,7 +88,7 @@ fn of_several_states_the_operator_chooses_by_a_command_that_is_printed() {
     // A new start keeps both under other names.
     let new = start(port, data.path(), &["--fresh"]);
     assert!(!ids.contains(&new.server_id()));
-    assert_eq!(directories(data.path()).len(), 3);
+    assert_eq!(entries(data.path()).len(), 3);
 }
 
 #[test]
@@ -120,7 +111,7 @@ fn a_node_whose_state_another_machine_has_taken_over_ends_at_once() {
     let mut node = start(port, data.path(), &[]);
     // It listens before it opens its state, and answers after that.
     node.assert_healthy();
-    let mark = directories(data.path())[0].join("mark");
+    let mark = entries(data.path())[0].join("mark");
     wait_until("the node to end", || {
         fs::write(&mark, "running 0000000001 aaaaaaaa another-boot lab-2\n").unwrap();
         node.process.ended().is_some()
@@ -133,7 +124,7 @@ fn a_node_whose_state_another_machine_has_taken_over_ends_at_once() {
 fn a_second_machine_is_refused_and_told_how_to_have_state_of_its_own() {
     let (data, port) = (tempfile::tempdir().unwrap(), free_port());
     leave_a_job(port, data.path(), &[]);
-    let dir = forget_machine(&directories(data.path())[0], "11111111", port);
+    let dir = forget_machine(&entries(data.path())[0], "11111111", port);
     let lock = fs::File::options().write(true).open(dir.join("lock")).unwrap();
     lock.lock().unwrap();
     let mut refused =
@@ -159,7 +150,7 @@ fn a_tilde_is_the_home_directory_wherever_it_is_written() {
     start(&[], Some("~/variable"));
     start(&["--config", "node.toml"], None);
     for name in ["line", "variable", "toml"] {
-        assert_eq!(directories(&home.path().join(name)).len(), 1, "{name}");
+        assert_eq!(entries(&home.path().join(name)).len(), 1, "{name}");
     }
-    assert_eq!(directories(elsewhere.path()).len(), 1, "nothing is called ~");
+    assert_eq!(entries(elsewhere.path()).len(), 1, "nothing is called ~");
 }

@@ -65,7 +65,7 @@ fn CT_02_each_worker_has_one_entry_and_a_taken_identity_is_refused() {
     let mut newer = a.enrol(0);
     first.client.until_closed();
     newer.work(&home(0), 1);
-    assert_eq!(list(&master, "WORKERS").len(), 2);
+    assert_eq!(master.node.list("WORKERS").len(), 2);
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn CT_04_two_workers_do_200_tasks() {
 }
 
 fn done_by_each(master: &Master) -> Vec<Value> {
-    list(master, "WORKERS").iter().map(|worker| worker["DONE"].clone()).collect()
+    master.node.list("WORKERS").iter().map(|worker| worker["DONE"].clone()).collect()
 }
 
 fn assert_right_sums(master: &Master, jobs: usize) {

@@ -7,11 +7,11 @@ use std::sync::mpsc;
 use serde_json::{Value, json};
 
 use crate::support::ports::free_port;
-use crate::support::process::Process;
+use crate::support::process::{Process, exits};
 use crate::support::server::Server;
 use crate::support::site::{Site, says};
 use crate::support::web::{get, post};
-use crate::support::{NodeProcess, wait_for, wait_until};
+use crate::support::{NodeProcess, wait_until};
 
 fn create(site: &Site, group: u8, options: &str) -> Value {
     site.ok(&format!("manifest create --group-label {group} --host 127.0.0.1 {options}"));
@@ -19,16 +19,13 @@ fn create(site: &Site, group: u8, options: &str) -> Value {
 }
 
 fn finds(site: &Site, arguments: &str, problems: &[&str]) {
-    let output = site.command(&format!("manifest {arguments}")).output().unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
-    assert_eq!(output.status.code(), Some(1), "{text}");
+    let (text, _) = exits(1, &mut site.command(&format!("manifest {arguments}")));
     problems.iter().for_each(|problem| assert!(text.contains(problem), "{problem}: {text}"));
 }
 
 fn collector(site: &Site) -> (Process, u16) {
-    let process = site.spawn("collector --port 0 --out out");
-    let port = || process.stderr.text().split_once("on 127.0.0.1:")?.1.split_once(';')?.0.parse().ok();
-    let port = wait_for("the port", port);
+    let mut process = site.spawn("collector --port 0 --out out");
+    let port = process.logged_port("on");
     (process, port)
 }
 

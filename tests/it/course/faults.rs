@@ -492,7 +492,7 @@ fn a_master_with_a_secret_refuses_these_messages_without_a_token() {
     let mut admin = master.node.client();
     admin.ask(&json!({"TASK": "HELLO", "TOKEN": keys.token(TokenRole::Admin, &[])}).to_string());
     assert_has(&admin.ask(r#"{"TASK":"LOAD"}"#), json!({"PENDING": 0, "WORKERS": 0}));
-    assert!(!book_file(&master).exists());
+    assert!(!master.state("course.json").exists());
 
     let _open = a.our_master(&[], &["--secret-file", &keys.path, "--allow-open", "127.0.0.1"]);
     a.load(1);
@@ -510,7 +510,7 @@ fn a_course_file_of_format_1_opens() {
     master.node.process.kill();
     let (desk, borrowed) = (Desk::open(&a), &book["borrowed"][0]["loan"]);
     desk.set_state(borrowed, "committed");
-    fs::write(book_file(&master), text).unwrap();
+    fs::write(master.state("course.json"), text).unwrap();
     master.crash();
 
     let [closed, open] = [0, 1].map(|nth| &book["lent"][nth]["loan"]);

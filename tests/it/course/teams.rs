@@ -1,7 +1,6 @@
 //! Teams of generation 2026/2. Each node of a team can be our program, `fixtures/team.py`, or a script of the test.
 
 use std::net::TcpStream;
-use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -15,17 +14,12 @@ use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
 use crate::support::server::Server;
 use crate::support::{Client, DEADLINE, Line};
-pub(crate) use crate::support::{wait_for, wait_until};
+pub(crate) use crate::support::{wait_for, wait_until, with};
 
 const VERSION: &str = "sd_2026_2_v1";
 
 /// Options of a master that borrows and lends without delay, even its last worker.
 pub(crate) const EAGER: [&str; 8] = ["--hold", "0.1", "--cooldown", "0.2", "--interval", "1", "--keep", "0"];
-
-/// `object`, with the keys of `changes` added or replaced.
-pub(crate) fn with(object: &Value, changes: Value) -> Value {
-    Value::Object([object, &changes].into_iter().flat_map(|it| it.as_object().unwrap().clone()).collect())
-}
 
 pub(crate) fn pick(object: &Value, keys: &[&str]) -> Value {
     keys.iter().map(|key| (*key, object[key].clone())).collect()
@@ -90,10 +84,6 @@ pub(crate) fn together<T: std::fmt::Debug + Send>(cases: impl IntoIterator<Item 
     });
 }
 
-pub(crate) fn list(master: &Master, task: &str) -> Vec<Value> {
-    master.ask(&json!({"TASK": task}))[task].as_array().unwrap().clone()
-}
-
 /// The deadline starts anew with each job that ends.
 pub(crate) fn wait_done(master: &Master, jobs: u64) {
     let mut done = 0;
@@ -108,14 +98,9 @@ pub(crate) fn wait_no_loans(master: &Master) {
     wait_until("all loans to end", || has(&master.ask(&json!({"TASK": "LOANS"})), &json!({"LENT": 0, "BORROWED": 0})));
 }
 
-pub(crate) fn book_file(master: &Master) -> PathBuf {
-    let mut entries = fs::read_dir(master.directory()).unwrap().map(|entry| entry.unwrap().path());
-    entries.find(|path| path.is_dir()).unwrap().join("course.json")
-}
-
 /// The states of the loans on a master's disk. `side` is `lent` or `borrowed`.
 pub(crate) fn stored(master: &Master, side: &str) -> Vec<Value> {
-    let file: Value = serde_json::from_slice(&fs::read(book_file(master)).unwrap()).unwrap();
+    let file: Value = serde_json::from_slice(&fs::read(master.state("course.json")).unwrap()).unwrap();
     file["book"][side].as_array().unwrap().iter().map(|record| record["state"].clone()).collect()
 }
 

@@ -10,23 +10,12 @@ use crate::support::{wait_for, wait_until};
 /// An owner counts as gone for good after three seconds.
 const OPTIONS: [&str; 6] = ["--interval", "0.2", "--timeout", "1", "--forget-owner", "3"];
 
-/// The worker of this name at a master, if it is there.
-fn worker(masters: &Masters, nth: usize, name: &str) -> Option<Value> {
-    let answer = masters.ask(nth, &json!({"TASK": "WORKERS"}));
-    answer["WORKERS"].as_array()?.iter().find(|worker| worker["NAME"] == name).cloned()
-}
-
-/// The id of a master.
-fn id(masters: &Masters, nth: usize) -> String {
-    masters.ask(nth, &json!({"TASK": "HELLO"}))["SERVER_ID"].as_str().expect("an id").to_owned()
-}
-
 fn join(masters: &Masters, nth: usize, name: &str, options: &[&str]) -> Process {
     let quick = ["--interval", "0.2", "--timeout", "1"];
     let all: Vec<&str> = quick.iter().chain(options).copied().collect();
     let process = Process::spawn(&mut worker_command(&masters.address(nth), name, &all));
     wait_until(&format!("{name} to be at home at m{nth}"), || {
-        worker(masters, nth, name).is_some_and(|worker| worker["STATUS"] == "IDLE" && worker["OWNER"].is_null())
+        masters.node(nth).worker(name).is_some_and(|worker| worker["STATUS"] == "IDLE" && worker["OWNER"].is_null())
     });
     process
 }
@@ -36,15 +25,15 @@ fn orphans_spread_over_the_masters_that_adopt_them_and_do_not_move_back() {
     let mut masters = Masters::started(3, &OPTIONS);
     let names = ["w1", "w2", "w3", "w4"];
     let workers: Vec<Process> = names.iter().map(|name| join(&masters, 0, name, &[])).collect();
-    let owner = id(&masters, 0);
+    let owner = masters.node(0).server_id();
     masters.kill(0);
     // Guests first, that say whose they are and already work.
     for name in names {
-        let guest = wait_for("the worker to be elsewhere", || (1..3).find_map(|nth| worker(&masters, nth, name)));
+        let guest = wait_for("the worker to be elsewhere", || (1..3).find_map(|nth| masters.node(nth).worker(name)));
         assert!(guest["OWNER"] == owner.as_str() || guest["OWNER"].is_null(), "{guest}");
     }
     let own = |masters: &Masters, nth: usize| {
-        names.into_iter().filter(|name| worker(masters, nth, name).is_some_and(|it| it["OWNER"].is_null())).count()
+        names.into_iter().filter(|name| masters.node(nth).worker(name).is_some_and(|it| it["OWNER"].is_null())).count()
     };
     wait_until("each of the two to adopt two", || own(&masters, 1) == 2 && own(&masters, 2) == 2);
     let ledger = masters.ask(1, &json!({"TASK": "AGREE"})).to_string();
@@ -78,18 +67,18 @@ fn a_worker_that_was_started_anew_at_its_former_owner_is_sent_to_who_adopted_it(
         Process::spawn(&mut crate::support::process::command(all))
     };
     let mut process = start(&masters);
-    wait_until("w1 to be at home", || worker(&masters, 0, "w1").is_some());
+    wait_until("w1 to be at home", || masters.node(0).worker("w1").is_some());
     masters.kill(0);
     let adopter = wait_for("w1 to be adopted", || {
-        (1..3).find(|nth| worker(&masters, *nth, "w1").is_some_and(|it| it["OWNER"].is_null()))
+        (1..3).find(|nth| masters.node(*nth).worker("w1").is_some_and(|it| it["OWNER"].is_null()))
     });
     process.kill();
     masters.start(0);
     wait_until("the first to follow", || masters.ask(0, &json!({"TASK": "ELECT"}))["QUORUM"] == true);
     let _process = start(&masters);
     wait_until("w1 to be at its new owner", || {
-        worker(&masters, adopter, "w1").is_some_and(|it| it["OWNER"].is_null() && it["STATUS"] == "IDLE")
-            && worker(&masters, 0, "w1").is_none()
+        masters.node(adopter).worker("w1").is_some_and(|it| it["OWNER"].is_null() && it["STATUS"] == "IDLE")
+            && masters.node(0).worker("w1").is_none()
     });
 }
 
@@ -100,10 +89,10 @@ fn an_owner_that_is_back_in_time_has_its_workers_again() {
     masters.wait_voters(3);
     let _worker = join(&masters, 0, "w1", &[]);
     masters.kill(0);
-    wait_until("w1 to be a guest", || (1..3).any(|nth| worker(&masters, nth, "w1").is_some()));
+    wait_until("w1 to be a guest", || (1..3).any(|nth| masters.node(nth).worker("w1").is_some()));
     masters.start(0);
     wait_until("w1 to be at home again", || {
-        worker(&masters, 0, "w1").is_some_and(|it| it["OWNER"].is_null() && it["STATUS"] == "IDLE")
+        masters.node(0).worker("w1").is_some_and(|it| it["OWNER"].is_null() && it["STATUS"] == "IDLE")
     });
     let ledger = masters.ask(1, &json!({"TASK": "AGREE"})).to_string();
     assert!(!ledger.contains("adopts"), "{ledger}");
@@ -154,10 +143,8 @@ fn lent(leader: Side) -> (Masters, [usize; 3], [Process; 2], Vec<String>) {
     });
     let jobs = jobs.collect();
     wait_until("w1 to work for the borrower, as the group has agreed", || {
-        let loans = masters.ask(borrower, &json!({"TASK": "LOANS"}));
-        loans["LOANS"].as_array().is_some_and(|all| {
-            all.iter().any(|loan| loan["STATUS"] == "ACTIVE" && loan["AGREED"] == true && loan["DIRECTION"] == "IN")
-        })
+        let loans = masters.node(borrower).list("LOANS");
+        loans.iter().any(|loan| loan["STATUS"] == "ACTIVE" && loan["AGREED"] == true && loan["DIRECTION"] == "IN")
     });
     (masters, [owner, borrower, third], workers, jobs)
 }
@@ -171,9 +158,7 @@ enum Side {
 
 /// Loans that the ledger of this master holds.
 fn open_loans(masters: &Masters, nth: usize) -> Vec<Value> {
-    let answer = masters.ask(nth, &json!({"TASK": "LOANS"}));
-    let all = answer["LOANS"].as_array().expect("a list").clone();
-    all.into_iter().filter(|loan| loan["STATUS"] != "ENDED").collect()
+    masters.node(nth).list("LOANS").into_iter().filter(|loan| loan["STATUS"] != "ENDED").collect()
 }
 
 #[test]
@@ -182,7 +167,9 @@ fn a_lent_worker_whose_owner_leads_and_dies_serves_out_its_lease_is_adopted_and_
     let (mut masters, [owner, borrower, third], workers, jobs) = lent(Side::Owner);
     masters.kill(owner);
     let adopter = wait_for("w1 to be adopted", || {
-        [borrower, third].into_iter().find(|nth| worker(&masters, *nth, "w1").is_some_and(|it| it["OWNER"].is_null()))
+        [borrower, third]
+            .into_iter()
+            .find(|nth| masters.node(*nth).worker("w1").is_some_and(|it| it["OWNER"].is_null()))
     });
     masters.start(owner);
     wait_until("the owner to follow", || masters.ask(owner, &json!({"TASK": "ELECT"}))["QUORUM"] == true);
@@ -195,7 +182,7 @@ fn a_lent_worker_whose_owner_leads_and_dies_serves_out_its_lease_is_adopted_and_
         [owner, borrower, third].iter().all(|nth| open_loans(&masters, *nth).is_empty())
     });
     wait_until("w1 to be at home", || {
-        worker(&masters, adopter, "w1").is_some_and(|it| it["OWNER"].is_null() && it["STATUS"] == "IDLE")
+        masters.node(adopter).worker("w1").is_some_and(|it| it["OWNER"].is_null() && it["STATUS"] == "IDLE")
     });
     let counts = masters.ask(owner, &json!({"TASK": "LOANS"}));
     assert_eq!((&counts["LOCAL"], &counts["LENT"]), (&json!(0), &json!(0)), "{counts}");
@@ -208,7 +195,7 @@ fn when_a_borrower_dies_that_leads_its_guest_goes_home_and_the_others_note_the_e
     let (mut masters, [owner, borrower, third], workers, jobs) = lent(Side::Borrower);
     masters.kill(borrower);
     wait_until("w1 to be at home", || {
-        worker(&masters, owner, "w1").is_some_and(|it| it["OWNER"].is_null() && it["STATUS"] == "IDLE")
+        masters.node(owner).worker("w1").is_some_and(|it| it["OWNER"].is_null() && it["STATUS"] == "IDLE")
     });
     let ended = || masters.ask(third, &json!({"TASK": "AGREE"})).to_string().contains(" has ended: ");
     wait_until("the ledger to note it", || open_loans(&masters, owner).is_empty() && ended());

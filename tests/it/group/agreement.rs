@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::support::group::{Masters, QUICK};
-use crate::support::process::{NodeProcess, Process, command, run};
+use crate::support::process::{NodeProcess, Process, command, run, succeeds};
 use crate::support::{wait_for, wait_until};
 
 #[test]
@@ -133,13 +133,11 @@ fn a_master_joins_later_by_any_member_and_leaves_by_its_own_word() {
     let options = ["--name", "late", "--peer", &peer, "--data-dir", state.path().to_str().unwrap()];
     let late = NodeProcess::start(&[&options[..], &QUICK[..]].concat());
     masters.wait_voters(3);
-    let left = run(["leave", "--to", &late.address()]);
-    assert!(left.status.success(), "{left:?}");
+    succeeds(&mut command(["leave", "--to", &late.address()]));
     masters.wait_voters(2);
     wait_until("it to have no group", || late.ask(r#"{"TASK":"ELECT"}"#)["STATE"] == "NONE");
     // It is not taken in again by itself, though its peers are in the group; by the operator's word it is.
-    let again = run(["join", &masters.address(0), "--to", &late.address()]);
-    assert!(again.status.success(), "{again:?}");
+    succeeds(&mut command(["join", &masters.address(0), "--to", &late.address()]));
     masters.wait_voters(3);
 }
 
@@ -156,8 +154,7 @@ fn a_goodbye_does_not_remove_a_member_and_an_operator_does() {
     let count = |answer: &Value| answer["VOTERS"].as_array().map_or(0, Vec::len);
     assert_eq!(count(&masters.ask(leader, &json!({"TASK": "ELECT"}))), 3, "a goodbye removes nobody");
     let name = format!("m{gone}");
-    let removed = run(["remove", name.as_str(), "--to", &masters.address(leader)]);
-    assert!(removed.status.success(), "{removed:?}");
+    succeeds(&mut command(["remove", name.as_str(), "--to", &masters.address(leader)]));
     masters.wait_voters(2);
     // It is told so when it is back, and joins anew.
     masters.start(gone);
@@ -170,8 +167,7 @@ fn the_leadership_is_handed_over_on_request() {
     let leader = masters.wait_leader();
     let heir = (leader + 1) % 3;
     let name = format!("m{heir}");
-    let lead = run(["lead", name.as_str(), "--to", &masters.address((leader + 2) % 3)]);
-    assert!(lead.status.success(), "{lead:?}");
+    succeeds(&mut command(["lead", name.as_str(), "--to", &masters.address((leader + 2) % 3)]));
     assert_eq!(masters.wait_leader(), heir);
 }
 
@@ -204,8 +200,7 @@ fn the_last_resort_is_confirmed_and_goes_on_with_the_ledger() {
     let text = String::from_utf8_lossy(&warned.stdout).into_owned();
     assert!(warned.status.code() == Some(1) && text.contains("last resort"), "{warned:?}");
     let confirm = text.split("--confirm ").nth(1).expect("how to go on").trim().to_owned();
-    let recovered = run(["recover", "--to", &masters.address(0), "--confirm", &confirm]);
-    assert!(recovered.status.success(), "{recovered:?}");
+    succeeds(&mut command(["recover", "--to", &masters.address(0), "--confirm", &confirm]));
     wait_until("it to lead alone", || masters.ask(0, &json!({"TASK": "ELECT"}))["STATE"] == "LEADER");
     assert_eq!(masters.get(0, "capacity"), 44);
 }

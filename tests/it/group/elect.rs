@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::group::{Masters, QUICK};
-use crate::support::process::{NodeProcess, Process, command, run};
+use crate::support::process::{NodeProcess, Process, command, fails, run, succeeds};
 use crate::support::terminal::Terminal;
-use crate::support::{wait_for, wait_until};
+use crate::support::{wait_for, wait_until, with};
 
 /// A command that writes a line every so often: when, by which fence, and that it is it. `$1`: the file, `$2`: what it does on TERM.
 const WRITER: &str = r#"
@@ -164,9 +164,7 @@ fn wrong_command_lines_are_refused_with_what_was_expected() {
         (&["__elect-guard"], "not a command"),
         (&["__elect-exec", "1"], "not a command"),
     ] {
-        let output = run(args);
-        let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.code() == Some(2) && text.contains(expected), "{args:?}: {text}");
+        fails(args, 2, expected);
     }
     for what in [&["completions", "bash"][..], &["completions", "zsh"], &["man"], &["--help"]] {
         let text = String::from_utf8_lossy(&run(what).stdout).into_owned();
@@ -425,8 +423,7 @@ fn a_timetable_that_waits_for_the_run_of_a_wrong_clock_goes_on_once_it_is_reset(
     let node = master();
     let unix = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
     let request = |action: &str, more: Value| {
-        let mut request = json!({"TASK": "LEASE", "ACTION": action, "NAME": "report", "HOLDER": "ahead"});
-        request.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        let request = with(&json!({"TASK": "LEASE", "ACTION": action, "NAME": "report", "HOLDER": "ahead"}), more);
         node.ask(&request.to_string())
     };
     let fence = request("ACQUIRE", json!({}))["FENCE"].clone();
@@ -436,8 +433,7 @@ fn a_timetable_that_waits_for_the_run_of_a_wrong_clock_goes_on_once_it_is_reset(
     let args = ["elect", "report", "--to", &address, "--ttl", "1s", "--every", "1s", "--", "echo", "it runs"];
     let timetable = Process::spawn(&mut command(args));
     wait_until("it to wait", || timetable.stderr.text().contains("ahead of this one; waiting until then"));
-    let reset = run(["lease", "reset", "report", "--to", &address]);
-    assert!(reset.status.success(), "{}", String::from_utf8_lossy(&reset.stderr));
+    succeeds(&mut command(["lease", "reset", "report", "--to", &address]));
     wait_until("it to go on", || timetable.stdout.text().contains("it runs"));
 }
 

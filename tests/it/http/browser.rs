@@ -10,7 +10,7 @@ use super::browser_driver::Browser;
 use crate::support::farm::{Master, worker, worker_command};
 use crate::support::group::Masters;
 use crate::support::keys::Keys;
-use crate::support::process::Process;
+use crate::support::process::{Process, succeeds};
 use crate::support::proxy::{Backend, Proxy, refusing};
 use crate::support::web::{get, request};
 use crate::support::{NodeProcess, wait_until};
@@ -52,9 +52,7 @@ fn prepare_jobs(browser: &Browser, times: &str, service: &str, params: &str) {
 /// Runs a line of the dialog in a shell, in which `nc` prints what it would send.
 fn run_shown(browser: &Browser, selector: &str) -> String {
     let script = format!("node() {{ \"$0\" \"$@\"; }}; nc() {{ cat; }}; {}", browser.text(selector));
-    let output = Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_mutirao")]).output().unwrap();
-    assert!(output.status.success(), "{script}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
+    succeeds(Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_mutirao")]))
 }
 
 #[test]

@@ -4,14 +4,14 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
 
 use crate::support::ports::free_port;
 use crate::support::process::Process;
-use crate::support::wait::sleep;
+use crate::support::wait::poll;
 use crate::support::web::{send, text_of};
 use crate::support::{Client, wait_until};
 
@@ -90,11 +90,9 @@ impl Browser {
     }
 
     /// Repeats `attempt` until it succeeds. A failure shows what the page says.
-    fn retry(&self, what: &str, mut attempt: impl FnMut() -> Result<Value, Value>) {
-        let started = Instant::now();
-        while let Err(last) = attempt() {
-            assert!(started.elapsed() < PATIENCE, "{what}: {last}\n{}\n{:?}", self.text("body"), self.log("browser"));
-            sleep(Duration::from_millis(100));
+    fn retry(&self, what: &str, attempt: impl FnMut() -> Result<Value, Value>) {
+        if let Err(last) = poll(PATIENCE, attempt) {
+            panic!("{what}: {last}\n{}\n{:?}", self.text("body"), self.log("browser"));
         }
     }
 

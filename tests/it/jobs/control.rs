@@ -3,13 +3,8 @@
 use serde_json::{Value, json};
 
 use crate::support::farm::{Master, worker};
-use crate::support::process::{Process, command};
-use crate::support::site::succeeds;
+use crate::support::process::Process;
 use crate::support::wait_until;
-
-fn node(master: &Master, line: &str) -> String {
-    succeeds(command(line.split(' ')).args(["--to", &master.address()]))
-}
 
 fn control(master: &Master, action: &str, worker: &str) -> Value {
     master.ask(&json!({"TASK": "CONTROL", "ACTION": action, "WORKER_UUID": worker}))
@@ -31,13 +26,13 @@ fn a_drained_worker_finishes_its_job_and_gets_nothing_until_it_is_resumed() {
     let master = Master::start(&["--timeout", "60"]);
     let _worker = worker(&master, "w", &[]);
     let running = master.submit("sleep", json!({"ms": 300}));
-    assert!(node(&master, "drain w").starts_with("w is drained"));
+    assert!(master.node.ok("drain w").starts_with("w is drained"));
     let waiting = master.submit("sleep", json!({"ms": 1}));
     assert_eq!(master.result(&running)["STATUS"], "OK");
-    assert!(node(&master, &format!("why {waiting}")).contains("is draining"));
-    assert!(node(&master, "why w").contains("DRAINING: an operator has drained it"));
+    assert!(master.node.ok(&format!("why {waiting}")).contains("is draining"));
+    assert!(master.node.ok("why w").contains("DRAINING: an operator has drained it"));
     assert_eq!(master.ask(&json!({"TASK": "CALL", "SERVICE": "sleep", "PARAMS": {"ms": 1}}))["RESPONSE"], "ERROR");
-    node(&master, "resume w");
+    master.node.ok("resume w");
     assert_eq!(master.result(&waiting)["STATUS"], "OK");
 
     assert_eq!(control(&master, "RESUME", "w")["ERROR"], "WRONG_STATE");
@@ -54,14 +49,14 @@ fn a_worker_of_the_classroom_stays_drained_after_the_master_has_forgotten_it() {
     let alive = json!({"WORKER": "ALIVE", "WORKER_UUID": "W-1"});
     let mut link = master.node.client();
     link.ask(&alive.to_string());
-    node(&master, "drain W-1");
+    master.node.ok("drain W-1");
     drop(link);
     let job = master.submit("query", json!({"USER": "ana"}));
     wait_until("the worker to be forgotten", || master.worker("W-1").is_none());
     let mut link = master.node.client();
     assert_eq!(link.ask(&alive.to_string())["TASK"], "NO_TASK");
-    assert!(node(&master, &format!("why {job}")).contains("is draining"));
-    node(&master, "resume W-1");
+    assert!(master.node.ok(&format!("why {job}")).contains("is draining"));
+    master.node.ok("resume W-1");
     assert_eq!(link.ask(&alive.to_string())["USER"], "ana");
 }
 
@@ -76,7 +71,7 @@ fn either_side_ends_a_loan_without_losing_a_job() {
         }
         borrower.wait_worker("w", "BUSY");
         wait_until("the worker to have left", || owner.worker("w").is_none());
-        node(if at_owner { &owner } else { &borrower }, action);
+        if at_owner { &owner } else { &borrower }.node.ok(action);
         owner.wait_worker("w", at_home);
         wait_until("each job to wait or be done", || borrower.count("QUEUED") + borrower.count("OK") == 60);
         assert_eq!(borrower.count("OK") == 0, ms == 50_000, "only a recall interrupts the job");
@@ -86,10 +81,10 @@ fn either_side_ends_a_loan_without_losing_a_job() {
 #[test]
 fn system_jobs_borrow_a_worker_but_not_a_drained_one() {
     let (owner, borrower, _worker) = neighbours("0");
-    node(&owner, "drain w");
+    owner.node.ok("drain w");
     let jobs = [1, 2, 3].map(|n| borrower.submit("system.echo", json!(n)));
     wait_until("a refusal", || owner.ask(&json!({"TASK": "WHY"})).to_string().contains("no worker is idle"));
-    node(&owner, "resume w");
+    owner.node.ok("resume w");
     assert_eq!(borrower.result(&jobs[2])["RESULT"], 3);
 }
 
@@ -102,8 +97,8 @@ fn a_failed_job_that_was_kicked_runs_again_after_a_crash() {
     assert_eq!(failed["STATUS"], "NOK");
     first.kill();
     master.crash();
-    assert_eq!(node(&master, "kick --all"), "0 kicked\n");
-    assert!(node(&master, &format!("kick {job}")).contains("QUEUED"));
+    assert_eq!(master.node.ok("kick --all"), "0 kicked\n");
+    assert!(master.node.ok(&format!("kick {job}")).contains("QUEUED"));
     master.crash();
     let _second = worker(&master, "second", &[]);
     let again = master.result(&job);

@@ -6,7 +6,8 @@ use std::fs;
 use serde_json::{Value, json};
 
 use crate::support::farm::{Master, worker};
-use crate::support::site::{Site, succeeds};
+use crate::support::process::succeeds;
+use crate::support::site::Site;
 use crate::support::{wait_for, wait_until};
 
 const QUICK: [&str; 6] = ["--interval", "0.2", "--timeout", "2", "--lend", "nobody"];

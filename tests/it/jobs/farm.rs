@@ -6,11 +6,10 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::support::farm::{Master, worker, worker_command};
-use crate::support::process::{Process, command, example, run};
-use crate::support::{Client, FakePeer, NodeProcess, wait_for, wait_until, watch};
-
-/// Fast enough that a lost worker is noticed within a second.
-const QUICK: [&str; 4] = ["--interval", "0.2", "--timeout", "1"];
+use crate::support::files::files;
+use crate::support::group::QUICK;
+use crate::support::process::{Process, command, example, fails, run};
+use crate::support::{Client, FakePeer, NodeProcess, wait_for, wait_until, watch, with};
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
@@ -111,9 +110,7 @@ fn what_runs_while_its_master_is_killed_is_not_begun_again_by_another_worker() {
     let ask = json!({"TASK": "RESULT", "JOB_ID": job});
     let runner = master.ask(&ask)["WORKER_UUID"].clone();
     let noted = || {
-        let files = std::fs::read_dir(master.directory()).unwrap().flatten();
-        let stored = walk(files.map(|entry| entry.path()).collect());
-        stored.iter().any(|path| {
+        files(master.directory()).iter().any(|path| {
             let bytes = std::fs::read(path).unwrap_or_default();
             let id = runner.as_str().unwrap().as_bytes();
             bytes.windows(id.len()).any(|window| window == id)
@@ -134,18 +131,6 @@ fn what_runs_while_its_master_is_killed_is_not_begun_again_by_another_worker() {
     let result = master.result(&job);
     assert_eq!((&result["STATUS"], &result["ATTEMPT"]), (&json!("OK"), &json!(1)), "{result}");
     assert_eq!((&result["WORKER_UUID"], begun()), (&runner, 1), "{result}");
-}
-
-/// All files below these.
-fn walk(mut paths: Vec<std::path::PathBuf>) -> Vec<std::path::PathBuf> {
-    let mut files = Vec::new();
-    while let Some(path) = paths.pop() {
-        match std::fs::read_dir(&path) {
-            Ok(inside) => paths.extend(inside.flatten().map(|entry| entry.path())),
-            Err(_) => files.push(path),
-        }
-    }
-    files
 }
 
 #[test]
@@ -312,9 +297,7 @@ fn shell_run_is_there_only_where_it_is_allowed() {
     let answer = master.ask(&json!({"TASK": "RESULT", "JOB_ID": job, "WAIT_MS": 300}));
     assert_eq!(answer["STATUS"], "QUEUED", "{answer}");
     assert!(answer["REASON"].as_str().is_some_and(|why| why.contains("no worker offers")), "{answer}");
-    let refused = run(["worker", "--master", "127.0.0.1:1", "--allow-exec", "--insecure", "--host", "0.0.0.0"]);
-    assert_eq!(refused.status.code(), Some(2), "{refused:?}");
-    assert!(text(&refused.stderr).contains("--allow-exec"), "{refused:?}");
+    fails(["worker", "--master", "127.0.0.1:1", "--allow-exec", "--insecure", "--host", "0.0.0.0"], 2, "--allow-exec");
 }
 
 /// Options of a master that others can reach.
@@ -518,8 +501,7 @@ fn a_node_that_is_saturated_without_help_sends_on_who_submits_and_follows() {
     let full = NodeProcess::start(&[&QUICK[..], &options].concat());
     full.wait_status(&peer.address(), "ALIVE");
     let submit = |extras: Value| {
-        let mut request = json!({"TASK": "SUBMIT", "SERVICE": "nobody"});
-        request.as_object_mut().expect("an object").extend(extras.as_object().expect("an object").clone());
+        let request = with(&json!({"TASK": "SUBMIT", "SERVICE": "nobody"}), extras);
         full.ask(&request.to_string())
     };
     (0..2).for_each(|_| assert_eq!(submit(json!({}))["RESPONSE"], "OK"));

@@ -10,9 +10,11 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use serde_json::json;
 
 use crate::support::farm::{Master, worker};
+use crate::support::files::files;
 use crate::support::ports::free_port;
+use crate::support::process::succeeds;
 use crate::support::server::Server;
-use crate::support::site::{Site, succeeds};
+use crate::support::site::Site;
 use crate::support::wait_until;
 use crate::support::web::{get, post, request, send};
 
@@ -32,10 +34,7 @@ fn read(site: &Site, name: &str) -> Vec<u8> {
 
 /// The files below a directory that have this extension.
 fn found(dir: &Path, extension: &str) -> Vec<PathBuf> {
-    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    paths
-        .flat_map(|it| if it.extension().is_some_and(|it| it == extension) { vec![it] } else { found(&it, extension) })
-        .collect()
+    files(dir).into_iter().filter(|path| path.extension().is_some_and(|it| it == extension)).collect()
 }
 
 fn wait_for_half(dir: &Path) {

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::PathBuf;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::broadcast::peer_of;
 use crate::support::farm::{Master, worker};
-use crate::support::process::{NodeProcess, run};
+use crate::support::process::{NodeProcess, exits};
 use crate::support::wait::wait_for;
 use crate::support::web::get;
 use crate::support::{FakePeer, wait_until};
@@ -22,14 +21,7 @@ fn entries(master: &Master, mut query: Value) -> Vec<Value> {
 
 /// Standard output and standard error of `node history`.
 fn history(master: &Master, options: &[&str]) -> [String; 2] {
-    let output = run(["history", "--to", &master.address()].iter().chain(options));
-    assert!(output.status.success(), "{output:?}");
-    [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap())
-}
-
-fn directory(master: &Master) -> PathBuf {
-    let mut all = fs::read_dir(master.directory()).unwrap().map(|entry| entry.unwrap().path());
-    all.find(|path| path.is_dir()).unwrap().join("history")
+    exits(0, master.node.command("history").args(options)).into()
 }
 
 fn cancelled_job(master: &Master) -> String {
@@ -43,7 +35,7 @@ fn stored_job(master: &Master) -> String {
     let job = cancelled_job(master);
     let seq = format!(" [{},", entries(master, json!({"ABOUT": job}))[0]["SEQ"]);
     let has_it = |text: String| text.contains(&seq) && text.ends_with('\n');
-    wait_until("the write", || fs::read_to_string(directory(master).join("jobs.v1.log")).is_ok_and(has_it));
+    wait_until("the write", || fs::read_to_string(master.state("history").join("jobs.v1.log")).is_ok_and(has_it));
     job
 }
 
@@ -63,7 +55,7 @@ fn the_history_survives_a_stop_a_kill_and_damage_but_not_fresh() {
     let stored = stored_job(&master);
     let unstored = entries(&master, json!({"ABOUT": cancelled_job(&master)})).remove(0);
     master.node.process.kill();
-    fs::write(directory(&master).join("events.v1.log"), b"\xff\0\nhalf a li").unwrap();
+    fs::write(master.state("history").join("events.v1.log"), b"\xff\0\nhalf a li").unwrap();
     master.crash();
     let found = get(master.node.port, &format!("/tasks/history?about={stored}"));
     assert!(found.json()["ENTRIES"][0]["STATE"] == "CANCELLED" && !found.text().contains("private"));
@@ -74,7 +66,7 @@ fn the_history_survives_a_stop_a_kill_and_damage_but_not_fresh() {
     let options = ["--fresh", "--data-dir", master.directory().to_str().unwrap()];
     master.node = NodeProcess::start_on(master.node.port, &options);
     assert_eq!(history(&master, &["--kind", "job"])[0], "nothing found\n");
-    assert!(!directory(&master).join("jobs.v1.log").exists());
+    assert!(!master.state("history").join("jobs.v1.log").exists());
 }
 
 #[test]

@@ -6,8 +6,8 @@ use tempfile::TempDir;
 
 use crate::support::farm::{Master, worker, worker_command};
 use crate::support::group::{Masters, QUICK};
-use crate::support::process::{NodeProcess, Process, command};
-use crate::support::site::{says, succeeds};
+use crate::support::process::{NodeProcess, Process, command, succeeds};
+use crate::support::site::says;
 use crate::support::{wait_for, wait_until};
 
 /// Jobs that run until the test lets them end.
@@ -39,11 +39,7 @@ impl Gate {
 const EXEC: [&str; 3] = ["--allow-exec", "--slots", "1"];
 
 fn start(master: &NodeProcess, line: &str) -> Process {
-    Process::spawn(command(line.split(' ')).args(["--to", &master.address()]))
-}
-
-fn node(master: &NodeProcess, line: &str) -> String {
-    succeeds(command(line.split(' ')).args(["--to", &master.address()]))
+    Process::spawn(&mut master.command(line))
 }
 
 /// Waits until `drain --wait` has succeeded, and returns what it printed.
@@ -68,8 +64,7 @@ fn wait_job(master: &NodeProcess, id: &str, status: &str) {
 
 /// The only worker of a master, if it is connected.
 fn worker_at(master: &NodeProcess) -> Option<Value> {
-    Some(master.ask(r#"{"TASK":"WORKERS"}"#)["WORKERS"][0].clone())
-        .filter(|it| it.is_object() && it["STATUS"] != "AWAY")
+    master.list("WORKERS").pop().filter(|it| it["STATUS"] != "AWAY")
 }
 
 fn join(master: &NodeProcess) -> Process {
@@ -99,7 +94,7 @@ fn a_drain_waits_for_the_job_of_a_worker_and_outlasts_a_crash_of_the_master() {
     assert_eq!(finished(drain), "w can be switched off");
     assert_eq!(job(&master.node, &running), ("OK".to_owned(), 1));
     assert_eq!(job(&master.node, &waiting).0, "QUEUED");
-    node(&master.node, "resume w");
+    master.node.ok("resume w");
     master.crash();
     wait_job(&master.node, &waiting, "OK");
 }
@@ -116,14 +111,14 @@ fn a_lone_master_works_off_its_queue_and_stays_drained_after_a_restart() {
     let refusal = submit(&master.node, r#","FOLLOW":true"#);
     assert_eq!((&refusal["ERROR"], &refusal["RETRY"]), (&json!("STOPPING"), &json!(true)), "{refusal}");
     assert_eq!(submit(&master.node, r#","KEY":"later","DELAY_MS":3600000"#)["JOB_ID"], delayed["JOB_ID"]);
-    assert!(node(&master.node, "why alpha").contains("it is drained, accepts no jobs, and waits for 1 running job"));
+    assert!(master.node.ok("why alpha").contains("it is drained, accepts no jobs, and waits for 1 running job"));
     gate.open();
     assert!(finished(drain).contains("keeps 1 job on its disk"));
     assert_eq!([job(&master.node, &first), job(&master.node, &flaky)], [("OK".to_owned(), 1), ("OK".to_owned(), 2)]);
     master.crash();
     assert!(!is_ready(&master.node));
     assert_eq!(submit(&master.node, "")["ERROR"], "STOPPING");
-    node(&master.node, &format!("resume {}", master.address()));
+    master.node.ok(&format!("resume {}", master.address()));
     assert!(is_ready(&master.node));
     assert_eq!(submit(&master.node, r#","WAIT_MS":20000"#)["STATUS"], "OK");
 }
@@ -134,7 +129,7 @@ fn jobs_that_are_only_in_memory_keep_a_master_from_being_safe() {
     let id = submit(&master, "")["JOB_ID"].clone();
     let drain = start(&master, "drain m --wait");
     says(&drain, "1 job that cannot run now and would be lost");
-    node(&master, &format!("cancel {}", id.as_str().unwrap()));
+    master.ok(&format!("cancel {}", id.as_str().unwrap()));
     finished(drain);
 }
 
@@ -151,7 +146,7 @@ fn a_drained_leader_hands_everything_over_and_gets_its_worker_back() {
     let redirect = submit(masters.node(old), r#","FOLLOW":true"#);
     assert!(others.iter().any(|other| redirect["TARGET"] == masters.address(*other)), "{redirect}");
     assert!(submit(masters.node(old), "")["DETAIL"].as_str().unwrap().contains("submit it to m"));
-    wait_until("NODES to show it", || node(masters.node(others[1]), "nodes").contains("drained by an operator"));
+    wait_until("NODES to show it", || masters.node(others[1]).ok("nodes").contains("drained by an operator"));
     gate.open();
     finished(drain);
     assert_eq!(job(masters.node(old), &running), ("OK".to_owned(), 1));
@@ -170,7 +165,7 @@ fn a_drained_leader_hands_everything_over_and_gets_its_worker_back() {
     wait_until("the only master in service to lead", || masters.leader() == Some(host));
     assert!(worker_at(masters.node(host)).is_some());
 
-    node(masters.node(host), &format!("resume m{old}"));
+    masters.node(host).ok(&format!("resume m{old}"));
     wait_until("the worker to be home", || worker_at(masters.node(old)).is_some_and(|it| it["OWNER"].is_null()));
     wait_until("jobs to run again", || submit(masters.node(old), r#","WAIT_MS":20000"#)["STATUS"] == "OK");
 }

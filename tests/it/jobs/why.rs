@@ -3,9 +3,9 @@
 use crate::support::fake_peer::FakePeer;
 use crate::support::farm::{Master, worker};
 use crate::support::ports::free_port;
-use crate::support::process::{NodeProcess, Process, command, run};
+use crate::support::process::{NodeProcess, Process, command, succeeds};
 use crate::support::student::one_shot;
-use crate::support::{Client, wait_for, wait_until};
+use crate::support::{Client, wait_for, wait_until, with};
 use serde_json::{Value, json};
 
 /// A native worker on a connection of its own, as somebody with netcat would be one.
@@ -39,15 +39,12 @@ impl ByHand {
     }
 
     /// Takes a job and says how it ended.
-    fn ends(&mut self, with: &Value) {
+    fn ends(&mut self, ending: &Value) {
         let job = self.until("JOB");
-        let mut status = json!({
+        let status = json!({
             "TASK": "JOB", "WORKER_UUID": self.uuid, "JOB_ID": job["JOB_ID"], "ATTEMPT": job["ATTEMPT"],
         });
-        for (key, value) in with.as_object().expect("fields") {
-            status[key] = value.clone();
-        }
-        self.client.send_line(&status.to_string());
+        self.client.send_line(&with(&status, ending.clone()).to_string());
     }
 }
 
@@ -75,10 +72,7 @@ fn render(master: &Master) -> String {
 }
 
 fn submit(master: &Master, fields: &Value) -> String {
-    let mut line = json!({"TASK": "SUBMIT", "SERVICE": "render"});
-    for (key, value) in fields.as_object().expect("fields") {
-        line[key] = value.clone();
-    }
+    let line = with(&json!({"TASK": "SUBMIT", "SERVICE": "render"}), fields.clone());
     let answer = master.ask(&line);
     answer["JOB_ID"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned()
 }
@@ -389,9 +383,7 @@ fn a_job_waits_because_the_only_worker_is_promised_to_another_master() {
 
 /// What `node why` prints.
 fn printed(about: &str, address: &str) -> String {
-    let output = run(["why", about, "--to", address]);
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).expect("text")
+    succeeds(&mut command(["why", about, "--to", address]))
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::support::NodeProcess;
-use crate::support::process::{command, run};
+use crate::support::process::{command, fails, run};
 use crate::support::server::Server;
 use crate::support::wait::sleep;
 
@@ -201,8 +201,7 @@ fn wrong_options_are_named_without_repeating_secrets() {
         ("http://TO -H A:sesame\nB:c", "one line"),
         ("--compare missing.json b", "missing.json"),
     ] {
-        let output = run(format!("load {}", line.replace("TO", &to)).split(' '));
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(2) && error.contains(cause) && !error.contains("sesame"), "{error}");
+        let error = fails(format!("load {}", line.replace("TO", &to)).split(' '), 2, cause);
+        assert!(!error.contains("sesame"), "{error}");
     }
 }

@@ -4,7 +4,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use crate::support::ports::free_port;
-use crate::support::process::{Process, command, run};
+use crate::support::process::{Process, command, fails};
 use crate::support::{Client, NodeProcess, wait_until};
 
 fn partner(options: &str) -> (Process, TempDir) {
@@ -93,8 +93,6 @@ fn the_seed_repeats_the_rudeness_until_the_planned_death() {
 #[test]
 fn options_that_cannot_work_are_refused() {
     for (options, cause) in [("seed --master 127.0.0.1:1", "no workers"), ("2026-1 --host 0.0.0.0", "announced")] {
-        let output = run(format!("partner --generation {options}").split(' '));
-        assert_eq!(output.status.code(), Some(2));
-        assert!(String::from_utf8_lossy(&output.stderr).contains(cause));
+        fails(format!("partner --generation {options}").split(' '), 2, cause);
     }
 }

@@ -10,24 +10,20 @@ use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempPath};
 
 use crate::support::ports::free_port;
-use crate::support::process::{Process, command, run};
-use crate::support::{DEADLINE, NodeProcess, wait_for, wait_until};
+use crate::support::process::{Process, command, exits};
+use crate::support::{DEADLINE, NodeProcess, wait_until};
 
 /// Starts a program that says where it listens.
 fn listening(command: &mut Command) -> NodeProcess {
-    let process = Process::spawn(command);
-    let port = wait_for("the port", || {
-        process.stderr.text().split_once("listening on 127.0.0.1:")?.1.split([';', '\n']).next()?.parse().ok()
-    });
+    let mut process = Process::spawn(command);
+    let port = process.logged_port("listening on");
     NodeProcess { process, port }
 }
 
 /// All that a command prints, which must end with `code`.
 fn printed(code: i32, args: &[&str]) -> String {
-    let output = run(args);
-    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    assert_eq!(output.status.code(), Some(code), "{args:?}: {text}");
-    text
+    let (output, errors) = exits(code, &mut command(args));
+    output + &errors
 }
 
 /// A recording of requests and answers, with one connection for each client.

@@ -8,7 +8,7 @@ use mutirao::{Change, Client, Error, Member, Secret, StartError, TokenRequest, T
 
 use crate::support::farm::Master;
 use crate::support::ports::free_port;
-use crate::support::process::{NodeProcess, Process, command, run};
+use crate::support::process::{NodeProcess, Process, command, fails, run};
 use crate::support::wait_until;
 use crate::support::web::{Wire, get, request, send, text_of};
 
@@ -69,11 +69,7 @@ fn commands_keep_every_byte_and_name_what_is_wrong() {
         (&["publish", "b"], 2, "VALUE"),
         (&["read", "b"], 1, "`b` has no value"),
     ] {
-        let output = run([args, &[&to]].concat());
-        assert!(
-            output.status.code() == Some(code) && String::from_utf8_lossy(&output.stderr).contains(cause),
-            "{output:?}"
-        );
+        fails([args, &[&to]].concat(), code, cause);
     }
 }
 

@@ -53,8 +53,7 @@ fn wait_ready(node: &NodeProcess) {
 
 fn directory(master: &Master) -> PathBuf {
     wait_ready(&master.node);
-    let mut all = fs::read_dir(master.directory()).unwrap().map(|entry| entry.unwrap().path());
-    all.find(|path| path.is_dir()).unwrap().join("values")
+    master.state("values")
 }
 
 #[test]

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use crate::support::files::entries;
+
 #[path = "../../../fuzz/bodies/core.rs"]
 mod core;
 #[path = "../../../fuzz/bodies/http.rs"]
@@ -14,8 +16,7 @@ mod message;
 
 fn replay(target: &str, run: fn(&[u8])) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target);
-    let mut files: Vec<_> = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
-    files.sort();
+    let files = entries(&folder);
     assert!(files.len() >= 12, "{} is all but empty", folder.display());
     for file in files {
         println!("{}", file.display());

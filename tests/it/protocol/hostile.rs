@@ -9,7 +9,7 @@ use crate::support::ports::free_port;
 use crate::support::process::{PROGRAM, Process};
 use crate::support::wait::sleep;
 use crate::support::web::send;
-use crate::support::{Client, DEADLINE, Line, NodeProcess, wait_until};
+use crate::support::{Client, DEADLINE, Line, NodeProcess, wait_until, with};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
@@ -269,9 +269,7 @@ fn a_half_closed_stream_goes_on() {
 fn letters_of_a_stranger(group: &str, to: u64, from: u64) -> Vec<Value> {
     let most = (1_u64 << 53) - 1;
     let head = |task: &str, kind: &str, term: u64, rest: Value| {
-        let mut line = json!({"TASK": task, "KIND": kind, "GROUP_ID": group, "FROM": from, "TO": to, "TERM": term});
-        line.as_object_mut().unwrap().extend(rest.as_object().unwrap().clone());
-        line
+        with(&json!({"TASK": task, "KIND": kind, "GROUP_ID": group, "FROM": from, "TO": to, "TERM": term}), rest)
     };
     let vote = |kind: &str, term: u64, index: u64| {
         let log = json!({"LAST_LOG_INDEX": index, "LAST_LOG_TERM": term, "COMMIT_INDEX": index, "COMMIT_TERM": term, "TRANSFER": true});

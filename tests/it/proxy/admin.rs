@@ -7,7 +7,7 @@ use mutirao::TokenRole::{Admin, Client, Worker};
 use serde_json::{Value, json};
 
 use crate::support::keys::{Keys, bearer};
-use crate::support::process::{Process, command};
+use crate::support::process::{Process, command, exits};
 use crate::support::proxy::{Backend, Proxy, ok, refusing};
 use crate::support::server::ManualServer;
 use crate::support::web::{get, post, request, text_of};
@@ -23,9 +23,8 @@ fn backend(proxy: &Proxy, words: &str) -> Command {
 /// Runs a command that must end with this code. Returns standard output for 0, else standard error.
 #[track_caller]
 pub(crate) fn ends_with(code: i32, mut command: Command) -> String {
-    let output = command.output().unwrap();
-    assert_eq!(output.status.code(), Some(code), "{output:?}");
-    String::from_utf8(if code == 0 { output.stdout } else { output.stderr }).unwrap()
+    let (output, errors) = exits(code, &mut command);
+    if code == 0 { output } else { errors }
 }
 
 #[test]

@@ -22,6 +22,8 @@ use std::process::Command;
 use std::sync::{Mutex, mpsc};
 use std::thread;
 
+use mutirao_machine::rng::Rng;
+
 use crate::support::ports::free_port;
 use crate::support::process::Process;
 use crate::support::proxy::{Backend, Proxy};
@@ -52,15 +54,11 @@ const PIECES: &[u8] =
     b" |\t|\r|\n|\r\n|\r\n |\0|\x0b|\x0c|\x7f|\x85|\xa0|\xff|0|1|f|+|-|_|0x|,|;|:|\"|\\|;a=b|;a=\"\n\"|\
     0000000000000000|%0d%0a";
 
-/// SplitMix64.
-struct Random(u64);
+struct Random(Rng);
 
 impl Random {
     fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ mixed >> 31) % bound as u64) as usize
+        (self.0.next() % bound as u64) as usize
     }
 
     fn pick<T>(&mut self, choices: impl IntoIterator<Item = T>) -> T {
@@ -110,7 +108,7 @@ fn mutate(bytes: &mut Vec<u8>, random: &mut Random) {
 
 /// Different inputs, each a mutated request and [`LAST`].
 fn inputs(seed: u64, count: usize) -> Vec<Vec<u8>> {
-    let (mut random, mut known) = (Random(seed), std::collections::HashSet::new());
+    let (mut random, mut known) = (Random(Rng::new(seed)), std::collections::HashSet::new());
     let attempts = std::iter::repeat_with(|| {
         let valid = valid_request(&mut random).into_bytes();
         let mut bytes = valid.clone();

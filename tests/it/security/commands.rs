@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use crate::support::site::{Site, succeeds};
+use crate::support::process::succeeds;
+use crate::support::site::Site;
 
 #[test]
 fn secrets_and_keys_are_private_and_never_overwritten() {

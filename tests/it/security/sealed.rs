@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
 
+use crate::support::files::files;
 use crate::support::ports::free_port;
 use crate::support::site::{Site, says};
 use crate::support::web::{Message, get, request};
@@ -23,9 +24,8 @@ fn long_text() -> String {
 
 /// The files below a directory with their content, without those that each start changes.
 fn stored(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let paths = paths.filter(|path| !path.ends_with("lock") && !path.ends_with("mark"));
-    paths.flat_map(|it| if it.is_dir() { stored(&it) } else { [(it.clone(), fs::read(it).unwrap())].into() }).collect()
+    let paths = files(dir).into_iter().filter(|path| !path.ends_with("lock") && !path.ends_with("mark"));
+    paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
 }
 
 /// A protected master with its state under `data`.

@@ -10,7 +10,8 @@ use mutirao::{Certificates, Client, Master, Secret, TokenRequest, TokenRole, Wor
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use crate::support::site::{Site, says, succeeds};
+use crate::support::process::succeeds;
+use crate::support::site::{Site, says};
 use crate::support::{DEADLINE, wait_until};
 
 const CERTIFICATE_ONLY: &str = "--tls-cert certs/localhost.pem --tls-key certs/localhost.key";

@@ -2,28 +2,23 @@
 
 use std::time::Duration;
 
-/// Draws numbers: SplitMix64.
+use mutirao_machine::rng::Rng;
+
+/// Draws numbers.
 #[derive(Clone, Debug)]
-pub(crate) struct Draw(u64);
+pub(crate) struct Draw(Rng);
 
 impl Draw {
     /// The `nth` series of a seed.
     pub(crate) fn new(seed: u64, nth: u64) -> Draw {
-        let mut draw = Draw(seed ^ nth.wrapping_mul(0xd129_0dd3_51f4_a2c5));
-        draw.next();
+        let mut draw = Draw(Rng::new(seed ^ nth.wrapping_mul(0xd129_0dd3_51f4_a2c5)));
+        draw.0.next();
         draw
-    }
-
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
     }
 
     /// A number below `end`, which is above 0.
     pub(crate) fn below(&mut self, end: usize) -> usize {
-        usize::try_from(self.next() % end as u64).expect("below a usize")
+        usize::try_from(self.0.next() % end as u64).expect("below a usize")
     }
 
     /// True in `percent` of all cases.
@@ -33,7 +28,7 @@ impl Draw {
 
     /// Milliseconds between the two.
     pub(crate) fn millis(&mut self, least: u64, most: u64) -> Duration {
-        Duration::from_millis(least + self.next() % (most - least + 1))
+        Duration::from_millis(least + self.0.next() % (most - least + 1))
     }
 
     /// One of them.
