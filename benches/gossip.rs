@@ -29,7 +29,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use support::options::Options;
-use support::process::{Program, Server, free_port, query};
+use support::ports::free_port;
+use support::process::{Program, Server, query};
 use support::report::{Targets, median};
 use support::swarm::{News, Swarm};
 use support::{Failure, machine};
@@ -135,7 +136,7 @@ fn memory(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), F
     const PAGE: usize = 100;
     let (pages, server) = (if options.smoke { 4 } else { 100 }, Server::required(Program::Node(node))?);
     // All members have this address, so that their probes come here.
-    let address = format!("127.0.0.1:{}", free_port()?);
+    let address = format!("127.0.0.1:{}", free_port());
     let (listener, _probes) = (TcpListener::bind(&address)?, UdpSocket::bind(&address)?);
     let id = |nth: usize| format!("{nth:08x}-0000-4000-8000-000000000000");
     let member = |nth| {

@@ -28,7 +28,8 @@ use serde_json::{Value, json};
 
 use support::http::{Expected, nginx_temp_paths};
 use support::options::Options;
-use support::process::{Owned, Program, Server, free_port, output, wait};
+use support::ports::free_port;
+use support::process::{Owned, Program, Server, nginx, output, wait};
 use support::report::{Targets, count, median};
 use support::{Failure, machine};
 
@@ -131,7 +132,7 @@ impl Bench<'_> {
     }
 
     fn nginx(&mut self) -> Result<(), Failure> {
-        let (directory, address) = (tempfile::tempdir()?, SocketAddr::from(([127, 0, 0, 1], free_port()?)));
+        let (directory, address) = (tempfile::tempdir()?, SocketAddr::from(([127, 0, 0, 1], free_port())));
         let conf = format!(
             "daemon off; master_process off; pid nginx.pid; events {{}}
              http {{
@@ -144,10 +145,7 @@ impl Bench<'_> {
              }}",
             nginx_temp_paths()
         );
-        fs::write(directory.path().join("nginx.conf"), conf)?;
-        let _nginx = Owned(
-            Command::new("nginx").args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(directory.path()).spawn()?,
-        );
+        let _nginx = Owned(nginx(directory.path(), &conf)?.spawn()?);
         wait("nginx to listen", Duration::from_millis(10), || TcpStream::connect(address).ok())?;
         self.against_nginx(address)
     }

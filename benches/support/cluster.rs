@@ -1,9 +1,9 @@
 //! Three processes that agree: our nodes, or etcd. Each is killed when it is dropped.
 
-use std::io::{ErrorKind, Read, Write};
+use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
@@ -11,7 +11,8 @@ use tempfile::TempDir;
 
 use super::Failure;
 use super::grpc::{self, Answer, Connection};
-use super::process::{Owned, free_port, query};
+use super::ports::free_port;
+use super::process::{Owned, command, query};
 
 /// A leader that all agree on, and a member that has come back, are there within this.
 const WITHIN: Duration = Duration::from_secs(30);
@@ -55,8 +56,8 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts three and waits until all of them vote and one leads. `None` if it is not installed.
     pub(crate) fn start(kind: Kind) -> Result<Option<Cluster>, Failure> {
-        let ports = (0..3).map(|_| free_port()).collect::<Result<_, _>>()?;
-        let peer_ports = (0..3).map(|_| free_port()).collect::<Result<_, _>>()?;
+        let ports = (0..3).map(|_| free_port()).collect();
+        let peer_ports = (0..3).map(|_| free_port()).collect();
         let state = tempfile::tempdir()?;
         let mut cluster = Cluster { kind, ports, peer_ports, children: vec![None, None, None], state };
         for nth in 0..3 {
@@ -158,51 +159,33 @@ impl Cluster {
     /// Starts the process. Returns whether it is installed.
     fn spawn(&mut self, nth: usize) -> Result<bool, Failure> {
         let data = self.state.path().join(format!("m{nth}"));
-        let port = self.ports[nth].to_string();
+        let url = |port: u16| format!("http://127.0.0.1:{port}");
         let mut command = match &self.kind {
             Kind::Node(path) => {
-                let mut command = Command::new(path);
-                command.args([
-                    "--port",
-                    &port,
-                    "--name",
-                    &format!("m{nth}"),
-                    "--log-level",
-                    "error",
-                    "--output",
-                    "text",
-                ]);
-                command.args(["--expect", "3", "--cpu-threshold", "0"]).arg("--data-dir").arg(data);
-                for (_, other) in self.ports.iter().enumerate().filter(|(other, _)| *other != nth) {
-                    command.arg("--peer").arg(format!("127.0.0.1:{other}"));
+                let mut command =
+                    command(path, &format!("--port {} --output text --expect 3 --cpu-threshold 0", self.ports[nth]));
+                for other in (0..3).filter(|other| *other != nth) {
+                    command.arg("--peer").arg(self.address(other).to_string());
                 }
                 command
             }
             Kind::Etcd | Kind::QuickEtcd => {
-                let mut command = Command::new("etcd");
-                let url = |port: u16| format!("http://127.0.0.1:{port}");
+                let mut command = command("etcd", "--logger zap --initial-cluster-state new");
                 let (clients, peers) = (url(self.ports[nth]), url(self.peer_ports[nth]));
                 let all: Vec<String> =
                     self.peer_ports.iter().enumerate().map(|(nth, port)| format!("m{nth}={}", url(*port))).collect();
-                command.args(["--name", &format!("m{nth}"), "--logger", "zap", "--log-level", "error"]);
-                command.arg("--data-dir").arg(data);
                 command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
                 command.args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers]);
-                command.args(["--initial-cluster", &all.join(","), "--initial-cluster-state", "new"]);
+                command.args(["--initial-cluster", &all.join(",")]).stderr(Stdio::null());
                 if self.kind == Kind::QuickEtcd {
                     command.args(["--heartbeat-interval", "50", "--election-timeout", "500"]);
                 }
-                command.stderr(Stdio::null());
                 command
             }
         };
-        command.current_dir(self.state.path()).stdin(Stdio::null()).stdout(Stdio::null());
-        match command.spawn() {
-            Ok(child) => self.children[nth] = Some(Owned(child)),
-            Err(error) if error.kind() == ErrorKind::NotFound && self.is_etcd() => return Ok(false),
-            Err(error) => return Err(format!("cannot start {command:?}: {error}").into()),
-        }
-        Ok(true)
+        command.args(["--name", &format!("m{nth}"), "--log-level", "error", "--data-dir"]).arg(data);
+        self.children[nth] = Owned::spawn(&mut command, self.state.path(), self.is_etcd())?;
+        Ok(self.children[nth].is_some())
     }
 
     /// Agrees on something at the leader of ours. Its index; 0 of etcd, where nothing is under way.

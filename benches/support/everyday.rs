@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::Failure;
 use super::options::Options;
-use super::process::free_port;
+use super::ports::free_port;
 use super::report::{Targets, human, median};
 
 /// What all scripts share. `$JOB` fails until the file `go` exists; `$SLOW` runs until then.
@@ -190,7 +190,7 @@ fn round(node: &Path, jobs: usize, script: &str) -> Result<f64, Failure> {
     bash.args(["-k", "5", "120", "bash", "-c", script]).current_dir(directory.path()).stdin(Stdio::null());
     // Variables of the user could lead a tool to its real daemon.
     bash.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default()).env("NODE", node.canonicalize()?);
-    let output = bash.env("PORT", free_port()?.to_string()).env("N", jobs.to_string()).output()?;
+    let output = bash.env("PORT", free_port().to_string()).env("N", jobs.to_string()).output()?;
     match str::from_utf8(&output.stdout)?.trim().split_once(' ') {
         Some((began, ended)) if output.status.success() => Ok(ended.parse::<f64>()? - began.parse::<f64>()?),
         _ => Err(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr)).into()),

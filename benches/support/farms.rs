@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::Failure;
-use super::process::{Owned, WAIT_WITHIN, free_port, query, send_many, wait};
+use super::ports::free_port;
+use super::process::{Owned, WAIT_WITHIN, query, send_many, wait};
 
 /// Between two looks at a master.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -33,7 +34,7 @@ pub(crate) struct Farm {
 impl Farm {
     /// A master of the node at this path with these options beside the defaults, and so many workers of one slot each, at home.
     pub(crate) fn start(program: &Path, name: &str, workers: usize, options: &[&str]) -> Result<Farm, Failure> {
-        let (state, port) = (tempfile::tempdir()?, free_port()?);
+        let (state, port) = (tempfile::tempdir()?, free_port());
         let mut command = Command::new(program);
         command.args(["--log-level", "error", "--output", "json", "--name", name, "--port", &port.to_string()]);
         command.arg("--data-dir").arg(state.path()).args(options).stdout(Stdio::null()).stdin(Stdio::null());

@@ -35,6 +35,8 @@ pub(crate) mod http;
 pub(crate) mod load;
 pub(crate) mod machine;
 pub(crate) mod options;
+#[path = "../../tests/support/ports.rs"]
+pub(crate) mod ports;
 pub(crate) mod process;
 pub(crate) mod proxies;
 pub(crate) mod repeated;

@@ -1,10 +1,10 @@
 //! Child processes: the node, redis-server, and our own yardsticks. Each is killed when it is dropped.
 
+use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, ErrorKind, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -12,6 +12,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::load::{Ask, Check, text};
+use super::ports::free_port;
 use super::proxies::{self, Proxy};
 use super::server::{HEARTBEAT, Kind, LOAD};
 use super::transport::Tls;
@@ -59,12 +60,42 @@ impl Program<'_> {
 /// A process that is killed when this is dropped.
 pub(crate) struct Owned(pub(crate) Child);
 
+impl Owned {
+    /// Starts `command` in this directory, without input and standard output. `None` if it `may_be_missing`, and is.
+    pub(crate) fn spawn(
+        command: &mut Command,
+        directory: &Path,
+        may_be_missing: bool,
+    ) -> Result<Option<Owned>, Failure> {
+        match command.current_dir(directory).stdin(Stdio::null()).stdout(Stdio::null()).spawn() {
+            Ok(child) => Ok(Some(Owned(child))),
+            Err(error) if error.kind() == ErrorKind::NotFound && may_be_missing => Ok(None),
+            Err(error) => Err(format!("cannot start {command:?}: {error}").into()),
+        }
+    }
+}
+
 impl Drop for Owned {
     fn drop(&mut self) {
         // It may have ended by itself: then there is nothing to kill.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+/// A command whose arguments are the words of `line`.
+pub(crate) fn command(program: impl AsRef<OsStr>, line: &str) -> Command {
+    let mut command = Command::new(program);
+    command.args(line.split_whitespace());
+    command
+}
+
+/// nginx with this configuration, which is written to `directory`.
+pub(crate) fn nginx(directory: &Path, conf: &str) -> Result<Command, Failure> {
+    std::fs::write(directory.join("nginx.conf"), conf)?;
+    let mut command = command("nginx", "-e stderr -c nginx.conf -p");
+    command.arg(directory);
+    Ok(command)
 }
 
 /// Calls `probe` after each `pause` until it has found something. It ends the bench if that takes longer than
@@ -92,7 +123,7 @@ pub(crate) struct Server {
     pub(crate) workers: Vec<u32>,
     /// From the spawn to its first right answer.
     pub(crate) started_in: Duration,
-    child: Child,
+    child: Owned,
     _directory: TempDir,
 }
 
@@ -100,69 +131,47 @@ impl Server {
     /// Starts `program` and waits for its first answer. `None` if it is not installed.
     pub(crate) fn start(program: Program<'_>) -> Result<Option<Server>, Failure> {
         let directory = tempfile::tempdir()?;
-        let port = free_port()?;
+        let port = free_port();
         let (name, mut command) = match program {
             Program::Node(path) => {
-                let mut command = Command::new(path);
-                command.args(["--ephemeral", "--log-level", "error", "--output", "json", "--port", &port.to_string()]);
-                ("node", command)
+                ("node", command(path, &format!("--ephemeral --log-level error --output json --port {port}")))
             }
             Program::Ours(kind) => {
-                let mut command = Command::new(std::env::current_exe()?);
-                command.args([kind.option(), &port.to_string()]);
-                (kind.name(), command)
-            }
-            Program::Redis => {
-                let mut command = Command::new("redis-server");
-                command.args(["--save", "", "--appendonly", "no", "--bind", "127.0.0.1", "--maxclients", "15000"]);
-                command.args(["--port", &port.to_string()]);
-                ("redis", command)
+                (kind.name(), command(std::env::current_exe()?, &format!("{} {port}", kind.option())))
             }
             Program::NodeWith(path, options) => {
-                let mut command = Command::new(path);
-                command.args(["--log-level", "error", "--output", "text", "--port", &port.to_string()]);
-                command.arg("--data-dir").arg(directory.path()).args(options);
+                let mut command = command(path, &format!("--log-level error --output text --port {port} --data-dir"));
+                command.arg(directory.path()).args(options);
                 ("node", command)
             }
             Program::Nginx(response, tls) => {
-                std::fs::write(directory.path().join("nginx.conf"), super::http::nginx_conf(port, response, tls))?;
-                let mut command = Command::new("nginx");
-                command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(directory.path());
-                ("nginx", command)
+                ("nginx", nginx(directory.path(), &super::http::nginx_conf(port, response, tls))?)
             }
             Program::Proxy(proxy) => proxy.prepare(port, directory.path())?,
-            Program::RedisDurable => {
-                let mut command = Command::new("redis-server");
-                command.args(["--save", "", "--appendonly", "yes", "--appendfsync", "always", "--bind", "127.0.0.1"]);
-                command.args(["--port", &port.to_string()]);
+            Program::Redis | Program::RedisDurable => {
+                let options = match program {
+                    Program::Redis => "--appendonly no --maxclients 15000",
+                    _ => "--appendonly yes --appendfsync always",
+                };
+                let mut command = command("redis-server", &format!("--bind 127.0.0.1 --port {port} {options}"));
+                command.args(["--save", ""]);
                 ("redis", command)
             }
             Program::Broker(name) => {
-                let port = port.to_string();
-                let (program, options) = match name {
-                    "nats" => ("nats-server", vec!["-a", "127.0.0.1", "-p", &port]),
-                    "gearmand" => {
-                        // On the one core that it gets here, threads beside its main one make it slower.
-                        let options =
-                            ["-t", "0", "-L", "127.0.0.1", "-p", &port, "--log-file", "none", "--verbose", "FATAL"];
-                        ("gearmand", options.to_vec())
-                    }
-                    _ => ("beanstalkd", vec!["-l", "127.0.0.1", "-p", &port]),
+                let mut command = match name {
+                    "nats" => command("nats-server", "-a 127.0.0.1"),
+                    // On the one core that it gets here, threads beside its main one make it slower.
+                    "gearmand" => command(name, "-t 0 -L 127.0.0.1 --log-file none --verbose FATAL"),
+                    _ => command("beanstalkd", "-l 127.0.0.1"),
                 };
-                let mut command = Command::new(program);
-                command.args(options).stderr(Stdio::null());
+                command.args(["-p", &port.to_string()]).stderr(Stdio::null());
                 (name, command)
             }
         };
-        command.current_dir(directory.path()).stdin(Stdio::null()).stdout(Stdio::null());
         let begin = Instant::now();
-        let child = match command.spawn() {
-            Ok(child) => child,
-            Err(error) if error.kind() == ErrorKind::NotFound && program.is_foreign() => return Ok(None),
-            Err(error) => return Err(format!("cannot start {command:?}: {error}").into()),
-        };
+        let Some(child) = Owned::spawn(&mut command, directory.path(), program.is_foreign())? else { return Ok(None) };
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let pid = child.id();
+        let pid = child.0.id();
         let mut server = Server {
             name,
             address,
@@ -209,7 +218,7 @@ impl Server {
                 }
                 Ok(false) | Err(_) => {}
             }
-            if let Some(status) = self.child.try_wait()? {
+            if let Some(status) = self.child.0.try_wait()? {
                 return Err(format!("{} ended before it answered ({status})", self.name).into());
             }
             if begin.elapsed() > START_WITHIN {
@@ -260,11 +269,10 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         // SIGKILL would leave its workers running.
-        let signal = if self.workers.is_empty() { Signal::KILL } else { Signal::TERM };
-        if let Ok(None) = self.child.try_wait() {
-            let _ = kill_process(Pid::from_child(&self.child), signal);
+        if !self.workers.is_empty() && matches!(self.child.0.try_wait(), Ok(None)) {
+            let _ = kill_process(Pid::from_child(&self.child.0), Signal::TERM);
+            let _ = self.child.0.wait();
         }
-        let _ = self.child.wait();
     }
 }
 
@@ -343,18 +351,4 @@ fn is_load(line: &[u8]) -> Result<(), String> {
         }
     }
     Ok(())
-}
-
-/// A free port below the ephemeral range, so that no connection of the generator has it as its own.
-pub(crate) fn free_port() -> Result<u16, Failure> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let offset = u16::try_from(std::process::id() % 9000)?;
-    for _ in 0..9000 {
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = 21_000 + (offset + step) % 9000;
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
-            return Ok(port);
-        }
-    }
-    Err("no free port between 21000 and 30000".into())
 }

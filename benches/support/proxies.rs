@@ -7,6 +7,7 @@ use std::process::Command;
 
 use super::Failure;
 use super::http::{nginx_temp_paths, nginx_tls};
+use super::process::{command, nginx};
 use super::transport::Tls;
 
 /// What our proxy adds to a request: the name, and the value as nginx and HAProxy are told it.
@@ -44,7 +45,6 @@ impl Proxy<'_> {
     /// Writes its files. Returns its name in tables, and the command to run in `directory`.
     pub(crate) fn prepare(&self, port: u16, directory: &Path) -> Result<(&'static str, Command), Failure> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
-        let write = |conf: String| std::fs::write(directory.join("proxy.conf"), conf.replace("SCHEME", scheme));
         match self.kind {
             Kind::Node(path) => {
                 let Proxy { backends: [first, second], threads, .. } = self;
@@ -52,15 +52,12 @@ impl Proxy<'_> {
                     "proxy --port {port} --backends http://{first},http://{second} --algorithm round_robin \
                      --threads {threads} --health-path none --data-dir state --log-level error"
                 );
-                let mut command = Command::new(path);
-                command.args(line.split(' '));
+                let mut command = command(path, &line);
                 command.args(self.tls.iter().flat_map(|tls| ["--tls-cert", &tls.certificate, "--tls-key", &tls.key]));
                 Ok(("node", command))
             }
             Kind::Nginx | Kind::BareNginx => {
-                write(self.nginx_conf(port))?;
-                let mut command = Command::new("nginx");
-                command.args(["-e", "stderr", "-c", "proxy.conf", "-p"]).arg(directory);
+                let command = nginx(directory, &self.nginx_conf(port).replace("SCHEME", scheme))?;
                 Ok((if self.kind == Kind::Nginx { "nginx" } else { "bare" }, command))
             }
             Kind::Haproxy => {
@@ -68,10 +65,8 @@ impl Proxy<'_> {
                     std::fs::copy(&tls.certificate, directory.join("site.pem"))?;
                     std::fs::copy(&tls.key, directory.join("site.pem.key"))?;
                 }
-                write(self.haproxy_conf(port))?;
-                let mut command = Command::new("haproxy");
-                command.args(["-db", "-f", "proxy.conf"]);
-                Ok(("haproxy", command))
+                std::fs::write(directory.join("proxy.conf"), self.haproxy_conf(port).replace("SCHEME", scheme))?;
+                Ok(("haproxy", command("haproxy", "-db -f proxy.conf")))
             }
         }
     }

@@ -1,7 +1,9 @@
 //! A line that is sent or awaited again and again: its bytes are laid out many times over, so that a hundred
 //! requests are one write and a hundred replies are one comparison.
 
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, Write};
+
+use super::server::write_some;
 
 /// The same line many times over.
 #[derive(Clone, Debug)]
@@ -40,15 +42,12 @@ impl Due {
     /// Writes until nothing is due (true) or the socket is full (false).
     pub(crate) fn flush(&mut self, repeated: &Repeated, stream: &mut impl Write) -> io::Result<bool> {
         while self.bytes > 0 {
-            match stream.write(repeated.stretch(self.phase, self.bytes)) {
-                Ok(0) => return Err(ErrorKind::WriteZero.into()),
-                Ok(n) => {
-                    self.bytes -= n;
-                    self.phase = (self.phase + n) % repeated.unit;
-                }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
+            let stretch = repeated.stretch(self.phase, self.bytes);
+            let sent = write_some(stream, stretch)?;
+            self.bytes -= sent;
+            self.phase = (self.phase + sent) % repeated.unit;
+            if sent < stretch.len() {
+                return Ok(false);
             }
         }
         Ok(true)

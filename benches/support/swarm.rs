@@ -15,7 +15,8 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::Failure;
-use super::process::{Owned, exchange, free_port, query, wait};
+use super::ports::free_port;
+use super::process::{Owned, exchange, query, wait};
 
 /// Between two looks at what was heard.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -94,7 +95,7 @@ impl Swarm<'_> {
     }
 
     fn add(&mut self) -> Result<(), Failure> {
-        let (port, rpc) = (free_port()?, format!("-rpc-addr=127.0.0.1:{}", free_port()?));
+        let (port, rpc) = (free_port(), format!("-rpc-addr=127.0.0.1:{}", free_port()));
         let (address, directory) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port)), tempfile::tempdir()?);
         let (seed, (log, writer)) = (self.members.first().map(|first| first.address), std::io::pipe()?);
         let mut command = Command::new(self.node.unwrap_or(Path::new("serf")));
