@@ -373,9 +373,11 @@ fn a_timetable_runs_each_tick_once_whoever_fails() {
     assert_eq!(holder.wait().0.code(), Some(143));
     let all: Vec<u64> = ticks(&path).into_iter().map(|(tick, _)| tick).collect();
     assert!(all.windows(2).all(|pair| pair[0] < pair[1]), "a tick was run twice: {all:?}");
-    let listed = run(["lease", "ls", "--to", &masters.address(2)]);
-    let text = String::from_utf8_lossy(&listed.stdout).into_owned();
-    assert!(text.contains("job") && all.iter().any(|tick| text.contains(&tick.to_string())), "{text}");
+    // The third candidate may have claimed a tick that it has not written yet.
+    wait_until("the lease to be listed with a tick that has run", || {
+        let text = masters.node(2).ok("lease ls");
+        text.contains("job") && ticks(&path).iter().any(|(tick, _)| text.contains(&format!(" {tick} ")))
+    });
 }
 
 #[test]
