@@ -81,6 +81,7 @@ impl Context {
         let to = self.network.peer_of(conn, from).unwrap_or(from);
         let (says, hears) = (self.plan.is_foreign(from), self.plan.is_foreign(to));
         let bytes = self.plan.planted.change(bytes, from + 1 == self.plan.masters, hears && !says);
+        let bytes = self.plan.tampered(bytes);
         self.note(&bytes);
         if says {
             self.oracles.flood.says(from, &bytes);

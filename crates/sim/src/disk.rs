@@ -1,9 +1,9 @@
-//! The simulated disk of a master. It has two logs, one for jobs and one for the state of the group, and stores the
-//! writes of each in order, in batches.
+//! The simulated disk of a master. It has three logs: for jobs, for the state of the group, and for shared values. It
+//! stores the writes of each in order, in batches.
 //!
 //! ```text
 //!   write ─> waiting ─ begin ─> being written ─ end ──> durable, reported
-//!               │                │   ^  └── error: jobs are reported and given up, the group's writes are retried
+//!               │                │   ^  └── error: jobs and values are given up, the group's writes are retried
 //!               │                └───┘
 //!               └──── crash ─────┴────> lost, except the beginning of the batch being written
 //! ```
@@ -12,9 +12,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::dice::Dice;
+use mutirao_core::CoreInput;
 use mutirao_machine::{
     GroupWrite, Input, JobNumber, JobSpec, JobWrite, LogTicket, StoredGroup, StoredJob, StoredState, Ticket,
 };
+use mutirao_wire::shared::Entry;
 use mutirao_wire::time::Time;
 use mutirao_wire::{GroupId, JobStatus, LedgerEntry};
 
@@ -26,6 +28,8 @@ const AGAIN: Duration = Duration::from_millis(100);
 pub(super) enum Write {
     Job(Ticket, JobWrite),
     Group(LogTicket, GroupWrite),
+    /// Each entry with the wall clock of the write.
+    Values(Vec<(Duration, Entry)>),
 }
 
 impl Write {
@@ -33,23 +37,26 @@ impl Write {
         match self {
             Write::Job(..) => Log::Jobs,
             Write::Group(..) => Log::Group,
+            Write::Values(_) => Log::Values,
         }
     }
 
     /// The report that this write and all before it are durable.
-    fn written(&self) -> Input {
+    fn written(&self) -> CoreInput {
         match self {
-            Write::Job(through, _) => Input::Written { through: *through },
-            Write::Group(through, _) => Input::GroupWritten { through: *through },
+            Write::Job(through, _) => Input::Written { through: *through }.into(),
+            Write::Group(through, _) => Input::GroupWritten { through: *through }.into(),
+            Write::Values(_) => CoreInput::ValuesStored(Ok(())),
         }
     }
 }
 
-/// The two logs of a disk.
+/// The logs of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Log {
     Jobs,
     Group,
+    Values,
 }
 
 /// The writes of a log that are not durable yet.
@@ -76,7 +83,8 @@ struct Kept {
 pub(super) struct Disk {
     jobs: BTreeMap<JobNumber, Kept>,
     group: StoredGroup,
-    queues: [Queue; 2],
+    values: Vec<(Duration, Entry)>,
+    queues: [Queue; 3],
     /// Until then, most batches fail.
     pub(super) failing_until: Time,
     /// Until then, each batch takes this much longer.
@@ -84,6 +92,8 @@ pub(super) struct Disk {
     /// Deliberate fault: jobs that were reported as durable but are not.
     lied: BTreeSet<JobNumber>,
     loses_ends: bool,
+    /// Whether the data directory was ever lost.
+    pub(super) was_lost: bool,
 }
 
 impl Disk {
@@ -92,11 +102,13 @@ impl Disk {
         Disk {
             jobs: BTreeMap::new(),
             group: fresh(dice),
+            values: Vec::new(),
             queues: Default::default(),
             failing_until: Time::ZERO,
             slow: (Time::ZERO, Duration::ZERO),
             lied: BTreeSet::new(),
             loses_ends,
+            was_lost: false,
         }
     }
 
@@ -106,11 +118,11 @@ impl Disk {
     }
 
     /// Deliberate fault: reports all waiting writes as durable, although they are not.
-    pub(super) fn lie(&mut self, log: Log) -> Option<Input> {
+    pub(super) fn lie(&mut self, log: Log) -> Option<CoreInput> {
         let waiting = &self.queues[log as usize].waiting;
         let jobs = waiting.iter().filter_map(|write| match write {
             Write::Job(_, write) => Some(write.number()),
-            Write::Group(..) => None,
+            Write::Group(..) | Write::Values(_) => None,
         });
         self.lied.extend(jobs);
         waiting.back().map(Write::written)
@@ -135,7 +147,7 @@ impl Disk {
     /// Ends a batch, successfully or not. Returns the reports for the master, and whether the batch failed.
     ///
     /// Invariant: writes fit what is stored.
-    pub(super) fn end(&mut self, log: Log, now: Time, dice: &mut Dice) -> Result<(Vec<Input>, bool), String> {
+    pub(super) fn end(&mut self, log: Log, now: Time, dice: &mut Dice) -> Result<(Vec<CoreInput>, bool), String> {
         let fails = now < self.failing_until && dice.chance(80);
         let queue = &mut self.queues[log as usize];
         queue.busy = false;
@@ -143,17 +155,20 @@ impl Disk {
         let mut told = Vec::new();
         if fails && log == Log::Group {
             if !std::mem::replace(&mut queue.reported_failing, true) {
-                told.push(Input::GroupTrouble { reason: Some(reason()) });
+                told.push(Input::GroupTrouble { reason: Some(reason()) }.into());
             }
             return Ok((told, true));
         }
         let batch = std::mem::take(&mut queue.under_way);
         if fails && let (Some(Write::Job(from, _)), Some(Write::Job(through, _))) = (batch.front(), batch.back()) {
-            told.push(Input::WriteFailed { from: *from, through: *through, reason: reason() });
+            told.push(Input::WriteFailed { from: *from, through: *through, reason: reason() }.into());
             return Ok((told, true));
         }
+        if fails && log == Log::Values {
+            return Ok((vec![CoreInput::ValuesStored(Err(reason()))], true));
+        }
         if std::mem::take(&mut queue.reported_failing) {
-            told.push(Input::GroupTrouble { reason: None });
+            told.push(Input::GroupTrouble { reason: None }.into());
         }
         told.extend(batch.back().map(Write::written));
         batch.into_iter().try_for_each(|write| self.store(write, now))?;
@@ -182,6 +197,8 @@ impl Disk {
     /// Handles the loss of the data directory.
     pub(super) fn lose(&mut self, dice: &mut Dice) {
         self.jobs.clear();
+        self.values.clear();
+        self.was_lost = true;
         self.group = fresh(dice);
     }
 
@@ -202,6 +219,11 @@ impl Disk {
         &self.group
     }
 
+    /// The shared values that a master finds when it starts.
+    pub(super) fn stored_values(&self) -> Vec<(Duration, Entry)> {
+        self.values.clone()
+    }
+
     /// Whether this job is durable, or was reported as such.
     pub(super) fn has(&self, number: JobNumber) -> bool {
         self.jobs.contains_key(&number) || self.lied.contains(&number)
@@ -217,6 +239,10 @@ impl Disk {
         match write {
             Write::Job(_, write) => self.store_job(write, now),
             Write::Group(ticket, write) => self.store_group(ticket, write),
+            Write::Values(entries) => {
+                self.values.extend(entries);
+                Ok(())
+            }
         }
     }
 

@@ -6,7 +6,7 @@ use super::Kind;
 use super::agreement::LULL;
 use super::context::Check;
 use super::machine::{Event, Process};
-use super::network::Host;
+use super::network::{Host, Port};
 use super::plan::{FaultPlan, Plan, Program};
 use super::world::{Step, World};
 use mutirao_machine::{Command, Input, LoadSample};
@@ -109,7 +109,8 @@ impl World {
             }
             _ => {
                 for n in 0..8_u8 {
-                    context.network.datagram(host, other, &[n, 0xff, b'{'], now);
+                    let port = if n % 2 == 0 { Port::Discovery } else { Port::Gossip };
+                    context.network.datagram(host, other, port, &[n, 0xff, b'{'], now);
                 }
             }
         }

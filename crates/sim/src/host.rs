@@ -5,12 +5,14 @@ use std::net::SocketAddr;
 
 use super::clock::Clock;
 use super::context::{Check, Context};
-use super::network::{Arrival, Conn, Host};
+use super::network::{Arrival, Conn, Host, Port};
 use mutirao_core::{Core, CoreInput, CoreOutput};
-use mutirao_machine::{Input, LinkId, Output};
+use mutirao_machine::{Input, JobWrite, LinkId, Output};
+use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Address, Body, Decoded, DialectMemory, Event, Message, Prepared, Session, decode_datagram, encode_datagram,
+    Address, Body, Decoded, DialectMemory, Event, Message, Prepared, Session, StoredOptions, decode_datagram,
+    encode_datagram,
 };
 
 /// The port on which every simulated machine listens.
@@ -40,8 +42,17 @@ pub(super) enum Observation {
     Garbled { from: Host },
     /// A link has ended. Later answers on it do not count.
     Gone { link: LinkId },
+    /// The core has begun to store a new job that is no copy.
+    NewJob,
     /// The core reported an event.
     Event(Event),
+}
+
+fn is_new_job(output: &Output) -> bool {
+    let Output::Write { write, .. } = output else { return false };
+    let JobWrite::Put { spec, .. } = &**write else { return false };
+    let (_, options) = StoredOptions::split(spec.key.as_deref());
+    options.is_none_or(|options| options.original.is_none())
 }
 
 /// An open connection.
@@ -134,7 +145,18 @@ impl NativeHost {
 
     /// Ends a series of inputs, like the end of a turn in `net`.
     pub(super) fn settle(&mut self, context: &mut Context) {
+        self.read_on(context);
         self.give(CoreInput::Settle, context);
+        for link in self.node.view().watchers_behind() {
+            // Simulated connections always have room.
+            loop {
+                let sent = self.observations.len();
+                self.give(CoreInput::WatcherHasRoom(link), context);
+                if self.observations.len() == sent {
+                    break;
+                }
+            }
+        }
     }
 
     /// Continues with input that waited for answers, if there is room again.
@@ -192,14 +214,18 @@ impl NativeHost {
                 self.with_session(link, context, |session, prepared, out| session.finish(prepared, now, out));
                 self.hang_up(link, "closed by the peer", context);
             }
-            Arrival::Datagram { from, bytes } => {
+            Arrival::Datagram { port: Port::Gossip, bytes, .. } => {
+                if let Some(packet) = Packet::decode(&bytes) {
+                    self.give(CoreInput::Packet(Box::new(packet)), context);
+                }
+            }
+            Arrival::Datagram { from, port: Port::Discovery, bytes } => {
                 let from = address(from);
                 if let Ok(datagram) = decode_datagram(&bytes, from) {
                     self.give(Input::Datagram { from, datagram }, context);
                 }
             }
         }
-        self.read_on(context);
         self.settle(context);
     }
 
@@ -268,46 +294,67 @@ impl NativeHost {
 
     /// Carries out what the node requests, apart from what the disk and the executor must do.
     fn carry_out(&mut self, context: &mut Context) {
-        let (now, host) = (self.clock.at(context.now), self.host);
         while let Some(output) = self.node.poll_output() {
-            let CoreOutput::Basic(output) = output else {
-                self.requests.push(output);
-                continue;
-            };
             match output {
-                Output::Open { link, address, within } => {
-                    self.calls.insert(link, context.call(host, host_at(&address), self.clock.lasts(within)));
+                CoreOutput::Basic(output) => self.perform(output, context),
+                CoreOutput::Packet(to, packet) => self.send_packet(host_at(&Address::of(to)), &packet, context),
+                CoreOutput::DropWatcher(link) => self.hang_up(link, "it watches too slowly", context),
+                request => self.requests.push(request),
+            }
+        }
+    }
+
+    /// Invariant of every world: a packet fits into a datagram.
+    fn send_packet(&mut self, to: Host, packet: &Packet, context: &mut Context) {
+        let mut bytes = Vec::new();
+        packet.encode(&mut bytes);
+        if bytes.len() > MAX_PACKET_BYTES {
+            self.broken.get_or_insert(format!("a packet of gossip has {} bytes", bytes.len()));
+        }
+        let bytes = context.plan.tampered(bytes);
+        context.network.datagram(self.host, to, Port::Gossip, &bytes, context.now);
+    }
+
+    fn perform(&mut self, output: Output, context: &mut Context) {
+        let (now, host) = (self.clock.at(context.now), self.host);
+        match output {
+            Output::Open { link, address, within } => {
+                self.calls.insert(link, context.call(host, host_at(&address), self.clock.lasts(within)));
+            }
+            Output::Send { link, message } => {
+                self.write_to(link, Some(&message), context, |session, out| session.send(&message, out));
+            }
+            Output::Answer { link, turn, message } => {
+                let message = message.as_ref();
+                self.write_to(link, message, context, |session, out| session.answer(turn, message, out));
+            }
+            Output::Postpone { link, turn } => {
+                self.write_to(link, None, context, |session, out| session.postpone(turn, out));
+            }
+            Output::Close { link } => {
+                let open = self.drop_wire(link).map(|wire| wire.conn);
+                open.or(self.calls.remove(&link)).into_iter().for_each(|conn| context.close(host, conn));
+            }
+            Output::Event(event) => {
+                log::debug!(target: TARGET, "{now:?} host {host}: {}: {}", event.kind.as_str(), event.detail);
+                self.observations.push(Observation::Event(event));
+            }
+            Output::Log { text, .. } => log::debug!(target: TARGET, "{now:?} host {host}: {text}"),
+            Output::Datagram { to, datagram } => {
+                let mut bytes = Vec::new();
+                encode_datagram(&datagram, &mut bytes);
+                let to = to.map(|to| host_at(&Address::of(to)));
+                // Masters listen for discovery.
+                for to in to.map_or(0..context.plan.masters, |to| to..to + 1) {
+                    context.network.datagram(host, to, Port::Discovery, &bytes, context.now);
                 }
-                Output::Send { link, message } => {
-                    self.write_to(link, Some(&message), context, |session, out| session.send(&message, out));
+            }
+            Output::Stopped => self.stopped = true,
+            request => {
+                if is_new_job(&request) {
+                    self.observations.push(Observation::NewJob);
                 }
-                Output::Answer { link, turn, message } => {
-                    let message = message.as_ref();
-                    self.write_to(link, message, context, |session, out| session.answer(turn, message, out));
-                }
-                Output::Postpone { link, turn } => {
-                    self.write_to(link, None, context, |session, out| session.postpone(turn, out));
-                }
-                Output::Close { link } => {
-                    let open = self.drop_wire(link).map(|wire| wire.conn);
-                    open.or(self.calls.remove(&link)).into_iter().for_each(|conn| context.close(host, conn));
-                }
-                Output::Event(event) => {
-                    log::debug!(target: TARGET, "{now:?} host {host}: {}: {}", event.kind.as_str(), event.detail);
-                    self.observations.push(Observation::Event(event));
-                }
-                Output::Log { text, .. } => log::debug!(target: TARGET, "{now:?} host {host}: {text}"),
-                Output::Datagram { to, datagram } => {
-                    let mut bytes = Vec::new();
-                    encode_datagram(&datagram, &mut bytes);
-                    let to = to.map(|to| host_at(&Address::of(to)));
-                    // Masters listen for discovery.
-                    for to in to.map_or(0..context.plan.masters, |to| to..to + 1) {
-                        context.network.datagram(host, to, &bytes, context.now);
-                    }
-                }
-                Output::Stopped => self.stopped = true,
-                request => self.requests.push(CoreOutput::Basic(request)),
+                self.requests.push(CoreOutput::Basic(request));
             }
         }
     }

@@ -1,8 +1,10 @@
 //! The simulator runs whole clusters of nodes in one thread, with a simulated network, clocks and disks. One seed
 //! determines the whole run.
 //!
-//! The nodes are real: [`mutirao_core::Core`] behind [`mutirao_wire::Session`], fed with bytes. Their surroundings, the
-//! *world*, are simulated. Connections behave like TCP: they deliver in order, with delays, can be cut in one or both
+//! The nodes are real: a [`mutirao_core::Core`] behind [`mutirao_wire::Session`], fed with bytes, and started and driven by
+//! the same calls as in the event loop. Their surroundings, the *world*, are simulated.
+//!
+//! Connections behave like TCP: they deliver in order, with delays, can be cut in one or both
 //! directions, and lose unacknowledged data when they break. Datagrams get lost, duplicated and reordered. Machines
 //! crash, restart and pause, and their clocks run at different speeds. Disks lose unsynced data in a crash, except
 //! perhaps the beginning of the batch that is being written. They also reject writes for a while, or are slow. A run has
@@ -19,6 +21,9 @@
 //! | actors that are not nodes, such as clients | `client::Client`, `actor::Actor` |
 //! | an `oracle::Oracle`, which checks the invariants | `registry::Registry`, `jobs::Jobs` |
 //!
+//! Gossip, shared values and drains have no kind of their own. They run beside the other subjects, with the laws of
+//! `membership`, `values` and `drains`. Only `gossip` runs that one machine without a node, to measure large clusters.
+//!
 //! The same seed gives the same run: [`Report::trace`] is a hash of everything that every node did.
 
 mod actor;
@@ -29,6 +34,7 @@ mod context;
 mod copies;
 mod dice;
 mod disk;
+mod drains;
 mod executor;
 mod faults;
 mod fleet;
@@ -38,12 +44,16 @@ mod host;
 mod jobs;
 mod loans;
 mod machine;
+mod membership;
 mod network;
 mod oracle;
 mod plan;
 mod planted;
 mod registry;
 pub mod scenario;
+#[cfg(test)]
+mod tests;
+mod values;
 mod world;
 
 use std::ops::AddAssign;

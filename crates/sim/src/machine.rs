@@ -1,20 +1,25 @@
 //! The machines of a world, and how their programs are started.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
+use super::Planted;
 use super::actor::Actor;
 use super::agreement::GroupClient;
 use super::client::Caller;
 use super::clock::Clock;
 use super::context::Context;
+use super::dice::Dice;
 use super::disk::Disk;
+use super::drains::Drainer;
 use super::executor::Executor;
 use super::foreign::{ForeignMaster, ForeignWorker};
 use super::host::{NativeHost, address};
 use super::jobs::JobClient;
 use super::network::{Arrival, Host};
 use super::plan::{Plan, Program};
-use super::{Planted, dice::Dice};
+use super::values::ValueClient;
+use super::world::BEGIN;
 use mutirao_core::{Core, CoreInput, CoreView, Startup};
 use mutirao_farm::LoanConfig;
 use mutirao_farm::course::Book;
@@ -22,6 +27,8 @@ use mutirao_machine::{Config, Identity, Input, QueueConfig, WorkerConfig};
 use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Role, ServerId, ServiceName, ServiceOffer};
+
+const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// An event for the program on a machine.
 #[derive(Clone, Debug)]
@@ -48,6 +55,8 @@ pub(super) enum Process {
 pub(super) struct Machine {
     pub(super) process: Process,
     pub(super) clock: Clock,
+    /// What its wall clock showed when the world began.
+    wall_at_zero: Duration,
     /// How often a process was started on this machine.
     pub(super) life: u64,
     /// How often its disk was destroyed, so that it got a new id.
@@ -74,6 +83,7 @@ impl Machine {
         Machine {
             process: Process::Down,
             clock: Clock::draw(if is_node { plan.skew } else { 0 }, dice),
+            wall_at_zero: BEGIN,
             life: 0,
             losses: 0,
             armed: Time::FAR,
@@ -100,6 +110,11 @@ impl Machine {
         if self.losses == 0 { format!("master-{host}") } else { format!("new{}-{host}", self.losses) }
     }
 
+    /// What the wall clock of this machine shows.
+    pub(super) fn wall(&self, now: Time) -> Duration {
+        self.wall_at_zero + now.since(Time::ZERO)
+    }
+
     /// Whether no process is running on this machine.
     pub(super) fn is_down(&self) -> bool {
         matches!(self.process, Process::Down)
@@ -110,6 +125,10 @@ impl Machine {
         // A write that a crash has interrupted may have been completed.
         if let Some(book) = self.next_book.take().filter(|_| context.dice.chance(50)) {
             self.book = book;
+        }
+        if context.plan.has_wrong_dates {
+            let error = if context.dice.chance(50) { YEAR } else { context.dice.duration(Duration::ZERO, YEAR * 2) };
+            self.wall_at_zero = BEGIN - YEAR + error;
         }
         let actor: Box<dyn Actor> = match context.plan.programs[host].clone() {
             Program::Master { .. } | Program::Worker { .. } => {
@@ -132,6 +151,8 @@ impl Machine {
                 Box::new(Caller::new(host, super::fleet::Operator::default(), context.now))
             }
             Program::GroupClient => Box::new(Caller::new(host, GroupClient::new(host), context.now)),
+            Program::ValueClient => Box::new(Caller::new(host, ValueClient::new(host), context.now)),
+            Program::Drainer => Box::new(Caller::new(host, Drainer::default(), context.now)),
         };
         self.process = Process::Actor(actor);
         Ok(Event::Tick)
@@ -176,6 +197,10 @@ impl Machine {
         let seed = dice.next();
         let mut startup = Startup::new(config, identity, boot, seed).map_err(|error| error.to_string())?;
         startup.jobs(self.disk.stored_jobs(*now));
+        startup.values(if plan.forgets_values { Vec::new() } else { self.disk.stored_values() });
+        if plan.has_gossip {
+            startup.gossip(seed.rotate_left(8), plan.has_udp);
+        }
         if let Some(loans) = loans {
             // Deliberate fault: a new start reuses the epochs of the first.
             let boot = if plan.planted == Planted::OldBoots { 1 } else { boot };
@@ -192,10 +217,9 @@ impl Machine {
             startup.protected(true);
             startup.instances(dice.next());
         }
-        if plan.is_course {
-            startup.course(super::loans::course::settings(host, plan), Some(self.book.clone()), dice.next());
-        }
-        Core::start(startup, super::world::BEGIN + now.since(Time::ZERO), self.clock.at(*now))
+        let course = if plan.is_course { super::loans::course::settings(host, plan) } else { Default::default() };
+        startup.course(course, Some(self.book.clone()), seed.rotate_left(24));
+        Core::start(startup, self.wall(*now), self.clock.at(*now))
             .map_err(|why| format!("master {host} cannot use its stored state: {why}"))
     }
 }

@@ -25,6 +25,13 @@ const SYN_AGAIN: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)
 /// The longest time after the end of a cut until unacknowledged data is retransmitted.
 const REPEAT_WITHIN: Duration = Duration::from_secs(2);
 
+/// The UDP ports of a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Port {
+    Discovery,
+    Gossip,
+}
+
 /// Something that the network delivers to a machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Arrival {
@@ -39,7 +46,7 @@ pub(super) enum Arrival {
     /// The other side has closed the connection, in both directions.
     Closed { conn: Conn },
     /// A datagram arrived.
-    Datagram { from: Host, bytes: Vec<u8> },
+    Datagram { from: Host, port: Port, bytes: Vec<u8> },
 }
 
 /// A scheduled step of the network.
@@ -56,7 +63,7 @@ pub(super) enum Transit {
     /// A reset arrives, unless a cut swallows it.
     Reset { conn: Conn, to_server: bool },
     /// A datagram arrives.
-    Datagram { from: Host, to: Host, bytes: Vec<u8> },
+    Datagram { from: Host, to: Host, port: Port, bytes: Vec<u8> },
 }
 
 /// A piece of the data in one direction.
@@ -234,12 +241,12 @@ impl Network {
         }
     }
 
-    pub(super) fn datagram(&mut self, from: Host, to: Host, bytes: &[u8], now: Time) {
+    pub(super) fn datagram(&mut self, from: Host, to: Host, port: Port, bytes: &[u8], now: Time) {
         let copies = 1 + u32::from(self.dice.chance(self.doubled));
         for _ in 0..copies {
             if !self.dice.chance(self.loss) && !self.blocked.contains(&(from, to)) {
                 let at = now + self.way();
-                self.scheduled.push((at, Transit::Datagram { from, to, bytes: bytes.to_vec() }));
+                self.scheduled.push((at, Transit::Datagram { from, to, port, bytes: bytes.to_vec() }));
             }
         }
     }
@@ -306,8 +313,8 @@ impl Network {
                 self.let_go(conn, to);
                 Some((to, if told { Arrival::Closed { conn } } else { Arrival::Refused { conn, reason: "reset" } }))
             }
-            Transit::Datagram { from, to, bytes } => {
-                self.up.contains(&to).then_some((to, Arrival::Datagram { from, bytes }))
+            Transit::Datagram { from, to, port, bytes } => {
+                self.up.contains(&to).then_some((to, Arrival::Datagram { from, port, bytes }))
             }
         }
     }
@@ -478,7 +485,7 @@ mod tests {
         let mut network = Network::new(&plan);
         network.host_up(1);
         for n in 0..200_u8 {
-            network.datagram(0, 1, &[n], Time::ZERO);
+            network.datagram(0, 1, Port::Discovery, &[n], Time::ZERO);
         }
         let came: Vec<u8> = (drain(&mut network).into_iter())
             .map(|(_, arrival)| match arrival {

@@ -4,14 +4,17 @@ use std::time::Duration;
 
 use super::agreement::Agreement;
 use super::context::Check;
+use super::drains::Drains;
 use super::foreign::Flood;
 use super::host::Observation;
 use super::jobs::Jobs;
 use super::loans::{Fairness, Loans, course};
 use super::machine::Machine;
+use super::membership::Membership;
 use super::network::Host;
-use super::plan::Plan;
+use super::plan::{Plan, Program};
 use super::registry::Registry;
+use super::values::Values;
 use super::{Kind, Tally};
 use mutirao_machine::Run;
 use mutirao_wire::time::Time;
@@ -62,6 +65,7 @@ pub(super) trait Oracle {
 pub(super) struct Oracles {
     pub(super) jobs: Jobs,
     pub(super) agreement: Agreement,
+    pub(super) values: Values,
     pub(super) flood: Flood,
     /// The laws of jobs assume that each job has one master.
     checks_jobs: bool,
@@ -72,6 +76,12 @@ pub(super) struct Oracles {
 impl Oracles {
     pub(super) fn new(plan: &Plan) -> Oracles {
         let mut others: Vec<Box<dyn Oracle>> = Vec::new();
+        if plan.has_gossip {
+            others.push(Box::new(Membership));
+        }
+        if plan.programs.iter().any(|program| matches!(program, Program::Drainer)) {
+            others.push(Box::new(Drains::default()));
+        }
         if plan.kind == Kind::Registry {
             others.push(Box::new(Registry::default()));
         }
@@ -93,6 +103,7 @@ impl Oracles {
         Oracles {
             jobs: Jobs::default(),
             agreement: Agreement::default(),
+            values: Values::default(),
             flood: Flood::default(),
             checks_jobs: plan.kind != Kind::Copies,
             others,
@@ -100,7 +111,7 @@ impl Oracles {
     }
 
     pub(super) fn all(&mut self) -> impl Iterator<Item = &mut dyn Oracle> {
-        let reported: [&mut dyn Oracle; 2] = [&mut self.jobs, &mut self.agreement];
+        let reported: [&mut dyn Oracle; 3] = [&mut self.jobs, &mut self.agreement, &mut self.values];
         reported
             .into_iter()
             .skip(usize::from(!self.checks_jobs))

@@ -27,6 +27,10 @@ pub(super) enum Program {
     JobClient { home: Host },
     /// A client that changes settings and holds leases at any master.
     GroupClient,
+    /// A client that writes, reads and watches shared values at any master.
+    ValueClient,
+    /// An operator who drains and resumes nodes at any master.
+    Drainer,
 }
 
 /// The faults of the first phase.
@@ -89,6 +93,16 @@ pub struct Plan {
     pub(super) loans: Option<LoanPlan>,
     /// Whether the nodes speak generation 2026/2.
     pub(super) is_course: bool,
+    /// Whether masters gossip. Scenarios and the worlds of a [`Planted`] fault do without it.
+    pub(super) has_gossip: bool,
+    /// Whether gossip has UDP, or must do with TCP.
+    pub(super) has_udp: bool,
+    /// Whether a wall clock is wrong by up to a year after every second start.
+    pub(super) has_wrong_dates: bool,
+    /// Deliberate fault: changes each line and each packet of gossip on its way.
+    pub(super) tamper: Option<fn(&str) -> String>,
+    /// Deliberate fault: a master starts without its stored values.
+    pub(super) forgets_values: bool,
 }
 
 impl Plan {
@@ -123,12 +137,17 @@ impl Plan {
             agreement: None,
             loans: None,
             is_course: false,
+            has_gossip: true,
+            has_udp: dice.chance(80),
+            has_wrong_dates: false,
+            tamper: None,
+            forgets_values: false,
         }
     }
 
     /// Draws the plan of a world.
     pub(super) fn of(kind: Kind, seed: u64, planted: Planted) -> Plan {
-        let plan = match kind {
+        let mut plan = match kind {
             Kind::Registry => registry::plan(seed),
             Kind::Farm => jobs::farm(seed),
             Kind::Cuts => jobs::cuts(seed, planted),
@@ -137,9 +156,24 @@ impl Plan {
             Kind::Fleet => super::fleet::plan(seed),
             Kind::Loans => loans::plan(seed, planted),
         };
+        // A world with a deliberate fault has only its own subject, so that the law of that one is broken first.
+        plan.has_gossip = planted == Planted::Nothing;
+        if plan.has_gossip && matches!(plan.faults, FaultPlan::Everything) {
+            plan.programs.push(Program::ValueClient);
+            // The laws of fleets do not know the handover of an instance that a drain causes.
+            if !matches!(kind, Kind::Registry | Kind::Fleet) && Dice::new(seed ^ 0xd7a1).chance(50) {
+                plan.programs.push(Program::Drainer);
+            }
+        }
         // A disk that lies about a ledger reports early, so it must be slow for that to matter.
         let slow = planted.lies(Log::Group) && plan.agreement.is_some();
         Plan { kind, planted, sync: if slow { plan.timeout } else { plan.sync }, ..plan }
+    }
+
+    /// What is left of these lines or this packet after the deliberate fault `tamper`.
+    pub(super) fn tampered(&self, bytes: Vec<u8>) -> Vec<u8> {
+        let Some(tamper) = self.tamper else { return bytes };
+        String::from_utf8_lossy(&bytes).split_inclusive('\n').map(tamper).collect::<String>().into_bytes()
     }
 
     /// Whether this machine is started only after the faults.
@@ -154,7 +188,23 @@ impl Plan {
 
     /// Whether this machine runs a client.
     pub(super) fn is_client(&self, host: Host) -> bool {
-        matches!(self.programs[host], Program::JobClient { .. } | Program::GroupClient)
+        use Program::{Drainer, GroupClient, JobClient, ValueClient};
+        matches!(self.programs[host], JobClient { .. } | GroupClient | ValueClient | Drainer)
+    }
+
+    /// The native masters that gossip must connect with this one, in their order and including itself. Those of
+    /// generation 2026/2 do not gossip with each other.
+    pub(super) fn cluster_of(&self, master: Host) -> Vec<Host> {
+        let calls = |from: Host, to| matches!(&self.programs[from], Program::Master { peers } if peers.contains(&to));
+        let mut cluster = vec![master];
+        let joins = |new: Host, cluster: &[Host]| {
+            !self.is_course && !cluster.contains(&new) && cluster.iter().any(|old| calls(*old, new) || calls(new, *old))
+        };
+        while let Some(next) = (0..self.masters).find(|new| joins(*new, &cluster)) {
+            cluster.push(next);
+        }
+        cluster.sort_unstable();
+        cluster
     }
 }
 

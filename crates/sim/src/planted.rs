@@ -58,7 +58,7 @@ impl Planted {
 
     /// Whether disks report writes to this log too early.
     pub(super) fn lies(self, log: Log) -> bool {
-        matches!(self, Planted::DiskLies | Planted::CopiesUnstored)
+        (matches!(self, Planted::DiskLies | Planted::CopiesUnstored) && log != Log::Values)
             || (self == Planted::GroupDiskLies && log == Log::Group)
     }
 

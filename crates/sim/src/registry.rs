@@ -8,6 +8,9 @@
 //! 3. No entry appears twice, and no entry is listed that does not exist.
 //! 4. Time in which a process was paused does not count as silence of others.
 //! 5. After the faults every node is soon ALIVE to every other, and from then on nobody becomes TIMEOUT.
+//!
+//! The laws 1, 2 and 4 are about the peers that a node calls, not those that it knows only by gossip. One world in eight has
+//! so many masters that gossip replaces the heartbeats. There only the laws 3 and 5 hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,19 +24,24 @@ use super::machine::Process;
 use super::network::Host;
 use super::oracle::{Oracle, View};
 use super::plan::{Plan, Program};
-use mutirao_machine::LinkId;
+use mutirao_machine::{FEW_MASTERS, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, Learnt, NodeEntry, Status};
 
-/// Draws 2 to 6 masters, and up to 2 of other authors.
+/// Draws 2 to 6 masters or sometimes a large cluster, and up to 2 masters of other authors.
 pub(super) fn plan(seed: u64) -> Plan {
     let mut dice = Dice::new(seed ^ 0x4e91_4e91_4e91_4e91);
-    let (masters, foreign) = (2 + dice.pick(5), dice.pick(3));
-    let peered = dice.one_of(&[30, 60, 100]);
+    let plan = Plan::draw(seed);
+    // A large cluster takes long to simulate, so it gets few heartbeats.
+    let is_large = seed % 4 == 3 && plan.interval >= Duration::from_secs(1);
+    let safety = if is_large { plan.safety / 3 } else { plan.safety };
+    let masters = if is_large { FEW_MASTERS + 1 + dice.pick(3) } else { 2 + dice.pick(5) };
+    let foreign = dice.pick(3);
+    let peered = if is_large { 25 } else { dice.one_of(&[30, 60, 100]) };
     let mut peers = |host: Host| (0..masters + foreign).filter(|peer| *peer != host && dice.chance(peered)).collect();
     let mut programs: Vec<Program> = (0..masters).map(|host| Program::Master { peers: peers(host) }).collect();
     programs.extend((0..foreign).map(|_| Program::ForeignMaster(Behaviour::answering(&mut dice))));
-    Plan { programs, masters, ..Plan::draw(seed) }
+    Plan { programs, masters, safety, has_wrong_dates: true, ..plan }
 }
 
 /// What a node should know about a machine that it calls.
@@ -100,15 +108,29 @@ impl Oracle for Registry {
             return Ok(());
         };
         let local = machine.clock.at(see.now);
+        let is_large = see.plan.masters > FEW_MASTERS;
         let in_node = |what: String| format!("node {host}: {what}");
         for observation in observations {
-            let lost = node.note(observation, local).map_err(in_node)?;
+            let lost = match observation {
+                Observation::Event(event) if is_large || event.detail.starts_with("suspected by") => {
+                    event.kind == EventKind::PeerTimeout
+                }
+                _ if is_large => false,
+                _ => node.note(observation, local).map_err(in_node)?,
+            };
             if lost && self.settled {
                 return Err(in_node("a TIMEOUT after all faults had ended".to_owned()));
             }
             self.timeouts += u64::from(lost);
         }
-        if it.stopped { Ok(()) } else { node.check(&it.node.view().registry(local), local).map_err(in_node) }
+        if it.stopped {
+            return Ok(());
+        }
+        // Each change of the list that includes the members of gossip is an event.
+        if observations.iter().any(|observation| matches!(observation, Observation::Event(_))) {
+            check_unique(&it.node.view().registry(local)).map_err(in_node)?;
+        }
+        if is_large { Ok(()) } else { node.check(&it.node.view().called_peers(local), local).map_err(in_node) }
     }
 
     fn survey(&mut self, see: &View<'_>) -> Result<Vec<String>, String> {
@@ -133,6 +155,22 @@ impl Oracle for Registry {
     fn count(&self, tally: &mut Tally) {
         tally.timeouts = self.timeouts;
     }
+}
+
+/// Checks that no id and no address is listed twice.
+fn check_unique(registry: &[NodeEntry]) -> Check {
+    let (mut ids, mut places) = (BTreeSet::new(), BTreeSet::new());
+    for entry in registry {
+        if let Some(id) = &entry.server_id
+            && !ids.insert(id)
+        {
+            return Err(format!("the id {id} is listed twice"));
+        }
+        if !places.insert(&entry.address) {
+            return Err(format!("the address {} is listed twice", entry.address));
+        }
+    }
+    Ok(())
 }
 
 impl Knowledge {
@@ -189,20 +227,10 @@ impl Knowledge {
         (self.timeout + belief.provable, self.timeout + belief.paused + self.tick)
     }
 
-    /// Checks a registry.
+    /// Checks the peers that a node calls.
     fn check(&self, registry: &[NodeEntry], now: Time) -> Check {
-        let (mut ids, mut places) = (BTreeSet::new(), BTreeSet::new());
-        for entry in registry {
-            if let Some(id) = &entry.server_id
-                && !ids.insert(id.clone())
-            {
-                return Err(format!("the id {id} is listed twice"));
-            }
-            if !places.insert(entry.address.clone()) {
-                return Err(format!("the address {} is listed twice", entry.address));
-            }
-            self.check_entry(entry, now)?;
-        }
+        check_unique(registry)?;
+        registry.iter().try_for_each(|entry| self.check_entry(entry, now))?;
         for host in &self.configured {
             if !registry.iter().any(|entry| host_at(&entry.address) == *host) {
                 return Err(format!("the configured peer {host} is missing"));

@@ -90,7 +90,8 @@ pub fn lost_release(seed: u64) -> Result<Vec<String>, String> {
     story.end("The worker went home by itself when its borrower fell silent. Its arrival there, not the release, ended the loan.")
 }
 
-/// A world without faults, whose network is so slow that messages often cross.
+/// A world without faults, whose network is so slow that messages often cross. It has no gossip, whose packets would
+/// shift the times that the lessons quote whenever it changes.
 fn calm(seed: u64) -> Plan {
     let ms = Duration::from_millis;
     let (interval, timeout, delay_min, delay_max, sync) = (ms(500), ms(3000), ms(30), ms(40), ms(1));
@@ -101,6 +102,7 @@ fn calm(seed: u64) -> Plan {
         delay_max,
         sync,
         skew: 0,
+        has_gossip: false,
         faults: FaultPlan::Nothing,
         safety: LONGEST,
         ..Plan::draw(seed)

@@ -145,11 +145,12 @@ impl World {
     /// Passes an event to the program of a machine. A paused node gets it later.
     pub(super) fn tell(&mut self, host: Host, event: Event) -> Check {
         let (context, machine) = (&mut self.context, &mut self.machines[host]);
+        let wall = machine.wall(context.now);
         match (&mut machine.process, event) {
             (Process::Down, _) | (Process::Node { paused: Some(_), .. }, Event::Tick) => {}
             (Process::Node { paused: Some(_), inbox, .. }, event) => inbox.push_back(event),
             (Process::Node { it, .. }, event) => {
-                it.give(CoreInput::WallClock(BEGIN + context.now.since(Time::ZERO)), context);
+                it.give(CoreInput::WallClock(wall), context);
                 let calls = matches!(event, Event::Arrival(Arrival::Connected { .. }));
                 match event {
                     Event::Arrival(arrival) => it.arrival(arrival, context),
@@ -189,25 +190,12 @@ impl World {
         }
         let Process::Node { it, .. } = &mut machine.process else { return Ok(()) };
         it.check()?;
-        let outputs = std::mem::take(&mut it.requests);
-        let observations = std::mem::take(&mut it.observations);
+        let (requests, observations) = (std::mem::take(&mut it.requests), std::mem::take(&mut it.observations));
         let stopped = it.stopped;
-        let mut requests = Vec::new();
-        for output in outputs {
-            match output {
-                CoreOutput::Basic(request) => requests.push(request),
-                // The oracles must see a process as soon as it is started.
-                CoreOutput::Process(process, order) => self.order_process(host, process, order)?,
-                CoreOutput::StoreBook(book) => {
-                    self.machines[host].next_book = Some(*book);
-                    let done = self.context.soon(0, 300);
-                    self.context.at(done, Step::BookStored { host, life: self.machines[host].life });
-                }
-                // Simulated nodes have no gossip, no shared values and no files.
-                _ => {}
-            }
-        }
-        self.context.note(&requests);
+        // The oracles must see a process as soon as it is started.
+        let (orders, requests): (Vec<_>, Vec<_>) =
+            requests.into_iter().partition(|request| matches!(request, CoreOutput::Process(..)));
+        orders.into_iter().try_for_each(|order| self.perform(host, order))?;
         let (mut oracles, see) = self.oracles();
         oracles.try_for_each(|oracle| oracle.acted(host, &observations, &see))?;
         drop(oracles);
@@ -219,7 +207,27 @@ impl World {
     }
 
     /// Does what a node requests of its disk and its executor.
-    fn perform(&mut self, host: Host, request: Output) -> Check {
+    fn perform(&mut self, host: Host, request: CoreOutput) -> Check {
+        let (context, machine) = (&mut self.context, &mut self.machines[host]);
+        match request {
+            CoreOutput::Basic(request) => self.perform_basic(host, request),
+            CoreOutput::Process(process, order) => self.order_process(host, process, order),
+            CoreOutput::StoreValues(batch) => {
+                let (wall, local) = (machine.wall(context.now), machine.clock.at(context.now));
+                self.write(host, Write::Values(batch.iter().map(|record| (wall, record.entry(local))).collect()))
+            }
+            CoreOutput::StoreBook(book) => {
+                machine.next_book = Some(*book);
+                let done = context.soon(0, 300);
+                context.at(done, Step::BookStored { host, life: machine.life });
+                Ok(())
+            }
+            other => Err(format!("host {host} requests {other:?}, but simulated jobs have no files")),
+        }
+    }
+
+    fn perform_basic(&mut self, host: Host, request: Output) -> Check {
+        self.context.note(&request);
         match request {
             Output::Write { write, .. } if self.context.plan.jobs.count == 0 => {
                 Err(format!("master {host} has no jobs, but requests {write:?}"))

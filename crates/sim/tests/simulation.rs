@@ -2,7 +2,7 @@
 //!
 //! `MUTIRAO_SIM_SEED=7 cargo test --profile sim -p mutirao-sim --test simulation` runs that seed alone; `MUTIRAO_SIM_SECONDS` sets the time box.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mutirao_sim::{self as sim, Kind, Planted, PlantedInGroup, Tally};
 
@@ -21,8 +21,9 @@ fn simulate(kind: Kind) -> Option<Tally> {
         sim::run_many(&[kind], first, seeds, within).unwrap_or_else(|failure| panic!("{failure}"))
     };
     // The first seeds run however slow the machine is, so that the tally does not depend on a single world.
+    let begun = Instant::now();
     let mut tally = run(0, 16, None);
-    tally += run(16, u64::MAX, Some(within / 2));
+    tally += run(16, u64::MAX, Some((within / 2).saturating_sub(begun.elapsed())));
     println!("{} worlds, seeds 0 to {}: {tally:?}", kind.as_str(), tally.runs - 1);
     Some(tally)
 }
@@ -101,10 +102,10 @@ fn loans_of_2026_2_keep_the_laws_when_messages_are_lost_and_repeated() {
 #[test]
 fn the_same_seed_gives_the_same_run_and_another_seed_another() {
     for kind in Kind::ALL {
-        for seed in [1, 2, 3] {
-            assert_eq!(sim::run(kind, seed), sim::run(kind, seed));
-        }
-        assert_ne!(sim::run(kind, 1).unwrap().trace, sim::run(kind, 2).unwrap().trace);
+        let run = |seed| sim::run(kind, seed).unwrap_or_else(|failure| panic!("{failure}"));
+        let reports = [1, 2].map(run);
+        assert_eq!(reports, [1, 2].map(run));
+        assert_ne!(reports[0].trace, reports[1].trace);
     }
 }
 

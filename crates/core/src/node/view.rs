@@ -109,6 +109,11 @@ impl<'a> CoreView<'a> {
         self.node().registry(now)
     }
 
+    /// The peers that this node calls, as heartbeats alone show them.
+    pub fn called_peers(self, now: Time) -> Vec<NodeEntry> {
+        self.node().registry.view(now)
+    }
+
     /// An entry for this node, followed by those of all other known nodes.
     pub fn masters(self, now: Time) -> Vec<NodeEntry> {
         self.node().masters(now)

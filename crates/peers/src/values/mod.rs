@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::{Effect, LinkId, Machine, Outbox};
+use mutirao_machine::{LinkId, Machine, Outbox};
 use mutirao_wire::gossip::ValueNote;
 use mutirao_wire::shared::{Entry, Replicate, Version, piece};
 use mutirao_wire::time::Time;
@@ -233,35 +233,20 @@ impl Values {
     pub fn unpin(&mut self, link: LinkId) -> Option<Arc<Record>> {
         Some(self.pinned.remove(self.pinned.iter().position(|(reader, _)| *reader == link)?)?.1)
     }
-
-    /// The next notice, for a driver other than the node.
-    pub fn poll_notice(&mut self) -> Option<Notice> {
-        std::iter::from_fn(|| self.poll_effect())
-            .find_map(|it| if let Effect::Notice(it) = it { Some(it) } else { None })
-    }
-
-    /// When [`Values::run_timers`] is due.
-    pub fn next_timer(&self) -> Option<Time> {
-        let expiry = self.table.next_expiry().map(|(end, _)| end);
-        [expiry, self.store_again, self.replication.ready_by].into_iter().flatten().min()
-    }
-
-    pub fn run_timers(&mut self, now: Time) {
-        self.expire(now);
-        self.store_again.take_if(|due| *due <= now);
-        self.replication.ready_by.take_if(|due| *due <= now);
-    }
 }
 
 impl Machine for Values {
     type Notice = Notice;
 
     fn deadline(&self) -> Option<Time> {
-        self.next_timer()
+        let expiry = self.table.next_expiry().map(|(end, _)| end);
+        [expiry, self.store_again, self.replication.ready_by].into_iter().flatten().min()
     }
 
     fn tick(&mut self, now: Time) {
-        self.run_timers(now);
+        self.expire(now);
+        self.store_again.take_if(|due| *due <= now);
+        self.replication.ready_by.take_if(|due| *due <= now);
     }
 
     fn excuse(&mut self, lost: Duration, _: Time) {

@@ -37,11 +37,18 @@ fn as_line(body: Body) -> Body {
     decode(line.trim_ascii_end()).unwrap().body
 }
 
+fn poll_notice(values: &mut Values) -> Option<Notice> {
+    std::iter::from_fn(|| values.poll_effect()).find_map(|effect| match effect {
+        mutirao_machine::Effect::Notice(notice) => Some(notice),
+        _ => None,
+    })
+}
+
 /// Lets `to` repair itself, and returns the number of requests.
 fn repair(to: &mut Values, from: &mut Values, now: Time, channel: fn(Body) -> Body) -> usize {
     let (mut requests, was_ready) = (0, to.is_ready());
     to.compare(address(), from.table.digest, now);
-    while let Some(notice) = to.poll_notice() {
+    while let Some(notice) = poll_notice(to) {
         if let Notice::Ask { request, .. } = notice {
             assert_eq!(to.is_ready(), was_ready);
             to.answered(address(), from.asked(LINK, &request, now).ok().map(channel), now);
@@ -133,9 +140,9 @@ fn damaged_comparisons_and_wrong_pieces_change_nothing() {
     let entry = Entry { key: "new".to_owned(), ..values.read(LINK, "1", 0, START).unwrap() };
     for round in 0..2000 {
         let now = START + seconds(round);
-        while values.poll_notice().is_some() {}
+        while poll_notice(&mut values).is_some() {}
         values.compare(address(), Default::default(), now);
-        let Some(Notice::Ask { request: Replicate::Compare { mut ranges }, .. }) = values.poll_notice() else {
+        let Some(Notice::Ask { request: Replicate::Compare { mut ranges }, .. }) = poll_notice(&mut values) else {
             panic!()
         };
         let (at, byte) = (rng.below(ranges.len() as u64) as usize, [0, 2, 0xff, rng.next() as u8][round as usize % 4]);

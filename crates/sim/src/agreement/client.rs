@@ -9,6 +9,7 @@ use crate::Planted;
 use crate::client::{Asked, Client, Next, Request};
 use crate::context::Context;
 use crate::network::Host;
+use crate::plan::Program;
 use mutirao_agree::HeldLease;
 use mutirao_wire::time::Time;
 
@@ -198,7 +199,7 @@ impl Client for GroupClient {
     /// This client sets and reads a setting once more at each of its members.
     fn calm(&mut self, context: &mut Context) {
         let masters = context.plan.masters;
-        let clients = context.plan.programs.len() - masters;
+        let clients = context.plan.programs.iter().filter(|program| matches!(program, Program::GroupClient)).count();
         self.last = Some((0..masters).filter(|master| master % clients == self.host - masters).collect());
     }
 

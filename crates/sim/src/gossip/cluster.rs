@@ -7,13 +7,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_machine::Config;
 use mutirao_machine::requests::{PATIENCE, Unanswered};
 use mutirao_machine::rng::Rng;
-use mutirao_machine::{Config, LinkId};
 use mutirao_peers::gossip::{Gossip, Member, Members, Notice, Purpose};
-use mutirao_peers::values;
-use mutirao_peers::values::Values;
-use mutirao_wire::gossip::{Bits, MAX_PACKET_BYTES, Packet, Profile, State};
+use mutirao_wire::gossip::{Bits, MAX_PACKET_BYTES, Packet, Profile, Request, State};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Host, LoadReport, Message, ServerId, ServiceName, encode};
 
@@ -35,19 +33,16 @@ pub(super) enum Life {
 
 pub(super) struct Node {
     pub(super) gossip: Gossip,
-    /// Only in experiments with shared values.
-    pub(super) values: Option<Box<Values>>,
     pub(super) life: Life,
     /// The time of its pending tick.
     armed: Time,
 }
 
-/// Requests for shared values have no `purpose`.
 enum Event {
     Tick,
     Datagram(Box<Packet>),
-    Request { from: usize, request: Box<Body>, purpose: Option<Purpose> },
-    Outcome { from: usize, purpose: Option<Purpose>, answer: Result<Box<Body>, Unanswered> },
+    Request { from: usize, request: Box<Request>, purpose: Purpose },
+    Outcome { from: usize, purpose: Purpose, answer: Result<Box<Body>, Unanswered> },
 }
 
 /// What has happened, summed over all nodes.
@@ -107,7 +102,7 @@ impl Cluster {
         }
         for (at, id) in ids.iter().enumerate() {
             let gossip = Gossip::among(id, members.clone(), &Config::default(), cluster.rng.next(), Time::ZERO);
-            cluster.nodes.push(Node { gossip, values: None, life: Life::Running, armed: Time::FAR });
+            cluster.nodes.push(Node { gossip, life: Life::Running, armed: Time::FAR });
             cluster.act(at, |_, _| ());
         }
         cluster
@@ -135,16 +130,12 @@ impl Cluster {
         let known = self.nodes.get(at).map(|node| node.gossip.own().server_id.clone());
         let id = known.unwrap_or_else(|| self.new_id());
         let gossip = Gossip::new(id, self.profile(at), &Config::default(), self.rng.next(), self.now);
-        let node = Node { gossip, values: None, life: Life::Running, armed: Time::FAR };
+        let node = Node { gossip, life: Life::Running, armed: Time::FAR };
         match self.nodes.get_mut(at) {
             Some(old) => *old = node,
             None => self.nodes.push(node),
         }
         self.events.retain(|_, (to, event)| *to != at || !matches!(event, Event::Outcome { .. }));
-        self.join(at, peer);
-    }
-
-    pub(super) fn join(&mut self, at: usize, peer: usize) {
         self.act(at, |gossip, now| gossip.join(address(peer), now));
     }
 
@@ -154,45 +145,19 @@ impl Cluster {
         while let Some(notice) = self.nodes[at].gossip.poll_notice() {
             match notice {
                 Notice::Send { to, packet } => self.send(at, index(&Address::of(to)), packet),
-                Notice::Ask { to, request, purpose } => {
-                    self.ask(at, index(&to), Body::Gossip(Box::new(request)), Some(purpose))
-                }
-                Notice::Values { at: source, notes } => {
-                    self.nodes[at].values.iter_mut().for_each(|it| it.announced(source.clone(), &notes, self.now))
-                }
-                Notice::ValuesDigest { at: source, digest } => {
-                    self.nodes[at].values.iter_mut().for_each(|it| it.compare(source.clone(), digest, self.now))
-                }
+                Notice::Ask { to, request, purpose } => self.ask(at, index(&to), request, purpose),
                 Notice::Changed { before: Some(before), after } if before.state != after.state => {
                     self.judge(at, &after)
                 }
                 _ => {}
             }
         }
-        while let Node { gossip, values: Some(values), .. } = &mut self.nodes[at]
-            && let Some(notice) = values.poll_notice()
-        {
-            gossip.set_values_digest(values.table().digest);
-            match notice {
-                values::Notice::Changed(note) => note.into_iter().for_each(|note| gossip.spread_value(note, self.now)),
-                values::Notice::Ask { to, request } => {
-                    self.ask(at, index(&to), Body::Replicate(Box::new(request)), None)
-                }
-            }
-        }
         let node = &mut self.nodes[at];
-        let timers = [node.gossip.next_timer(), node.values.as_ref().and_then(|values| values.next_timer())];
-        if let Some(due) = timers.into_iter().flatten().min().filter(|due| *due < node.armed) {
+        if let Some(due) = node.gossip.next_timer().filter(|due| *due < node.armed) {
             node.armed = due;
             self.plan(due.since(self.now), at, Event::Tick);
         }
         result
-    }
-
-    /// Like [`Cluster::act`], for the shared values of a node.
-    pub(super) fn act_on_values<T>(&mut self, at: usize, input: impl FnOnce(&mut Values, Time) -> T) -> T {
-        let result = input(self.nodes[at].values.as_mut().expect("all nodes have values, or none"), self.now);
-        self.act(at, |_, _| result)
     }
 
     fn judge(&mut self, at: usize, member: &Member) {
@@ -233,9 +198,9 @@ impl Cluster {
         self.counts.bytes += self.scratch.len() as u64;
     }
 
-    fn ask(&mut self, from: usize, to: usize, request: Body, purpose: Option<Purpose>) {
+    fn ask(&mut self, from: usize, to: usize, request: Request, purpose: Purpose) {
         self.counts.packets += TCP_OVERHEAD;
-        self.count_line(request.clone());
+        self.count_line(Body::Gossip(Box::new(request.clone())));
         let mut delay = Duration::ZERO;
         // Two segments to connect, the request and the answer, each with its first retransmission timeout.
         for mut timeout in [1000, 1000, 200, 200].map(Duration::from_millis) {
@@ -278,26 +243,16 @@ impl Cluster {
             (_, Event::Tick) if self.now < self.nodes[at].armed => {}
             (_, Event::Tick) => {
                 self.nodes[at].armed = Time::FAR;
-                self.nodes[at].values.iter_mut().for_each(|values| values.run_timers(self.now));
                 self.act(at, Gossip::run_timers);
                 assert!(self.nodes[at].armed > self.now, "after a tick nothing is due");
             }
             (_, Event::Datagram(packet)) => _ = self.act(at, |gossip, now| gossip.datagram(*packet, now)),
             (_, Event::Request { from, request, purpose }) => {
-                let answer = match *request {
-                    Body::Gossip(request) => self.act(at, |gossip, now| gossip.asked(*request, Address::clone, now)),
-                    Body::Replicate(request) => self
-                        .act_on_values(at, |values, now| values.asked(LinkId(from as u64), &request, now))
-                        .expect("nodes send valid requests"),
-                    _ => unreachable!("nodes ask nothing else"),
-                };
+                let answer = self.act(at, |gossip, now| gossip.asked(*request, Address::clone, now));
                 self.count_line(answer.clone());
                 self.plan(Duration::ZERO, from, Event::Outcome { from: at, purpose, answer: Ok(Box::new(answer)) });
             }
-            (_, Event::Outcome { from, purpose: None, answer }) => {
-                self.act_on_values(at, |values, now| values.answered(address(from), answer.ok().map(|it| *it), now));
-            }
-            (_, Event::Outcome { from, purpose: Some(purpose), answer }) => {
+            (_, Event::Outcome { from, purpose, answer }) => {
                 self.act(at, |gossip, now| gossip.answered(&address(from), purpose, answer.map(|it| *it), now));
             }
         }

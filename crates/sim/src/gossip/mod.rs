@@ -1,18 +1,24 @@
 //! Experiments with gossip in clusters of up to 10,000 nodes: `node simulate --gossip`.
 //!
 //! Each takes a seed and returns what it has measured, or the promise that was broken. The same seed gives the same result.
+//!
+//! The measurements run the machine of gossip without a node, in `cluster`. There all nodes begin with one shared table of
+//! members. Whole nodes would each have to fetch and keep a copy of their own, which are 100 million entries at 10,000
+//! nodes, and their heartbeats would be counted as traffic of gossip. [`values`] is an ordinary world.
 
 mod cluster;
 mod plot;
 #[cfg(test)]
 mod tests;
-mod values;
 
 use std::time::Duration;
 
+use super::Kind;
+use super::dice::Dice;
+use super::plan::{Plan, Program};
+use super::world::World;
 use cluster::{Cluster, Counts, Life};
 pub use plot::plot;
-pub use values::values;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -100,4 +106,29 @@ pub fn partition(nodes: usize, time: Duration, seed: u64) -> Result<Duration, St
     }
     cluster.split = 0;
     converge(&mut cluster, "a partition")
+}
+
+/// Runs a short world of 3 or 4 masters with all kinds of faults and wrong dates, and checks the laws of shared values.
+pub fn values(seed: u64) -> Result<(), String> {
+    let masters = 3 + Dice::new(seed).pick(2);
+    // Each calls the one before it, and knows the others by gossip.
+    let mut programs = vec![Program::Master { peers: Vec::new() }];
+    programs.extend((1..masters).map(|host| Program::Master { peers: vec![host - 1] }));
+    programs.extend(vec![Program::ValueClient; 3]);
+    let interval = 2 * SECOND;
+    let plan = Plan {
+        kind: Kind::Farm,
+        programs,
+        masters,
+        interval,
+        timeout: 3 * interval,
+        delay_min: Duration::ZERO,
+        delay_max: SECOND / 10,
+        first_fault: 3 * interval,
+        fault_every: interval,
+        safety: 12 * interval,
+        has_wrong_dates: true,
+        ..Plan::draw(seed)
+    };
+    World::new(plan).run().map(drop).map_err(|failure| failure.what)
 }

@@ -40,6 +40,11 @@ fn a_suspended_node_accuses_nobody() {
 }
 
 #[test]
+fn all_nodes_end_with_the_winning_values() {
+    (0..3).for_each(|seed| holds(seed, values(seed)));
+}
+
+#[test]
 fn a_suspicion_does_not_expire_while_its_holder_is_suspended() {
     let mut cluster = Cluster::formed(2, 1);
     cluster.split = 1;

@@ -1,0 +1,138 @@
+//! Small worlds that show that the laws of gossip, shared values and drains hold, and that each notices a planted fault.
+
+use std::time::Duration;
+
+use super::Kind;
+use super::jobs::JobPlan;
+use super::plan::{Plan, Program, masters};
+use super::world::World;
+
+/// The seeds in which a planted fault must be noticed.
+const SEEDS: u64 = 30;
+
+/// A short world with all kinds of faults.
+fn small(kind: Kind, programs: Vec<Program>, seed: u64) -> Plan {
+    let second = Duration::from_secs(1);
+    Plan {
+        kind,
+        masters: programs.iter().filter(|program| matches!(program, Program::Master { .. })).count(),
+        programs,
+        interval: second,
+        timeout: second * 3,
+        delay_min: Duration::ZERO,
+        delay_max: second / 50,
+        first_fault: second * 2,
+        fault_every: second,
+        safety: second * 20,
+        recovery: second * 25,
+        ..Plan::draw(seed)
+    }
+}
+
+/// Three masters in a row, and a client of their values.
+fn row(seed: u64) -> Plan {
+    let mut programs = Vec::from([vec![1], vec![2], vec![]].map(|peers| Program::Master { peers }));
+    programs.push(Program::ValueClient);
+    small(Kind::Farm, programs, seed)
+}
+
+/// A master with two workers, a client that keeps them busy, and an operator.
+fn farm(seed: u64) -> Plan {
+    let mut programs = masters(1, 0);
+    programs.extend(vec![Program::Worker { home: 0, masters: vec![0], slots: 1, relief: false }; 2]);
+    programs.extend([Program::JobClient { home: 0 }, Program::Drainer]);
+    let run_most = Duration::from_millis(800);
+    let jobs = JobPlan { count: 40, run_most, timeout: run_most * 2, ..JobPlan::default() };
+    Plan { jobs, recovery: Duration::from_secs(300), ..small(Kind::Farm, programs, seed) }
+}
+
+/// Fails unless one of these worlds breaks the law whose report has these words.
+#[track_caller]
+fn assert_noticed(words: &str, plan: impl Fn(u64) -> Plan) {
+    let mut others = Vec::new();
+    for seed in 0..SEEDS {
+        match World::new(plan(seed)).run() {
+            Err(failure) if failure.what.contains(words) => return println!("seed {seed}: {}", failure.what),
+            Err(failure) => others.push(failure.what),
+            Ok(_) => {}
+        }
+    }
+    panic!("no world reports `{words}`; other reports: {others:#?}");
+}
+
+/// Nothing is left of a line that has this word.
+fn lose(line: &str, word: &str) -> String {
+    if line.contains(word) { String::new() } else { line.to_owned() }
+}
+
+/// Makes the version in an answer to this task very old.
+fn age(line: &str, task: &str) -> String {
+    if line.contains(task) { line.replace("\"VERSION\":\"01", "\"VERSION\":\"00") } else { line.to_owned() }
+}
+
+#[test]
+fn without_a_planted_fault_the_small_worlds_keep_all_laws() {
+    for seed in 0..2 {
+        for plan in [row(seed), farm(seed)] {
+            World::new(plan).run().unwrap_or_else(|failure| panic!("small world, seed {seed}: {}", failure.what));
+        }
+    }
+}
+
+#[test]
+fn masters_that_never_meet_are_noticed() {
+    assert_noticed("live members, but its cluster is", |seed| Plan {
+        tamper: Some(|line| lose(line, "\"GOSSIP\"")),
+        ..row(seed)
+    });
+}
+
+#[test]
+fn datagrams_that_never_arrive_are_noticed() {
+    let tamper = |line: &str| if line.starts_with("{\"GOSSIP\"") { String::new() } else { line.to_owned() };
+    assert_noticed("does not gossip over UDP", |seed| Plan { tamper: Some(tamper), ..row(seed) });
+}
+
+#[test]
+fn a_value_that_nobody_has_published_is_noticed() {
+    assert_noticed("nobody has published", |seed| Plan { tamper: Some(|line| line.replace(" x", " xx")), ..row(seed) });
+}
+
+#[test]
+fn a_read_that_goes_back_is_noticed() {
+    assert_noticed("reads key-", |seed| Plan { tamper: Some(|line| age(line, "\"READ\"")), ..row(seed) });
+}
+
+#[test]
+fn a_write_that_loses_to_an_earlier_one_is_noticed() {
+    assert_noticed("gives key-", |seed| Plan { tamper: Some(|line| age(line, "\"PUBLISH\"")), ..row(seed) });
+}
+
+#[test]
+fn values_that_are_not_replicated_are_noticed() {
+    assert_noticed("have different values", |seed| Plan {
+        tamper: Some(|line| lose(line, "\"REPLICATE\"")),
+        ..row(seed)
+    });
+}
+
+#[test]
+fn a_disk_that_loses_acknowledged_values_is_noticed() {
+    let alone = |seed| small(Kind::Farm, vec![Program::Master { peers: Vec::new() }, Program::ValueClient], seed);
+    assert_noticed("which was acknowledged", |seed| Plan { forgets_values: true, ..alone(seed) });
+}
+
+#[test]
+fn a_watcher_that_misses_changes_is_noticed() {
+    assert_noticed("watcher 3 knows", |seed| Plan { tamper: Some(|line| lose(line, "\"PUBLISHED\"")), ..row(seed) });
+}
+
+#[test]
+fn a_restart_that_ends_the_drain_of_a_worker_is_noticed() {
+    assert_noticed("to the drained worker", |seed| Plan { forgets_values: true, ..farm(seed) });
+}
+
+#[test]
+fn a_restart_that_ends_the_drain_of_a_master_is_noticed() {
+    assert_noticed("the drained master 0 accepts", |seed| Plan { forgets_values: true, ..farm(seed) });
+}
