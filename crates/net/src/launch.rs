@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use crate::reactor::Reactor;
+use crate::event_loop::reactor::Reactor;
 use crate::{Listener, Reporting, RunError, Running, Security, Settings, Stop, Watcher};
 use mutirao_farm::course;
 use mutirao_store::Dir;

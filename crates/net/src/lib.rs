@@ -5,32 +5,19 @@
 //! run services and send reports to the supervisor.
 //!
 //! ```text
-//!   mod          the public interface: Listener, Settings, Watcher, run, start
+//!   lib          the public interface: Listener, Settings, Watcher, run, start
 //!   launch       all that a node starts with: Launch, Storage, Protocols
-//!   reactor      the event loop: wait, read, fire timers, write
-//!   core_io      passes inputs to the core and carries out its outputs
-//!   traffic      reads, decodes and answers the input of a connection
-//!   opening      chooses TLS, HTTP or lines by the first bytes
-//!   web, polls   serve HTTP connections; poll the HTTP servers that have registered
-//!   viewers      feeds the dashboard;  questions: asks other masters for it
+//!   event_loop   waits, reads, fires timers, drives the core, writes; messages from other threads
+//!   sockets      accepts, dials, reads, writes and closes TCP connections, plain or through `tls`
 //!   guard        authenticates connections and checks permissions
-//!   lifecycle    opens, flushes and closes connections
-//!   connection, connections, outbox      the state of connections
-//!   transport    the bytes of a connection, plain or through `tls`
-//!   metrics      counts what happens, for Prometheus
-//!   listener, dialer, resolver           accepts and opens connections, looks up names
-//!   mailbox, incoming, background        messages from other threads to the loop
-//!   embedded     lets the program that runs the node use its core;  inside: a link to it for another thread
-//!   stores, services                     interfaces to the storing threads and to the service executor
-//!   run_output   queues what jobs print, at the pace of the connections
+//!   browsers     HTTP connections, the dashboard and its viewers
+//!   datagrams    discovery of masters, and gossip
+//!   disk         interfaces to the threads that store jobs, the group, history and values
+//!   work         services, instances, and what they print
 //!   files        moves the files of jobs, on threads of their own
-//!   udp          discovery of masters
-//!   gossip       the UDP socket of gossip
 //!   supervisor   sends a master's reports, on a thread of its own
-//!   class        receives such reports, for `node supervisor`
-//!   stopping     the shutdown
-//!   busy_poll    polls briefly before sleeping, under load
-//!   spin_guard   slows down a loop that spins because of a bug
+//!   metrics      counts what happens, for Prometheus
+//!   host         measures this machine
 //!   blocking     connections and the HTTP client of other threads and of programs
 //!   limits       all limits, with their reasons
 //!   os           differences between operating systems
@@ -50,70 +37,43 @@ use mutirao_machine::{Config, ConfigError, FarmView, Identity, StoredGroup, Stor
 use mutirao_store::Writer;
 use mutirao_wire::{DialectMemory, Event, LoadAnswer, NodeEntry};
 
-mod background;
 pub mod blocking;
-mod busy_poll;
-pub mod class;
-mod clock;
-mod connection;
-mod connections;
-mod core_io;
-mod course;
-mod dialer;
-mod embedded;
+mod browsers;
+mod datagrams;
+mod disk;
+mod event_loop;
 pub mod files;
-mod gossip;
 mod guard;
-mod history;
-mod incoming;
-pub mod inside;
-pub mod instances;
+mod host;
 mod launch;
-mod lifecycle;
 mod limits;
-pub mod listener;
-mod mailbox;
 pub mod metrics;
-mod open_ports;
-mod opening;
 pub mod os;
-mod outbox;
-mod polls;
-mod questions;
-mod reactor;
-mod resolver;
-mod run_output;
-mod sampler;
 mod security;
-mod services;
-mod spin_guard;
-mod stopping;
-mod stores;
+mod sockets;
 mod supervisor;
-mod timers;
 pub mod tls;
-mod tokens;
-mod traffic;
-pub mod transport;
-mod udp;
-mod values;
-mod viewers;
-mod web;
+mod work;
 
 #[cfg(test)]
 mod tests;
 
-pub use clock::wall_clock;
+pub use browsers::class;
+pub use datagrams::udp::{DISCOVERY_PORT, Discovery};
+pub use disk::stores::{GroupAtRest, GroupLog, GroupNote, Jobs, JobsAtRest, StoreNote, TellGroup, TellStored};
+pub use event_loop::clock::wall_clock;
+pub use event_loop::inside;
 pub use launch::{Launch, Protocols, Storage};
-pub use listener::Listener;
 pub use mutirao_service::{Services, ServicesAtRest};
 #[cfg(unix)]
 pub use os::Alarm;
 pub use security::Security;
-pub use stores::{GroupAtRest, GroupLog, GroupNote, Jobs, JobsAtRest, StoreNote, TellGroup, TellStored};
+pub use sockets::listener;
+pub use sockets::listener::Listener;
+pub use sockets::transport;
 pub use supervisor::{Reporting, Supervisor, Tls, TlsError};
 pub use tls::{CertificateError, CertificateFiles, Certificates};
-pub use udp::{DISCOVERY_PORT, Discovery};
+pub use work::instances;
 
 /// The log target of the event loop and the core. It begins with the library's name, so that one filter covers all
 /// targets.
@@ -203,10 +163,10 @@ impl Settings {
 
 /// Stops a node from any thread, even one that is still starting.
 #[derive(Clone, Debug, Default)]
-pub struct Brake(Arc<OnceLock<mailbox::Stopper>>);
+pub struct Brake(Arc<OnceLock<event_loop::mailbox::Stopper>>);
 
 impl Brake {
-    fn set(&self, stopper: mailbox::Stopper) {
+    fn set(&self, stopper: event_loop::mailbox::Stopper) {
         self.0.set(stopper).expect("a listener serves one node");
     }
 
@@ -310,8 +270,8 @@ pub fn start(
 /// A node on its own thread. Dropping this asks the node to stop and does not wait.
 pub struct Running {
     address: SocketAddr,
-    stopper: mailbox::Stopper,
-    post: mailbox::Post,
+    stopper: event_loop::mailbox::Stopper,
+    post: event_loop::mailbox::Post,
     thread: Option<JoinHandle<Result<Stop, RunError>>>,
 }
 

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 mod transport;
 mod work;
 
-use super::connection::{Connection, Phase};
 use super::limits::{IDLE_DEADLINE, LINGER, STOP_DEADLINE, WRITE_DEADLINE};
 use super::*;
-use crate::reactor::Reactor;
+use crate::event_loop::reactor::Reactor;
+use crate::sockets::connection::{Connection, Phase};
 use mutirao_wire::{Address, EventKind, ServerId, Session, Status};
 
 const ALIVE: &str = "{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",\"SERVER_ID\":\"self\"}\n";

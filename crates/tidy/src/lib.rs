@@ -135,14 +135,14 @@ fn core_and_wire_know_no_clock_no_chance_no_thread_no_socket_and_no_hash_order()
     let bad = [
         ("crates/core/src/node.rs", "let now = std::time::Instant::now();"),
         ("crates/core/src/a/b.rs", "use std::collections::{BTreeMap, HashMap};"),
-        ("crates/wire/src/line.rs", "use std::net::TcpStream;"),
-        ("crates/wire/src/line.rs", "std::thread::spawn(work);"),
+        ("crates/wire/src/framing/line.rs", "use std::net::TcpStream;"),
+        ("crates/wire/src/framing/line.rs", "std::thread::spawn(work);"),
         ("crates/core/src/node.rs", "let id = Uuid::new_v4();"),
         ("crates/core/src/rng.rs", "use rand::Rng;"),
     ];
     let good = [
         ("crates/core/src/node.rs", "use std::net::SocketAddr; let operand = brand(rand_like); // Instant"),
-        ("crates/net/src/clock.rs", "Instant::now()"),
+        ("crates/net/src/event_loop/clock.rs", "Instant::now()"),
         ("crates/core/src/node.rs", "fn x() {}\n#[cfg(test)]\nmod tests { use std::collections::HashSet; }"),
         ("crates/core/src/queue/tests.rs", "let begun = Instant::now();"),
     ];

@@ -4,9 +4,6 @@ use std::sync::Arc;
 
 use smol_str::SmolStr;
 
-use super::codecs::{AfterLease, AtMost, UpTo};
-use super::declare::Sparse;
-use super::tasks::tasks;
 use super::{
     Admission, Agree, AgreeAnswer, Auth, AuthAnswer, AuthProof, Broadcast, BroadcastAnswer, Call, CallAnswer, Control,
     ControlAnswer, Elect, ElectAnswer, ElectVote, ErrorAnswer, Event, Heartbeat, HeartbeatAnswer, HelloAnswer,
@@ -17,6 +14,9 @@ use super::{
     SettingsAnswer, SettingsQuery, StatsAnswer, StatusAck, Submit, Token, WhyAnswer, WhyQuery, WorkerAlive, WorkerMove,
     WorkerStatus, WorkerWelcome, WorkersAnswer,
 };
+use crate::declaration::codecs::{AfterLease, AtMost, UpTo};
+use crate::declaration::declare::Sparse;
+use crate::declaration::tasks::tasks;
 
 /// One line of the protocol, in any dialect.
 ///
@@ -56,11 +56,11 @@ pub enum Body {
     /// `HEARTBEAT` / `ALIVE`: yes, and this is my id. The asker notes the time; nobody answers.
     HeartbeatAnswer(HeartbeatAnswer),
     /// `GOSSIP`: a packet over TCP, or a request for members.
-    Gossip(Box<super::gossip::Request>),
+    Gossip(Box<crate::cluster::gossip::Request>),
     /// `GOSSIP` / `OK`: the answer to a packet.
-    GossipAck(Box<super::gossip::Packet>),
+    GossipAck(Box<crate::cluster::gossip::Packet>),
     /// `GOSSIP` / `OK`: a page of members.
-    GossipPage(Box<super::gossip::MemberPage>),
+    GossipPage(Box<crate::cluster::gossip::MemberPage>),
     /// `HELLO`: who are you? The receiver answers [`Body::HelloAnswer`].
     Hello,
     /// `HELLO` / `OK`: identity, version, dialects and limits of the speaker.
@@ -327,24 +327,24 @@ pub enum Body {
     /// `DOCTOR`: which address, time and secrets do you use? The receiver answers [`Body::DoctorAnswer`].
     Doctor,
     /// `DOCTOR` / `OK`: what `node doctor` compares between nodes. Nobody answers.
-    DoctorAnswer(Box<super::doctor::DoctorAnswer>),
+    DoctorAnswer(Box<crate::cluster::doctor::DoctorAnswer>),
     /// `HISTORY`: search the ended jobs and past events of all masters. A master answers [`Body::HistoryAnswer`].
     History(Box<HistoryQuery>),
     /// `HISTORY` / `OK`: a page of the entries that were found. Nobody answers.
     HistoryAnswer(Box<HistoryAnswer>),
 
     /// `PUBLISH`: set or delete a shared value. A master answers [`Body::PublishAnswer`] once that is durable.
-    Publish(Box<super::shared::Publish>),
+    Publish(Box<crate::cluster::shared::Publish>),
     /// `PUBLISH` / `OK`: the value is stored, or its next piece may come.
-    PublishAnswer(Box<super::shared::Published>),
+    PublishAnswer(Box<crate::cluster::shared::Published>),
     /// `READ`: what is this shared value? A master answers [`Body::ReadAnswer`], or an error `NOT_FOUND`.
-    Read(Box<super::shared::Read>),
+    Read(Box<crate::cluster::shared::Read>),
     /// `READ` / `OK`: the value, or a piece of it.
-    ReadAnswer(Box<super::shared::Entry>),
+    ReadAnswer(Box<crate::cluster::shared::Entry>),
     /// `KEYS`: which shared values exist? A master answers [`Body::KeysAnswer`].
-    Keys(Box<super::shared::Keys>),
+    Keys(Box<crate::cluster::shared::Keys>),
     /// `KEYS` / `OK`: a page of the keys.
-    KeysAnswer(Box<super::shared::KeyPage>),
+    KeysAnswer(Box<crate::cluster::shared::KeyPage>),
     /// `WATCH`: tell me the shared values and their changes. A master answers [`Body::WatchAnswer`] once, and then
     /// sends [`Body::Change`] until the link closes.
     Watch {
@@ -354,32 +354,32 @@ pub enum Body {
     /// `WATCH` / `OK`: the stream begins.
     WatchAnswer,
     /// `WATCH` / `OK` with `EVENT`: one line of the stream. Nobody answers.
-    Change(Box<super::shared::Change>),
+    Change(Box<crate::cluster::shared::Change>),
     /// `COPY`: the states of jobs that two masters store. The receiver answers [`Body::CopyAnswer`].
     Copy(Box<super::CopyRequest>),
     /// `COPY` / `OK`: the jobs are stored, or why not.
     CopyAnswer(Box<super::CopyAnswer>),
     /// `REPLICATE`: a master fetches or compares shared values. The receiver answers [`Body::ReplicateAnswer`].
-    Replicate(Box<super::shared::Replicate>),
+    Replicate(Box<crate::cluster::shared::Replicate>),
     /// `REPLICATE` / `OK`: values, or the next step of the comparison.
-    ReplicateAnswer(Box<super::shared::Replicated>),
+    ReplicateAnswer(Box<crate::cluster::shared::Replicated>),
 
     /// `FLEET`: which services run? A master answers [`Body::FleetAnswer`].
-    Fleet(Box<super::fleet::FleetQuery>),
+    Fleet(Box<crate::workers::fleet::FleetQuery>),
     /// `FLEET` / `OK` with `SERVICES`: a page of the services.
-    FleetAnswer(Box<super::fleet::FleetAnswer>),
+    FleetAnswer(Box<crate::workers::fleet::FleetAnswer>),
     /// `FLEET` with `ACTION`: change a service. A master answers [`Body::FleetChanged`] once the group has agreed.
-    FleetChange(Box<super::fleet::FleetChange>),
+    FleetChange(Box<crate::workers::fleet::FleetChange>),
     /// `FLEET` / `OK` with `CHANGES`: the change is stored.
-    FleetChanged(Box<super::fleet::FleetChanged>),
+    FleetChanged(Box<crate::workers::fleet::FleetChanged>),
     /// `FLEET` with `LOGS`: what has this service printed? A master answers [`Body::FleetLines`].
-    FleetLogs(Box<super::fleet::FleetLogs>),
+    FleetLogs(Box<crate::workers::fleet::FleetLogs>),
     /// `FLEET` / `OK` with `LINES`: the next lines.
-    FleetLines(Box<super::fleet::FleetLines>),
+    FleetLines(Box<crate::workers::fleet::FleetLines>),
     /// `FLEET` with `SESSION`: a worker reports its instances. Its master answers [`Body::FleetOrders`].
-    FleetSync(Box<super::fleet::FleetSync>),
+    FleetSync(Box<crate::workers::fleet::FleetSync>),
     /// `FLEET` / `OK` with `ORDERS`: the instances that a worker may run.
-    FleetOrders(Box<super::fleet::FleetOrders>),
+    FleetOrders(Box<crate::workers::fleet::FleetOrders>),
 
     /// `HELLO` with `TOKEN`: give this connection the rights of the token. The receiver answers [`Body::HelloAnswer`],
     /// or an error `UNAUTHORIZED`.
@@ -401,7 +401,7 @@ pub enum Body {
     /// Any message of generation 2026/2 of the course.
     Course(Box<super::course::Envelope>),
     /// Any line of the dialect whose `version` is "1.0".
-    Version1(super::version1::Line),
+    Version1(crate::classroom::version1::Line),
     /// Any line of the variant in which tasks come with the answers to heartbeats.
     Piggyback(Box<super::Piggyback>),
 

@@ -27,8 +27,8 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Durability, JobOrder, Role, ServiceName};
 
 use super::Storage;
-use super::clock::wall_clock;
-use super::reactor::Reactor;
+use crate::event_loop::clock::wall_clock;
+use crate::event_loop::reactor::Reactor;
 
 pub use client::Remote;
 

@@ -8,10 +8,10 @@ use serde_json::json;
 use socket2::SockRef;
 
 use super::client::{BUFFER, STALLED, pass_on};
-use crate::clock::wall_clock;
+use crate::event_loop::clock::wall_clock;
+use crate::event_loop::reactor::Reactor;
 use crate::limits::LINGER_BYTES;
-use crate::reactor::Reactor;
-use crate::transport::Transport;
+use crate::sockets::transport::Transport;
 use mutirao_http::framing::{BodyDecoder, Length};
 use mutirao_http::{Operation, Response, Transfer};
 use mutirao_machine::LinkId;

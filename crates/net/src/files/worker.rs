@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use crossbeam_channel::{Sender, bounded};
 
 use super::Remote;
-use crate::reactor::Reactor;
+use crate::event_loop::reactor::Reactor;
 use mutirao_auth::nonce;
 use mutirao_machine::{Input, Outcome, Run, RunId};
 use mutirao_service::{Failure, Workspace};

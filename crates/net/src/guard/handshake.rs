@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Access, describe};
-use crate::clock::wall_clock;
-use crate::connection::Phase;
-use crate::lifecycle::canonical;
-use crate::reactor::Reactor;
-use crate::transport::Stream;
+use crate::event_loop::clock::wall_clock;
+use crate::event_loop::reactor::Reactor;
+use crate::sockets::connection::Phase;
+use crate::sockets::lifecycle::canonical;
+use crate::sockets::transport::Stream;
 use mutirao_auth::{Challenge, Key, Rights, Side, unauthorized};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::time::Time;

@@ -20,9 +20,9 @@ use mutirao_wire::{
     Auth, AuthAnswer, Body, ErrorAnswer, JobRef, JobView, Message, Permission, RequestId, ServiceName, Turn,
 };
 
-use super::clock::wall_clock;
-use super::reactor::Reactor;
 use super::{Certificates, Security};
+use crate::event_loop::clock::wall_clock;
+use crate::event_loop::reactor::Reactor;
 
 use ipnet::IpNet;
 

@@ -7,8 +7,8 @@ use std::mem::{replace, take};
 
 use super::Asker;
 use crate::LOG;
-use crate::clock::wall_clock;
-use crate::reactor::Reactor;
+use crate::event_loop::clock::wall_clock;
+use crate::event_loop::reactor::Reactor;
 use mutirao_auth::Rights;
 use mutirao_machine::LinkId;
 use mutirao_store::{Dir, revocations};

@@ -10,7 +10,7 @@ use socket2::{Socket, TcpKeepalive};
 use mutirao_wire::time::{Time, micros};
 
 use super::super::limits::{CONNECTIONS, KEEPALIVE_IDLE};
-use super::super::mailbox::Stopper;
+use crate::event_loop::mailbox::Stopper;
 
 /// Here, mio rearms a socket only after it has returned `WouldBlock`.
 pub(crate) const SHORT_READ_DRAINS: bool = false;

@@ -13,7 +13,7 @@ use mutirao_wire::time::Time;
 pub use mutirao_service::tree::raise_descriptor_limit;
 
 use super::super::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
-use super::super::mailbox::Stopper;
+use crate::event_loop::mailbox::Stopper;
 
 /// Edge-triggered epoll and kqueue report bytes that arrive after a short read.
 pub(crate) const SHORT_READ_DRAINS: bool = true;

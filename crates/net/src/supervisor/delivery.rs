@@ -12,7 +12,7 @@ use mutirao_wire::{Address, Host};
 
 use super::tls::Tls;
 use crate::limits::{LINGER, LINGER_BYTES, REPORT_WITHIN};
-use crate::resolver::look_up;
+use crate::sockets::resolver::look_up;
 
 /// The addresses of a name, or why there are none.
 type Found = Result<Vec<IpAddr>, String>;

@@ -23,8 +23,8 @@ use uuid::Uuid;
 use mutirao_machine::Input;
 use mutirao_wire::{Address, MasterReport, Report, ServerId, encode_report};
 
-use super::clock::wall_clock;
-use super::mailbox::{Note, Post};
+use crate::event_loop::clock::wall_clock;
+use crate::event_loop::mailbox::{Note, Post};
 use delivery::Courier;
 use machine::Machine;
 
@@ -107,7 +107,7 @@ mod tests {
     use mio::{Events, Poll, Token};
 
     use super::*;
-    use crate::mailbox::Mailbox;
+    use crate::event_loop::mailbox::Mailbox;
     use mutirao_wire::{Permille, TasksReport, ThresholdsReport, WorkersReport};
 
     const PATIENCE: Duration = Duration::from_secs(20);

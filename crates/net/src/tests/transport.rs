@@ -9,7 +9,7 @@ use socket2::SockRef;
 
 use super::work::Bench;
 use super::*;
-use crate::transport::Transport;
+use crate::sockets::transport::Transport;
 
 struct Encrypted {
     socket: Socket,
@@ -81,9 +81,14 @@ fn a_layer_such_as_tls_needs_nothing_from_the_event_loop() {
     let same = SockRef::from(&*connection.stream.socket()).try_clone().unwrap();
     let mut socket = Socket::from_std(same.into());
     let both = mio::Interest::READABLE.add(mio::Interest::WRITABLE);
-    bench.reactor.poll.registry().register(&mut socket, crate::tokens::connection(slot.unwrap()), both).unwrap();
+    bench
+        .reactor
+        .poll
+        .registry()
+        .register(&mut socket, crate::event_loop::tokens::connection(slot.unwrap()), both)
+        .unwrap();
     let layer = Encrypted { socket, tls: ServerConnection::new(Arc::new(server)).unwrap() };
-    connection.stream = crate::transport::Stream::Layered(Box::new(layer));
+    connection.stream = crate::sockets::transport::Stream::Layered(Box::new(layer));
 
     let asker = thread::spawn(move || {
         let tls = ClientConnection::new(Arc::new(client), "localhost".try_into().unwrap()).unwrap();

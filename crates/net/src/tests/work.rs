@@ -576,7 +576,7 @@ fn what_is_printed_waits_while_the_link_on_which_it_goes_is_congested() {
     assert!(bench.reactor.connections.get(slot).unwrap().waits);
     // Treat it like the link to the master.
     let address = "127.0.0.1:1".parse().unwrap();
-    let outbound = crate::connection::Outbound { address, spoken: None, asked: false, heard: false };
+    let outbound = crate::sockets::connection::Outbound { address, spoken: None, asked: false, heard: false };
     bench.reactor.connections.get(slot).unwrap().outbound = Some(Box::new(outbound));
     bench.send(link, output());
     // Below the limit for streams, above the limit for congestion.

@@ -21,7 +21,7 @@ use mio::net::TcpStream;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection};
 
-use super::transport::Transport;
+use crate::sockets::transport::Transport;
 pub use configs::ANY_MASTER;
 pub use configs::read;
 use configs::{Configs, Contents};

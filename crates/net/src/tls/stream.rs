@@ -10,7 +10,7 @@ use mio::net::TcpStream;
 use rustls::{AlertDescription as Alert, CertificateError, Connection, Error};
 
 use crate::os;
-use crate::transport::Transport;
+use crate::sockets::transport::Transport;
 
 /// A socket with TLS. What is written during the handshake is sent after it.
 pub struct TlsStream<S: Read + Write> {

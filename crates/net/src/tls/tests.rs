@@ -7,7 +7,7 @@ use mio::{Events, Interest, Poll, Token};
 
 use super::*;
 use crate::limits::READ_BUFFER;
-use crate::outbox::{Outbox, Pool};
+use crate::sockets::outbox::{Outbox, Pool};
 
 /// Writes a certificate for `name` that is its own authority.
 fn files(dir: &Path, name: &str) -> CertificateFiles {

@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
-use super::fields::Fields;
 use super::{Body, Message, quote};
+use crate::declaration::fields::Fields;
 
 pub use manifest::Manifest;
 pub use party::{Master, Party, Role, derived_id};

@@ -4,10 +4,10 @@
 
 use std::borrow::Cow;
 
-use crate::codecs::Opaque;
-use crate::declare::{Codec, Declared, Plain};
-use crate::fields::Fields;
-use crate::parts::{Fault, Manner, Parts};
+use crate::declaration::codecs::Opaque;
+use crate::declaration::declare::{Codec, Declared, Plain};
+use crate::declaration::fields::Fields;
+use crate::declaration::parts::{Fault, Manner, Parts};
 use crate::{
     Attempt, Body, JobId, Json, Listens, LoanId, MAX_JSON_BYTES, NativeWorker, ServerId, StatusAck, WorkerAlive,
     WorkerStatus,

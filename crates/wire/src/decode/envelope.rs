@@ -4,9 +4,9 @@
 //!
 //! No error is ever sent in reply to an envelope. An incomplete one is ignored, with one sentence for the log.
 
-use crate::declare::{Codec, Declared, Name, Plain, maybe};
-use crate::fields::Fields;
-use crate::parts::Parts;
+use crate::declaration::declare::{Codec, Declared, Name, Plain, maybe};
+use crate::declaration::fields::Fields;
+use crate::declaration::parts::Parts;
 use crate::{
     Body, LoanAnswer, LoanRequest, MAX_LINE_BYTES, MAX_SERVICES, MAX_WORKERS_NEEDED, Message, MoveKind,
     NativeLoanRequest, NativeMove, OfferTerms, OfferedWorker, Registration, RequestId, Returned, ServerId, ServiceName,

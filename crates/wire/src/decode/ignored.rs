@@ -1,7 +1,8 @@
 //! Explains in the log why a line was ignored. Few lines are, so each is simply read a second time.
 
-use crate::fields::Fields;
-use crate::{Body, LoanAnswer, MAX_JSON_BYTES, Message, RequestId, mistake};
+use crate::declaration::fields::Fields;
+use crate::framing::mistake;
+use crate::{Body, LoanAnswer, MAX_JSON_BYTES, Message, RequestId};
 
 use super::{Shape, cycle, envelope, is_answer, older};
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use memchr::memchr2;
 
-use crate::codecs::ms;
-use crate::scan::{plain_bytes, value_length};
+use crate::declaration::codecs::ms;
+use crate::declaration::scan::{plain_bytes, value_length};
 use crate::{
     Attempt, Body, Call, DEFAULT_CALL, DEFAULT_PRIORITY, JobId, Json, MAX_ATTEMPTS, MAX_CALL, MAX_DELAY, MAX_ID_BYTES,
     MAX_JSON_BYTES, MAX_PRIORITY, MAX_WAIT, Message, RequestId, ServerId, ServiceName, Submit, Watch, WorkerStatus,

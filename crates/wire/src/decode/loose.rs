@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use serde_json::value::RawValue;
 
-use crate::parts::{Parts, Twice, string};
+use crate::declaration::parts::{Parts, Twice, string};
 use crate::{Address, Host, ServerId};
 
 /// What is wrong with a line, as a sentence for the log.

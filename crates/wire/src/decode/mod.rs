@@ -1,6 +1,6 @@
 //! Turns a line into a message, into the error answer to send, or into nothing.
 //!
-//! The keys of a line tell what it is. Declared messages are then read as [`declare`](super::declare) describes.
+//! The keys of a line tell what it is. Declared messages are then read as [`declare`](crate::declaration::declare) describes.
 //!
 //! - `jobs`: a fast reader for the two lines that a busy master receives most.
 //! - `request`: tasks. Invalid ones are answered by an error that names the field.
@@ -21,15 +21,16 @@ mod request;
 mod tests;
 
 use super::course::Envelope;
-use super::declare::Declared;
 use super::dialect::gen2026_1::is_answer_type;
-use super::fields::{Fields, NoFields};
 use super::message::read_answer;
-use super::parts::{Fault, Manner, Parts};
 use super::{
     Body, ErrorAnswer, ErrorCode, HeartbeatAnswer, JobTask, Message, Piggyback, Presence, Proof, RequestId, ServerId,
-    mistake, version1,
 };
+use crate::classroom::version1;
+use crate::declaration::declare::Declared;
+use crate::declaration::fields::{Fields, NoFields};
+use crate::declaration::parts::{Fault, Manner, Parts};
+use crate::framing::mistake;
 
 pub(super) use ignored::{refusal, why_ignored, wrong_answer};
 

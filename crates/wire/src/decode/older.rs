@@ -2,7 +2,7 @@
 //!
 //! These lines are no tasks of this node, and no error is sent in reply. An incomplete line is ignored, with one sentence for the log.
 
-use crate::fields::Fields;
+use crate::declaration::fields::Fields;
 use crate::{
     Body, LoanAnswer, LoanForm, LoanRequest, MAX_LINE_BYTES, MAX_WORKERS_NEEDED, MoveKind, OfferedWorker, Release,
     ReleaseAnswer, ServerId, WorkerMove,

@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use crate::codecs::{Opaque, Service};
-use crate::declare::{Codec, Declared, Value};
-use crate::fields::Fields;
+use crate::declaration::codecs::{Opaque, Service};
+use crate::declaration::declare::{Codec, Declared, Value};
+use crate::declaration::fields::Fields;
+use crate::declaration::parts::{Fault, Manner, Parts, beginning, string};
+use crate::declaration::tasks::Task;
 use crate::message::{TASKS, read_request};
-use crate::parts::{Fault, Manner, Parts, beginning, string};
-use crate::tasks::Task;
 use crate::{
     Body, ErrorCode, Heartbeat, JobOrder, JobTask, Json, Message, Proof, RequestId, ServerId, ServiceName, Token,
 };

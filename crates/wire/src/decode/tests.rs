@@ -4,8 +4,8 @@ use proptest::prelude::*;
 
 use crate::*;
 
+use crate::declaration::parts::QUOTE_CHARS;
 use crate::message::TASKS;
-use crate::parts::QUOTE_CHARS;
 
 use super::*;
 

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 use serde_json::value::RawValue;
 
+use crate::declaration::fields::is_known;
 use crate::decode::Shape;
 use crate::encode::{Object, encode};
-use crate::fields::is_known;
 use crate::{Body, Json, MAX_LINE_BYTES, Message, WorkerAlive, WorkerStatus};
 
 use super::Dialect;

@@ -1,13 +1,14 @@
 //! The state machine of one link.
 
+use crate::classroom::version1;
 use crate::course::{Envelope, VERSION};
 use crate::decode::{Shape, Undecoded, jobs, read_from, refusal, why_ignored, wrong_answer};
 use crate::encode::encode;
-use crate::line::{Framed, Lines, is_blank};
+use crate::framing::line::{Framed, Lines, is_blank};
 use crate::time::Time;
 use crate::{
     Body, ErrorAnswer, ErrorCode, HEAD_DEADLINE, Heartbeat, HeartbeatAnswer, LINE_DEADLINE, LoanForm, MAX_LINE_BYTES,
-    MAX_QUOTE, Message, Piggyback, RequestId, ServerId, quote, version1,
+    MAX_QUOTE, Message, Piggyback, RequestId, ServerId, quote,
 };
 
 use super::cycle::{self, Form, Meaning};

@@ -14,8 +14,8 @@ mod native;
 pub(super) mod opening;
 mod seed;
 
-use super::declare::words;
 use super::{Body, Message, ServerId};
+use crate::declaration::declare::words;
 
 pub use edge::Edge;
 pub use error_counts::ErrorCounts;

@@ -2,7 +2,7 @@
 //!
 //! The form is that of 2026/1, envelopes, with native fields beside the payload if the message has any. Some functions write the form of 2025/2.
 
-use crate::declare::{Codec, Plain, SENTENCE};
+use crate::declaration::declare::{Codec, Plain, SENTENCE};
 use crate::{
     Body, LoanAnswer, LoanForm, LoanId, LoanRequest, MAX_LINE_BYTES, MoveKind, OfferedWorker, Registration, Release,
     ReleaseAnswer, RequestId, Returned, ServerId, ServiceName, WorkerMove,

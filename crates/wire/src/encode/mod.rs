@@ -13,9 +13,9 @@ mod report;
 #[cfg(test)]
 pub(super) mod tests;
 
-use super::declare::{Choice, Declared};
 use super::message::write_declared;
 use super::{Body, Message, Proof, RequestId};
+use crate::declaration::declare::{Choice, Declared};
 
 pub use object::{Object, push_number};
 pub(super) use object::{push_decimal, push_text, push_thousandths};

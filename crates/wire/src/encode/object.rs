@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::declare::Declared;
-use crate::scan::{both_ends, is_special, plain_bytes};
+use crate::declaration::declare::Declared;
+use crate::declaration::scan::{both_ends, is_special, plain_bytes};
 use crate::{Address, Json, MAX_LINE_BYTES, Permille, RequestId};
 
 /// A JSON object that is being written. Its keys are constants of this program and need no escapes.

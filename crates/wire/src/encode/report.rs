@@ -1,6 +1,6 @@
 //! Writes the report to a supervisor. `docs/protocol/supervisor.md` explains its fields.
 
-use crate::report::Iso8601;
+use crate::classroom::report::Iso8601;
 use crate::{
     BorrowedWorker, Json, MAX_LINE_BYTES, MachineReport, NeighbourReport, Permille, Report, TasksReport,
     ThresholdsReport, WorkersReport,

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::declare::Declared;
-use crate::parts::{Fault, Parts};
+use crate::declaration::declare::Declared;
+use crate::declaration::parts::{Fault, Parts};
 use crate::*;
 
 const PROTOCOL: &str = include_str!("../../../../../protocol.md");

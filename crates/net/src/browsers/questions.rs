@@ -1,0 +1,142 @@
+//! Requests that the event loop itself sends to masters: for the dashboard, and for HTTP clients that name a master with `at`.
+//!
+//! They use the links of the heartbeats, which are authenticated already. Each gets its answer once, or none if the link
+//! ends or the time is over. The core sees neither requests to peers nor their answers.
+
+use std::time::Duration;
+
+use crate::event_loop::reactor::Reactor;
+use crate::guard::hide_results;
+use mutirao_auth::{Rights, forbidden};
+use mutirao_http::{MAX_RELAYED_WAIT, Response};
+use mutirao_machine::links::LinkOwner;
+use mutirao_machine::requests::{Outcome, Policy, Request, Requests, Unanswered};
+use mutirao_machine::{Effect, Input, LinkId, Machine};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, ServerId};
+
+/// The link on which this node asks its own core. No connection has this id.
+pub(crate) const OWN_LINK: LinkId = LinkOwner::EventLoop.link(0);
+
+/// The beginning of the `ID` of these requests.
+const MARK: &str = "ask-";
+
+const ANSWER_WITHIN: Duration = MAX_RELAYED_WAIT.saturating_add(Duration::from_secs(5));
+
+/// Requests of clients that may be passed on at a time. More could delay the heartbeats on the same link.
+const MAX_RELAYED: usize = 64;
+
+/// Who gets the answer.
+pub(crate) enum Purpose {
+    /// The dashboard, which asks this master.
+    Board(ServerId),
+    /// The HTTP client on this link.
+    Relay(LinkId),
+}
+
+pub(crate) struct Questions {
+    pub(crate) requests: Requests<Purpose>,
+    /// How many were sent.
+    count: u64,
+}
+
+impl Default for Questions {
+    fn default() -> Questions {
+        let policy = Policy { owner: LinkOwner::EventLoop, shares: true, patience: Some(ANSWER_WITHIN) };
+        Questions { requests: Requests::new(policy), count: 0 }
+    }
+}
+
+impl Questions {
+    /// Takes the answer to one of these requests, even a late one. Returns `false` for other messages.
+    pub(crate) fn take_answer(&mut self, link: LinkId, message: &Message, now: Time) -> bool {
+        let number = message.id.as_ref().and_then(|id| id.as_str().strip_prefix(MARK)?.parse::<u64>().ok());
+        if number.is_some() {
+            self.requests.answered(link, message.clone(), now);
+        }
+        number.is_some()
+    }
+
+    /// When [`Reactor::deliver_answers`] has something to do.
+    pub(crate) fn deadline(&self) -> Time {
+        if self.requests.has_effects() { Time::ZERO } else { self.requests.deadline().unwrap_or(Time::FAR) }
+    }
+}
+
+impl Reactor {
+    /// The link to a master that can be asked, which may be this node.
+    pub(crate) fn link_to(&self, master: &ServerId) -> Option<LinkId> {
+        if *master == self.node.view().identity().server_id { Some(OWN_LINK) } else { self.node.view().link_to(master) }
+    }
+
+    /// Sends a request. Without a link it ends without an answer.
+    pub(crate) fn ask(&mut self, link: Option<LinkId>, body: Body, purpose: Purpose) {
+        let Some(link) = link else {
+            let request = Request::new(Message::plain(body), purpose);
+            return self.questions.requests.fail(request, Unanswered::Failed, "there is no link");
+        };
+        if self.questions.count == 0 {
+            let here = self.node.view().config().bind;
+            self.tell(Input::LinkOpened { link: OWN_LINK, local: here, remote: here });
+        }
+        self.questions.count += 1;
+        let message = Message { id: RequestId::new(format!("{MARK}{}", self.questions.count)), body };
+        self.questions.requests.expect(link, Request::new(message.clone(), purpose), self.now);
+        if link == OWN_LINK { self.tell(Input::Message { link, message }) } else { self.send(link, &message) }
+    }
+
+    /// Passes on the answers that have come, and gives up those that are late.
+    pub(crate) fn deliver_answers(&mut self) {
+        let now = self.now;
+        if self.questions.deadline() > now {
+            return;
+        }
+        self.worked = true;
+        self.questions.requests.tick(now);
+        // An answer may lead to the next request. If that ends at once, it waits for the next turn of the loop.
+        for effect in std::iter::from_fn(|| self.questions.requests.poll_effect()).collect::<Vec<_>>() {
+            let Effect::Notice(Outcome { request, answer }) = effect else { continue };
+            match (request.purpose, answer.ok()) {
+                (Purpose::Board(master), answer) => self.board_answered(master, answer),
+                (Purpose::Relay(client), mut answer) => {
+                    if let Some(page) = &mut answer {
+                        // What commands have printed is not passed on in lists, whoever asks.
+                        hide_results(page, &Rights::Open);
+                        self.hide_results_from(client, page);
+                    }
+                    if let Some(slot) = self.connections.find(client) {
+                        self.write_http(slot, answer.map(Message::plain).as_ref());
+                    }
+                }
+            }
+        }
+    }
+
+    /// Passes the request of an HTTP client on to another master. The client has the permission of the request.
+    pub(crate) fn relay(&mut self, slot: usize, client: LinkId, master: &ServerId, request: Body) {
+        match self.relay_link(slot, master, &request) {
+            Ok(link) => self.ask(Some(link), request, Purpose::Relay(client)),
+            Err(error) => self.respond(client, Response::from(error)),
+        }
+    }
+
+    fn relay_link(&mut self, slot: usize, master: &ServerId, request: &Body) -> Result<LinkId, ErrorAnswer> {
+        let unknown =
+            || ErrorAnswer::new("", ErrorCode::NotFound, format!("this node is not connected to a master `{master}`"));
+        let link = self.node.view().link_to(master).ok_or_else(unknown)?;
+        // The other master trusts this node, which cannot see whether a job there is a command.
+        let may_touch_commands = match request {
+            Body::SubmitWith(_) => true,
+            Body::Submit(submit) => submit.key.is_some() || submit.service.as_str() == "shell",
+            other => matches!(other, Body::Result(_) | Body::Kick(_) | Body::Cancel(_) | Body::Bury(_)),
+        };
+        if may_touch_commands && (!self.rights(slot).has_all_methods() || self.node.view().would_expose(link)) {
+            return Err(forbidden("only an admin may do this through another node; ask that master directly"));
+        }
+        let relayed = self.questions.requests.purposes().filter(|(_, it)| matches!(it, Purpose::Relay(_)));
+        if relayed.count() >= MAX_RELAYED {
+            return Err(ErrorAnswer::new("", ErrorCode::Busy, "too many requests to other masters are waiting"));
+        }
+        Ok(link)
+    }
+}

@@ -1,0 +1,157 @@
+//! Collects the state of the cluster while somebody looks at it, and sends it to the viewers.
+//!
+//! The work does not grow with the viewers, apart from one write for each, which happens in the time slices of HTTP. A viewer
+//! that has not taken its last event skips patches and gets a new snapshot.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::questions::Purpose;
+use crate::event_loop::clock::wall_clock;
+use crate::event_loop::reactor::Reactor;
+use mutirao_board::{Collector, Feed, Known};
+use mutirao_http::Response;
+use mutirao_machine::LinkId;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, ErrorCode, NodeEntry, Role, ServerId};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The state is published without the masters that have not answered after this time.
+const ANSWERS_WITHIN: Duration = Duration::from_millis(300);
+
+/// Collecting goes on this long after the last viewer, for clients that poll.
+const LINGER: Duration = Duration::from_secs(10);
+
+/// For each this many bytes of a patch, one publication is skipped, and at most [`MAX_SKIPPED`].
+const BYTES_PER_SECOND: usize = 4000;
+const MAX_SKIPPED: usize = 2;
+
+const MAX_VIEWERS: usize = 4096;
+
+struct Viewer {
+    /// Whether it follows the stream, instead of waiting for one state.
+    streams: bool,
+    /// The version of the state that it has.
+    has: Option<u64>,
+}
+
+/// The dashboard of this node. It exists only while somebody looks.
+#[derive(Default)]
+pub(crate) struct Board {
+    collector: Collector,
+    feed: Feed,
+    /// The number of publications, and the event that leads to the last one.
+    version: u64,
+    patch: String,
+    to_skip: usize,
+    viewers: BTreeMap<LinkId, Viewer>,
+    last_viewed: Time,
+    poll_at: Time,
+    publish_at: Option<Time>,
+}
+
+impl Board {
+    /// When [`Reactor::serve_board`] is due.
+    pub(crate) fn deadline(&self) -> Time {
+        self.publish_at.unwrap_or(self.poll_at)
+    }
+}
+
+impl Reactor {
+    /// Takes a request for the state, or for its stream.
+    pub(crate) fn add_viewer(&mut self, slot: usize, link: LinkId, streams: bool) {
+        let board = self.board.get_or_insert_default();
+        if board.viewers.len() >= MAX_VIEWERS {
+            return self
+                .respond(link, Response::error(ErrorCode::Busy, format!("{MAX_VIEWERS} viewers are here already")));
+        }
+        board.last_viewed = self.now;
+        board.viewers.insert(link, Viewer { streams, has: None });
+        if streams {
+            self.respond(link, Response::event_stream());
+        }
+        self.update_viewer(slot);
+    }
+
+    /// Sends what a connection lacks, if it is a viewer.
+    pub(crate) fn update_viewer(&mut self, slot: usize) {
+        let (Some(board), Some(connection)) = (&mut self.board, self.connections.get(slot)) else { return };
+        let (link, version) = (connection.link, board.version);
+        let Some(viewer) = board.viewers.get_mut(&link).filter(|it| version > 0 && it.has != Some(version)) else {
+            return;
+        };
+        if !viewer.streams {
+            board.viewers.remove(&link);
+            let state = Response::new("application/json", format!("{}\n", board.feed.json()).into_bytes());
+            self.respond(link, state);
+        } else if !connection.waits {
+            let follows = viewer.has.replace(version) == Some(version - 1);
+            let event = if follows { board.patch.clone() } else { board.feed.snapshot() };
+            self.with_http(slot, |session, _, view, out| session.stream(view, event.as_bytes(), out));
+        }
+    }
+
+    /// Asks the masters or publishes the state, if that is due.
+    pub(crate) fn serve_board(&mut self) {
+        let now = self.now;
+        let Some(board) = self.board.as_mut().filter(|board| board.deadline() <= now) else { return };
+        self.worked = true;
+        if board.publish_at.take().is_some() {
+            return self.publish();
+        }
+        board.viewers.retain(|link, _| self.connections.find(*link).is_some());
+        if !board.viewers.is_empty() {
+            board.last_viewed = now;
+        } else if board.last_viewed + LINGER <= now {
+            self.board = None;
+            return;
+        }
+        // Polling in the middle of a second keeps small delays from moving jobs between the steps of the throughput.
+        let past = Duration::from_nanos((wall_clock() + POLL_INTERVAL / 2).subsec_nanos().into());
+        board.poll_at = now + if past > POLL_INTERVAL / 2 { 2 * POLL_INTERVAL } else { POLL_INTERVAL } - past;
+        board.publish_at = Some(now + ANSWERS_WITHIN);
+        for master in self.known_masters().into_iter().filter_map(|known| known.entry.server_id) {
+            if let Some(request) = self.board.as_mut().and_then(|board| board.collector.begin(&master)) {
+                self.ask(self.link_to(&master), request, Purpose::Board(master));
+            }
+        }
+    }
+
+    pub(crate) fn board_answered(&mut self, master: ServerId, answer: Option<Body>) {
+        let Some(board) = &mut self.board else { return };
+        match board.collector.answered(&master, answer, wall_clock()) {
+            Some(request) => self.ask(self.link_to(&master), request, Purpose::Board(master)),
+            None if board.collector.is_idle() => board.publish_at = board.publish_at.map(|_| self.now),
+            None => {}
+        }
+    }
+
+    fn publish(&mut self) {
+        let masters = self.known_masters();
+        let Some(board) = &mut self.board else { return };
+        if board.to_skip > 0 {
+            board.to_skip -= 1;
+            return;
+        }
+        let mut state = board.collector.state(&masters, self.guard.authority.is_protected(), wall_clock());
+        state.proxies = self.web.api.followers.list(&self.web.api.servers, self.node.view(), self.now);
+        board.patch = board.feed.advance(&state);
+        // The first patch is the whole state, and is sent to nobody.
+        board.to_skip = if board.version == 0 { 0 } else { (board.patch.len() / BYTES_PER_SECOND).min(MAX_SKIPPED) };
+        board.version += 1;
+        let slots: Vec<usize> = board.viewers.keys().filter_map(|link| self.connections.find(*link)).collect();
+        slots.into_iter().for_each(|slot| self.enqueue(slot, super::web::Queue::Bulk));
+    }
+
+    /// This node, then the masters of its registry.
+    fn known_masters(&self) -> Vec<Known> {
+        let is_suspect = |entry: &NodeEntry| match (entry.role, &entry.server_id) {
+            (Some(_), Some(native)) => self.node.view().doubts(native),
+            // Other programs may close after each answer, so only a missed heartbeat counts.
+            _ => entry.last_seen.is_some_and(|ago| ago > self.node.view().config().interval * 3 / 2 + POLL_INTERVAL),
+        };
+        let masters = self.node.view().masters(self.now).into_iter().filter(|entry| entry.role != Some(Role::Worker));
+        masters.map(|entry| Known { is_suspect: is_suspect(&entry), entry }).collect()
+    }
+}

@@ -1,0 +1,4 @@
+//! The UDP sockets: discovery of masters, and gossip.
+
+pub(crate) mod gossip;
+pub(crate) mod udp;

@@ -1,0 +1,63 @@
+//! Passes new records of the history to its store, at most once a second.
+
+use std::io;
+use std::time::Duration;
+
+use mutirao_core::Startup;
+use mutirao_queue::history::{History, millis};
+use mutirao_store::Dir;
+use mutirao_store::history::HistoryStore;
+use mutirao_wire::ServerId;
+use mutirao_wire::time::Time;
+
+use crate::event_loop::clock::wall_clock;
+use crate::event_loop::timers::{TimerOwner, Timers};
+use crate::os;
+
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Keeps the history of a master on disk.
+pub(crate) struct HistorySaver {
+    store: HistoryStore,
+    /// The store has all records up to this number.
+    saved: u64,
+    /// Set while there are newer records.
+    due: Option<Time>,
+}
+
+impl HistorySaver {
+    /// Gives a new node the history from its state directory.
+    pub(crate) fn open(
+        dir: &Dir,
+        own: &ServerId,
+        startup: &mut Startup,
+        boot: u32,
+        now: Time,
+    ) -> io::Result<HistorySaver> {
+        let (store, found) = HistoryStore::open(dir, own, epoch())?;
+        let history = History::restored(found, boot, now);
+        let saved = history.seq();
+        startup.history(history);
+        Ok(HistorySaver { store, saved, due: None })
+    }
+
+    /// Called at the end of each turn.
+    pub(crate) fn turn(&mut self, history: &History, timers: &mut Timers, now: Time) {
+        if self.due.take_if(|due| *due <= now).is_some() && !self.store.is_busy() {
+            self.save(history);
+        }
+        if self.due.is_none() && self.saved < history.seq() {
+            timers.arm(*self.due.insert(now + PAUSE), TimerOwner::History);
+        }
+    }
+
+    /// Queues all new records now.
+    pub(crate) fn save(&mut self, history: &History) {
+        self.store.save(history.after(std::mem::replace(&mut self.saved, history.seq())), epoch());
+    }
+}
+
+/// The zero of the node's clock, in milliseconds since 1970.
+fn epoch() -> i64 {
+    wall_clock().as_millis() as i64 - millis(os::now())
+}

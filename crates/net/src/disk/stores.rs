@@ -1,0 +1,101 @@
+//! The interfaces between the event loop and the stores of jobs and of the group.
+
+use std::io;
+
+use mutirao_machine::{GroupWrite, Input, JobWrite, LogTicket, Ticket};
+use mutirao_store::group::{GroupStore, GroupWriter};
+use mutirao_store::jobs::{JobStore, JobWriter};
+
+pub use mutirao_store::group::GroupNote;
+pub use mutirao_store::jobs::StoreNote;
+
+/// Reports the result of job writes to the event loop, from any thread. Never blocks. Does nothing once the loop has
+/// ended.
+pub type TellStored = Box<dyn Fn(StoreNote) + Send>;
+
+/// A job store that is not started yet. The event loop starts it with the node.
+pub trait JobsAtRest: Send {
+    /// Starts the store.
+    ///
+    /// # Errors
+    /// The operating system refuses to create a thread. The node does not start then.
+    fn start(self: Box<Self>, tell: TellStored) -> io::Result<Box<dyn Jobs>>;
+}
+
+/// A running job store. Dropping it writes what is queued, for a limited time.
+pub trait Jobs: Send {
+    /// Queues a write. Never blocks. Tickets are consecutive.
+    fn push(&mut self, ticket: Ticket, write: Box<JobWrite>);
+    /// Makes all queued writes durable, as one batch. Never blocks. Called at most once per turn of the event loop.
+    fn flush(&mut self);
+}
+
+impl JobsAtRest for JobStore {
+    fn start(self: Box<Self>, tell: TellStored) -> io::Result<Box<dyn Jobs>> {
+        Ok(Box::new(JobStore::start(*self, tell)?))
+    }
+}
+
+impl Jobs for JobWriter {
+    fn push(&mut self, ticket: Ticket, write: Box<JobWrite>) {
+        JobWriter::push(self, ticket, write);
+    }
+
+    fn flush(&mut self) {
+        JobWriter::flush(self);
+    }
+}
+
+/// Reports the result of group writes to the event loop, from any thread. Never blocks. Does nothing once the loop
+/// has ended.
+pub type TellGroup = Box<dyn Fn(GroupNote) + Send>;
+
+/// A group store that is not started yet. The event loop starts it with the node.
+pub trait GroupAtRest: Send {
+    /// Starts the store.
+    ///
+    /// # Errors
+    /// The operating system refuses to create a thread. The node does not start then.
+    fn start(self: Box<Self>, tell: TellGroup) -> io::Result<Box<dyn GroupLog>>;
+}
+
+/// A running group store. Dropping it writes what is queued, for a limited time.
+pub trait GroupLog: Send {
+    /// Queues a write. Never blocks. Tickets are ascending.
+    fn push(&mut self, ticket: LogTicket, write: GroupWrite);
+    /// Makes all queued writes durable, as one batch. Never blocks. Called at most once per turn of the event loop.
+    fn flush(&mut self);
+}
+
+impl GroupAtRest for GroupStore {
+    fn start(self: Box<Self>, tell: TellGroup) -> io::Result<Box<dyn GroupLog>> {
+        Ok(Box::new(GroupStore::start(*self, tell)?))
+    }
+}
+
+impl GroupLog for GroupWriter {
+    fn push(&mut self, ticket: LogTicket, write: GroupWrite) {
+        GroupWriter::push(self, ticket, write);
+    }
+
+    fn flush(&mut self) {
+        GroupWriter::flush(self);
+    }
+}
+
+/// What a note of the job store means for the core.
+pub(crate) fn job_input(note: StoreNote) -> Input {
+    match note {
+        StoreNote::Written { through } => Input::Written { through },
+        StoreNote::Failed { from, through, reason } => Input::WriteFailed { from, through, reason },
+    }
+}
+
+/// What a note of the group store means for the core.
+pub(crate) fn group_input(note: GroupNote) -> Input {
+    match note {
+        GroupNote::Written { through } => Input::GroupWritten { through },
+        GroupNote::Trouble { reason } => Input::GroupTrouble { reason: Some(reason) },
+        GroupNote::Well => Input::GroupTrouble { reason: None },
+    }
+}

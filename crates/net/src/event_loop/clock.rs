@@ -1,0 +1,47 @@
+//! The clock of the event loop.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use mutirao_wire::time::Time;
+
+use crate::os;
+
+/// Reads the operating system's clock, but never goes backwards.
+#[derive(Debug, Default)]
+pub(crate) struct Clock {
+    last: Time,
+}
+
+impl Clock {
+    /// The time of the last reading.
+    pub(crate) fn last(&self) -> Time {
+        self.last
+    }
+
+    /// The current time.
+    pub(crate) fn now(&mut self) -> Time {
+        self.last = self.last.max(os::now());
+        self.last
+    }
+}
+
+/// The time since 1970 by the wall clock, which people and programs may set. Zero if it shows an earlier date.
+pub fn wall_clock() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_clock_moves_forwards_only() {
+        let mut clock = Clock { last: Time::from_micros(u64::MAX / 2) };
+        assert_eq!(clock.now(), Time::from_micros(u64::MAX / 2));
+        let mut clock = Clock::default();
+        let first = clock.now();
+        assert!(first > Time::ZERO);
+        while clock.now() == first {}
+        assert!(clock.now() > first);
+    }
+}

@@ -1,0 +1,37 @@
+//! Lets the program that has started a node use its core, between two inputs.
+
+use mutirao_core::{CoreInput, CoreView};
+use mutirao_wire::Address;
+use mutirao_wire::time::Time;
+
+use super::background::Continuation;
+use super::mailbox::Note;
+use crate::Running;
+
+impl Running {
+    /// Runs `read` on the node's thread and waits for its result. `None` if the node has ended.
+    #[doc(hidden)]
+    pub fn look<T: Send + 'static>(&self, read: fn(CoreView<'_>, Time) -> T) -> Option<T> {
+        self.post.look(read)
+    }
+
+    /// Makes the node call this address from now on. A later [`Running::look`] sees that.
+    #[doc(hidden)]
+    pub fn add_peer(&self, address: Address) {
+        let input = CoreInput::AddPeer(Box::new(address));
+        self.post.send(Note::Continue(Continuation(Box::new(|reactor| reactor.tell_core(input)))));
+    }
+}
+
+impl super::mailbox::Post {
+    /// Runs `read` on the node's thread and waits for its result. `None` if the node has ended.
+    pub(crate) fn look<T: Send + 'static>(&self, read: fn(CoreView<'_>, Time) -> T) -> Option<T> {
+        let (sender, result) = crossbeam_channel::bounded(1);
+        self.send(Note::Continue(Continuation(Box::new(move |reactor| {
+            reactor.settle_node();
+            // The caller waits, so this cannot fail.
+            let _ = sender.send(read(reactor.node.view(), reactor.now));
+        }))));
+        result.recv().ok()
+    }
+}

@@ -1,0 +1,81 @@
+//! Finds the addresses on which programs of this machine listen. Works on Linux only.
+
+use std::fs;
+use std::net::{IpAddr, Ipv6Addr};
+
+/// The code for a listening socket in these tables (include/net/tcp_states.h).
+const LISTENS: &str = "0A";
+
+/// Whether a program listens on this port at an address that other machines may reach. `None` if no program listens
+/// there, or it is unknown.
+pub(crate) fn is_open(port: u16) -> Option<bool> {
+    let tables =
+        ["/proc/self/net/tcp", "/proc/self/net/tcp6"].map(|table| fs::read_to_string(table).unwrap_or_default());
+    among(&tables.concat(), port)
+}
+
+fn among(table: &str, port: u16) -> Option<bool> {
+    let found = table.lines().filter_map(listener).filter(|(_, at)| *at == port);
+    found.map(|(ip, _)| !ip.to_canonical().is_loopback()).reduce(|one, other| one || other)
+}
+
+/// The address of a table line, if its socket listens. It is in the second field, such as `0100007F:238D`, in words
+/// of the machine's byte order.
+fn listener(line: &str) -> Option<(IpAddr, u16)> {
+    let mut fields = line.split_ascii_whitespace().skip(1);
+    let (ip, port) = fields.next()?.split_once(':')?;
+    if fields.nth(1)? != LISTENS {
+        return None;
+    }
+    let word = |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
+    let ip = match ip.len() {
+        8 => IpAddr::from(word(0)?),
+        _ => {
+            let words = [word(0)?, word(8)?, word(16)?, word(24)?];
+            IpAddr::from(Ipv6Addr::from(<[u8; 16]>::try_from(words.concat()).ok()?))
+        }
+    };
+    Some((ip, u16::from_str_radix(port, 16).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn a_listener_is_open_unless_it_has_a_loopback_address() {
+        let line = |ip: &str, port: u16, state: &str| {
+            let words: Vec<String> = match ip.parse().unwrap() {
+                IpAddr::V4(ip) => vec![format!("{:08X}", u32::from_ne_bytes(ip.octets()))],
+                IpAddr::V6(ip) => {
+                    let word = |bytes: &[u8]| format!("{:08X}", u32::from_ne_bytes(bytes.try_into().unwrap()));
+                    ip.octets().chunks(4).map(word).collect()
+                }
+            };
+            format!("   1: {}:{port:04X} 00000000:0000 {state} 00000000:00000000 00:00000000\n", words.concat())
+        };
+        let table = "  sl  local_address rem_address   st tx_queue\n".to_owned()
+            + &line("127.0.0.1", 1, "0A")
+            + &line("0.0.0.0", 1, "01")
+            + &line("0.0.0.0", 2, "0A")
+            + &line("::1", 3, "0A")
+            + &line("::", 4, "0A")
+            + &line("127.0.0.1", 5, "0A")
+            + &line("192.0.2.7", 5, "0A")
+            + &line("::ffff:127.0.0.1", 6, "0A");
+        let found: Vec<_> = (1..8).map(|port| among(&table, port)).collect();
+        let (open, near) = (Some(true), Some(false));
+        assert_eq!(found, [near, open, near, open, open, near, None]);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn this_system_tells_of_real_listeners() {
+        let near = TcpListener::bind("127.0.0.1:0").unwrap();
+        let open = TcpListener::bind("0.0.0.0:0").unwrap();
+        let port = |listener: &TcpListener| listener.local_addr().unwrap().port();
+        assert_eq!((is_open(port(&near)), is_open(port(&open))), (Some(false), Some(true)));
+    }
+}

@@ -1,0 +1,98 @@
+//! The thread that measures the machine, so that no request waits for a measurement.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
+use sysinfo::{CpuRefreshKind, MINIMUM_CPU_UPDATE_INTERVAL, MemoryRefreshKind, System};
+
+use mutirao_machine::{Input, LoadSample};
+use mutirao_wire::Permille;
+
+use crate::event_loop::mailbox::{Note, Post};
+use crate::limits::SAMPLE_INTERVAL;
+
+/// The intervals that one measurement of a slow sampler covers.
+const SLOW_INTERVALS: u32 = 4;
+
+/// Measures once a second until it is dropped.
+pub(crate) struct Sampler {
+    /// Closing this channel ends the thread.
+    _alive: Sender<()>,
+    is_slow: Arc<AtomicBool>,
+}
+
+impl Sampler {
+    /// Starts the thread.
+    pub(crate) fn start(post: Post) -> io::Result<Sampler> {
+        let (alive, ended) = bounded::<()>(0);
+        let is_slow = Arc::new(AtomicBool::new(false));
+        let sampler = Sampler { _alive: alive, is_slow: Arc::clone(&is_slow) };
+        thread::Builder::new().name("sampler".into()).stack_size(256 * 1024).spawn(move || {
+            let mut system = System::new();
+            // CPU usage is the difference between two measurements. This is the first.
+            measure(&mut system);
+            // Take the first sample early, because LOAD may be requested right after the start.
+            let (mut wait, mut intervals) = (MINIMUM_CPU_UPDATE_INTERVAL, 1);
+            while ended.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {
+                // One sample for each interval, so that the average follows as fast as ever.
+                let sample = measure(&mut system);
+                (0..intervals).for_each(|_| post.offer(Note::Input(Input::LoadSample(sample))));
+                intervals = if is_slow.load(Ordering::Relaxed) { SLOW_INTERVALS } else { 1 };
+                wait = SAMPLE_INTERVAL * intervals;
+            }
+        })?;
+        Ok(sampler)
+    }
+
+    /// Measures less often, for an idle node of a large cluster, whose load others hear of only now and then.
+    pub(crate) fn set_slow(&self, is_slow: bool) {
+        self.is_slow.store(is_slow, Ordering::Relaxed);
+    }
+}
+
+fn measure(system: &mut System) -> LoadSample {
+    system.refresh_cpu_specifics(CpuRefreshKind::nothing().with_cpu_usage());
+    system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
+    let cpu = Permille::new((f64::from(system.global_cpu_usage()) * 10.0).round() as u64);
+    let memory = Permille::of(system.used_memory(), system.total_memory());
+    LoadSample { cpu, memory }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use mio::{Poll, Token};
+
+    use super::*;
+    use crate::event_loop::mailbox::Mailbox;
+
+    #[test]
+    fn shares_are_thousandths_and_survive_any_numbers() {
+        assert_eq!(Permille::of(1, 4).get(), 250);
+        assert_eq!(Permille::of(0, 0).get(), 0);
+        assert_eq!(Permille::of(u64::MAX, u64::MAX).get(), 1000);
+        assert_eq!(Permille::of(u64::MAX, 1).get(), 1000);
+    }
+
+    #[test]
+    fn the_machine_has_memory_in_use_and_the_thread_ends_when_told() {
+        let mut poll = Poll::new().unwrap();
+        let mailbox = Mailbox::new(poll.registry(), Token(0)).unwrap();
+        let sampler = Sampler::start(mailbox.post.clone()).unwrap();
+        let mut events = mio::Events::with_capacity(1);
+        let give_up = Instant::now() + Duration::from_secs(20);
+        let sample = loop {
+            poll.poll(&mut events, Some(Duration::from_millis(100))).unwrap();
+            if let Some(Note::Input(Input::LoadSample(sample))) = mailbox.take() {
+                break sample;
+            }
+            assert!(Instant::now() < give_up, "no sample came");
+        };
+        assert!(sample.memory.get() > 0 && sample.memory.get() <= 1000);
+        drop(sampler);
+    }
+}

@@ -1,0 +1,216 @@
+//! The listening socket, and accepting connections from it.
+
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+
+use mio::net::{TcpListener, TcpStream};
+use mio::{Interest, Registry, Token};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
+
+use crate::limits::{ACCEPTS_PER_TURN, BACKLOG};
+use crate::{BindError, Brake, os};
+
+/// A bound listening socket. The operating system completes connections from now on; they wait to be accepted.
+#[derive(Debug)]
+pub struct Listener {
+    #[doc(hidden)]
+    pub socket: std::net::TcpListener,
+    local: SocketAddr,
+    brake: Brake,
+}
+
+impl Listener {
+    /// Binds and listens. Port 0 selects any free port; `::` also serves IPv4.
+    ///
+    /// # Errors
+    /// [`BindError::Taken`] if another process listens there, [`BindError::Other`] if the address cannot be used.
+    pub fn bind(address: SocketAddr) -> Result<Listener, BindError> {
+        let socket = bind(address).map_err(|error| match error.kind() {
+            ErrorKind::AddrInUse => BindError::Taken(address),
+            _ => BindError::Other(address, error),
+        })?;
+        let local = socket.local_addr().map_err(|error| BindError::Other(address, error))?;
+        Ok(Listener { socket, local, brake: Brake::default() })
+    }
+
+    /// The address on which it listens, with the actual port if 0 was requested.
+    pub fn local_addr(&self) -> SocketAddr {
+        self.local
+    }
+
+    /// Stops the node that will listen here.
+    #[doc(hidden)]
+    pub fn brake(&self) -> &Brake {
+        &self.brake
+    }
+}
+
+fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    if os::REUSE_ADDRESS {
+        socket.set_reuse_address(true)?;
+    }
+    if address.ip() == IpAddr::V6(std::net::Ipv6Addr::UNSPECIFIED) {
+        socket.set_only_v6(false)?;
+    }
+    if os::ACCEPTED_INHERIT {
+        set_options(SockRef::from(&socket))?;
+    }
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket.into())
+}
+
+/// Sets what every connection needs: no delay of small writes, and keepalive.
+pub fn set_options(socket: SockRef<'_>) -> io::Result<()> {
+    socket.set_tcp_nodelay(true)?;
+    socket.set_tcp_keepalive(&os::keepalive())
+}
+
+/// Accepts connections for the event loop. Readiness is edge-triggered: after an event, call [`Acceptor::accept`]
+/// until it returns [`Accepted::Drained`], in this turn or later ones.
+pub struct Acceptor {
+    listener: TcpListener,
+    /// Accepting has failed, and this was logged.
+    starved: bool,
+}
+
+/// The result of accepting a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Accepted {
+    /// No connection is waiting.
+    Drained,
+    /// More connections may be waiting. Continue in the next turn.
+    More,
+    /// Nothing can be accepted at the moment. Try again after a pause.
+    Pause,
+}
+
+impl Acceptor {
+    /// Registers the listener with the event loop.
+    pub fn new(listener: Listener, registry: &Registry, token: Token) -> io::Result<Acceptor> {
+        let mut listener = TcpListener::from_std(listener.socket);
+        registry.register(&mut listener, token, Interest::READABLE)?;
+        Ok(Acceptor { listener, starved: false })
+    }
+
+    /// Accepts a limited number of connections into `take`.
+    pub fn accept(&mut self, take: &mut Vec<TcpStream>) -> Accepted {
+        for _ in 0..ACCEPTS_PER_TURN {
+            match self.listener.accept() {
+                Ok((stream, _)) => {
+                    if !os::ACCEPTED_INHERIT && set_options(SockRef::from(&stream)).is_err() {
+                        // The connection was reset in the meantime.
+                        continue;
+                    }
+                    take.push(stream);
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    // Log this only now, when all waiting connections are accepted, so that a shortage with short
+                    // breaks is logged once.
+                    if std::mem::take(&mut self.starved) {
+                        log::info!(target: crate::LOG, "accepting connections again");
+                    }
+                    return Accepted::Drained;
+                }
+                // This connection is gone; others may be waiting.
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset | ErrorKind::Interrupted
+                    ) => {}
+                Err(error) => {
+                    if !self.starved {
+                        self.starved = true;
+                        let why = if os::out_of_descriptors(&error) { "out of descriptors or memory" } else { "error" };
+                        log::warn!(target: crate::LOG, "cannot accept connections for now, {why}: {error}");
+                    }
+                    return Accepted::Pause;
+                }
+            }
+        }
+        Accepted::More
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use mio::Poll;
+
+    use super::*;
+
+    fn any_port(host: &str) -> SocketAddr {
+        SocketAddr::new(host.parse().unwrap(), 0)
+    }
+
+    /// Accepts until `count` connections are there.
+    fn accept(acceptor: &mut Acceptor, count: usize) -> Vec<TcpStream> {
+        let mut streams = Vec::new();
+        let give_up = Instant::now() + Duration::from_secs(20);
+        while streams.len() < count {
+            assert!(Instant::now() < give_up, "only {} of {count} came", streams.len());
+            assert_ne!(acceptor.accept(&mut streams), Accepted::Pause);
+        }
+        streams
+    }
+
+    #[test]
+    fn a_port_in_use_is_taken() {
+        let first = Listener::bind(any_port("127.0.0.1")).unwrap();
+        assert_ne!(first.local_addr().port(), 0);
+        let second = Listener::bind(first.local_addr()).unwrap_err();
+        assert!(matches!(second, BindError::Taken(address) if address == first.local_addr()), "{second}");
+        assert!(second.to_string().contains("port taken"));
+    }
+
+    #[test]
+    fn an_address_of_another_machine_cannot_be_listened_on() {
+        // TEST-NET-1 (RFC 5737) is assigned to nobody.
+        let error = Listener::bind(any_port("192.0.2.1")).unwrap_err();
+        assert!(matches!(error, BindError::Other(..)), "{error}");
+    }
+
+    #[test]
+    fn the_unspecified_ipv6_address_serves_ipv4_too() {
+        let Ok(listener) = Listener::bind(any_port("::")) else { return };
+        let port = listener.local_addr().port();
+        std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
+    }
+
+    #[test]
+    fn accepted_sockets_do_not_wait_and_probe_their_peer() {
+        let poll = Poll::new().unwrap();
+        let listener = Listener::bind(any_port("127.0.0.1")).unwrap();
+        let address = listener.local_addr();
+        let mut acceptor = Acceptor::new(listener, poll.registry(), crate::event_loop::tokens::LISTENER).unwrap();
+        let _client = std::net::TcpStream::connect(address).unwrap();
+        let streams = accept(&mut acceptor, 1);
+        assert!(streams[0].nodelay().unwrap());
+        let socket = SockRef::from(&streams[0]);
+        assert!(socket.keepalive().unwrap());
+        #[cfg(target_os = "linux")]
+        {
+            use crate::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
+            assert_eq!(socket.tcp_keepalive_time().unwrap(), KEEPALIVE_IDLE);
+            assert_eq!(socket.tcp_keepalive_interval().unwrap(), KEEPALIVE_INTERVAL);
+            assert_eq!(socket.tcp_keepalive_retries().unwrap(), KEEPALIVE_PROBES);
+        }
+    }
+
+    #[test]
+    fn a_flood_is_accepted_in_bounded_rounds() {
+        let poll = Poll::new().unwrap();
+        let listener = Listener::bind(any_port("127.0.0.1")).unwrap();
+        let address = listener.local_addr();
+        let mut acceptor = Acceptor::new(listener, poll.registry(), crate::event_loop::tokens::LISTENER).unwrap();
+        let clients: Vec<_> = (0..300).map(|_| std::net::TcpStream::connect(address).unwrap()).collect();
+        let mut streams = Vec::new();
+        assert_eq!(acceptor.accept(&mut streams), Accepted::More);
+        assert_eq!(streams.len(), ACCEPTS_PER_TURN);
+        streams.extend(accept(&mut acceptor, clients.len() - streams.len()));
+        assert_eq!(acceptor.accept(&mut streams), Accepted::Drained);
+    }
+}

@@ -1,0 +1,12 @@
+//! TCP connections, from accepting or dialling them to closing them.
+
+pub(crate) mod connection;
+pub(crate) mod connections;
+pub(crate) mod dialer;
+pub(crate) mod lifecycle;
+pub mod listener;
+pub(crate) mod opening;
+pub(crate) mod outbox;
+pub(crate) mod resolver;
+pub(crate) mod traffic;
+pub mod transport;

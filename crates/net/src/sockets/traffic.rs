@@ -1,0 +1,379 @@
+//! Reads and decodes the input of connections, and passes it to the core.
+//!
+//! This is the hot path. A plain heartbeat costs one read and one write. It causes no allocation, clock reading,
+//! timer, look-up or input to the core.
+
+use std::io::ErrorKind;
+
+use mutirao_machine::Input;
+use mutirao_wire::{Body, CloseReason, Decoded, Message, Permission};
+
+use super::connection::Phase;
+use crate::event_loop::reactor::Reactor;
+use crate::host::open_ports;
+use crate::limits::{ANSWERS_PER_TURN, BATCH, HIGH_WATER, LINGER_BYTES, PIECE, READS_PER_TURN, SMALL_BUFFER};
+
+impl Reactor {
+    /// Handles an event of a connection's socket.
+    pub(crate) fn ready(&mut self, slot: usize, event: &mio::event::Event, buffer: &mut [u8]) {
+        let Some(connection) = self.connections.get(slot) else { return };
+        if connection.ended && (event.is_error() || event.is_write_closed()) {
+            return self.close(slot, "the connection broke");
+        }
+        // The connection is not being read, so reading would not notice the error.
+        if (connection.session.is_full() || connection.held.is_some()) && event.is_error() {
+            return self.close(slot, "the connection broke while answers were pending");
+        }
+        // It is settled below, so outputs of the core need not mark it.
+        connection.dirty = true;
+        let to_end = event.is_read_closed() || event.is_error();
+        self.messages_read = 0;
+        if (to_end || event.is_readable()) && !self.waits_for_slice(slot) {
+            self.read(slot, to_end, buffer);
+        }
+        self.has_read(slot);
+    }
+
+    /// Writes the results of a connection's input, now or at the end of the turn.
+    fn has_read(&mut self, slot: usize) {
+        if self.messages_read >= BATCH {
+            // Write at once, so that the receivers can start while this node continues.
+            self.settle_node();
+            self.dirty.push(slot);
+            self.write_dirty();
+        } else if self.unsettled || self.has_short_response(slot) {
+            // More output for the same connections may follow; then it is written together.
+            self.dirty.push(slot);
+        } else {
+            self.settle(slot);
+        }
+    }
+
+    /// Whether a short HTTP response is pending. Writing all of them in a row is cheaper than alternating with reads.
+    #[inline]
+    fn has_short_response(&mut self, slot: usize) -> bool {
+        self.connections.get(slot).is_some_and(|it| it.http.is_some() && it.out.pending() <= SMALL_BUFFER)
+    }
+
+    /// Continues with connections that used up their share in the last turn.
+    pub(crate) fn read_on(&mut self, buffer: &mut [u8]) {
+        for slot in std::mem::take(&mut self.again) {
+            let Some(connection) = self.connections.get(slot) else { continue };
+            if std::mem::take(&mut connection.again) && !self.waits_for_slice(slot) {
+                self.resume(slot, buffer);
+            }
+        }
+    }
+
+    /// Continues with the input of a connection that had to wait.
+    pub(crate) fn resume(&mut self, slot: usize, buffer: &mut [u8]) {
+        let Some(connection) = self.connections.get(slot).filter(|connection| !connection.blocked()) else { return };
+        connection.dirty = true;
+        self.messages_read = 0;
+        let mut spent = 0;
+        if let Some(held) = connection.held.take() {
+            self.decode(slot, &held, &mut spent);
+        }
+        // The event that reported the end of input is gone, so read until the socket itself reports it.
+        self.read(slot, true, buffer);
+        self.has_read(slot);
+    }
+
+    /// Reads a connection until it is empty or has used up its share of the turn. `to_end`: the end of input may
+    /// follow a short read.
+    fn read(&mut self, slot: usize, to_end: bool, buffer: &mut [u8]) {
+        let mut spent = 0;
+        for _ in 0..READS_PER_TURN {
+            let Some(connection) = self.connections.get(slot) else { return };
+            let readable = match connection.phase {
+                Phase::Open => !connection.blocked() && !connection.ended && connection.held.is_none(),
+                Phase::Finishing => false,
+                Phase::Lingering => true,
+            };
+            if !readable {
+                return;
+            }
+            let drains = connection.stream.short_read_drains();
+            match connection.stream.read(buffer) {
+                Ok(0) => return self.end_of_input(slot),
+                Ok(count) => {
+                    self.worked = true;
+                    if connection.phase == Phase::Lingering {
+                        connection.discarded =
+                            connection.discarded.saturating_add(u32::try_from(count).unwrap_or(u32::MAX));
+                        if connection.discarded > LINGER_BYTES {
+                            return self.close(slot, "continued to send after the connection had ended");
+                        }
+                    } else {
+                        connection.active = self.now;
+                        if let Some(outbound) = &mut connection.outbound {
+                            outbound.heard = true;
+                        }
+                        self.decode(slot, &buffer[..count], &mut spent);
+                        if self.must_wait(slot, &mut spent) {
+                            return;
+                        }
+                    }
+                    if drains && count < buffer.len() && !to_end {
+                        return;
+                    }
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return,
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return self.close(slot, &error.to_string()),
+            }
+        }
+        self.mark_again(slot);
+    }
+
+    /// Decodes input and passes it on, as long as there is room for the answers.
+    fn decode(&mut self, slot: usize, mut input: &[u8], spent: &mut usize) {
+        if self.connections.get(slot).is_some_and(|connection| connection.http.is_some()) {
+            return self.serve_http(slot, input);
+        }
+        if self.switch_protocol(slot, input) {
+            return;
+        }
+        while !input.is_empty() {
+            let length = piece(input);
+            let mut rest = &input[..length];
+            // The rest of the piece as text, once a job has come. More are likely to follow, and checking the encoding
+            // of all at once is cheaper.
+            let mut jobs = None;
+            loop {
+                let Some(connection) = self.connections.get(slot) else { return };
+                if connection.phase != Phase::Open {
+                    return;
+                }
+                if let Some(text) = &mut jobs
+                    && let Some(message) = connection.session.poll_job(text)
+                {
+                    rest = text.as_bytes();
+                    self.received(slot, message);
+                } else {
+                    let out = connection.out.buffer(&mut self.pool);
+                    let Some(decoded) = connection.session.poll(&self.prepared, &mut rest, self.now, out) else {
+                        break;
+                    };
+                    jobs = match (jobs, &decoded) {
+                        (Some(text), _) => text.get(text.len() - rest.len()..),
+                        (
+                            None,
+                            Decoded::Message(Message {
+                                body: Body::Submit(_) | Body::SubmitWith(_) | Body::WorkerStatus(_),
+                                ..
+                            }),
+                        ) => str::from_utf8(rest).ok(),
+                        _ => None,
+                    };
+                    self.decoded(slot, decoded);
+                }
+                if !rest.is_empty() && self.must_wait(slot, spent) {
+                    return self.hold(slot, &input[length - rest.len()..]);
+                }
+            }
+            input = &input[length..];
+            if !input.is_empty() && self.must_wait(slot, spent) {
+                return self.hold(slot, input);
+            }
+        }
+        self.collect_from_edge(slot);
+    }
+
+    /// Keeps input until there is room for its answers.
+    pub(crate) fn hold(&mut self, slot: usize, input: &[u8]) {
+        if let Some(connection) = self.connections.get(slot)
+            && connection.phase == Phase::Open
+        {
+            connection.held = Some(input.into());
+        }
+        self.collect_from_edge(slot);
+    }
+
+    /// Whether the rest of a connection's input must wait: because too many of its requests are unanswered, too much
+    /// output is pending, or it has used up its share of the turn. Each of these also makes reading resume later.
+    #[inline]
+    fn must_wait(&mut self, slot: usize, spent: &mut usize) -> bool {
+        let Some(connection) = self.connections.get(slot) else { return true };
+        connection.session.is_full()
+            || (connection.out.pending() > HIGH_WATER && self.must_wait_for_output(slot, spent))
+    }
+
+    #[cold]
+    fn must_wait_for_output(&mut self, slot: usize, spent: &mut usize) -> bool {
+        let Some(connection) = self.connections.get(slot) else { return true };
+        match connection.out.flush(&mut *connection.stream, &mut self.pool) {
+            Err(error) => {
+                self.close(slot, &error.to_string());
+                return true;
+            }
+            Ok(flushed) => {
+                *spent += flushed.bytes;
+                if flushed.bytes > 0 {
+                    connection.moved = self.now;
+                }
+            }
+        }
+        if connection.out.pending() > connection.read_limit() {
+            connection.paused = true;
+            return true;
+        }
+        if *spent > ANSWERS_PER_TURN {
+            self.mark_again(slot);
+            return true;
+        }
+        false
+    }
+
+    /// Passes on what an edge has decoded.
+    pub(crate) fn decoded(&mut self, slot: usize, decoded: Decoded) {
+        if self.guard.is_active && self.continue_handshake(slot, &decoded) {
+            return;
+        }
+        self.metrics.lines_received(u64::from(matches!(decoded, Decoded::Stray { .. } | Decoded::Ignored { .. })));
+        match decoded {
+            // Strangers must not write to the log.
+            Decoded::Ignored { .. } if self.guard.is_active && !self.rights(slot).has(Permission::Work) => {}
+            Decoded::Message(mut message) => {
+                if !self.introduce(slot) {
+                    return;
+                }
+                let Some(connection) = self.connections.get(slot) else { return };
+                if let Body::WorkerWelcome(welcome) = &mut message.body
+                    && welcome.open.is_none()
+                    && !self.node.view().config().commands_for_anybody
+                {
+                    // Masters of version 0.1 do not say whether other machines can reach them. For one on this
+                    // machine it can be looked up.
+                    let master = connection.stream.socket().peer_addr().ok();
+                    let near = master.filter(|master| master.ip().to_canonical().is_loopback());
+                    welcome.open = near.and_then(|master| open_ports::is_open(master.port()));
+                }
+                self.received(slot, message);
+            }
+            Decoded::Refused(_) => debug_assert!(false, "the session writes refusals"),
+            Decoded::Stray { line, wrong } => {
+                let Some(link) = self.connections.get(slot).map(|connection| connection.link) else { return };
+                self.tell(Input::Stray { link, line, wrong });
+            }
+            Decoded::Ignored { why, line, refusal } => {
+                if !self.introduce(slot) {
+                    return;
+                }
+                let Some(connection) = self.connections.get(slot) else { return };
+                let turn = refusal.as_deref().and_then(|refusal| connection.session.take_turn(refusal));
+                let link = connection.link;
+                self.tell(Input::Ignored { link, turn, why, line, refusal });
+            }
+            Decoded::Close(reason) => self.hang_up(slot, explain(reason)),
+        }
+    }
+
+    /// Passes on a message of a connection that the core knows.
+    #[inline(always)]
+    fn received(&mut self, slot: usize, mut message: Message) {
+        let Some(connection) = self.connections.get(slot) else { return };
+        let link = connection.link;
+        // Heartbeats that came before the message on the same connection count first.
+        self.heartbeats += connection.session.take_heartbeats();
+        self.messages_read += 1;
+        self.metrics.lines_received(1);
+        let turn = connection.session.take_turn(&message);
+        if self.guard.is_active && !self.admit(slot, turn, &mut message) {
+            return;
+        }
+        if turn.is_none() && self.questions.take_answer(link, &message, self.now) {
+            return;
+        }
+        let input = match turn {
+            Some(turn) => Input::Request { link, turn, message },
+            None => Input::Message { link, message },
+        };
+        self.tell_one_of_many(input);
+    }
+
+    /// Handles the end of input. Requests received before that are still answered.
+    fn end_of_input(&mut self, slot: usize) {
+        let Some(connection) = self.connections.get(slot) else { return };
+        connection.ended = true;
+        if connection.phase == Phase::Lingering {
+            return self.close(slot, "finished");
+        }
+        if connection.http.is_some() {
+            return;
+        }
+        while let Some(connection) = self.connections.get(slot).filter(|connection| connection.phase == Phase::Open) {
+            let out = connection.out.buffer(&mut self.pool);
+            match connection.session.finish(&self.prepared, self.now, out) {
+                Some(decoded) => self.decoded(slot, decoded),
+                None => break,
+            }
+        }
+        self.collect_from_edge(slot);
+    }
+
+    /// Collects from the edge how many heartbeats it answered and, for a link that this node opened, the detected
+    /// dialect.
+    pub(crate) fn collect_from_edge(&mut self, slot: usize) {
+        let Some(connection) = self.connections.get(slot) else { return };
+        self.heartbeats += connection.session.take_heartbeats();
+        self.metrics.edge_errors(&mut connection.session);
+        if let Some(outbound) = &mut connection.outbound {
+            let spoken = connection.session.spoken();
+            if let Some(dialect) = spoken
+                && outbound.spoken != spoken
+            {
+                outbound.spoken = spoken;
+                if self.dialects.learn(&outbound.address, dialect) {
+                    self.store_dialects();
+                }
+            }
+        }
+    }
+}
+
+/// The length of the next piece of input for an edge: whole lines, about [`PIECE`] bytes. The edge's own answers are
+/// bounded only by the length of its input. A longer line has one answer and is passed whole, unless it may contain
+/// many objects without newlines.
+fn piece(input: &[u8]) -> usize {
+    let Some(head) = input.get(..PIECE) else { return input.len() };
+    if let Some(end) = memchr::memrchr(b'\n', head) {
+        return end + 1;
+    }
+    let line = memchr::memchr(b'\n', &input[PIECE..]).map_or(input, |end| &input[..PIECE + end + 1]);
+    let is_followed = |end: usize| {
+        let next = line[end + 1..].iter().find(|byte| **byte > b' ');
+        next.is_some_and(|next| matches!(next, b'{' | b'0'..=b'9' | 0xef))
+    };
+    if memchr::memchr_iter(b'}', line).any(is_followed) { PIECE } else { line.len() }
+}
+
+fn explain(reason: CloseReason) -> &'static str {
+    match reason {
+        CloseReason::LineTooLong => "sent a line that is too long",
+        CloseReason::LineTooSlow => "did not complete a line in time",
+        CloseReason::Http => "speaks HTTP instead of lines of JSON",
+        CloseReason::HeadTooSlow => "sent only the beginning of an HTTP request",
+        CloseReason::Tls => "speaks TLS instead of plain lines of JSON",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_are_whole_lines_and_short_unless_one_line_is_long() {
+        assert_eq!(piece(b"a\nb"), 3, "what is short goes whole");
+        let lines = b"0123456789\n".repeat(1000);
+        let length = piece(&lines);
+        assert!(length <= PIECE && length > PIECE - 11 && lines[length - 1] == b'\n');
+        let mut long = vec![b'x'; PIECE * 2];
+        assert_eq!(piece(&long), long.len());
+        long.push(b'\n');
+        let end = long.len();
+        long.extend_from_slice(&lines);
+        assert_eq!(piece(&long), end, "what follows a long line waits for its own piece");
+        assert_eq!(piece(&b"{} ".repeat(PIECE)), PIECE, "each of these is answered");
+    }
+}

@@ -1,0 +1,22 @@
+//! Passes the reports of the service executor to the event loop.
+
+use mutirao_machine::{Input, Outcome, RunId};
+use mutirao_service::Report;
+use mutirao_wire::{ServiceOffer, Stream};
+
+use crate::event_loop::mailbox::{Note, Post};
+
+/// Sends the executor's reports to the event loop.
+impl Report for Post {
+    fn finished(&self, run: RunId, outcome: Outcome) {
+        self.send(Note::Input(Input::Finished { run, outcome }));
+    }
+
+    fn printed(&self, run: RunId, stream: Stream, data: Vec<u8>, at: Option<u64>) {
+        self.send(Note::Input(Input::Printed { run, stream, data, at }));
+    }
+
+    fn offers(&self, offers: Vec<ServiceOffer>) {
+        self.send(Note::Input(Input::Offers(offers)));
+    }
+}

@@ -1,0 +1,159 @@
+//! The dialect of 2026/2 whose `version` is "1.0". It has only registration and heartbeats. See docs/protocol/variants.md.
+//!
+//! The edge hands on each [`Line`] unread, because even the answer to a broken one needs the node's name and the time.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use crate::declaration::fields::Fields;
+use crate::{Body, Iso8601, MAX_NAME_BYTES, MAX_QUOTE, Message, ServerId, quote};
+
+/// A worker that is silent for this long is offline.
+pub const OFFLINE_AFTER: Duration = Duration::from_secs(15);
+
+/// One line of this dialect, valid or not.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Line(Box<str>);
+
+/// What a line says.
+#[derive(Debug)]
+pub enum Said {
+    Register {
+        worker: ServerId,
+        label: String,
+    },
+    Heartbeat {
+        worker: ServerId,
+        seq: u64,
+    },
+    Registered,
+    HeartbeatAck {
+        seq: u64,
+    },
+    /// An `error`, a rejection or an invalid answer, with its payload for people. It is never answered.
+    Refused(String),
+}
+
+/// The `code` and `detail` of an `error`.
+pub(crate) type Fault = (&'static str, String);
+
+/// What is needed to write to the sender of a line.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Sender {
+    pub label: String,
+    pub request_id: Option<String>,
+    group: String,
+}
+
+impl Line {
+    /// Whether a line that no other dialect can read is meant to be of this one.
+    pub(crate) fn is_meant(fields: &Fields) -> bool {
+        let labels = ["group", "source", "destination"].into_iter().filter_map(|key| fields.text(key));
+        fields.stands("version") && fields.is_absent("TASK") && labels.count() >= 2
+    }
+
+    pub(crate) fn message(text: &str) -> Message {
+        Message::plain(Body::Version1(Line(text.replace('\n', " ").into())))
+    }
+
+    /// The text, without a newline.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    #[doc(hidden)]
+    pub fn read(&self) -> (Sender, Result<Said, Fault>) {
+        match serde_json::from_str(&self.0) {
+            Ok(line) => (Sender::of(&line), read(&line)),
+            Err(_) => (Sender::of(&Value::Null), Err(("invalid_json", "the line is not JSON in UTF-8".to_owned()))),
+        }
+    }
+}
+
+fn read(line: &Value) -> Result<Said, Fault> {
+    let (kind, payload) = (line["type"].as_str().unwrap_or_default(), &line["payload"]);
+    // Answers are not checked, so that two programs never trade errors.
+    match (kind, payload["status"].as_str(), payload["seq"].as_u64()) {
+        ("registration_ack", Some("registered" | "reconnected" | "already_registered"), _) => {
+            return Ok(Said::Registered);
+        }
+        ("heartbeat_ack", _, Some(seq)) => return Ok(Said::HeartbeatAck { seq }),
+        ("error" | "registration_ack" | "heartbeat_ack", ..) => {
+            let cause = payload.get("code").or(payload.get("reason")).unwrap_or(payload);
+            return Ok(Said::Refused(quote(&format!("{cause}: {}", payload["detail"]), MAX_QUOTE)));
+        }
+        _ => {}
+    }
+    let keys = ["version", "type", "request_id", "group", "source", "destination", "timestamp"];
+    let wrong = keys.into_iter().find(|key| !line[key].is_string()).or((!payload.is_object()).then_some("payload"));
+    if let Some(key) = wrong {
+        return Err(("invalid_envelope", format!("`{key}` is missing or has the wrong type")));
+    }
+    if !line["version"].as_str().is_some_and(|version| version.starts_with("1.")) {
+        return Err(("unsupported_version", "expected the version 1.x".to_owned()));
+    }
+    let invalid = |key: &str, form: &str| ("invalid_payload", format!("`{key}` must be {form}"));
+    let worker = payload["worker_id"].as_str().and_then(ServerId::new).ok_or_else(|| invalid("worker_id", "a UUID"));
+    match kind {
+        "register_worker" => {
+            let label = label(&payload["label"]).ok_or_else(|| invalid("label", "a string that is not empty"));
+            Ok(Said::Register { worker: worker?, label: label? })
+        }
+        "heartbeat" => {
+            let seq = payload["seq"].as_u64().ok_or_else(|| invalid("seq", "a whole number"));
+            Ok(Said::Heartbeat { worker: worker?, seq: seq? })
+        }
+        _ => Err(("unknown_type", "expected the type register_worker or heartbeat".to_owned())),
+    }
+}
+
+/// A string, shortened to a name that is safe to show.
+fn label(value: &Value) -> Option<String> {
+    let mut label = quote(value.as_str()?, MAX_NAME_BYTES);
+    while label.len() > MAX_NAME_BYTES {
+        label.pop();
+    }
+    Some(label).filter(|label| !label.is_empty())
+}
+
+impl Sender {
+    fn of(line: &Value) -> Sender {
+        let text = |key: &str| label(&line[key]).unwrap_or_else(|| "unknown".to_owned());
+        Sender { label: text("source"), request_id: label(&line["request_id"]), group: text("group") }
+    }
+
+    /// A message to this sender, in its group. `id` is used if there is no `request_id` to repeat.
+    pub fn message(&self, source: &str, (kind, payload): (&str, Value), id: Uuid, unix_ms: u64) -> Message {
+        let timestamp = format!("{:.3}", Iso8601(Duration::from_millis(unix_ms))).replace('Z', "+00:00");
+        let request_id = self.request_id.clone().unwrap_or_else(|| id.to_string());
+        let line = json!({"version": "1.0", "type": kind, "request_id": request_id, "group": self.group,
+            "source": source, "destination": self.label, "timestamp": timestamp, "payload": payload});
+        Line::message(&line.to_string())
+    }
+}
+
+/// The type and payload of an error.
+pub fn error(code: &str, detail: &str) -> (&'static str, Value) {
+    ("error", json!({"code": code, "detail": detail}))
+}
+
+/// The type and payload that accept a worker.
+pub fn accepted(
+    status: &str,
+    worker: &ServerId,
+    label: &str,
+    master: &ServerId,
+    reconnections: u64,
+) -> (&'static str, Value) {
+    let payload = json!({"status": status, "worker_id": worker.as_str(), "label": label, "master_id": master.as_str(),
+        "heartbeat_timeout": OFFLINE_AFTER.as_secs_f64(), "reconnections": reconnections});
+    ("registration_ack", payload)
+}
+
+/// The error with which the edge ends a connection. The edge knows neither names nor the time.
+pub(crate) fn last_error(code: &str, detail: &str) -> Message {
+    let id = uuid::Builder::from_random_bytes([0; 16]).into_uuid();
+    Sender::of(&Value::Null).message("master", error(code, detail), id, 0)
+}

@@ -1,0 +1,164 @@
+//! Events, which `EVENTS` reports.
+
+use crate::declaration::declare::{OrDefault, declare, words};
+use crate::{Address, ServerId};
+
+declare! {
+    /// Something that happened on a node, as `EVENTS` reports it.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct Event {
+        /// `EVENT`: the kind of the event.
+        pub kind: EventKind = "EVENT",
+        /// `SEQ`: 1, 2, 3 ... since the node started. A gap means that events were lost.
+        pub seq: u64 = "SEQ",
+        /// `SERVER_ID` of the peer that the event is about. Left out if there is no such peer or its id is not known.
+        pub server_id: Option<ServerId> = "SERVER_ID",
+        /// `ADDRESS` of the peer that the event is about.
+        pub address: Option<Address> = "ADDRESS",
+        /// `DETAIL`: one sentence on what happened.
+        pub detail: String = "DETAIL" as OrDefault,
+    }
+}
+
+/// How an event is shown to people.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mark {
+    /// It is about loans, workers or saturation, which `node loans --follow` shows.
+    Farm,
+    /// It reports an attempt, which may repeat while a state lasts. The others report a new state.
+    Repeats,
+}
+
+/// Declares the kinds of events from their table. A row has a description, a word on the wire, and marks.
+macro_rules! kinds {
+    ($( $(#[doc = $about:literal])+ $kind:ident = $word:literal $(is $($mark:ident),+)?; )+) => {
+        words! {
+            /// The kinds of events.
+            #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+            pub enum EventKind of "the kind of an event" {
+                $( $(#[doc = $about])+ $kind = $word, )+
+            }
+        }
+
+        impl EventKind {
+            /// What has happened, in a few sentences.
+            pub const fn about(self) -> &'static str {
+                match self { $(EventKind::$kind => concat!($($about),+).trim_ascii_start()),+ }
+            }
+
+            fn marks(self) -> &'static [Mark] {
+                match self { $(EventKind::$kind => &[$($(Mark::$mark),+)?]),+ }
+            }
+        }
+    };
+}
+
+kinds! {
+    /// The node learnt about a peer from the peer's own heartbeat.
+    PeerLearnt = "PEER_LEARNT";
+    /// A peer answered for the first time, or again after a silence.
+    PeerAlive = "PEER_ALIVE";
+    /// A peer has not answered for the length of the timeout.
+    PeerTimeout = "PEER_TIMEOUT";
+    /// A peer said goodbye.
+    PeerLeft = "PEER_LEFT";
+    /// A server with another id answers at the address of a peer.
+    PeerReplaced = "PEER_REPLACED";
+    /// The registry dropped a peer that was gone.
+    PeerForgotten = "PEER_FORGOTTEN";
+    /// The node is saturated: its pending jobs stayed above the capacity for the hold time.
+    Saturated = "SATURATED" is Farm;
+    /// The node is no longer saturated: its pending jobs stayed below the release threshold for the hold time.
+    Released = "RELEASED" is Farm;
+    /// The CPU is above its threshold.
+    Hot = "HOT";
+    /// The CPU is ten percentage points below its threshold.
+    Cool = "COOL";
+    /// A worker has arrived, or has come back after it was lost.
+    WorkerJoined = "WORKER_JOINED" is Farm;
+    /// A worker was silent for the length of the timeout. Its jobs are queued again.
+    WorkerLost = "WORKER_LOST" is Farm;
+    /// A worker said goodbye.
+    WorkerLeft = "WORKER_LEFT" is Farm;
+    /// This master asks a neighbour for workers.
+    LoanAsked = "LOAN_ASKED" is Farm, Repeats;
+    /// A neighbour offers workers to this master, or this master offers workers to a neighbour.
+    LoanAccepted = "LOAN_ACCEPTED" is Farm;
+    /// A neighbour refuses to lend workers or does not answer, or this master refuses. Told at most 20 times a second for
+    /// each borrower.
+    LoanRefused = "LOAN_REFUSED" is Farm, Repeats;
+    /// A worker of this master is on its way to a borrower.
+    WorkerLent = "WORKER_LENT" is Farm;
+    /// A worker of another master now works here.
+    WorkerBorrowed = "WORKER_BORROWED" is Farm;
+    /// A worker of this master is home again, or this master has released a borrowed worker.
+    WorkerReturned = "WORKER_RETURNED" is Farm;
+    /// A loan is over, but its worker has not been seen to return.
+    LoanEnded = "LOAN_ENDED" is Farm;
+    /// An owner wants a lent worker back, for itself or for another borrower that waits.
+    WorkerRecalled = "WORKER_RECALLED" is Farm;
+    /// A worker's owner is gone, and another master of the group has adopted the worker.
+    WorkerAdopted = "WORKER_ADOPTED" is Farm;
+    /// A worker failed fast while others succeeded. It gets no work for a while.
+    WorkerQuarantined = "WORKER_QUARANTINED" is Farm;
+    /// A job has ended: OK, NOK or CANCELLED.
+    JobEnded = "JOB_ENDED" is Repeats;
+    /// A job has used up its attempts, or somebody buried it.
+    JobBuried = "JOB_BURIED" is Repeats;
+    /// The disk refuses to write. The node refuses new jobs until it works again.
+    StoreFailed = "STORE_FAILED";
+    /// A write has been under way for more than a second. Everything that depends on it waits.
+    StoreSlow = "STORE_SLOW";
+    /// The disk works again, or is fast enough again.
+    StoreWell = "STORE_WELL";
+    /// The group has a leader in a new term.
+    Leader = "LEADER";
+    /// This node has become a member of a group, by founding, joining or recovering it.
+    GroupJoined = "GROUP_JOINED";
+    /// This node is no longer a member of its group.
+    GroupLeft = "GROUP_LEFT";
+    /// There is another group with the same name. The two groups stay separate.
+    GroupsMeet = "GROUPS_MEET";
+    /// One id is in use at two addresses at once. Neither of the two nodes votes until one of them stops.
+    Twins = "TWINS";
+    /// A majority of the voters is missing, so the group cannot agree on anything.
+    QuorumLost = "QUORUM_LOST";
+    /// A majority of the voters is there again.
+    QuorumBack = "QUORUM_BACK";
+    /// The group has admitted a master.
+    MemberAdmitted = "MEMBER_ADMITTED";
+    /// The group has removed a master.
+    MemberRemoved = "MEMBER_REMOVED";
+    /// A report has reached the supervisor, for the first time or again. `ADDRESS` is that of the supervisor.
+    SupervisorReached = "SUPERVISOR_REACHED";
+    /// Reports do not reach the supervisor.
+    SupervisorUnreachable = "SUPERVISOR_UNREACHABLE" is Repeats;
+    /// This node is stopping.
+    Stopping = "STOPPING";
+}
+
+impl EventKind {
+    /// Whether it is about loans, workers or saturation.
+    #[doc(hidden)]
+    pub fn is_about_farm(self) -> bool {
+        self.marks().contains(&Mark::Farm)
+    }
+
+    /// Whether it reports a new state. The others report attempts, which may repeat while a state lasts.
+    #[doc(hidden)]
+    pub fn is_change(self) -> bool {
+        !self.marks().contains(&Mark::Repeats)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_on_the_wire_read_back() {
+        for kind in EventKind::ALL {
+            assert_eq!(EventKind::parse(kind.as_str()), Some(kind));
+        }
+    }
+}

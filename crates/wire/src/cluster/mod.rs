@@ -1,0 +1,9 @@
+//! Messages about the nodes themselves: who they are, who may ask them, what they share, and what happened to them.
+
+pub(crate) mod access;
+pub mod doctor;
+pub(crate) mod event;
+pub mod gossip;
+pub(crate) mod nodes;
+pub mod shared;
+pub(crate) mod why;

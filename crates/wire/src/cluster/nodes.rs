@@ -1,0 +1,337 @@
+//! Messages about nodes and their load: HEARTBEAT, HELLO, NODES and LOAD.
+
+use std::time::Duration;
+
+use crate::declaration::codecs::{AfterEntry, Offers};
+use crate::declaration::declare::{Flat, More, Name, OrDefault, Page, Sparse, declare, words};
+use crate::declaration::values::Micros;
+use crate::{Address, GroupId, GroupPresence, ServerId, ServiceName, ServiceOffer};
+
+/// What a node does in a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Role {
+    /// Owns a farm and serves clients. `"master"` on the wire.
+    Master,
+    /// Works for one master at a time. `"worker"` on the wire.
+    Worker,
+}
+
+impl Role {
+    /// The word on the wire.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Role::Master => "master",
+            Role::Worker => "worker",
+        }
+    }
+
+    /// The role for a word on the wire, in any letter case.
+    pub fn parse(text: &str) -> Option<Role> {
+        [Role::Master, Role::Worker].into_iter().find(|role| role.as_str().eq_ignore_ascii_case(text))
+    }
+}
+
+/// A share in thousandths, 0 to 1000. On the wire it is a percentage from 0 to 100 with one decimal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
+pub struct Permille(u16);
+
+impl Permille {
+    /// The whole: 1000 thousandths.
+    pub const MAX: Permille = Permille(1000);
+
+    /// Makes a share. Values above 1000 count as 1000.
+    pub fn new(thousandths: u64) -> Permille {
+        Permille(u16::try_from(thousandths.min(1000)).unwrap_or(1000))
+    }
+
+    /// `part` divided by `whole`, rounded down. Zero if both are 0.
+    pub fn of(part: u64, whole: u64) -> Permille {
+        let thousandths = u128::from(part) * 1000 / u128::from(whole.max(1));
+        Permille::new(u64::try_from(thousandths).unwrap_or(u64::MAX))
+    }
+
+    /// The share in thousandths, 0 to 1000.
+    pub const fn get(self) -> u64 {
+        self.0 as u64
+    }
+}
+
+/// The score of a node, in thousandths: `0.7 × CPU % + 0.3 × RTT ms`. Lower is better.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Score(pub u64);
+
+impl Score {
+    /// The score of a node with this CPU load and this round-trip time, in integers only. One permille of CPU is 0.1 %,
+    /// which adds 0.07, or 70 thousandths. One microsecond adds 0.3 thousandths.
+    pub fn of(cpu: Permille, rtt: Duration) -> Score {
+        let rtt_us = crate::time::micros(rtt);
+        Score(cpu.get() * 70 + rtt_us.saturating_mul(3) / 10)
+    }
+}
+
+declare! {
+    /// How busy a node is. Heartbeats and the answers to `LOAD` and `NODES` contain it.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
+    pub struct LoadReport {
+        /// `CPU`: use of the whole machine, as a weighted average over some seconds.
+        pub cpu: Permille = "CPU" as OrDefault,
+        /// `MEMORY`: used share of the whole machine's memory.
+        pub memory: Permille = "MEMORY" as OrDefault,
+        /// `PENDING`: jobs that wait.
+        pub pending: u64 = "PENDING" as OrDefault,
+        /// `RUNNING`: jobs that run.
+        pub running: u64 = "RUNNING" as OrDefault,
+        /// `WORKERS`: workers that serve this node now.
+        pub workers: u64 = "WORKERS" as OrDefault,
+        /// `SATURATED`: whether the node has more work than it can handle. This begins when the pending jobs stay above
+        /// the capacity for the hold time. It ends when they stay below the release threshold for the hold time.
+        pub saturated: bool = "SATURATED" as OrDefault,
+    }
+}
+
+declare! {
+    /// How a native node describes itself in heartbeats.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct Presence {
+        /// `SERVER_ID`: an id that survives restarts.
+        pub server_id: ServerId = "SERVER_ID",
+        /// `NAME`: a name for people, 1 to 64 bytes.
+        pub name: String = "NAME" as Name,
+        /// `ADDRESS`: where the node listens, as far as it knows. The receiver compares it with the address of the
+        /// connection.
+        pub address: Address = "ADDRESS",
+        /// `ROLE`.
+        pub role: Role = "ROLE",
+        /// `GROUP`: name of the group of masters to which the node belongs, 1 to 64 bytes.
+        pub group: String = "GROUP" as Name,
+        /// `GROUP_ID`, `TERM`, `LEADER`, `FOUNDER`, `SEES`: the state of the node in that group. Each is left out if it
+        /// is empty or 0.
+        pub group_presence: GroupPresence = "" as Flat,
+        /// `CPU`, `MEMORY`, `PENDING`, `RUNNING`, `WORKERS`, `SATURATED`.
+        pub load: LoadReport = "" as Flat,
+        /// `SERVICES`: services that the node and its workers offer, at most 256. Left out if there are none.
+        pub services: Vec<ServiceOffer> = "SERVICES" as Offers,
+    }
+}
+
+/// A heartbeat request.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
+pub struct Heartbeat {
+    /// `SERVER_UUID` of a foreign asker, if it says one. It is only shown in logs; the registry does not learn from it.
+    pub sender: Option<ServerId>,
+    /// How a native asker describes itself. `None` for a foreign asker; the answer then has no native fields.
+    pub presence: Option<Box<Presence>>,
+    /// `WORKER_UUID`, `WORKER_HOST` and `WORKER_PORT`: where a foreign worker listens for orders. Some foreign workers
+    /// say this only in heartbeats.
+    pub listens: Option<Box<(ServerId, crate::Listens)>>,
+}
+
+/// The answer to a heartbeat.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct HeartbeatAnswer {
+    /// `SERVER_ID` or `SERVER_UUID` of the node that answers.
+    pub server_id: ServerId,
+    /// How the answering node describes itself. Only between native nodes.
+    pub presence: Option<Box<Presence>>,
+}
+
+declare! {
+    /// The answer to `HELLO`.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct HelloAnswer {
+        /// How the node describes itself, including its load.
+        pub presence: Presence = "" as Flat,
+        /// `VERSION` of the program, such as `0.1.0`.
+        pub version: String = "VERSION",
+        /// `DIALECTS` that the node understands.
+        pub dialects: Vec<String> = "DIALECTS",
+        /// `LINE_BYTES`: longest line that the node reads, in bytes without the newline.
+        pub line_bytes: u64 = "LINE_BYTES",
+        /// `SECRET`: whether the node asks for a secret.
+        pub secret: bool = "SECRET",
+        /// `UPTIME_MS`: milliseconds since the node started.
+        pub uptime: Duration = "UPTIME_MS",
+        /// `HEARTBEATS`: heartbeats in any dialect that the node has answered since it started.
+        pub heartbeats: u64 = "HEARTBEATS",
+        /// `INTERVAL_MS`: milliseconds between the heartbeats that the node sends.
+        pub interval: Duration = "INTERVAL_MS",
+        /// `TIMEOUT_MS`: milliseconds of silence after which the node marks a peer as TIMEOUT.
+        pub timeout: Duration = "TIMEOUT_MS",
+        /// `SUPERVISOR`: address to which the node sends its reports. Left out if it sends none.
+        pub supervisor: Option<Address> = "SUPERVISOR",
+        /// `SUPERVISOR_REACHED`: whether the last report was delivered. Left out while this is not known.
+        pub supervisor_reached: Option<bool> = "SUPERVISOR_REACHED",
+    }
+}
+
+declare! {
+    /// Filters of a `NODES` request. If all are `None`, it asks for the whole registry.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
+    pub struct NodesQuery {
+        /// `SERVER_ID`: only this node.
+        pub server_id: Option<ServerId> = "SERVER_ID",
+        /// `ADDRESS`: only the node at this address.
+        pub address: Option<Address> = "ADDRESS",
+        /// `NAME`: only nodes of this name.
+        pub name: Option<String> = "NAME" as Name,
+        /// `AFTER`: list only entries after the one with this `KEY`, for the next page.
+        pub after: Option<String> = "AFTER" as AfterEntry,
+    }
+}
+
+declare! {
+    /// A `NODES` request for the masters that offer a service.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct NodesOffering {
+        /// `SERVICE` that the master or one of its workers offers.
+        pub service: ServiceName = "SERVICE",
+        /// The other filters.
+        pub query: NodesQuery = "" as Flat,
+    }
+}
+
+declare! {
+    /// A page of the registry: at most [`crate::NODES_PAGE`] entries, sorted by key.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct NodesAnswer {
+        /// `SERVER_ID` of the node whose registry this is.
+        pub server_id: ServerId = "SERVER_ID",
+        /// `NODES`: the entries.
+        pub nodes: Vec<NodeEntry> = "NODES" as Page,
+        /// `MORE`: whether more entries follow. To get them, ask again with the last `KEY` as `AFTER`.
+        pub more: bool = "MORE" as More,
+    }
+}
+
+words! {
+    /// Whether a peer answers heartbeats.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+    pub enum Status of "UNKNOWN, ALIVE, TIMEOUT or LEFT" {
+        /// The peer has never answered.
+        Unknown = "UNKNOWN",
+        /// The last answer of the peer is more recent than the timeout.
+        Alive = "ALIVE",
+        /// The peer has not answered for the length of the timeout.
+        Timeout = "TIMEOUT",
+        /// The peer said goodbye and has not answered since.
+        Left = "LEFT",
+    }
+}
+
+words! {
+    /// How a peer became known.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+    pub enum Learnt of "configured or heartbeat" {
+        /// By the option `--peer`. Such a peer is never forgotten.
+        Configured = "configured",
+        /// By its own heartbeat, or by gossip. Such a peer is forgotten some time after it is gone.
+        Heartbeat = "heartbeat",
+    }
+}
+
+declare! {
+    /// One entry of the registry.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct NodeEntry {
+        /// `KEY`: the id of the server, or its address while the id is not known. Unique in a registry.
+        pub key: String = "KEY",
+        /// `SERVER_ID`. `None` until the peer has answered.
+        pub server_id: Option<ServerId> = "SERVER_ID",
+        /// `NAME`. Only for native peers.
+        pub name: Option<String> = "NAME" as Name,
+        /// `ADDRESS` at which this node reaches the peer.
+        pub address: Address = "ADDRESS",
+        /// `ROLE`. Only for native peers.
+        pub role: Option<Role> = "ROLE",
+        /// `GROUP`. Only for native peers.
+        pub group: Option<String> = "GROUP" as Name,
+        /// `GROUP_ID`. Only for native masters that are members of a group.
+        pub group_id: Option<GroupId> = "GROUP_ID",
+        /// `LEADS`: whether the peer says that it leads its group. Left out if false.
+        pub leads: bool = "LEADS" as Sparse,
+        /// `STATUS`.
+        pub status: Status = "STATUS",
+        /// `LAST_SEEN_MS`: milliseconds since the peer last answered. `None` if it never answered.
+        pub last_seen: Option<Duration> = "LAST_SEEN_MS",
+        /// `RTT_MS`: smoothed round-trip time of the heartbeats to this peer; each new measurement counts one eighth.
+        /// `None` if the peer never answered.
+        pub rtt: Option<Duration> = "RTT_MS" as Micros,
+        /// The last known load of the peer. Only for native peers.
+        pub load: Option<LoadReport> = "" as Flat,
+        /// `SCORE`: 0.7 × CPU % + 0.3 × RTT ms, lower is better. `None` if the load is not known.
+        pub score: Option<Score> = "SCORE",
+        /// `LEARNT`: how the peer became known.
+        pub learnt: Learnt = "LEARNT",
+        /// `REASON`: one sentence on why the peer has this status. For a peer that cannot be reached, the last error.
+        pub reason: String = "REASON" as OrDefault,
+    }
+}
+
+impl NodeEntry {
+    /// The entry that a node would have in its own registry.
+    #[doc(hidden)]
+    pub fn own(own: Presence) -> NodeEntry {
+        let leads = own.group_presence.leader.as_ref() == Some(&own.server_id);
+        NodeEntry {
+            key: own.server_id.to_string(),
+            server_id: Some(own.server_id),
+            name: Some(own.name),
+            address: own.address,
+            role: Some(own.role),
+            group: Some(own.group),
+            group_id: own.group_presence.group_id,
+            leads,
+            status: Status::Alive,
+            last_seen: Some(Duration::ZERO),
+            rtt: None,
+            load: Some(own.load),
+            score: None,
+            learnt: Learnt::Configured,
+            reason: String::new(),
+        }
+    }
+}
+
+declare! {
+    /// The answer to `LOAD`.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct LoadAnswer {
+        /// `SERVER_ID` of the speaker.
+        pub server_id: ServerId = "SERVER_ID",
+        /// The load of the speaker.
+        pub load: LoadReport = "" as Flat,
+        /// `SCORE` of the speaker without a round trip: 0.7 × CPU %.
+        pub score: Score = "SCORE",
+        /// `HOT`: whether the CPU is above the threshold. A hot node redirects clients.
+        pub hot: bool = "HOT",
+        /// `CAPACITY`: the node becomes saturated when it has more pending jobs than this.
+        pub capacity: u64 = "CAPACITY",
+        /// `RELEASE`: the node stops being saturated when it has fewer pending jobs than this.
+        pub release: u64 = "RELEASE",
+        /// `HOLD_MS`: how long the pending jobs must stay above `CAPACITY` or below `RELEASE`, in milliseconds.
+        pub hold: Duration = "HOLD_MS",
+        /// `CPU_THRESHOLD` in percent. 0 means that the node is never hot.
+        pub cpu_threshold: Permille = "CPU_THRESHOLD",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_on_the_wire_read_back() {
+        for status in [Status::Unknown, Status::Alive, Status::Timeout, Status::Left] {
+            assert_eq!(Status::parse(status.as_str()), Some(status));
+        }
+        assert_eq!(Role::parse("MASTER"), Some(Role::Master));
+        assert_eq!(Role::parse("queen"), None);
+    }
+
+    #[test]
+    fn score_is_seven_tenths_cpu_and_three_tenths_round_trip() {
+        // 50 % CPU and 10 ms: 35 + 3 = 38.
+        assert_eq!(Score::of(Permille::new(500), Duration::from_millis(10)), Score(38_000));
+        assert_eq!(Score::of(Permille::new(0), Duration::ZERO), Score(0));
+    }
+}

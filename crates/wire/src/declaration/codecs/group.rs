@@ -1,0 +1,296 @@
+//! Codecs for messages of groups, and for the entries of their ledgers.
+
+use super::{AtMost, Count, Opaque};
+use crate::declaration::declare::{Codec, Declared, NAME, NAME_FORM, Name, Plain, Value, codec, maybe};
+use crate::declaration::parts::{Fault, Manner, Parts, string};
+use crate::declaration::schema::{Schema, field};
+use crate::encode::Object;
+use crate::{
+    AGREE_BYTES, Address, ENTRIES_SHOWN, GroupId, Json, LedgerEntry, MAX_ENTRY_BYTES, MAX_LINE_BYTES, MAX_MEMBERS,
+    MAX_QUOTE, MAX_SETTING_BYTES, MAX_SNAPSHOT_BYTES, MAX_TERM, Member, RaftId, ServerId, SettingName, ShownEntry,
+    Status, VoterSets, Votes, quote,
+};
+
+/// Reserved for a sentence at the end of a line, in bytes.
+pub(crate) const REASON_ROOM: usize = 1024;
+
+/// Reserved after the list of voters, in bytes: one learner of less than 1 KiB, because a list always contains its
+/// first item, and the sentence that follows.
+pub(crate) const LEARNERS_ROOM: usize = 1024 + REASON_ROOM;
+
+codec! {
+    /// `KIND` of a vote: `PRE_VOTE` is `true`, `VOTE` is `false`.
+    VoteKind for bool {
+        read(parts, key) {
+            let words = ["VOTE", "PRE_VOTE"];
+            parts.text(key, "VOTE or PRE_VOTE", |text| words.iter().position(|word| *word == text).map(|at| at == 1))
+        }
+        write(pre, key, object) { object.text(key, if *pre { "PRE_VOTE" } else { "VOTE" }) }
+    }
+}
+
+/// A list of at most [`MAX_MEMBERS`] members. The ledger has the full list.
+pub(crate) type Members<const ROOM: usize> = AtMost<MAX_MEMBERS, ROOM>;
+
+/// A member, and whether it votes.
+impl Value for (Member, Votes) {
+    const FORM: &'static str = "a member";
+    const SCHEMA: Schema =
+        Schema::Object(&[field("", Schema::Flat(Member::FIELDS), ""), field("VOTES", Votes::SCHEMA, "")]);
+
+    fn read_json(json: &str) -> Option<(Member, Votes)> {
+        let parts = Parts::read(json).ok()?;
+        Some((Member::read(&parts).ok()?, Votes::read_json(parts.value("VOTES").ok()??)?))
+    }
+
+    fn write_json(&self, out: &mut Vec<u8>) {
+        self.0.write(Object::begin(out)).text("VOTES", self.1.as_str()).close();
+    }
+}
+
+codec! {
+    /// The leader as fields of the message itself. Their keys all begin with `LEADER`.
+    Leader for Option<Member> {
+        schema(Schema::Optional(&Schema::Flat(&[
+            field("LEADER", ServerId::SCHEMA, "The id of the leader. Absent if the speaker knows of none."),
+            field("LEADER_RAFT_ID", RaftId::SCHEMA, ""),
+            field("LEADER_NAME", NAME, ""),
+            field("LEADER_ADDRESS", Address::SCHEMA, ""),
+            field("LEADER_STATUS", Status::SCHEMA, ""),
+        ])))
+        read(parts, key) {
+            let Some(server_id) = maybe(parts, key)? else { return Ok(None) };
+            Ok(Some(Member {
+                raft_id: Plain::read(parts, "LEADER_RAFT_ID")?,
+                server_id,
+                name: Name::read(parts, "LEADER_NAME")?,
+                address: Plain::read(parts, "LEADER_ADDRESS")?,
+                status: Plain::read(parts, "LEADER_STATUS")?,
+            }))
+        }
+        write(leader, key, object) {
+            let Some(leader) = leader else { return object };
+            object
+                .text(key, leader.server_id.as_str())
+                .number("LEADER_RAFT_ID", leader.raft_id.0)
+                .text("LEADER_NAME", &leader.name)
+                .address("LEADER_ADDRESS", &leader.address)
+                .text("LEADER_STATUS", leader.status.as_str())
+        }
+    }
+}
+
+/// Ledger entries described for people. If the line is too short for all descriptions, each is cut to [`WORDS_ROOM`].
+pub(crate) struct Shown;
+
+/// Longest `WORDS` of an entry in a line that had to be cut, in bytes of JSON.
+const WORDS_ROOM: usize = 2048;
+const _: () = assert!(ENTRIES_SHOWN * (WORDS_ROOM + 64) < MAX_LINE_BYTES - 1024);
+
+impl Codec<Vec<ShownEntry>> for Shown {
+    const SCHEMA: Schema = Vec::<ShownEntry>::SCHEMA;
+
+    fn read(parts: &Parts<'_>, key: &str) -> Result<Vec<ShownEntry>, Fault> {
+        <AtMost<ENTRIES_SHOWN> as Codec<_>>::read(parts, key)
+    }
+
+    fn write<'o>(entries: &Vec<ShownEntry>, key: &str, mut object: Object<'o>) -> Object<'o> {
+        let before = object.out().len();
+        object = object.each(key, entries, ShownEntry::write_json);
+        if object.length() < MAX_LINE_BYTES {
+            return object;
+        }
+        object.out().truncate(before);
+        let write = |entry: &ShownEntry, out: &mut Vec<u8>| {
+            let line = Object::begin(out).number("INDEX", entry.index).number("TERM", entry.term);
+            line.cut_text("WORDS", &entry.words, WORDS_ROOM).close();
+        };
+        object.each(key, entries, write)
+    }
+}
+
+codec! {
+    /// `STATE_ID`, a uuid.
+    StateId for GroupId {
+        schema(GroupId::SCHEMA)
+        read(parts, key) { parts.text(key, "a uuid, 8 to 64 characters of 0-9, a-f and `-`", GroupId::new) }
+        write(id, key, object) { object.text(key, id.as_str()) }
+    }
+
+    /// `LEDGER`: see [`crate::LEDGER_VERSION`]. Version 1, which belongs to release 0.1, is left out.
+    LedgerVersion for u64 {
+        read(parts, key) { Ok(parts.maybe_number(key, 1..=MAX_TERM)?.unwrap_or(1)) }
+        write(version, key, object) { if *version > 1 { object.number(key, *version) } else { object } }
+    }
+
+    /// Exactly `DIGITS` hexadecimal digits. Only lower case is valid, so that each value has one spelling.
+    Hex<DIGITS: usize> for String {
+        read(parts, key) {
+            let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+            parts.text(key, &format!("{DIGITS} of the digits 0-9 and a-f"), |text| {
+                (text.len() == DIGITS && text.bytes().all(is_digit)).then(|| text.into_owned())
+            })
+        }
+        write(digits, key, object) { object.text(key, digits) }
+    }
+
+    /// A string of at most `MOST` bytes.
+    Short<MOST: usize> for Option<String> {
+        read(parts, key) {
+            let form = format!("a string of at most {MOST} bytes");
+            parts.maybe(key, &form, |text| (text.len() <= MOST).then(|| text.into_owned()))
+        }
+        write(text, key, object) { object.maybe(key, text.as_deref()) }
+    }
+
+    /// `DATA`: a piece of a snapshot.
+    Piece for String {
+        read(parts, key) {
+            let data = Short::<AGREE_BYTES>::read(parts, key)?;
+            data.ok_or_else(|| parts.missing(key, &format!("a string of at most {AGREE_BYTES} bytes")))
+        }
+        write(data, key, object) { object.text(key, data) }
+    }
+
+    /// `OFFSET`: where `DATA` begins. The whole snapshot has at most [`MAX_SNAPSHOT_BYTES`].
+    Offset for u64 {
+        read(parts, key) {
+            let data: String = Piece::read(parts, "DATA")?;
+            parts.number(key, 0..=(MAX_SNAPSHOT_BYTES - data.len()) as u64)
+        }
+        write(offset, key, object) { object.number(key, *offset) }
+    }
+
+    /// `HINT_INDEX` and `HINT_TERM`.
+    Hint for Option<(u64, u64)> {
+        read(parts, key) {
+            let Some(index) = Count::read(parts, key)? else { return Ok(None) };
+            Ok(Some((index, Count::read(parts, "HINT_TERM")?)))
+        }
+        write(hint, key, object) {
+            match hint {
+                Some((index, term)) => object.number(key, *index).number("HINT_TERM", *term),
+                None => object,
+            }
+        }
+    }
+}
+
+/// The entries of an `APPEND`, which continue the log: their indexes have no gaps, and their terms never fall or exceed
+/// that of the leader. Code that uses the entries need not check this again.
+///
+/// Entries for which the line has no room are not written. The answer says which entries the receiver has, so the leader
+/// sends the others next.
+pub(crate) struct Entries;
+
+/// Most entries in one line: so many of the shortest possible entries fill it.
+const MAX_ENTRIES: usize = MAX_LINE_BYTES / r#"{"INDEX":1,"TERM":1},"#.len();
+
+impl Codec<Vec<LedgerEntry>> for Entries {
+    fn read(parts: &Parts<'_>, key: &str) -> Result<Vec<LedgerEntry>, Fault> {
+        let texts = parts.maybe_list(key, MAX_ENTRIES)?.ok_or_else(|| parts.missing(key, "a list"))?;
+        let bad = |why: String| Fault::bad(key, why);
+        let most: u64 = Count::read(parts, "TERM")?;
+        let (mut last, mut least): (u64, u64) =
+            (Count::read(parts, "PREV_LOG_INDEX")?, Count::read(parts, "PREV_LOG_TERM")?);
+        let mut entries = Vec::with_capacity(texts.len());
+        for text in texts {
+            if text.len() > MAX_ENTRY_BYTES {
+                return Err(bad(format!("an entry has {} bytes; expected at most {MAX_ENTRY_BYTES}", text.len())));
+            }
+            let entry = LedgerEntry::from_json(text).map_err(|why| bad(quote(&why, MAX_QUOTE)))?;
+            let LedgerEntry { index, term, .. } = entry;
+            if index != last + 1 {
+                return Err(bad(format!("an entry has `INDEX` {index}; expected {}, without gaps", last + 1)));
+            }
+            if !(least..=most).contains(&term) {
+                let expected = format!("expected {least}, as that before it, to {most}, the leader's");
+                return Err(bad(format!("the entry of `INDEX` {index} has `TERM` {term}; {expected}")));
+            }
+            (last, least) = (index, term);
+            entries.push(entry);
+        }
+        Ok(entries)
+    }
+
+    fn write<'o>(entries: &Vec<LedgerEntry>, key: &str, object: Object<'o>) -> Object<'o> {
+        const END: usize = "]}".len();
+        let write = |entry: &LedgerEntry, out: &mut Vec<u8>| entry.fields(Object::begin(out)).close();
+        object.list(key, MAX_LINE_BYTES - END, entries, write).0
+    }
+}
+
+codec! {
+    /// A list of member numbers. Empty if absent. In messages it must be in ascending order.
+    Ids for Vec<RaftId> {
+        read(parts, key) {
+            let is_stored = parts.is_by(Manner::Stored);
+            let (most, order) = if is_stored { (usize::MAX, "") } else { (MAX_MEMBERS, ", ascending") };
+            let mut ids: Vec<RaftId> = Vec::new();
+            for json in parts.maybe_list(key, most)?.unwrap_or_default() {
+                let last = ids.last().filter(|_| !is_stored).map_or(0, |id| id.0);
+                match json.parse() {
+                    Ok(number) if number > last && (is_stored || number <= MAX_TERM) => ids.push(RaftId(number)),
+                    _ => return Err(Fault::bad(key, format_args!("expected numbers of members, 1 or more{order}"))),
+                }
+            }
+            Ok(ids)
+        }
+        write(ids, key, object) { object.each(key, ids, RaftId::write_json) }
+    }
+
+    /// The voters and learners at the index of a snapshot, which must not contradict each other. Lists that only a change
+    /// of voters needs are left out if they are empty.
+    Sets for VoterSets {
+        read(parts, _) {
+            let sets = VoterSets::read(parts)?;
+            let VoterSets { voters, learners, voters_outgoing, learners_next, auto_leave } = &sets;
+            let meet = |some: &[RaftId], others: &[RaftId]| some.iter().any(|id| others.contains(id));
+            if voters.is_empty() {
+                return Err(Fault::bad("VOTERS", "it is empty; expected one voter or more"));
+            }
+            if meet(learners, voters) || meet(learners, voters_outgoing) {
+                return Err(Fault::bad("LEARNERS", "one of them votes; expected members that do not"));
+            }
+            if meet(learners_next, voters) || learners_next.iter().any(|id| !voters_outgoing.contains(id)) {
+                let why = "expected only members of `VOTERS_OUTGOING` that are not of `VOTERS`";
+                return Err(Fault::bad("LEARNERS_NEXT", why));
+            }
+            if *auto_leave && voters_outgoing.is_empty() {
+                return Err(Fault::bad("AUTO_LEAVE", "it is true without `VOTERS_OUTGOING`; expected both or neither"));
+            }
+            Ok(sets)
+        }
+        write(sets, _, object) {
+            let mut object = Ids::write(&sets.learners, "LEARNERS", Ids::write(&sets.voters, "VOTERS", object));
+            for (key, ids) in [("VOTERS_OUTGOING", &sets.voters_outgoing), ("LEARNERS_NEXT", &sets.learners_next)] {
+                if !ids.is_empty() {
+                    object = Ids::write(ids, key, object);
+                }
+            }
+            object.mark("AUTO_LEAVE", sets.auto_leave)
+        }
+    }
+
+    /// `VALUE` of the setting in `NAME`, or the JSON value null, which unsets it. A string with a unit, such as `"1.5s"`, is
+    /// read as a number, because older members read only numbers.
+    NewValue for Option<Json> {
+        schema(Schema::Variants(&[
+            field("Show", Schema::Flat(&[field("NAME", Schema::Optional(&SettingName::SCHEMA), "Only this one.")]), ""),
+            field("Change", Schema::Flat(&[
+                field("NAME", SettingName::SCHEMA, "The setting."),
+                field("VALUE", Schema::Any, "The new value. `null` unsets the setting."),
+            ]), ""),
+        ]))
+        read(parts, key) {
+            let Some(value) = <Opaque<MAX_SETTING_BYTES> as Codec<Option<Json>>>::read(parts, key)? else {
+                return Ok(None);
+            };
+            let name: Option<String> = Name::read(parts, "NAME")?;
+            let name = name.ok_or_else(|| parts.missing("NAME", NAME_FORM))?;
+            let number = SettingName::parse(&name).and_then(|name| name.with_unit(&string(value.as_str())?));
+            Ok(Some(number.unwrap_or(value)))
+        }
+        write(value, key, object) { Opaque::<MAX_SETTING_BYTES>::write(value, key, object) }
+    }
+}

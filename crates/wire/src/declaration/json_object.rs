@@ -1,0 +1,168 @@
+//! Reads and writes stored JSON objects field by field. For data that is stored as text, such as ledger entries and
+//! snapshots.
+//!
+//! Unknown fields are ignored and `null` counts as absent. Errors name the field and what was expected, but never the
+//! value.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::codecs::Within;
+use super::declare::{Choice, Codec, Declared, OrDefault, Plain};
+use super::parts::{Fault, Manner, Parts};
+use crate::Json;
+use crate::encode::Object;
+
+/// Appends a JSON object, which `write` writes and closes.
+pub fn push_object(out: &mut String, write: impl FnOnce(Object<'_>)) {
+    let mut json = Vec::new();
+    write(Object::begin(&mut json));
+    out.push_str(str::from_utf8(&json).expect("JSON that is made of strings is UTF-8"));
+}
+
+/// One JSON object, split into its fields. Values are still text. If a key occurs twice, the last value counts.
+#[derive(Debug)]
+pub struct JsonReader<'a>(Parts<'a>);
+
+impl<'a> JsonReader<'a> {
+    /// Splits a JSON object. The error is one sentence on why the text is not one.
+    pub fn read(text: &'a str) -> Result<JsonReader<'a>, String> {
+        let parts = Parts::read(text).map_err(|fault| fault.detail)?;
+        parts.by(Manner::Stored);
+        Ok(JsonReader(parts))
+    }
+
+    /// The keys, in ascending order.
+    pub fn keys(&self) -> impl Iterator<Item = &str> {
+        self.0.all().iter().map(|(key, _)| key.as_ref()).collect::<BTreeSet<_>>().into_iter()
+    }
+
+    /// The fields of a declared struct.
+    pub(crate) fn all<T: Declared>(&self) -> Result<T, String> {
+        said(T::read(&self.0))
+    }
+
+    /// The fields of the variant with this word.
+    pub(crate) fn variant<C: Choice>(&self, word: &str) -> Result<C, String> {
+        said(C::of(word, &self.0))?.ok_or_else(|| format!("expected {}", C::WORDS))
+    }
+
+    /// A field that `C` reads.
+    pub(crate) fn field<T, C: Codec<T>>(&self, key: &str) -> Result<T, String> {
+        said(C::read(&self.0, key))
+    }
+
+    /// The text of a value. `None` if it is absent or `null`.
+    pub fn value(&self, key: &str) -> Option<&'a str> {
+        self.0.value(key).ok().flatten()
+    }
+
+    /// The text of a value. An error if it is absent or `null`.
+    pub fn required(&self, key: &str) -> Result<&'a str, String> {
+        self.value(key).ok_or_else(|| self.0.missing(key, "").detail)
+    }
+
+    /// A JSON value, unchanged. `null` if it is absent.
+    pub fn json(&self, key: &str) -> Json {
+        // This text is part of valid JSON, so it is valid itself.
+        self.value(key).map_or_else(Json::null, Json::trusted)
+    }
+
+    /// A string.
+    pub fn text(&self, key: &str) -> Result<String, String> {
+        self.field::<_, Plain>(key)
+    }
+
+    /// A string. `None` if it is absent.
+    pub fn maybe_text(&self, key: &str) -> Result<Option<String>, String> {
+        self.field::<_, Plain>(key)
+    }
+
+    /// A string that `parse` converts, for example to an id. The error says that `expected` was expected.
+    pub fn parsed<T>(&self, key: &str, expected: &str, parse: impl FnOnce(String) -> Option<T>) -> Result<T, String> {
+        parse(self.text(key)?).ok_or_else(|| self.0.unlike(key, "", expected).detail)
+    }
+
+    /// A whole number, 0 to 2^64 - 1.
+    pub fn number(&self, key: &str) -> Result<u64, String> {
+        self.field::<_, Plain>(key)
+    }
+
+    /// A whole number. 0 if it is absent.
+    pub fn maybe_number(&self, key: &str) -> Result<u64, String> {
+        self.field::<_, OrDefault>(key)
+    }
+
+    /// A whole number, 1 to 2^64 - 1.
+    pub fn positive(&self, key: &str) -> Result<u64, String> {
+        self.field::<_, Within<1, { u64::MAX }>>(key)
+    }
+
+    /// A duration in whole milliseconds.
+    pub fn millis(&self, key: &str) -> Result<Duration, String> {
+        self.number(key).map(Duration::from_millis)
+    }
+
+    /// The items of a list, as text. Empty if the list is absent.
+    pub fn list(&self, key: &str) -> Result<Vec<&'a str>, String> {
+        said(self.0.maybe_list(key, usize::MAX)).map(Option::unwrap_or_default)
+    }
+
+    /// A nested object, converted by `read`. Its errors get this key as a prefix.
+    pub fn object<T>(&self, key: &str, read: impl FnOnce(&JsonReader<'a>) -> Result<T, String>) -> Result<T, String> {
+        JsonReader::read(self.required(key)?)
+            .and_then(|object| read(&object))
+            .map_err(|error| format!("`{key}`: {error}"))
+    }
+}
+
+fn said<T>(read: Result<T, Fault>) -> Result<T, String> {
+    read.map_err(|fault| fault.detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_written_is_read() {
+        let mut out = String::new();
+        push_object(&mut out, |object| {
+            let object = object.text("NAME", "a \"b\"\n").number("N", u64::MAX);
+            let object = object.millis("TTL_MS", Duration::from_millis(1500));
+            let object = object.json("VALUE", &Json::new("[1.50]").unwrap());
+            object.each("LIST", ["1", "2"], |item, out| out.extend_from_slice(item.as_bytes())).close();
+        });
+        assert_eq!(out, r#"{"NAME":"a \"b\"\n","N":18446744073709551615,"TTL_MS":1500,"VALUE":[1.50],"LIST":[1,2]}"#);
+        let read = JsonReader::read(&out).unwrap();
+        assert_eq!(read.text("NAME").unwrap(), "a \"b\"\n");
+        assert_eq!(read.number("N"), Ok(u64::MAX));
+        assert_eq!(read.millis("TTL_MS"), Ok(Duration::from_millis(1500)));
+        assert_eq!(read.json("VALUE").as_str(), "[1.50]");
+        assert_eq!(read.list("LIST").unwrap(), ["1", "2"]);
+        assert_eq!(read.keys().count(), 5);
+    }
+
+    #[test]
+    fn of_a_key_that_stands_twice_the_last_one_counts_and_keys_may_have_escapes() {
+        let read = JsonReader::read(r#"{"B":1,"A":2,"B":3,"A":4,"C":5,"B":6,"\u0044":7}"#).unwrap();
+        assert_eq!(read.keys().collect::<Vec<_>>(), ["A", "B", "C", "D"]);
+        let numbers: Vec<_> = ["A", "B", "C", "D"].iter().map(|key| read.number(key)).collect();
+        assert_eq!(numbers, [Ok(4), Ok(6), Ok(5), Ok(7)]);
+        assert_eq!(JsonReader::read("{}").unwrap().keys().count(), 0);
+    }
+
+    #[test]
+    fn errors_name_the_field_and_what_was_expected() {
+        let read = JsonReader::read(r#"{"A":"x","B":null,"C":1,"D":0,"E":{"F":-1}}"#).unwrap();
+        assert_eq!(read.number("A").unwrap_err(), "`A`: expected a whole number");
+        assert_eq!(read.text("B").unwrap_err(), "`B` is missing");
+        assert_eq!(read.text("Z").unwrap_err(), "`Z` is missing");
+        assert_eq!(read.text("C").unwrap_err(), "`C`: expected a string");
+        assert_eq!(read.list("C").unwrap_err(), "`C`: expected a list");
+        assert_eq!(read.positive("D").unwrap_err(), "`D`: expected 1 or more");
+        assert_eq!(read.object("E", |e| e.number("F")).unwrap_err(), "`E`: `F`: expected a whole number");
+        assert_eq!(read.maybe_text("B"), Ok(None));
+        assert!(JsonReader::read("[1]").unwrap_err().starts_with("expected a JSON object"));
+    }
+}

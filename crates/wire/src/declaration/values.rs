@@ -1,0 +1,141 @@
+//! The types that can be the value of a field in a declared message: see [`Value`].
+
+use std::fmt;
+use std::time::Duration;
+
+use super::declare::{Value, codec};
+use super::parts::{self, Fault, Figure, string};
+use super::schema::Schema;
+use crate::encode::{push_decimal, push_number, push_text, push_thousandths};
+use crate::{
+    Address, Epoch, GroupId, JobId, Json, LoanId, MAX_ID_BYTES, MAX_NAME_BYTES, MAX_TERM, Permille, RaftId, Role,
+    Score, ServerId, ServiceName, SettingName,
+};
+
+const _: () = assert!(MAX_ID_BYTES == 128 && MAX_NAME_BYTES == 64, "the words of the error answers say so");
+
+/// Largest number with three decimals that a node reads, in thousandths. Larger ones count as this. Up to here a JSON
+/// number is exact to the thousandth, because a double has 53 bits.
+pub(crate) const MAX_THOUSANDTHS: u64 = 1 << 48;
+
+/// Converts a percentage to a share. Above 100 counts as 100; a negative one gives `None`.
+pub(crate) fn permille(percent: f64) -> Option<Permille> {
+    (percent >= 0.0).then(|| Permille::new((percent * 10.0).round() as u64))
+}
+
+/// Converts a number with up to three decimals to thousandths. A negative one gives `None`.
+fn thousandths(figure: f64) -> Option<u64> {
+    (figure >= 0.0).then(|| ((figure * 1000.0).round() as u64).min(MAX_THOUSANDTHS))
+}
+
+/// Implements [`Value`] for each type from its schema, its form, how it is read, and how it is written.
+macro_rules! values {
+    ($($type:ty: $schema:expr, $form:expr, |$json:ident| $read:expr, |$value:ident, $out:ident| $write:expr;)+) => {$(
+        impl Value for $type {
+            const FORM: &'static str = $form;
+            const SCHEMA: Schema = $schema;
+
+            fn read_json($json: &str) -> Option<$type> {
+                $read
+            }
+
+            #[inline]
+            fn write_json(&self, $out: &mut Vec<u8>) {
+                let $value = self;
+                $write;
+            }
+        }
+    )+};
+}
+
+/// Implements [`Value`] for types that are strings on the wire, and have a method `as_str`.
+macro_rules! texts {
+    ($($type:ty, $form:expr, $parse:expr, $schema:expr;)+) => {
+        values! {$(
+            $type: $schema, $form, |json| string(json).and_then($parse), |text, out| push_text(out, text.as_str());
+        )+}
+    };
+}
+
+const SERVICE_FORM: &str =
+    "the name of a service, 1 to 64 letters, digits, `_` and `-`, or of a service and its method, \"service.method\"";
+
+texts! {
+    String, "a string", |text| Some(text.into_owned()), Schema::TEXT;
+    ServerId, "a string of 1 to 128 bytes without control characters", ServerId::new,
+        Schema::Text(r"^[^\x00-\x1f\x7f]{1,128}$", "example");
+    GroupId, "the id of a group, 8 to 64 characters of 0-9, a-f and `-`", GroupId::new,
+        Schema::Text("^[0-9a-f-]{8,64}$", "2f1e9b3c-77aa-4c11-9d7e-0123456789ab");
+    JobId, "the id of a job, such as \"3fa9c1d2-7-42\"", JobId::new,
+        Schema::Text("^[!-~]{1,128}$", "3fa9c1d2-7-42");
+    LoanId, "the id of a loan, 1 to 64 printable ASCII characters without blanks", LoanId::new,
+        Schema::Text("^[!-~]{1,64}$", "3fa9c1d2-7-1");
+    ServiceName, SERVICE_FORM, ServiceName::new, Schema::Text("^[A-Za-z0-9_-]{1,64}$", "sleep");
+    Role, "master or worker", |text| Role::parse(&text),
+        Schema::Words(&[("master", "Owns a farm and serves clients."), ("worker", "Works for a master.")]);
+}
+
+values! {
+    u64: Schema::WHOLE, u64::WHAT, |json| json.parse().ok(), |number, out| push_number(out, *number);
+    u32: Schema::Whole(0, u32::MOST), u32::WHAT,
+        |json| json.parse().ok(),
+        |number, out| push_number(out, u64::from(*number));
+    bool: Schema::Flag, "true or false",
+        |json| json.parse().ok(),
+        |flag, out| out.extend_from_slice(if *flag { b"true" } else { b"false" });
+    Duration: Schema::WHOLE, Duration::WHAT,
+        |json| json.parse().ok().map(Duration::from_millis),
+        |duration, out| push_number(out, duration.number());
+    Address: Schema::Text(r"^([A-Za-z0-9_.-]{1,253}|\[[0-9A-Fa-f:.]+\]):[0-9]+$", "127.0.0.1:9102"),
+        "a string host:port, such as \"127.0.0.1:9102\" or \"[::1]:9102\"",
+        |json| string(json)?.parse().ok(),
+        |address, out| push_text(out, &address.to_string());
+    // With one decimal.
+    Permille: Schema::Number, "a percentage",
+        |json| json.parse().ok().and_then(permille),
+        |share, out| push_decimal(out, share.get() / 10, share.get() % 10, 1);
+    Score: Schema::Number, "a number",
+        |json| json.parse().ok().and_then(thousandths).map(Score),
+        |score, out| push_thousandths(out, score.0);
+    Json: Schema::Any, "any JSON value",
+        |json| Some(Json::trusted(json)),
+        |json, out| out.extend_from_slice(json.as_str().as_bytes());
+    Epoch: Schema::List(&Schema::WHOLE), parts::EPOCH_FORM,
+        |json| parts::epoch(json, MAX_TERM),
+        |epoch, out| out.extend_from_slice(format!("[{},{}]", epoch.generation, epoch.counter).as_bytes());
+    RaftId: Schema::Whole(1, MAX_TERM), "a whole number from 1 to 9007199254740991",
+        |json| json.parse().ok().filter(|number| (1..=MAX_TERM).contains(number)).map(RaftId),
+        |id, out| push_number(out, id.0);
+}
+
+/// Implements a formatting trait so that it shows texts as they are.
+macro_rules! shown {
+    ($format:ident for $($type:ty),+) => {$(
+        impl fmt::$format for $type {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(self.as_str())
+            }
+        }
+    )+};
+}
+
+shown!(Debug for ServerId, JobId, LoanId, ServiceName, Json);
+shown!(Display for ServerId, JobId, LoanId, ServiceName, Json, GroupId, SettingName);
+
+codec! {
+    /// A duration in milliseconds with up to three decimals.
+    Micros for Option<Duration> {
+        schema(Schema::Optional(&Schema::Number))
+        read(parts, key) {
+            let Some(json) = parts.value(key)? else { return Ok(None) };
+            let Score(micros) = Score::read_json(json).ok_or_else(|| Fault::bad(key, "expected a number of milliseconds"))?;
+            Ok(Some(Duration::from_micros(micros)))
+        }
+        write(value, key, object) {
+            match value {
+                Some(value) => object.thousandths(key, crate::time::micros(*value)),
+                None => object,
+            }
+        }
+    }
+}

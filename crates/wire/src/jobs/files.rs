@@ -1,0 +1,102 @@
+//! The files of jobs: their names, and how an order tells a worker about them. The bytes travel over HTTP.
+//!
+//! A job names a *set*. A set has the folder [`INPUTS`], and a folder with the outputs of each attempt.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::{JobOrder, JobView, Json, MAX_JSON_BYTES, ServiceName};
+
+/// The folder that clients upload to.
+pub const INPUTS: &str = "in";
+/// The input that a command reads as its standard input.
+pub const STDIN_FILE: &str = "stdin";
+/// The input that takes the place of `PARAMS`.
+pub const PARAMS_FILE: &str = "params.json";
+/// The output of a service that has only one.
+pub const OUTPUT_FILE: &str = "output";
+/// The output that takes the place of a `RESULT` that is too long for a line.
+pub const RESULT_FILE: &str = "result.json";
+/// The `RESULT` of such a job.
+pub const RESULT_IN_FILE: &str = r#"{"RESULT_FILE":"result.json"}"#;
+/// Most files in one folder. Each takes a request and a sync; an archive is better for more.
+pub const MAX_FILES: usize = 1000;
+/// What [`is_file_name`] accepts, for error messages.
+pub const FILE_NAME: &str = "a file name of 1 to 180 bytes, without slashes and control characters";
+
+/// No worker has this service, so one that knows no files fails the attempt instead of running it without them.
+const WRAPPER: &str = "with-files";
+const WRAPPED: &str = r#"{"with-files":"#;
+
+/// Whether a name stays inside its directory, and leaves room for the name of its folder.
+pub fn is_file_name(name: &str) -> bool {
+    let is_special = |letter: char| letter.is_control() || "/\\".contains(letter) || (cfg!(windows) && letter == ':');
+    name.len() <= 180 && !matches!(name, "" | "." | "..") && !name.contains(is_special)
+}
+
+/// Whether a set only keeps the long output of a command. It has no inputs, and need not exist.
+pub fn is_optional(set: &str) -> bool {
+    set.starts_with('_')
+}
+
+/// The folder for the outputs of the last attempt. It depends on the worker, because a master that has crashed may give
+/// the same number of an attempt to a second one.
+pub fn folder_of(job: &JobView) -> String {
+    let worker = job.worker.as_ref().map_or(0, |id| crc32fast::hash(id.as_str().as_bytes()));
+    format!("{}_{}_{worker:08x}", job.job_id, job.attempt)
+}
+
+/// The content of a folder: names, and sizes in bytes.
+#[derive(Debug, Default, Deserialize, Serialize)]
+pub struct Listing {
+    pub files: BTreeMap<String, u64>,
+    /// Uploads that have not ended.
+    pub partial: BTreeMap<String, u64>,
+}
+
+/// What a worker needs to know about the files of an attempt.
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub struct FileOrder {
+    pub set: String,
+    /// Where the outputs go.
+    pub folder: String,
+    pub service: String,
+    /// The size of the largest file that the master takes.
+    pub max_bytes: u64,
+    /// Gives access to the set on a protected master.
+    pub ticket: Option<String>,
+}
+
+impl FileOrder {
+    /// Puts this into the `PARAMS` of an order. If both are too long, an optional set is left out. With any other set
+    /// the parameters are, and the worker reports that.
+    pub fn wrap(&self, order: &mut JobOrder) {
+        let own = WRAPPED.to_owned() + &serde_json::to_string(self).expect("it has only texts and numbers");
+        let fitting = |text: String| Json::new(&*text).filter(|_| text.len() <= MAX_JSON_BYTES);
+        if !is_optional(&self.set) {
+            order.service = ServiceName::new(WRAPPER).expect("it is a valid name");
+            let params = fitting(format!("{own},\"PARAMS\":{}}}", order.params));
+            order.params = params.unwrap_or_else(|| Json::trusted(own + "}"));
+        } else if let Some(rest) = order.params.as_str().strip_prefix('{').filter(|_| self.service == "shell")
+            && let Some(params) = fitting(format!("{own},{rest}"))
+        {
+            order.params = params;
+        }
+    }
+
+    /// Reverses [`FileOrder::wrap`], and returns the parameters too. `None` for an order without files.
+    pub fn of(service: &ServiceName, params: &Json) -> Option<(FileOrder, Option<Json>)> {
+        if !matches!(service.as_str(), WRAPPER | "shell") || !params.as_str().starts_with(WRAPPED) {
+            return None;
+        }
+        let fields: BTreeMap<String, &RawValue> = serde_json::from_str(params.as_str()).ok()?;
+        let order: FileOrder = serde_json::from_str(fields.get(WRAPPER)?.get()).ok()?;
+        match service.as_str() {
+            WRAPPER => Some((order, fields.get("PARAMS").map(|inner| Json::trusted(inner.get())))),
+            _ => (order.service == "shell").then(|| (order, Some(params.clone()))),
+        }
+    }
+}

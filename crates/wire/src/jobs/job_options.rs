@@ -1,0 +1,135 @@
+//! The fields of `SUBMIT` that most jobs do without: batch, queue, retries of commands, copies and files.
+//!
+//! A line that has none of them is a [`Body::Submit`], and any other a [`Body::SubmitWith`].
+
+use std::time::Duration;
+
+use crate::declaration::codecs::Within;
+use crate::declaration::declare::{Flat, Sparse, Value, codec, declare};
+use crate::declaration::schema::Schema;
+use crate::{Address, Body, JobId, ServerId, ServiceName, Submit};
+
+/// The queue of jobs that name neither a queue nor a batch.
+pub const DEFAULT_QUEUE: &str = "default";
+
+declare! {
+    /// How a job is grouped, repeated and stored.
+    #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct JobOptions {
+        /// `BATCH`: the name of a set of jobs that are followed, retried and collected together.
+        pub batch: Option<ServiceName> = "BATCH" as Label,
+        /// `QUEUE` that shares the workers with other queues. Default: the `BATCH`, or else `default`.
+        pub queue: Option<ServiceName> = "QUEUE" as Label,
+        /// `RETRY_ON_EXIT`: a failure that would end the job as NOK, such as an exit code, uses its attempts first.
+        pub retry_on_exit: bool = "RETRY_ON_EXIT" as Sparse,
+        /// `COPIES`: how many masters store the job, 1 or 2. `None` means the master's default.
+        pub copies: Option<u32> = "COPIES" as Within<1, 2>,
+        /// `FILES`: the id of the job's set of files.
+        pub files: Option<ServiceName> = "FILES" as Label,
+    }
+
+    /// `SUBMIT` with options.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct SubmitWith {
+        /// The job.
+        pub submit: Submit = "" as Flat,
+        /// Its options.
+        pub options: JobOptions = "" as Flat,
+    }
+
+    /// What a master stores about a job beyond the fields of its log format.
+    #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct StoredOptions {
+        /// The options with which it was submitted.
+        pub options: JobOptions = "" as Flat,
+        /// `ORIGINAL`, if the job is a copy.
+        pub original: Option<Original> = "ORIGINAL",
+    }
+
+    /// The job of which another one is a copy.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct Original {
+        /// `MASTER` that has sent it.
+        pub master: ServerId = "MASTER",
+        /// `ADDRESS` of that master at the time.
+        pub address: Address = "ADDRESS",
+        /// `JOB_ID`, which the copy keeps.
+        pub job_id: JobId = "JOB_ID",
+        /// `AGE_MS` of the job when it was copied.
+        pub age: Duration = "AGE_MS",
+    }
+}
+
+codec! {
+    /// A name with the characters of a service name.
+    Label for Option<ServiceName> {
+        schema(Schema::Optional(&Schema::Text("^[A-Za-z0-9_-]{1,64}$", "photos")))
+        read(parts, key) { parts.maybe(key, "a name of 1 to 64 letters, digits, `_` and `-`", ServiceName::new) }
+        write(name, key, object) { object.maybe(key, name.as_ref().map(ServiceName::as_str)) }
+    }
+}
+
+impl JobOptions {
+    /// The queue in which the job waits. `None` stands for [`DEFAULT_QUEUE`].
+    pub fn named_queue(&self) -> Option<&ServiceName> {
+        self.queue.as_ref().or(self.batch.as_ref()).filter(|name| name.as_str() != DEFAULT_QUEUE)
+    }
+}
+
+impl StoredOptions {
+    /// The stored key of a job: the client's key, which has no control characters, a line break, and these as JSON.
+    #[doc(hidden)]
+    pub fn join(&self, key: Option<&str>) -> Box<str> {
+        let mut json = Vec::new();
+        self.write_json(&mut json);
+        format!("{}\n{}", key.unwrap_or_default(), String::from_utf8_lossy(&json)).into()
+    }
+
+    /// The inverse of [`StoredOptions::join`]. A plain key stays as it is.
+    #[doc(hidden)]
+    pub fn split(stored: Option<&str>) -> (Option<&str>, Option<StoredOptions>) {
+        let parts = stored.and_then(|text| text.rsplit_once('\n'));
+        match parts.and_then(|(key, json)| Some((key, StoredOptions::read_json(json)?))) {
+            Some((key, options)) => (Some(key).filter(|key| !key.is_empty()), Some(options)),
+            None => (stored, None),
+        }
+    }
+}
+
+impl Body {
+    /// A `SUBMIT` with these options, which may be empty.
+    pub fn submit(submit: Submit, options: JobOptions) -> Body {
+        if options == JobOptions::default() {
+            Body::Submit(Box::new(submit))
+        } else {
+            Body::SubmitWith(Box::new(SubmitWith { submit, options }))
+        }
+    }
+
+    /// The job of a `SUBMIT`, with or without options.
+    pub fn as_submit(&self) -> Option<&Submit> {
+        match self {
+            Body::Submit(submit) => Some(submit),
+            Body::SubmitWith(with) => Some(&with.submit),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_are_stored_behind_any_key() {
+        let options = JobOptions { batch: ServiceName::new("b"), retry_on_exit: true, ..JobOptions::default() };
+        let stored = StoredOptions { options, original: None };
+        assert_eq!(&*stored.join(Some("k")), "k\n{\"BATCH\":\"b\",\"RETRY_ON_EXIT\":true}");
+        for key in [None, Some("k"), Some("{}")] {
+            assert_eq!(StoredOptions::split(Some(&stored.join(key))), (key, Some(stored.clone())));
+            assert_eq!(StoredOptions::split(key), (key, None));
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! Messages about jobs: how they are submitted, listed, copied and searched, and their files.
+
+pub(crate) mod copies;
+pub mod files;
+pub(crate) mod history;
+pub(crate) mod job;
+pub(crate) mod job_options;
+pub(crate) mod records;
+pub(crate) mod stats;
+pub(crate) mod target;

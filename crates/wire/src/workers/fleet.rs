@@ -1,0 +1,410 @@
+//! The task FLEET: services that the group keeps running on its workers, and their records in the ledger.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::declaration::codecs::{AtMost, UpTo, Within};
+use crate::declaration::declare::{Flat, More, Page, Sentence, Sparse, Value, declare, words};
+use crate::declaration::schema::Schema;
+use crate::{Address, Json, ServerId, ServiceName};
+
+/// The most services of a group.
+pub const MAX_FLEET: usize = 100;
+
+/// The most instances of a service.
+pub const MAX_COPIES: u32 = 100;
+
+/// The longest name of a service. It is part of the names of leases.
+pub const MAX_FLEET_NAME: usize = 32;
+
+/// The longest [`Spec`] as JSON. Two of them fit into an entry of the ledger.
+pub const MAX_SPEC_BYTES: usize = 7000;
+
+declare! {
+    /// A change of a service.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub enum FleetChange by "ACTION" of "RUN, UPDATE, APPLY, SCALE or STOP" {
+        /// `RUN`: start a service. It is refused if the service runs with other settings.
+        Run(wish: Declaration) = "RUN",
+        /// `UPDATE`: replace all instances one by one. Settings that are left out stay as they are.
+        Update(wish: Declaration) = "UPDATE",
+        /// `APPLY`: start the service, or update it if it differs. Settings that are left out get their defaults.
+        Apply(wish: Declaration) = "APPLY",
+        /// `SCALE`: change the number of instances.
+        Scale {
+            /// `NAME` of the service.
+            name: ServiceName = "NAME",
+            /// `COPIES`: 0 to 100.
+            copies: u32 = "COPIES" as Within<0, { MAX_COPIES as u64 }>,
+        } = "SCALE",
+        /// `STOP`: stop all instances, and forget the service.
+        Stop {
+            /// `NAME` of the service.
+            name: ServiceName = "NAME",
+        } = "STOP",
+    }
+}
+
+declare! {
+    /// The settings of a service, as a client gives them.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct Declaration {
+        /// `NAME` of the service, at most 32 characters.
+        pub name: ServiceName = "NAME",
+        /// `COPIES`: 0 to 100. Default 1.
+        pub copies: Option<u32> = "COPIES" as Within<0, { MAX_COPIES as u64 }>,
+        /// `COMMAND`: the program and its arguments.
+        pub command: Option<Vec<String>> = "COMMAND",
+        /// `DIR`: the working directory. Default: that of the worker.
+        pub dir: Option<String> = "DIR",
+        /// `HEALTH`: the path of the health check, such as `/health`. Default, or if empty: no check.
+        pub health: Option<String> = "HEALTH",
+        /// `START_WITHIN_MS`: how long an instance may take to pass its first check. Default 30 s.
+        pub start_within: Option<Duration> = "START_WITHIN_MS" as Within<100, 3_600_000>,
+        /// `LEASE_MS`: how long a worker may be silent before its instances move. Default 20 s.
+        pub lease: Option<Duration> = "LEASE_MS" as Within<1000, 3_600_000>,
+        /// `ENV`: variables, each as `NAME=VALUE`.
+        pub env: Option<Environment> = "ENV",
+        /// `DRY_RUN`: only say what would change.
+        pub dry_run: bool = "DRY_RUN" as Sparse,
+        /// `OPEN`: set by a master that anybody can reach.
+        pub open: bool = "OPEN" as Sparse,
+    }
+
+    /// The answer to a change.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct FleetChanged {
+        /// `REVISION` that the service shall run now; 0 if it does not exist.
+        pub revision: u64 = "REVISION",
+        /// `CHANGES`: with `DRY_RUN`, a line for each difference. It names variables, but not their values.
+        pub changes: Vec<String> = "CHANGES" as Page,
+    }
+
+    /// Asks for the services and their instances.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct FleetQuery {
+        /// `NAME`: only this service.
+        pub name: Option<ServiceName> = "NAME",
+        /// `AFTER`: only services after this one, for the next page.
+        pub after: Option<ServiceName> = "AFTER",
+    }
+
+    /// A page of the services.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct FleetAnswer {
+        /// `SERVICES`, by name.
+        pub services: Vec<ServiceView> = "SERVICES" as Page,
+        /// `MORE`: whether there is another page.
+        pub more: bool = "MORE" as More,
+    }
+
+    /// A service as users see it.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct ServiceView {
+        /// `NAME`.
+        pub name: ServiceName = "NAME",
+        /// `COPIES`: how many instances shall run.
+        pub copies: u32 = "COPIES",
+        /// `REVISION` that they shall run.
+        pub revision: u64 = "REVISION",
+        /// `UPDATING`: a failure of this revision would be rolled back.
+        pub updating: bool = "UPDATING" as Sparse,
+        /// `SETTLED`: exactly the wanted instances exist, and all are ready.
+        pub settled: bool = "SETTLED",
+        /// `NOTE`: why the last update was rolled back.
+        pub note: Option<String> = "NOTE",
+        /// `INSTANCES`, by index.
+        pub instances: Vec<InstanceView> = "INSTANCES",
+    }
+
+    /// An instance as users see it.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct InstanceView {
+        /// `INDEX`, from 0.
+        pub index: u32 = "INDEX",
+        /// `REVISION`.
+        pub revision: u64 = "REVISION",
+        /// `ON`: the name of its worker. Left out if it has none.
+        pub worker: Option<String> = "ON",
+        /// What its worker has reported.
+        pub report: InstanceReport = "" as Flat,
+    }
+
+    /// The state of an instance.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
+    #[non_exhaustive]
+    pub struct InstanceReport {
+        /// `FENCE`: the fencing number of its lease; 0 if it has none.
+        pub fence: u64 = "FENCE",
+        /// `STATE`.
+        pub state: InstanceState = "STATE",
+        /// `AGE_MS`: how long it has been in this state.
+        pub age: Duration = "AGE_MS" as Sparse,
+        /// `ADDRESS` of its process.
+        pub address: Option<Address> = "ADDRESS",
+        /// `RESTARTS`: how often it has failed on this worker.
+        pub restarts: u32 = "RESTARTS" as Sparse,
+        /// `FAILURES`: how many of these failures came in a row.
+        pub failures: u32 = "FAILURES" as Sparse,
+        /// `REASON` why it does not run, or why it last failed.
+        pub reason: Option<String> = "REASON" as Sentence<200>,
+    }
+
+    /// Asks for what the instances of a service have printed.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct FleetLogs {
+        /// `LOGS`: the name of the service.
+        pub name: ServiceName = "LOGS",
+        /// `TERM` of the last answer.
+        pub term: u64 = "TERM" as Sparse,
+        /// `THROUGH` of the last answer.
+        pub through: u64 = "THROUGH" as Sparse,
+    }
+
+    /// The next lines of a service.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct FleetLines {
+        /// `TERM` of the leader. A new leader begins with the oldest lines again.
+        pub term: u64 = "TERM",
+        /// `THROUGH`: the position of the last line.
+        pub through: u64 = "THROUGH",
+        /// `MORE`: whether further lines are waiting.
+        pub more: bool = "MORE",
+        /// `LINES`, oldest first.
+        pub lines: Vec<LogLine> = "LINES",
+    }
+
+    /// A line that an instance has printed, or that its worker has written about it.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct LogLine {
+        /// `NAME` of the service.
+        pub name: ServiceName = "NAME",
+        /// `INDEX` of the instance.
+        pub index: u32 = "INDEX",
+        /// `SESSION` of the worker.
+        pub session: u64 = "SESSION",
+        /// `SEQ`: counts the lines of that session.
+        pub seq: u64 = "SEQ",
+        /// `TEXT`.
+        pub text: String = "TEXT",
+    }
+
+    /// A worker reports its instances, and renews their leases.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct FleetSync {
+        /// `SESSION`: a random number for each start of the worker.
+        pub session: u64 = "SESSION",
+        /// `FROM`: the id of the worker.
+        pub worker: ServerId = "FROM",
+        /// `ON`: its name.
+        pub name: String = "ON" as crate::declaration::declare::Name,
+        /// `DRAINED`: set by its master. Its instances move when another worker can take them.
+        pub drained: bool = "DRAINED" as Sparse,
+        /// `STOPPING`: it is about to end.
+        pub stopping: bool = "STOPPING" as Sparse,
+        /// `OPEN`: anybody can reach its master, or another member of the group.
+        pub open: bool = "OPEN" as Sparse,
+        /// `FOR_ANYBODY`: it runs commands even then.
+        pub for_anybody: bool = "FOR_ANYBODY" as Sparse,
+        /// `ANSWERED_MS`: how long ago it last got orders. Left out if it never did.
+        pub answered: Option<Duration> = "ANSWERED_MS",
+        /// `INSTANCES`.
+        pub instances: Vec<InstanceReport> = "INSTANCES" as AtMost<256>,
+        /// `LOGGED` of the last answer.
+        pub logged: u64 = "LOGGED" as Sparse,
+        /// `LINES` after that one.
+        pub lines: Vec<LogLine> = "LINES" as Sparse,
+    }
+
+    /// The answer to a report. Without an `ID` it asks the worker to begin with its reports.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
+    #[non_exhaustive]
+    pub struct FleetOrders {
+        /// `NEXT_MS`: the time until the next report. Left out if there are no services.
+        pub next: Duration = "NEXT_MS" as UpTo<60_000>,
+        /// `LOGGED`: `SEQ` of the last line that the leader has from this worker.
+        pub logged: u64 = "LOGGED" as Sparse,
+        /// `ORDERS`: all leases that the worker holds. It stops any other instance.
+        pub orders: Vec<Order> = "ORDERS" as AtMost<256>,
+    }
+
+    /// A renewed lease for one instance.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct Order {
+        /// `NAME` of the service.
+        pub name: ServiceName = "NAME",
+        /// `INDEX` of the instance.
+        pub index: u32 = "INDEX",
+        /// `REVISION`.
+        pub revision: u64 = "REVISION",
+        /// `FENCE`: the fencing number.
+        pub fence: u64 = "FENCE",
+        /// `LEASE_MS`, counted from when the report was sent.
+        pub lease: Duration = "LEASE_MS" as Within<1000, 3_600_000>,
+        /// `STOP`: stop the instance, and report it as STOPPED.
+        pub stop: bool = "STOP" as Sparse,
+        /// `SPEC`, if the report did not name the instance.
+        pub spec: Option<Spec> = "SPEC",
+    }
+
+    /// How the instances of one revision are run.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct Spec {
+        /// `COMMAND`.
+        pub command: Vec<String> = "COMMAND",
+        /// `DIR`.
+        pub dir: Option<String> = "DIR",
+        /// `HEALTH`.
+        pub health: Option<String> = "HEALTH",
+        /// `START_WITHIN_MS`.
+        pub start_within: Duration = "START_WITHIN_MS",
+        /// `LEASE_MS`.
+        pub lease: Duration = "LEASE_MS",
+        /// `OPEN`: anybody may have declared it.
+        pub open: bool = "OPEN",
+        /// `ENV`. It comes last, because older masters show readers the beginning of a record.
+        pub env: Environment = "ENV",
+    }
+
+    /// A numbered [`Spec`].
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct Revision {
+        /// `REVISION`, from 1.
+        pub number: u64 = "REVISION",
+        /// `SPEC`.
+        pub spec: Spec = "SPEC",
+    }
+
+    /// The record of a service in the ledger.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct ServiceRecord {
+        /// `COPIES`.
+        pub copies: u32 = "COPIES" as Within<0, { MAX_COPIES as u64 }>,
+        /// `STOPPED`: the record is removed when no instance is left.
+        pub stopped: bool = "STOPPED",
+        /// `LAST`: the highest number of a revision so far.
+        pub last: u64 = "LAST",
+        /// `NOTE`: why the last update was rolled back.
+        pub note: Option<String> = "NOTE",
+        /// `CURRENT`: what shall run.
+        pub current: Revision = "CURRENT",
+        /// `FALLBACK`: during an update, what ran before.
+        pub fallback: Option<Revision> = "FALLBACK",
+    }
+
+    /// An instance that gets requests.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct Endpoint {
+        /// `FENCE`.
+        pub fence: u64 = "FENCE",
+        /// `ADDRESS`.
+        pub address: Address = "ADDRESS",
+    }
+}
+
+words! {
+    /// What an instance is doing.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
+    #[non_exhaustive]
+    pub enum InstanceState of "PENDING, STARTING, READY, BACKOFF, STOPPING, STOPPED or UNKNOWN" {
+        /// It has no worker.
+        #[default]
+        Pending = "PENDING",
+        /// It has not passed its first check.
+        Starting = "STARTING",
+        /// It runs, and gets requests.
+        Ready = "READY",
+        /// It has failed, and is restarted after a pause.
+        Backoff = "BACKOFF",
+        /// It gets no more requests, and ends soon.
+        Stopping = "STOPPING",
+        /// It has ended, and its lease may be released.
+        Stopped = "STOPPED",
+        /// Its worker is silent.
+        Unknown = "UNKNOWN",
+    }
+}
+
+/// Environment variables, each as `NAME=VALUE`. `Debug` does not show them.
+#[derive(Clone, PartialEq, Eq, Hash, Default)]
+pub struct Environment(pub Vec<String>);
+
+impl Environment {
+    /// The names and values.
+    pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().map(|entry| entry.split_once('=').unwrap_or((entry, "")))
+    }
+}
+
+impl fmt::Debug for Environment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Environment")
+    }
+}
+
+impl Value for Environment {
+    const FORM: &'static str = "a list of strings, each as NAME=VALUE";
+    const SCHEMA: Schema = Vec::<String>::SCHEMA;
+
+    fn read_json(json: &str) -> Option<Environment> {
+        Vec::read_json(json).map(Environment)
+    }
+
+    fn write_json(&self, out: &mut Vec<u8>) {
+        self.0.write_json(out);
+    }
+}
+
+impl FleetChange {
+    /// The service that it changes.
+    pub fn name(&self) -> &ServiceName {
+        match self {
+            FleetChange::Run(it) | FleetChange::Update(it) | FleetChange::Apply(it) => &it.name,
+            FleetChange::Scale { name, .. } | FleetChange::Stop { name } => name,
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn is_dry_run(&self) -> bool {
+        matches!(self, FleetChange::Run(it) | FleetChange::Update(it) | FleetChange::Apply(it) if it.dry_run)
+    }
+}
+
+/// What is stored or measured as JSON.
+pub trait Stored: Sized {
+    fn to_json(&self) -> Json;
+    fn from_json(json: &Json) -> Option<Self>;
+}
+
+macro_rules! stored {
+    ($($type:ty),+) => {$(
+        impl Stored for $type {
+            fn to_json(&self) -> Json {
+                let mut out = Vec::new();
+                self.write_json(&mut out);
+                Json::trusted(String::from_utf8_lossy(&out))
+            }
+
+            fn from_json(json: &Json) -> Option<$type> {
+                Value::read_json(json.as_str())
+            }
+        }
+    )+};
+}
+stored!(ServiceRecord, Vec<Endpoint>, Spec, LogLine);

@@ -1,0 +1,7 @@
+//! Messages about workers: their work, their services, their loans, and what operators order.
+
+pub(crate) mod control;
+pub(crate) mod farm;
+pub mod fleet;
+pub(crate) mod loan;
+pub(crate) mod service;
