@@ -1,6 +1,6 @@
 //! [`Member`]: membership and shared values inside a program.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::fmt::Display;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub struct Member {
     running: Option<(Running, Client)>,
 }
 
-type Versions = BTreeMap<String, Version>;
+type Versions = SortedMap<String, Version>;
 type Adjust = Box<dyn Fn(&mut Setup) + Send>;
 
 impl Member {

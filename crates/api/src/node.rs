@@ -1,6 +1,6 @@
 //! The builders of nodes: [`Master`] and [`Worker`].
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::num::NonZero;
@@ -26,7 +26,7 @@ const GRACE: Duration = Duration::from_secs(30);
 type Method = Box<dyn Fn(&Value, &Context) -> Result<Value, Failure> + Send + Sync>;
 
 /// A service made of closures.
-struct Methods(ServiceName, BTreeMap<ServiceName, Method>);
+struct Methods(ServiceName, SortedMap<ServiceName, Method>);
 
 impl Service for Methods {
     fn offer(&self) -> ServiceOffer {
@@ -45,7 +45,7 @@ type OnEvent = Box<dyn FnMut(&Event) + Send>;
 /// What both builders collect.
 struct Parts {
     setup: Setup,
-    methods: BTreeMap<ServiceName, BTreeMap<ServiceName, Method>>,
+    methods: SortedMap<ServiceName, SortedMap<ServiceName, Method>>,
     events: OnEvent,
     /// The first argument that cannot be used.
     fault: Option<StartError>,
@@ -53,7 +53,7 @@ struct Parts {
 
 impl Parts {
     fn new(config: Config, services: ExecutorConfig) -> Parts {
-        Parts { setup: Setup::new(config, services), methods: BTreeMap::new(), events: Box::new(|_| ()), fault: None }
+        Parts { setup: Setup::new(config, services), methods: SortedMap::new(), events: Box::new(|_| ()), fault: None }
     }
 
     /// Reads an argument. The builder reports the first error when the node starts.

@@ -1,6 +1,6 @@
 //! Questions to a node that have one kind of useful answer.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::time::Duration;
 
 use super::ask::{AskError, Conversation, Reply, ask, unexpected};
@@ -105,7 +105,7 @@ pub fn each_page<T: Page, E: From<AskError>>(
     body: impl Fn(Option<T::Key>) -> Body,
     mut take: impl FnMut(&mut dyn Conversation, String, T) -> Result<(), E>,
 ) -> Result<(), E> {
-    let (mut after, mut seen) = (None, BTreeSet::new());
+    let (mut after, mut seen) = (None, SortedSet::new());
     loop {
         let (lines, page) = question::<T>(talk, body(after), more)?;
         after = page.next();

@@ -1,6 +1,6 @@
 //! Shared values for clients. Callers see whole values: this module cuts them into lines and joins them again.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::ask::{AskError as Error, unexpected};
@@ -113,9 +113,9 @@ pub struct Changes {
     /// Fetches the values that are too long for the stream.
     reader: Client,
     /// The versions that the caller has.
-    told: BTreeMap<String, Version>,
+    told: SortedMap<String, Version>,
     /// Those from earlier connections, until the current one names their keys.
-    unconfirmed: BTreeMap<String, Version>,
+    unconfirmed: SortedMap<String, Version>,
     /// The node has sent `CURRENT`, which the caller gets after the removals.
     has_caught_up: bool,
 }
@@ -150,7 +150,7 @@ impl Iterator for Changes {
     fn next(&mut self) -> Option<Result<Change, Error>> {
         while !self.has_caught_up {
             match self.stream.as_mut()?.next(Duration::from_secs(3600)) {
-                StreamEvent::Begun => self.unconfirmed.append(&mut self.told),
+                StreamEvent::Begun => self.unconfirmed.extend(std::mem::take(&mut self.told)),
                 StreamEvent::Nothing => {}
                 StreamEvent::Event(change) => match self.accept(change) {
                     Ok(None) => {}

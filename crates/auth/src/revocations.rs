@@ -2,7 +2,7 @@
 //!
 //! An entry goes only when its token has expired. So nodes can merge their lists in any order and need no majority.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ const CLOCK_SKEW: u64 = 24 * 3600;
 
 /// Each id with the time at which its token expires, if that is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Revocations(BTreeMap<String, Option<u64>>);
+pub struct Revocations(SortedMap<String, Option<u64>>);
 
 impl Revocations {
     /// Adds an id, and returns whether that changed the list. Fails if the list is full.

@@ -3,7 +3,7 @@
 //! A round is a chain of requests: [`Collector::begin`] gives the first, and [`Collector::answered`] each further one. A
 //! master that does not know a task, as older versions do not, only lacks those figures. Times are those since 1970.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::events::Events;
@@ -44,10 +44,10 @@ struct Source {
 /// What the masters have answered.
 #[derive(Default)]
 pub struct Collector {
-    sources: BTreeMap<ServerId, Source>,
+    sources: SortedMap<ServerId, Source>,
     pub(super) events: Events,
     /// The names of workers, for the time in which one is on its way and no master lists it.
-    pub(super) names: BTreeMap<String, String>,
+    pub(super) names: SortedMap<String, String>,
 }
 
 impl Collector {

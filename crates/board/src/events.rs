@@ -1,6 +1,6 @@
 //! The events of the last hour from all masters, without those that tell a viewer nothing new. HISTORY has all of them.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::{Event, key_of};
@@ -21,7 +21,7 @@ const MOVE_SECONDS: u64 = 2;
 #[derive(Default)]
 pub(super) struct Events {
     /// By their time and their key.
-    all: BTreeMap<(u64, u64), Event>,
+    all: SortedMap<(u64, u64), Event>,
     last_key: u64,
 }
 
@@ -71,7 +71,7 @@ impl Events {
         self.all.retain(|(time, _), _| time + KEPT_SECONDS >= now.as_secs());
     }
 
-    pub(super) fn by_key(&self) -> BTreeMap<u64, Event> {
+    pub(super) fn by_key(&self) -> SortedMap<u64, Event> {
         self.all.iter().map(|((_, key), event)| (*key, event.clone())).collect()
     }
 }

@@ -3,7 +3,7 @@
 //! Lists are maps with short keys that stay the same, so that a change makes a small patch. For the same reason it has
 //! times, not ages: seconds since 1970 on the clock of the node that sends it. `None` and empty texts are left out.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -18,14 +18,14 @@ pub struct State {
     pub viewer: String,
     /// Whether requests need a token.
     pub(crate) protected: bool,
-    pub masters: BTreeMap<String, Master>,
-    pub workers: BTreeMap<String, Worker>,
+    pub masters: SortedMap<String, Master>,
+    pub workers: SortedMap<String, Worker>,
     /// Jobs that ended in the cluster in each step of the last five minutes, by the time at which the step began.
-    pub throughput: BTreeMap<u64, u64>,
+    pub throughput: SortedMap<u64, u64>,
     /// The events of the last hour, without the ends of jobs. Later events of a master have larger keys.
-    pub events: BTreeMap<u64, Event>,
+    pub events: SortedMap<u64, Event>,
     /// The proxies that use the sender as their registry, by URL. Each has its services, with their numbers of servers.
-    pub proxies: BTreeMap<String, BTreeMap<String, usize>>,
+    pub proxies: SortedMap<String, SortedMap<String, usize>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -59,7 +59,7 @@ pub struct Master {
     pub oldest: Option<u64>,
     /// Workers that are there but not in [`State::workers`].
     pub unlisted: u64,
-    pub services: BTreeMap<String, Jobs>,
+    pub services: SortedMap<String, Jobs>,
 }
 
 /// The jobs of one service at one master.

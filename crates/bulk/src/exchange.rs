@@ -178,9 +178,9 @@ mod tests {
     use super::*;
     use crate::job_file;
     use mutirao_api::scripted::{peer, submit as job};
+    use mutirao_sorted::SortedSet;
     use mutirao_wire as wire;
     use mutirao_wire::{ErrorAnswer, JobAnswer, JobTask, Message};
-    use std::collections::BTreeSet;
     use std::io::BufRead;
     use std::net::{Ipv4Addr, TcpListener};
     use std::sync::{Arc, Mutex};
@@ -209,8 +209,8 @@ mod tests {
     }
 
     /// A node that follows the script and then repeats its last act. It recognises jobs by their keys, which it returns.
-    fn node(script: Vec<Act>) -> (Address, Arc<Mutex<BTreeSet<String>>>) {
-        let has = Arc::<Mutex<BTreeSet<String>>>::default();
+    fn node(script: Vec<Act>) -> (Address, Arc<Mutex<SortedSet<String>>>) {
+        let has = Arc::<Mutex<SortedSet<String>>>::default();
         let (keys, mut nth) = (Arc::clone(&has), 0);
         let address = peer(move |mut stream| {
             let (mut line, mut silent) = (String::new(), false);

@@ -1,7 +1,7 @@
 //! Reads a file of jobs and checks all of it before anything is sent. The usual form is one JSON object on each line.
 //! Arrays and objects over several lines are also accepted if they are unambiguous.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -51,10 +51,10 @@ pub struct Jobs {
     ends: Vec<usize>,
     places: Vec<Place>,
     /// First job of each service.
-    firsts: BTreeMap<usize, ServiceName>,
-    services: BTreeSet<ServiceName>,
+    firsts: SortedMap<usize, ServiceName>,
+    services: SortedSet<ServiceName>,
     /// Keys that the file specifies.
-    keys: BTreeMap<Place, String>,
+    keys: SortedMap<Place, String>,
 }
 
 impl Jobs {
@@ -368,11 +368,11 @@ const FIELDS: [&str; 13] = [
 ];
 
 /// The fields of a job by name. In the file, names may have any letter case.
-struct Fields(BTreeMap<String, Box<RawValue>>);
+struct Fields(SortedMap<String, Box<RawValue>>);
 
 impl Fields {
     fn new(Entries(entries): Entries) -> Result<Fields, String> {
-        let mut fields = BTreeMap::new();
+        let mut fields = SortedMap::new();
         for (key, value) in entries {
             let name = key.to_ascii_uppercase();
             if !FIELDS.contains(&name.as_str()) {

@@ -9,7 +9,7 @@
 
 use mutirao_wire::time::Backoff;
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::time::Duration;
 
 /// Maximum number of unanswered jobs. This keeps a node busy while it syncs its disk. The answers fit into the system's socket
@@ -43,10 +43,10 @@ pub struct Pipeline {
     /// First job that was never sent.
     next: usize,
     /// Jobs to send again.
-    again: BTreeSet<usize>,
-    in_flight: BTreeSet<usize>,
+    again: SortedSet<usize>,
+    in_flight: SortedSet<usize>,
     /// Jobs that were sent over a lost connection. The node may already have them.
-    unsure: BTreeSet<usize>,
+    unsure: SortedSet<usize>,
     window: usize,
     /// Size of the window after a pause.
     pub small_window: usize,
@@ -152,7 +152,7 @@ impl Pipeline {
     /// Marks all remaining jobs as refused.
     pub fn give_up(&mut self) {
         let left = std::mem::take(&mut self.in_flight).into_iter().chain(std::mem::take(&mut self.again));
-        let left: BTreeSet<usize> = left.chain(self.next..self.total).collect();
+        let left: SortedSet<usize> = left.chain(self.next..self.total).collect();
         self.next = self.total;
         self.gave_up = true;
         self.refused.extend(left.into_iter().map(|job| (job, format!("given up: {}", self.last_trouble))));
@@ -225,8 +225,8 @@ mod tests {
         fn every_job_gets_one_fate(total in 0_usize..200, says in prop::collection::vec(0_u8..8, 0..2000)) {
             let mut jobs = Pipeline::new(total);
             let mut says = says.into_iter();
-            let mut at_node = BTreeSet::new();
-            let mut refused = BTreeSet::new();
+            let mut at_node = SortedSet::new();
+            let mut refused = SortedSet::new();
             let mut rounds = 0;
             while !jobs.is_done() {
                 rounds += 1;
@@ -247,7 +247,7 @@ mod tests {
                 if !jobs.is_waiting() { jobs.pause(); }
             }
             let told: Vec<usize> = jobs.refused.iter().map(|(job, _)| *job).collect();
-            let distinct: BTreeSet<usize> = told.iter().copied().collect();
+            let distinct: SortedSet<usize> = told.iter().copied().collect();
             prop_assert_eq!(told.len(), distinct.len());
             prop_assert_eq!(jobs.known, 0, "nobody else submitted them");
             for job in 0..total {

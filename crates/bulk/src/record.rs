@@ -11,7 +11,7 @@
 //! same KEY, so that the master recognises them. The record is deleted when every job is accepted or refused. A file that
 //! is submitted every day therefore runs completely every day.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Read, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ pub struct Record {
     /// Id of this run, the prefix of its keys.
     pub run: String,
     /// Jobs that an interrupted run had submitted, by their position in the file.
-    pub accepted: BTreeMap<String, JobId>,
+    pub accepted: SortedMap<String, JobId>,
     /// The job that was accepted last in that run.
     pub last: Option<JobId>,
     /// Time since that run was interrupted.
@@ -47,7 +47,7 @@ pub struct Record {
 impl Record {
     /// Creates a record that is not stored.
     pub fn unkept() -> Record {
-        Record { run: new_key(), accepted: BTreeMap::new(), last: None, age: Duration::ZERO, file: None }
+        Record { run: new_key(), accepted: SortedMap::new(), last: None, age: Duration::ZERO, file: None }
     }
 
     /// Opens the record of an interrupted run of the same file with the same master, or creates one. Expired records
@@ -103,7 +103,7 @@ impl Record {
 
     /// Discards the interrupted run, so that every job is submitted again.
     pub fn begin_anew(&mut self) -> io::Result<()> {
-        (self.run, self.accepted, self.last) = (new_key(), BTreeMap::new(), None);
+        (self.run, self.accepted, self.last) = (new_key(), SortedMap::new(), None);
         let Some((_, file)) = &mut self.file else { return Ok(()) };
         let file = file.get_mut();
         file.set_len(0)?;

@@ -1,6 +1,6 @@
 //! Submits the jobs of a cluster, and counts the results.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -44,7 +44,7 @@ pub(super) struct Tally {
     /// Waiting or running.
     pub(super) open: u64,
     /// Number of successful jobs by worker id.
-    pub(super) by: BTreeMap<String, u64>,
+    pub(super) by: SortedMap<String, u64>,
 }
 
 /// Counts the listed jobs. `ended`: the master has reported that all have ended. The list shows this only after the
@@ -86,7 +86,7 @@ fn tally(address: Address) -> Result<Tally, AskError> {
 mod tests {
     use super::*;
     use mutirao_api::scripted::peer;
-    use std::collections::BTreeSet;
+    use mutirao_sorted::SortedSet;
     use std::io::{BufRead, Write};
     use std::sync::{Arc, Mutex};
 
@@ -138,6 +138,6 @@ mod tests {
         });
         assert_eq!(submit_all(&address, 5, Duration::from_millis(50)), Ok(5));
         let keys = seen.lock().unwrap();
-        assert_eq!((keys.len(), keys.iter().collect::<BTreeSet<_>>().len()), (6, 5));
+        assert_eq!((keys.len(), keys.iter().collect::<SortedSet<_>>().len()), (6, 5));
     }
 }

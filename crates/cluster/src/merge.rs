@@ -1,7 +1,7 @@
 //! Merges messages of many nodes by time. Messages of one node arrive in order, but those of different nodes may not.
 //! Each message is therefore delayed for a moment.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 /// Delay in milliseconds. Unless the machine is very busy, all earlier messages arrive within this time.
 pub(super) const WINDOW: u64 = 120;
@@ -9,14 +9,14 @@ pub(super) const WINDOW: u64 = 120;
 /// Items waiting for their turn. Times are in milliseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Merge<T> {
-    waiting: BTreeMap<(u64, usize, u64), T>,
+    waiting: SortedMap<(u64, usize, u64), T>,
     /// Number of the next item. Items with equal time and rank keep their order of arrival.
     number: u64,
 }
 
 impl<T> Default for Merge<T> {
     fn default() -> Merge<T> {
-        Merge { waiting: BTreeMap::new(), number: 0 }
+        Merge { waiting: SortedMap::new(), number: 0 }
     }
 }
 
@@ -29,8 +29,7 @@ impl<T> Merge<T> {
 
     /// Removes the next item whose delay is over.
     pub(super) fn due(&mut self, now: u64) -> Option<(u64, T)> {
-        let first = self.waiting.first_entry().filter(|first| first.key().0 + WINDOW <= now)?;
-        let ((at, ..), item) = first.remove_entry();
+        let ((at, ..), item) = self.waiting.pop_first_if(|(at, ..), _| *at + WINDOW <= now)?;
         Some((at, item))
     }
 

@@ -1,6 +1,6 @@
 //! Detects the phases of a loan in the logs of the masters, whose timestamps show when they happened.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use crate::plan::NodeIndex;
 use mutirao_wire::EventKind;
@@ -45,9 +45,9 @@ impl Phase {
 /// First sign of each phase, in milliseconds since 1970, and the owners of the workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PhaseTracker {
-    seen: BTreeMap<Phase, u64>,
+    seen: SortedMap<Phase, u64>,
     /// Owner of each worker, by the worker's id.
-    homes: BTreeMap<String, NodeIndex>,
+    homes: SortedMap<String, NodeIndex>,
     /// Whether a worker was seen away from its master. Workers that were only told to go do not count as returned.
     was_away: bool,
 }

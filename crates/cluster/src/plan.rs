@@ -299,7 +299,7 @@ pub(super) mod tests {
     fn free_ports_are_different_ones() {
         let mut plan = Plan::new(&Options { masters: 9, port: None, ..options() }).unwrap();
         plan.choose_ports().unwrap();
-        let ports: std::collections::BTreeSet<u16> = plan.ports.iter().copied().collect();
+        let ports: mutirao_sorted::SortedSet<u16> = plan.ports.iter().copied().collect();
         assert!(ports.len() == 9 && ports.iter().all(|port| PORTS.contains(port)), "{ports:?}");
     }
 }

@@ -218,7 +218,7 @@ mod tests {
     #[test]
     fn each_node_has_its_colour_and_only_where_colours_are_wanted() {
         let items: Vec<Item> = (0..8).map(|who| log(who, "INFO", "x")).collect();
-        let colours: std::collections::BTreeSet<String> =
+        let colours: mutirao_sorted::SortedSet<String> =
             shown(true, &items).lines().map(|line| line.split_once(' ').unwrap().0.to_owned()).collect();
         assert_eq!(colours.len(), 8);
         assert!(!shown(false, &items).contains('\u{1b}'));

@@ -5,7 +5,8 @@
 //!      └ fails after 25 s                                └ also ends on --for, Ctrl-C, or death of the first master
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -204,16 +205,16 @@ struct Runner<'a> {
     shows: &'a mut dyn Presenter,
     tell: Sender<Note>,
     notes: Receiver<Note>,
-    children: BTreeMap<NodeIndex, Child>,
-    looks: BTreeMap<NodeIndex, MasterState>,
+    children: SortedMap<NodeIndex, Child>,
+    looks: SortedMap<NodeIndex, MasterState>,
     /// Counts of each master that were printed last, and when.
-    told: BTreeMap<NodeIndex, (Counts, Instant)>,
+    told: SortedMap<NodeIndex, (Counts, Instant)>,
     /// Names of the nodes by id.
-    names: BTreeMap<String, String>,
+    names: SortedMap<String, String>,
     story: PhaseTracker,
     merge: Merge<Item>,
     /// Timestamp of the last log line of each node, for lines without one.
-    stamps: BTreeMap<NodeIndex, u64>,
+    stamps: SortedMap<NodeIndex, u64>,
     began: u64,
     /// When the jobs were submitted, on both clocks.
     came: Option<(Instant, u64)>,
@@ -241,13 +242,13 @@ impl<'a> Runner<'a> {
             shows,
             tell,
             notes,
-            children: BTreeMap::new(),
-            looks: BTreeMap::new(),
-            told: BTreeMap::new(),
-            names: BTreeMap::new(),
+            children: SortedMap::new(),
+            looks: SortedMap::new(),
+            told: SortedMap::new(),
+            names: SortedMap::new(),
             story: PhaseTracker::default(),
             merge: Merge::default(),
-            stamps: BTreeMap::new(),
+            stamps: SortedMap::new(),
             began: clock(),
             came: None,
             wave: (NodeIndex(0), Instant::now()),

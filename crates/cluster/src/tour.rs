@@ -1,6 +1,6 @@
 //! Output of `node demo`: a caption for each phase in plain words, followed by the log line that shows it.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::io;
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ impl Tour {
 /// Sorts the phases. Their signs come from two masters, so a later phase may be seen first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Captions {
-    seen: BTreeMap<Phase, (Duration, NodeIndex, String)>,
+    seen: SortedMap<Phase, (Duration, NodeIndex, String)>,
     next: usize,
 }
 

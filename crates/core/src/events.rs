@@ -1,6 +1,6 @@
 //! Numbers events and sends them to the links that asked for `EVENTS`.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 
 use mutirao_machine::LinkId;
 use mutirao_wire::{Address, Event, EventKind, ServerId};
@@ -12,7 +12,7 @@ const MAX_STREAMS: usize = 1024;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Events {
     seq: u64,
-    streams: BTreeSet<LinkId>,
+    streams: SortedSet<LinkId>,
 }
 
 impl Events {

@@ -3,7 +3,7 @@
 //! A proxy names its scheme and port when it asks for servers: `GET /nodes?service=web&proxy=http:8000`. It does not
 //! register as a server, because the polls would reach its backends, and it would vanish from the list when they fail.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -22,12 +22,17 @@ const MAX_LISTED: usize = 256;
 
 /// When each pair of a proxy's URL and a service expires.
 #[derive(Default)]
-pub struct Followers(BTreeMap<(String, ServiceName), Time>);
+pub struct Followers(SortedMap<(String, ServiceName), Time>);
 
 impl Followers {
     /// The services of each proxy, with their numbers of healthy servers.
-    pub fn list(&self, servers: &Servers, node: CoreView<'_>, now: Time) -> BTreeMap<String, BTreeMap<String, usize>> {
-        let mut proxies = BTreeMap::<_, BTreeMap<_, _>>::new();
+    pub fn list(
+        &self,
+        servers: &Servers,
+        node: CoreView<'_>,
+        now: Time,
+    ) -> SortedMap<String, SortedMap<String, usize>> {
+        let mut proxies = SortedMap::<_, SortedMap<_, _>>::new();
         for ((url, service), _) in self.0.iter().filter(|(_, until)| now < **until) {
             proxies
                 .entry(url.clone())

@@ -1,7 +1,7 @@
 //! The OpenAPI 3.1 document. It follows from the table of routes, the declarations of the tasks, and
 //! `openapi/notes.toml`. A new task needs no note; a new route does. `.ci/openapi` compares the document with a node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -18,10 +18,10 @@ const TASK_PATH: &str = "/tasks/{task}";
 struct Notes {
     about: String,
     tags: Value,
-    errors: BTreeMap<String, String>,
+    errors: SortedMap<String, String>,
     parameters: Value,
-    tasks: BTreeMap<String, Note>,
-    routes: BTreeMap<String, Note>,
+    tasks: SortedMap<String, Note>,
+    routes: SortedMap<String, Note>,
     shapes: Map<String, Value>,
 }
 
@@ -133,7 +133,7 @@ impl Builder<'_> {
             note.body = Some(self.body(task.name, &requests, note.example.take()));
         } else {
             // In a query, `wait` is a duration and not the flag.
-            let mut seen = BTreeSet::from(["WAIT"]);
+            let mut seen = SortedSet::from(["WAIT"]);
             for field in requests.iter().flat_map(|(form, _)| &form.fields).filter(|field| seen.insert(field.key)) {
                 let mut schema = field.json();
                 self.describe(field.key, &mut schema);
@@ -187,7 +187,7 @@ impl Builder<'_> {
             } else if is_bare && requests.len() > 1 {
                 // Otherwise every invalid request of another form would fit this one.
                 let others = requests.iter().flat_map(|(form, _)| &form.fields).filter(|it| it.required);
-                let keys: BTreeSet<_> = others.map(|it| it.key).filter(|key| form.get(key).is_none()).collect();
+                let keys: SortedSet<_> = others.map(|it| it.key).filter(|key| form.get(key).is_none()).collect();
                 // For `VALUE`, `null` does not mean that it is absent.
                 let absent = if keys.contains("VALUE") { json!(false) } else { json!({"type": "null"}) };
                 schema["patternProperties"][format!("^({})$", Vec::from_iter(keys).join("|"))] = absent;
@@ -203,7 +203,7 @@ impl Builder<'_> {
         route: &Route,
         path: &str,
         note: &Note,
-        needs: BTreeSet<Permission>,
+        needs: SortedSet<Permission>,
         mut parameters: Vec<Value>,
     ) -> &mut Value {
         let in_path = path.split('/').filter_map(|part| Some((part.strip_prefix('{')?.strip_suffix('}')?, "path")));

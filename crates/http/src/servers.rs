@@ -3,7 +3,7 @@
 //! The event loop polls the servers that [`Servers::due`] names and reports with [`Servers::polled`]. Only an admin may
 //! register another machine than its own, so nobody else can make this node call a third one or send clients there.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ impl Server {
 
 /// The registered servers.
 #[derive(Default)]
-pub struct Servers(BTreeMap<Address, Server>);
+pub struct Servers(SortedMap<Address, Server>);
 
 impl Servers {
     /// Completes a registration. `socket`: where the server is, or why it is refused.
@@ -116,7 +116,7 @@ impl Servers {
     /// The number of healthy servers of a service in the whole cluster.
     pub(super) fn count(&self, node: CoreView<'_>, service: &ServiceName, now: Time) -> usize {
         let servers = self.healthy(now).chain(remote(node)).filter(|server| server.service.as_ref() == Some(service));
-        servers.map(|server| server.url).collect::<BTreeSet<_>>().len()
+        servers.map(|server| server.url).collect::<SortedSet<_>>().len()
     }
 
     /// The healthy servers that name a service, for the other masters.

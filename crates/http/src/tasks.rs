@@ -2,7 +2,7 @@
 //!
 //! The path alone chooses the task. The body is one JSON object with its fields, so lines in a body are never run.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use serde_json::value::RawValue;
@@ -28,7 +28,7 @@ pub(super) fn any(context: &mut Context<'_>) -> Handled {
     let unknown = || format!("there is no task `{}` here; /docs lists them", quote(&name, MAX_QUOTE));
     let task = http_task(&name).ok_or_else(|| Response::error(ErrorCode::UnknownTask, unknown()))?;
     // A caller without a token hears that first, not what is wrong with its fields.
-    if !read(task, BTreeMap::new()).is_ok_and(|bare| bare.permission() == Permission::Public) {
+    if !read(task, SortedMap::new()).is_ok_and(|bare| bare.permission() == Permission::Public) {
         tokens::authorize(context.caller, context.head, None)?;
     }
     send(context, task, None)
@@ -64,7 +64,7 @@ pub(super) fn watch(context: &mut Context<'_>) -> Handled {
 
 /// Whether every request of this task changes something. Except for `READ`, the others are questions when they have no fields.
 pub(super) fn is_never_safe(name: &str) -> bool {
-    http_task(name).is_some_and(|task| task != "READ" && read(task, BTreeMap::new()).is_err())
+    http_task(name).is_some_and(|task| task != "READ" && read(task, SortedMap::new()).is_err())
 }
 
 fn is_safe(context: &Context<'_>) -> bool {
@@ -119,9 +119,9 @@ fn receiver(context: &Context<'_>, task: &str, request: Body) -> Result<Need, Re
 }
 
 /// The fields of the body and of the query, with keys in upper case. The query wins.
-fn fields(context: &Context<'_>, task: &str) -> Result<BTreeMap<String, Json>, Response> {
-    let mut fields = BTreeMap::new();
-    for (key, value) in context.object::<BTreeMap<String, &RawValue>>()? {
+fn fields(context: &Context<'_>, task: &str) -> Result<SortedMap<String, Json>, Response> {
+    let mut fields = SortedMap::new();
+    for (key, value) in context.object::<SortedMap<String, &RawValue>>()? {
         if fields.insert(key.to_ascii_uppercase(), Json::trusted(value.get())).is_some() {
             let detail = format!("`{}` appears twice in the body", quote(&key, MAX_QUOTE));
             return Err(Response::error(ErrorCode::BadJson, detail));
@@ -138,7 +138,7 @@ fn fields(context: &Context<'_>, task: &str) -> Result<BTreeMap<String, Json>, R
 }
 
 /// Reads the fields as the line protocol does, so that both have the same rules and errors.
-fn read(task: &str, mut fields: BTreeMap<String, Json>) -> Result<Body, Response> {
+fn read(task: &str, mut fields: SortedMap<String, Json>) -> Result<Body, Response> {
     let name = Json::string(task);
     if let Some(other) = fields.remove("TASK").filter(|other| !other.as_str().eq_ignore_ascii_case(name.as_str())) {
         return Err(invalid("TASK", other.as_str(), &format!("{name}, as in the path")));

@@ -1,6 +1,6 @@
 //! Links: who numbers them, their addresses, and the nodes at their other ends.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::net::SocketAddr;
 
 use super::LinkId;
@@ -86,7 +86,7 @@ pub struct Link {
 /// All open links.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Links {
-    table: BTreeMap<LinkId, Link>,
+    table: SortedMap<LinkId, Link>,
     /// The turn of the request that is being handled, until it is taken for the answer.
     asked: Option<(LinkId, Turn)>,
 }

@@ -4,7 +4,7 @@
 //! ends in exactly one [`Outcome`], unless it is cancelled or replaced. A [`Policy`] has what differs between the
 //! users: gossip, shared values and copies; loans; generation 2026/2; and the event loop.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::links::LinkOwner;
@@ -79,7 +79,7 @@ pub struct Outcome<P> {
 #[derive(Debug)]
 pub struct Requests<P> {
     policy: Policy,
-    connections: BTreeMap<LinkId, Connection<P>>,
+    connections: SortedMap<LinkId, Connection<P>>,
     /// Requests on links that somebody else has opened, each with its deadline. The oldest comes first.
     on_other_links: Vec<(LinkId, Request<P>, Option<Time>)>,
     /// Counts links and requests.
@@ -97,7 +97,7 @@ struct Connection<P> {
 
 impl<P> Requests<P> {
     pub fn new(policy: Policy) -> Requests<P> {
-        Requests { policy, connections: BTreeMap::new(), on_other_links: Vec::new(), count: 0, out: Outbox::default() }
+        Requests { policy, connections: SortedMap::new(), on_other_links: Vec::new(), count: 0, out: Outbox::default() }
     }
 
     /// Whether this link is a connection for requests that has not ended.

@@ -103,14 +103,14 @@ impl<K: Ord, V> RingMap<K, V> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use mutirao_sorted::SortedMap;
 
     use super::*;
     use crate::rng::Rng;
 
     #[test]
     fn it_behaves_like_a_tree() {
-        let (mut ring, mut tree, mut rng) = (RingMap::default(), BTreeMap::new(), Rng::new(1));
+        let (mut ring, mut tree, mut rng) = (RingMap::default(), SortedMap::new(), Rng::new(1));
         for value in 0..20_000 {
             let key = rng.next() % 12;
             match rng.next() % 6 {

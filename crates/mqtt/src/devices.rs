@@ -2,7 +2,7 @@
 //!
 //! The broker's retained states are also the memory of which workers were announced before this start.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};
@@ -68,14 +68,14 @@ pub(super) struct Snapshot {
     /// This master first.
     masters: Vec<NodeEntry>,
     /// Without borrowed ones, which their owners announce.
-    workers: BTreeMap<ServerId, WorkerView>,
-    lent: BTreeSet<ServerId>,
-    drained: BTreeSet<ServerId>,
+    workers: SortedMap<ServerId, WorkerView>,
+    lent: SortedSet<ServerId>,
+    drained: SortedSet<ServerId>,
 }
 
 impl Snapshot {
     pub(super) fn of(node: CoreView<'_>, now: Time) -> Snapshot {
-        let (mut workers, mut after) = (BTreeMap::new(), None);
+        let (mut workers, mut after) = (SortedMap::new(), None);
         while workers.len() < MAX_WORKERS {
             let (page, more) = node.workers_after(after.as_ref(), now);
             after = page.last().map(|last| last.worker.clone());
@@ -106,14 +106,14 @@ pub(super) struct Devices {
     switches: bool,
     forget: Duration,
     began: Instant,
-    workers: BTreeMap<ServerId, Worker>,
+    workers: SortedMap<ServerId, Worker>,
     machine: Option<(Instant, LoadReport)>,
 }
 
 impl Devices {
     pub(super) fn new(master: Identity, base: String, options: &MqttOptions) -> Devices {
         let (discovery, switches, forget) = (options.discovery.clone(), options.switches, options.forget);
-        let (began, workers) = (Instant::now(), BTreeMap::new());
+        let (began, workers) = (Instant::now(), SortedMap::new());
         Devices { master, base, discovery, switches, forget, began, workers, machine: None }
     }
 

@@ -4,7 +4,8 @@
 //! finds its job again. The keys have a prefix of their own, so that publishers cannot reach the jobs of other clients. All
 //! jobs are in one queue, by which a restarted master finds those whose results it still owes.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::time::Instant;
 
 use rumqttc::ManualAck;
@@ -48,10 +49,10 @@ pub(super) struct Jobs {
     rights: Option<Rights>,
     began: Instant,
     /// By their numbers. They are acknowledged in this order, as MQTT demands.
-    submitting: BTreeMap<u64, Submitting>,
+    submitting: SortedMap<u64, Submitting>,
     next: u64,
     /// The keys of the jobs that have not ended.
-    open: BTreeMap<JobId, String>,
+    open: SortedMap<JobId, String>,
     /// Those of them for which no request waits at the node.
     unwatched: Vec<JobId>,
     /// Packet number, checksum and invented key of the last messages without a key.
@@ -139,8 +140,8 @@ impl Jobs {
     }
 
     fn acknowledge(&mut self, outbox: &Outbox) {
-        while let Some(first) = self.submitting.first_entry().filter(|first| first.get().key.is_none()) {
-            outbox.acknowledge(first.remove().ack);
+        while let Some((_, first)) = self.submitting.pop_first_if(|_, first| first.key.is_none()) {
+            outbox.acknowledge(first.ack);
         }
     }
 
@@ -214,7 +215,7 @@ fn decode(payload: &[u8], key: &mut Option<String>) -> Result<(Submit, JobOption
     if payload.len() > MAX_LINE_BYTES {
         return Err(ErrorAnswer::new("", ErrorCode::LineTooLong, format!("a job has at most {MAX_LINE_BYTES} bytes")));
     }
-    let mut fields: BTreeMap<String, Box<RawValue>> = serde_json::from_slice(payload).map_err(|error| {
+    let mut fields: SortedMap<String, Box<RawValue>> = serde_json::from_slice(payload).map_err(|error| {
         let expected = r#"expected a JSON object such as {"SERVICE":"system.echo","PARAMS":5}"#;
         let detail = if error.is_data() { expected.to_owned() } else { format!("{error}; {expected}") };
         ErrorAnswer::new("", if error.is_data() { ErrorCode::NotAnObject } else { ErrorCode::BadJson }, detail)

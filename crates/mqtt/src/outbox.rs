@@ -1,7 +1,8 @@
 //! What waits to be published. A message is kept until the broker has confirmed it, and is sent again after an outage.
 //! Of a retained topic only the latest payload is kept.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 
 use rumqttc::{Client, ManualAck, PublishOptions};
 
@@ -35,9 +36,9 @@ pub(super) struct Outbox {
     /// Results that the broker has not confirmed yet. The caller limits them.
     pub(super) results: usize,
     /// What the broker should retain, by topic.
-    retained: BTreeMap<String, String>,
+    retained: SortedMap<String, String>,
     /// The changes to that which are not sent yet. An empty payload removes the topic.
-    changed: BTreeMap<String, String>,
+    changed: SortedMap<String, String>,
     queued: VecDeque<Item>,
     /// A broker confirms in the order in which it receives.
     unconfirmed: VecDeque<Item>,

@@ -3,6 +3,7 @@
 use std::thread;
 
 use crate::event_loop::reactor::Reactor;
+use crate::work::instances::Launcher;
 use crate::{Listener, Reporting, RunError, Running, Security, Settings, Stop, Watcher};
 use mutirao_farm::course;
 use mutirao_store::Dir;
@@ -84,6 +85,7 @@ pub struct Launch {
     pub(crate) security: Security,
     pub(crate) storage: Storage,
     pub(crate) protocols: Protocols,
+    pub(crate) launcher: Option<Launcher>,
 }
 
 impl Launch {
@@ -95,6 +97,7 @@ impl Launch {
             security: Security::default(),
             storage: Storage::default(),
             protocols: Protocols::default(),
+            launcher: None,
         }
     }
 
@@ -111,6 +114,12 @@ impl Launch {
     /// How the node speaks to others.
     pub fn protocols(self, protocols: Protocols) -> Launch {
         Launch { protocols, ..self }
+    }
+
+    /// How a worker starts the instances of services. Without it, the worker gets none. Only the command line has a
+    /// launcher, because the guard of an instance is a second process of that program.
+    pub fn launcher(self, launcher: Launcher) -> Launch {
+        Launch { launcher: Some(launcher), ..self }
     }
 
     /// As [`crate::run`].

@@ -18,7 +18,7 @@
 mod gossip;
 pub mod page;
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use mutirao_core::{CoreView, Statistics};
@@ -174,7 +174,7 @@ impl Metrics {
     }
 
     fn add_http(&self, page: &mut Page) {
-        let (mut counts, mut took) = (BTreeMap::new(), BTreeMap::<_, Box<Histogram>>::new());
+        let (mut counts, mut took) = (SortedMap::new(), SortedMap::<_, Box<Histogram>>::new());
         for route in self.routes.iter().filter(|route| !route.statuses.is_empty()) {
             took.entry(route.path).or_default().merge(&route.took);
             for (status, count) in &route.statuses {

@@ -6,7 +6,7 @@
 
 mod sparing;
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -89,10 +89,10 @@ pub struct Registry {
     interval: Duration,
     timeout: Duration,
     forget: Duration,
-    peers: BTreeMap<Key, Peer>,
+    peers: SortedMap<Key, Peer>,
     /// When each row is due. Contains each row once, at its `armed` time.
-    agenda: BTreeSet<(Time, Key)>,
-    by_link: BTreeMap<LinkId, Key>,
+    agenda: SortedSet<(Time, Key)>,
+    by_link: SortedMap<LinkId, Key>,
     /// The row from which [`Registry::call_next`] goes on.
     turn: Option<Key>,
     next_turn: Time,
@@ -112,9 +112,9 @@ impl Registry {
             interval: config.interval,
             timeout: config.timeout,
             forget: config.forget,
-            peers: BTreeMap::new(),
-            agenda: BTreeSet::new(),
-            by_link: BTreeMap::new(),
+            peers: SortedMap::new(),
+            agenda: SortedSet::new(),
+            by_link: SortedMap::new(),
             turn: None,
             next_turn: now,
             next_key: 0,
@@ -123,7 +123,7 @@ impl Registry {
             out: Outbox::default(),
             asks_doubles: false,
         };
-        let once: BTreeSet<&Address> = config.peers.iter().collect();
+        let once: SortedSet<&Address> = config.peers.iter().collect();
         for address in once {
             registry.insert(address.clone(), Learnt::Configured, now);
         }
@@ -457,7 +457,7 @@ impl Registry {
 
     /// The native masters for the group, each id once, with the number of configured peers that have not answered.
     pub fn masters_seen(&self) -> View {
-        let mut masters: BTreeMap<&ServerId, Sight> = BTreeMap::new();
+        let mut masters: SortedMap<&ServerId, Sight> = SortedMap::new();
         for peer in self.peers.values().filter(|peer| !peer.is_self) {
             let (Some(server_id), Some(presence)) = (&peer.server_id, &peer.presence) else { continue };
             if presence.role != Role::Master {
@@ -519,8 +519,8 @@ impl Registry {
     /// The other known masters, native and foreign, each id once. Their field `member` tells whether they have named a
     /// group.
     pub fn neighbours(&self) -> Vec<masters::Neighbour> {
-        let mut found: BTreeMap<&ServerId, masters::Neighbour> = BTreeMap::new();
-        let unheard: BTreeMap<&Address, ServerId> = (self.peers.values())
+        let mut found: SortedMap<&ServerId, masters::Neighbour> = SortedMap::new();
+        let unheard: SortedMap<&Address, ServerId> = (self.peers.values())
             .filter(|peer| peer.answers_no_heartbeat())
             .filter_map(|peer| Some((&peer.address, ServerId::new(peer.address.to_string())?)))
             .collect();
@@ -566,7 +566,7 @@ impl Registry {
     /// The rows for users, ordered by key, each id once. If two configured addresses lead to one node, the one that
     /// answered last is shown.
     pub fn view(&self, now: Time) -> Vec<NodeEntry> {
-        let mut shown: BTreeMap<String, &Peer> = BTreeMap::new();
+        let mut shown: SortedMap<String, &Peer> = SortedMap::new();
         let rank = |peer: &Peer| (peer.status == Status::Alive, peer.seen, peer.learnt == Learnt::Configured);
         for peer in self.peers.values().filter(|peer| !peer.is_self) {
             let best = shown.entry(peer.key()).or_insert(peer);

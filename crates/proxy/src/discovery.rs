@@ -1,6 +1,6 @@
 //! Follows the instances of services in the registry. A registry that is down or has just restarted takes no backend away.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -43,7 +43,7 @@ pub fn instances(
     known: &[Instance],
     proxy: Option<&str>,
 ) -> Result<Vec<Instance>, AskError> {
-    let (mut found, mut after) = (BTreeMap::new(), String::new());
+    let (mut found, mut after) = (SortedMap::new(), String::new());
     for _ in 0..MAX_BACKENDS / PAGE {
         let mut query = form_urlencoded::Serializer::new(String::new());
         let pairs = [("service", service.as_str()), ("after", &after), ("proxy", proxy.unwrap_or_default())];
@@ -81,7 +81,7 @@ struct Listing {
 
 /// Follows one registry node until the process ends. Fails if the system has no thread for that.
 pub fn follow(shared: Arc<Shared>, mut registry: Connection, proxy: String) -> io::Result<()> {
-    let mut listings = BTreeMap::<ServiceName, Listing>::new();
+    let mut listings = SortedMap::<ServiceName, Listing>::new();
     let run = move || loop {
         let services = shared.services();
         listings.retain(|service, _| services.contains(service));

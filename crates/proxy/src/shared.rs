@@ -1,7 +1,7 @@
 //! What all threads of a proxy share. The table is built from three sources: the configuration, the registry, and the
 //! changes of the operator. A backend that stays in it keeps its counters and health. A change that fails changes nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -52,11 +52,11 @@ pub enum ChangeError {
 struct Sources {
     config: Config,
     /// By service and registry node.
-    discovered: BTreeMap<ServiceName, BTreeMap<Address, Vec<Target>>>,
+    discovered: SortedMap<ServiceName, SortedMap<Address, Vec<Target>>>,
     /// By route and URL.
-    added: BTreeMap<(String, String), Target>,
+    added: SortedMap<(String, String), Target>,
     /// Route and URL. An entry lasts while another source lists that backend.
-    removed: BTreeSet<(String, String)>,
+    removed: SortedSet<(String, String)>,
     /// The authorities of the system are loaded only for the first `https://` backend.
     tls: Option<Certificates>,
 }
@@ -150,7 +150,7 @@ impl Shared {
     }
 
     /// The services that routes follow.
-    pub(super) fn services(&self) -> BTreeSet<ServiceName> {
+    pub(super) fn services(&self) -> SortedSet<ServiceName> {
         lock(&self.sources).config.routes.iter().filter_map(|route| route.service.clone()).collect()
     }
 
@@ -209,7 +209,7 @@ impl Sources {
 
     /// The backends of a route, each once.
     fn targets(&mut self, route: &RouteConfig) -> Vec<Target> {
-        let lists = route.service.iter().filter_map(|it| self.discovered.get(it)).flat_map(BTreeMap::values);
+        let lists = route.service.iter().filter_map(|it| self.discovered.get(it)).flat_map(SortedMap::values);
         let listed = route.backends.iter().chain(lists.flatten());
         self.removed.retain(|(name, url)| *name != route.name || listed.clone().any(|it| it.url == *url));
         let added = self.added.iter().filter(|((name, _), _)| *name == route.name).map(|(_, target)| target);

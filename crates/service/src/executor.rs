@@ -1,6 +1,6 @@
 //! The executor: starts runs, assigns them to threads or programs, and stops them.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use super::{Context, ExecutorConfig, Failure, Report, STOP_GRACE, Service, Works
 
 /// Executes runs for the core. Dropping it ends all runs immediately.
 pub struct Executor {
-    services: BTreeMap<ServiceName, RustService>,
+    services: SortedMap<ServiceName, RustService>,
     runs: Arc<Runs>,
     programs: Option<Programs>,
     watch: Option<JoinHandle<()>>,
@@ -52,7 +52,7 @@ impl Executor {
         if config.rescan < Duration::from_millis(10) || config.rescan > Duration::from_secs(3600) {
             return invalid(format!("rescan is {:?}; expected 10 ms to 1 h", config.rescan));
         }
-        let mut services = BTreeMap::new();
+        let mut services = SortedMap::new();
         let shell: Option<Box<dyn Service>> = if config.allow_exec { Some(Box::new(Shell)) } else { None };
         let (fallbacks, others): (Vec<_>, Vec<_>) = config.services.into_iter().partition(|it| it.is_fallback());
         for service in fallbacks.into_iter().chain(others).chain(shell) {

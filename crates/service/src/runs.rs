@@ -2,7 +2,7 @@
 //!
 //! Whoever removes a run from the table reports its end. Each end is therefore reported exactly once.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
@@ -31,8 +31,8 @@ pub(super) struct Runs {
 
 #[derive(Default)]
 struct State {
-    runs: BTreeMap<RunId, Entry>,
-    alarms: BTreeSet<(Instant, RunId)>,
+    runs: SortedMap<RunId, Entry>,
+    alarms: SortedSet<(Instant, RunId)>,
     ended: bool,
 }
 

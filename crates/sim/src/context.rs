@@ -1,6 +1,6 @@
 //! What surrounds the machines of a world: the time and the schedule, the network, and the oracles.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ pub(super) struct Context {
     pub(super) network: Network,
     pub(super) oracles: Oracles,
     pub(super) tally: Tally,
-    schedule: BTreeMap<(Time, u64), Step>,
+    schedule: SortedMap<(Time, u64), Step>,
     seq: u64,
     trace: DefaultHasher,
 }
@@ -42,7 +42,7 @@ impl Context {
             network: Network::new(&plan),
             oracles: Oracles::new(&plan),
             tally: Tally::default(),
-            schedule: BTreeMap::new(),
+            schedule: SortedMap::new(),
             seq: 0,
             trace: DefaultHasher::default(),
             plan,

@@ -12,7 +12,7 @@
 //!
 //! 4. Once a client was told that a job has ended, no master starts it, and no master reports another end.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -80,12 +80,12 @@ impl World {
 #[derive(Default)]
 pub(super) struct Copies {
     /// The accepted jobs, each with the first end that was reported.
-    jobs: BTreeMap<JobId, Option<(JobStatus, Option<Json>)>>,
+    jobs: SortedMap<JobId, Option<(JobStatus, Option<Json>)>>,
     attempts: u64,
 }
 
 /// The ids of the jobs on the disk of each master.
-fn stored(see: &View<'_>) -> Vec<BTreeSet<String>> {
+fn stored(see: &View<'_>) -> Vec<SortedSet<String>> {
     let ids = |(host, machine): (Host, &super::machine::Machine)| {
         let jobs = machine.disk.stored_jobs(see.now).into_iter();
         let id = |job: mutirao_machine::StoredJob| match StoredOptions::split(job.spec.key.as_deref()).1?.original {
@@ -158,7 +158,7 @@ pub(super) struct CopyClient {
     host: Host,
     home: Host,
     /// The accepted jobs, each with the ends that masters have reported after the faults.
-    jobs: Vec<(String, BTreeMap<Host, Value>)>,
+    jobs: Vec<(String, SortedMap<Host, Value>)>,
     asked: u64,
     is_calm: bool,
     /// The job of the next request, and the master that gets it. `None` submits a job.
@@ -172,7 +172,7 @@ impl CopyClient {
 
     fn unconfirmed(&self) -> impl Iterator<Item = usize> {
         let agrees =
-            |ends: &BTreeMap<Host, Value>| ends.values().any(|one| ends.values().filter(|it| *it == one).count() > 1);
+            |ends: &SortedMap<Host, Value>| ends.values().any(|one| ends.values().filter(|it| *it == one).count() > 1);
         (0..self.jobs.len()).filter(move |nth| !agrees(&self.jobs[*nth].1))
     }
 }
@@ -221,7 +221,7 @@ impl Client for CopyClient {
         let Some(asked) = asked else { return Ok(Next::Wait) };
         let has_ended = matches!(answer["STATUS"].as_str(), Some("OK" | "NOK" | "CANCELLED" | "BURIED"));
         match (asked.about, answer["JOB_ID"].as_str()) {
-            (None, Some(id)) => self.jobs.push((id.to_owned(), BTreeMap::new())),
+            (None, Some(id)) => self.jobs.push((id.to_owned(), SortedMap::new())),
             (Some(nth), _) if has_ended && self.is_calm => {
                 self.jobs[nth].1.insert(asked.server, json!([answer["STATUS"], answer["RESULT"]]));
             }

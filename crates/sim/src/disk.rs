@@ -8,7 +8,8 @@
 //!               └──── crash ─────┴────> lost, except the beginning of the batch being written
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::dice::Dice;
@@ -81,7 +82,7 @@ struct Kept {
 /// The disk of a machine.
 #[derive(Clone, Debug)]
 pub(super) struct Disk {
-    jobs: BTreeMap<JobNumber, Kept>,
+    jobs: SortedMap<JobNumber, Kept>,
     group: StoredGroup,
     values: Vec<(Duration, Entry)>,
     queues: [Queue; 3],
@@ -90,7 +91,7 @@ pub(super) struct Disk {
     /// Until then, each batch takes this much longer.
     pub(super) slow: (Time, Duration),
     /// Deliberate fault: jobs that were reported as durable but are not.
-    lied: BTreeSet<JobNumber>,
+    lied: SortedSet<JobNumber>,
     loses_ends: bool,
     /// Whether the data directory was ever lost.
     pub(super) was_lost: bool,
@@ -100,13 +101,13 @@ impl Disk {
     /// An empty disk. `loses_ends`: a deliberate fault loses stored ends of jobs.
     pub(super) fn new(loses_ends: bool, dice: &mut Dice) -> Disk {
         Disk {
-            jobs: BTreeMap::new(),
+            jobs: SortedMap::new(),
             group: fresh(dice),
             values: Vec::new(),
             queues: Default::default(),
             failing_until: Time::ZERO,
             slow: (Time::ZERO, Duration::ZERO),
-            lied: BTreeSet::new(),
+            lied: SortedSet::new(),
             loses_ends,
             was_lost: false,
         }

@@ -7,7 +7,7 @@
 //! 1. **A drained worker gets no new attempt** from that master.
 //! 2. **A drained master accepts no job**, if it has acknowledged its own drain. It still stores copies for others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -39,13 +39,13 @@ fn node_id(host: Host, plan: &Plan) -> Option<String> {
 #[derive(Default)]
 pub(super) struct Drains {
     /// When each master last received a drain on each link.
-    asked: BTreeMap<(Host, LinkId), Time>,
+    asked: SortedMap<(Host, LinkId), Time>,
     /// When any master last received a resume of a node.
-    resumed: BTreeMap<String, Time>,
+    resumed: SortedMap<String, Time>,
     /// The drains for which the laws hold now, each with its master.
-    binding: BTreeSet<(Host, String)>,
+    binding: SortedSet<(Host, String)>,
     /// The attempts that were sent. A master may send one again when its worker reconnects.
-    sent: BTreeSet<Attempt>,
+    sent: SortedSet<Attempt>,
 }
 
 impl Drains {
@@ -100,7 +100,7 @@ impl Oracle for Drains {
 pub(super) struct Drainer {
     asked: u64,
     /// The nodes that it has ever tried to drain.
-    touched: BTreeSet<String>,
+    touched: SortedSet<String>,
     /// After the faults: the masters and nodes that are left of the current round of resumes.
     round: Option<Vec<(Host, String)>>,
     /// Whether the current round has found a drain.

@@ -1,6 +1,6 @@
 //! A simulated executor: runs take some time, and succeed or fail.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::dice::Dice;
@@ -36,7 +36,7 @@ pub(super) struct Made {
 /// The executor of a worker.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Executor {
-    runs: BTreeMap<RunId, Running>,
+    runs: SortedMap<RunId, Running>,
 }
 
 impl Executor {

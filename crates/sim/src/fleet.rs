@@ -14,7 +14,7 @@
 //!
 //! 6. No instance is started twice.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use mutirao_agree::fleet::{Launch, ProcessNews, ProcessOrder};
@@ -209,13 +209,13 @@ fn draw_instance(launch: &Launch, machine: &Machine, process: u64, context: &mut
 #[derive(Default)]
 pub(super) struct Fleet {
     /// The machine and its life for each fencing number.
-    fences: BTreeMap<u64, (Host, u64)>,
+    fences: SortedMap<u64, (Host, u64)>,
     /// The processes that were seen, as machine, life and number.
-    seen: BTreeSet<(Host, u64, u64)>,
+    seen: SortedSet<(Host, u64, u64)>,
     /// When each index was last seen with a process.
-    present: BTreeMap<u32, Time>,
+    present: SortedMap<u32, Time>,
     /// For each worker that takes instances, since when it gets orders, and when it last got some.
-    served: BTreeMap<Host, (Time, Time)>,
+    served: SortedMap<Host, (Time, Time)>,
     /// The number of faults, the highest term, and when one of them last changed.
     upset: (u64, u64, Time),
 }
@@ -270,10 +270,10 @@ impl Oracle for Fleet {
             return Err(format!("instance {index} is not replaced within {limit:?}"));
         }
         let address = |(host, it): &(Host, &Instance)| format!("10.0.0.{host}:{}", it.port);
-        let wanted: BTreeSet<String> = all.iter().map(address).collect();
+        let wanted: SortedSet<String> = all.iter().map(address).collect();
         let mut missing = Vec::new();
         for node in see.machines[..see.plan.masters].iter().filter_map(Machine::node) {
-            let listed: BTreeSet<String> = node.ready_instances().map(|(_, it)| it.address.to_string()).collect();
+            let listed: SortedSet<String> = node.ready_instances().map(|(_, it)| it.address.to_string()).collect();
             if let Some(bad) = all.iter().find(|it| it.1.healthy_at == Time::FAR && listed.contains(&address(it))) {
                 return Err(format!("{bad:?} gets requests"));
             }

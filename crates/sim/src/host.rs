@@ -1,6 +1,6 @@
 //! A simulated native machine: a real node and real protocol sessions, connected as `net` does it.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::net::SocketAddr;
 
 use super::clock::Clock;
@@ -72,9 +72,9 @@ pub(super) struct NativeHost {
     clock: Clock,
     pub(super) node: Core,
     prepared: Prepared,
-    wires: BTreeMap<LinkId, Wire>,
+    wires: SortedMap<LinkId, Wire>,
     /// Connections that are not open yet.
-    calls: BTreeMap<LinkId, Conn>,
+    calls: SortedMap<LinkId, Conn>,
     next_accepted: u64,
     dialects: DialectMemory,
     /// What the disk and the executor must do.
@@ -96,8 +96,8 @@ impl NativeHost {
             clock,
             node,
             prepared,
-            wires: BTreeMap::new(),
-            calls: BTreeMap::new(),
+            wires: SortedMap::new(),
+            calls: SortedMap::new(),
             next_accepted: 0,
             dialects: DialectMemory::default(),
             requests: Vec::new(),

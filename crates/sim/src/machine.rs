@@ -1,6 +1,7 @@
 //! The machines of a world, and how their programs are started.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::Planted;
@@ -69,7 +70,7 @@ pub(super) struct Machine {
     pub(super) next_book: Option<Book>,
     pub(super) executor: Executor,
     /// The processes of services, by the life in which they were started and their number.
-    pub(super) instances: BTreeMap<(u64, u64), super::fleet::Instance>,
+    pub(super) instances: SortedMap<(u64, u64), super::fleet::Instance>,
     /// The last life in which it was told to stop.
     pub(super) stops_in: u64,
     /// Whether it is never started again.
@@ -91,7 +92,7 @@ impl Machine {
             book: Book::default(),
             next_book: None,
             executor: Executor::default(),
-            instances: BTreeMap::new(),
+            instances: SortedMap::new(),
             stops_in: 0,
             gone: false,
         }

@@ -5,7 +5,8 @@
 //! machine resets its connections. If a cut swallows the reset, the other side notices only when it sends. A
 //! connection may also die silently, as when a router forgets it: nothing arrives any more, and neither side is told.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::dice::Dice;
@@ -111,11 +112,11 @@ pub(super) struct Network {
     delay: (Duration, Duration),
     loss: u64,
     doubled: u64,
-    conns: BTreeMap<Conn, Connection>,
+    conns: SortedMap<Conn, Connection>,
     next: u64,
-    blocked: BTreeSet<(Host, Host)>,
+    blocked: SortedSet<(Host, Host)>,
     /// Machines that are running.
-    up: BTreeSet<Host>,
+    up: SortedSet<Host>,
     /// Scheduled steps, to be collected by the world.
     pub(super) scheduled: Vec<(Time, Transit)>,
 }
@@ -127,10 +128,10 @@ impl Network {
             delay: (plan.delay_min, plan.delay_max),
             loss: plan.loss,
             doubled: plan.doubled,
-            conns: BTreeMap::new(),
+            conns: SortedMap::new(),
             next: 0,
-            blocked: BTreeSet::new(),
-            up: BTreeSet::new(),
+            blocked: SortedSet::new(),
+            up: SortedSet::new(),
             scheduled: Vec::new(),
         }
     }
@@ -387,7 +388,7 @@ mod tests {
 
     /// Performs all steps and returns what arrived, in order.
     fn drain(network: &mut Network) -> Vec<(Host, Arrival)> {
-        let mut agenda: BTreeMap<(Time, u64), Transit> = BTreeMap::new();
+        let mut agenda: SortedMap<(Time, u64), Transit> = SortedMap::new();
         let (mut seq, mut arrivals) = (0, Vec::new());
         loop {
             for (at, transit) in network.scheduled.drain(..) {
@@ -493,7 +494,7 @@ mod tests {
                 other => panic!("{other:?}"),
             })
             .collect();
-        let distinct: BTreeSet<u8> = came.iter().copied().collect();
+        let distinct: SortedSet<u8> = came.iter().copied().collect();
         assert!(distinct.len() < 200, "some are lost");
         assert!(came.len() > distinct.len(), "some come twice");
         assert!(!came.is_sorted(), "some overtake");

@@ -12,7 +12,7 @@
 //! The laws 1, 2 and 4 are about the peers that a node calls, not those that it knows only by gossip. One world in eight has
 //! so many masters that gossip replaces the heartbeats. There only the laws 3 and 5 hold.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use super::Tally;
@@ -63,20 +63,20 @@ struct Knowledge {
     interval: Duration,
     /// How far the simulated clock may miss a deadline because of rounding.
     tick: Duration,
-    configured: BTreeSet<Host>,
-    beliefs: BTreeMap<Host, Belief>,
-    asked: BTreeMap<LinkId, Host>,
+    configured: SortedSet<Host>,
+    beliefs: SortedMap<Host, Belief>,
+    asked: SortedMap<LinkId, Host>,
     /// Ids that have said goodbye.
-    goodbyes: BTreeSet<String>,
+    goodbyes: SortedSet<String>,
     /// Machines whose last answer was cut off. A node may take half an answer for a sign of life, so nothing is expected
     /// of their entries until the next whole one.
-    garbled: BTreeSet<Host>,
+    garbled: SortedSet<Host>,
 }
 
 /// Checks the registries of all nodes.
 #[derive(Default)]
 pub(super) struct Registry {
-    nodes: BTreeMap<Host, Knowledge>,
+    nodes: SortedMap<Host, Knowledge>,
     /// Justified TIMEOUT events.
     timeouts: u64,
     /// Whether the time for recovery after the faults is over.
@@ -159,7 +159,7 @@ impl Oracle for Registry {
 
 /// Checks that no id and no address is listed twice.
 fn check_unique(registry: &[NodeEntry]) -> Check {
-    let (mut ids, mut places) = (BTreeSet::new(), BTreeSet::new());
+    let (mut ids, mut places) = (SortedSet::new(), SortedSet::new());
     for entry in registry {
         if let Some(id) = &entry.server_id
             && !ids.insert(id)

@@ -11,7 +11,7 @@
 //!    disk was lost. Values that expire are gone.
 //! 5. **Watchers catch up.** In the end each knows exactly the values of its master.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -31,7 +31,7 @@ const PREFIX: &str = "key-";
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Versions as text, by key. A later version is greater.
-type Versions = BTreeMap<String, String>;
+type Versions = SortedMap<String, String>;
 
 /// Collects what the clients do and hear, and checks all laws but the second.
 #[derive(Default)]
@@ -39,11 +39,11 @@ pub(super) struct Values {
     /// The key and the length of each value that was sent. A value begins with its place in this list.
     written: Vec<(String, usize)>,
     /// The place of the value of each version that was seen.
-    contents: BTreeMap<String, usize>,
+    contents: SortedMap<String, usize>,
     /// The highest version that each master has acknowledged, by master and key.
-    acknowledged: BTreeMap<(Host, String), String>,
+    acknowledged: SortedMap<(Host, String), String>,
     /// For each client that watches: its master, and the values that it knows.
-    watchers: BTreeMap<Host, (Host, Versions)>,
+    watchers: SortedMap<Host, (Host, Versions)>,
 }
 
 impl Values {

@@ -1,6 +1,6 @@
 //! The dialect that each peer speaks: `dialects.json`. It is a cache; losing it costs one exchange with each peer.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::fs;
 use std::io;
 
@@ -16,7 +16,7 @@ pub(super) const DIALECTS: &str = "dialects.json";
 const FORMAT: u64 = 1;
 
 /// Peer address to dialect name, as in the file.
-pub(super) type Snapshot = BTreeMap<String, String>;
+pub(super) type Snapshot = SortedMap<String, String>;
 
 #[derive(Serialize, Deserialize)]
 struct DialectsFile {

@@ -5,7 +5,7 @@
 //!
 //! With a key, each of the three names is replaced by a keyed hash, and the real ones are in the file; see `seal::content`.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::fs;
 use std::io::{self, ErrorKind, Read, Seek};
 use std::path::{Path, PathBuf};
@@ -38,7 +38,7 @@ pub struct FileStore {
     pub max_bytes: u64,
     syncs: bool,
     /// The running uploads, each with the bytes that it has announced and not written yet.
-    uploads: Mutex<BTreeMap<PathBuf, u64>>,
+    uploads: Mutex<SortedMap<PathBuf, u64>>,
 }
 
 /// A file that is being written. Dropping it keeps what has arrived.
@@ -56,7 +56,7 @@ impl FileStore {
         FileStore { dir, seal, max_bytes, syncs, uploads: Mutex::default() }
     }
 
-    fn uploads(&self) -> MutexGuard<'_, BTreeMap<PathBuf, u64>> {
+    fn uploads(&self) -> MutexGuard<'_, SortedMap<PathBuf, u64>> {
         self.uploads.lock().expect("no holder of this lock panics")
     }
 
@@ -101,8 +101,8 @@ impl FileStore {
     }
 
     /// The folders of a set that have files.
-    pub fn list(&self, set: &str) -> io::Result<BTreeMap<String, Listing>> {
-        let mut folders = BTreeMap::<String, Listing>::new();
+    pub fn list(&self, set: &str) -> io::Result<SortedMap<String, Listing>> {
+        let mut folders = SortedMap::<String, Listing>::new();
         for (Entry { folder, name, is_complete, .. }, bytes) in self.describe(&self.set_dir(set))? {
             let listing = folders.entry(folder).or_default();
             if is_complete { &mut listing.files } else { &mut listing.partial }.insert(name, bytes);

@@ -10,7 +10,7 @@
 //! change with each container and each DHCP lease. They are part of the name because release 0.1 looks only for the
 //! full name.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -78,7 +78,7 @@ fn found(base: &Path, fits: impl Fn(&str) -> bool) -> Vec<PathBuf> {
         .filter(|path| holds_state(path))
         .collect();
     paths.sort();
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     paths.retain(|path| seen.insert(path.canonicalize().unwrap_or_else(|_| path.clone())));
     paths
 }

@@ -217,8 +217,6 @@ impl WorkerArgs {
 
 /// Runs a worker until it is told to stop.
 pub(crate) fn run(args: WorkerArgs) -> u8 {
-    #[cfg(unix)]
-    mutirao_net::instances::LAUNCHER.get_or_init(|| mutirao_elect::launch);
     run::run_with(args.config.clone(), options(args))
 }
 

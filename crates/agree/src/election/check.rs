@@ -4,7 +4,7 @@
 //! Senders have proved that they are members. Their messages may still be damaged, forged by a faulty member, or based on a
 //! disk that was replaced.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 
 use mutirao_wire::{
     AGREE_BYTES, Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Elect, ElectKind, ElectVote, Envelope, GroupId,
@@ -266,7 +266,7 @@ pub(super) fn validate_change(change: &VoterChange, sets: &VoterSets, me: RaftId
     if !sets.voters_outgoing.is_empty() {
         return Err(Refused::NotNow("another change of voters is in progress"));
     }
-    let mut named = BTreeSet::new();
+    let mut named = SortedSet::new();
     for id in add_voters.iter().chain(add_learners).chain(remove) {
         if id.0 == 0 || !named.insert(*id) {
             return invalid(format!("the change names {id} twice, or an id of 0"));

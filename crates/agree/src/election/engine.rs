@@ -1,6 +1,7 @@
 //! The Raft engine of one member. See the documentation of the parent module.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
@@ -69,7 +70,7 @@ pub(crate) struct Engine {
     pub(super) written: LogTicket,
     pub(super) waiting: VecDeque<Waiting>,
     /// The content of entries that were passed to the crate and are not in the log yet, by index and term.
-    pub(super) stash: BTreeMap<(u64, u64), LedgerItem>,
+    pub(super) stash: SortedMap<(u64, u64), LedgerItem>,
     /// The text of the snapshot that is being passed to the crate.
     pub(super) stashed_text: Option<String>,
     /// The hard state (term, vote, commit index) of the last write.
@@ -90,10 +91,10 @@ pub(crate) struct Engine {
     pub(super) reads: Reads,
     /// The term in which `reads` and `sendings` were started.
     pub(super) leads: Option<u64>,
-    pub(super) sendings: BTreeMap<RaftId, Sending>,
+    pub(super) sendings: SortedMap<RaftId, Sending>,
     pub(super) receiving: Option<Receiving>,
     /// When this leader last heard from each member.
-    pub(super) heard: BTreeMap<RaftId, Time>,
+    pub(super) heard: SortedMap<RaftId, Time>,
     pub(super) standing: Standing,
     pub(super) effects: VecDeque<Action>,
 }
@@ -169,7 +170,7 @@ impl Engine {
             last_ticket: before,
             written: before,
             waiting: VecDeque::new(),
-            stash: BTreeMap::new(),
+            stash: SortedMap::new(),
             stashed_text: None,
             hard: (hard.term, hard.vote, hard.commit),
             vote_ticket: before,
@@ -181,9 +182,9 @@ impl Engine {
             applied,
             reads: Reads::default(),
             leads: None,
-            sendings: BTreeMap::new(),
+            sendings: SortedMap::new(),
             receiving: None,
-            heard: BTreeMap::new(),
+            heard: SortedMap::new(),
             standing: Standing { role: GroupRole::None, term: 0, leader: None },
             effects: VecDeque::new(),
             raw,

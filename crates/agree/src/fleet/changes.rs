@@ -1,6 +1,6 @@
 //! What the request of a client makes of the record of a service.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use crate::ledger::Services;
@@ -124,9 +124,9 @@ pub(crate) fn differences(old: Option<&ServiceRecord>, new: &ServiceRecord) -> V
         _ => None,
     };
     let mut lines: Vec<String> = before.into_iter().zip(fields(new)).filter_map(line).collect();
-    let before: BTreeMap<_, _> = old.iter().flat_map(|record| record.current.spec.env.pairs()).collect();
-    let after: BTreeMap<_, _> = new.current.spec.env.pairs().collect();
-    for name in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
+    let before: SortedMap<_, _> = old.iter().flat_map(|record| record.current.spec.env.pairs()).collect();
+    let after: SortedMap<_, _> = new.current.spec.env.pairs().collect();
+    for name in before.keys().chain(after.keys()).collect::<SortedSet<_>>() {
         lines.extend(match (before.get(name), after.get(name)) {
             (None, _) => Some(format!("+ env {name}")),
             (_, None) => Some(format!("- env {name}")),

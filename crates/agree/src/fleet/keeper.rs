@@ -8,7 +8,8 @@
 //! A lease counts from before the report that has renewed it. TERM comes at 70 % of it and KILL at 80 %, so the process
 //! is gone before the leader gives the seat away, even if the speeds of their clocks differ by a fifth.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -69,7 +70,7 @@ pub struct Keeper {
     /// The last number of a report or a process.
     count: u64,
     /// By fencing number.
-    instances: BTreeMap<u64, Instance>,
+    instances: SortedMap<u64, Instance>,
     log: Log,
     /// Until when a worker that is told to stop waits.
     waits_until: Option<Time>,
@@ -125,7 +126,7 @@ impl Keeper {
             answered_at: None,
             sent: VecDeque::new(),
             count: 0,
-            instances: BTreeMap::new(),
+            instances: SortedMap::new(),
             log: Log::default(),
             waits_until: None,
             processes: VecDeque::new(),

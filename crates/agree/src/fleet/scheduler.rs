@@ -8,7 +8,7 @@
 //!   a new revision fails          the record goes back to its fallback, so the same rules undo the update
 //! ```
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::log::Log;
@@ -44,10 +44,10 @@ const SPECS_AT_ONCE: usize = 4;
 #[derive(Debug, Default)]
 pub(crate) struct Scheduler {
     /// The workers, by the holder of their seats.
-    pub(super) workers: BTreeMap<String, Reporter>,
+    pub(super) workers: SortedMap<String, Reporter>,
     /// When each retiring instance is told to stop, by its fencing number. [`Time::FAR`] while it is on the ready list.
-    pub(super) retiring: BTreeMap<u64, Time>,
-    pub(super) logs: BTreeMap<ServiceName, Log>,
+    pub(super) retiring: SortedMap<u64, Time>,
+    pub(super) logs: SortedMap<ServiceName, Log>,
     /// Nothing is placed until all workers have had time to report, or the first one would get everything.
     places_from: Option<Time>,
     /// When to plan next. `None` without services.

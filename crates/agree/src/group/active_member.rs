@@ -1,6 +1,6 @@
 //! The active membership of this node in a group: the Raft engine, the ledger, and the links to the other members.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use super::policy::{Known, Policy};
@@ -37,11 +37,11 @@ pub(super) struct ActiveMember {
     pub(super) twin_until: Option<Time>,
     pub(super) standing: Standing,
     /// When each member last sent a message on a proven link.
-    pub(super) heard: BTreeMap<RaftId, Time>,
+    pub(super) heard: SortedMap<RaftId, Time>,
     /// The ledger version that each member understands. See [`mutirao_wire::LEDGER_VERSION`].
-    pub(super) versions: BTreeMap<RaftId, u64>,
+    pub(super) versions: SortedMap<RaftId, u64>,
     /// The last known process of each member.
-    pub(super) runs: BTreeMap<RaftId, String>,
+    pub(super) runs: SortedMap<RaftId, String>,
     /// The largest `AHEAD` that was proposed here. See [`super::fences`].
     pub(super) ahead: u64,
     /// Since when no leader is known.
@@ -55,7 +55,7 @@ pub(super) struct ActiveMember {
     /// When a member that hears nothing checks next whether it still belongs to the group.
     pub(super) doubts: Time,
     /// Other groups of the same name that were already reported.
-    pub(super) strangers: BTreeSet<mutirao_wire::GroupId>,
+    pub(super) strangers: SortedSet<mutirao_wire::GroupId>,
 }
 
 impl ActiveMember {
@@ -71,16 +71,16 @@ impl ActiveMember {
             proofs: Proofs::default(),
             twins: Twins::default(),
             twin_until: None,
-            heard: BTreeMap::new(),
-            versions: BTreeMap::new(),
-            runs: BTreeMap::new(),
+            heard: SortedMap::new(),
+            versions: SortedMap::new(),
+            runs: SortedMap::new(),
             ahead: 0,
             leaderless: Some(now),
             change: None,
             refused: false,
             was_without: false,
             doubts: now,
-            strangers: BTreeSet::new(),
+            strangers: SortedSet::new(),
         }
     }
 
@@ -130,7 +130,7 @@ impl ActiveMember {
     /// The current voters, ascending. During a joint configuration change, both the old and the new ones.
     pub(super) fn voters(&self) -> Vec<RaftId> {
         let VoterSets { voters, voters_outgoing, .. } = self.engine.view().members;
-        let all: BTreeSet<RaftId> = voters.into_iter().chain(voters_outgoing).collect();
+        let all: SortedSet<RaftId> = voters.into_iter().chain(voters_outgoing).collect();
         all.into_iter().collect()
     }
 

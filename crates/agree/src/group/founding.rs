@@ -5,7 +5,7 @@
 //! that names another does not found a group as long as it sees that other one. If the network is split at the very first
 //! start, both sides may still found a group. `--expect` prevents that.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use mutirao_machine::LinkId;
@@ -118,7 +118,7 @@ impl Search {
 
     /// Chooses the group with the most members, and among equals the smallest id.
     fn join(&self, view: &View, given_up: Option<&GroupId>) -> Option<Verdict> {
-        let mut groups: BTreeMap<&GroupId, Vec<&Sight>> = BTreeMap::new();
+        let mut groups: SortedMap<&GroupId, Vec<&Sight>> = SortedMap::new();
         for sight in self.seen(view) {
             if let Some(group_id) = sight.presence.group_id.as_ref().filter(|id| Some(*id) != given_up) {
                 groups.entry(group_id).or_default().push(sight);

@@ -1,6 +1,7 @@
 //! The state machine of a master's group: combines the search for a group, the active membership and pending requests.
 
-use std::collections::{BTreeSet, VecDeque};
+use mutirao_sorted::SortedSet;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::active_member::{ActiveMember, SNAPSHOT_EVERY};
@@ -67,7 +68,7 @@ pub struct Group {
     pub(super) writing: VecDeque<(LogTicket, Time)>,
     pub(super) said: GroupPresence,
     pub(super) look_at: Time,
-    pub(super) watched: BTreeSet<Address>,
+    pub(super) watched: SortedSet<Address>,
     pub(super) wall: WallClock,
     /// A snapshot is taken after this many entries.
     pub snapshot_every: u64,
@@ -121,7 +122,7 @@ impl Group {
             writing: VecDeque::new(),
             said: GroupPresence::default(),
             look_at: now,
-            watched: BTreeSet::new(),
+            watched: SortedSet::new(),
             wall: WallClock::default(),
             snapshot_every: SNAPSHOT_EVERY,
             out: Outbox::default(),

@@ -1,6 +1,6 @@
 //! Requests to the group that cannot be answered at once. Each has a deadline for its answer.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::ops::{RangeBounds, RangeInclusive};
 use std::time::Duration;
 
@@ -102,10 +102,10 @@ pub fn is_forwarded(id: &RequestId) -> bool {
 /// All pending requests, by what they wait for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct PendingRequests {
-    waiting: BTreeMap<Key, PendingRequest>,
+    waiting: SortedMap<Key, PendingRequest>,
     /// The last granted request of each lease that a member forwarded. Its sender may disappear before it gets the
     /// answer.
-    granted: BTreeMap<String, (LinkId, Option<RequestId>, u64)>,
+    granted: SortedMap<String, (LinkId, Option<RequestId>, u64)>,
     /// The last number of a confirmation or a forwarded request. Never reused, because answers may be late.
     next: u64,
     /// No deadline is earlier than this. It is recomputed only when it has passed, because it is read at every input.

@@ -9,7 +9,7 @@
 //!   removed from the ledger ─────────────────────> neither voter nor learner, then settled: it may go
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use mutirao_wire::time::{Seconds, Time};
@@ -42,9 +42,9 @@ pub(super) enum Step {
 /// The state of the policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Policy {
-    since: BTreeMap<RaftId, (bool, Time)>,
+    since: SortedMap<RaftId, (bool, Time)>,
     /// Members that agreed that this node founds the group. They become voters as soon as they have caught up.
-    pub(super) founders: BTreeSet<ServerId>,
+    pub(super) founders: SortedSet<ServerId>,
 }
 
 /// The times of the policy.
@@ -97,7 +97,7 @@ impl Policy {
         patience: Patience,
         now: Time,
     ) -> Option<Step> {
-        let known: BTreeMap<RaftId, &Known> = members.iter().map(|member| (member.raft_id, member)).collect();
+        let known: SortedMap<RaftId, &Known> = members.iter().map(|member| (member.raft_id, member)).collect();
         self.drop_strangers(&known, sets, own)
             .or_else(|| teach(&known, sets))
             .or_else(|| self.replace(members, own))
@@ -107,7 +107,7 @@ impl Policy {
 
     /// Removes voters and learners that are not in the ledger any more. A newer member of the same server votes
     /// instead.
-    fn drop_strangers(&self, known: &BTreeMap<RaftId, &Known>, sets: &VoterSets, own: RaftId) -> Option<Step> {
+    fn drop_strangers(&self, known: &SortedMap<RaftId, &Known>, sets: &VoterSets, own: RaftId) -> Option<Step> {
         let gone = |id: &&RaftId| !known.contains_key(id);
         let remove: Vec<RaftId> = sets.voters.iter().chain(&sets.learners).filter(gone).copied().collect();
         if remove.contains(&own) {
@@ -176,7 +176,7 @@ impl Policy {
 }
 
 /// Adds members that Raft does not know yet as learners.
-fn teach(known: &BTreeMap<RaftId, &Known>, sets: &VoterSets) -> Option<Step> {
+fn teach(known: &SortedMap<RaftId, &Known>, sets: &VoterSets) -> Option<Step> {
     let taught =
         |id: &RaftId| sets.voters.contains(id) || sets.learners.contains(id) || sets.learners_next.contains(id);
     let add_learners: Vec<RaftId> = known.keys().filter(|id| !taught(id)).copied().collect();

@@ -8,7 +8,7 @@
 //!
 //! A proof is valid for one connection.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::secret::{Claim, End, Entropy};
@@ -71,7 +71,7 @@ enum State {
 /// The state of the proofs on all links.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Proofs {
-    links: BTreeMap<LinkId, State>,
+    links: SortedMap<LinkId, State>,
     accepted: usize,
 }
 

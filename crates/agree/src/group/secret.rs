@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn nothing_is_drawn_twice() {
         let mut entropy = Entropy::new([7; 32]);
-        let drawn: std::collections::BTreeSet<String> = (0..100).map(|_| entropy.challenge()).collect();
+        let drawn: mutirao_sorted::SortedSet<String> = (0..100).map(|_| entropy.challenge()).collect();
         assert_eq!(drawn.len(), 100);
         assert_eq!(uuid::Uuid::parse_str(&entropy.uuid()).unwrap().get_version_num(), 4);
         assert!(!format!("{entropy:?}").contains('7'), "the key is in no log");

@@ -9,7 +9,7 @@
 //!
 //! The detection needs no clock. The state ends when one of the two was silent for a timeout.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::Effect;
@@ -42,7 +42,7 @@ struct Id {
 /// The known runs of all ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Twins {
-    ids: BTreeMap<ServerId, Id>,
+    ids: SortedMap<ServerId, Id>,
 }
 
 impl Twins {

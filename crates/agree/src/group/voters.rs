@@ -1,6 +1,6 @@
 //! Regular checks of the members: identity proofs, changes of the voters, loss of the majority, and removed members.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::time::Duration;
 
 use super::Notice;
@@ -30,7 +30,7 @@ impl Group {
             })
             .map(|(_, member)| member.address.clone())
             .collect();
-        let addresses: BTreeSet<&Address> = active.ledger.members().map(|(_, member)| &member.address).collect();
+        let addresses: SortedSet<&Address> = active.ledger.members().map(|(_, member)| &member.address).collect();
         // A removed member that still votes must stay reachable.
         let waits = active.voters().iter().any(|id| active.ledger.member(*id).is_none());
         let is_stale = |address: &&Address| active.ledger.index() > 0 && !waits && !addresses.contains(address);

@@ -11,7 +11,7 @@
 //! A holder counts from the moment when it sent a request, this clock from a moment after its arrival. So every lease ends
 //! at the holder first (see [`super::HeldLease`]).
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use super::{Applied, Ledger};
@@ -25,9 +25,9 @@ const AGAIN: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(crate) struct LeaseClock {
     leads: bool,
-    terms: BTreeMap<String, Term>,
+    terms: SortedMap<String, Term>,
     /// The expiry times of the leases that have not expired yet.
-    ends: BTreeSet<(Time, String)>,
+    ends: SortedSet<(Time, String)>,
 }
 
 /// The time of one grant.
@@ -181,7 +181,7 @@ impl LeaseClock {
     pub(super) fn check_invariants(&self) {
         assert!(self.leads || self.terms.is_empty());
         let open = self.terms.iter().filter(|(_, term)| !term.is_over);
-        let ends: BTreeSet<(Time, String)> = open.map(|(name, term)| (term.ends, name.clone())).collect();
+        let ends: SortedSet<(Time, String)> = open.map(|(name, term)| (term.ends, name.clone())).collect();
         assert_eq!(ends, self.ends);
         assert!(self.terms.values().all(|term| term.fence <= term.heard));
     }

@@ -14,7 +14,7 @@
 //! Clients see another number: the fence plus `ahead`, which is part of the entry (see `core::group::fences`). Version 0.1
 //! does not know `ahead`, so nothing here depends on it, and members of both versions get the same leases.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use super::{Refusal, check_name, contradicts};
@@ -22,7 +22,7 @@ use mutirao_wire::{JsonReader, LEASE_TTL, Lease, MAX_LEASES, MAX_QUOTE, Object, 
 
 /// All leases, by name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-pub(super) struct Leases(BTreeMap<String, State>);
+pub(super) struct Leases(SortedMap<String, State>);
 
 /// One lease.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -208,7 +208,7 @@ impl Leases {
         if self.0.len() > MAX_LEASES {
             return Err(format!("`LEASES`: expected at most {MAX_LEASES}"));
         }
-        let mut fences = BTreeSet::new();
+        let mut fences = SortedSet::new();
         for (name, state) in &self.0 {
             let wrong = |what: &str| Err(format!("`LEASES`: `{}`: {what}", quote(name, MAX_QUOTE)));
             if !is_valid_name(name) || state.holder.as_deref().is_some_and(|holder| ServerId::new(holder).is_none()) {

@@ -8,7 +8,7 @@
 //!
 //! An older master skips these `SET`s as unknown settings.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::state::Ledger;
@@ -28,8 +28,8 @@ pub(crate) fn is_reserved(name: &str) -> bool {
 /// The records of all services.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Services {
-    pub records: BTreeMap<ServiceName, ServiceRecord>,
-    ready: BTreeMap<ServiceName, Vec<Endpoint>>,
+    pub records: SortedMap<ServiceName, ServiceRecord>,
+    ready: SortedMap<ServiceName, Vec<Endpoint>>,
 }
 
 /// A valid `SET` about a service.

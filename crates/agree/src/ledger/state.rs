@@ -1,6 +1,6 @@
 //! The state of the ledger, and the effect of each entry on it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 
 use super::leases::Leases;
 use super::services::{Services, Write, is_reserved};
@@ -18,13 +18,13 @@ pub(crate) struct Ledger {
     pub(super) index: u64,
     /// Id and name of the group, once it is founded.
     pub(super) group: Option<(GroupId, String)>,
-    pub(super) members: BTreeMap<RaftId, NewMember>,
+    pub(super) members: SortedMap<RaftId, NewMember>,
     /// Removed members whose votes may still be needed.
-    pub(super) leaving: BTreeSet<RaftId>,
+    pub(super) leaving: SortedSet<RaftId>,
     /// The number of the next member.
     pub(super) next_raft_id: u64,
     /// The agreed values, in the unit of each setting, with the index of the entry that set them.
-    pub(super) settings: BTreeMap<SettingName, (u64, u64)>,
+    pub(super) settings: SortedMap<SettingName, (u64, u64)>,
     pub(super) leases: Leases,
     /// The largest `AHEAD` of all grants. Stays 0 while members of version 0.1 grant leases.
     pub(super) ahead: u64,
@@ -38,10 +38,10 @@ impl Default for Ledger {
         Ledger {
             index: 0,
             group: None,
-            members: BTreeMap::new(),
-            leaving: BTreeSet::new(),
+            members: SortedMap::new(),
+            leaving: SortedSet::new(),
             next_raft_id: 1,
-            settings: BTreeMap::new(),
+            settings: SortedMap::new(),
             leases: Leases::default(),
             ahead: 0,
             workers: WorkerRecords::default(),
@@ -337,7 +337,7 @@ impl Ledger {
 
     /// Removes the loans of former members. From now on only the owner itself decides when they end.
     fn drop_loans(&mut self) {
-        let members: BTreeSet<&ServerId> = self.members.values().map(|member| &member.server_id).collect();
+        let members: SortedSet<&ServerId> = self.members.values().map(|member| &member.server_id).collect();
         self.workers.loans.retain(|_, loan| members.contains(&loan.owner));
     }
 

@@ -3,7 +3,7 @@
 mod granting;
 mod workers;
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use proptest::prelude::*;
@@ -139,9 +139,9 @@ struct Seen {
     last_fence: u64,
     last_number: u64,
     /// The last tick of each lease.
-    ticks: BTreeMap<String, u64>,
+    ticks: SortedMap<String, u64>,
     /// The holder of each lease, according to the answers alone.
-    held: BTreeMap<String, (String, u64)>,
+    held: SortedMap<String, (String, u64)>,
 }
 
 impl Seen {

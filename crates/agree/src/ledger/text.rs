@@ -1,7 +1,7 @@
 //! The text form of the ledger, used for snapshots: one JSON object with one item per line. Equal ledgers give equal
 //! texts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 
 use super::leases::Leases;
 use super::services::Services;
@@ -53,7 +53,7 @@ impl Ledger {
             members: once(&object, "MEMBERS", |member| {
                 Ok((RaftId(member.positive("RAFT_ID")?), NewMember::of(member)?))
             })?,
-            leaving: raft_ids(&object, "LEAVING")?.into_iter().collect::<BTreeSet<RaftId>>(),
+            leaving: raft_ids(&object, "LEAVING")?.into_iter().collect::<SortedSet<RaftId>>(),
             next_raft_id: object.positive("NEXT_RAFT_ID")?,
             settings: once(&object, "SETTINGS", |setting| {
                 let name =
@@ -75,8 +75,8 @@ fn once<K: Ord, V>(
     object: &JsonReader<'_>,
     key: &str,
     read: impl Fn(&JsonReader<'_>) -> Result<(K, V), String>,
-) -> Result<BTreeMap<K, V>, String> {
-    let mut items = BTreeMap::new();
+) -> Result<SortedMap<K, V>, String> {
+    let mut items = SortedMap::new();
     for text in object.list(key)? {
         let (name, item) =
             JsonReader::read(text).and_then(|item| read(&item)).map_err(|error| format!("`{key}`: {error}"))?;

@@ -3,7 +3,8 @@
 //! Only an adoption increases the generation in a worker's epoch. So its record is kept for ever, and a former owner that was
 //! disconnected meanwhile has an outdated generation when it returns. A loan is kept until its end is recorded.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 
 use super::{Refusal, contradicts};
 use mutirao_wire::{
@@ -18,9 +19,9 @@ const MAX_ENDED: usize = 1024;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct WorkerRecords {
     /// The latest adoption of each worker.
-    pub(super) adopted: BTreeMap<ServerId, Adoption>,
+    pub(super) adopted: SortedMap<ServerId, Adoption>,
     /// The open loans.
-    pub(super) loans: BTreeMap<LoanId, LentWorker>,
+    pub(super) loans: SortedMap<LoanId, LentWorker>,
     /// The loans that ended last, oldest first. If the record of a start comes after that of the end, it is ignored.
     ended: VecDeque<LoanId>,
 }
@@ -165,7 +166,7 @@ impl WorkerRecords {
         if self.adopted.values().any(|it| it.generation == 0 || it.owner == it.from) {
             return Err("`ADOPTED`: expected a `GENERATION` of 1 or more, and another `OWNER` than `FROM`".to_owned());
         }
-        let mut workers = std::collections::BTreeSet::new();
+        let mut workers = mutirao_sorted::SortedSet::new();
         for loan in self.loans.values() {
             let (owner, generation) =
                 self.adopted.get(&loan.worker).map_or((&loan.owner, 0), |it| (&it.owner, it.generation));

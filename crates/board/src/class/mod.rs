@@ -8,7 +8,7 @@ mod report;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::net::IpAddr;
 
 use serde_json::Value;
@@ -32,8 +32,8 @@ const MAX_MISTAKES: usize = 5;
 pub struct Class {
     farms: Vec<Farm>,
     farms_seen: u64,
-    throughput: BTreeMap<u64, u64>,
-    events: BTreeMap<u64, Event>,
+    throughput: SortedMap<u64, u64>,
+    events: SortedMap<u64, Event>,
     events_seen: u64,
     events_told: u64,
 }
@@ -123,7 +123,7 @@ impl Class {
             let kind = if after > before { "WORKER_JOINED" } else { "WORKER_LEFT" };
             note(before != after, kind, format!("now has {}", workers(after)));
         }
-        let mut moved = BTreeMap::new();
+        let mut moved = SortedMap::new();
         for (loan, step) in old.loans.iter().map(|it| (it, -1)).chain(new.loans.iter().map(|it| (it, 1))) {
             moved.entry((loan.out, &loan.peer)).or_insert((loan, 0i64)).1 += step;
         }
@@ -184,7 +184,7 @@ impl Class {
 
     /// Lists the workers that a farm has lent or borrowed. Both sides of a loan arrive at the same key.
     fn add_loans(&self, farm: &Farm, state: &mut State) {
-        let mut counts = BTreeMap::new();
+        let mut counts = SortedMap::new();
         for loan in &farm.report.loans {
             let peer = match self.peer(farm, loan, state.now) {
                 // The side that still reports knows better.

@@ -3,7 +3,8 @@
 //! A handler cannot call the node. What needs the whole node is left as a [`FollowUp`], which the node carries out after
 //! the handler has returned and before the next effect of any machine.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 
 use super::flood::Floods;
 use super::why::Decisions;
@@ -30,7 +31,7 @@ pub(super) struct Comm {
     /// Heartbeats answered since the start.
     pub(super) heartbeats: u64,
     /// Requests of generation 2026/2 that wait for an answer of the farm or the queue.
-    suspended: BTreeMap<(LinkId, RequestId), Pending>,
+    suspended: SortedMap<(LinkId, RequestId), Pending>,
 }
 
 /// What a handler leaves to the node.

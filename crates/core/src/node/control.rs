@@ -1,7 +1,7 @@
 //! CONTROL: an operator drains, resumes or releases one node, or asks whether it can be switched off. A refusal changes
 //! nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 
 use super::maintenance::counted_as;
 use super::subjects::Operator;
@@ -166,15 +166,15 @@ impl Operator<'_> {
     }
 
     /// The workers here, on loan or drained that have this id, short id or name.
-    fn workers_called(&self, word: &ServerId, wants_drained: bool) -> BTreeSet<&ServerId> {
+    fn workers_called(&self, word: &ServerId, wants_drained: bool) -> SortedSet<&ServerId> {
         let on_loan = || self.loans.iter().flat_map(|loans| loans.lent().chain(loans.guests())).map(|(id, _)| id);
         let current = || self.farm.ids().chain(on_loan());
         if let Some(id) = current().chain(self.farm.drained()).find(|id| *id == word) {
             return [id].into();
         }
         let fits = |id: &&ServerId| [id.tag(), self.farm.name_of(id)].contains(&word.as_str());
-        let found: BTreeSet<&ServerId> = current().filter(fits).collect();
-        let drained: BTreeSet<&ServerId> = self.farm.drained().filter(fits).collect();
+        let found: SortedSet<&ServerId> = current().filter(fits).collect();
+        let drained: SortedSet<&ServerId> = self.farm.drained().filter(fits).collect();
         // A drained worker that is gone must not hide its successor of the same name.
         if found.is_empty() || (wants_drained && found.is_disjoint(&drained) && !drained.is_empty()) {
             drained
@@ -184,8 +184,8 @@ impl Operator<'_> {
     }
 
     /// This master, those that share its marks and the drained ones, if they have this id, short id, name or address.
-    fn masters_called(&self, word: &str, now: Time) -> BTreeMap<ServerId, Target> {
-        let mut found = BTreeMap::new();
+    fn masters_called(&self, word: &str, now: Time) -> SortedMap<ServerId, Target> {
+        let mut found = SortedMap::new();
         let drained = self.marks.masters.iter().map(|(id, name)| (id.clone(), name.clone(), None));
         let own_address = self.directory().address_on(LinkId::OWN);
         let own = (self.own.identity.server_id.clone(), self.own.identity.name.clone(), Some(own_address));
@@ -206,7 +206,7 @@ impl Operator<'_> {
     fn find_target(&self, control: &Control, now: Time) -> Result<(ServerId, Target), ErrorAnswer> {
         let wants_drained = matches!(control.action, ControlAction::Resume | ControlAction::Check);
         let workers = self.workers_called(&control.worker, wants_drained);
-        let mut found: BTreeMap<_, _> = workers.into_iter().map(|id| (id.clone(), Target::Worker)).collect();
+        let mut found: SortedMap<_, _> = workers.into_iter().map(|id| (id.clone(), Target::Worker)).collect();
         let mut kind = "workers";
         if found.is_empty() {
             (found, kind) = (self.masters_called(control.worker.as_str(), now), "masters");

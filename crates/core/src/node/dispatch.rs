@@ -1,6 +1,6 @@
 //! Connects the queue with the farm: assigns jobs to workers, records their results, and explains why a job waits.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::sync::Arc;
 
 use super::subjects::{Jobs, Waits};
@@ -18,7 +18,7 @@ pub(super) struct Assignments {
     /// Whether a job may have become ready since jobs were last assigned.
     pub(super) may_assign: bool,
     /// Attempts whose results are not on disk yet. Each is acknowledged to its worker after the write.
-    pub(super) unacknowledged: BTreeMap<JobNumber, Vec<Attempt>>,
+    pub(super) unacknowledged: SortedMap<JobNumber, Vec<Attempt>>,
 }
 
 impl Jobs<'_> {

@@ -6,7 +6,7 @@
 //!   all subjects   400 in a second; while more than that come in each second, 20 and the count of the rest
 //! ```
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::comm::Comm;
@@ -91,14 +91,14 @@ impl Count {
 /// All counts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Floods {
-    of: BTreeMap<Subject, Count>,
+    of: SortedMap<Subject, Count>,
     all: Count,
     out: Outbox<()>,
 }
 
 impl Default for Floods {
     fn default() -> Floods {
-        Floods { of: BTreeMap::new(), all: Count::new(LogLevel::Info), out: Outbox::default() }
+        Floods { of: SortedMap::new(), all: Count::new(LogLevel::Info), out: Outbox::default() }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Connects the state machine for loans with the node: passes on what other masters and the ledger say.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::time::Duration;
 
 use super::comm::stopping;
@@ -121,7 +121,7 @@ impl Lending<'_> {
         let own = group.loans_of(&self.own.identity.server_id);
         // Masters outside the group do not renew leases, so the ledger cannot tell whether their borrowed workers are
         // still on the way.
-        let of_member: BTreeSet<&ServerId> =
+        let of_member: SortedSet<&ServerId> =
             own.iter().filter(|loan| group.has_member(&loan.borrower)).map(|loan| &loan.worker).collect();
         let here = |worker: &ServerId| !of_member.contains(worker) || self.farm.is_borrowed(worker) == Some(false);
         loans.in_ledger(&own, here, now);

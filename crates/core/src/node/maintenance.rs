@@ -9,7 +9,7 @@
 //! A worker that is handed over keeps its owner. Its host treats it as an orphan, and so sends it home when the owner is
 //! alive and not drained. Steps are derived from the current state each time, so a restart continues where it was.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::subjects::{Duties, Operator};
@@ -40,7 +40,7 @@ pub(super) struct Maintenance {
     /// When it stops at the latest, once it was told to.
     stops_by: Option<Time>,
     /// How often each worker was handed over, and when last.
-    sent: BTreeMap<ServerId, (usize, Time)>,
+    sent: SortedMap<ServerId, (usize, Time)>,
     /// Lent workers that will come home.
     recalled: usize,
     /// After a restart with open jobs, workers that run them or could run them may reconnect until this time.

@@ -3,7 +3,7 @@
 //! The master that an operator asks applies the change at once and stores it afterwards. So a master whose disk fails can
 //! still be drained.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::ops::Bound;
 
 use super::comm::Comm;
@@ -17,9 +17,9 @@ use mutirao_wire::{Body, ControlAnswer, DRAIN_PREFIX, DrainMark, MAX_NAME_BYTES,
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     /// The marks in the shared values, as they were last read.
-    stored: BTreeMap<ServerId, DrainMark>,
+    stored: SortedMap<ServerId, DrainMark>,
     /// The drained masters, which may include this one, with their names.
-    pub(super) masters: BTreeMap<ServerId, String>,
+    pub(super) masters: SortedMap<ServerId, String>,
 }
 
 impl Marks {
@@ -44,7 +44,7 @@ impl Operator<'_> {
                 mark.key() == **key && mark.at.as_ref().is_none_or(|at| at == self.own.identity.server_id.as_str());
             counts.then_some((ServerId::new(mark.id.as_str())?, mark))
         });
-        let marks: BTreeMap<ServerId, DrainMark> = marks.collect();
+        let marks: SortedMap<ServerId, DrainMark> = marks.collect();
         let before = std::mem::replace(&mut self.marks.stored, marks.clone());
         for (id, mark) in before.iter().filter(|(id, _)| !marks.contains_key(*id)) {
             self.apply_mark(id, mark, false, now);

@@ -3,7 +3,7 @@
 //! Up to [`FEW_MASTERS`], heartbeats decide the status of a peer, and gossip only adds the masters that are not called. Above
 //! that, gossip decides, and the registry spares members their heartbeats.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 
 use super::subjects::{Members, Peers};
 use mutirao_machine::{FEW_MASTERS, LinkId};
@@ -22,7 +22,7 @@ pub(super) struct Cluster {
     /// Whether gossip has replaced the heartbeats between masters.
     pub(super) is_large: bool,
     /// The status of each member, as events have told it.
-    told: BTreeMap<ServerId, Status>,
+    told: SortedMap<ServerId, Status>,
     next_turn: Time,
     /// What only heartbeats tell, as peers last heard it: whether this node leads, and the methods of its services.
     announced: (bool, Vec<ServiceOffer>),
@@ -66,8 +66,8 @@ impl<'a> Members<'a> {
                 .rows()
                 .filter(|row| row.status != Status::Unknown || (row.trouble.is_some() && !is_gone(&row.address)))
         };
-        let called: BTreeSet<&ServerId> = rows().flat_map(|row| &row.server_id).collect();
-        let mut taken: BTreeSet<&Address> = rows().map(|row| &row.address).collect();
+        let called: SortedSet<&ServerId> = rows().flat_map(|row| &row.server_id).collect();
+        let mut taken: SortedSet<&Address> = rows().map(|row| &row.address).collect();
         taken.insert(&gossip.own().profile.address);
         let mut added: Vec<&Member> = self.other_members().filter(|it| !called.contains(&it.server_id)).collect();
         added.sort_by_key(|member| (!member.state.is_live(), now.since(member.since)));
@@ -268,7 +268,7 @@ impl Peers<'_> {
             self.registry.call_next(now);
             // Heartbeats renew the loans between groups.
             let partners = self.loans.iter().flat_map(|loans| loans.lent().chain(loans.guests()));
-            for partner in partners.map(|(_, master)| master).collect::<BTreeSet<_>>() {
+            for partner in partners.map(|(_, master)| master).collect::<SortedSet<_>>() {
                 self.registry.call(partner, None, now);
             }
         }

@@ -1,6 +1,6 @@
 //! Tells the state machine for loans how many jobs wait, for which services, and whether own workers can run them.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::time::Duration;
 
 use super::subjects::Demand;
@@ -74,7 +74,7 @@ impl Demand<'_> {
             waiting.truncate(MAX_NEEDS);
             waiting.sort();
         }
-        let mut stranded: BTreeSet<&ServiceName> = waiting.iter().map(|(service, _)| service).collect();
+        let mut stranded: SortedSet<&ServiceName> = waiting.iter().map(|(service, _)| service).collect();
         for service in self.farm.own_services() {
             // Usually the first few workers offer all services.
             if stranded.is_empty() {

@@ -5,7 +5,7 @@
 //! logs it once and ticks that machine less and less often, down to once a second. One feature may stall then, but the rest
 //! of the node goes on, obeys signals and does not use up a core.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::Node;
@@ -35,7 +35,7 @@ pub(super) struct Progress {
     /// Delays before this time were already counted as a suspension.
     excused: Time,
     /// Machines that are held back, by name.
-    stuck: BTreeMap<&'static str, Stuck>,
+    stuck: SortedMap<&'static str, Stuck>,
     /// What the last tick has left due, in one sentence.
     broken: Option<String>,
     /// The front of the queue after the last tick.

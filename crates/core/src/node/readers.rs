@@ -5,7 +5,7 @@
 //!          <── TAKEN ──         (its link has room again)
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 
 use super::subjects::Jobs;
 use mutirao_machine::{JobNumber, LinkId};
@@ -18,11 +18,11 @@ const TELL_EVERY: u64 = 64 * 1024;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Readers {
     /// Links of clients that have fallen behind.
-    slow: BTreeSet<LinkId>,
+    slow: SortedSet<LinkId>,
     /// Acknowledgements that are held back because a client is slow, with the link of the worker.
-    held: BTreeMap<JobNumber, (LinkId, OutputTaken)>,
+    held: SortedMap<JobNumber, (LinkId, OutputTaken)>,
     /// Jobs whose text-only clients were told that some bytes are replaced.
-    told: BTreeSet<JobNumber>,
+    told: SortedSet<JobNumber>,
 }
 
 /// Shown on standard error by programs of version 0.1, which take text only.

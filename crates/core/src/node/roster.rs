@@ -8,7 +8,7 @@
 //!   ledger   adoptions
 //! ```
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use super::subjects::Roster;
 use mutirao_farm::loans::{Counts, Loans};
@@ -52,7 +52,7 @@ impl Roster<'_> {
     /// The figures for the supervisor.
     pub(super) fn report(&self) -> WorkersReport {
         let lent = self.lent().map(|(_, borrower)| BorrowedWorker { out: true, peer: borrower.to_string() });
-        let guests: BTreeMap<&ServerId, &str> = self.farm.owners().chain(self.arriving()).collect();
+        let guests: SortedMap<&ServerId, &str> = self.farm.owners().chain(self.arriving()).collect();
         let guests = guests.into_values().map(|owner| BorrowedWorker { out: false, peer: owner.to_owned() });
         let away_from_home = lent.chain(guests).collect();
         WorkersReport { home: self.counts().local, away_from_home, ..self.farm.figures(self.own.now) }

@@ -1,6 +1,6 @@
 //! Settings of the group. They override this node's own options.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::subjects::Agreement;
@@ -12,7 +12,7 @@ use mutirao_wire::{Permille, SettingName, for_each_setting};
 #[derive(Debug, Default)]
 pub(super) struct Settings {
     /// What the group has agreed on.
-    agreed: BTreeMap<SettingName, u64>,
+    agreed: SortedMap<SettingName, u64>,
     /// This node's own options for loans. Its others are in its `Config`.
     pub(super) loan_options: LoanConfig,
 }

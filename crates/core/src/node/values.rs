@@ -2,7 +2,8 @@
 //!
 //! The requests of a link take effect in their order, so a client reads its own writes without waiting for their answers.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -33,11 +34,11 @@ pub(super) struct Clients {
     /// Who waits for each write that is not durable yet, in their order. A drain brings its own answer.
     writers: VecDeque<(Reply, Option<Box<ControlAnswer>>)>,
     /// For each link among them: the number of its writes, and its later requests.
-    writing: BTreeMap<LinkId, (usize, Vec<(Reply, Body)>)>,
+    writing: SortedMap<LinkId, (usize, Vec<(Reply, Body)>)>,
     held: usize,
     /// The key, the pieces so far, and when the last one came.
-    uploads: BTreeMap<LinkId, (String, Vec<u8>, Time)>,
-    watchers: BTreeMap<LinkId, Watcher>,
+    uploads: SortedMap<LinkId, (String, Vec<u8>, Time)>,
+    watchers: SortedMap<LinkId, Watcher>,
 }
 
 /// A position in the changes of the table. Nothing is queued, so a slow reader costs no memory.

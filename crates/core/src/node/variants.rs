@@ -1,6 +1,6 @@
 //! This node as master and as peer in the dialects of docs/protocol/variants.md.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -21,8 +21,8 @@ const CHECK_PAUSE: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 pub(super) struct Registrations {
     /// Each registered worker, and when it becomes offline.
-    online: BTreeMap<LinkId, (ServerId, Time)>,
-    reconnections: BTreeMap<ServerId, u64>,
+    online: SortedMap<LinkId, (ServerId, Time)>,
+    reconnections: SortedMap<ServerId, u64>,
     check: Option<Time>,
     out: Outbox<LinkId>,
 }

@@ -1,6 +1,6 @@
 //! The clients that wait for jobs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 
 use mutirao_machine::links::Reply;
 use mutirao_machine::pages::Pages;
@@ -46,7 +46,7 @@ pub(super) struct Waiters {
     /// When waits time out. A job has one entry for each different time.
     agenda: Timeline<(Time, JobNumber)>,
     /// The jobs that clients on each link wait for, so that a closed link needs no search.
-    by_link: BTreeMap<LinkId, Timeline<JobNumber>>,
+    by_link: SortedMap<LinkId, Timeline<JobNumber>>,
     count: usize,
     /// How many of the clients want the output of their job.
     watching: usize,
@@ -174,8 +174,8 @@ impl Waiters {
             }
             Waiting::Many(waiters) => {
                 let taken: Vec<Waiter> = waiters.extract_if(.., |waiter| ready(waiter)).collect();
-                let ends: BTreeSet<Time> = waiters.iter().map(|waiter| waiter.until.end()).collect();
-                let links: BTreeSet<LinkId> = waiters.iter().map(|waiter| waiter.reply.link).collect();
+                let ends: SortedSet<Time> = waiters.iter().map(|waiter| waiter.until.end()).collect();
+                let links: SortedSet<LinkId> = waiters.iter().map(|waiter| waiter.reply.link).collect();
                 if waiters.is_empty() {
                     self.vacate(number, row);
                 }

@@ -1,6 +1,6 @@
 //! Publishes the records of a timetable, in order and on a thread of its own, so that no run waits for them.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
@@ -103,7 +103,7 @@ impl Recorder {
 
 /// Publishes the latest value of each key until the queue is closed. `own`: key and text of this process's schedule.
 fn publish_all(queue: &Receiver<Write>, own: (String, String)) {
-    let (mut pending, mut own) = (BTreeMap::new(), Some(own));
+    let (mut pending, mut own) = (SortedMap::new(), Some(own));
     let (mut is_open, mut has_warned) = (true, false);
     while is_open {
         let first = if pending.is_empty() { queue.recv().map_err(Into::into) } else { queue.recv_timeout(PAUSE) };

@@ -9,7 +9,7 @@
 //! All requests are about the same lease and holder, so repeating them is harmless. The time of a lease counts from when
 //! the answered request was sent.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use mutirao_wire::time::Time;
@@ -81,7 +81,7 @@ pub(super) struct Requests {
     /// Index of the last node that answered, in `told` followed by `learnt`.
     current: usize,
     pursuits: Vec<Pursuit>,
-    under_way: BTreeMap<u64, Ask>,
+    under_way: SortedMap<u64, Ask>,
     next: u64,
     tenure: u64,
 }

@@ -1,7 +1,7 @@
 //! Tests a candidate against scripts, and several candidates with guards against a model of the ledger and a lossy
 //! network.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use proptest::prelude::*;
@@ -428,7 +428,7 @@ struct Model {
     lease: Option<(String, u64, u64)>,
     fences: u64,
     /// Messages on their way: time of arrival, recipient, content.
-    mail: BTreeMap<(u64, u64), (usize, Input)>,
+    mail: SortedMap<(u64, u64), (usize, Input)>,
     letters: u64,
     delay: u64,
     starts: Vec<u64>,
@@ -445,7 +445,7 @@ impl Model {
             over: false,
         };
         let actors = (0..3).map(actor).collect();
-        let mail = BTreeMap::new();
+        let mail = SortedMap::new();
         Model { now: 0, actors, lease: None, fences: 0, mail, letters: 0, delay, starts: Vec::new() }
     }
 

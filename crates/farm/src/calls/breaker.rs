@@ -1,6 +1,6 @@
 //! A circuit breaker for each instance: one that failed several times in a row is tried last for a while.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use mutirao_wire::ServerId;
@@ -18,7 +18,7 @@ const MAX_REMEMBERED: usize = 4096;
 /// The breakers of instances that failed recently.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Breakers {
-    failures: BTreeMap<ServerId, (u32, Time)>,
+    failures: SortedMap<ServerId, (u32, Time)>,
 }
 
 impl Breakers {

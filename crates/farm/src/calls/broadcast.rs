@@ -3,7 +3,7 @@
 //! Each node gets one *part*, which has a [`CallKey`] like any call and is never repeated. The part of a peer stands for
 //! its workers, too. A broadcast continues if its client disconnects, so that it is not left half done.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use super::{CallKey, Calls, Notice, Place};
 use mutirao_machine::LinkId;
@@ -31,7 +31,7 @@ pub(super) struct Gathering {
     reply: Option<Reply>,
     begun: Time,
     pub(super) deadline: Time,
-    parts: BTreeMap<CallKey, (ServerId, Place)>,
+    parts: SortedMap<CallKey, (ServerId, Place)>,
     answer: BroadcastAnswer,
     /// The sum of [`size`] over the results, at most [`ROOM`].
     bytes: usize,
@@ -84,7 +84,7 @@ impl Calls {
         }
         let answer = BroadcastAnswer { omitted: 0, reason: request.ignored.clone(), results: Vec::new() };
         let (reply, deadline) = (Some(reply), now + request.timeout);
-        let mut gathering = Gathering { reply, begun: now, deadline, parts: BTreeMap::new(), answer, bytes: 0 };
+        let mut gathering = Gathering { reply, begun: now, deadline, parts: SortedMap::new(), answer, bytes: 0 };
         // A peer must give up on its silent workers while this node still waits for its other results.
         let timeout = request.timeout - std::time::Duration::from_millis(request.timeout.as_millis() as u64 / 10);
         let passed = Broadcast { timeout, local: true, ..request.clone() };
@@ -166,7 +166,7 @@ mod tests {
         for (nodes, length) in [(3, 60_000), (100, 1000), (1500, 1)] {
             let answer = BroadcastAnswer { omitted: 0, reason: None, results: Vec::new() };
             let (begun, deadline) = (Time::ZERO, Time::ZERO);
-            let mut gathering = Gathering { reply: None, begun, deadline, parts: BTreeMap::new(), answer, bytes: 0 };
+            let mut gathering = Gathering { reply: None, begun, deadline, parts: SortedMap::new(), answer, bytes: 0 };
             for n in 0..nodes {
                 gathering.add(ServerId::new(format!("{n:\"<36}")).unwrap(), Ok(Json::string(&"x".repeat(length))));
             }

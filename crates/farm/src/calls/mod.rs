@@ -14,7 +14,7 @@
 mod breaker;
 mod broadcast;
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 
 use super::farm::WorkerKey;
 use mutirao_machine::links::Reply;
@@ -114,10 +114,10 @@ struct Pending {
 /// The current calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Calls {
-    pending: BTreeMap<CallKey, Box<Pending>>,
-    agenda: BTreeSet<(Time, CallKey)>,
+    pending: SortedMap<CallKey, Box<Pending>>,
+    agenda: SortedSet<(Time, CallKey)>,
     /// The calls by the links of their clients and instances, so that a closed link finds its calls quickly.
-    on_links: BTreeSet<(LinkId, CallKey)>,
+    on_links: SortedSet<(LinkId, CallKey)>,
     breakers: Breakers,
     broadcasts: Vec<Gathering>,
     next: u64,

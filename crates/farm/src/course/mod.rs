@@ -11,7 +11,8 @@ mod book;
 mod exchanges;
 mod replies;
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use uuid::Uuid;
@@ -165,12 +166,12 @@ pub enum Notice {
 pub struct Course {
     pub settings: Settings,
     pub stamper: Stamper,
-    pub sessions: BTreeMap<LinkId, Session>,
-    pub neighbours: BTreeMap<Address, Neighbour>,
+    pub sessions: SortedMap<LinkId, Session>,
+    pub neighbours: SortedMap<Address, Neighbour>,
     /// When to try this generation on links whose first heartbeat has no answer. `None`: peers are never tried.
-    pub probes: Option<BTreeMap<LinkId, Time>>,
+    pub probes: Option<SortedMap<LinkId, Time>>,
     /// When an offer of this master expires, or when to ask the owner about a borrowed worker that is not here.
-    pub loans_due: BTreeMap<Uuid, Time>,
+    pub loans_due: SortedMap<Uuid, Time>,
     pub next_report: Time,
     /// Whether the last report was delivered.
     pub was_reported: Option<bool>,
@@ -195,10 +196,10 @@ impl Course {
         Course {
             settings,
             stamper: Stamper::new(seed),
-            sessions: BTreeMap::new(),
-            neighbours: BTreeMap::new(),
+            sessions: SortedMap::new(),
+            neighbours: SortedMap::new(),
             probes: None,
-            loans_due: BTreeMap::new(),
+            loans_due: SortedMap::new(),
             next_report: Time::ZERO,
             was_reported: None,
             is_durable: false,

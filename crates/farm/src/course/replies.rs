@@ -1,6 +1,7 @@
 //! Answers requests, and keeps the answers, so that a repeated request gets the same bytes again.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 
 use uuid::Uuid;
 
@@ -43,7 +44,7 @@ pub enum Seen {
 #[derive(Debug, Default)]
 pub(super) struct Replies {
     /// The digest of each request, and its answer.
-    known: BTreeMap<Key, (Uuid, Option<Box<Envelope>>)>,
+    known: SortedMap<Key, (Uuid, Option<Box<Envelope>>)>,
     /// The keys by age. Routine requests have their own queue, so that a flood of tasks does not push out an offer.
     order: [VecDeque<Key>; 2],
 }

@@ -4,7 +4,7 @@
 //! program and its next version, even if it has many workers. Each variant keeps its workers sorted by load. So the
 //! best worker for a method is the first of one of a few sorted sets.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 
 use super::{Census, WorkerKey};
 use mutirao_wire::{MAX_METHODS, MAX_SERVICES, ServiceName, ServiceOffer};
@@ -44,24 +44,24 @@ struct Entry {
     quarantined: u64,
     draining: u64,
     promised: u64,
-    idle: BTreeSet<Rank>,
-    callable: BTreeSet<Rank>,
+    idle: SortedSet<Rank>,
+    callable: SortedSet<Rank>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Service {
-    variants: BTreeSet<Variant>,
+    variants: SortedSet<Variant>,
     /// The methods that can be called, merged over all variants. `None`: no worker is connected.
     merged: Option<ServiceOffer>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Index {
-    variants: BTreeMap<ServiceOffer, Variant>,
-    entries: BTreeMap<Variant, Entry>,
-    services: BTreeMap<ServiceName, Service>,
+    variants: SortedMap<ServiceOffer, Variant>,
+    entries: SortedMap<Variant, Entry>,
+    services: SortedMap<ServiceName, Service>,
     /// The variants with a worker that can take a job.
-    roomy: BTreeSet<Variant>,
+    roomy: SortedSet<Variant>,
     next: u64,
 }
 
@@ -88,8 +88,8 @@ impl Index {
             quarantined: 0,
             draining: 0,
             promised: 0,
-            idle: BTreeSet::new(),
-            callable: BTreeSet::new(),
+            idle: SortedSet::new(),
+            callable: SortedSet::new(),
         };
         self.variants.insert(offer.clone(), variant);
         self.entries.insert(variant, entry);
@@ -187,7 +187,7 @@ impl Index {
     /// The best workers for a call, at most `most`, best first.
     pub(super) fn callable(&self, service: &ServiceName, method: &ServiceName, most: usize) -> Vec<WorkerKey> {
         let firsts = self.entries_of(service, method).flat_map(|entry| entry.callable.iter().take(most));
-        let ranks: BTreeSet<Rank> = firsts.copied().collect();
+        let ranks: SortedSet<Rank> = firsts.copied().collect();
         ranks.into_iter().take(most).map(|(_, _, worker)| worker).collect()
     }
 
@@ -264,7 +264,7 @@ impl Index {
     }
 }
 
-fn exchange(ranks: &mut BTreeSet<Rank>, old: Option<Rank>, new: Option<Rank>) {
+fn exchange(ranks: &mut SortedSet<Rank>, old: Option<Rank>, new: Option<Rank>) {
     if old == new {
         return;
     }
@@ -283,9 +283,9 @@ fn merged(name: &ServiceName, offers: &[&ServiceOffer]) -> Option<ServiceOffer> 
         return None;
     }
     let any = offers.iter().any(|offer| offer.methods.is_empty());
-    let methods: BTreeSet<&ServiceName> = offers.iter().flat_map(|offer| &offer.methods).collect();
+    let methods: SortedSet<&ServiceName> = offers.iter().flat_map(|offer| &offer.methods).collect();
     let methods = if any { Vec::new() } else { methods.into_iter().take(MAX_METHODS).cloned().collect() };
-    let twice: BTreeSet<&ServiceName> = offers.iter().flat_map(|offer| &offer.idempotent).collect();
+    let twice: SortedSet<&ServiceName> = offers.iter().flat_map(|offer| &offer.idempotent).collect();
     let by_all = |method: &&ServiceName| {
         offers.iter().all(|offer| !offer.has(method) || offer.idempotent.contains(method))
             && (any || methods.contains(method))
@@ -296,7 +296,7 @@ fn merged(name: &ServiceName, offers: &[&ServiceOffer]) -> Option<ServiceOffer> 
 
 /// Merges offers with the same name.
 pub(super) fn by_name(offers: Vec<ServiceOffer>) -> Vec<ServiceOffer> {
-    let mut table: BTreeMap<ServiceName, Vec<ServiceOffer>> = BTreeMap::new();
+    let mut table: SortedMap<ServiceName, Vec<ServiceOffer>> = SortedMap::new();
     for mut offer in offers.into_iter().take(MAX_SERVICES) {
         for names in [&mut offer.methods, &mut offer.idempotent] {
             names.sort();
@@ -385,7 +385,7 @@ mod tests {
         ) {
             let offers = [offer("x", &["run"], &[]), offer("x", &["run", "stop"], &[]), offer("x", &[], &[])];
             let (x, run) = (name("x"), name("run"));
-            let (mut index, mut table) = (Index::default(), BTreeMap::new());
+            let (mut index, mut table) = (Index::default(), SortedMap::new());
             for (key, (kind, load)) in (0..).zip(workers) {
                 let variants = index.enter(&offers[kind..=kind]);
                 let standing = ready(key, load, key);

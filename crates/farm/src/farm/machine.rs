@@ -1,6 +1,6 @@
 //! The state machine of the farm: its inputs, and what native and foreign workers have in common.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -29,35 +29,35 @@ pub struct Farm {
     pub(super) failover: Vec<Address>,
     /// Whether this master is reachable from other machines.
     pub(super) open: bool,
-    pub(super) workers: BTreeMap<WorkerKey, Worker>,
-    pub(super) by_id: BTreeMap<ServerId, WorkerKey>,
-    pub(super) by_link: BTreeMap<LinkId, WorkerKey>,
+    pub(super) workers: SortedMap<WorkerKey, Worker>,
+    pub(super) by_id: SortedMap<ServerId, WorkerKey>,
+    pub(super) by_link: SortedMap<LinkId, WorkerKey>,
     pub(super) index: Index,
     /// Links on which foreign workers of this master were pushed an order to go, each with the worker and its host. The
     /// links are still open, and nothing has arrived on them since.
-    pub(super) pushed: BTreeMap<LinkId, (ServerId, IpAddr)>,
+    pub(super) pushed: SortedMap<LinkId, (ServerId, IpAddr)>,
     /// The addresses that foreign workers gave in heartbeats.
-    pub(super) listening: BTreeMap<ServerId, Address>,
+    pub(super) listening: SortedMap<ServerId, Address>,
     /// Foreign workers that asked for work in the current input and have no answer yet.
-    pub(super) asking: BTreeSet<WorkerKey>,
+    pub(super) asking: SortedSet<WorkerKey>,
     /// The worker of each call.
-    pub(super) calls: BTreeMap<JobId, WorkerKey>,
+    pub(super) calls: SortedMap<JobId, WorkerKey>,
     /// Attempts that have ended but are not recorded yet, with the workers that wait for an ACK.
-    pub(super) ended: BTreeMap<Attempt, Vec<Ack>>,
+    pub(super) ended: SortedMap<Attempt, Vec<Ack>>,
     /// The attempts in `ended` by the link of their reply.
-    pub(super) ack_links: BTreeMap<LinkId, BTreeSet<Attempt>>,
+    pub(super) ack_links: SortedMap<LinkId, SortedSet<Attempt>>,
     pub(super) successes: Successes,
     /// Workers that belong to other masters.
-    pub(super) guests: BTreeSet<WorkerKey>,
+    pub(super) guests: SortedSet<WorkerKey>,
     /// Workers that an operator has drained, here or not.
-    pub(super) drained: BTreeSet<ServerId>,
+    pub(super) drained: SortedSet<ServerId>,
     /// Those of them whose owners know of it, so that it outlasts a loan.
-    pub(super) drained_everywhere: BTreeSet<ServerId>,
+    pub(super) drained_everywhere: SortedSet<ServerId>,
     /// The names of workers that were drained or sent away, so that an operator can still use them.
-    pub(super) names: BTreeMap<ServerId, String>,
-    pub(super) timers: BTreeSet<(Time, WorkerKey)>,
+    pub(super) names: SortedMap<ServerId, String>,
+    pub(super) timers: SortedSet<(Time, WorkerKey)>,
     /// Foreign workers without a link and a job, by host, sorted by their last message.
-    pub(super) left_behind: BTreeMap<IpAddr, BTreeSet<(Time, WorkerKey)>>,
+    pub(super) left_behind: SortedMap<IpAddr, SortedSet<(Time, WorkerKey)>>,
     pub(super) out: Outbox<Notice>,
     /// Workers whose tables are out of date. They are updated together before the tables are read next.
     pub(super) loose: Vec<WorkerKey>,
@@ -97,23 +97,23 @@ impl Farm {
             timeout: config.timeout,
             failover: config.peers.iter().take(16).cloned().collect(),
             open: config.is_open(),
-            workers: BTreeMap::new(),
-            by_id: BTreeMap::new(),
-            by_link: BTreeMap::new(),
+            workers: SortedMap::new(),
+            by_id: SortedMap::new(),
+            by_link: SortedMap::new(),
             index: Index::default(),
-            pushed: BTreeMap::new(),
-            listening: BTreeMap::new(),
-            asking: BTreeSet::new(),
-            calls: BTreeMap::new(),
-            ended: BTreeMap::new(),
-            ack_links: BTreeMap::new(),
+            pushed: SortedMap::new(),
+            listening: SortedMap::new(),
+            asking: SortedSet::new(),
+            calls: SortedMap::new(),
+            ended: SortedMap::new(),
+            ack_links: SortedMap::new(),
             successes: Successes::default(),
-            guests: BTreeSet::new(),
-            drained: BTreeSet::new(),
-            drained_everywhere: BTreeSet::new(),
-            names: BTreeMap::new(),
-            timers: BTreeSet::new(),
-            left_behind: BTreeMap::new(),
+            guests: SortedSet::new(),
+            drained: SortedSet::new(),
+            drained_everywhere: SortedSet::new(),
+            names: SortedMap::new(),
+            timers: SortedSet::new(),
+            left_behind: SortedMap::new(),
             out: Outbox::default(),
             loose: Vec::new(),
             next_key: 0,

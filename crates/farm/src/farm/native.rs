@@ -9,7 +9,7 @@
 //!
 //! A link that stays open loses nothing. An attempt that is missing in JOBS on such a link is still on its way.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -75,13 +75,13 @@ impl Farm {
             worker.reserved = false;
             worker.ordered.take_if(|ordered| ordered.order.kind == MoveKind::Return);
         }
-        let jobs: BTreeSet<Attempt> = jobs.into_iter().collect();
+        let jobs: SortedSet<Attempt> = jobs.into_iter().collect();
         let unknown = |attempt: &&Attempt| {
             // An attempt that has ended is acknowledged after it is recorded. If the worker dropped it earlier, a crash
             // could lose the result.
             worker.running.get(attempt).is_none() && !self.ended.contains_key(*attempt)
         };
-        let claims: BTreeSet<Attempt> = jobs.iter().filter(unknown).cloned().collect();
+        let claims: SortedSet<Attempt> = jobs.iter().filter(unknown).cloned().collect();
         let brought = jobs.len();
         let Some(native) = worker.native_mut() else { return };
         native.slots = slots;

@@ -8,7 +8,7 @@
 //!
 //! A failure that says that a retry would not help is the job's fault, and does not count.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::WorkerKey;
@@ -37,7 +37,7 @@ const MEMORY: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Conduct {
     /// The number of fast failures in a row for each service.
-    streaks: BTreeMap<ServiceName, u32>,
+    streaks: SortedMap<ServiceName, u32>,
     quarantine: Option<Quarantine>,
     /// When the last quarantine began.
     last: Option<Time>,
@@ -106,7 +106,7 @@ impl Conduct {
 /// For each service, its last success, and the last one by another worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Successes {
-    table: BTreeMap<ServiceName, [Option<(WorkerKey, Time)>; 2]>,
+    table: SortedMap<ServiceName, [Option<(WorkerKey, Time)>; 2]>,
 }
 
 impl Successes {

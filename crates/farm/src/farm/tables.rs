@@ -2,7 +2,7 @@
 //!
 //! Every change of a worker must end with [`Farm::settle`], which updates the worker's place in all tables.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::net::IpAddr;
 
 use super::index::{Standing, by_name};
@@ -198,7 +198,7 @@ impl Farm {
         self.refile(key, &old, &filed);
         let Some((host, _)) = filed.left_behind else { return };
         let crowd = self.left_behind.get(&host).filter(|crowd| crowd.len() > MAX_LEFT_BEHIND);
-        if let Some((_, longest_silent)) = crowd.and_then(BTreeSet::first).copied() {
+        if let Some((_, longest_silent)) = crowd.and_then(SortedSet::first).copied() {
             self.remove(longest_silent, None, "too many names from its host");
         }
     }
@@ -286,7 +286,7 @@ impl Farm {
         );
         assert!(self.asking.iter().all(|key| self.workers.contains_key(key)));
         assert_eq!(self.timers.len(), self.workers.values().filter(|worker| worker.filed.due.is_some()).count());
-        let crowds: usize = self.left_behind.values().map(BTreeSet::len).sum();
+        let crowds: usize = self.left_behind.values().map(SortedSet::len).sum();
         assert_eq!(crowds, self.workers.values().filter(|worker| worker.is_left_behind()).count());
         for (attempt, acks) in &self.ended {
             let linked = |ack: &Ack| self.ack_links.get(&ack.reply.link).is_some_and(|all| all.contains(attempt));

@@ -5,7 +5,7 @@ mod classroom;
 mod native;
 mod random;
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +59,7 @@ struct World {
     now: Time,
     turn: u64,
     /// Replies that the farm has not given back yet.
-    held: BTreeSet<Reply>,
+    held: SortedSet<Reply>,
     /// The attempt that the last STATUS has ended.
     ended: Option<(Attempt, ServerId, Outcome)>,
 }
@@ -70,7 +70,7 @@ impl World {
             &Identity { server_id: id("master"), name: "m".to_owned() },
             &Config { timeout: TIMEOUT, ..Config::default() },
         );
-        World { farm, now: Time::ZERO, turn: 0, held: BTreeSet::new(), ended: None }
+        World { farm, now: Time::ZERO, turn: 0, held: SortedSet::new(), ended: None }
     }
 
     fn reply(&mut self, link: u64) -> Reply {

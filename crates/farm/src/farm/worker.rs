@@ -1,6 +1,6 @@
 //! What the farm knows about a single worker, and what follows from it.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,7 +77,7 @@ pub(super) enum Kind {
 pub(super) struct Native {
     /// How many jobs it can run at a time. 0: it is draining.
     pub(super) slots: u32,
-    pub(super) calls: BTreeSet<JobId>,
+    pub(super) calls: SortedSet<JobId>,
     /// The counter value of the last call that it got.
     pub(super) called: u64,
     /// The welcome that waits until all claims are answered. The worker gets no jobs until then.
@@ -91,9 +91,9 @@ pub(super) struct Native {
 pub(super) struct Welcome {
     pub(super) reply: Reply,
     /// On a new link, the attempts that the worker has. Any others were lost on the way.
-    pub(super) resumed: Option<BTreeSet<Attempt>>,
+    pub(super) resumed: Option<SortedSet<Attempt>>,
     /// Claims that are not answered yet.
-    pub(super) claims: BTreeSet<Attempt>,
+    pub(super) claims: SortedSet<Attempt>,
     pub(super) drop: Vec<Attempt>,
     /// What the worker is told about its owner and loan.
     pub(super) terms: Option<Box<Terms>>,

@@ -1,6 +1,6 @@
 //! The next deadline of each worker, sorted by time, so that nobody has to search all workers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 
 use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
@@ -8,8 +8,8 @@ use mutirao_wire::time::Time;
 /// The next deadline of each worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Agenda {
-    due: BTreeMap<ServerId, Time>,
-    order: BTreeSet<(Time, ServerId)>,
+    due: SortedMap<ServerId, Time>,
+    order: SortedSet<(Time, ServerId)>,
 }
 
 impl Agenda {
@@ -50,13 +50,13 @@ impl Agenda {
 }
 
 /// The keys of all entries that match, copied so that the table can be changed while they are visited.
-pub(super) fn keys_where<K: Clone, V>(table: &BTreeMap<K, V>, fits: impl Fn(&V) -> bool) -> Vec<K> {
+pub(super) fn keys_where<K: Clone, V>(table: &SortedMap<K, V>, fits: impl Fn(&V) -> bool) -> Vec<K> {
     table.iter().filter(|(_, value)| fits(value)).map(|(key, _)| key.clone()).collect()
 }
 
 /// Removes and returns all entries that match.
-// `BTreeMap::extract_if` does this, but the oldest supported compiler does not have it.
-pub(super) fn take_out<K: Ord + Clone, V>(table: &mut BTreeMap<K, V>, goes: impl Fn(&V) -> bool) -> Vec<(K, V)> {
+// `SortedMap::extract_if` does this, but the oldest supported compiler does not have it.
+pub(super) fn take_out<K: Ord + Clone, V>(table: &mut SortedMap<K, V>, goes: impl Fn(&V) -> bool) -> Vec<(K, V)> {
     keys_where(table, goes).into_iter().filter_map(|key| table.remove_entry(&key)).collect()
 }
 

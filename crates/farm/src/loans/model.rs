@@ -12,7 +12,8 @@
 //!
 //! The guarantees of leases need clocks that agree; the tests in `masters` check those.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::net::IpAddr;
 
 use stateright::{Checker, Model, Property};
@@ -100,7 +101,7 @@ struct World {
     masters: [Option<Loans>; 2],
     boots: [u64; 2],
     /// Messages that have not arrived, with their receivers. They may arrive in any order.
-    said: BTreeMap<(usize, Said), u8>,
+    said: SortedMap<(usize, Said), u8>,
     proposed: Vec<Proposal>,
     worker: Worker,
     /// Whether each master has yet to notice that the worker's session has ended.
@@ -111,7 +112,7 @@ struct World {
     /// A needs workers for a service that this worker does not run.
     turned: bool,
     /// Which master has used the worker at each epoch.
-    used: BTreeMap<Epoch, usize>,
+    used: SortedMap<Epoch, usize>,
     used_twice: bool,
     followed_lower: bool,
     worked_for_a: bool,
@@ -236,14 +237,14 @@ impl World {
         let mut world = World {
             masters: [Some(loans(A, 1)), Some(loans(B, 1))],
             boots: [1, 1],
-            said: BTreeMap::new(),
+            said: SortedMap::new(),
             proposed: Vec::new(),
             worker,
             unnoticed: [false, false],
             reserved: false,
             needs: true,
             turned: false,
-            used: BTreeMap::new(),
+            used: SortedMap::new(),
             used_twice: false,
             followed_lower: false,
             worked_for_a: false,

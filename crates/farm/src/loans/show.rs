@@ -1,6 +1,7 @@
 //! What users see of loans: the list, the latest ended ones, and a one-sentence explanation of each state.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::context::{span, workers};
@@ -45,7 +46,7 @@ impl Loans {
     pub fn answer(&self, after: Option<&LoanId>, counts: Counts, now: Time) -> LoansAnswer {
         let all = self.owner.views(now).into_iter().chain(self.borrower.views(now));
         // A loan may have ended as a lent one and go on as a borrowed one, or the reverse. Show the side that goes on.
-        let mut listed: BTreeMap<LoanId, LoanView> = BTreeMap::new();
+        let mut listed: SortedMap<LoanId, LoanView> = SortedMap::new();
         for view in all.filter(|view| after.is_none_or(|after| view.loan_id > *after)) {
             let over = |view: &LoanView| view.status == LoanState::Ended;
             if listed.get(&view.loan_id).is_none_or(|before| over(before) || !over(&view)) {

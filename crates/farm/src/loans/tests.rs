@@ -8,7 +8,7 @@ mod owner;
 mod strangers;
 mod worker;
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::net::IpAddr;
 use std::time::Duration;
 

@@ -9,7 +9,7 @@
 //!
 //! One request is open at a time, and is sent up to three times. The node answers the master's heartbeats.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::jobs::Held;
@@ -34,7 +34,7 @@ pub(super) struct Enrolment {
     settings: Settings,
     pub(super) stamper: Stamper,
     /// Masters that have said who they are.
-    met: BTreeMap<Address, Master>,
+    met: SortedMap<Address, Master>,
     standing: Standing,
     /// The loan of the last `command_redirect`.
     loan: Option<Box<Loan>>,

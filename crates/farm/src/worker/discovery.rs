@@ -1,7 +1,7 @@
 //! Discovery and election of a master: asks all masters, collects answers for three seconds, and elects the smallest
 //! name.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ enum State {
         asked: bool,
         repeat: Option<Time>,
         until: Time,
-        found: BTreeMap<String, Found>,
+        found: SortedMap<String, Found>,
     },
     Pausing {
         until: Time,
@@ -74,7 +74,7 @@ impl Discovery {
     /// Begins a new discovery and drops earlier answers.
     pub(super) fn begin(&mut self, now: Time) {
         let (repeat, until) = (Some(now + REPEAT), now + COLLECT);
-        self.state = State::Collecting { asked: false, repeat, until, found: BTreeMap::new() };
+        self.state = State::Collecting { asked: false, repeat, until, found: SortedMap::new() };
     }
 
     /// Skips a master in the next election, because it could not be reached. Otherwise a master with a small name and a
@@ -139,7 +139,7 @@ impl Discovery {
         }
     }
 
-    fn elect(&mut self, found: BTreeMap<String, Found>, now: Time, rng: &mut Rng) -> Step {
+    fn elect(&mut self, found: SortedMap<String, Found>, now: Time, rng: &mut Rng) -> Step {
         let shunned = self.shunned.take();
         let other = found.iter().find(|(name, _)| Some(*name) != shunned.as_ref());
         let Some((name, place)) = other.or_else(|| found.first_key_value()) else {

@@ -10,7 +10,8 @@
 //!
 //! A stopped run is forgotten at once. Run ids are never reused, so its end is ignored when the executor reports it.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::unread::Unread;
@@ -83,10 +84,10 @@ struct Call {
 pub(super) struct Jobs {
     me: ServerId,
     pub(super) slots: u32,
-    held: BTreeMap<Attempt, Held>,
+    held: SortedMap<Attempt, Held>,
     /// The running attempts by run.
-    runs: BTreeMap<RunId, Attempt>,
-    calls: BTreeMap<RunId, Call>,
+    runs: SortedMap<RunId, Attempt>,
+    calls: SortedMap<RunId, Call>,
     task: Option<Held>,
     /// Output of held attempts that nobody has received yet.
     pub(super) unread: Unread,
@@ -102,9 +103,9 @@ impl Jobs {
         Jobs {
             me,
             slots,
-            held: BTreeMap::new(),
-            runs: BTreeMap::new(),
-            calls: BTreeMap::new(),
+            held: SortedMap::new(),
+            runs: SortedMap::new(),
+            calls: SortedMap::new(),
             task: None,
             unread: Unread::default(),
             retired: VecDeque::new(),

@@ -9,7 +9,8 @@
 //! - After each step, times, failure counters and link ids are set to fixed values. This keeps the number of states
 //!   finite.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use stateright::{Checker, Model, Property};
@@ -84,8 +85,8 @@ struct World {
     masters: Vec<Vec<Job>>,
     links: Vec<Link>,
     /// The running jobs, each with its master. A stopped one ends at once.
-    runs: BTreeMap<RunId, usize>,
-    started: BTreeSet<Attempt>,
+    runs: SortedMap<RunId, usize>,
+    started: SortedSet<Attempt>,
     started_twice: bool,
     /// The master whose welcome the worker has read last.
     welcomed_by: Option<usize>,
@@ -145,8 +146,8 @@ impl World {
             worker: Worker::new(config, me, "w".to_owned(), INTERVAL, TIMEOUT, 0, NOW),
             masters: vec![vec![Job::Queued(1); 2], vec![Job::Queued(1)]],
             links: Vec::new(),
-            runs: BTreeMap::new(),
-            started: BTreeSet::new(),
+            runs: SortedMap::new(),
+            started: SortedSet::new(),
             started_twice: false,
             welcomed_by: None,
             for_two: false,

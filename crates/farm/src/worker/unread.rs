@@ -2,13 +2,14 @@
 //!
 //! Its size is bounded, because the executor lets a run print at most 256 KiB more than was received.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 
 use mutirao_wire::{Attempt, JobOutput, OutputTaken};
 
 /// The output by attempt, in the order in which it was printed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Unread(BTreeMap<Attempt, VecDeque<JobOutput>>);
+pub(super) struct Unread(SortedMap<Attempt, VecDeque<JobOutput>>);
 
 impl Unread {
     /// Keeps this output. Does nothing if the master never confirms output.

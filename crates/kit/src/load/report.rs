@@ -1,6 +1,6 @@
 //! Counts what happens in a run, and sums it up. Times have three significant digits.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub(super) const NO_SOCKET: &str = "generator out of files or ports";
 /// A thread that is busy for this share of the time leaves the server waiting.
 const SATURATED: f64 = 0.85;
 
-type Counts = BTreeMap<String, u64>;
+type Counts = SortedMap<String, u64>;
 
 /// Adds to a count. The server chooses the names, so their number is limited.
 pub(super) fn count(counts: &mut Counts, name: &str, more: u64) {
@@ -36,7 +36,7 @@ impl Times {
         self.0.record_n(time.as_nanos() as u64, times).expect("the histogram grows");
     }
 
-    fn milliseconds(&self) -> BTreeMap<String, f64> {
+    fn milliseconds(&self) -> SortedMap<String, f64> {
         let at = |percent| self.0.value_at_percentile(percent) as f64;
         let times = [self.0.mean().round(), at(50.0), at(90.0), at(99.0), at(99.9), at(99.99), at(100.0)];
         let named = Report::TIMES.into_iter().zip(times).map(|(name, time)| (name.to_owned(), time / 1e6));
@@ -111,8 +111,8 @@ pub struct Report {
     pub resent: u64,
     pub errors: Counts,
     pub redirects: Counts,
-    pub service_ms: BTreeMap<String, f64>,
-    pub latency_ms: BTreeMap<String, f64>,
+    pub service_ms: SortedMap<String, f64>,
+    pub latency_ms: SortedMap<String, f64>,
 }
 
 impl Report {

@@ -1,6 +1,6 @@
 //! Where a request goes, its bytes, and what a redirect makes of it. Credentials never leave their origin.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::path::Path;
 use std::sync::Arc;
@@ -167,7 +167,7 @@ impl Request {
             (next.method, next.body) = ("GET".to_owned(), None);
         }
         if let Some(line) = self.body.as_ref().filter(|_| !self.url.origin.http) {
-            let mut fields: BTreeMap<String, Box<RawValue>> = serde_json::from_slice(line).ok()?;
+            let mut fields: SortedMap<String, Box<RawValue>> = serde_json::from_slice(line).ok()?;
             fields.retain(|name, _| !(leaves && name.eq_ignore_ascii_case("TOKEN")));
             fields.extend(redirect.hops.and_then(|hops| Some(("HOPS".to_owned(), to_raw_value(&hops).ok()?))));
             next.body = serde_json::to_vec(&fields).ok();

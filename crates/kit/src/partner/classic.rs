@@ -1,6 +1,6 @@
 //! The partner of the seed form, 2025/2 and 2026/1. An order for a worker is the answer to its next ALIVE.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::io::{self, BufReader};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -48,11 +48,11 @@ struct Seat {
 #[derive(Default)]
 struct Farm {
     waiting: u32,
-    seats: BTreeMap<String, Seat>,
+    seats: SortedMap<String, Seat>,
     /// Where the workers that are away went.
-    lent: BTreeMap<String, Address>,
+    lent: SortedMap<String, Address>,
     /// The peers by the name in their heartbeats.
-    names: BTreeMap<String, Address>,
+    names: SortedMap<String, Address>,
 }
 
 #[derive(Clone)]

@@ -1,6 +1,6 @@
 //! Sequence diagrams of a recording. Each form escapes the text of the recorded programs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 
 use super::{Event, Record, clipped, kind, parties};
 
@@ -26,7 +26,7 @@ struct Row {
 impl Diagram {
     /// The diagram of these records, if they have anything to show. With `all`, it has each repeat and the ends of connections.
     pub fn of(records: &[Record], all: bool) -> Option<Diagram> {
-        let (mut diagram, parties, mut closed) = (Diagram::default(), parties(records), BTreeSet::new());
+        let (mut diagram, parties, mut closed) = (Diagram::default(), parties(records), SortedSet::new());
         for Record { t, event } in records {
             let (names, label) = match event {
                 Event::Data(data) if data.raw.trim().is_empty() => continue,
@@ -61,7 +61,7 @@ impl Diagram {
 
     /// Keeps the first round of each exchange that two programs repeat, with a count. Only a note interrupts it, not other programs.
     fn fold(&mut self) {
-        let (mut pairs, mut section) = (BTreeMap::<_, Vec<&mut Row>>::new(), 0);
+        let (mut pairs, mut section) = (SortedMap::<_, Vec<&mut Row>>::new(), 0);
         for row in &mut self.rows {
             match row.arrow {
                 Some([from, to]) => pairs.entry((section, from.min(to), from.max(to))).or_default().push(row),

@@ -1,6 +1,6 @@
 //! Compares live lines with recorded ones, and learns which live id stands for which recorded id.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ pub(super) enum Finding {
 
 /// The live id for each recorded one.
 #[derive(Default)]
-pub(super) struct Ids(BTreeMap<String, Value>);
+pub(super) struct Ids(SortedMap<String, Value>);
 
 /// The entry of an id in [`Ids`]. Short ids such as 1 are equal by chance, so they count only under their own key.
 fn entry(key: &str, value: &Value) -> Option<String> {

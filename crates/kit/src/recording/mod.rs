@@ -7,7 +7,7 @@ mod differences;
 pub mod relay;
 pub mod replay;
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::io::{self, ErrorKind};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::Path;
@@ -113,7 +113,7 @@ pub fn read(path: &Path) -> Result<Vec<Record>, String> {
 }
 
 /// The client and the server of each connection with data. The last names count, since a client may give its own late.
-fn parties(records: &[Record]) -> BTreeMap<u64, [&str; 2]> {
+fn parties(records: &[Record]) -> SortedMap<u64, [&str; 2]> {
     let named = records.iter().filter_map(|record| match &record.event {
         Event::Data(data) => Some((data.conn, data.dir.order([&*data.from, &*data.to]))),
         _ => None,

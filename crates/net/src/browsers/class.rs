@@ -3,7 +3,7 @@
 //! Each connection has a thread, which never holds the lock while it uses its socket. When there are too many, the address
 //! with the most connections loses its oldest one, so a report always gets in.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
@@ -102,7 +102,7 @@ impl Board {
 }
 
 fn accept(listener: &TcpListener, server: &Arc<Server>) {
-    let mut open: BTreeMap<IpAddr, Vec<Weak<TcpStream>>> = BTreeMap::new();
+    let mut open: SortedMap<IpAddr, Vec<Weak<TcpStream>>> = SortedMap::new();
     loop {
         let accepted = listener.accept().and_then(|(socket, from)| {
             let (socket, ip, server) = (Arc::new(socket), from.ip().to_canonical(), Arc::clone(server));

@@ -3,7 +3,7 @@
 //! The work does not grow with the viewers, apart from one write for each, which happens in the time slices of HTTP. A viewer
 //! that has not taken its last event skips patches and gets a new snapshot.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::questions::Purpose;
@@ -45,7 +45,7 @@ pub(crate) struct Board {
     version: u64,
     patch: String,
     to_skip: usize,
-    viewers: BTreeMap<LinkId, Viewer>,
+    viewers: SortedMap<LinkId, Viewer>,
     last_viewed: Time,
     poll_at: Time,
     publish_at: Option<Time>,

@@ -4,7 +4,7 @@
 //! each sender, and excess requests get no answer. This prevents attackers from flooding others through this node. A
 //! node that serves only its own machine ignores datagrams from others.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
@@ -235,7 +235,7 @@ impl Udp {
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     since: Time,
-    counts: BTreeMap<IpAddr, u32>,
+    counts: SortedMap<IpAddr, u32>,
 }
 
 impl Window {

@@ -127,6 +127,7 @@ pub(crate) struct Reactor {
     pub(crate) pushed: bool,
     pub(crate) services: Option<Box<dyn Services>>,
     pub(crate) processes: crate::work::instances::Processes,
+    pub(crate) launcher: Option<crate::work::instances::Launcher>,
     pub(crate) udp: Option<Udp>,
     pub(crate) reporter: Option<Reporter>,
     /// More datagrams may be waiting.
@@ -162,7 +163,7 @@ fn random() -> u64 {
 impl Reactor {
     /// Prepares a node. Its socket already listens, but nothing is answered before it runs.
     pub(crate) fn new(launch: Launch) -> Result<Reactor, RunError> {
-        let Launch { listener, settings, security, storage, protocols } = launch;
+        let Launch { listener, settings, security, storage, protocols, launcher } = launch;
         let Settings { mut config, identity, seed, boot, jobs, group, services, discovery, supervisor, .. } = settings;
         config.bind = listener.local_addr();
         config.supervisor = supervisor.as_ref().map(|supervisor| supervisor.address.clone());
@@ -193,7 +194,7 @@ impl Reactor {
         startup.stop_grace(settings.stop_grace);
         startup.default_copies(storage.copies);
         startup.protected(guard.authority.is_protected());
-        if crate::work::instances::LAUNCHER.get().is_some() {
+        if launcher.is_some() {
             startup.instances(random().rotate_left(16));
         }
         if let Some(stored) = settings.stored_group {
@@ -288,6 +289,7 @@ impl Reactor {
             pushed: false,
             services,
             processes: Default::default(),
+            launcher,
             udp,
             reporter,
             udp_more: false,

@@ -1,6 +1,6 @@
 //! Timers of the event loop.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 
 use mutirao_wire::time::Time;
 
@@ -27,7 +27,7 @@ pub(crate) enum TimerOwner {
 /// owner or wakes the next owner of the same slot.
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
-    armed: BTreeSet<(Time, TimerOwner)>,
+    armed: SortedSet<(Time, TimerOwner)>,
 }
 
 impl Timers {

@@ -11,7 +11,8 @@ mod client;
 mod server;
 mod worker;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +58,7 @@ pub(super) struct Files {
     pub(super) released: Vec<ServiceName>,
     sweep_at: Time,
     search_at: Time,
-    runs: BTreeMap<RunId, worker::FileRun>,
+    runs: SortedMap<RunId, worker::FileRun>,
 }
 
 impl Files {
@@ -88,7 +89,7 @@ impl Files {
                 (Some(dir), _) if dir.join(FILES).exists() => Time::ZERO,
                 _ => super::now() + HOUR,
             },
-            runs: BTreeMap::new(),
+            runs: SortedMap::new(),
         }
     }
 }
@@ -162,7 +163,7 @@ impl Reactor {
             let idle = if searches { store.idle_sets(ABANDONED_AFTER) } else { Vec::new() };
             Ok(released.iter().map(ToString::to_string).filter(|set| store.has(set)).chain(idle).collect())
         };
-        self.in_background(find, move |reactor, found: io::Result<BTreeSet<String>>| {
+        self.in_background(find, move |reactor, found: io::Result<SortedSet<String>>| {
             let (mut unused, store) = (found.unwrap_or_default(), Arc::clone(&reactor.files.store));
             if !unused.is_empty() {
                 reactor.node.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));

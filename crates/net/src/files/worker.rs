@@ -1,7 +1,7 @@
 //! A run with files: download the inputs, run the service, upload the outputs. The core learns of the end only after that,
 //! so the files of a job that has ended are durable.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use mutirao_wire::{Json, MAX_JSON_BYTES, ServiceName};
 const MAX_READ_PARAMS: u64 = 16 << 20;
 
 /// The inputs of a run, each with its time of modification.
-type Inputs = BTreeMap<String, SystemTime>;
+type Inputs = SortedMap<String, SystemTime>;
 
 pub(super) struct FileRun {
     workspace: Arc<Workspace>,
@@ -177,7 +177,7 @@ fn deliver(remote: &Remote, workspace: &Workspace, inputs: &Inputs, outcome: &mu
         fs::write(workspace.root.join(RESULT_FILE), format!("{result}\n"))?;
         *result = Json::trusted(RESULT_IN_FILE);
     }
-    let mut outputs = BTreeMap::new();
+    let mut outputs = SortedMap::new();
     for dir in [workspace.dir(), workspace.root.clone()].iter().filter(|dir| dir.exists()) {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;

@@ -1,6 +1,6 @@
 //! All connections, found by slot or by link.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::io;
 
 use mio::net::TcpStream;
@@ -23,7 +23,7 @@ const SLOT_BITS: u32 = 20;
 pub(crate) struct Connections {
     slots: Slab<Connection>,
     /// The slots of connections that this node opened, whose link ids the core chose.
-    outbound: BTreeMap<LinkId, usize>,
+    outbound: SortedMap<LinkId, usize>,
     serial: u64,
 }
 

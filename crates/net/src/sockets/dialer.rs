@@ -1,6 +1,7 @@
 //! Opens connections: looks up names, tries each address in turn, and gives up at a deadline.
 
-use std::collections::{BTreeSet, VecDeque};
+use mutirao_sorted::SortedSet;
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -56,7 +57,7 @@ pub(crate) struct Dialer {
     resolver: Resolver,
     /// Names that are being looked up. One look-up serves all attempts that wait for the name, even later ones. So a
     /// slow name server cannot pile up look-ups.
-    looked_up: BTreeSet<String>,
+    looked_up: SortedSet<String>,
 }
 
 struct Dial {
@@ -78,7 +79,7 @@ struct Dial {
 impl Dialer {
     /// A dialer without attempts.
     pub(crate) fn new(resolver: Resolver) -> Dialer {
-        Dialer { dials: Slab::new(), resolver, looked_up: BTreeSet::new() }
+        Dialer { dials: Slab::new(), resolver, looked_up: SortedSet::new() }
     }
 
     /// Begins an attempt. Returns its result if it is known at once; otherwise a later call returns it.

@@ -61,7 +61,7 @@ pub(crate) fn look_up(name: &str) -> Result<Vec<IpAddr>, String> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use mutirao_sorted::SortedMap;
     use std::time::{Duration, Instant};
 
     use mio::{Events, Poll, Token};
@@ -77,7 +77,7 @@ mod tests {
         resolver.resolve("localhost", 0).unwrap();
         // RFC 6761: names under `invalid` never exist.
         resolver.resolve("nobody.invalid", 1).unwrap();
-        let mut answers = BTreeMap::new();
+        let mut answers = SortedMap::new();
         let mut events = Events::with_capacity(1);
         let give_up = Instant::now() + Duration::from_secs(60);
         while answers.len() < 2 {

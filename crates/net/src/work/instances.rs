@@ -1,9 +1,9 @@
 //! Starts, checks and stops the processes of instances, as the core orders.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::io::{self, Read};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::bounded;
@@ -29,14 +29,10 @@ pub trait Guarded: Send {
 pub type Tell = Arc<dyn Fn(ProcessNews) + Send + Sync>;
 
 /// Starts a process with this port. Unless it fails, it reports the output and the end from other threads.
-pub(crate) type Launcher = fn(&Launch, u16, Tell) -> io::Result<Box<dyn Guarded>>;
-
-/// Only the command line sets it, because a guard is a second process of this program. Without it, a worker gets no
-/// instances.
-pub static LAUNCHER: OnceLock<Launcher> = OnceLock::new();
+pub type Launcher = fn(&Launch, u16, Tell) -> io::Result<Box<dyn Guarded>>;
 
 /// The running processes, by their numbers.
-pub(crate) type Processes = BTreeMap<u64, Box<dyn Guarded>>;
+pub(crate) type Processes = SortedMap<u64, Box<dyn Guarded>>;
 
 impl Reactor {
     pub(crate) fn order_process(&mut self, process: u64, order: ProcessOrder) {
@@ -59,7 +55,7 @@ impl Reactor {
     }
 
     fn launch(&mut self, process: u64, launch: &Launch) -> io::Result<u16> {
-        let launcher = LAUNCHER.get().ok_or(io::ErrorKind::Unsupported)?;
+        let launcher = self.launcher.ok_or(io::ErrorKind::Unsupported)?;
         let port = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0))?.local_addr()?.port();
         let post = self.mailbox.post.clone();
         let tell = move |news| {

@@ -5,7 +5,8 @@
 //! `service::running`) and by the number of runs. The end of a run waits behind its output. Everything else overtakes
 //! the queue.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 
 use mutirao_machine::{Input, RunId};
 
@@ -16,7 +17,7 @@ use crate::limits::PRINTED_PIECES;
 pub(crate) struct RunOutput {
     waiting: VecDeque<Input>,
     /// The number of queued inputs of each run.
-    runs: BTreeMap<RunId, usize>,
+    runs: SortedMap<RunId, usize>,
     /// How many pieces may still be passed on in this turn.
     room: usize,
 }

@@ -101,8 +101,7 @@ impl Gossip {
     }
 
     pub(super) fn run_steps(&mut self) {
-        while let Some(due) = self.agenda.first_entry().filter(|entry| entry.key().0 <= self.clock) {
-            let ((_, id), step) = due.remove_entry();
+        while let Some(((_, id), step)) = self.agenda.pop_first_if(|(due, _), _| *due <= self.clock) {
             let before = Arc::clone(self.members.get(&id).expect("the agenda has only members"));
             let mut member = Member::clone(&before);
             match step {

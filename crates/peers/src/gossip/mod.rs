@@ -23,7 +23,8 @@ mod probes;
 mod pulls;
 mod rumors;
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,9 +78,9 @@ pub struct Gossip {
     own: Arc<Member>,
     members: Members,
     /// The members from which packets have come.
-    contacts: BTreeMap<ServerId, Contact>,
+    contacts: SortedMap<ServerId, Contact>,
     /// The next step for each member that is not `ALIVE`.
-    agenda: BTreeMap<(Time, ServerId), merge::Step>,
+    agenda: SortedMap<(Time, ServerId), merge::Step>,
     /// Some forgotten members. They are still called, so that a partition of any length heals.
     lost: VecDeque<Arc<Member>>,
     probes: probes::Probes,
@@ -127,8 +128,8 @@ impl Gossip {
         let mut gossip = Gossip {
             own: Arc::clone(members.get(server_id).expect("a node is a member")),
             members,
-            contacts: BTreeMap::new(),
-            agenda: BTreeMap::new(),
+            contacts: SortedMap::new(),
+            agenda: SortedMap::new(),
             lost: VecDeque::new(),
             probes: probes::Probes::default(),
             rumors: rumors::Rumors::default(),

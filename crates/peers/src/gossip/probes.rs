@@ -4,7 +4,7 @@
 //! Without an answer within half a period, three other members ping it too, and it is pinged over TCP. Without an answer
 //! a period later, it is suspected.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ const UDP_FAILURES: u8 = 3;
 #[derive(Debug, Default)]
 pub(super) struct Probes {
     /// By their numbers.
-    running: BTreeMap<u64, Probe>,
+    running: SortedMap<u64, Probe>,
     last_number: u64,
     next_period: Option<Time>,
     periods: u64,

@@ -2,7 +2,7 @@
 //!
 //! The list is only ever pulled. A stranger becomes a member when one of the members has called it and pulled its list.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 
 use super::{Gossip, Notice, Purpose};
 use mutirao_wire::gossip::{MemberPage, Packet, Pull, Request};
@@ -20,8 +20,8 @@ const MAX_BUCKETS: usize = 1024;
 #[derive(Debug, Default)]
 pub(super) struct Pulls {
     /// Each with the last id so far.
-    running: BTreeMap<Address, Option<ServerId>>,
-    waiting: BTreeSet<Address>,
+    running: SortedMap<Address, Option<ServerId>>,
+    waiting: SortedSet<Address>,
     /// When a different digest may next cause a pull.
     next_repair: Time,
 }

@@ -10,7 +10,8 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,7 +55,7 @@ pub type Batch = Vec<Arc<Record>>;
 #[derive(Debug, Default)]
 struct Unstored {
     /// Those that are in the table already.
-    replicas: BTreeMap<Arc<str>, Arc<Record>>,
+    replicas: SortedMap<Arc<str>, Arc<Record>>,
     /// Writes of clients, in their order.
     writes: Batch,
     /// Their size, and what they add to the table at most.
@@ -178,7 +179,7 @@ impl Values {
         } else {
             // Dropped tombstones must not pile up here while the disk is full.
             replicas.retain(|key, _| self.table.find(&table::hash(key)).is_some());
-            replicas.append(&mut self.waiting.replicas);
+            replicas.extend(std::mem::take(&mut self.waiting.replicas));
             self.waiting.replicas = replicas;
         }
         writes

@@ -3,7 +3,8 @@
 //! Records are only ever pulled, with one request to each source at a time. After a failure or an invalid answer the
 //! source is dropped, and a later repair finds what is missing.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use negentropy::{Id, Negentropy, NegentropyStorageVector};
@@ -43,7 +44,7 @@ const EXCESS: usize = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Replication {
-    sources: BTreeMap<Address, Source>,
+    sources: SortedMap<Address, Source>,
     next_repair: Time,
     has_repaired: bool,
     /// `None` once this node is ready.

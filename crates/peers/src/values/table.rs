@@ -1,6 +1,6 @@
 //! The latest record of each key. Merging the same records in any order gives the same table, until tombstones are dropped.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,13 +72,13 @@ pub(super) struct Summary {
 #[derive(Debug, Default)]
 pub struct Table {
     /// By the number of their change, in the order in which they came to this node.
-    changes: BTreeMap<u64, Arc<Record>>,
-    pub(super) by_hash: BTreeMap<KeyHash, Summary>,
-    live: BTreeMap<Arc<str>, Arc<Record>>,
-    tombstones: BTreeSet<(u64, KeyHash)>,
-    expiries: BTreeSet<(Time, u64)>,
+    changes: SortedMap<u64, Arc<Record>>,
+    pub(super) by_hash: SortedMap<KeyHash, Summary>,
+    live: SortedMap<Arc<str>, Arc<Record>>,
+    tombstones: SortedSet<(u64, KeyHash)>,
+    expiries: SortedSet<(Time, u64)>,
     /// Dropped tombstones stay in `changes` for a while, because watchers may not have seen them yet.
-    dropped: BTreeSet<u64>,
+    dropped: SortedSet<u64>,
     /// The latest change that watchers can no longer get.
     pub lost: u64,
     /// The number of the latest change.
@@ -150,7 +150,7 @@ impl Table {
     }
 
     /// The records that have a value.
-    pub fn live(&self) -> &BTreeMap<Arc<str>, Arc<Record>> {
+    pub fn live(&self) -> &SortedMap<Arc<str>, Arc<Record>> {
         &self.live
     }
 

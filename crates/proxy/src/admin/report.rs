@@ -1,6 +1,6 @@
 //! The figures of a proxy, as JSON and as metrics for Prometheus.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
@@ -13,12 +13,12 @@ use mutirao_net::metrics::page::Value::{Counter, Gauge, Seconds};
 
 const STATES: [&str; 5] = ["unchecked", "healthy", "unhealthy", "ejected", "draining"];
 
-fn reports(table: &Table, now: Instant) -> BTreeMap<&str, BackendReport> {
+fn reports(table: &Table, now: Instant) -> SortedMap<&str, BackendReport> {
     table.backends.iter().map(|backend| (backend.url.as_str(), backend.report(now))).collect()
 }
 
 /// The error responses that the proxy has made itself.
-fn errors(counters: &Counters) -> BTreeMap<&'static str, u64> {
+fn errors(counters: &Counters) -> SortedMap<&'static str, u64> {
     let all = [
         ("bad_request", &counters.bad_requests),
         ("no_route", &counters.no_route),
@@ -75,7 +75,7 @@ pub(super) fn metrics(shared: &Shared, now: Instant) -> String {
     page.into_text()
 }
 
-fn add_backends(page: &mut Page, reports: &BTreeMap<&str, BackendReport>) {
+fn add_backends(page: &mut Page, reports: &SortedMap<&str, BackendReport>) {
     let mut add = |name, help, value: fn(&BackendReport) -> page::Value| {
         let metric = page.metric(name, help);
         for (url, report) in reports {

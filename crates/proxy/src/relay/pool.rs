@@ -1,6 +1,6 @@
 //! The connections of one event loop to backends. Each has a key, and either serves a client or is idle.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct Pool {
     connections: Slab<Connection>,
     /// By the id of the backend, the one that was used last at the end.
-    idle: BTreeMap<u64, Vec<usize>>,
+    idle: SortedMap<u64, Vec<usize>>,
     pub(super) next_sweep: Option<Instant>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! All event loops share one queue. With one each, the loop that frees a backend would always take it again.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -56,7 +56,7 @@ pub(super) struct Queue {
 #[derive(Default)]
 struct Waiting {
     /// Each by the number of its ticket.
-    lanes: BTreeMap<Lane, BTreeMap<u64, (Demand, Owner)>>,
+    lanes: SortedMap<Lane, SortedMap<u64, (Demand, Owner)>>,
     issued: u64,
 }
 
@@ -91,13 +91,13 @@ impl Queue {
     pub(super) fn serve(&self, table: &Table, now: Instant) -> Vec<(Owner, u64, Grant)> {
         let (mut waiting, mut served) = (self.lock(), Vec::new());
         // The lanes that may still move, by the number of their first ticket.
-        let mut open: BTreeMap<_, _> = waiting.lanes.values_mut().map(|it| (it.keys().next().copied(), it)).collect();
+        let mut open: SortedMap<_, _> = waiting.lanes.values_mut().map(|it| (it.keys().next().copied(), it)).collect();
         while let Some((_, lane)) = open.pop_first() {
-            let Some(mut first) = lane.first_entry() else { continue };
-            let (demand, _) = first.get_mut();
+            let Some((demand, _)) = lane.values_mut().next() else { continue };
             demand.refresh(table);
-            if let Some(grant) = demand.pick(now) {
-                let (number, (_, owner)) = first.remove_entry();
+            if let Some(grant) = demand.pick(now)
+                && let Some((number, (_, owner))) = lane.pop_first()
+            {
                 served.push((owner, number, grant));
                 open.insert(lane.keys().next().copied(), lane);
             }

@@ -1,6 +1,6 @@
 //! Sends and receives `COPY`. A request is answered when all its jobs are on the receiver's disk.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::time::Duration;
 
 use super::partner::{Flight, Partner, Push, Stage};
@@ -45,7 +45,7 @@ impl Copies {
         }
         let unsent: Vec<JobNumber> =
             partner.unsent.iter().copied().take(if had_news { COPY_JOBS } else { 0 }).collect();
-        let mut started = BTreeSet::new();
+        let mut started = SortedSet::new();
         for number in unsent {
             // A job that is given back must be parked before its primary is told that it waits.
             if self.unreviewed.contains(&number) {
@@ -65,7 +65,7 @@ impl Copies {
                     Some(push) => push.jobs.insert(number),
                     None => {
                         let (to, jobs) = (partner.address.clone(), [number].into());
-                        partner.pushes.insert(set.clone(), Push { to: to.clone(), jobs, later: BTreeSet::new() });
+                        partner.pushes.insert(set.clone(), Push { to: to.clone(), jobs, later: SortedSet::new() });
                         self.out.notice(Notice::Push { to, set: set.clone() });
                         started.insert(set.clone())
                     }
@@ -120,7 +120,7 @@ impl Copies {
         };
         let missing = answer.as_ref().is_some_and(|answer| answer.missing);
         let is_stored = answer.is_some() && refusal.is_none() && !missing;
-        let indirect: BTreeSet<JobNumber> =
+        let indirect: SortedSet<JobNumber> =
             answer.iter().flat_map(|answer| &answer.indirect).filter_map(|job| queue.number(job)).collect();
         for number in &flight.jobs {
             partner.advance(*number, Stage::Flying, if is_stored { Stage::Synced } else { Stage::Dirty });

@@ -18,7 +18,7 @@
 mod exchange;
 mod partner;
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use super::queue::Queue;
@@ -65,16 +65,16 @@ pub struct Copies {
     timeout: Duration,
     /// Numbers requests and sessions. It is larger after each restart.
     seq: u64,
-    jobs: BTreeMap<JobNumber, Holders>,
-    partners: BTreeMap<ServerId, Partner>,
-    incoming: BTreeMap<ServerId, Incoming>,
+    jobs: SortedMap<JobNumber, Holders>,
+    partners: SortedMap<ServerId, Partner>,
+    incoming: SortedMap<ServerId, Incoming>,
     /// The masters that may become backups, the best first.
     candidates: Vec<(ServerId, Address)>,
     /// Until when restored jobs wait for their backups.
     starting: Option<Time>,
     /// When to look for a backup again, while a job has none.
     lacking: Option<Time>,
-    unreviewed: BTreeSet<JobNumber>,
+    unreviewed: SortedSet<JobNumber>,
     /// The time of the last step or tick.
     now: Time,
     out: Outbox<Notice>,
@@ -89,13 +89,13 @@ impl Copies {
             interval: config.interval,
             timeout: config.timeout,
             seq: u64::from(queue.boot()) << 32,
-            jobs: BTreeMap::new(),
-            partners: BTreeMap::new(),
-            incoming: BTreeMap::new(),
+            jobs: SortedMap::new(),
+            partners: SortedMap::new(),
+            incoming: SortedMap::new(),
             candidates: Vec::new(),
             starting: None,
             lacking: None,
-            unreviewed: BTreeSet::new(),
+            unreviewed: SortedSet::new(),
             now,
             out: Outbox::default(),
         };

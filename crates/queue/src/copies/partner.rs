@@ -5,7 +5,7 @@
 //!                 └─> Pushing ─ files ─> Pushed ───┘ └──── failure ──> Dirty
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use mutirao_machine::JobNumber;
@@ -39,9 +39,9 @@ pub(super) struct Shared {
 #[derive(Debug)]
 pub(super) struct Push {
     pub(super) to: Address,
-    pub(super) jobs: BTreeSet<JobNumber>,
+    pub(super) jobs: SortedSet<JobNumber>,
     /// Jobs whose files may be newer than this transfer, so that they need another one.
-    pub(super) later: BTreeSet<JobNumber>,
+    pub(super) later: SortedSet<JobNumber>,
 }
 
 /// The request that has no answer yet. There is one at a time.
@@ -66,11 +66,11 @@ pub(super) struct Partner {
     pub(super) is_unreachable: bool,
     /// Why it stores nothing, and when it is tried again.
     pub(super) refusal: Option<(String, Time)>,
-    pub(super) jobs: BTreeMap<JobNumber, Shared>,
+    pub(super) jobs: SortedMap<JobNumber, Shared>,
     /// The jobs that are Dirty or Pushed.
-    pub(super) unsent: BTreeSet<JobNumber>,
-    pub(super) forget: BTreeSet<JobId>,
-    pub(super) pushes: BTreeMap<ServiceName, Push>,
+    pub(super) unsent: SortedSet<JobNumber>,
+    pub(super) forget: SortedSet<JobId>,
+    pub(super) pushes: SortedMap<ServiceName, Push>,
     pub(super) flight: Option<Flight>,
 }
 
@@ -86,10 +86,10 @@ impl Partner {
             failing: None,
             is_unreachable: false,
             refusal: None,
-            jobs: BTreeMap::new(),
-            unsent: BTreeSet::new(),
-            forget: BTreeSet::new(),
-            pushes: BTreeMap::new(),
+            jobs: SortedMap::new(),
+            unsent: SortedSet::new(),
+            forget: SortedSet::new(),
+            pushes: SortedMap::new(),
             flight: None,
         }
     }

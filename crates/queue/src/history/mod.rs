@@ -9,7 +9,8 @@ pub mod search;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use mutirao_machine::JobNumber;
@@ -82,7 +83,7 @@ pub struct History {
     /// Within a ring, `seq` grows and `at` never falls.
     rings: [VecDeque<Record>; RINGS.len()],
     seq: u64,
-    names: BTreeMap<ServerId, Arc<str>>,
+    names: SortedMap<ServerId, Arc<str>>,
     /// How many names were left when unused ones were last dropped.
     names_in_use: usize,
 }
@@ -165,7 +166,7 @@ impl History {
     /// Remembers the name of a worker or peer, for as long as it has a record or `is_here`.
     pub fn learn_name(&mut self, node: &ServerId, name: &str, is_here: impl Fn(&ServerId) -> bool) {
         if self.names.len() > 2 * self.names_in_use + 1000 {
-            let used: BTreeSet<&ServerId> = self.rings.iter().flatten().flat_map(|record| &record.node).collect();
+            let used: SortedSet<&ServerId> = self.rings.iter().flatten().flat_map(|record| &record.node).collect();
             self.names.retain(|node, _| used.contains(node) || is_here(node));
             self.names_in_use = self.names.len();
         }

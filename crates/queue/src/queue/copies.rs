@@ -6,7 +6,7 @@
 //! The states of a job are ordered by [`rank`], and merging keeps the higher one. So two masters end with the same
 //! state, in whatever order they tell each other.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use super::job::{Job, Rare, State};
 use super::machine::{Queue, waits};
@@ -24,7 +24,7 @@ pub(super) struct Copied {
     /// Jobs that were stored, changed or removed since [`Queue::take_changed`].
     pub(super) changed: Vec<JobNumber>,
     /// The parked jobs, each with its [`Job::since`] and the master that is responsible, if that is known.
-    pub(super) parked: BTreeMap<JobNumber, (Moment, Option<ServerId>)>,
+    pub(super) parked: SortedMap<JobNumber, (Moment, Option<ServerId>)>,
     /// How many jobs another master has ended as OK, and as NOK or BURIED.
     pub(super) ended_elsewhere: (u64, u64),
 }

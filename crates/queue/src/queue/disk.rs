@@ -11,7 +11,8 @@
 //!      └────────────────────────────────────────────── written ──────────────────────────┘  then all postponed writes
 //! ```
 
-use std::collections::{BTreeSet, VecDeque};
+use mutirao_sorted::SortedSet;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_machine::{JobNumber, Ticket};
@@ -76,9 +77,9 @@ pub(super) struct Disk {
     /// Writes on their way to the disk, in the order of their tickets.
     flights: VecDeque<Flight>,
     /// Jobs whose state must be written again.
-    states: BTreeSet<JobNumber>,
+    states: SortedSet<JobNumber>,
     /// Jobs that must be removed again.
-    removes: BTreeSet<JobNumber>,
+    removes: SortedSet<JobNumber>,
     failing: Option<Failing>,
     /// When the write was sent that showed that the disk is slow. Only set after this was reported.
     slow: Option<Time>,

@@ -2,7 +2,7 @@
 //!
 //! A row exists as long as one of its jobs is kept. Jobs without options cost nothing here.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::job::Job;
@@ -23,8 +23,8 @@ pub(super) struct Row {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Groups {
-    batches: BTreeMap<ServiceName, Row>,
-    pub(super) queues: BTreeMap<ServiceName, Row>,
+    batches: SortedMap<ServiceName, Row>,
+    pub(super) queues: SortedMap<ServiceName, Row>,
     /// The jobs of all queues but the default one.
     pub(super) named: [u64; STATUSES],
 }

@@ -12,7 +12,7 @@
 //!
 //! An attempt that was not written yet may run twice, as always.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use super::LogLevel;
@@ -43,8 +43,8 @@ struct Hold {
 pub(super) struct Holds {
     /// How long a job is held back.
     time: Duration,
-    jobs: BTreeMap<JobNumber, Hold>,
-    by_worker: BTreeMap<ServerId, BTreeSet<JobNumber>>,
+    jobs: SortedMap<JobNumber, Hold>,
+    by_worker: SortedMap<ServerId, SortedSet<JobNumber>>,
     /// When running attempts are checked next. Only meaningful while some are running.
     next_look: Time,
 }
@@ -167,7 +167,7 @@ impl Queue {
     /// Panics if the tables contradict each other.
     pub(super) fn check_holds(&self) {
         let Holds { jobs, by_worker, .. } = &self.holds;
-        assert_eq!(jobs.len(), by_worker.values().map(BTreeSet::len).sum::<usize>());
+        assert_eq!(jobs.len(), by_worker.values().map(SortedSet::len).sum::<usize>());
         for (number, hold) in jobs {
             assert!(by_worker.get(&hold.worker).is_some_and(|jobs| jobs.contains(number)), "{number:?}");
             assert!(self.table.get(*number).is_some_and(|job| job.state == State::Delayed), "{number:?}");

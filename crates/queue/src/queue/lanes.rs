@@ -5,7 +5,7 @@
 //! key is the most urgent. So a job of priority 9 overtakes jobs of priority 0 that have waited up to 90 s longer. No
 //! job waits forever, because the keys of new jobs keep growing.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::moment::Moment;
@@ -58,7 +58,7 @@ pub(super) struct Lanes {
     /// The lanes by pair. `None`: the pair has no open jobs.
     lanes: Vec<Option<Box<Lane>>>,
     /// The pairs that have a lane, by service, each with its method.
-    services: BTreeMap<ServiceName, BTreeMap<Pair, ServiceName>>,
+    services: SortedMap<ServiceName, SortedMap<Pair, ServiceName>>,
     heads: RingMap<Urgency, Pair>,
     /// The lane that was closed last. A queue that runs empty between two batches keeps its memory in this way.
     spare: Option<Box<Lane>>,
@@ -237,7 +237,7 @@ impl Lanes {
         );
         assert_eq!(lanes().count(), self.count);
         assert!(self.services.values().all(|methods| !methods.is_empty()), "empty services are dropped");
-        let pairs = || self.services.values().flat_map(BTreeMap::keys);
+        let pairs = || self.services.values().flat_map(SortedMap::keys);
         assert_eq!(pairs().count(), self.count);
         assert!(pairs().all(|pair| self.lane(*pair).is_some()), "each listed pair has its lane");
         for lane in lanes() {

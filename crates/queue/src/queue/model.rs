@@ -1,7 +1,8 @@
 //! Random tests of the queue's guarantees. No accepted job is lost, not even by a crash. No job has two results.
 //! Attempts are limited. If the disk and the workers behave, every job ends.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use proptest::prelude::*;
@@ -113,10 +114,10 @@ struct World {
     /// Writes whose result is not known yet.
     writes: VecDeque<(Ticket, JobWrite)>,
     /// The content of the disk.
-    disk: BTreeMap<JobNumber, (JobSpec, StoredState)>,
-    submitted: BTreeMap<JobNumber, u32>,
-    promises: BTreeMap<JobNumber, Promise>,
-    refused: BTreeSet<JobNumber>,
+    disk: SortedMap<JobNumber, (JobSpec, StoredState)>,
+    submitted: SortedMap<JobNumber, u32>,
+    promises: SortedMap<JobNumber, Promise>,
+    refused: SortedSet<JobNumber>,
     /// All attempts that were ever begun, each with its worker.
     begun: Vec<(Attempt, ServerId)>,
     failing: bool,
@@ -147,10 +148,10 @@ impl World {
             now: Time::ZERO,
             last: Ticket(0),
             writes: VecDeque::new(),
-            disk: BTreeMap::new(),
-            submitted: BTreeMap::new(),
-            promises: BTreeMap::new(),
-            refused: BTreeSet::new(),
+            disk: SortedMap::new(),
+            submitted: SortedMap::new(),
+            promises: SortedMap::new(),
+            refused: SortedSet::new(),
             begun: Vec::new(),
             failing: false,
             slow: false,

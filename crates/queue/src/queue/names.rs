@@ -1,7 +1,7 @@
 //! The services and methods of jobs. Each pair of names is stored only once, under a small number.
 //! Each named queue has pairs of its own, and so lanes of its own.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use super::past::Stall;
 use mutirao_wire::ServiceName;
@@ -29,7 +29,7 @@ pub(super) struct Names {
     entries: Vec<Entry>,
     free: Vec<Pair>,
     /// The pairs by service and then by method and queue.
-    pairs: BTreeMap<ServiceName, BTreeMap<(ServiceName, Option<ServiceName>), Pair>>,
+    pairs: SortedMap<ServiceName, SortedMap<(ServiceName, Option<ServiceName>), Pair>>,
     /// The pair that was taken last.
     last: Pair,
 }
@@ -164,7 +164,7 @@ impl Names {
 
     /// Panics if the tables contradict each other.
     pub(super) fn check_invariants(&self) {
-        let listed = self.pairs.values().map(BTreeMap::len).sum::<usize>();
+        let listed = self.pairs.values().map(SortedMap::len).sum::<usize>();
         assert_eq!(listed + self.free.len(), self.entries.len(), "each pair is in use or free");
         for (service, methods) in &self.pairs {
             assert!(!methods.is_empty(), "empty services are dropped");

@@ -4,7 +4,7 @@
 //! jobs cannot crowd out short ones. Among equals, stride scheduling hands out the starts in proportion to the weights.
 //! A queue is named by an `Option`, in which `None` is the default queue.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 
 use super::groups::{counts_by, is_asked};
 use super::machine::Queue;
@@ -18,9 +18,9 @@ const STRIDE: u64 = 720_720;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Shares {
-    set: BTreeMap<Option<ServiceName>, Share>,
+    set: SortedMap<Option<ServiceName>, Share>,
     /// The virtual time at which each queue has its next turn.
-    passes: BTreeMap<Option<ServiceName>, u64>,
+    passes: SortedMap<Option<ServiceName>, u64>,
     /// The latest pass that had its turn. A queue that was idle continues from here, so it saves up no turns.
     floor: u64,
 }
@@ -68,7 +68,7 @@ impl Queue {
         let ready: Vec<_> = ready.filter(|(queue, _)| !self.is_at_limit(*queue)).collect();
         let weight = |queue| u64::from(self.share(queue).weight.max(1));
         let running = |queue| self.count_in(queue, JobStatus::Running);
-        let queues: BTreeSet<_> = ready.iter().map(|(queue, _)| *queue).collect();
+        let queues: SortedSet<_> = ready.iter().map(|(queue, _)| *queue).collect();
         let (weights, slots) = queues.iter().fold((0, 1), |sums, it| (sums.0 + weight(*it), sums.1 + running(*it)));
         let pass =
             |queue: Option<&ServiceName>| self.shares.passes.get(&queue.cloned()).copied().unwrap_or(self.shares.floor);
@@ -111,7 +111,7 @@ impl Queue {
     pub fn queues(&self, query: &NamesQuery) -> QueuesAnswer {
         let default = ServiceName::new(DEFAULT_QUEUE);
         let names = self.table.groups.queues.keys().chain(self.shares.set.keys().flatten()).chain(&default);
-        let names: BTreeSet<_> = names.filter(|name| is_asked(query, name)).collect();
+        let names: SortedSet<_> = names.filter(|name| is_asked(query, name)).collect();
         let queues = names.iter().take(JOBS_PAGE).map(|name| {
             literal!(QueueView {
                 name: (*name).clone(),

@@ -1,6 +1,6 @@
 //! The cache in memory. It has a limited size and evicts the least recently used entry.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -15,9 +15,9 @@ const OVERHEAD: usize = 512;
 
 #[derive(Debug, Default)]
 pub(super) struct Memory {
-    entries: BTreeMap<Arc<Key>, Entry>,
+    entries: SortedMap<Arc<Key>, Entry>,
     /// The keys by [`Entry::used`].
-    by_use: BTreeMap<u64, Arc<Key>>,
+    by_use: SortedMap<u64, Arc<Key>>,
     lookups: u64,
     bytes: usize,
 }

@@ -7,7 +7,7 @@
 mod memory;
 mod redis;
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -66,7 +66,7 @@ impl Filter {
     /// Reads the PARAMS of `system.invalidate`. The error says what was expected.
     pub(super) fn read(params: &Json) -> Result<Filter, String> {
         let expected = "expected an object with any of `service`, `method` and `params`";
-        let members: Option<BTreeMap<String, Option<&RawValue>>> =
+        let members: Option<SortedMap<String, Option<&RawValue>>> =
             serde_json::from_str(params.as_str()).map_err(|_| format!("PARAMS is not an object; {expected}"))?;
         let mut filter = Filter::default();
         for (key, value) in members.unwrap_or_default() {
@@ -191,7 +191,7 @@ fn fingerprint(json: &str) -> String {
 fn normalised(json: &str, levels: u8) -> String {
     let inner = |value: &RawValue| normalised(value.get(), levels - 1);
     let text = match json.as_bytes().first() {
-        Some(b'{') if levels > 0 => serde_json::from_str(json).ok().map(|members: BTreeMap<String, &RawValue>| {
+        Some(b'{') if levels > 0 => serde_json::from_str(json).ok().map(|members: SortedMap<String, &RawValue>| {
             let members = members.iter().map(|(key, value)| format!("{}:{}", Json::string(key), inner(value)));
             format!("{{{}}}", members.collect::<Vec<_>>().join(","))
         }),

@@ -5,7 +5,7 @@
 //! line. Text that looks like an answer but is invalid becomes [`Parsed::Unreadable`], so that its request fails
 //! immediately with a quote. Everything else, such as debug output, is not an answer.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use serde_json::value::RawValue;
 
@@ -103,7 +103,7 @@ impl AnswerParser {
 }
 
 /// Parses the object at the start of a text. Returns its fields and its length in bytes.
-fn whole(text: &str) -> Option<(BTreeMap<String, &RawValue>, usize)> {
+fn whole(text: &str) -> Option<(SortedMap<String, &RawValue>, usize)> {
     let mut objects = serde_json::Deserializer::from_str(text).into_iter();
     let object = objects.next()?.ok()?;
     Some((object, objects.byte_offset()))
@@ -129,7 +129,7 @@ fn read(text: &str, said: &mut Vec<Parsed>) {
     }
 }
 
-fn of_object(fields: &BTreeMap<String, &RawValue>, text: &str) -> Parsed {
+fn of_object(fields: &SortedMap<String, &RawValue>, text: &str) -> Parsed {
     let keys: Vec<&str> = fields.keys().map(String::as_str).collect();
     if !looks_like_answer(&keys) {
         return Parsed::Other(text.to_owned());

@@ -1,6 +1,6 @@
 //! Monitors the directory of manifests, so that services can be added and removed while the node runs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,9 +17,9 @@ const MAX_BYTES: u64 = 64 * 1024;
 #[derive(Debug)]
 pub(super) struct Directory {
     path: PathBuf,
-    seen: BTreeMap<PathBuf, Seen>,
+    seen: SortedMap<PathBuf, Seen>,
     /// Files whose names almost end in `.toml`. Each causes one warning.
-    misnamed: BTreeSet<PathBuf>,
+    misnamed: SortedSet<PathBuf>,
     /// Whether the last check failed to read the directory.
     is_gone: bool,
 }
@@ -36,7 +36,7 @@ struct Seen {
 struct Good {
     manifest: Manifest,
     /// Modification times and sizes of the program's files.
-    files: BTreeMap<PathBuf, (Option<SystemTime>, u64)>,
+    files: SortedMap<PathBuf, (Option<SystemTime>, u64)>,
 }
 
 /// Result of a check.
@@ -51,12 +51,12 @@ pub(super) struct Changes {
 impl Directory {
     /// Creates the state for a directory that was not checked yet.
     pub(super) fn new(path: PathBuf) -> Directory {
-        Directory { path, seen: BTreeMap::new(), misnamed: BTreeSet::new(), is_gone: false }
+        Directory { path, seen: SortedMap::new(), misnamed: SortedSet::new(), is_gone: false }
     }
 
     /// Checks the directory. If it cannot be read, the state does not change.
     pub(super) fn look(&mut self) -> io::Result<Changes> {
-        let (mut files, mut misnamed) = (BTreeSet::new(), BTreeSet::new());
+        let (mut files, mut misnamed) = (SortedSet::new(), SortedSet::new());
         for entry in fs::read_dir(&self.path)? {
             let path = entry?.path();
             // Ignore hidden files, such as backups of editors.
@@ -79,7 +79,7 @@ impl Directory {
         }
         self.misnamed = misnamed;
         self.seen.retain(|path, _| files.contains(path));
-        let mut names: BTreeMap<ServiceName, PathBuf> = BTreeMap::new();
+        let mut names: SortedMap<ServiceName, PathBuf> = SortedMap::new();
         for path in files {
             let is_new = self.look_at(&path, &mut changes.warnings);
             let Some(good) = self.seen.get(&path).and_then(|seen| seen.good.as_ref()) else { continue };

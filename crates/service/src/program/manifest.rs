@@ -1,6 +1,6 @@
 //! Manifests: TOML files that describe a program and its service.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -68,9 +68,9 @@ pub(super) struct Manifest {
     /// Working directory.
     pub(super) dir: PathBuf,
     /// The cache times of methods.
-    pub(super) cache: BTreeMap<ServiceName, Duration>,
+    pub(super) cache: SortedMap<ServiceName, Duration>,
     /// Additional environment variables.
-    pub(super) env: BTreeMap<String, String>,
+    pub(super) env: SortedMap<String, String>,
 }
 
 impl Manifest {
@@ -199,7 +199,7 @@ fn names(value: &Value) -> Option<Vec<ServiceName>> {
     value.as_array()?.iter().map(|value| ServiceName::new(value.as_str()?)).collect()
 }
 
-fn variables(value: &Value) -> Option<BTreeMap<String, String>> {
+fn variables(value: &Value) -> Option<SortedMap<String, String>> {
     let is_name = |name: &str| !name.is_empty() && !name.contains(['=', '\0']);
     let pair = |(name, value): (&String, &Value)| {
         let value = value.as_str().filter(|value| is_name(name) && !value.contains('\0'))?;

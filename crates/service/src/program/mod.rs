@@ -23,7 +23,7 @@ mod manifest;
 mod process;
 mod supervisor;
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -64,7 +64,7 @@ struct Shared {
 
 #[derive(Default)]
 struct Table {
-    active: BTreeMap<ServiceName, Supervised>,
+    active: SortedMap<ServiceName, Supervised>,
     /// Programs without a manifest, until they have ended.
     retired: Vec<Supervised>,
 }
@@ -83,7 +83,7 @@ pub(super) struct Program {
     /// Time limit for one request.
     pub(super) timeout: Option<Duration>,
     /// The cache times of methods.
-    pub(super) cache: BTreeMap<ServiceName, Duration>,
+    pub(super) cache: SortedMap<ServiceName, Duration>,
     /// See [`Manifest::version`].
     pub(super) version: String,
     commands: Sender<Command>,
@@ -167,7 +167,7 @@ impl Shared {
     /// Starts, changes and removes programs to match the directory.
     fn apply(self: &Arc<Shared>, changes: Changes) {
         changes.warnings.iter().for_each(|warning| log::warn!("{warning}"));
-        let mut wanted = BTreeSet::new();
+        let mut wanted = SortedSet::new();
         for (manifest, is_new) in changes.manifests {
             let name = manifest.offer.name.clone();
             let problem = if self.own.iter().any(|(offer, is_fallback)| offer.name == name && !is_fallback) {

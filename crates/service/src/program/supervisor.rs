@@ -10,7 +10,8 @@
 //! A program is restarted without a pause if it hung in a request or if its only request was stopped. Otherwise, clients
 //! with short time limits could slow it down for others.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -125,7 +126,7 @@ pub(super) struct Supervisor {
     /// Is told when `is_up` changes.
     shelf: Weak<Shared>,
     waiting: VecDeque<Arc<Running>>,
-    flights: BTreeMap<u64, Flight>,
+    flights: SortedMap<u64, Flight>,
     last_id: u64,
     /// Parser for the standard output.
     answers: AnswerParser,
@@ -166,7 +167,7 @@ impl Supervisor {
             is_up,
             shelf: Arc::downgrade(shelf),
             waiting: VecDeque::new(),
-            flights: BTreeMap::new(),
+            flights: SortedMap::new(),
             last_id: 0,
             answers: AnswerParser::default(),
             rest_by: None,

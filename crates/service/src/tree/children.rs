@@ -7,7 +7,7 @@
 //! orphans. In a container, process 1 may be this node. Ended orphans stay zombies until they are reaped, and a system
 //! can only hold a limited number of processes.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::io;
 use std::os::fd::AsFd;
 use std::process::{Child, Command};
@@ -26,11 +26,11 @@ const ROOM: u64 = 256;
 /// knows all children.
 static STARTS: RwLock<()> = RwLock::new(());
 
-static CHILDREN: Mutex<Children> = Mutex::new(Children { awaited: BTreeSet::new(), starting: 0, raised: None });
+static CHILDREN: Mutex<Children> = Mutex::new(Children { awaited: SortedSet::new(), starting: 0, raised: None });
 
 struct Children {
     /// Children whose exit status this process will read.
-    awaited: BTreeSet<u32>,
+    awaited: SortedSet<u32>,
     /// Number of children that are being started.
     starting: usize,
     /// The raised limit of this process, while it is lowered for new children.

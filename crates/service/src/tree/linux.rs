@@ -4,7 +4,7 @@
 //! and then the process with this id is checked. If that process belongs to the tree, the descriptor refers to it, or
 //! to an ended process that gets no signal.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::{fs, io};
 
 use rustix::io::Errno;
@@ -30,7 +30,7 @@ struct Entry {
 }
 
 /// Members of a tree: process ids and start times.
-pub(super) type Members = BTreeMap<i32, u64>;
+pub(super) type Members = SortedMap<i32, u64>;
 
 /// Limits the memory of a process and of all processes that it starts later.
 pub(super) fn limit_memory(leader: Pid, bytes: u64) -> io::Result<()> {
@@ -109,8 +109,8 @@ fn signal_one(id: i32, started: u64, signal: Signal) {
 }
 
 /// All visible processes.
-fn processes() -> BTreeMap<i32, Entry> {
-    let Ok(entries) = fs::read_dir("/proc") else { return BTreeMap::new() };
+fn processes() -> SortedMap<i32, Entry> {
+    let Ok(entries) = fs::read_dir("/proc") else { return SortedMap::new() };
     let ids = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
     ids.filter_map(|id| Some((id, read(id)?))).collect()
 }
@@ -135,8 +135,8 @@ fn parse(stat: &[u8]) -> Option<Entry> {
 }
 
 /// All descendants of `leader`.
-fn descendants(leader: i32, all: &BTreeMap<i32, Entry>) -> BTreeSet<i32> {
-    let mut found = BTreeSet::new();
+fn descendants(leader: i32, all: &SortedMap<i32, Entry>) -> SortedSet<i32> {
+    let mut found = SortedSet::new();
     let mut parents = vec![leader];
     while let Some(parent) = parents.pop() {
         for (id, _) in all.iter().filter(|(_, entry)| entry.parent == parent) {
@@ -181,13 +181,13 @@ mod tests {
 
     #[test]
     fn descendants_are_children_and_theirs_and_nobody_else() {
-        let all: BTreeMap<i32, Entry> =
+        let all: SortedMap<i32, Entry> =
             [(1, 0), (10, 1), (11, 10), (12, 11), (13, 10), (20, 1), (21, 20)].map(|(id, up)| (id, entry(up))).into();
-        assert_eq!(descendants(10, &all), BTreeSet::from([11, 12, 13]));
-        assert_eq!(descendants(12, &all), BTreeSet::new());
+        assert_eq!(descendants(10, &all), SortedSet::from([11, 12, 13]));
+        assert_eq!(descendants(12, &all), SortedSet::new());
         // The search ends even if `/proc` returns inconsistent data while it changes.
         let circle = [(5, 6), (6, 5)].map(|(id, up)| (id, entry(up))).into();
-        assert_eq!(descendants(5, &circle), BTreeSet::from([6]));
+        assert_eq!(descendants(5, &circle), SortedSet::from([6]));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! A simulated client that sets and reads settings, holds leases, and sometimes acts as an operator.
 
-use std::collections::{BTreeMap, VecDeque};
+use mutirao_sorted::SortedMap;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -45,7 +46,7 @@ struct Holding {
 pub(crate) struct GroupClient {
     host: Host,
     asked: u64,
-    holds: BTreeMap<String, Holding>,
+    holds: SortedMap<String, Holding>,
     /// The number in the holder's name. It changes after each release, because the old release may still be in
     /// transit.
     lives: u64,

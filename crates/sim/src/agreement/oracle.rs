@@ -13,7 +13,7 @@
 //! 7. **Fences grow across groups.** If a group is founded anew after a loss of state, its fences are larger than all
 //!    that clients received before.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
@@ -60,13 +60,13 @@ impl Floor {
 struct Register {
     floor: Floor,
     /// The index at which each value was set.
-    values: BTreeMap<u64, u64>,
+    values: SortedMap<u64, u64>,
 }
 
 /// What is known about a lease of one group.
 #[derive(Default)]
 struct Grants {
-    holders: BTreeMap<u64, String>,
+    holders: SortedMap<u64, String>,
     floor: Floor,
     /// The holders that rely on the lease, the grant of each, and until when.
     relied: Vec<(String, u64, Time)>,
@@ -77,10 +77,10 @@ struct Grants {
 struct Known {
     /// When it was first seen.
     since: Time,
-    leaders: BTreeMap<u64, RaftId>,
-    ledgers: BTreeMap<u64, u64>,
-    registers: BTreeMap<String, Register>,
-    leases: BTreeMap<String, Grants>,
+    leaders: SortedMap<u64, RaftId>,
+    ledgers: SortedMap<u64, u64>,
+    registers: SortedMap<String, Register>,
+    leases: SortedMap<String, Grants>,
 }
 
 /// The last observed state of one master.
@@ -95,13 +95,13 @@ struct Seen {
 /// Collects all observations and checks the invariants.
 #[derive(Default)]
 pub(crate) struct Agreement {
-    groups: BTreeMap<GroupId, Known>,
-    seen: BTreeMap<Host, Seen>,
+    groups: SortedMap<GroupId, Known>,
+    seen: SortedMap<Host, Seen>,
     /// The fences that clients received for each lease, across all groups.
-    fences: BTreeMap<String, Floor>,
+    fences: SortedMap<String, Floor>,
     /// Groups whose founding is durable on a disk, with their configured group. A founding that was interrupted by a
     /// crash does not count.
-    founded: BTreeSet<(usize, GroupId)>,
+    founded: SortedSet<(usize, GroupId)>,
     /// Successful writes of settings, and granted leases.
     agreed: u64,
 }
@@ -207,7 +207,7 @@ impl Oracle for Agreement {
     /// After the faults, each group must have one leader that all members follow, and equally long ledgers.
     fn survey(&mut self, see: &View<'_>) -> Result<Vec<String>, String> {
         let mut missing = Vec::new();
-        let mut groups: BTreeMap<GroupId, Vec<GroupView>> = BTreeMap::new();
+        let mut groups: SortedMap<GroupId, Vec<GroupView>> = SortedMap::new();
         let masters = see.machines[..see.plan.masters].iter().enumerate().filter(|_| see.plan.agreement.is_some());
         for (host, machine) in masters {
             let Some(node) = machine.node() else { continue };

@@ -1,7 +1,7 @@
 //! Checks that nodes do not flood programs of other authors: these receive hardly more lines than they have sent,
 //! apart from occasional heartbeats and requests.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use crate::context::Check;
@@ -25,7 +25,7 @@ struct Lines {
 /// The counts of all programs.
 #[derive(Default)]
 pub(crate) struct Flood {
-    all: BTreeMap<Host, Lines>,
+    all: SortedMap<Host, Lines>,
 }
 
 impl Flood {

@@ -7,7 +7,7 @@
 //!   borrowed workers ── ALIVE, register ──> QUERY, NO_TASK; at the end of the loan the order to return home
 //! ```
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -59,20 +59,20 @@ pub(crate) struct ForeignMaster {
     behaviour: Behaviour,
     calm: bool,
     /// Open connections, with received bytes that are not a complete line yet.
-    reads: BTreeMap<Conn, Vec<u8>>,
-    calls: BTreeMap<Conn, Call>,
+    reads: SortedMap<Conn, Vec<u8>>,
+    calls: SortedMap<Conn, Call>,
     /// Answers that are sent late.
     later: Vec<(Time, Conn, Value)>,
     next: u64,
     beat: Time,
     ask: Time,
     /// Its own workers, and when each was last heard.
-    own: BTreeMap<String, Time>,
+    own: SortedMap<String, Time>,
     /// Its own workers that were promised to borrowers.
-    orders: BTreeMap<String, Host>,
+    orders: SortedMap<String, Host>,
     /// Workers that owners have promised, and the owner of each.
-    promised: BTreeMap<String, Host>,
-    guests: BTreeMap<String, Guest>,
+    promised: SortedMap<String, Host>,
+    guests: SortedMap<String, Guest>,
 }
 
 impl ForeignMaster {
@@ -84,22 +84,22 @@ impl ForeignMaster {
             id,
             behaviour,
             calm: context.calm.is_some(),
-            reads: BTreeMap::new(),
-            calls: BTreeMap::new(),
+            reads: SortedMap::new(),
+            calls: SortedMap::new(),
             later: Vec::new(),
             next: 0,
             beat: context.soon(0, 2000),
             ask: context.soon(0, 5000),
-            own: BTreeMap::new(),
-            orders: BTreeMap::new(),
-            promised: BTreeMap::new(),
-            guests: BTreeMap::new(),
+            own: SortedMap::new(),
+            orders: SortedMap::new(),
+            promised: SortedMap::new(),
+            guests: SortedMap::new(),
         }
     }
 
     /// Starts the return of workers whose loan is over. In 2025/2, the owner is told first.
     fn give_back(&mut self, context: &mut Context) {
-        let mut homes: BTreeMap<Host, Vec<String>> = BTreeMap::new();
+        let mut homes: SortedMap<Host, Vec<String>> = SortedMap::new();
         for (worker, guest) in &mut self.guests {
             if guest.until <= context.now && !guest.told {
                 guest.told = true;

@@ -1,6 +1,6 @@
 //! Records which worker received and started each attempt, and checks for forbidden repetitions.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use crate::context::Check;
 use crate::network::Host;
@@ -32,9 +32,9 @@ struct Entry {
 /// All attempts.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Attempts {
-    entries: BTreeMap<Attempt, Entry>,
+    entries: SortedMap<Attempt, Entry>,
     /// Attempts that a restarted master reserves: for which worker, and until when.
-    held: BTreeMap<Attempt, (Host, Time)>,
+    held: SortedMap<Attempt, (Host, Time)>,
 }
 
 impl Attempts {

@@ -16,7 +16,7 @@
 //! 6. **Slots are respected.** A worker never runs more jobs than it has slots, apart from those that it was told to
 //!    stop.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -66,12 +66,12 @@ struct Origin {
 /// Collects all observations and checks the invariants.
 #[derive(Default)]
 pub(crate) struct Jobs {
-    keys: BTreeMap<String, Keyed>,
-    jobs: BTreeMap<String, Record>,
+    keys: SortedMap<String, Keyed>,
+    jobs: SortedMap<String, Record>,
     next_serial: u64,
-    made: BTreeMap<u64, Origin>,
+    made: SortedMap<u64, Origin>,
     /// The job for which each result of a native worker was reported.
-    used: BTreeMap<u64, String>,
+    used: SortedMap<u64, String>,
     attempts: Attempts,
 }
 

@@ -6,7 +6,7 @@
 //! 3. **A repeated request gets the same answer.** For offers and commits that holds after a restart, too.
 //! 4. **Every loan ends**, in the books of both masters.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use uuid::Uuid;
 
@@ -49,9 +49,9 @@ pub(crate) fn range_of(key: &str) -> Range {
 #[derive(Default)]
 pub(crate) struct Course {
     /// The loan of each worker in each epoch.
-    commits: BTreeMap<(Uuid, u64), Uuid>,
+    commits: SortedMap<(Uuid, u64), Uuid>,
     /// The first message with each sender, start count, `request_id` and type.
-    sent: BTreeMap<(Host, u64, Uuid, &'static str), String>,
+    sent: SortedMap<(Host, u64, Uuid, &'static str), String>,
 }
 
 impl Course {

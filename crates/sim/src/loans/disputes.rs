@@ -1,6 +1,6 @@
 //! Checks that owner, borrower, worker and ledger agree about each loan some time after the faults.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -25,12 +25,12 @@ pub(super) struct Statement {
 /// Contradictions, and since when each has existed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disputes {
-    since: BTreeMap<String, Time>,
+    since: SortedMap<String, Time>,
 }
 
 impl Disputes {
     /// Invariant: no contradiction lasts longer than `most`.
-    pub(super) fn look(&mut self, now: Time, disputed: BTreeSet<String>, most: Duration) -> Check {
+    pub(super) fn look(&mut self, now: Time, disputed: SortedSet<String>, most: Duration) -> Check {
         self.since.retain(|what, _| disputed.contains(what));
         for what in disputed {
             let since = *self.since.entry(what.clone()).or_insert(now);
@@ -48,8 +48,8 @@ impl Disputes {
 }
 
 /// All current contradictions between native masters and their workers.
-pub(super) fn disputed(masters: &[Statement], workers: &BTreeMap<Host, AssignmentView>) -> BTreeSet<String> {
-    let mut all = BTreeSet::new();
+pub(super) fn disputed(masters: &[Statement], workers: &SortedMap<Host, AssignmentView>) -> SortedSet<String> {
+    let mut all = SortedSet::new();
     let of = |host: Host| masters.iter().find(|one| one.host == host);
     let has = |one: &Statement, out: bool, view: &LoanView| {
         one.loans.iter().any(|other| other.out == out && other.loan_id == view.loan_id)
@@ -134,7 +134,7 @@ mod tests {
     fn what_one_says_and_another_does_not_know_is_in_dispute() {
         let open = || Some(json!({ "LOANS": [{ "LOAN_ID": "L", "OWNER": "master-0" }] }));
         let (lends, borrows) = (view(true, "master-1"), view(false, "master-0"));
-        let count = |masters: &[Statement]| disputed(masters, &BTreeMap::new()).len();
+        let count = |masters: &[Statement]| disputed(masters, &SortedMap::new()).len();
         let whole = [says(0, vec![lends.clone()], open()), says(1, vec![borrows.clone()], open())];
         assert_eq!(count(&whole), 0);
         assert_eq!(count(&[says(0, vec![lends.clone()], open()), says(1, vec![], None)]), 1);
@@ -148,11 +148,11 @@ mod tests {
     fn a_dispute_may_last_for_a_while() {
         let mut disputes = Disputes::default();
         let at = |ms| Time::ZERO + Duration::from_millis(ms);
-        let one = || BTreeSet::from(["x".to_owned()]);
+        let one = || SortedSet::from(["x".to_owned()]);
         disputes.look(at(0), one(), Duration::from_secs(1)).unwrap();
         disputes.look(at(1000), one(), Duration::from_secs(1)).unwrap();
         assert!(disputes.look(at(1001), one(), Duration::from_secs(1)).is_err());
-        disputes.look(at(1002), BTreeSet::new(), Duration::from_secs(1)).unwrap();
+        disputes.look(at(1002), SortedSet::new(), Duration::from_secs(1)).unwrap();
         assert_eq!(disputes.first(), None);
         disputes.look(at(1003), one(), Duration::from_secs(1)).unwrap();
         assert_eq!(disputes.first().as_deref(), Some("x"));

@@ -3,7 +3,7 @@
 //! Only the time in which all of them are saturated is counted. Over [`ROUNDS`] turns of each borrower, none gets
 //! less than a quarter of the worker time of another.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use crate::Tally;
@@ -33,7 +33,7 @@ pub(crate) struct Fairness {
     /// The counted time: all were saturated, and the first turns are over.
     hungry: Duration,
     /// The worker time of each borrower, in microseconds.
-    had: BTreeMap<Host, u64>,
+    had: SortedMap<Host, u64>,
 }
 
 impl Oracle for Fairness {

@@ -1,7 +1,7 @@
 //! Checks loans, based on what workers, masters and ledgers show. In the end all records must agree, and every worker
 //! must be where it belongs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -30,9 +30,9 @@ pub(crate) struct Loans {
     lent: u64,
     strange: u64,
     /// Reported adoptions, by their description.
-    adoptions: BTreeSet<String>,
+    adoptions: SortedSet<String>,
     /// The worker that each owner has lent in each epoch.
-    epochs: BTreeMap<(Host, Epoch), ServerId>,
+    epochs: SortedMap<(Host, Epoch), ServerId>,
 }
 
 impl Loans {
@@ -91,7 +91,7 @@ impl Oracle for Loans {
         let strange = if foreign { SETTLED * 6 } else { Duration::ZERO };
         let most = lend.config.lease * 2 + see.plan.timeout * 10 + SETTLED + strange;
         let mut missing = Vec::new();
-        let (mut masters, mut workers) = (Vec::new(), BTreeMap::new());
+        let (mut masters, mut workers) = (Vec::new(), SortedMap::new());
         for (host, machine) in see.machines.iter().enumerate() {
             let Some(node) = machine.node() else { continue };
             if let Some(bond) = node.assignment_view() {

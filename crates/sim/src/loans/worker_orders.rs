@@ -6,7 +6,7 @@
 //! 3. **One master at a time**: a worker starts only jobs of its current master, and runs no job of another master at
 //!    the same time, unless it was told to stop that job.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use crate::context::Check;
 use crate::host::host_at;
@@ -17,9 +17,9 @@ use mutirao_wire::{Epoch, LoanId};
 /// Observations of all workers, by host and start count.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WorkerOrders {
-    seen: BTreeMap<(Host, u64), Epoch>,
+    seen: SortedMap<(Host, u64), Epoch>,
     /// Where each one worked in each epoch: the master, and the loan, or `None` if the master is the owner.
-    places: BTreeMap<(Host, u64, Epoch), (Host, Option<LoanId>)>,
+    places: SortedMap<(Host, u64, Epoch), (Host, Option<LoanId>)>,
 }
 
 impl WorkerOrders {

@@ -1,6 +1,6 @@
 //! The location of the live records of each job, in 32 bytes per job.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use mutirao_machine::JobNumber;
 
@@ -48,7 +48,7 @@ pub(super) struct JobIndex {
     entries: Vec<Entry>,
     dead: usize,
     /// Bytes of live records in each segment.
-    live: BTreeMap<u32, u64>,
+    live: SortedMap<u32, u64>,
 }
 
 impl JobIndex {
@@ -125,7 +125,7 @@ impl JobIndex {
     pub(super) fn check_invariants(&self) {
         assert!(self.entries.windows(2).all(|pair| pair[0].number < pair[1].number));
         assert_eq!(self.entries.iter().filter(|entry| !entry.is_live()).count(), self.dead);
-        let mut live = BTreeMap::<u32, u64>::new();
+        let mut live = SortedMap::<u32, u64>::new();
         for place in self.entries.iter().flat_map(|entry| [entry.places.put, entry.places.state]) {
             if place.len > 0 {
                 *live.entry(place.segment).or_default() += u64::from(place.len);
@@ -175,7 +175,7 @@ mod tests {
             steps in proptest::collection::vec((0..40u64, proptest::option::of((0..3u32, 0..9u32, 0..5u32))), 0..200),
         ) {
             let mut index = JobIndex::default();
-            let mut model = BTreeMap::new();
+            let mut model = SortedMap::new();
             let mut undo = Vec::new();
             for (number, change) in steps {
                 let number = JobNumber(number);

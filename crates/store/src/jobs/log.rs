@@ -3,7 +3,7 @@
 //! A batch is reported as failed only when it is certain that no restart will find it ([`Log::settle`]): when the segment
 //! that may hold it is followed by another one, whose header says where it ends.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use super::frame::{self, FRAME_HEAD_BYTES, Header, Jobs};
 use super::index::{JobIndex, JobLocations, Location};
@@ -38,7 +38,7 @@ pub(super) struct Log<D> {
     pub(super) master: ServerId,
     pub(super) index: JobIndex,
     /// The segments before the newest, and where each ends.
-    pub(super) older: BTreeMap<u32, u64>,
+    pub(super) older: SortedMap<u32, u64>,
     /// The oldest segment that is needed.
     pub(super) oldest: u32,
     /// Up to where the live records of the oldest segment are copied. `None` if no compaction is running.

@@ -15,6 +15,7 @@ use crate::log::recover::{Newest, damaged, read_all, read_frames, read_newest};
 use crate::log::{Format, Frame};
 use crate::{Dir, StateError};
 use mutirao_machine::{JobNumber, JobSpec, JobWrite, StoredJob, StoredState};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::ServerId;
 
 /// The result of reading the log.
@@ -23,7 +24,7 @@ pub(super) struct Scan {
     /// The newest segment.
     newest: Newest,
     /// The segments before it that are needed, and where each ends.
-    older: BTreeMap<u32, u64>,
+    older: SortedMap<u32, u64>,
     /// The oldest segment that is needed.
     oldest: u32,
     /// The locations of the live records.
@@ -86,7 +87,7 @@ pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, now: u64) -> Result<Sca
     leftovers.extend(headers.keys().filter(|segment| **segment < oldest));
 
     let mut content = Content::default();
-    let mut older = BTreeMap::new();
+    let mut older = SortedMap::new();
     for segment in oldest..newest {
         let (header, next) = (&headers[&segment], &headers[&(segment + 1)]);
         let bytes = read_all(disk, segment)?;

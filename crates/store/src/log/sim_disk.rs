@@ -1,6 +1,6 @@
 //! A simulated disk for tests. It fails, crashes and loses power when the test says so.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -85,8 +85,8 @@ pub(crate) enum Keep {
 #[derive(Clone, Default)]
 struct Machine {
     inodes: Vec<SimFile>,
-    names: BTreeMap<u32, usize>,
-    synced_names: BTreeMap<u32, usize>,
+    names: SortedMap<u32, usize>,
+    synced_names: SortedMap<u32, usize>,
     operations: usize,
     /// The number of the first faulty operation, how many there are, and the fault.
     fault: Option<(usize, usize, Fault)>,

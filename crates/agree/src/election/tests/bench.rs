@@ -1,7 +1,8 @@
 //! A test bench for engines: one clock, a simulated network, disks that lose unwritten data, and checks of all
 //! invariants.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
@@ -110,21 +111,21 @@ pub(super) struct Member {
 pub(super) struct Bench {
     pub(super) now: Time,
     pub(super) rng: Rng,
-    pub(super) members: BTreeMap<u64, Member>,
+    pub(super) members: SortedMap<u64, Member>,
     pub(super) pool: Vec<(Time, PeerMessage)>,
     /// Messages from the first member to the second are lost.
-    pub(super) cuts: BTreeSet<(u64, u64)>,
+    pub(super) cuts: SortedSet<(u64, u64)>,
     /// Disks that complete no write.
-    pub(super) stalled: BTreeSet<u64>,
+    pub(super) stalled: SortedSet<u64>,
     pub(super) weather: Weather,
     /// Whether messages wait until a test delivers them.
     pub(super) by_hand: bool,
     pub(super) trace: Trace,
-    pub(super) leaders: BTreeMap<u64, u64>,
+    pub(super) leaders: SortedMap<u64, u64>,
     /// Every applied entry of any member, by index.
-    pub(super) agreed: BTreeMap<u64, LedgerEntry>,
+    pub(super) agreed: SortedMap<u64, LedgerEntry>,
     /// The commit index at the time of each read.
-    pub(super) marks: BTreeMap<u64, u64>,
+    pub(super) marks: SortedMap<u64, u64>,
     pub(super) pieces: u64,
     pub(super) installs: u64,
 }
@@ -134,16 +135,16 @@ impl Bench {
         let mut bench = Bench {
             now: Time::from_micros(1_000_000),
             rng: Rng::new(seed),
-            members: BTreeMap::new(),
+            members: SortedMap::new(),
             pool: Vec::new(),
-            cuts: BTreeSet::new(),
-            stalled: BTreeSet::new(),
+            cuts: SortedSet::new(),
+            stalled: SortedSet::new(),
             weather: Weather { way: 2, disk: 2, ..Weather::default() },
             by_hand: false,
             trace: Trace(0xcbf2_9ce4_8422_2325),
-            leaders: BTreeMap::new(),
-            agreed: BTreeMap::new(),
-            marks: BTreeMap::new(),
+            leaders: SortedMap::new(),
+            agreed: SortedMap::new(),
+            marks: SortedMap::new(),
             pieces: 0,
             installs: 0,
         };

@@ -4,7 +4,7 @@
 //! `MUTIRAO_SIM_SEED=7 cargo test --lib core::election::tests::random` runs only that seed.
 //! `MUTIRAO_SIM_SEEDS=10000` sets the number of seeds.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::time::Duration;
 
 use super::super::*;
@@ -30,7 +30,7 @@ struct Storm {
     marks: u64,
     changes: u64,
     /// Proposals that their leader has applied, by index and term.
-    hoped: BTreeSet<(u64, u64)>,
+    hoped: SortedSet<(u64, u64)>,
 }
 
 impl Storm {
@@ -193,7 +193,7 @@ use mutirao_wire::time::Time;
 fn storm(seed: u64, voters: &[u64]) -> Run {
     let bench = Bench::new(voters, seed);
     let next_id = voters.len() as u64 + 1;
-    let mut storm = Storm { bench, next_id, proposed: 0, marks: 0, changes: 0, hoped: BTreeSet::new() };
+    let mut storm = Storm { bench, next_id, proposed: 0, marks: 0, changes: 0, hoped: SortedSet::new() };
     let bench = &mut storm.bench;
     let (loss, doubled) = (bench.rng.below(4) * 60, bench.rng.below(3) * 60);
     let (way, disk) = ([1, 10, 40, 120][bench.rng.below(4) as usize], [1, 10, 60][bench.rng.below(3) as usize]);

@@ -1,7 +1,7 @@
 //! A bounded search over the actions of three engines. Engines cannot be cloned, so each path is replayed from the
 //! start. The bench reports broken invariants on the shortest path that leads to them.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::hash::{Hash, Hasher};
 
 use super::super::*;
@@ -90,7 +90,7 @@ fn print(bench: &Bench) -> u64 {
 
 /// Searches breadth first from the end of `way`, up to `most` states. Returns the number of states and of leaders.
 fn search(way: &[Act], most: usize) -> (usize, u64) {
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     let mut paths: Vec<Vec<Act>> = vec![way.to_vec()];
     let (mut next, mut leaders) = (0, 0);
     while next < paths.len() && seen.len() < most {

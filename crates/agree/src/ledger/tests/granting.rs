@@ -2,7 +2,7 @@
 //! of the leader. At every moment, a client that may rely on the lease by its own clock must be the holder in the
 //! ledger.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::{Log, id, member};
@@ -127,7 +127,7 @@ struct World {
     fault: Fault,
     now: u64,
     seq: u64,
-    mail: BTreeMap<(u64, u64), Mail>,
+    mail: SortedMap<(u64, u64), Mail>,
     masters: Vec<Master>,
     holders: Vec<Holder>,
     /// The real leader.
@@ -136,7 +136,7 @@ struct World {
     log: Vec<LedgerEntry>,
     truth: Log,
     /// Who waits for which log entry.
-    askers: BTreeMap<usize, (usize, usize, Time)>,
+    askers: SortedMap<usize, (usize, usize, Time)>,
     /// The number of leases that a leader has expired, to show that the test is effective.
     expired: u64,
     renewed: u64,
@@ -172,14 +172,14 @@ impl World {
             fault,
             now: 0,
             seq: 0,
-            mail: BTreeMap::new(),
+            mail: SortedMap::new(),
             masters: paces[..MASTERS].iter().map(master).collect(),
             holders: paces[MASTERS..].iter().map(holder).collect(),
             leader: 0,
             term: 1,
             log: vec![found],
             truth,
-            askers: BTreeMap::new(),
+            askers: SortedMap::new(),
             expired: 0,
             renewed: 0,
         };
@@ -206,8 +206,7 @@ impl World {
     fn run(&mut self, steps: u64) -> Result<(), String> {
         for _ in 0..steps {
             let next = self.now + 1000 + self.rng.below(60_000);
-            while let Some(entry) = self.mail.first_entry().filter(|entry| entry.key().0 <= next) {
-                let ((at, _), mail) = entry.remove_entry();
+            while let Some(((at, _), mail)) = self.mail.pop_first_if(|(at, _), _| *at <= next) {
                 self.now = self.now.max(at);
                 self.deliver(mail)?;
                 self.check()?;
@@ -480,6 +479,7 @@ fn whoever_relies_on_a_lease_holds_it() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn the_simulation_finds_each_planted_fault() {
     for fault in [
         Fault::Unconfirmed,

@@ -1,6 +1,6 @@
 //! `performance_report`, which a master sends to the collector every 10 s.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 
 use serde_json::{Value, json};
 
@@ -42,7 +42,7 @@ impl Classroom<'_> {
         let in_loans = self.loans.iter().flat_map(|loans| loans.lent()).map(|(worker, _)| worker.clone());
         let away = in_loans.chain(book.lent.iter().filter(is_open).map(Record::worker));
         let is_absent = |worker: &ServerId| self.farm.is_borrowed(worker).is_none();
-        let lent: BTreeSet<ServerId> = away.filter(is_absent).collect();
+        let lent: SortedSet<ServerId> = away.filter(is_absent).collect();
         let registered = book.workers.iter().filter(|seat| !seat.is_native).map(|seat| seat.party.server_id());
         let (lost, lent) =
             (registered.filter(|it| is_absent(it) && !lent.contains(it)).count() as u64, lent.len() as u64);

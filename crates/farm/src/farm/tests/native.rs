@@ -440,7 +440,7 @@ fn ten_thousand_workers_are_no_slower_to_pick_from_than_ten() {
         world.farm.alive(reply, here(), alive, world.now);
         while world.farm.poll_effect().is_some() {}
     }
-    let mut given = BTreeMap::new();
+    let mut given = SortedMap::new();
     for n in 0..20_000 {
         let key = world.give(order(&format!("j{n}"), "primes", "1")).expect("there is room");
         *given.entry(key).or_insert(0) += 1;

@@ -51,14 +51,14 @@ fn step() -> impl Strategy<Value = Step> {
 struct Books {
     world: World,
     /// The worker of each attempt, as far as the node knows.
-    has: BTreeMap<Attempt, ServerId>,
+    has: SortedMap<Attempt, ServerId>,
     /// Attempts that another worker has finished. Their own workers may still finish them, but need not.
-    settled: BTreeSet<Attempt>,
+    settled: SortedSet<Attempt>,
     /// Attempts that have ended but are not recorded.
-    ended: BTreeSet<Attempt>,
-    calls: BTreeSet<JobId>,
+    ended: SortedSet<Attempt>,
+    calls: SortedSet<JobId>,
     next: usize,
-    slots: BTreeMap<WorkerKey, u32>,
+    slots: SortedMap<WorkerKey, u32>,
 }
 
 fn named(n: usize) -> Attempt {

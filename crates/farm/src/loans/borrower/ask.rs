@@ -11,7 +11,8 @@
 //! asked in the next form at once, until each was tried. If it stays silent, the next round uses the next form. The
 //! form that it answers is remembered ([`RequestForm`]).
 
-use std::collections::{BTreeSet, VecDeque};
+use mutirao_sorted::SortedSet;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::guests::{Stage, Visit};
@@ -251,7 +252,7 @@ impl Loans {
         if !of_many || fresh == 0 {
             self.borrower.passed.clear();
         } else {
-            let known: BTreeSet<&ServerId> = queue.iter().map(|one| &one.peer).collect();
+            let known: SortedSet<&ServerId> = queue.iter().map(|one| &one.peer).collect();
             self.borrower.passed.retain(|peer| known.contains(peer));
         }
         let more = of_many && (fresh == 0 || fresh > MAX_ROUND);

@@ -1,6 +1,6 @@
 //! Guests: their arrival, the renewal of their leases, and their departure.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::time::Duration;
 
 use super::ask::Promise;
@@ -285,7 +285,7 @@ impl Loans {
         let due = |visit: &Visit| visit.renew.is_none_or(|renew| renew <= now);
         // Requests that were not answered in time are repeated.
         let guests = self.borrower.guests.iter().filter(|(_, visit)| of_owner(visit));
-        let late: BTreeSet<Token> =
+        let late: SortedSet<Token> =
             guests.clone().filter(|(_, it)| due(it)).filter_map(|(_, it)| it.renewing).collect();
         let asks = |visit: &Visit| visit.renewing.is_none_or(|token| late.contains(&token));
         let mut all: Vec<_> =

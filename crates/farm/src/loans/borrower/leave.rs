@@ -1,7 +1,7 @@
 //! Sends guests home: because they are not needed any more, because their owner wants them back, or because their lease
 //! is over.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use super::MAX_SILENT;
@@ -20,7 +20,7 @@ use mutirao_wire::{
 /// A `COMMAND_RELEASE` that waits for its answer. Its guests leave when the answer arrives or the deadline passes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct PendingRelease {
-    pub(super) workers: BTreeSet<ServerId>,
+    pub(super) workers: SortedSet<ServerId>,
     pub(super) until: Time,
 }
 
@@ -31,7 +31,7 @@ impl Loans {
             return;
         }
         self.borrower.again = self.borrower.again.max(now + self.ctx.config.cooldown);
-        let mut announced: BTreeMap<Party, Vec<ServerId>> = BTreeMap::new();
+        let mut announced: SortedMap<Party, Vec<ServerId>> = SortedMap::new();
         for worker in all {
             let visit = &self.borrower.guests[&worker];
             match visit.asks_back {

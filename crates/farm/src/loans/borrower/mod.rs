@@ -22,7 +22,7 @@ mod leave;
 mod need;
 mod surplus;
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use super::agenda::{Agenda, keys_where};
@@ -49,7 +49,7 @@ pub(super) struct Borrower {
     /// Workers of this master that were recalled from loans and are not home yet.
     recalled: u32,
     round: Option<Round>,
-    promises: BTreeMap<ServerId, Promise>,
+    promises: SortedMap<ServerId, Promise>,
     /// Workers that were promised without their names.
     unnamed: Unnamed,
     /// The earliest time of the next round.
@@ -58,21 +58,21 @@ pub(super) struct Borrower {
     fruitless: u32,
     /// Neighbours that were asked and promised nobody. Used only if there are more neighbours than one round can ask;
     /// cleared when all were asked.
-    passed: BTreeSet<ServerId>,
+    passed: SortedSet<ServerId>,
     /// The result of the last round, as one sentence.
     outcome: String,
-    guests: BTreeMap<ServerId, Visit>,
+    guests: SortedMap<ServerId, Visit>,
     agenda: Agenda,
-    renewing: BTreeMap<Token, Renewing>,
-    releases: BTreeMap<Token, PendingRelease>,
+    renewing: SortedMap<Token, Renewing>,
+    releases: SortedMap<Token, PendingRelease>,
     /// The last number that was given to a guest without a loan id.
     next_guest: u64,
     /// Masters whose last offer was in the form of protocol 2025/2, and that expect a `COMMAND_RELEASE`.
-    older: BTreeSet<ServerId>,
+    older: SortedSet<ServerId>,
     /// The forms in which strangers are asked for workers.
-    request_forms: BTreeMap<ServerId, RequestForm>,
+    request_forms: SortedMap<ServerId, RequestForm>,
     /// Masters that are TIMEOUT. No guest is sent home to them.
-    silent: BTreeSet<ServerId>,
+    silent: SortedSet<ServerId>,
     pub(super) over: History,
 }
 

@@ -1,6 +1,6 @@
 //! How many more workers the queue needs, and from which neighbours.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 
 use crate::loans::{FOREIGN_SERVICE, MAX_LOANS, Need, Neighbour, Saturation};
 use mutirao_wire::ServiceName;
@@ -55,7 +55,7 @@ impl Saturation {
 
     /// How many waiting jobs somebody with these services can run.
     pub(super) fn runnable(&self, offers: Offers<'_>) -> u64 {
-        let places: BTreeSet<usize> = match offers {
+        let places: SortedSet<usize> = match offers {
             Offers::Anything => return self.pending,
             Offers::These(services) => services.iter().filter_map(|one| self.place_of(one.as_str())).collect(),
             Offers::Foreign => self.place_of(FOREIGN_SERVICE).into_iter().collect(),

@@ -1,7 +1,7 @@
 //! Decides which guests are still needed. A guest must be able to run some waiting job. When fewer jobs than `release`
 //! are pending, only guests stay that run what this master's own workers cannot.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::Borrower;
@@ -103,7 +103,7 @@ impl Loans {
         let mut all: Vec<_> = self.borrower.guests.iter().filter(|(_, visit)| free(visit)).collect();
         all.sort_by_key(|(worker, visit)| std::cmp::Reverse((visit.since, *worker)));
         // For each job that none of this master's workers can run, keep one guest that can, the newest first.
-        let mut stranded: BTreeMap<&ServiceName, u64> = self.borrower.load.stranded().collect();
+        let mut stranded: SortedMap<&ServiceName, u64> = self.borrower.load.stranded().collect();
         let mut kept = |visit: &Visit| {
             let service = visit.services.iter().find(|service| stranded.contains_key(service))?;
             let left = stranded.get_mut(service)?;

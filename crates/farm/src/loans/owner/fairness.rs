@@ -11,7 +11,7 @@
 //!
 //! Strangers do not understand recalls, so their workers only become free when they come home.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::{Owner, Renewal, Stage};
@@ -155,7 +155,7 @@ impl Loans {
         let turn = turn(self.ctx.config.lease);
         let mut due: Vec<(Time, &ServerId, &ServerId)> = Vec::new();
         // How many workers each borrower keeps, without those that are on their way home.
-        let mut keeps: BTreeMap<&ServerId, usize> = BTreeMap::new();
+        let mut keeps: SortedMap<&ServerId, usize> = SortedMap::new();
         for (worker, loan) in &self.owner.lent {
             if matches!(loan.stage, Stage::Recalled { .. } | Stage::Returning { .. }) {
                 continue;
@@ -171,7 +171,7 @@ impl Loans {
         let mut back = Vec::new();
         while back.len() < needed as usize {
             let more = |keeps: usize, mine: usize| keeps >= mine + 2 || (mine == 0 && keeps > 0);
-            let of = |keeps: &BTreeMap<&ServerId, usize>, borrower| keeps.get(borrower).copied().unwrap_or(0);
+            let of = |keeps: &SortedMap<&ServerId, usize>, borrower| keeps.get(borrower).copied().unwrap_or(0);
             let best = (0..due.len())
                 .filter(|nth| more(of(&keeps, due[*nth].2), mine))
                 .max_by_key(|nth| (of(&keeps, due[*nth].2), std::cmp::Reverse((due[*nth].0, due[*nth].1))));

@@ -1,7 +1,7 @@
 //! The life of a loan on the owner's side: the worker arrives at the borrower, the lease is renewed, the worker comes
 //! home.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use mutirao_wire::{
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct PendingRelease {
     /// The workers that have not come home.
-    pub(super) waits: BTreeSet<ServerId>,
+    pub(super) waits: SortedSet<ServerId>,
     /// The borrower, as it names itself. If the link is gone, the report goes to it on another one.
     pub(super) to: Option<ServerId>,
     /// The workers that have come home, and when to report them. Others that arrive until then are reported together
@@ -268,7 +268,7 @@ impl Loans {
         let from_whom =
             speaker.or(release.master.as_ref()).map_or_else(|| from.to_string(), |speaker| speaker.to_string());
         self.ctx.trace_received("command_release", reply.id.as_ref(), &from_whom);
-        let (mut may_come, mut waits) = (Vec::new(), BTreeSet::new());
+        let (mut may_come, mut waits) = (Vec::new(), SortedSet::new());
         for worker in release.workers {
             match self.owner.lent.get(&worker) {
                 // As far as this master knows, the worker is not lent, so it may come home.
@@ -292,8 +292,8 @@ impl Loans {
         if waits.is_empty() || (self.owner.releases.len() >= MAX_RELEASES && !self.owner.releases.contains_key(&link)) {
             return;
         }
-        let new = PendingRelease { waits: BTreeSet::new(), to: release.master, home: None };
-        self.owner.releases.entry(link).or_insert(new).waits.append(&mut waits);
+        let new = PendingRelease { waits: SortedSet::new(), to: release.master, home: None };
+        self.owner.releases.entry(link).or_insert(new).waits.extend(waits);
     }
 
     /// A loan has ended. If its worker is home, schedules the report to the borrower that gave it back.

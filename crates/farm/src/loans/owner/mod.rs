@@ -19,7 +19,7 @@ mod record;
 mod request;
 mod views;
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use super::agenda::{Agenda, keys_where};
@@ -143,28 +143,28 @@ struct OrderForm {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Owner {
-    lent: BTreeMap<ServerId, Lent>,
-    by_id: BTreeMap<LoanId, ServerId>,
-    by_borrower: BTreeMap<ServerId, BTreeSet<ServerId>>,
+    lent: SortedMap<ServerId, Lent>,
+    by_id: SortedMap<LoanId, ServerId>,
+    by_borrower: SortedMap<ServerId, SortedSet<ServerId>>,
     agenda: Agenda,
     /// The last order about each worker that was lent since the start.
-    last_orders: BTreeMap<ServerId, LastOrder>,
+    last_orders: SortedMap<ServerId, LastOrder>,
     /// The forms of order for foreign workers that were lent since the start, at most [`MAX_LOANS`].
-    order_forms: BTreeMap<ServerId, OrderForm>,
-    deals: BTreeMap<u64, Deal>,
+    order_forms: SortedMap<ServerId, OrderForm>,
+    deals: SortedMap<u64, Deal>,
     next_deal: u64,
     /// Recalls that wait for an answer.
-    recalls: BTreeMap<Token, (ServerId, RequestId)>,
-    cooling: BTreeMap<ServerId, Time>,
+    recalls: SortedMap<Token, (ServerId, RequestId)>,
+    cooling: SortedMap<ServerId, Time>,
     /// Borrowers that wait for a free worker.
-    waiting_borrowers: BTreeMap<ServerId, WaitingBorrower>,
+    waiting_borrowers: SortedMap<ServerId, WaitingBorrower>,
     /// `COMMAND_RELEASE`s whose workers have not all come home.
-    releases: BTreeMap<LinkId, PendingRelease>,
-    proposed: BTreeMap<Proposal, Proposed>,
+    releases: SortedMap<LinkId, PendingRelease>,
+    proposed: SortedMap<Proposal, Proposed>,
     /// Workers whose loans the group has not agreed on yet.
-    lends_due: BTreeSet<ServerId>,
+    lends_due: SortedSet<ServerId>,
     /// Ended loans that the group has not recorded yet, with their reasons.
-    ends_due: BTreeMap<LoanId, String>,
+    ends_due: SortedMap<LoanId, String>,
     /// When to repeat these proposals. `None`: there are none.
     propose_at: Option<Time>,
     pub(super) over: History,
@@ -235,7 +235,7 @@ impl Owner {
         self.agenda.check_invariants();
         assert!(self.lent.len() <= MAX_LOANS);
         assert_eq!(self.by_id.len(), self.lent.len());
-        assert_eq!(self.by_borrower.values().map(BTreeSet::len).sum::<usize>(), self.lent.len());
+        assert_eq!(self.by_borrower.values().map(SortedSet::len).sum::<usize>(), self.lent.len());
         for (worker, loan) in &self.lent {
             assert_eq!(self.by_id.get(&loan.loan_id), Some(worker));
             assert!(self.by_borrower[&loan.borrower.peer].contains(worker));

@@ -1,6 +1,6 @@
 //! Recalls workers: when their owner is saturated itself, when it is another borrower's turn, or for an operator.
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 
 use super::{Renewal, Stage};
 use crate::loans::agenda::take_out;
@@ -19,7 +19,7 @@ impl Loans {
         }
         let load = &self.borrower.load;
         let useful = self.oldest_first(load);
-        let services: BTreeSet<&ServiceName> = useful.iter().flat_map(|one| &self.owner.lent[one].services).collect();
+        let services: SortedSet<&ServiceName> = useful.iter().flat_map(|one| &self.owner.lent[one].services).collect();
         let services: Vec<ServiceName> = services.into_iter().cloned().collect();
         let mut wanted = self.borrower.missing().min(load.extra_for(&services)).saturating_sub(self.awaited());
         for worker in useful {

@@ -1,7 +1,7 @@
 //! Three masters, each owner and borrower at once, with their workers. Their channels lose, duplicate and reorder
 //! messages.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 use proptest::prelude::*;
 
@@ -107,13 +107,13 @@ struct World {
     lives: Vec<u64>,
     loads: Vec<Saturation>,
     workers: Vec<Worker>,
-    reserved: BTreeSet<ServerId>,
-    queue: BTreeMap<(Time, u64), Coming>,
+    reserved: SortedSet<ServerId>,
+    queue: SortedMap<(Time, u64), Coming>,
     next: u64,
-    replies: BTreeMap<u64, (usize, u64, Token)>,
+    replies: SortedMap<u64, (usize, u64, Token)>,
     /// Which master has used a worker at each epoch.
-    used: BTreeMap<(ServerId, Epoch), usize>,
-    recorded: BTreeMap<LoanId, LentWorker>,
+    used: SortedMap<(ServerId, Epoch), usize>,
+    recorded: SortedMap<LoanId, LentWorker>,
     /// A history for whoever investigates a failure.
     log: Vec<String>,
     /// How many loans have moved a worker.
@@ -145,12 +145,12 @@ impl World {
             lives: vec![1; MASTERS],
             loads: vec![calm(0); MASTERS],
             workers: Vec::new(),
-            reserved: BTreeSet::new(),
-            queue: BTreeMap::new(),
+            reserved: SortedSet::new(),
+            queue: SortedMap::new(),
             next: 0,
-            replies: BTreeMap::new(),
-            used: BTreeMap::new(),
-            recorded: BTreeMap::new(),
+            replies: SortedMap::new(),
+            used: SortedMap::new(),
+            recorded: SortedMap::new(),
             log: Vec::new(),
             moves: 0,
             stops: 0,
@@ -576,7 +576,7 @@ impl World {
         let owner = own_of(master).server_id;
         let mine: Vec<LentWorker> = self.recorded.values().filter(|loan| loan.owner == owner).cloned().collect();
         let home = self.workers.iter().filter(|worker| worker.owner == master && worker.at == Some(master));
-        let home: BTreeSet<ServerId> = home.map(|worker| worker.id.clone()).collect();
+        let home: SortedSet<ServerId> = home.map(|worker| worker.id.clone()).collect();
         self.with(master, |loans, now| loans.in_ledger(&mine, |worker| home.contains(worker), now));
     }
 

@@ -352,7 +352,7 @@ fn nobody_is_promised_twice_and_the_cap_counts_what_is_lent() {
     again.reply = reply(6, "r-2");
     harness.loans.asked(again.clone(), at(1));
     let effects = harness.effects();
-    let workers: BTreeSet<ServerId> = proposals(&effects)
+    let workers: SortedSet<ServerId> = proposals(&effects)
         .iter()
         .map(|(_, record)| match record {
             LoanRecord::Lend(entry) => entry.worker.clone(),

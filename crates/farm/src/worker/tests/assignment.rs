@@ -781,7 +781,7 @@ fn a_stranger_is_not_called_again_when_the_owner_is_gone_nor_whom_it_names() {
         harness.say(link, claims("M7", "M1", epoch(0, 5), loan_id(), Some(Duration::from_secs(30))));
         harness.take();
         harness.say(link, order(MoveKind::Return, 1, "M1", "M1", epoch(0, 5), Some(0)));
-        let mut called = std::collections::BTreeSet::new();
+        let mut called = mutirao_sorted::SortedSet::new();
         for _ in 0..200 {
             for effect in harness.take() {
                 if let Effect::Output(Output::Open { link, address, .. }) = effect {

@@ -1,7 +1,7 @@
 //! The checker as the workers and the load generator of a master.
 
+use mutirao_sorted::SortedSet;
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::thread::sleep;
 
 use serde_json::{Value, json};
@@ -57,7 +57,7 @@ pub(super) fn enrol(run: &Run, index: usize) -> Outcome<Talk<'_>> {
 }
 
 /// Returns the ids of the new tasks.
-pub(super) fn submit(run: &Run, count: usize) -> Outcome<BTreeSet<String>> {
+pub(super) fn submit(run: &Run, count: usize) -> Outcome<SortedSet<String>> {
     let talk = dial(run, &worker_of(&known(run)?.0, 8))?;
     let one = |id: String| {
         let task = json!({"task_id": id, "task_kind": "sum_range", "parameters": {"start": 1, "end": 1000}});
@@ -86,8 +86,8 @@ fn deliver(worker: &Talk, result: &Value) -> Outcome<Value> {
 }
 
 /// Works until no task is left, and returns the ids of those done.
-pub(super) fn drain(workers: &[Talk]) -> Outcome<BTreeSet<String>> {
-    let mut done = BTreeSet::new();
+pub(super) fn drain(workers: &[Talk]) -> Outcome<SortedSet<String>> {
+    let mut done = SortedSet::new();
     while done.len() < 10_000 {
         let results = workers.iter().map(take).collect::<Outcome<Vec<_>>>()?;
         if results.iter().all(Option::is_none) {
@@ -134,7 +134,8 @@ pub(super) fn identities(run: &Run) -> Outcome {
 pub(super) fn many_tasks(run: &Run) -> Outcome {
     let (workers, mut left) = ([enrol(run, 0)?, enrol(run, 1)?], submit(run, 200)?);
     let done = within(run.options.timeout, || {
-        left = &left - &drain(&workers)?;
+        let drained = drain(&workers)?;
+        left.retain(|task| !drained.contains(task));
         sleep(MOMENT);
         Ok(left.is_empty().then_some(()))
     });

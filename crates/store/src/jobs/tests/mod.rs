@@ -4,7 +4,7 @@ mod bench;
 mod faults;
 mod store;
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use super::log::{Log, Sizes};
@@ -17,7 +17,7 @@ use mutirao_wire::{JobStatus, Json, ServerId, ServiceName};
 /// So small that a short history has several segments and is compacted often.
 const SMALL: Sizes = Sizes { segment: 900, fill: 200, step: 300, round: 1 << 20 };
 
-type Model = BTreeMap<JobNumber, (JobSpec, StoredState)>;
+type Model = SortedMap<JobNumber, (JobSpec, StoredState)>;
 
 fn master() -> ServerId {
     ServerId::new("3fa9c1d2-0000-4000-8000-000000000000").unwrap()

@@ -1,6 +1,7 @@
 //! A node in virtual time, which reads and writes bytes. Its disk is instant.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -34,13 +35,13 @@ pub(super) struct Host<'a> {
     /// The lines that nobody has taken yet.
     pub(super) sent: Vec<Sent>,
     /// The addresses that have refused the node.
-    pub(super) refused: BTreeSet<String>,
+    pub(super) refused: SortedSet<String>,
     /// The open connections, with the address of those that the node has opened.
-    pub(super) links: BTreeMap<LinkId, (Session, Option<Address>)>,
+    pub(super) links: SortedMap<LinkId, (Session, Option<Address>)>,
     accepted: u64,
     task: Option<Box<core::Run>>,
     /// Every line so far, by its `message_id`.
-    lines: BTreeMap<String, String>,
+    lines: SortedMap<String, String>,
 }
 
 impl<'a> Host<'a> {

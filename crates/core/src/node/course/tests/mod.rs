@@ -8,7 +8,7 @@ mod omitted;
 mod recording;
 mod replay;
 
-use std::collections::BTreeSet;
+use mutirao_sorted::SortedSet;
 
 use recording::{Record, kind, runs};
 use replay::Replay;
@@ -77,7 +77,7 @@ fn is_common(record: &Record) -> bool {
 #[test]
 fn a_node_takes_every_place_in_both_recordings() {
     let (mut places, mut compared, mut unexpected) = (0, 0, Vec::new());
-    let mut unused: BTreeSet<_> = DELIBERATE.iter().collect();
+    let mut unused: SortedSet<_> = DELIBERATE.iter().collect();
     for run in runs() {
         for place in run.places() {
             let replay = Replay::play(&run, place, is_common);

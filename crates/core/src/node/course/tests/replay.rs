@@ -1,6 +1,6 @@
 //! Plays a run to a node at the recorded times, and lists where the node differs from the program whose place it has.
 
-use std::collections::{BTreeMap, BTreeSet};
+use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -29,12 +29,12 @@ pub(super) struct Replay<'a> {
     pub(super) place: &'a str,
     pub(super) omitted: Omitted,
     /// Recorded ids, and those that stand for them here.
-    pub(super) ids: BTreeMap<String, String>,
+    pub(super) ids: SortedMap<String, String>,
     /// How many recorded `request_help` of this place are still to come.
     pub(super) help_left: usize,
     pub(super) compared: usize,
-    pub(super) differences: BTreeSet<String>,
-    links: BTreeMap<u64, LinkId>,
+    pub(super) differences: SortedSet<String>,
+    links: SortedMap<u64, LinkId>,
     last_help: Time,
 }
 
