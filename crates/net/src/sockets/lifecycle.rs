@@ -7,6 +7,7 @@ use std::time::Duration;
 use mio::Interest;
 use mio::net::TcpStream;
 
+use mutirao_machine::links::LinkOwner;
 use mutirao_machine::{Input, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Dialect, Session};
@@ -82,7 +83,13 @@ impl Reactor {
     fn connected(&mut self, link: LinkId, address: Address, stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let (stream, is_native) = self.secure(stream, &address)?;
-        let dialect = if is_native { Some(Dialect::Native) } else { self.dialects.get(&address) };
+        let dialect = if is_native {
+            Some(Dialect::Native)
+        } else if LinkOwner::Registry.owns(link) {
+            self.dialects.get(&address)
+        } else {
+            self.dialects.confirmed(&address)
+        };
         let mut connection = Connection::new(stream, link, Session::opened(dialect), self.now);
         connection.outbound = Some(Box::new(Outbound { address, spoken: None, asked: false, heard: false }));
         let full = || io::Error::other("this node has no room for another connection");

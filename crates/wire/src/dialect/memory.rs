@@ -82,6 +82,16 @@ impl DialectMemory {
         entry.told.or(found)
     }
 
+    /// Like [`DialectMemory::get`], but never a form that is only being tried. For connections that carry more than heartbeats.
+    ///
+    /// A port forwarder accepts and closes connections while its node is down, just as a strict program does. A worker that
+    /// used the tried form would count as a program of the classroom when its master is back.
+    #[doc(hidden)]
+    pub fn confirmed(&self, address: &Address) -> Option<Dialect> {
+        let entry = self.entries.get(address)?;
+        if matches!(entry.stage, Stage::Trying(_)) { entry.told } else { self.get(address) }
+    }
+
     /// Notes that the peer accepted a connection and closed it without an answer to the heartbeat.
     ///
     /// The heartbeat had the form that [`DialectMemory::get`] returned. The next connection tries another form, unless the operator has told one.
@@ -163,6 +173,17 @@ mod tests {
         assert_eq!(memory.get(&address()), Some(Dialect::Seed));
         memory.unreachable(&address());
         assert_eq!(memory.get(&address()), None);
+    }
+
+    #[test]
+    fn a_form_that_is_only_tried_is_not_confirmed() {
+        let mut memory = DialectMemory::default();
+        memory.unanswered(&address());
+        assert_eq!(memory.get(&address()), Some(Dialect::Seed));
+        assert_eq!(memory.confirmed(&address()), None);
+        memory.learn(&address(), Dialect::Seed);
+        memory.unanswered(&address());
+        assert_eq!(memory.confirmed(&address()), Some(Dialect::Seed), "it refuses the universal form twice");
     }
 
     #[test]
