@@ -278,7 +278,7 @@ impl World {
         let (log, disk) = (write.log(), &mut self.machines[host].disk);
         disk.take(write);
         let lie = if self.context.plan.planted.lies(log) { disk.lie(log) } else { None };
-        lie.map_or(Ok(()), |lie| self.tell(host, Event::Told(lie.into())))?;
+        lie.map_or(Ok(()), |lie| self.tell(host, Event::Told(lie)))?;
         self.sync(host, log);
         Ok(())
     }
@@ -301,7 +301,7 @@ impl World {
         self.sync(host, log);
         // A disk that lies has already reported this.
         let lies = self.context.plan.planted.lies(log);
-        told.into_iter().filter(|_| !lies).try_for_each(|told| self.tell(host, Event::Told(told.into())))
+        told.into_iter().filter(|_| !lies).try_for_each(|told| self.tell(host, Event::Told(told)))
     }
 
     fn book_stored(&mut self, host: Host, life: u64) -> Check {
