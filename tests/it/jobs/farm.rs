@@ -1,6 +1,9 @@
 //! Masters and workers as real processes: jobs done, lost workers, crashes at any moment, nothing lost.
 
+use std::io::{self, BufRead, BufReader};
+use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -8,7 +11,9 @@ use serde_json::{Value, json};
 use crate::support::farm::{Master, worker, worker_command};
 use crate::support::files::files;
 use crate::support::group::QUICK;
+use crate::support::ports::free_port;
 use crate::support::process::{Process, command, example, fails, run};
+use crate::support::server::Server;
 use crate::support::{Client, FakePeer, NodeProcess, wait_for, wait_until, watch, with};
 
 fn text(bytes: &[u8]) -> String {
@@ -564,4 +569,28 @@ fn jobs_have_the_limit_of_open_files_that_the_worker_was_started_with() {
     let outside = std::process::Command::new("sh").args(["-c", line]).output().unwrap();
     let job = master.submit("shell.run", json!({"line": format!("ulimit -Sn; {line}")}));
     assert_eq!(master.result(&job)["RESULT"]["STDOUT"], format!("700\n{}", text(&outside.stdout)));
+}
+
+#[test]
+fn a_worker_keeps_its_dialect_while_a_port_forwarder_closes_its_connections() {
+    let master = Master::start(&[]);
+    let port = free_port();
+    let forwarder = Server::forwarding(port, master.node.port, |_, mut source, mut sink| {
+        let _ = io::copy(&mut source, &mut sink);
+        let _ = sink.shutdown(Shutdown::Both);
+    });
+    let _worker = Process::spawn(&mut worker_command(&forwarder.address(), "w", &["--interval", "0.1"]));
+    master.wait_worker("w", "IDLE");
+    drop(forwarder);
+    let (heard, lines) = mpsc::channel();
+    let close_after_a_line = move |stream: &TcpStream, _| {
+        let mut line = String::new();
+        let _ = BufReader::new(stream).read_line(&mut line);
+        let _ = heard.send(line);
+    };
+    let _forwarder = Server::on(port, Arc::new(close_after_a_line));
+    for _ in 0..5 {
+        let alive = wait_for("a registration", || lines.try_iter().find(|line| line.contains(r#""WORKER":"ALIVE""#)));
+        assert!(alive.contains("SERVICES"), "{alive}");
+    }
 }
