@@ -132,7 +132,8 @@ impl Bench<'_> {
     }
 
     fn nginx(&mut self) -> Result<(), Failure> {
-        let (directory, address) = (tempfile::tempdir()?, SocketAddr::from(([127, 0, 0, 1], free_port())));
+        let directory = tempfile::tempdir()?;
+        let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
         let conf = format!(
             "daemon off; master_process off; pid nginx.pid; events {{}}
              http {{

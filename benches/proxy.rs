@@ -104,7 +104,8 @@ fn measure(options: &Options, case: &Case, cores: &[usize]) -> Result<(Measureme
     // The proxies inherit these cores.
     machine::pin_self(&cores[cores.len().saturating_sub(case.threads)..])?;
     let mut measurement = Measurement::new(case.name, CONNECTIONS, 1, cores.len() == 1);
-    let (mut servers, mut loads) = (Vec::new(), Vec::new());
+    let mut servers = Vec::new();
+    let mut loads = Vec::new();
     for kind in kinds {
         let Some((server, load)) = start(case, kind, tls.as_ref()).map_err(|why| format!("{kind:?}: {why}"))? else {
             println!("{kind:?} is not installed: no comparison with it");

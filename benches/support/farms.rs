@@ -34,7 +34,8 @@ pub(crate) struct Farm {
 impl Farm {
     /// A master of the node at this path with these options beside the defaults, and so many workers of one slot each, at home.
     pub(crate) fn start(program: &Path, name: &str, workers: usize, options: &[&str]) -> Result<Farm, Failure> {
-        let (state, port) = (tempfile::tempdir()?, free_port());
+        let state = tempfile::tempdir()?;
+        let port = free_port();
         let mut command = Command::new(program);
         command.args(["--log-level", "error", "--output", "json", "--name", name, "--port", &port.to_string()]);
         command.arg("--data-dir").arg(state.path()).args(options).stdout(Stdio::null()).stdin(Stdio::null());

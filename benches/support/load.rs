@@ -79,7 +79,8 @@ impl Workload for Repeating {
     }
 
     fn take(&mut self, _: usize, bytes: &[u8], _: &mut Vec<u8>) -> Result<(usize, usize), Failure> {
-        let (mut taken, mut replies) = (0, 0);
+        let mut taken = 0;
+        let mut replies = 0;
         match &self.check {
             Check::Exact(line) => {
                 if self.replies.stretch(0, bytes.len()) != bytes {

@@ -95,7 +95,8 @@ impl Swarm<'_> {
     }
 
     fn add(&mut self) -> Result<(), Failure> {
-        let (port, rpc) = (free_port(), format!("-rpc-addr=127.0.0.1:{}", free_port()));
+        let port = free_port();
+        let rpc = format!("-rpc-addr=127.0.0.1:{}", free_port());
         let (address, directory) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port)), tempfile::tempdir()?);
         let (seed, (log, writer)) = (self.members.first().map(|first| first.address), std::io::pipe()?);
         let mut command = Command::new(self.node.unwrap_or(Path::new("serf")));

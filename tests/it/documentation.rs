@@ -12,7 +12,8 @@ fn portuguese_lessons_have_the_commands_and_output_of_the_english_ones() {
         let blocks: Vec<String> = read(page).split("```").skip(1).step_by(2).map(str::to_owned).collect();
         (page.file_name().map(ToOwned::to_owned), blocks)
     };
-    let (english, portuguese) = (pages_in(Path::new(LESSONS)), pages_in(&Path::new(LESSONS).join("pt-BR")));
+    let english = pages_in(Path::new(LESSONS));
+    let portuguese = pages_in(&Path::new(LESSONS).join("pt-BR"));
     assert!(english.len() >= 8 && english.len() == portuguese.len(), "{english:?} and {portuguese:?}");
     for (english, portuguese) in english.iter().zip(&portuguese) {
         assert_eq!(blocks(english), blocks(portuguese));
@@ -128,7 +129,8 @@ fn every_command_and_option_in_a_sentence_exists() {
     let mut count = 0;
     for page in pages() {
         let text = read(&page);
-        let (mut in_block, mut in_console) = (false, false);
+        let mut in_block = false;
+        let mut in_console = false;
         for (line, text) in text.lines().enumerate() {
             if let Some(language) = text.strip_prefix("```") {
                 (in_block, in_console) = (!in_block, language == "console");

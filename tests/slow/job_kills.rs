@@ -14,7 +14,8 @@ use crate::support::wait::{sleep, wait_until};
 /// Jobs are submitted while master and workers are killed at random moments; every accepted one is done in the end.
 fn survive(kills: u32, seed: u64) {
     let mut master = Master::start(&[&QUICK[..], &["--attempts", "100", "--retry-pause", "0.05"]].concat());
-    let (port, address) = (master.node.port, master.address());
+    let port = master.node.port;
+    let address = master.address();
     let options = ["--slots", "4", "--interval", "0.2", "--timeout", "1"];
     let spawn = |name: &str| Process::spawn(&mut worker_command(&address, name, &options));
     let mut workers: Vec<Process> = (0..3).map(|nth| spawn(&format!("w{nth}"))).collect();

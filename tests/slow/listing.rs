@@ -19,7 +19,8 @@ fn a_listing_changes_nothing_and_blocks_nobody() {
     let begun = Instant::now();
     let listed = run(["jobs", "--list", "--json", "--to", &master.address()]);
     assert!(listed.status.success(), "{listed:?}");
-    let (listing, slowest) = (AtomicBool::new(true), AtomicU64::new(0));
+    let listing = AtomicBool::new(true);
+    let slowest = AtomicU64::new(0);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             run(["jobs", "--list", "--json", "--to", &master.address()]);

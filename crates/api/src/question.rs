@@ -105,7 +105,8 @@ pub fn each_page<T: Page, E: From<AskError>>(
     body: impl Fn(Option<T::Key>) -> Body,
     mut take: impl FnMut(&mut dyn Conversation, String, T) -> Result<(), E>,
 ) -> Result<(), E> {
-    let (mut after, mut seen) = (None, SortedSet::new());
+    let mut after = None;
+    let mut seen = SortedSet::new();
     loop {
         let (lines, page) = question::<T>(talk, body(after), more)?;
         after = page.next();

@@ -38,7 +38,8 @@ impl Script {
 
     /// Uses the same script under another address.
     pub fn at(&self, address: &Address) -> Script {
-        let (acts, heard) = (Rc::clone(&self.acts), Rc::clone(&self.heard));
+        let acts = Rc::clone(&self.acts);
+        let heard = Rc::clone(&self.heard);
         Script { address: address.clone(), acts, heard, answered: false }
     }
 
@@ -124,7 +125,8 @@ pub fn submit(key: Option<&str>) -> Submit {
 
 /// Redirects a call.
 pub fn redirect(target: &str, hops: u32) -> Act {
-    let (task, target) = ("CALL".to_owned(), target.parse().unwrap());
+    let task = "CALL".to_owned();
+    let target = target.parse().unwrap();
     Act::Say(Body::Redirect(Box::new(Redirect { task, target, hops, reason: "hot".to_owned() })))
 }
 

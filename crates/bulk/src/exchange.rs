@@ -225,7 +225,8 @@ mod tests {
                 let body = match act {
                     _ if silent => continue,
                     Act::Take => {
-                        let (duplicate, job) = (take(), queued());
+                        let duplicate = take();
+                        let job = queued();
                         Body::JobAnswer(Box::new(JobAnswer { task: JobTask::Submit, duplicate, job }))
                     }
                     Act::TakeAndClose => {

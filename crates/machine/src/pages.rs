@@ -88,7 +88,8 @@ mod tests {
     proptest! {
         #[test]
         fn it_is_a_map(steps in prop::collection::vec((0..3u8, prop_oneof![0..200u64, u64::MAX - 70..=u64::MAX]), 0..200)) {
-            let (mut pages, mut plain) = (Pages::default(), SortedMap::new());
+            let mut pages = Pages::default();
+            let mut plain = SortedMap::new();
             for (count, (step, number)) in (0..).zip(steps) {
                 match step {
                     0 => {

@@ -110,7 +110,9 @@ mod tests {
 
     #[test]
     fn it_behaves_like_a_tree() {
-        let (mut ring, mut tree, mut rng) = (RingMap::default(), SortedMap::new(), Rng::new(1));
+        let mut ring = RingMap::default();
+        let mut tree = SortedMap::new();
+        let mut rng = Rng::new(1);
         for value in 0..20_000 {
             let key = rng.next() % 12;
             match rng.next() % 6 {

@@ -75,7 +75,8 @@ pub(super) struct Snapshot {
 
 impl Snapshot {
     pub(super) fn of(node: CoreView<'_>, now: Time) -> Snapshot {
-        let (mut workers, mut after) = (SortedMap::new(), None);
+        let mut workers = SortedMap::new();
+        let mut after = None;
         while workers.len() < MAX_WORKERS {
             let (page, more) = node.workers_after(after.as_ref(), now);
             after = page.last().map(|last| last.worker.clone());
@@ -113,7 +114,8 @@ pub(super) struct Devices {
 impl Devices {
     pub(super) fn new(master: Identity, base: String, options: &MqttOptions) -> Devices {
         let (discovery, switches, forget) = (options.discovery.clone(), options.switches, options.forget);
-        let (began, workers) = (Instant::now(), SortedMap::new());
+        let began = Instant::now();
+        let workers = SortedMap::new();
         Devices { master, base, discovery, switches, forget, began, workers, machine: None }
     }
 

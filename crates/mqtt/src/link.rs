@@ -69,7 +69,8 @@ pub(super) struct Session {
 pub(super) fn start(broker: Broker, session: Session) -> io::Result<Receiver<News>> {
     let (sender, news) = bounded(64);
     thread::Builder::new().name("mqtt-link".into()).spawn(move || {
-        let (mut failures, mut told) = (0_u32, String::new());
+        let mut failures = 0_u32;
+        let mut told = String::new();
         loop {
             let began = Instant::now();
             let Some(why) = serve(&broker, &session, &sender, &mut told) else { return };

@@ -133,7 +133,8 @@ impl Launch {
     pub fn start(self, mut watcher: impl Watcher + Send + 'static) -> Result<Running, RunError> {
         let address = self.listener.local_addr();
         let reactor = Reactor::new(self)?;
-        let (stopper, post) = (reactor.stopper(), reactor.mailbox.post.clone());
+        let stopper = reactor.stopper();
+        let post = reactor.mailbox.post.clone();
         let thread = thread::Builder::new().name("node".into()).spawn(move || reactor.run(&mut watcher))?;
         Ok(Running { address, stopper, post, thread: Some(thread) })
     }

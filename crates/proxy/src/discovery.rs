@@ -43,7 +43,8 @@ pub fn instances(
     known: &[Instance],
     proxy: Option<&str>,
 ) -> Result<Vec<Instance>, AskError> {
-    let (mut found, mut after) = (SortedMap::new(), String::new());
+    let mut found = SortedMap::new();
+    let mut after = String::new();
     for _ in 0..MAX_BACKENDS / PAGE {
         let mut query = form_urlencoded::Serializer::new(String::new());
         let pairs = [("service", service.as_str()), ("after", &after), ("proxy", proxy.unwrap_or_default())];

@@ -316,7 +316,8 @@ impl NativeHost {
     }
 
     fn perform(&mut self, output: Output, context: &mut Context) {
-        let (now, host) = (self.clock.at(context.now), self.host);
+        let now = self.clock.at(context.now);
+        let host = self.host;
         match output {
             Output::Open { link, address, within } => {
                 self.calls.insert(link, context.call(host, host_at(&address), self.clock.lasts(within)));

@@ -159,7 +159,8 @@ impl Oracle for Registry {
 
 /// Checks that no id and no address is listed twice.
 fn check_unique(registry: &[NodeEntry]) -> Check {
-    let (mut ids, mut places) = (SortedSet::new(), SortedSet::new());
+    let mut ids = SortedSet::new();
+    let mut places = SortedSet::new();
     for entry in registry {
         if let Some(id) = &entry.server_id
             && !ids.insert(id)

@@ -144,7 +144,8 @@ impl World {
 
     /// Passes an event to the program of a machine. A paused node gets it later.
     pub(super) fn tell(&mut self, host: Host, event: Event) -> Check {
-        let (context, machine) = (&mut self.context, &mut self.machines[host]);
+        let context = &mut self.context;
+        let machine = &mut self.machines[host];
         let wall = machine.wall(context.now);
         match (&mut machine.process, event) {
             (Process::Down, _) | (Process::Node { paused: Some(_), .. }, Event::Tick) => {}
@@ -208,12 +209,14 @@ impl World {
 
     /// Does what a node requests of its disk and its executor.
     fn perform(&mut self, host: Host, request: CoreOutput) -> Check {
-        let (context, machine) = (&mut self.context, &mut self.machines[host]);
+        let context = &mut self.context;
+        let machine = &mut self.machines[host];
         match request {
             CoreOutput::Basic(request) => self.perform_basic(host, request),
             CoreOutput::Process(process, order) => self.order_process(host, process, order),
             CoreOutput::StoreValues(batch) => {
-                let (wall, local) = (machine.wall(context.now), machine.clock.at(context.now));
+                let wall = machine.wall(context.now);
+                let local = machine.clock.at(context.now);
                 self.write(host, Write::Values(batch.iter().map(|record| (wall, record.entry(local))).collect()))
             }
             CoreOutput::StoreBook(book) => {
@@ -254,7 +257,8 @@ impl World {
         let (mut oracles, see) = self.oracles();
         oracles.try_for_each(|oracle| oracle.starts(host, run, &see))?;
         drop(oracles);
-        let (context, machine) = (&mut self.context, &mut self.machines[host]);
+        let context = &mut self.context;
+        let machine = &mut self.machines[host];
         let made = context.oracles.jobs.result(run.params.value()["USER"].as_str().unwrap_or_default());
         let takes = machine.executor.start(run, made, &context.plan.jobs, &mut context.dice);
         context.at(context.now + takes, Step::Ran { host, life: machine.life, run: run.run });
@@ -285,14 +289,16 @@ impl World {
 
     /// Starts the next batch of a disk.
     fn sync(&mut self, host: Host, log: Log) {
-        let (context, machine) = (&mut self.context, &mut self.machines[host]);
+        let context = &mut self.context;
+        let machine = &mut self.machines[host];
         if let Some(takes) = machine.disk.begin(log, context.plan.sync, context.now, &mut context.dice) {
             context.at(context.now + takes, Step::Synced { host, life: machine.life, log });
         }
     }
 
     fn synced(&mut self, host: Host, life: u64, log: Log) -> Check {
-        let (context, machine) = (&mut self.context, &mut self.machines[host]);
+        let context = &mut self.context;
+        let machine = &mut self.machines[host];
         if machine.life != life || machine.is_down() {
             return Ok(());
         }
@@ -316,7 +322,8 @@ impl World {
     }
 
     fn start(&mut self, host: Host) -> Check {
-        let (context, machine) = (&mut self.context, &mut self.machines[host]);
+        let context = &mut self.context;
+        let machine = &mut self.machines[host];
         let early = context.plan.is_relief(host) && context.calm.is_none();
         if !machine.is_down() || early || machine.gone {
             return Ok(());

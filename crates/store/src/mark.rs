@@ -183,7 +183,8 @@ impl Line {
     /// Whether another node renews the mark within `watch`.
     fn changes_within(&self, watch: Duration) -> bool {
         let look = || (fs::read(&self.file).ok(), fs::metadata(&self.file).and_then(|data| data.modified()).ok());
-        let (before, end) = (look(), Instant::now() + watch);
+        let before = look();
+        let end = Instant::now() + watch;
         while Instant::now() < end {
             thread::sleep(watch / 25);
             if look() != before {

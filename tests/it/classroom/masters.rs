@@ -305,7 +305,8 @@ fn a_master_that_reads_known_keys_only_and_answers_what_it_does_not_know_with_no
     let queue = ten();
     let serves = queue.clone();
     let master = FakePeer::master("MASTER_1", move |talk, line| {
-        let (worker, status) = (line.get("WORKER"), line.get("STATUS"));
+        let worker = line.get("WORKER");
+        let status = line.get("STATUS");
         if worker == Some(&json!("ALIVE")) {
             let answer = serves.next();
             talk.say(&answer);

@@ -138,7 +138,8 @@ fn another_program_gets_the_load_until_it_refuses() {
         line["source"] = line["destination"].clone();
         stream.write_all(format!("{line}\n").as_bytes()).unwrap();
     });
-    let (site, line) = (Site::new(), format!("generate --to {} --seed 45", server.address()));
+    let site = Site::new();
+    let line = format!("generate --to {} --seed 45", server.address());
     assert!(site.ok(&format!("{line} --tasks 3")).contains("cannot be asked"));
     assert_eq!(tasks.try_iter().filter(|it| *it == json!({"start": 1, "end": 1000})).count(), 3);
     site.fails(&line, 1, "cannot submit load-0045-0003");

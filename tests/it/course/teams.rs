@@ -421,7 +421,8 @@ struct Inbox {
 impl Desk {
     pub(crate) fn open(team: &Team) -> Desk {
         let inbox = Arc::default();
-        let (shared, master) = (Arc::clone(&inbox), team.master.clone());
+        let shared = Arc::clone(&inbox);
+        let master = team.master.clone();
         let serve = move |stream: &TcpStream, _| {
             Desk::receive(Link::new(Client::on(stream.try_clone().unwrap()), &master, &Value::Null), &shared);
         };

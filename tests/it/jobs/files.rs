@@ -52,7 +52,8 @@ struct Relay {
 impl Relay {
     fn to(master: &Master) -> Relay {
         let passed = Arc::<[AtomicU64; 2]>::default();
-        let (counts, port) = (Arc::clone(&passed), master.node.port);
+        let counts = Arc::clone(&passed);
+        let port = master.node.port;
         let server = Server::forwarding(free_port(), port, move |way, mut source, mut sink| {
             let most = if counts[way].load(SeqCst) < BIG / 2 { BIG / 2 } else { u64::MAX };
             let (mut from, mut buffer) = (source.take(most), [0; 65536]);

@@ -21,7 +21,8 @@ fn serve(answer: impl Fn(&str) -> String + Send + Sync + 'static) -> (String, Ar
     let seen = Arc::<Mutex<Vec<String>>>::default();
     let kept = Arc::clone(&seen);
     let server = Server::start(move |mut stream| {
-        let (mut input, mut request) = (BufReader::new(stream), String::new());
+        let mut input = BufReader::new(stream);
+        let mut request = String::new();
         while input.read_line(&mut request).is_ok_and(|bytes| bytes > 0) {
             if !request.starts_with('{') && !request.ends_with("\r\n\r\n") {
                 continue;

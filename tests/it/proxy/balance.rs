@@ -44,7 +44,8 @@ fn weights_and_the_address_of_the_client_decide() {
 
 #[test]
 fn checks_follow_one_backend_while_another_is_frozen() {
-    let (status, frozen) = (Arc::new(AtomicUsize::new(200)), ManualServer::start());
+    let status = Arc::new(AtomicUsize::new(200));
+    let frozen = ManualServer::start();
     let (current, body) = (status.clone(), r#"{"server_id":"server-1","threads":4}"#);
     let backend = Backend::answering(move |_| match current.load(SeqCst) {
         200 => format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n", body.len()),
@@ -187,7 +188,8 @@ fn reloads_under_load_lose_no_request_and_close_no_connection() {
 #[test]
 fn signals_reload_stop_gracefully_and_stop_at_once() {
     use rustix::process::Signal;
-    let (site, backend) = (Site::new(), ManualServer::start());
+    let site = Site::new();
+    let backend = ManualServer::start();
     fs::write(site.path("empty.toml"), "").unwrap();
     for code in [0, 130] {
         let mut proxy =

@@ -108,7 +108,8 @@ fn mutate(bytes: &mut Vec<u8>, random: &mut Random) {
 
 /// Different inputs, each a mutated request and [`LAST`].
 fn inputs(seed: u64, count: usize) -> Vec<Vec<u8>> {
-    let (mut random, mut known) = (Random(Rng::new(seed)), std::collections::HashSet::new());
+    let mut random = Random(Rng::new(seed));
+    let mut known = std::collections::HashSet::new();
     let attempts = std::iter::repeat_with(|| {
         let valid = valid_request(&mut random).into_bytes();
         let mut bytes = valid.clone();

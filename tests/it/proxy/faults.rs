@@ -200,7 +200,8 @@ fn a_client_that_waits_for_100_continue_is_not_blamed_for_the_silence() {
 
 #[test]
 fn a_backend_that_closes_during_the_handshake_is_a_502() {
-    let (site, backend) = (crate::support::site::Site::new(), ManualServer::start());
+    let site = crate::support::site::Site::new();
+    let backend = ManualServer::start();
     let options = format!("--connect-timeout 600 --backend-ca {}", site.path("certs/ca.pem").display());
     let proxy = Proxy::to(&[&backend.url.replace("http", "https")], &options);
     let (mut client, server) = (proxy.send(GET), backend.accept());
@@ -305,7 +306,8 @@ fn a_get_leaves_frozen_backends_until_its_retries_are_used_up() {
 
 #[test]
 fn a_backend_that_never_finishes_the_handshake_is_a_504() {
-    let (site, backend) = (crate::support::site::Site::new(), ManualServer::start());
+    let site = crate::support::site::Site::new();
+    let backend = ManualServer::start();
     let options = format!("--connect-timeout 0.1 --timeout 600 --backend-ca {}", site.path("certs/ca.pem").display());
     let why = reason(&Proxy::to(&[&backend.url.replace("http", "https")], &options).send(GET).message(), 504);
     assert!(why.contains("connect"), "{why}");

@@ -56,7 +56,9 @@ impl Connection {
         if self.link.as_mut().is_none_or(|link| link.stream.is_closed()) {
             self.dial()?;
         }
-        let (address, wait, began) = (self.address.clone(), self.wait(), Instant::now());
+        let address = self.address.clone();
+        let wait = self.wait();
+        let began = Instant::now();
         let token =
             self.credentials.login.as_ref().map(|it| format!("Authorization: Bearer {}\r\n", it.token().expose()));
         let length = (!body.is_empty()).then(|| format!("Content-Length: {}\r\n", body.len()));

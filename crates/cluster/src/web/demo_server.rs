@@ -34,7 +34,8 @@ pub fn demo_server(port: u16, id: Option<String>) -> u8 {
     };
     let url = super::url(listener.local_addr().port());
     println!("listening on {url}");
-    let (id, url) = (&id, &url);
+    let id = &id;
+    let url = &url;
     if let Err(error) = listener.socket.set_nonblocking(false) {
         return exit::error(exit::FAILURE, error);
     }

@@ -163,7 +163,9 @@ impl<'a> Member<'a> {
             end.send(format!("ended ({}){}", how.as_deref().unwrap_or("killed"), last.unwrap_or_default()))
         })?;
         let path = if is_proxy { "/proxy/status" } else { &self.options.health_path }.to_owned();
-        let (port, interval, timeout) = (self.port, self.options.health_interval.0, self.options.health_timeout.0);
+        let port = self.port;
+        let interval = self.options.health_interval.0;
+        let timeout = self.options.health_timeout.0;
         thread::Builder::new().spawn(move || {
             let mut pause = Duration::from_millis(100);
             while report.send(check(port, &path, timeout).inspect(|()| pause = interval)).is_ok() {

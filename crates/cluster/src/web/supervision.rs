@@ -64,7 +64,8 @@ impl Cluster<'_> {
         self.start(1..self.members.len())?;
         self.start(0..1)?;
         (1..self.members.len()).try_for_each(|index| self.await_active(index))?;
-        let (page, id) = (url(self.options.proxy_port), std::process::id());
+        let page = url(self.options.proxy_port);
+        let id = std::process::id();
         self.output.say(format!("ready at {page}/ (Ctrl-C stops; kill -HUP {id} restarts the servers in turn)"));
         loop {
             self.until(Duration::MAX, |_| hangup.swap(false, Relaxed))?;

@@ -57,7 +57,8 @@ impl Comm {
     /// Answers a request.
     #[inline]
     pub(super) fn reply(&mut self, reply: &Reply, body: Body) {
-        let (link, id) = (reply.link, reply.id.clone());
+        let link = reply.link;
+        let id = reply.id.clone();
         if let Some(turn) = reply.turn {
             self.outputs.push_back(Output::Answer { link, turn, message: Some(Message { id, body }) });
         } else if let Some(body) = self.resume(reply, Some(body)) {

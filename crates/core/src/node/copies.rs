@@ -9,7 +9,8 @@ use mutirao_wire::{Body, CopyRequest, ErrorAnswer, ErrorCode, JobRef, ServerId, 
 impl Copier<'_> {
     /// Starts the machine if it is not running, and tells it which masters are there.
     pub(super) fn look_for_backups(&mut self, now: Time) {
-        let (own, own_id) = (self.directory().own_address(), &self.own.identity.server_id);
+        let own = self.directory().own_address();
+        let own_id = &self.own.identity.server_id;
         let masters = self.registry.masters().into_iter().filter(|it| it.presence.group == self.own.config.group);
         let mut found: Vec<_> = masters.map(|it| (it.presence.server_id.clone(), it.address.clone())).collect();
         // A drained master is about to go, and another machine has another disk.

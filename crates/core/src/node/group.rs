@@ -15,7 +15,8 @@ impl Agreement<'_> {
         if self.own.stopped || !self.group.as_ref().is_some_and(|group| group.wants_look(now)) {
             return;
         }
-        let (mut view, address) = (self.registry.masters_seen(), self.directory().own_address());
+        let mut view = self.registry.masters_seen();
+        let address = self.directory().own_address();
         let load = self.load.report();
         view.own_load = (load.pending, load.workers);
         if let Some(group) = &mut self.group {

@@ -496,7 +496,8 @@ mod tests {
         assert_eq!(says(&mut node, 2, Body::Cancel(known()), Time::ZERO), []);
         let wait = Some(Duration::from_millis(5));
         assert_eq!(says(&mut node, 4, Body::Result(Box::new(query(wait))), Time::ZERO), []);
-        let (from, through) = (mutirao_machine::Ticket(2), mutirao_machine::Ticket(2));
+        let from = mutirao_machine::Ticket(2);
+        let through = mutirao_machine::Ticket(2);
         node.handle(Input::WriteFailed { from, through, reason: "no space".to_owned() }, Time::ZERO);
         failed(said(&mut node, 2));
         failed(says(&mut node, 6, Body::Result(Box::new(query(None))), Time::ZERO));

@@ -276,7 +276,8 @@ impl Peers<'_> {
 
     /// Keeps the steps of a suspicion for `WHY`, because the member itself forgets one that is refuted.
     fn note_suspicion(&mut self, before: Option<&Member>, member: &Member, now: Time) {
-        let (name, by) = (&member.profile.name, self.members().accuser_of(member));
+        let name = &member.profile.name;
+        let by = self.members().accuser_of(member);
         let text = match (member.state, before) {
             (State::Suspect, _) => format!("{name} is suspected by {by}: it did not answer a probe"),
             (State::Refused, _) => format!("{name} is suspected by {by}: it no longer listens at its address"),

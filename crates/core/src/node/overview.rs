@@ -52,7 +52,8 @@ impl Node {
         let own = NodeEntry::own(self.description().presence(LinkId::OWN));
         let mut all: Vec<NodeEntry> = [own].into_iter().chain(self.members().entries(now)).collect();
         // The group knows of a new leader before the next heartbeat tells of it.
-        let (group_id, leader) = (all[0].group_id.clone(), self.directory().group_presence().leader);
+        let group_id = all[0].group_id.clone();
+        let leader = self.directory().group_presence().leader;
         for member in all.iter_mut().filter(|entry| group_id.is_some() && entry.group_id == group_id) {
             member.leads = member.server_id == leader;
         }

@@ -43,7 +43,8 @@ impl Ownership<'_> {
             return;
         }
         orphans.truncate(MAX_ADOPTED);
-        let (count, span) = (orphans.len(), Seconds(self.own.config.forget_owner));
+        let count = orphans.len();
+        let span = Seconds(self.own.config.forget_owner);
         let Orphan { worker, owner, .. } = &orphans[0];
         let text = format!(
             "{count} workers here have had no owner for {span} s, the first is {worker} of {owner}: asking the group \

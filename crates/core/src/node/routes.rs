@@ -40,7 +40,8 @@ impl Node {
                     return self.caller().call_answered(id.as_ref(), Body::Error(error), now);
                 }
                 // The peer's text goes to logs and screens, so shorten it to one line.
-                let (code, detail) = (quote(error.code.as_str(), 40), quote(&error.detail, MAX_QUOTE));
+                let code = quote(error.code.as_str(), 40);
+                let detail = quote(&error.detail, MAX_QUOTE);
                 let reason = format!("it answered the heartbeat with {code}: {detail}");
                 self.registry.rejected(link, reason, now);
             }

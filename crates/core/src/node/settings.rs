@@ -131,8 +131,10 @@ mod tests {
             hold: Duration::from_millis(hold),
             cpu_threshold: Permille::new(cpu),
         };
-        let (capacity, release) = (most(SettingName::Capacity), most(SettingName::Release));
-        let (hold, cpu) = (most(SettingName::Hold), most(SettingName::CpuThreshold));
+        let capacity = most(SettingName::Capacity);
+        let release = most(SettingName::Release);
+        let hold = most(SettingName::Hold);
+        let cpu = most(SettingName::CpuThreshold);
         assert!(config(capacity, release, hold, cpu).check().is_ok());
         assert!(config(capacity + 1, release, hold, cpu).check().is_err());
         assert!(config(capacity, release, hold + 1, cpu).check().is_err());

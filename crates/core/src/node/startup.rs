@@ -255,7 +255,8 @@ impl Node {
         wall: Duration,
         now: Time,
     ) {
-        let (is_durable, book) = (book.is_some(), book.unwrap_or_default());
+        let is_durable = book.is_some();
+        let book = book.unwrap_or_default();
         if let Some(worker) = &mut self.worker {
             worker.enrol(settings.clone(), book.standing.clone(), (wall, now));
         }

@@ -119,7 +119,8 @@ impl ValueRequests<'_> {
                 let detail = format!("the value is not published: {reason}");
                 self.comm.reply_error(&reply, ErrorAnswer::new("PUBLISH", ErrorCode::StoreFailed, detail));
             } else {
-                let (key, version) = (record.key.to_string(), Some(record.version.clone()));
+                let key = record.key.to_string();
+                let version = Some(record.version.clone());
                 self.comm.reply(
                     &reply,
                     Body::PublishAnswer(Box::new(Published { key, version, size: record.size() as u64 })),

@@ -103,7 +103,8 @@ impl Recorder {
 
 /// Publishes the latest value of each key until the queue is closed. `own`: key and text of this process's schedule.
 fn publish_all(queue: &Receiver<Write>, own: (String, String)) {
-    let (mut pending, mut own) = (SortedMap::new(), Some(own));
+    let mut pending = SortedMap::new();
+    let mut own = Some(own);
     let (mut is_open, mut has_warned) = (true, false);
     while is_open {
         let first = if pending.is_empty() { queue.recv().map_err(Into::into) } else { queue.recv_timeout(PAUSE) };

@@ -385,7 +385,8 @@ mod tests {
         ) {
             let offers = [offer("x", &["run"], &[]), offer("x", &["run", "stop"], &[]), offer("x", &[], &[])];
             let (x, run) = (name("x"), name("run"));
-            let (mut index, mut table) = (Index::default(), SortedMap::new());
+            let mut index = Index::default();
+            let mut table = SortedMap::new();
             for (key, (kind, load)) in (0..).zip(workers) {
                 let variants = index.enter(&offers[kind..=kind]);
                 let standing = ready(key, load, key);

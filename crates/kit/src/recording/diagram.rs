@@ -26,7 +26,9 @@ struct Row {
 impl Diagram {
     /// The diagram of these records, if they have anything to show. With `all`, it has each repeat and the ends of connections.
     pub fn of(records: &[Record], all: bool) -> Option<Diagram> {
-        let (mut diagram, parties, mut closed) = (Diagram::default(), parties(records), SortedSet::new());
+        let mut diagram = Diagram::default();
+        let parties = parties(records);
+        let mut closed = SortedSet::new();
         for Record { t, event } in records {
             let (names, label) = match event {
                 Event::Data(data) if data.raw.trim().is_empty() => continue,

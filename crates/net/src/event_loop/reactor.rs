@@ -573,8 +573,9 @@ impl Reactor {
             if let Some(farm) = self.node.view().farm_view(self.now) {
                 watcher.farm(farm);
             }
-            let (load, group, nodes) =
-                (self.node.view().load(), self.node.view().group_standing(), self.node.view().registry(self.now));
+            let load = self.node.view().load();
+            let group = self.node.view().group_standing();
+            let nodes = self.node.view().registry(self.now);
             watcher.registry(self.node.view().identity(), &load, group, &nodes);
             // So an idle node shows as many rows a second in a large cluster as in a small one.
             self.registry_skips = if may_skip { nodes.len() / mutirao_machine::FEW_MASTERS } else { 0 };

@@ -188,7 +188,8 @@ impl Remote {
         stream.socket.set_write_timeout(Some(STALLED))?;
         let target = format!("{}/{}", self.path, utf8_percent_encode(name, NON_ALPHANUMERIC));
         // A master accepts any IP address as its host, but only the names that it knows.
-        let (target, host) = (target.trim_end_matches('/'), Address::of(stream.socket.peer_addr()?));
+        let target = target.trim_end_matches('/');
+        let host = Address::of(stream.socket.peer_addr()?);
         stream.write_all(http::request(method, target, host, &((self.fields)() + fields)).as_bytes())?;
         stream.flush()?;
         Ok(BufReader::new(stream))

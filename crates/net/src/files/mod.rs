@@ -152,7 +152,8 @@ impl Reactor {
 
     /// Deletes the sets that were released or abandoned, except those in use. One sweep runs at a time.
     fn sweep(&mut self) {
-        let (released, searches) = (mem::take(&mut self.files.released), self.files.search_at <= self.now);
+        let released = mem::take(&mut self.files.released);
+        let searches = self.files.search_at <= self.now;
         if searches {
             self.files.search_at = self.now + HOUR;
         } else if released.is_empty() {

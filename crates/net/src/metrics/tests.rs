@@ -23,7 +23,8 @@ impl Master {
     }
 
     fn send(&mut self, lines: &str) {
-        let (lines, prepared) = (format!("{lines}\n"), Prepared::new(&self.node.view().identity().server_id));
+        let lines = format!("{lines}\n");
+        let prepared = Prepared::new(&self.node.view().identity().server_id);
         let mut input = lines.as_bytes();
         while let Some(Decoded::Message(message)) =
             self.session.poll(&prepared, &mut input, Time::ZERO, &mut Vec::new())

@@ -56,7 +56,8 @@ impl Directory {
 
     /// Checks the directory. If it cannot be read, the state does not change.
     pub(super) fn look(&mut self) -> io::Result<Changes> {
-        let (mut files, mut misnamed) = (SortedSet::new(), SortedSet::new());
+        let mut files = SortedSet::new();
+        let mut misnamed = SortedSet::new();
         for entry in fs::read_dir(&self.path)? {
             let path = entry?.path();
             // Ignore hidden files, such as backups of editors.

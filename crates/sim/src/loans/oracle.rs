@@ -91,7 +91,8 @@ impl Oracle for Loans {
         let strange = if foreign { SETTLED * 6 } else { Duration::ZERO };
         let most = lend.config.lease * 2 + see.plan.timeout * 10 + SETTLED + strange;
         let mut missing = Vec::new();
-        let (mut masters, mut workers) = (Vec::new(), SortedMap::new());
+        let mut masters = Vec::new();
+        let mut workers = SortedMap::new();
         for (host, machine) in see.machines.iter().enumerate() {
             let Some(node) = machine.node() else { continue };
             if let Some(bond) = node.assignment_view() {

@@ -151,7 +151,8 @@ pub(crate) fn write_until_closed<M>(
     mut write: impl FnMut(Option<M>) -> io::Result<()>,
     report: impl Fn(io::Result<()>),
 ) {
-    let (mut failing, mut closed) = (false, false);
+    let mut failing = false;
+    let mut closed = false;
     while !closed {
         let received = queued.recv_timeout(if failing { WRITE_AGAIN } else { Duration::MAX });
         closed = matches!(received, Err(RecvTimeoutError::Disconnected));

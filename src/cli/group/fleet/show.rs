@@ -102,8 +102,8 @@ pub(super) fn table(services: &[ServiceView], form: Form) -> String {
 }
 
 pub(super) fn logs(args: &LogsArgs) -> Result<u8, AskError> {
-    let (mut master, mut query) =
-        (args.to.open(), literal!(FleetLogs { name: args.name.clone(), term: 0, through: 0 }));
+    let mut master = args.to.open();
+    let mut query = literal!(FleetLogs { name: args.name.clone(), term: 0, through: 0 });
     // A new leader repeats lines. This is the last one of each worker.
     let mut seen = BTreeMap::<u64, u64>::new();
     let (mut waiting, mut tail, mut is_failing, mut rounds) = (VecDeque::new(), args.tail, false, 0_u64);

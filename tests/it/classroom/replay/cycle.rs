@@ -96,7 +96,8 @@ const CYCLE: &str = include_str!("../../../fixtures/cycle.ndjson");
 
 #[test]
 fn every_recorded_line_of_the_worker_cycle_is_understood() {
-    let (mut lines, mut datagrams) = (0, 0);
+    let mut lines = 0;
+    let mut datagrams = 0;
     for line in CYCLE.lines() {
         let record: Value = serde_json::from_str(line).expect("a recording is JSON lines");
         let raw = record["raw"].as_str().expect("a string");

@@ -78,7 +78,8 @@ impl Classroom<'_> {
             (0..=u8::MAX).map(party).find(is_free).unwrap_or_else(|| party(0))
         });
         let epoch = session.map_or_else(|| book.epoch_of(&worker), |session| session.epoch);
-        let (loan_id, since_ms) = (self.course.stamper.id(), self.course.stamper.unix_ms(self.own.now));
+        let loan_id = self.course.stamper.id();
+        let since_ms = self.course.stamper.unix_ms(self.own.now);
         let book = self.course.edit();
         book.offers += 1;
         book.seat(Seat { party: worker.clone(), epoch, is_native: native.is_some() });

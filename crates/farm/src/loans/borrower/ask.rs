@@ -390,7 +390,8 @@ impl Loans {
                 term: terms.lease,
                 agreed: terms.agreed,
             });
-            let (owner, name) = (Party::of_neighbour(&ask.whom), ask.whom.name.clone());
+            let owner = Party::of_neighbour(&ask.whom);
+            let name = ask.whom.name.clone();
             let promise = Promise { owner, name, asks_back: ask.whom.asks_back, terms, since: now, until };
             let loan_id = promise.loan_id();
             let fits = |visit: &Visit| visit.loan_id.as_ref() == loan_id || (!visit.native && visit.loan_id.is_none());

@@ -231,7 +231,9 @@ impl Loans {
         let is_its = |lender: &Neighbour| guest.lender.as_ref().is_none_or(|named| named.peer == lender.peer);
         let until = self.borrower.unnamed.until;
         let lender = self.borrower.unnamed.take(is_its)?;
-        let (owner, name, asks_back) = (Party::of_neighbour(&lender), lender.name, lender.asks_back);
+        let owner = Party::of_neighbour(&lender);
+        let name = lender.name;
+        let asks_back = lender.asks_back;
         Some(Promise { owner, name, asks_back, terms: None, since: now, until })
     }
 

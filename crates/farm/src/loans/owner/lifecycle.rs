@@ -268,7 +268,8 @@ impl Loans {
         let from_whom =
             speaker.or(release.master.as_ref()).map_or_else(|| from.to_string(), |speaker| speaker.to_string());
         self.ctx.trace_received("command_release", reply.id.as_ref(), &from_whom);
-        let (mut may_come, mut waits) = (Vec::new(), SortedSet::new());
+        let mut may_come = Vec::new();
+        let mut waits = SortedSet::new();
         for worker in release.workers {
             match self.owner.lent.get(&worker) {
                 // As far as this master knows, the worker is not lent, so it may come home.

@@ -236,7 +236,8 @@ fn the_loans_of_many_guests_are_renewed_by_several_requests_each_with_its_own() 
             assert!(!loans.is_empty() && loans.len() <= MAX_WORKERS_NEEDED as usize);
             named.extend(loans.iter().cloned());
         }
-        let (count, each) = (named.len(), named.into_iter().collect::<SortedSet<_>>());
+        let count = named.len();
+        let each = named.into_iter().collect::<SortedSet<_>>();
         assert_eq!((count, each.len()), (150, 150), "turn {turn}: each once");
         assert!(
             effects.iter().all(|effect| !matches!(effect, Effect::Notice(Notice::Drop { .. }))),

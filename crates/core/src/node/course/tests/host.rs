@@ -91,7 +91,8 @@ impl<'a> Host<'a> {
 
     pub(super) fn accept(&mut self) -> LinkId {
         self.accepted += 2;
-        let (link, local) = (LinkId(self.accepted), self.node.own.config.bind);
+        let link = LinkId(self.accepted);
+        let local = self.node.own.config.bind;
         self.links.insert(link, (Session::accepted(), None));
         self.give(Input::LinkOpened { link, local, remote: (local.ip(), 40_000).into() });
         link
@@ -105,7 +106,8 @@ impl<'a> Host<'a> {
 
     /// Passes bytes to the node, unless it has closed the connection.
     pub(super) fn receive(&mut self, link: LinkId, text: &str) {
-        let (prepared, mut bytes) = (Prepared::new(&self.node.own.identity.server_id), text.as_bytes());
+        let prepared = Prepared::new(&self.node.own.identity.server_id);
+        let mut bytes = text.as_bytes();
         while let Some((session, _)) = self.links.get_mut(&link) {
             let mut out = Vec::new();
             let input = session.poll(&prepared, &mut bytes, self.now, &mut out).map(|decoded| {
@@ -149,7 +151,8 @@ impl<'a> Host<'a> {
                 return Some(Input::LinkRefused { link, reason: "connection refused".to_owned() });
             }
             Output::Open { link, address, .. } => {
-                let (local, remote) = (self.node.own.config.bind, address.to_string().parse().unwrap());
+                let local = self.node.own.config.bind;
+                let remote = address.to_string().parse().unwrap();
                 self.links.insert(link, (Session::opened(None), Some(address)));
                 return Some(Input::LinkOpened { link, local, remote });
             }
