@@ -39,7 +39,6 @@ use std::thread;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-
 use support::cluster::{Cluster, Kind};
 use support::commits::Commits;
 use support::options::Options;

@@ -21,15 +21,13 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
-
 use mutirao::core::{Config, Identity, Input, LinkId, Node, Output, QueueConfig};
 use mutirao::time::Time;
 use mutirao::wire::{
     Attempt, Body, Durability, Json, Message, NativeWorker, RequestId, ServerId, ServiceName, ServiceOffer, Submit,
     WorkerAlive, WorkerStatus,
 };
-
+use serde_json::{Value, json};
 use support::Failure;
 use support::options::Options;
 use support::report::{Targets, median, rounded};

@@ -27,15 +27,13 @@ use std::hint::black_box;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
-
 use mutirao::time::Time;
 use mutirao::wire::{
     Address, Attempt, Body, Decoded, Dialect, Edge, GroupPresence, Heartbeat, HeartbeatAnswer, JobAnswer, JobId,
     JobStatus, JobTask, JobView, Json, LoadAnswer, LoadReport, Message, Permille, Prepared, Presence, RequestId, Role,
     Score, ServerId, StatusAck,
 };
-
+use serde_json::{Value, json};
 use support::Failure;
 use support::options::Options;
 use support::report::{Targets, median, rounded};

@@ -28,7 +28,6 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-
 use support::options::Options;
 use support::process::{Program, Server, ask, ping};
 use support::report::{Targets, human, median, rounded};

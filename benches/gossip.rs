@@ -27,7 +27,6 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-
 use support::options::Options;
 use support::ports::free_port;
 use support::process::{Program, Server, query};

@@ -31,7 +31,6 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-
 use support::cluster::{Cluster, Kind};
 use support::http::{Expected, metric};
 use support::options::Options;

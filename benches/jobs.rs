@@ -45,7 +45,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-
 use support::broker::{self, Crew};
 use support::load::{Ask, Check, Load};
 use support::options::Options;

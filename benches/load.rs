@@ -25,7 +25,6 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use serde_json::{Value, json};
-
 use support::http::{Expected, nginx_temp_paths};
 use support::options::Options;
 use support::ports::free_port;

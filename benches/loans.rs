@@ -25,7 +25,6 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-
 use support::crowd::Crowd;
 use support::farms::Farm;
 use support::options::Options;

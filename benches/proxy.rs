@@ -22,7 +22,6 @@ mod support;
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
-
 use support::backends::{Backends, UPGRADE, frames};
 use support::http::Expected;
 use support::load::{Ask, Check, Load, Repeating};

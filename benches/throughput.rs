@@ -28,7 +28,6 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
-
 use support::load::Ask;
 use support::options::Options;
 use support::process::{Program, Server, ping};

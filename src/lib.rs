@@ -66,9 +66,6 @@ pub mod wire;
 
 #[doc(inline)]
 pub use mutirao_api::{Changes, Client, Error, Events, Lock, Master, Member, Setup, StartError, Worker};
-#[doc(no_inline)]
-pub use serde_json::{Value, json};
-
 #[doc(inline)]
 pub use mutirao_auth::{Claims, Secret, TokenRequest, TokenRole, inspect};
 #[doc(inline)]
@@ -84,6 +81,8 @@ pub use mutirao_wire::{
     Address, Event, EventKind, JobId, JobOutput, JobStatus, JobView, JobsQuery, Json, NodeEntry, ServerId, ServiceName,
     ServiceOffer, Stream, Submit, Token,
 };
+#[doc(no_inline)]
+pub use serde_json::{Value, json};
 
 /// The examples of the page are tests.
 #[cfg(doctest)]

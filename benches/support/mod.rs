@@ -48,10 +48,9 @@ pub(crate) mod transport;
 
 use std::process::ExitCode;
 
-use serde_json::{Value, json};
-
 use options::Options;
 use report::Targets;
+use serde_json::{Value, json};
 
 /// What ends a bench: one sentence for the person who runs it.
 pub(crate) type Failure = Box<dyn std::error::Error>;

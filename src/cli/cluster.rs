@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
-
 use mutirao_cluster::web::{self, WebOptions};
 use mutirao_cluster::{Kill, Options};
 use mutirao_command::values::{self, Span};
@@ -208,10 +207,12 @@ impl DemoServer {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::path::Path;
+
     use clap::Parser;
     use mutirao_cluster::Plan;
-    use std::path::Path;
+
+    use super::*;
 
     #[derive(Parser, Debug)]
     struct Line {

@@ -6,10 +6,10 @@ use std::fs;
 use std::path::Path;
 
 use clap::{Arg, Command};
+use mutirao_command::ProgramName;
 
 use super::access::credentials;
 use super::exit;
-use mutirao_command::ProgramName;
 
 /// If this variable is set, the test writes the page instead of comparing it.
 const WRITE: &str = "MUTIRAO_WRITE_COMMANDS";

@@ -5,11 +5,11 @@ use std::ffi::OsString;
 
 use clap::{Args, Command, Subcommand};
 use clap_complete::Shell;
+use mutirao_command::ProgramName;
 
 use super::exit;
 use super::node::options::RunArgs;
 use super::output::command_output::print;
-use mutirao_command::ProgramName;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -42,11 +42,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::{env, mem};
 
-use clap::error::ErrorKind;
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-
 use access::credentials::CredentialArgs;
 use access::{cert, token};
+use clap::error::ErrorKind;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use classroom::{check, course, listen, load, partner, replay, supervisor};
 use farm::{control, loans, workers};
 use group::{elect, fleet, lease, members, settings, shared_values};

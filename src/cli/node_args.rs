@@ -6,13 +6,13 @@ use std::ffi::OsString;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command};
-
-use super::output::command_output::{CommandOutput, Form};
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{AGREEMENT, Answer, question};
 use mutirao_command::credentials;
 use mutirao_command::values::Span;
 use mutirao_wire::{Address, Body};
+
+use super::output::command_output::{CommandOutput, Form};
 
 /// The commands whose first argument is the address.
 const ADDRESS_FIRST: [&str; 4] = ["call", "loans", "send", "status"];

@@ -4,10 +4,10 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-
-use super::{exit, simulate_gossip};
 use mutirao_command::values::Span;
 use mutirao_sim as sim;
+
+use super::{exit, simulate_gossip};
 
 /// Number of seeds between two progress messages.
 const PROGRESS_EVERY: u64 = 1000;

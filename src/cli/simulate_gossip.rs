@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-
-use super::{exit, path};
 use mutirao_command::values::Span;
 use mutirao_sim::gossip;
+
+use super::{exit, path};
 
 /// The simulated time for each rate of loss.
 const LOSS_TIME: Duration = Duration::from_secs(60);

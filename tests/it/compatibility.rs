@@ -11,13 +11,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use mutirao::store::{Owner, StateDir};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
 use crate::support::files::entries;
 use crate::support::ports::free_port;
 use crate::support::process::{Process, succeeds};
 use crate::support::{FakePeer, NodeProcess, fake_peer::Closing, wait_until, with};
-use mutirao::store::{Owner, StateDir};
-use rustix::process::Signal;
-use serde_json::{Value, json};
 
 /// Where the foreign peer listened when the fixture was made. The test does not call it.
 const FOREIGN: &str = "127.0.0.1:27949";

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
+
 use crate::support::netns::{Machine, PORT, Tcp, two_machines};
 use crate::support::wait::wait_ok;
 use crate::support::{NodeProcess, wait_until, watch};
-use serde_json::Value;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 

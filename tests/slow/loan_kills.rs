@@ -3,9 +3,10 @@
 
 use std::fs;
 
+use serde_json::json;
+
 use crate::support::lending::{Lab, Party, Step};
 use crate::support::wait::wait_until;
-use serde_json::json;
 
 /// One cell: the loan is held at a step, a party is killed, the others deal with it, it is started anew, and all ends well.
 fn cell(step: Step, victim: Party, first: First) {

@@ -4,7 +4,6 @@
 
 use std::time::{Duration, Instant};
 
-use super::connection::{Connection, ConnectionError};
 use mutirao_wire as wire;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
@@ -12,6 +11,8 @@ use mutirao_wire::{
     Address, AddressError, BEING_COPIED, Body, ErrorAnswer, ErrorCode, JobOptions, JobView, MAX_HOPS, MAX_LINE_BYTES,
     Message, Submit, TargetError,
 };
+
+use super::connection::{Connection, ConnectionError};
 
 /// How often a job is submitted at most when the answer is lost.
 pub const TRIES: u32 = 5;
@@ -314,9 +315,10 @@ pub fn follow(
 
 #[cfg(test)]
 mod tests {
+    use mutirao_wire::{Call, JobId, JobRef, JobsQuery, Json, ServiceName};
+
     use super::*;
     use crate::scripted::{Act, Script, redirect, submit};
-    use mutirao_wire::{Call, JobId, JobRef, JobsQuery, Json, ServiceName};
 
     fn call(hops: u32) -> Body {
         let (service, method) = (ServiceName::new("a").unwrap(), ServiceName::run());

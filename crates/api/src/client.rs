@@ -4,6 +4,11 @@ use std::fmt::Display;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use mutirao_net::Certificates;
+use mutirao_wire::{
+    Address, Body, Call, CallAnswer, DEFAULT_CALL, Event, JobAnswer, JobId, JobOptions, JobOutput, JobRef, JobStatus,
+    JobView, JobsQuery, Json, Submit, Target, Token, Watch,
+};
 use serde_json::Value;
 use uuid::Uuid;
 
@@ -14,11 +19,6 @@ use super::event_stream::{EventStream, StreamEvent};
 use super::lock::Lock;
 use super::question::each_page_of_jobs;
 use super::waiting::Waiting;
-use mutirao_net::Certificates;
-use mutirao_wire::{
-    Address, Body, Call, CallAnswer, DEFAULT_CALL, Event, JobAnswer, JobId, JobOptions, JobOutput, JobRef, JobStatus,
-    JobView, JobsQuery, Json, Submit, Target, Token, Watch,
-};
 
 /// Time limit for a connection, and for each answer that is due at once.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -10,14 +10,14 @@ use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::bounded;
+use mutirao_net::blocking::{SHORTEST, Stream, is_timeout};
+use mutirao_wire as wire;
+use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Host, Message};
 use serde::de::IgnoredAny;
 use socket2::{SockRef, TcpKeepalive};
 
 use super::ask::{is_denial, refusal};
 use super::credentials::{Credentials, Login};
-use mutirao_net::blocking::{SHORTEST, Stream, is_timeout};
-use mutirao_wire as wire;
-use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Host, Message};
 
 /// Longest answer that is accepted. A page of the registry is far shorter, so a peer that sends more is not a node.
 const MAX_ANSWER_BYTES: usize = 1024 * 1024;
@@ -416,10 +416,11 @@ pub fn resolve(address: &Address, wait: Duration) -> Result<Vec<SocketAddr>, Con
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::scripted::peer;
     use std::io::BufRead;
     use std::net::TcpListener;
+
+    use super::*;
+    use crate::scripted::peer;
 
     fn client(address: &Address) -> Connection {
         Connection::new(address.clone(), Duration::from_secs(20))

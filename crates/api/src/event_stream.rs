@@ -3,11 +3,12 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use mutirao_wire as wire;
+use mutirao_wire::{Address, Body, Event, Message};
+
 use super::ask::{AskError, line};
 use super::connection::{Connection, ConnectionError};
 use super::credentials::Credentials;
-use mutirao_wire as wire;
-use mutirao_wire::{Address, Body, Event, Message};
 
 /// Pause before reconnecting. It is short because events during an outage are lost.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -115,9 +116,10 @@ impl<T> EventStream<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, Write};
+
     use super::*;
     use crate::scripted::peer;
-    use std::io::{BufRead, Write};
 
     #[test]
     fn a_stream_that_breaks_is_told_once_and_begun_again() {

@@ -63,9 +63,9 @@ pub mod errors {
     pub use mutirao_net::{BindError, CertificateError, RunError, TlsError};
     #[doc(inline)]
     pub use mutirao_store::{SealError, StateError};
+    pub use mutirao_wire::TargetError;
     #[doc(inline)]
     pub use mutirao_wire::{AddressError, ErrorAnswer, ErrorCode};
 
     pub use super::connection::ConnectionError;
-    pub use mutirao_wire::TargetError;
 }

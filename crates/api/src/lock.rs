@@ -6,13 +6,13 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
+use mutirao_net as net;
+use mutirao_wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest};
 use uuid::Uuid;
 
 use super::ask::AskError;
 use super::connection::{Connection, ConnectionError};
 use super::question::question;
-use mutirao_net as net;
-use mutirao_wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest};
 
 /// Pause between two renewals.
 const PAUSE: Duration = Duration::from_secs(2);

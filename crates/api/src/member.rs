@@ -1,6 +1,5 @@
 //! [`Member`]: membership and shared values inside a program.
 
-use mutirao_sorted::SortedMap;
 use std::fmt::Display;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -12,6 +11,7 @@ use mutirao_core::CoreView;
 use mutirao_machine::Config;
 use mutirao_net::{Certificates, Running, Settings};
 use mutirao_service::ExecutorConfig;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::shared::Version;
 use mutirao_wire::{Address, Event, NodeEntry, Role, Status};
 

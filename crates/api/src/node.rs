@@ -1,6 +1,5 @@
 //! The builders of nodes: [`Master`] and [`Worker`].
 
-use mutirao_sorted::SortedMap;
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::num::NonZero;
@@ -8,16 +7,17 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use serde_json::Value;
-
-use super::setup::{Setup, StartError, StatePlace, listen};
 use mutirao_auth::Secret;
 use mutirao_machine::{Config, WorkerConfig};
 use mutirao_net::{Certificates, DISCOVERY_PORT, Launch, Running, Stop};
 use mutirao_service::{Context, ExecutorConfig, Failure, Redis, Service, System};
+use mutirao_sorted::SortedMap;
 use mutirao_store::SealKey;
 use mutirao_wire::Target;
 use mutirao_wire::{Address, Event, MAX_SLOTS, Role, ServiceName, ServiceOffer, Token};
+use serde_json::Value;
+
+use super::setup::{Setup, StartError, StatePlace, listen};
 
 /// How long a stopping worker may go on with its running jobs, if nothing else is set.
 const GRACE: Duration = Duration::from_secs(30);

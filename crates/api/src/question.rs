@@ -1,9 +1,8 @@
 //! Questions to a node that have one kind of useful answer.
 
-use mutirao_sorted::SortedSet;
 use std::time::Duration;
 
-use super::ask::{AskError, Conversation, Reply, ask, unexpected};
+use mutirao_sorted::SortedSet;
 use mutirao_wire::doctor::DoctorAnswer;
 use mutirao_wire::fleet::{FleetAnswer, FleetChanged, FleetLines};
 use mutirao_wire::shared::{Entry, KeyPage, Published};
@@ -13,6 +12,8 @@ use mutirao_wire::{
     NodesAnswer, QueuesAnswer, RecordsAnswer, ServerId, ServiceName, SettingsAnswer, WhyAnswer, WorkerView,
     WorkersAnswer,
 };
+
+use super::ask::{AskError, Conversation, Reply, ask, unexpected};
 
 /// A useful answer.
 pub trait Answer: Sized {

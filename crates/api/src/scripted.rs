@@ -8,9 +8,10 @@ use std::rc::Rc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mutirao_wire::{Address, Body, JobId, JobStatus, JobView, Json, Message, Redirect, ServiceName, Submit, Watch};
+
 use super::ask::{AskError, Conversation, Reply};
 use super::connection::ConnectionError;
-use mutirao_wire::{Address, Body, JobId, JobStatus, JobView, Json, Message, Redirect, ServiceName, Submit, Watch};
 
 /// Next action of a scripted node.
 pub enum Act {

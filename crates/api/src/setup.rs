@@ -7,8 +7,6 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use uuid::Uuid;
-
 use mutirao_agree::AgreementConfig;
 use mutirao_farm::LoanConfig;
 use mutirao_machine::{Config, Identity, StoredGroup};
@@ -25,6 +23,7 @@ use mutirao_store::jobs::{JobStore, Recovered};
 use mutirao_store::{Owner, SealError, StateDir, StateError, Writer, default_base};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, AddressError, Dialect, DialectMemory, Durability, Role, ServerId, TargetError};
+use uuid::Uuid;
 
 /// Threads of a worker for calls, in addition to those for its slots.
 const CALL_THREADS: usize = 64;
@@ -393,8 +392,9 @@ fn seed() -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::fs;
+
+    use super::*;
 
     fn open(base: &tempfile::TempDir) -> StateDir {
         StateDir::open(base.path(), "127.0.0.1:9101".parse().unwrap()).unwrap()

@@ -1,15 +1,16 @@
 //! Shared values for clients. Callers see whole values: this module cuts them into lines and joins them again.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_wire::shared::{Change, Entry, KeyPage, Keys, MAX_VALUE_BYTES, Publish, Published, Read, Version, piece};
+use mutirao_wire::{Body, ErrorCode};
 
 use super::ask::{AskError as Error, unexpected};
 use super::client::Client;
 use super::connection::Connection;
 use super::event_stream::{EventStream, StreamEvent};
 use super::question::{all_pages, question};
-use mutirao_wire::shared::{Change, Entry, KeyPage, Keys, MAX_VALUE_BYTES, Publish, Published, Read, Version, piece};
-use mutirao_wire::{Body, ErrorCode};
 
 impl Client {
     /// Sets a shared value of at most 1 MiB. A key has 1 to 128 bytes without control characters.

@@ -3,14 +3,15 @@
 
 use std::time::{Duration, Instant};
 
-use super::ask::{AskError, Conversation, Reply, accept, ask, may_repeat, unexpected};
-use super::question::Answer;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use mutirao_wire::{
     Body, ErrorCode, JobAnswer, JobId, JobOutput, JobRef, JobStatus, JobTask, JobView, MAX_WAIT, Message, RequestId,
     ResultQuery, Watch,
 };
+
+use super::ask::{AskError, Conversation, Reply, accept, ask, may_repeat, unexpected};
+use super::question::Answer;
 
 /// How long a node may be unreachable. A restarted master is back within seconds.
 const AWAY: Duration = Duration::from_secs(60);
@@ -197,9 +198,10 @@ impl Waiting<'_> {
 
 #[cfg(test)]
 mod tests {
+    use mutirao_wire::{ErrorAnswer, Stream, Submit};
+
     use super::*;
     use crate::scripted::{Act, Script, job, submit};
-    use mutirao_wire::{ErrorAnswer, Stream, Submit};
 
     fn answer(status: JobStatus) -> Act {
         Act::Say(Body::JobAnswer(Box::new(JobAnswer { task: JobTask::Submit, duplicate: false, job: job(status) })))

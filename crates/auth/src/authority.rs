@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{Revocations, Rights, Secret, unauthorized};
 use mutirao_wire::{ErrorAnswer, Token};
+
+use super::{Revocations, Rights, Secret, unauthorized};
 
 /// What a node knows in order to authenticate itself and others.
 pub struct Authority {

@@ -4,11 +4,11 @@
 //! master computes the signature from the secret. So a false master learns nothing that it could use.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use mutirao_wire::Token;
 use ring::hmac;
 use subtle::ConstantTimeEq;
 
 use super::Key;
-use mutirao_wire::Token;
 
 /// Who gives a proof. The two proofs differ, so that one cannot be sent back as the other.
 #[derive(Clone, Copy, Debug)]

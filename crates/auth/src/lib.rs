@@ -25,11 +25,10 @@ mod secret;
 mod ticket;
 mod token;
 
-use mutirao_wire::{ErrorAnswer, ErrorCode};
-
 pub use authority::Authority;
 pub use challenge::{Challenge, Side};
 pub use challenge::{is_marked, marked_nonce, unsigned};
+use mutirao_wire::{ErrorAnswer, ErrorCode};
 pub use revocations::Revocations;
 pub use rights::Rights;
 pub use rotation::read_keys;

@@ -3,11 +3,10 @@
 //! An entry goes only when its token has expired. So nodes can merge their lists in any order and need no majority.
 
 use mutirao_sorted::SortedMap;
-
+use mutirao_wire::{ErrorAnswer, ErrorCode};
 use serde::{Deserialize, Serialize};
 
 use super::Claims;
-use mutirao_wire::{ErrorAnswer, ErrorCode};
 
 /// Nodes send each other the whole list when they connect.
 const MAX_REVOCATIONS: usize = 2000;

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{Claims, TokenRole, forbidden, unauthorized};
 use mutirao_wire::{ErrorAnswer, Permission};
+
+use super::{Claims, TokenRole, forbidden, unauthorized};
 
 /// The rights of a connection or an HTTP request.
 #[derive(Clone, Debug, PartialEq, Eq)]

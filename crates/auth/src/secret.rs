@@ -6,10 +6,9 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use mutirao_wire::gossip::Bits;
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::{hkdf, hmac};
-
-use mutirao_wire::gossip::Bits;
 
 /// RFC 7518 demands a key that is as long as the hash.
 const MIN_BYTES: usize = 32;

@@ -2,10 +2,10 @@
 //!
 //! A ticket is `files~SET~FOLDER~EXPIRES.SIGNATURE`, which is no valid JWT. The folder `*` stands for all.
 
+use mutirao_wire::files::INPUTS;
 use subtle::ConstantTimeEq;
 
 use super::Secret;
-use mutirao_wire::files::INPUTS;
 
 impl Secret {
     /// A ticket to use this folder, and to read the inputs of the set.

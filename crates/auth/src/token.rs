@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
+use mutirao_wire::gossip::Bits;
+use mutirao_wire::{Iso8601, MAX_QUOTE, ServerId, ServiceName, Token, is_valid_name, quote};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::rights::covers;
 use super::{Secret, hs256};
-use mutirao_wire::gossip::Bits;
-use mutirao_wire::{Iso8601, MAX_QUOTE, ServerId, ServiceName, Token, is_valid_name, quote};
 
 /// Patterns in one token. With this many, a token still fits into the head of an HTTP request.
 const MAX_PATTERNS: usize = 32;

@@ -3,11 +3,12 @@
 //! A round is a chain of requests: [`Collector::begin`] gives the first, and [`Collector::answered`] each further one. A
 //! master that does not know a task, as older versions do not, only lacks those figures. Times are those since 1970.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
-use super::events::Events;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::{Body, HistoryQuery, LoadAnswer, LoanView, ServerId, StatsAnswer, WorkerView};
+
+use super::events::Events;
 
 /// Workers, and also loans, that are fetched from one master.
 const MAX_LISTED: usize = 1000;

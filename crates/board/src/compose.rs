@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use mutirao_wire::{LoanState, NodeEntry, Status, WorkerState, quote};
+
 use super::collector::Report;
 use super::{Collector, Jobs, Master, State, THROUGHPUT_STEP, Worker, key_of};
-use mutirao_wire::{LoanState, NodeEntry, Status, WorkerState, quote};
 
 /// A report that is older is stale. Masters are asked every second.
 const FRESH: Duration = Duration::from_secs(3);
@@ -154,8 +155,9 @@ fn add_throughput(state: &mut State, report: &Report) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::{Body, ServerId, decode};
+
+    use super::*;
 
     fn answer(task: &str, fields: &str) -> Body {
         let line = format!(r#"{{"TASK":"{task}","RESPONSE":"OK","SERVER_ID":"x",{fields}}}"#);

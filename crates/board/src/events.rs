@@ -1,10 +1,11 @@
 //! The events of the last hour from all masters, without those that tell a viewer nothing new. HISTORY has all of them.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
-use super::{Event, key_of};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::{EventKind, HistoryEntry, ServerId, quote};
+
+use super::{Event, key_of};
 
 /// Events in the state. They are the larger part of a snapshot.
 const MAX_EVENTS: usize = 1000;

@@ -4,7 +4,6 @@
 //! times, not ages: seconds since 1970 on the clock of the node that sends it. `None` and empty texts are left out.
 
 use mutirao_sorted::SortedMap;
-
 use serde::{Deserialize, Serialize};
 
 /// Seconds that one entry of [`State::throughput`] covers.

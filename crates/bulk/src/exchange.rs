@@ -5,12 +5,13 @@ use std::io::{self, Write};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::job_file::Jobs;
-use crate::pipeline::{Fate, Pipeline, WINDOW};
 use mutirao_api::ask::{AskError, decode, refusal};
 use mutirao_api::connection::{Connection, ConnectionError};
 use mutirao_command::credentials;
 use mutirao_wire::{Address, Body, ErrorCode, JobId, RequestId};
+
+use crate::job_file::Jobs;
+use crate::pipeline::{Fate, Pipeline, WINDOW};
 
 /// How long to wait for answers that may take hours, before looking for other work.
 const LOOK: Duration = Duration::from_millis(50);
@@ -175,15 +176,17 @@ fn fate(address: &Address, body: Body) -> Fate {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::job_file;
+    use std::io::BufRead;
+    use std::net::{Ipv4Addr, TcpListener};
+    use std::sync::{Arc, Mutex};
+
     use mutirao_api::scripted::{peer, submit as job};
     use mutirao_sorted::SortedSet;
     use mutirao_wire as wire;
     use mutirao_wire::{ErrorAnswer, JobAnswer, JobTask, Message};
-    use std::io::BufRead;
-    use std::net::{Ipv4Addr, TcpListener};
-    use std::sync::{Arc, Mutex};
+
+    use super::*;
+    use crate::job_file;
 
     fn queued() -> wire::JobView {
         let line = br#"{"TASK":"SUBMIT","RESPONSE":"OK","JOB_ID":"a-1-1","STATUS":"QUEUED","ATTEMPT":0}"#;

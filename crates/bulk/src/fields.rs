@@ -1,10 +1,9 @@
 //! Checks and defaults for the fields of a job, which are the same in a file and on the command line.
 
-use uuid::Uuid;
-
 use mutirao_auth::nonce;
 use mutirao_wire::text::typographic_quote;
 use mutirao_wire::{JobOptions, ServiceName, Submit, is_shell};
+use uuid::Uuid;
 
 /// Longest excerpt on either side of a JSON error, in characters.
 const AROUND: usize = 30;

@@ -1,22 +1,22 @@
 //! Reads a file of jobs and checks all of it before anything is sent. The usual form is one JSON object on each line.
 //! Arrays and objects over several lines are also accepted if they are unambiguous.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::fmt;
 use std::time::Duration;
 
 use memchr::{memchr, memchr_iter};
-use serde::de::{Deserialize, DeserializeOwned, Deserializer, MapAccess, Visitor};
-use serde_json::value::RawValue;
-
-use crate::fields::{json_fault, keeping_output, parse_batch, parse_key, parse_name};
 use mutirao_api::ask::line;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::Target;
 use mutirao_wire::text::not_utf8;
 use mutirao_wire::{
     Body, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, MAX_WAIT, Message, RequestId,
     ServiceName, Submit, quote,
 };
+use serde::de::{Deserialize, DeserializeOwned, Deserializer, MapAccess, Visitor};
+use serde_json::value::RawValue;
+
+use crate::fields::{json_fault, keeping_output, parse_batch, parse_key, parse_name};
 
 /// Position of a job in its file: the line where it begins, and its number among the jobs that begin there, both from
 /// 1. Shown as `12`, or `12.2` for the second job of a line. Also used as the `ID` of the request.

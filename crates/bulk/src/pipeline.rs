@@ -7,10 +7,10 @@
 //!      └─────────────────┘ after a pause
 //! ```
 
-use mutirao_wire::time::Backoff;
+use std::time::Duration;
 
 use mutirao_sorted::SortedSet;
-use std::time::Duration;
+use mutirao_wire::time::Backoff;
 
 /// Maximum number of unanswered jobs. This keeps a node busy while it syncs its disk. The answers fit into the system's socket
 /// buffers, so that neither side blocks.
@@ -161,8 +161,9 @@ impl Pipeline {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn at_most_a_window_is_in_flight_and_it_is_filled_up() {

@@ -11,16 +11,16 @@
 //! same KEY, so that the master recognises them. The record is deleted when every job is accepted or refused. A file that
 //! is submitted every day therefore runs completely every day.
 
-use mutirao_sorted::SortedMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use mutirao_sorted::SortedMap;
+use mutirao_wire::{Address, JobId};
 use ring::digest::{SHA256, digest};
 
 use crate::fields::new_key;
-use mutirao_wire::{Address, JobId};
 
 /// An interrupted run can be continued for this long. The limit lets a file that is submitted every day run completely.
 /// It is shorter than the default time for which a master keeps ended jobs and their keys (24 h).

@@ -8,14 +8,14 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
-
-use crate::exchange::Exchange;
-use crate::job_file::Place;
-use crate::pipeline::Fate;
 use mutirao_api::ask::{AskError, line, refusal};
 use mutirao_api::waiting::status_query;
 use mutirao_command::exit;
 use mutirao_wire::{Body, ErrorCode, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
+
+use crate::exchange::Exchange;
+use crate::job_file::Place;
+use crate::pipeline::Fate;
 
 /// How long a node may be unreachable.
 pub const AWAY: Duration = Duration::from_secs(60);
@@ -195,10 +195,12 @@ pub fn row(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::io::{BufRead, Write};
+
     use crossbeam_channel::unbounded;
     use mutirao_api::scripted::peer;
-    use std::io::{BufRead, Write};
+
+    use super::*;
 
     fn place(text: &str) -> Place {
         Place::parse(text).unwrap()

@@ -14,11 +14,11 @@ use std::process::{ChildStdin, Command, ExitStatus, Stdio};
 use std::thread;
 
 use crossbeam_channel::Sender;
+use mutirao_command::exit;
+use mutirao_service::tree::{Stop, Tree};
 
 use crate::plan::NodeIndex;
 use crate::runner::Note;
-use mutirao_command::exit;
-use mutirao_service::tree::{Stop, Tree};
 
 /// Number of log lines to show if the node dies unexpectedly.
 const LAST_LINES: usize = 12;

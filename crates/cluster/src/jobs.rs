@@ -1,6 +1,5 @@
 //! Submits the jobs of a cluster, and counts the results.
 
-use mutirao_sorted::SortedMap;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -10,6 +9,7 @@ use mutirao_api::question::each_page_of_jobs;
 use mutirao_bulk::exchange::{self, Exchange};
 use mutirao_bulk::fields::new_key;
 use mutirao_bulk::job_file;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::Target;
 use mutirao_wire::{Address, JobOptions, JobStatus, JobsQuery, Json, Submit};
 
@@ -84,11 +84,13 @@ fn tally(address: Address) -> Result<Tally, AskError> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use mutirao_api::scripted::peer;
-    use mutirao_sorted::SortedSet;
     use std::io::{BufRead, Write};
     use std::sync::{Arc, Mutex};
+
+    use mutirao_api::scripted::peer;
+    use mutirao_sorted::SortedSet;
+
+    use super::*;
 
     #[test]
     fn who_is_said_to_have_ended_is_counted_once_that_is_written() {

@@ -86,8 +86,9 @@ fn millis(stamp: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn all(merge: &mut Merge<&'static str>, now: u64) -> Vec<&'static str> {
         std::iter::from_fn(|| merge.due(now)).map(|(_, item)| item).collect()

@@ -4,10 +4,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use std::{env, io, thread};
 
+use mutirao_command::ProgramName;
+
 use crate::plan::{NodeIndex, Plan};
 use crate::printer::Printer;
 use crate::runner::{Item, Presenter};
-use mutirao_command::ProgramName;
 
 pub(super) struct Page(pub(super) Printer);
 

@@ -1,9 +1,9 @@
 //! Detects the phases of a loan in the logs of the masters, whose timestamps show when they happened.
 
 use mutirao_sorted::SortedMap;
+use mutirao_wire::EventKind;
 
 use crate::plan::NodeIndex;
-use mutirao_wire::EventKind;
 
 /// Phases of a successful loan, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

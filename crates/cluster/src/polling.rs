@@ -6,15 +6,15 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
-
-use crate::plan::NodeIndex;
-use crate::runner::Note;
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{Told, elect, farm, question};
 use mutirao_wire::{
     Address, Body, JobsAnswer, LoansAnswer, NodeEntry, NodesAnswer, Role, ServerId, Status, WorkerView,
 };
+
+use crate::plan::NodeIndex;
+use crate::runner::Note;
 
 /// Polling interval. It is short compared with the time for which a worker is lent.
 const EVERY: Duration = Duration::from_millis(100);

@@ -3,12 +3,13 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
+use mutirao_command::has_colours;
+use mutirao_wire::text::{one_line, printable};
+
 use crate::plan::{NodeIndex, Plan};
 use crate::polling::Counts;
 use crate::runner::{Item, Presenter, Summary};
 use crate::seconds;
-use mutirao_command::has_colours;
-use mutirao_wire::text::{one_line, printable};
 
 /// Colours of the nodes, reused in this order. They are readable on white and on black.
 const COLOURS: [u8; 12] = [30, 162, 28, 130, 27, 160, 98, 64, 133, 31, 131, 243];
@@ -167,11 +168,12 @@ pub(super) fn summary_lines(plan: &Plan, summary: &Summary) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::{Arc, Mutex};
+
     use super::super::jobs::Tally;
     use super::super::phases::Phase;
     use super::super::plan::tests::plan;
     use super::*;
-    use std::sync::{Arc, Mutex};
 
     #[derive(Clone, Default)]
     struct Paper(Arc<Mutex<Vec<u8>>>);

@@ -5,7 +5,6 @@
 //!      └ fails after 25 s                                └ also ends on --for, Ctrl-C, or death of the first master
 //! ```
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::fs;
 use std::io;
@@ -14,6 +13,10 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crossbeam_channel::{Receiver, Sender, select, unbounded};
+use mutirao_command::exit;
+use mutirao_command::interrupts::interrupts;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::WorkerState;
 
 use crate::child::{Child, how};
 use crate::jobs::{self, Tally};
@@ -21,9 +24,6 @@ use crate::merge::{LogLine, Merge, WINDOW};
 use crate::phases::{Phase, PhaseTracker};
 use crate::plan::{NodeIndex, Plan};
 use crate::polling::{self, Counts, MasterState};
-use mutirao_command::exit;
-use mutirao_command::interrupts::interrupts;
-use mutirao_wire::WorkerState;
 
 /// Time limit until all masters see each other and all workers have registered with their own master.
 const READY: Duration = Duration::from_secs(25);

@@ -1,15 +1,16 @@
 //! Output of `node demo`: a caption for each phase in plain words, followed by the log line that shows it.
 
-use mutirao_sorted::SortedMap;
 use std::io;
 use std::time::Duration;
+
+use mutirao_command::ProgramName;
+use mutirao_sorted::SortedMap;
 
 use crate::phases::Phase;
 use crate::plan::{NodeIndex, Plan};
 use crate::polling::Counts;
 use crate::printer::{Printer, counts_text};
 use crate::runner::{Item, Presenter};
-use mutirao_command::ProgramName;
 
 /// Prints a cluster as a guided tour.
 pub(super) struct Tour {

@@ -6,13 +6,12 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::de::value::SeqAccessDeserializer;
-use serde::de::{self, Deserializer, Unexpected, Visitor};
-
 use mutirao_net::DISCOVERY_PORT;
 use mutirao_wire::time::parse_duration;
 use mutirao_wire::{Address, Dialect, Durability, Host, MAX_NAME_BYTES, Permille, is_valid_name};
+use serde::Deserialize;
+use serde::de::value::SeqAccessDeserializer;
+use serde::de::{self, Deserializer, Unexpected, Visitor};
 
 /// Longest duration that an option accepts. A longer one is probably a typing error.
 const MAX_SECONDS: f64 = 366.0 * 86_400.0;

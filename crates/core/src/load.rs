@@ -141,8 +141,9 @@ fn permille(average: Option<u64>) -> Permille {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_machine::{ConfigError, Effect};
+
+    use super::*;
 
     fn second(n: u64) -> Time {
         Time::ZERO + Duration::from_secs(n)

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::Node;
 use mutirao_farm::LoanConfig;
 use mutirao_machine::{Command, Config, ConfigError, Identity, Input, LinkId, LoadConfig, Output, QueueConfig};
 use mutirao_wire::time::Time;
@@ -12,6 +11,8 @@ use mutirao_wire::{
     Address, Body, Durability, ErrorCode, EventKind, GroupPresence, Heartbeat, HeartbeatAnswer, Learnt, LoadReport,
     Message, NodesQuery, Presence, Role, ServerId, Status,
 };
+
+use crate::Node;
 
 /// A node with its clock and its unread outputs.
 struct Driver {

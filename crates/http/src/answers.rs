@@ -1,11 +1,11 @@
 //! Turns answers of the core into responses. Results of services pass through byte for byte.
 
+use mutirao_wire::{Body, BroadcastAnswer, ErrorCode, JobTask, Json, Message, encode};
 use serde_json::json;
 
 use super::context::Target;
 use super::response::JSON;
 use super::{Caller, Response, View};
-use mutirao_wire::{Body, BroadcastAnswer, ErrorCode, JobTask, Json, Message, encode};
 
 /// The form in which a route sends the answer of the core.
 #[derive(Default)]

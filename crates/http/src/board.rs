@@ -1,11 +1,11 @@
 //! The routes of the dashboard. A worker knows only its master, so it sends viewers there.
 
+use mutirao_wire::{ErrorCode, Role};
 use serde_json::json;
 
 use super::answers::Form;
 use super::context::{Action, Context, Handled, respond};
 use super::{Need, Response, documents};
-use mutirao_wire::{ErrorCode, Role};
 
 /// The page. Somebody who opens a busy node wants to see that node, so it only links to the `better` one.
 pub(super) fn page(context: &Context<'_>, better: Option<&str>) -> Handled {

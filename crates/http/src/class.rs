@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use mutirao_wire::ErrorCode;
+use mutirao_wire::time::Time;
 use serde_json::json;
 
 use super::framing::{Head, Reader};
 use super::response::{DateField, Delivery, EVENT_STREAM, JSON};
 use super::{Response, Sites, asset, dashboard};
-use mutirao_wire::ErrorCode;
-use mutirao_wire::time::Time;
 
 /// What a request needs from the supervisor.
 pub trait Backend {

@@ -2,12 +2,12 @@
 
 use std::borrow::Cow;
 
+use mutirao_wire::{Address, Body, ErrorCode, MAX_QUOTE, json_mistake, quote};
 use serde::Deserialize;
 
 use super::answers::Form;
 use super::framing::Head;
 use super::{Api, Caller, Need, Response, View};
-use mutirao_wire::{Address, Body, ErrorCode, MAX_QUOTE, json_mistake, quote};
 
 /// Most entries on one page of a list.
 const PAGE: usize = mutirao_wire::WORKERS_PAGE;

@@ -3,14 +3,15 @@
 
 use std::time::Duration;
 
+use mutirao_auth::{Rights, forbidden};
+use mutirao_wire::files::{FILE_NAME, INPUTS, folder_of, is_file_name, is_optional};
+use mutirao_wire::{ErrorCode, JobId, JobRef, Role, ServiceName};
+
 use super::answers::Form;
 use super::context::{Action, Context, Handled, invalid};
 use super::framing::{Head, Length};
 use super::response::DateField;
 use super::{Caller, Delivery, Need, Response, View};
-use mutirao_auth::{Rights, forbidden};
-use mutirao_wire::files::{FILE_NAME, INPUTS, folder_of, is_file_name, is_optional};
-use mutirao_wire::{ErrorCode, JobId, JobRef, Role, ServiceName};
 
 const ID: &str = "1 to 64 letters, digits, _ and -";
 

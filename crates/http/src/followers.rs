@@ -3,11 +3,11 @@
 //! A proxy names its scheme and port when it asks for servers: `GET /nodes?service=web&proxy=http:8000`. It does not
 //! register as a server, because the polls would reach its backends, and it would vanish from the list when they fail.
 
-use mutirao_sorted::SortedMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_core::CoreView;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::Time;
 

@@ -41,14 +41,13 @@ mod values;
 
 use std::time::Duration;
 
-use mutirao_auth::Authority;
-use mutirao_core::CoreView;
-use mutirao_wire::time::Time;
-
 pub use browsers::Sites;
 pub(crate) use documents::dashboard;
 pub use documents::{asset, proxy_page};
 pub use files::{Operation, Transfer};
+use mutirao_auth::Authority;
+use mutirao_core::CoreView;
+use mutirao_wire::time::Time;
 pub use response::{Delivery, JSON, Response, reason};
 pub(crate) use servers::Servers;
 pub use servers::{Polled, Registration};

@@ -2,14 +2,13 @@
 //! `openapi/notes.toml`. A new task needs no note; a new route does. `.ci/openapi` compares the document with a node.
 
 use mutirao_sorted::{SortedMap, SortedSet};
-
+use mutirao_wire::schema::{Form, TaskSchema, any_of, http_tasks};
+use mutirao_wire::{JobTask, Permission};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::response::{BYTES, JSON};
 use super::routes::{ROUTES, Route};
-use mutirao_wire::schema::{Form, TaskSchema, any_of, http_tasks};
-use mutirao_wire::{JobTask, Permission};
 
 /// The route that becomes one path for each task.
 const TASK_PATH: &str = "/tasks/{task}";

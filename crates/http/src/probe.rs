@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use super::Caller;
 use mutirao_auth::Rights;
 use mutirao_wire::time::Time;
+
+use super::Caller;
 
 const LIFETIME: Duration = Duration::from_millis(10);
 

@@ -1,5 +1,6 @@
 //! `GET /` and `GET /redirect`: send clients to the peer with the best score.
 
+use mutirao_wire::{MAX_HOPS, Score};
 use serde_json::json;
 
 use super::context::{Context, Handled, Target, respond};
@@ -7,7 +8,6 @@ use super::response::accepts;
 use super::servers::others;
 use super::status::percent;
 use super::{Response, board};
-use mutirao_wire::{MAX_HOPS, Score};
 
 /// The score and URL of the best peer that can take clients. Servers of a named service serve something else.
 fn best_peer(context: &Context<'_>) -> Option<(Score, String)> {

@@ -6,10 +6,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use mutirao_wire::{ErrorAnswer, ErrorCode, push_number};
 use serde_json::{Value, json};
 
 use super::framing::{Head, Violation};
-use mutirao_wire::{ErrorAnswer, ErrorCode, push_number};
 
 pub const JSON: &str = "application/json";
 pub(super) const HTML: &str = "text/html; charset=utf-8";

@@ -1,10 +1,11 @@
 //! The table of all routes, and the choice of the route for a request.
 
+use mutirao_wire::{MAX_QUOTE, Permission, quote};
+
 use super::context::{Context, Handled};
 use super::framing::Head;
 use super::response::{Response, TEXT};
 use super::{board, documents, files, redirect, rpc, servers, status, tasks, tokens, values};
-use mutirao_wire::{MAX_QUOTE, Permission, quote};
 
 /// One method on one path.
 pub(super) struct Route {

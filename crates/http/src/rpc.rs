@@ -1,5 +1,10 @@
 //! Routes that list and call services, with the paths and fields of P2P Core.
 
+use mutirao_wire::time::parse_duration;
+use mutirao_wire::{
+    Body, Broadcast, Call, DEFAULT_CALL, ErrorCode, Json, MAX_CALL, MAX_HOPS, MAX_JSON_BYTES, Role, ServiceName,
+    ServiceOffer,
+};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -7,11 +12,6 @@ use serde_json::{Value, json};
 use super::Response;
 use super::answers::Form;
 use super::context::{Context, Handled, ask, invalid, respond};
-use mutirao_wire::time::parse_duration;
-use mutirao_wire::{
-    Body, Broadcast, Call, DEFAULT_CALL, ErrorCode, Json, MAX_CALL, MAX_HOPS, MAX_JSON_BYTES, Role, ServiceName,
-    ServiceOffer,
-};
 
 pub(super) fn call(context: &mut Context<'_>) -> Handled {
     #[derive(Deserialize)]

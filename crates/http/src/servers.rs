@@ -3,23 +3,22 @@
 //! The event loop polls the servers that [`Servers::due`] names and reports with [`Servers::polled`]. Only an admin may
 //! register another machine than its own, so nobody else can make this node call a third one or send clients there.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use mutirao_auth::TokenRole;
 use mutirao_core::CoreView;
 use mutirao_machine::MEMBERS_GROUP;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::gossip::WebServer;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, NodeEntry, Permille, Role, Score, ServiceName, Status};
+use serde_json::{Map, Value, json};
 
 use super::answers::{Form, done};
 use super::context::{Action, Context, Handled, invalid, respond};
 use super::status::{date, percent, points};
 use super::{Need, Response, followers, rpc};
-
-use serde_json::{Map, Value, json};
 
 /// A registration lasts this long. DiNC nodes repeat theirs every 5 s.
 const LIFETIME: Duration = Duration::from_secs(15);

@@ -6,6 +6,10 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use mutirao_auth::Rights;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Body, ErrorCode, Message, Permission, ServerId, Token};
+
 use super::answers::{self, Form};
 use super::context::{Action, Context, Handled, Target};
 use super::framing::{Head, Reader, Receiver};
@@ -13,9 +17,6 @@ use super::response::{Delivery, EVENT_STREAM};
 use super::routes::{self, HEALTH, ROUTES, Route};
 use super::values::Uploads;
 use super::{Api, Registration, Response, Transfer, View, files, tokens};
-use mutirao_auth::Rights;
-use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Body, ErrorCode, Message, Permission, ServerId, Token};
 
 /// A connection is closed after this time without a request. Common load balancers close theirs first, after 60 s.
 const IDLE: Duration = Duration::from_secs(75);

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use mutirao_wire::{Address, Iso8601, Permille, Role, Score, ServerId, Status, WorkerState};
 use serde_json::{Value, json};
 
 use super::answers::Form;
 use super::context::{Action, Context, Handled, respond};
 use super::response::{JSON, TEXT};
 use super::{Api, Need, Response, View};
-use mutirao_wire::{Address, Iso8601, Permille, Role, Score, ServerId, Status, WorkerState};
 
 /// The body of `/health`, and the tenth of a second in which it was made. Load balancers ask for it very often.
 #[derive(Default)]

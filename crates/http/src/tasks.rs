@@ -2,19 +2,19 @@
 //!
 //! The path alone chooses the task. The body is one JSON object with its fields, so lines in a body are never run.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
-use serde_json::value::RawValue;
-
-use super::answers::Form;
-use super::context::{Action, Context, Handled, ask, invalid};
-use super::{Need, Response, tokens};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::parse_duration;
 use mutirao_wire::{
     Auth, Body, ErrorCode, Json, MAX_QUOTE, Message, Permission, ServerId, Undecoded, decode, http_task, is_text_field,
     quote,
 };
+use serde_json::value::RawValue;
+
+use super::answers::Form;
+use super::context::{Action, Context, Handled, ask, invalid};
+use super::{Need, Response, tokens};
 
 /// The tasks that `at` can pass on to another master. They have one answer, and tie nothing to their connection.
 pub(super) const RELAYED: [&str; 10] =

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use mutirao_auth::{Claims, Rights, Secret, TokenError, TokenRequest, TokenRole, forbidden, inspect, unauthorized};
+use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Permission, ServerId, Token};
 use serde::Deserialize;
 use serde_json::json;
 use subtle::ConstantTimeEq;
@@ -12,8 +14,6 @@ use super::context::{Context, Handled, ask, respond};
 use super::framing::Head;
 use super::response::accepts;
 use super::{Caller, Response, View};
-use mutirao_auth::{Claims, Rights, Secret, TokenError, TokenRequest, TokenRole, forbidden, inspect, unauthorized};
-use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Permission, ServerId, Token};
 
 /// Sets the rights of the caller for this request. Those of earlier requests do not count, because a proxy may send the
 /// requests of many users on one connection.

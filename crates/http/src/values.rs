@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_wire::shared::{Entry, MAX_TTL, Publish, Read, is_valid_key};
+use mutirao_wire::time::parse_duration;
+use mutirao_wire::{Body, ErrorCode};
+
 use super::Response;
 use super::answers::Form;
 use super::context::{Context, Handled, ask, invalid};
 use super::response::BYTES;
-use mutirao_wire::shared::{Entry, MAX_TTL, Publish, Read, is_valid_key};
-use mutirao_wire::time::parse_duration;
-use mutirao_wire::{Body, ErrorCode};
 
 /// Long bodies that are collected or stored at the same time, each of at most 1 MiB.
 const MAX_UPLOADS: usize = 32;

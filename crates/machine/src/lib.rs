@@ -19,13 +19,12 @@ pub mod worker_timing;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+pub use config::{Config, ConfigError, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
+pub use machine::{Effect, Machine, Outbox, Timer};
 use mutirao_wire::{
     Address, Attempt, Datagram, Event, Json, MasterReport, Message, Permille, ServerId, ServiceName, ServiceOffer,
     Stream, Turn, Watch, WorkerView,
 };
-
-pub use config::{Config, ConfigError, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
-pub use machine::{Effect, Machine, Outbox, Timer};
 pub use record::{
     GroupWrite, JobEnd, JobNumber, JobSpec, JobWrite, LogTicket, Membership, StoredGroup, StoredJob, StoredState,
 };

@@ -1,10 +1,11 @@
 //! Links: who numbers them, their addresses, and the nodes at their other ends.
 
-use mutirao_sorted::SortedMap;
 use std::net::SocketAddr;
 
-use super::LinkId;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::{RequestId, ServerId, Turn};
+
+use super::LinkId;
 
 /// Who gives a link its id. Each has ids of its own, so nobody has to ask the others which ids are free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

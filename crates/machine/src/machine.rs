@@ -7,10 +7,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::links::Reply;
-use super::{LinkId, LogLevel, Output};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorAnswer, EventKind, Message, ServerId};
+
+use super::links::Reply;
+use super::{LinkId, LogLevel, Output};
 
 /// A state machine, as the node drives it.
 pub trait Machine {

@@ -1,7 +1,8 @@
 //! What the registry knows about other masters, in the forms that the group and the loans read.
 
-use super::LinkId;
 use mutirao_wire::{Address, GroupPresence, ServerId, ServiceName};
+
+use super::LinkId;
 
 /// A master, as seen by this node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -81,9 +81,9 @@ impl Pages {
 #[cfg(test)]
 mod tests {
     use mutirao_sorted::SortedMap;
+    use proptest::prelude::*;
 
     use super::*;
-    use proptest::prelude::*;
 
     proptest! {
         #[test]

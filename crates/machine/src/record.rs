@@ -300,8 +300,9 @@ pub enum GroupWrite {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::{LedgerItem, VoterSets};
+
+    use super::*;
 
     fn group() -> StoredGroup {
         StoredGroup::fresh(GroupId::new("3fa9c1d2").unwrap())

@@ -4,14 +4,15 @@
 //! ends in exactly one [`Outcome`], unless it is cancelled or replaced. A [`Policy`] has what differs between the
 //! users: gossip, shared values and copies; loans; generation 2026/2; and the event loop.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Body, Message, RequestId};
 
 use super::links::LinkOwner;
 use super::machine::{Effect, Machine, Outbox};
 use super::{LinkId, Output};
-use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Body, Message, RequestId};
 
 /// The time limit for opening a connection, and for silence on a shared one.
 pub const PATIENCE: Duration = Duration::from_secs(5);

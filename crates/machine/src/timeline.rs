@@ -178,8 +178,9 @@ impl<T: Copy + Ord> Timeline<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     /// Checks the invariants.
     fn check(line: &Timeline<u32>, plain: &BTreeSet<u32>) {

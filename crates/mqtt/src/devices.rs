@@ -2,23 +2,23 @@
 //!
 //! The broker's retained states are also the memory of which workers were announced before this start.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::{Duration, Instant};
 
+use mutirao_auth::forbidden;
+use mutirao_core::CoreView;
+use mutirao_machine::Identity;
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Control, ControlAction, ErrorAnswer, ErrorCode, LoadReport, LoanState, MAX_NAME_BYTES, NodeEntry, Role, ServerId,
+    Status, WorkerState, WorkerView, quote,
+};
 use serde_json::{Map, Value, json};
 
 use crate::link::Delivery;
 use crate::options::MqttOptions;
 use crate::outbox::Outbox;
 use crate::slug;
-use mutirao_auth::forbidden;
-use mutirao_core::CoreView;
-use mutirao_machine::Identity;
-use mutirao_wire::time::Time;
-use mutirao_wire::{
-    Control, ControlAction, ErrorAnswer, ErrorCode, LoadReport, LoanState, MAX_NAME_BYTES, NodeEntry, Role, ServerId,
-    Status, WorkerState, WorkerView, quote,
-};
 
 const MAX_WORKERS: usize = 1000;
 

@@ -4,10 +4,17 @@
 //! finds its job again. The keys have a prefix of their own, so that publishers cannot reach the jobs of other clients. All
 //! jobs are in one queue, by which a restarted master finds those whose results it still owes.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::time::Instant;
 
+use mutirao_auth::{Rights, forbidden};
+use mutirao_net::inside::Inside;
+use mutirao_sorted::SortedMap;
+use mutirao_wire as wire;
+use mutirao_wire::{
+    Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, MAX_ID_BYTES, MAX_LINE_BYTES, MAX_WAIT, RecordsAnswer,
+    RecordsQuery, ResultQuery, ServiceName, Submit, SubmitWith, Undecoded, Watch, literal,
+};
 use rumqttc::ManualAck;
 use serde_json::value::{RawValue, to_raw_value};
 use uuid::Uuid;
@@ -15,13 +22,6 @@ use uuid::Uuid;
 use crate::link::Delivery;
 use crate::outbox::Outbox;
 use crate::request;
-use mutirao_auth::{Rights, forbidden};
-use mutirao_net::inside::Inside;
-use mutirao_wire as wire;
-use mutirao_wire::{
-    Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, MAX_ID_BYTES, MAX_LINE_BYTES, MAX_WAIT, RecordsAnswer,
-    RecordsQuery, ResultQuery, ServiceName, Submit, SubmitWith, Undecoded, Watch, literal,
-};
 
 const QUEUE: &str = "mqtt";
 const KEY_PREFIX: &str = "mqtt:";

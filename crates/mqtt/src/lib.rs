@@ -20,8 +20,6 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use crossbeam_channel::{Receiver, bounded, never, select, tick};
-use rumqttc::QoS;
-
 use devices::{Devices, Snapshot};
 use jobs::Jobs;
 use link::{Delivery, News, Session};
@@ -30,6 +28,7 @@ use mutirao_net::inside::{Heard, Inside};
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId};
 pub use options::{Given, MqttOptions};
 use outbox::Outbox;
+use rumqttc::QoS;
 
 /// How often the states are compared with the node.
 const TICK: Duration = Duration::from_secs(1);

@@ -9,15 +9,15 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
+use mutirao_net::tls::explain;
+use mutirao_wire::time::Backoff;
+use mutirao_wire::{Host, MAX_LINE_BYTES};
 use rumqttc::{
     AckMode, Client, ConnectReturnCode, ConnectionError, Event, LastWill, ManualAck, MqttOptions, Outgoing, Packet,
     QoS, StateError, SubscribeFilterInput, SubscribeReasonCode, TlsConfiguration, Transport,
 };
 
 use crate::options::Broker;
-use mutirao_net::tls::explain;
-use mutirao_wire::time::Backoff;
-use mutirao_wire::{Host, MAX_LINE_BYTES};
 
 /// The first and the longest pause between two attempts to connect.
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));

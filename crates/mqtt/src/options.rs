@@ -5,15 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use percent_encoding::percent_decode_str;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
-
 use mutirao_auth::{Rights, TokenRequest, TokenRole};
 use mutirao_command::options::{OptionError, check, list, read_text};
 use mutirao_net::tls::{add_authorities, client_builder};
 use mutirao_wire::{Address, literal};
+use percent_encoding::percent_decode_str;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, RootCertStore};
 
 /// The password, if there is no `--mqtt-password-file`. It is no option, because other users can see command lines.
 const PASSWORD: &str = "NODE_MQTT_PASSWORD";

@@ -1,13 +1,12 @@
 //! What waits to be published. A message is kept until the broker has confirmed it, and is sent again after an outage.
 //! Of a retained topic only the latest payload is kept.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 
-use rumqttc::{Client, ManualAck, PublishOptions};
-
+use mutirao_sorted::SortedMap;
 use mutirao_wire as wire;
 use mutirao_wire::{Body, ErrorAnswer, Message};
+use rumqttc::{Client, ManualAck, PublishOptions};
 
 /// Publications that may be unconfirmed at a time.
 const WINDOW: usize = 64;
@@ -139,8 +138,9 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::ErrorCode;
+
+    use super::*;
 
     #[test]
     fn without_a_broker_it_stays_bounded_and_keeps_results() {

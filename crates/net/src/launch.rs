@@ -2,12 +2,13 @@
 
 use std::thread;
 
-use crate::event_loop::reactor::Reactor;
-use crate::work::instances::Launcher;
-use crate::{Listener, Reporting, RunError, Running, Security, Settings, Stop, Watcher};
 use mutirao_farm::course;
 use mutirao_store::Dir;
 use mutirao_wire::Address;
+
+use crate::event_loop::reactor::Reactor;
+use crate::work::instances::Launcher;
+use crate::{Listener, Reporting, RunError, Running, Security, Settings, Stop, Watcher};
 
 /// What a node keeps, and where. By default nothing survives the process.
 #[derive(Clone, Debug)]

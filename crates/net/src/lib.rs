@@ -29,13 +29,12 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use ring::rand::{SecureRandom, SystemRandom};
-
 use mutirao_agree::{AgreementConfig, GroupStanding};
 use mutirao_farm::LoanConfig;
 use mutirao_machine::{Config, ConfigError, FarmView, Identity, StoredGroup, StoredJob};
 use mutirao_store::Writer;
 use mutirao_wire::{DialectMemory, Event, LoadAnswer, NodeEntry};
+use ring::rand::{SecureRandom, SystemRandom};
 
 pub mod blocking;
 mod browsers;

@@ -18,18 +18,17 @@
 mod gossip;
 pub mod page;
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use mutirao_core::{CoreView, Statistics};
 use mutirao_queue::ServiceCounts;
 use mutirao_service::CacheCounts;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     ElectAnswer, ErrorCode, ErrorCounts, Event, EventKind, GroupRole, JobStatus, LedgerAnswer, Role, Session, Status,
     WorkersReport,
 };
-
 use page::Value::{Counter, Durations, Gauge, Ratio, Seconds};
 use page::{Histogram, Page};
 

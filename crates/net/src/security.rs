@@ -4,7 +4,6 @@
 //! passed on to [`Protocols`](crate::Protocols) and [`Storage`](crate::Storage), where new settings belong.
 
 use ipnet::IpNet;
-
 use mutirao_auth::Secret;
 use mutirao_store::SealKey;
 use mutirao_wire::Token;

@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 mod transport;
 mod work;
 
+use mutirao_wire::{Address, EventKind, ServerId, Session, Status};
+
 use super::limits::{IDLE_DEADLINE, LINGER, STOP_DEADLINE, WRITE_DEADLINE};
 use super::*;
 use crate::event_loop::reactor::Reactor;
 use crate::sockets::connection::{Connection, Phase};
-use mutirao_wire::{Address, EventKind, ServerId, Session, Status};
 
 const ALIVE: &str = "{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",\"SERVER_ID\":\"self\"}\n";
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -10,9 +10,10 @@
 
 use std::time::Duration;
 
-use super::heartbeat::Heartbeat;
 use mutirao_wire::time::{Seconds, Time, micros};
 use mutirao_wire::{Address, Learnt, LoadReport, NodeEntry, Presence, Score, ServerId, Status};
+
+use super::heartbeat::Heartbeat;
 
 /// A new round-trip time has a weight of one part in this many (RFC 6298, section 2).
 const RTT_WEIGHT: u64 = 8;

@@ -6,20 +6,21 @@
 
 mod sparing;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::heartbeat::{Heartbeat, Step};
-use super::peer::Peer;
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::masters::{Sight, View};
 use mutirao_machine::rng::Rng;
 use mutirao_machine::{Config, LinkId, LogLevel, Machine, Outbox, Output, masters};
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::{Seconds, Time, micros};
 use mutirao_wire::{
     Address, EventKind, HeartbeatAnswer, Host, Learnt, NodeEntry, Permille, Presence, Role, Score, ServerId, Status,
 };
+
+use super::heartbeat::{Heartbeat, Step};
+use super::peer::Peer;
 
 /// The most discovered peers. Anyone who can connect can add one. Configured peers do not count.
 pub(crate) const MAX_LEARNT: usize = 1024;

@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use crossbeam_channel::{Sender, bounded};
+use mutirao_net::Certificates;
+use mutirao_wire::Host;
+use mutirao_wire::text::printable;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -17,9 +20,6 @@ use super::balance::{Candidate, mix};
 use super::health::{Health, Input, Standing};
 use super::shared::lock;
 use super::{Checks, Target, checker};
-use mutirao_net::Certificates;
-use mutirao_wire::Host;
-use mutirao_wire::text::printable;
 
 /// Percentiles are those of this many latest responses.
 const SAMPLES: usize = 1024;

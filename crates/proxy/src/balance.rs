@@ -3,9 +3,8 @@
 use std::net::IpAddr;
 
 use clap::ValueEnum;
-use serde::{Deserialize, Serialize};
-
 use mutirao_machine::rng::Rng;
+use serde::{Deserialize, Serialize};
 
 /// Added to a score of the registry, so that the noise between idle machines does not count.
 const BASE_SCORE: f64 = 10.0;

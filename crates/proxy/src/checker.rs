@@ -6,14 +6,14 @@ use std::sync::Weak;
 use std::time::Instant;
 
 use crossbeam_channel::Receiver;
+use mutirao_api::connection::resolve;
+use mutirao_net::blocking::{Stream, http, is_timeout};
+use mutirao_wire::Address;
 use serde_json::Value;
 
 use super::config::DEFAULT_HEALTH_PATH;
 use super::health::Input;
 use super::{Backend, Checks};
-use mutirao_api::connection::resolve;
-use mutirao_net::blocking::{Stream, http, is_timeout};
-use mutirao_wire::Address;
 
 /// Checks a backend until it is removed. `changes` tells when a check may be due earlier.
 pub(super) fn run(backend: &Weak<Backend>, address: &Address, changes: &Receiver<()>) {

@@ -3,10 +3,11 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::{Algorithm, Forwarding};
 use mutirao_auth::Secret;
 use mutirao_net::Certificates;
 use mutirao_wire::{Address, ServiceName};
+
+use super::{Algorithm, Forwarding};
 
 /// The path that is checked unless the operator names another. A server need not have it.
 pub(super) const DEFAULT_HEALTH_PATH: &str = "/health";

@@ -1,17 +1,17 @@
 //! Follows the instances of services in the registry. A registry that is down or has just restarted takes no backend away.
 
-use mutirao_sorted::SortedMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
+use mutirao_api::ask::AskError;
+use mutirao_api::connection::Connection;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::ServiceName;
 use serde_json::Value;
 
 use super::shared::MAX_BACKENDS;
 use super::{Shared, Target};
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
-use mutirao_wire::ServiceName;
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -5,8 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::Checks;
 use mutirao_wire::time::Backoff;
+
+use super::Checks;
 
 /// Failed requests in a row that eject a backend. After an ejection one is enough, until a request succeeds.
 const FAILURES_TO_EJECT: u32 = 3;

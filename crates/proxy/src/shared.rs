@@ -1,16 +1,17 @@
 //! What all threads of a proxy share. The table is built from three sources: the configuration, the registry, and the
 //! changes of the operator. A backend that stays in it keeps its counters and health. A change that fails changes nothing.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use mutirao_net::Certificates;
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::{Address, ServiceName};
+
 use super::discovery::Instance;
 use super::health::{Health, Input, Standing};
 use super::{Backend, Config, Route, RouteConfig, Table, Target};
-use mutirao_net::Certificates;
-use mutirao_wire::{Address, ServiceName};
 
 /// Each backend has a thread for its checks.
 pub(super) const MAX_BACKENDS: usize = 1024;

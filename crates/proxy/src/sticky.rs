@@ -6,12 +6,12 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 
-use subtle::ConstantTimeEq;
-
-use super::{Backend, Route};
 use mutirao_auth::{Secret, nonce};
 use mutirao_http::framing::Head;
 use mutirao_store::{Keyring, SealKey};
+use subtle::ConstantTimeEq;
+
+use super::{Backend, Route};
 
 const KEY_FILE: &str = "proxy-cookie.key";
 

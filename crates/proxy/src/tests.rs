@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use mutirao_auth::Secret;
+use mutirao_http::framing::{Head, field_space};
 
 use super::balance::{Algorithm, Balancer, Candidate};
 use super::health::{Health, Input, Standing};
 use super::table::NoBackend;
 use super::{Checks, Config, RouteConfig, Shared};
-use mutirao_auth::Secret;
-use mutirao_http::framing::{Head, field_space};
 
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 

@@ -1,6 +1,5 @@
 //! The executor: starts runs, assigns them to threads or programs, and stops them.
 
-use mutirao_sorted::SortedMap;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -10,6 +9,7 @@ use std::time::{Duration, Instant};
 use std::{any, io};
 
 use mutirao_machine::{Outcome, Run, RunId};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::{MAX_SERVICES, ServiceName, ServiceOffer};
 
 use super::cache::{Cache, CacheCounts, Redis, Ticket};

@@ -4,8 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{CacheCounts, Executor, ExecutorConfig, Redis, Report, Workspace};
 use mutirao_machine::{Run, RunId};
+
+use super::{CacheCounts, Executor, ExecutorConfig, Redis, Report, Workspace};
 
 /// A service executor that is not started yet. The event loop starts it with the node.
 pub trait ServicesAtRest: Send {

@@ -44,22 +44,19 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use serde_json::Value;
-
-use mutirao_machine::{Outcome, RunId};
-use mutirao_wire::{Json, MAX_JSON_BYTES, ServiceOffer, Stream, json_mistake};
-
-#[cfg(doc)]
-use mutirao_machine::Run;
-
 pub use builtin::{Primes, Query, Sleep, SumRange, System, builtins};
 pub use cache::{CacheCounts, Redis};
 pub use context::Context;
 pub use executor::Executor;
 pub use files::{JobFiles, Workspace};
 pub use interface::{Services, ServicesAtRest};
+#[cfg(doc)]
+use mutirao_machine::Run;
+use mutirao_machine::{Outcome, RunId};
+use mutirao_wire::{Json, MAX_JSON_BYTES, ServiceOffer, Stream, json_mistake};
 pub use program::manifest_help;
 pub use running::READER_GONE;
+use serde_json::Value;
 
 /// A service written in Rust.
 pub trait Service: Send + Sync + 'static {

@@ -2,7 +2,6 @@
 //!
 //! Whoever removes a run from the table reports its end. Each end is therefore reported exactly once.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
@@ -10,6 +9,7 @@ use std::time::{Duration, Instant};
 use std::{io, mem};
 
 use mutirao_machine::{Outcome, RunId};
+use mutirao_sorted::{SortedMap, SortedSet};
 
 use super::cache::Cache;
 use super::pool::Pool;

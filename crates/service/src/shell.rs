@@ -11,9 +11,8 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use crossbeam_channel::{Sender, bounded};
-use serde_json::{Map, Value, json};
-
 use mutirao_wire::{MAX_JSON_BYTES, ServiceOffer, Stream};
+use serde_json::{Map, Value, json};
 
 use super::output::Joiner;
 use super::spill::Printed;

@@ -4,9 +4,10 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::sync::Arc;
 
+use mutirao_wire::Stream;
+
 use super::Workspace;
 use super::output::Tail;
-use mutirao_wire::Stream;
 
 pub(super) struct Printed {
     pub(super) tail: Tail,

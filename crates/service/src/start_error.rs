@@ -53,8 +53,9 @@ fn find(program: &Path) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::fs;
+
+    use super::*;
 
     #[test]
     fn the_cause_is_named_and_not_the_file_that_is_there() {

@@ -1,10 +1,10 @@
 //! Simulated programs that are not nodes: clients, and masters and workers of other authors.
 
+use mutirao_wire::time::Time;
 use serde_json::Value;
 
 use super::context::{Check, Context};
 use super::network::Arrival;
-use mutirao_wire::time::Time;
 
 /// A simulated program. It calls machines and sends bytes through the [`Context`], and reports what it is told to its
 /// oracle there.

@@ -8,12 +8,12 @@
 
 use std::time::Duration;
 
+use mutirao_wire::time::Time;
 use serde_json::Value;
 
 use super::actor::{Actor, take_line};
 use super::context::{Check, Context};
 use super::network::{Arrival, Conn, Host};
-use mutirao_wire::time::Time;
 
 /// Timeout of a connection attempt.
 const DIAL_WITHIN: Duration = Duration::from_secs(5);

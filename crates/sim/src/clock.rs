@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use super::dice::Dice;
 use mutirao_wire::time::{Time, micros};
+
+use super::dice::Dice;
 
 /// The clock of one machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,8 +1,10 @@
 //! What surrounds the machines of a world: the time and the schedule, the network, and the oracles.
 
-use mutirao_sorted::SortedMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
 
 use super::Tally;
 use super::dice::Dice;
@@ -10,7 +12,6 @@ use super::network::{Conn, Host, Network};
 use super::oracle::Oracles;
 use super::plan::Plan;
 use super::world::Step;
-use mutirao_wire::time::Time;
 
 /// `Err`: a violated invariant, with details.
 pub(super) type Check = Result<(), String>;

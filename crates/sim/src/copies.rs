@@ -12,9 +12,10 @@
 //!
 //! 4. Once a client was told that a job has ended, no master starts it, and no master reports another end.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::{Body, JobId, JobStatus, JobTask, JobView, Json, StoredOptions};
 use serde_json::{Value, json};
 
 use super::Tally;
@@ -27,7 +28,6 @@ use super::network::Host;
 use super::oracle::{Oracle, View};
 use super::plan::{FaultPlan, Plan, Program, masters};
 use super::world::{Step, World};
-use mutirao_wire::{Body, JobId, JobStatus, JobTask, JobView, Json, StoredOptions};
 
 /// Draws a world.
 pub(super) fn plan(seed: u64) -> Plan {

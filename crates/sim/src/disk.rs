@@ -8,18 +8,19 @@
 //!               └──── crash ─────┴────> lost, except the beginning of the batch being written
 //! ```
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::dice::Dice;
 use mutirao_core::CoreInput;
 use mutirao_machine::{
     GroupWrite, Input, JobNumber, JobSpec, JobWrite, LogTicket, StoredGroup, StoredJob, StoredState, Ticket,
 };
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::shared::Entry;
 use mutirao_wire::time::Time;
 use mutirao_wire::{GroupId, JobStatus, LedgerEntry};
+
+use super::dice::Dice;
 
 /// Pause before a failed batch of the group is retried.
 const AGAIN: Duration = Duration::from_millis(100);

@@ -7,9 +7,12 @@
 //! 1. **A drained worker gets no new attempt** from that master.
 //! 2. **A drained master accepts no job**, if it has acknowledged its own drain. It still stores copies for others.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
+use mutirao_machine::LinkId;
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, Body, ControlAction};
 use serde_json::{Value, json};
 
 use super::client::{Asked, Client, Next, Request};
@@ -18,9 +21,6 @@ use super::host::Observation;
 use super::network::Host;
 use super::oracle::{Oracle, View};
 use super::plan::{Plan, Program};
-use mutirao_machine::LinkId;
-use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, Body, ControlAction};
 
 /// Versions count milliseconds. Within this time, a resume at one master may beat a later drain at another.
 const SAME_TIME: Duration = Duration::from_millis(2);

@@ -1,13 +1,14 @@
 //! A simulated executor: runs take some time, and succeed or fail.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
+
+use mutirao_machine::{Outcome, Run, RunId};
+use mutirao_sorted::SortedMap;
+use mutirao_wire::course::Range;
+use mutirao_wire::{Attempt, Json};
 
 use super::dice::Dice;
 use super::jobs::JobPlan;
-use mutirao_machine::{Outcome, Run, RunId};
-use mutirao_wire::course::Range;
-use mutirao_wire::{Attempt, Json};
 
 /// The longest time until a stopped run ends. A real one is asked to end, and killed after two seconds.
 const STOPPING: Duration = Duration::from_secs(2);

@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+use mutirao_machine::{Command, Input, LoadSample};
+use mutirao_wire::Permille;
+use mutirao_wire::time::Time;
+
 use super::Kind;
 use super::agreement::LULL;
 use super::context::Check;
@@ -9,9 +13,6 @@ use super::machine::{Event, Process};
 use super::network::{Host, Port};
 use super::plan::{FaultPlan, Plan, Program};
 use super::world::{Step, World};
-use mutirao_machine::{Command, Input, LoadSample};
-use mutirao_wire::Permille;
-use mutirao_wire::time::Time;
 
 impl World {
     /// Schedules the first phase.

@@ -14,13 +14,14 @@
 //!
 //! 6. No instance is started twice.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use mutirao_agree::fleet::{Launch, ProcessNews, ProcessOrder};
 use mutirao_core::CoreInput;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::Body;
 use mutirao_wire::time::Time;
+use serde_json::{Value, json};
 
 use super::agreement::AgreementPlan;
 use super::client::{Asked, Client, Next, Request};
@@ -33,8 +34,6 @@ use super::oracle::{Oracle, View};
 use super::plan::{FaultPlan, Plan, Program, masters};
 use super::world::{Step, World};
 use super::{Planted, Tally};
-
-use serde_json::{Value, json};
 
 /// The instances that are always wanted. The client sometimes asks for more.
 const COPIES: u32 = 3;

@@ -1,19 +1,20 @@
 //! A simulated native machine: a real node and real protocol sessions, connected as `net` does it.
 
-use mutirao_sorted::SortedMap;
 use std::net::SocketAddr;
 
-use super::clock::Clock;
-use super::context::{Check, Context};
-use super::network::{Arrival, Conn, Host, Port};
 use mutirao_core::{Core, CoreInput, CoreOutput};
 use mutirao_machine::{Input, JobWrite, LinkId, Output};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, Decoded, DialectMemory, Event, Message, Prepared, Session, StoredOptions, decode_datagram,
     encode_datagram,
 };
+
+use super::clock::Clock;
+use super::context::{Check, Context};
+use super::network::{Arrival, Conn, Host, Port};
 
 /// The port on which every simulated machine listens.
 pub(super) const PORT: u16 = 9101;

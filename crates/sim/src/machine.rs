@@ -1,8 +1,16 @@
 //! The machines of a world, and how their programs are started.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::time::Duration;
+
+use mutirao_core::{Core, CoreInput, CoreView, Startup};
+use mutirao_farm::LoanConfig;
+use mutirao_farm::course::Book;
+use mutirao_machine::{Config, Identity, Input, QueueConfig, WorkerConfig};
+use mutirao_sorted::SortedMap;
+use mutirao_wire::course::SUM_RANGE;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Role, ServerId, ServiceName, ServiceOffer};
 
 use super::Planted;
 use super::actor::Actor;
@@ -21,13 +29,6 @@ use super::network::{Arrival, Host};
 use super::plan::{Plan, Program};
 use super::values::ValueClient;
 use super::world::BEGIN;
-use mutirao_core::{Core, CoreInput, CoreView, Startup};
-use mutirao_farm::LoanConfig;
-use mutirao_farm::course::Book;
-use mutirao_machine::{Config, Identity, Input, QueueConfig, WorkerConfig};
-use mutirao_wire::course::SUM_RANGE;
-use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Role, ServerId, ServiceName, ServiceOffer};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 

@@ -7,8 +7,9 @@
 //! 2. **Gossip returns to UDP.** After the faults, each master of a cluster uses datagrams, if the world has them.
 //! 3. **A packet fits into a datagram.** `host` checks that.
 
-use super::oracle::{Oracle, View};
 use mutirao_wire::gossip::State;
+
+use super::oracle::{Oracle, View};
 
 /// Checks the laws 1 and 2.
 pub(super) struct Membership;

@@ -5,13 +5,14 @@
 //! machine resets its connections. If a cut swallows the reset, the other side notices only when it sends. A
 //! connection may also die silently, as when a router forgets it: nothing arrives any more, and neither side is told.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::time::Time;
+
 use super::dice::Dice;
 use super::plan::Plan;
-use mutirao_wire::time::Time;
 
 /// The number of a simulated machine.
 pub(super) type Host = usize;

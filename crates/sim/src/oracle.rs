@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use mutirao_machine::Run;
+use mutirao_wire::time::Time;
+
 use super::agreement::Agreement;
 use super::context::Check;
 use super::drains::Drains;
@@ -16,8 +19,6 @@ use super::plan::{Plan, Program};
 use super::registry::Registry;
 use super::values::Values;
 use super::{Kind, Tally};
-use mutirao_machine::Run;
-use mutirao_wire::time::Time;
 
 /// A view of the whole world.
 pub(super) struct View<'w> {

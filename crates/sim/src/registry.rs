@@ -12,8 +12,12 @@
 //! The laws 1, 2 and 4 are about the peers that a node calls, not those that it knows only by gossip. One world in eight has
 //! so many masters that gossip replaces the heartbeats. There only the laws 3 and 5 hold.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
+
+use mutirao_machine::{FEW_MASTERS, LinkId};
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, EventKind, Learnt, NodeEntry, Status};
 
 use super::Tally;
 use super::context::Check;
@@ -24,9 +28,6 @@ use super::machine::Process;
 use super::network::Host;
 use super::oracle::{Oracle, View};
 use super::plan::{Plan, Program};
-use mutirao_machine::{FEW_MASTERS, LinkId};
-use mutirao_wire::time::Time;
-use mutirao_wire::{Body, EventKind, Learnt, NodeEntry, Status};
 
 /// Draws 2 to 6 masters or sometimes a large cluster, and up to 2 masters of other authors.
 pub(super) fn plan(seed: u64) -> Plan {

@@ -2,6 +2,12 @@
 
 use std::time::Duration;
 
+use mutirao_agree::GroupStanding;
+use mutirao_farm::LoanConfig;
+use mutirao_machine::LoadConfig;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, EventKind, GroupRole, MoveKind};
+
 use super::Kind;
 use super::agreement::AgreementPlan;
 use super::dice::Dice;
@@ -11,11 +17,6 @@ use super::loans::LoanPlan;
 use super::network::Host;
 use super::plan::{FaultPlan, Plan, Program, masters};
 use super::world::World;
-use mutirao_agree::GroupStanding;
-use mutirao_farm::LoanConfig;
-use mutirao_machine::LoadConfig;
-use mutirao_wire::time::Time;
-use mutirao_wire::{Body, EventKind, GroupRole, MoveKind};
 
 /// Every scenario ends within this virtual time.
 const LONGEST: Duration = Duration::from_secs(120);

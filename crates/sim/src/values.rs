@@ -11,17 +11,17 @@
 //!    disk was lost. Values that expire are gone.
 //! 5. **Watchers catch up.** In the end each knows exactly the values of its master.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
+use mutirao_peers::values::Table;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::shared::PIECE_BYTES;
 use serde_json::{Value, json};
 
 use super::client::{Asked, Client, Next, Request};
 use super::context::{Check, Context};
 use super::network::Host;
 use super::oracle::{Oracle, View};
-use mutirao_peers::values::Table;
-use mutirao_wire::shared::PIECE_BYTES;
 
 const KEYS: usize = 6;
 

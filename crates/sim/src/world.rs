@@ -2,6 +2,11 @@
 
 use std::time::Duration;
 
+use mutirao_agree::fleet::ProcessNews;
+use mutirao_core::{CoreInput, CoreOutput};
+use mutirao_machine::{Input, Output, Run, RunId};
+use mutirao_wire::time::Time;
+
 use super::context::{Check, Context};
 use super::disk::{Log, Write};
 use super::host::Observation;
@@ -10,10 +15,6 @@ use super::network::{Arrival, Host, Transit};
 use super::oracle::{Oracle, View};
 use super::plan::Plan;
 use super::{Failure, Kind, Planted, Report};
-use mutirao_agree::fleet::ProcessNews;
-use mutirao_core::{CoreInput, CoreOutput};
-use mutirao_machine::{Input, Output, Run, RunId};
-use mutirao_wire::time::Time;
 
 /// What the wall clocks show when a world begins.
 pub(super) const BEGIN: Duration = Duration::from_secs(1_800_000_000);

@@ -2,10 +2,10 @@
 
 use std::io;
 
+use mutirao_farm::course::Book;
 use serde::{Deserialize, Serialize};
 
 use super::Dir;
-use mutirao_farm::course::Book;
 
 pub(super) const FILE: &str = "course.json";
 const FORMAT: u32 = 1;

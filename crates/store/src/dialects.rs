@@ -1,13 +1,13 @@
 //! The dialect that each peer speaks: `dialects.json`. It is a cache; losing it costs one exchange with each peer.
 
-use mutirao_sorted::SortedMap;
 use std::fs;
 use std::io;
 
+use mutirao_sorted::SortedMap;
+use mutirao_wire::{Address, Dialect, DialectMemory};
 use serde::{Deserialize, Serialize};
 
 use super::{Dir, StateDir};
-use mutirao_wire::{Address, Dialect, DialectMemory};
 
 /// Name of the file.
 pub(super) const DIALECTS: &str = "dialects.json";

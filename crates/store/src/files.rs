@@ -5,18 +5,19 @@
 //!
 //! With a key, each of the three names is replaced by a keyed hash, and the real ones are in the file; see `seal::content`.
 
-use mutirao_sorted::SortedMap;
 use std::fs;
 use std::io::{self, ErrorKind, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use mutirao_sorted::SortedMap;
+use mutirao_wire::files::{Listing, MAX_FILES};
+
 use super::disk::{create_dir, if_found, sync_dir};
 use super::seal::content::Content;
 use super::state_dir::{io_error, unreadable};
 use super::{Dir, Seal, StateError};
-use mutirao_wire::files::{Listing, MAX_FILES};
 
 /// The directory of the files in the state directory.
 pub const FILES: &str = "files";

@@ -12,13 +12,13 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use crossbeam_channel::{Receiver, unbounded};
+use mutirao_machine::JobNumber;
+use mutirao_queue::history::{RINGS, Record, Records, What};
+use mutirao_wire::{EventKind, JobStatus, LoanId, ServerId, ServiceName};
 
 use super::disk::{create_dir, if_found};
 use super::log::writer::{WritingThread, write_until_closed};
 use super::{Dir, Seal};
-use mutirao_machine::JobNumber;
-use mutirao_queue::history::{RINGS, Record, Records, What};
-use mutirao_wire::{EventKind, JobStatus, LoanId, ServerId, ServiceName};
 
 /// The name of the directory.
 pub(super) const HISTORY: &str = "history";

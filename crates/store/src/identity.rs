@@ -2,12 +2,12 @@
 
 use std::fs;
 
+use mutirao_wire::ServerId;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::state_dir::io_error;
 use super::{Dir, Keyring, StateDir, StateError, dialects, disk, group, jobs, reserve};
-use mutirao_wire::ServerId;
 
 /// Name of the file.
 pub(super) const IDENTITY: &str = "identity.json";

@@ -10,11 +10,11 @@
 //! change with each container and each DHCP lease. They are part of the name because release 0.1 looks only for the
 //! full name.
 
-use mutirao_sorted::SortedSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use mutirao_sorted::SortedSet;
 use uuid::Uuid;
 
 use super::identity::IDENTITY;

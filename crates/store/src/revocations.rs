@@ -2,10 +2,10 @@
 
 use std::io;
 
+use mutirao_auth::Revocations;
 use serde::{Deserialize, Serialize};
 
 use super::Dir;
-use mutirao_auth::Revocations;
 
 pub(super) const FILE: &str = "revoked.json";
 const FORMAT: u32 = 1;

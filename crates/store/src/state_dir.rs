@@ -343,8 +343,9 @@ pub(super) fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> StateError {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::path::Path;
+
+    use super::*;
 
     const BIND: &str = "127.0.0.1:9101";
 

@@ -13,6 +13,10 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
+use mutirao_peers::values::Batch;
+use mutirao_wire::shared::Entry;
+use mutirao_wire::time::Time;
+
 use super::group::frame::{self, Group};
 use super::log::append::{Appender, Boundary};
 use super::log::disk::{Disk, DiskError, FileDisk};
@@ -20,9 +24,6 @@ use super::log::recover::{Newest, damaged, read_all, read_first, read_newest};
 use super::log::writer::Storing;
 use super::log::{Format, Frame};
 use super::{Dir, LogWriter, StateError};
-use mutirao_peers::values::Batch;
-use mutirao_wire::shared::Entry;
-use mutirao_wire::time::Time;
 
 /// The directory of the log in the state directory.
 pub(super) const VALUES: &str = "values";
@@ -192,10 +193,11 @@ impl<T: Fn(Result<(), String>, bool)> Storing<(), Write> for (ValueStore, T) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::log::sim_disk::{Fault, Keep, SimDisk};
     use mutirao_peers::values::Record;
     use mutirao_wire::shared::Version;
+
+    use super::*;
+    use crate::log::sim_disk::{Fault, Keep, SimDisk};
 
     /// Tries twelve writes, and returns those that were acknowledged.
     fn fill(mut log: Log<SimDisk>) -> Batch {

@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use crossbeam_channel::{Receiver, TryRecvError, TrySendError, bounded};
+use mutirao_wire::DialectMemory;
 
 use super::dialects::{self, Snapshot};
 use super::log::writer::{WritingThread, write_until_closed};
 use super::state_dir::io_error;
 use super::{StateDir, StateError};
-use mutirao_wire::DialectMemory;
 
 /// Writes `dialects.json` on its own thread.
 ///
@@ -73,8 +73,9 @@ fn write_all(snapshots: &Receiver<Snapshot>, mut write: impl FnMut(&Snapshot) ->
 mod tests {
     use std::io;
 
-    use super::*;
     use mutirao_wire::{Address, Dialect};
+
+    use super::*;
 
     fn memory(ports: std::ops::RangeInclusive<u16>) -> DialectMemory {
         let mut memory = DialectMemory::default();

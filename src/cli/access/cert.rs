@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
+use mutirao_command::ProgramName;
+use mutirao_net::tls::{ANY_MASTER, server_name};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::KeyUsagePurpose::{CrlSign, DigitalSignature, KeyCertSign};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
@@ -15,8 +17,6 @@ use rustls::pki_types::pem::PemObject;
 use crate::cli::node::run::shell_word;
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::path;
-use mutirao_command::ProgramName;
-use mutirao_net::tls::{ANY_MASTER, server_name};
 
 const DAY: Duration = Duration::from_secs(86_400);
 const CA_DAYS: u32 = 7300;

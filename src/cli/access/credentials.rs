@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
-
-use crate::cli::node::options::complete;
-use crate::cli::path;
 use mutirao_api::credentials::{Credentials, Login};
 use mutirao_auth::{Claims, Secret, SecretError, TokenRequest, TokenRole, inspect};
 use mutirao_command::options::{OptionError, check, read_text};
 use mutirao_net::{CertificateFiles, Certificates};
 use mutirao_store::SealKey;
 use mutirao_wire::{Token, literal};
+
+use crate::cli::node::options::complete;
+use crate::cli::path;
 
 /// The heading of these options in the help.
 pub(crate) const HEADING: &str = "Credentials";

@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use mutirao_auth::{Secret, TokenRequest, TokenRole, inspect};
+use mutirao_command::values::Span;
+use mutirao_wire::time::parse_duration;
+use mutirao_wire::{Auth, AuthAnswer, Body, MAX_LINE_BYTES, Token, literal};
 
 use super::credentials::{read_secret, read_token};
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::{exit, path};
-use mutirao_auth::{Secret, TokenRequest, TokenRole, inspect};
-use mutirao_command::values::Span;
-use mutirao_wire::time::parse_duration;
-use mutirao_wire::{Auth, AuthAnswer, Body, MAX_LINE_BYTES, Token, literal};
 
 type Outcome = Result<u8, Box<dyn std::error::Error>>;
 

@@ -4,12 +4,13 @@ use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
-use crate::cli::exit;
 use mutirao_command::values::Span;
 use mutirao_kit::check::course::catalogue::manifest;
 use mutirao_kit::check::report::{Format, Language};
 use mutirao_kit::check::{Case, Generation, Options, Role, Run, Verdict, cases, word};
 use mutirao_wire::Address;
+
+use crate::cli::exit;
 
 const WARNING: &str = "\
 The checker takes waiting tasks, reports invented results and borrows workers.

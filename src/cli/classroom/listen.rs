@@ -5,13 +5,14 @@ use std::io::{self, ErrorKind, Write};
 use std::net::{IpAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
-use crate::cli::{exit, path};
 use mutirao_command::interrupts::interrupts;
 use mutirao_command::values::parse_port;
 use mutirao_kit::recording;
 use mutirao_kit::recording::diagram::Diagram;
 use mutirao_kit::recording::{Record, relay};
 use mutirao_wire::Address;
+
+use crate::cli::{exit, path};
 
 /// Bytes of NDJSON that are kept in memory for the diagram.
 const MAX_KEPT: usize = 32 << 20;

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-
-use crate::cli::{exit, path};
 use mutirao_command::interrupts;
 use mutirao_command::values::Span;
 use mutirao_kit::load;
 use mutirao_kit::load::{Plan, Report, Request, Url};
 use mutirao_wire::text;
+
+use crate::cli::{exit, path};
 
 #[derive(Args, Debug)]
 #[command(after_long_help = "Examples:

@@ -4,14 +4,14 @@ use std::io::ErrorKind;
 use std::net::TcpListener;
 
 use clap::{Args, value_parser};
-
-use crate::cli::exit;
 use mutirao_command::interrupts::interrupts;
 use mutirao_command::values::{BindHost, Span, parse_port};
 use mutirao_kit::check::Generation;
 use mutirao_kit::partner;
 use mutirao_kit::partner::{Plan, Rudeness};
 use mutirao_wire::Address;
+
+use crate::cli::exit;
 
 #[derive(Args, Debug)]
 #[command(after_long_help = "Examples:\n  node partner --generation 2026-1 --port 5000 --rude\n  \

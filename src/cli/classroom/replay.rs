@@ -5,12 +5,13 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::listen;
-use crate::cli::{exit, path};
 use mutirao_command::values::{Span, parse_port};
 use mutirao_kit::recording::read;
 use mutirao_kit::recording::replay::{Replay, Side, script};
 use mutirao_wire::Address;
+
+use super::listen;
+use crate::cli::{exit, path};
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("side").args(["to", "port"]).required(true))]

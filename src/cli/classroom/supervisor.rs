@@ -3,18 +3,18 @@
 use std::path::PathBuf;
 
 use clap::Args;
-
-use crate::cli::access::credentials;
-use crate::cli::node::console::Console;
-use crate::cli::node::options::{LogLevel, Output};
-use crate::cli::node::run::Failure;
-use crate::cli::{exit, path};
 use mutirao_api::setup::listen;
 use mutirao_command::interrupts::interrupts;
 use mutirao_command::options::{OptionError, check};
 use mutirao_command::values::{BindHost, parse_port};
 use mutirao_http::Sites;
 use mutirao_net as net;
+
+use crate::cli::access::credentials;
+use crate::cli::node::console::Console;
+use crate::cli::node::options::{LogLevel, Output};
+use crate::cli::node::run::Failure;
+use crate::cli::{exit, path};
 
 const EXAMPLES: &str = "\
 Examples:

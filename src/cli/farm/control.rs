@@ -4,16 +4,16 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-
-use crate::cli::exit;
-use crate::cli::job::work::WaitLimit;
-use crate::cli::node_args::{RequestArgs, ToArgs};
-use crate::cli::output::command_output::{CommandOutput, Form};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{Told, question};
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, Control, ControlAction, ControlAnswer, ServerId};
+
+use crate::cli::exit;
+use crate::cli::job::work::WaitLimit;
+use crate::cli::node_args::{RequestArgs, ToArgs};
+use crate::cli::output::command_output::{CommandOutput, Form};
 
 /// How long the master may be unreachable while `--wait` waits. It may be restarting.
 const AWAY: Duration = Duration::from_secs(60);

@@ -6,11 +6,6 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use comfy_table::Color;
-
-use crate::cli::exit;
-use crate::cli::node::view::{event_text, json, unix_now};
-use crate::cli::output::command_output::{CommandOutput, Form, unwritten};
-use crate::cli::output::table::{self, Columns};
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::connection::Connection;
 use mutirao_api::event_stream::{EventStream, StreamEvent};
@@ -21,6 +16,11 @@ use mutirao_command::values::Span;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, Body, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
+
+use crate::cli::exit;
+use crate::cli::node::view::{event_text, json, unix_now};
+use crate::cli::output::command_output::{CommandOutput, Form, unwritten};
+use crate::cli::output::table::{self, Columns};
 
 /// Options of `node loans`.
 #[derive(Args, Debug)]
@@ -235,10 +235,11 @@ fn told(event: &Event, counts: Option<Counts>, shape: Shape) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::Parser;
     use mutirao_api::scripted::{Act, Script};
     use mutirao_wire::{Epoch, EventKind};
+
+    use super::*;
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
 

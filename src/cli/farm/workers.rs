@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use clap::Args;
 use comfy_table::Color;
-
-use crate::cli::node_args::NodeArgs;
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{self, Columns, name_and_id};
 use mutirao_api::question::farm;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{ServerId, WorkerState, WorkerView};
+
+use crate::cli::node_args::NodeArgs;
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::{self, Columns, name_and_id};
 
 /// Options of `node workers`.
 #[derive(Args, Debug)]
@@ -100,11 +100,12 @@ fn row(worker: &WorkerView, since: Duration) -> [String; 8] {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_api::scripted::{Act, Script};
     use mutirao_wire::Body;
     use mutirao_wire::ServiceName;
     use mutirao_wire::WorkersAnswer;
+
+    use super::*;
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
 

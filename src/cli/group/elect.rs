@@ -5,7 +5,6 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-
 use mutirao_command::values::{Label, Span};
 use mutirao_elect::{Missed, Options};
 use mutirao_wire::{Address, LEASE_TTL};

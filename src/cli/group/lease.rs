@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use jiff::tz::TimeZone;
-
-use super::lease_timetables::{self, Timetables};
-use crate::cli::node::view::unix_now;
-use crate::cli::node_args::{NodeArgs, ToArgs};
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{self, Columns};
 use mutirao_api::Client;
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::question::{AGREEMENT, Told, all_pages, question};
 use mutirao_command::values::Span;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest, LeasesAnswer};
+
+use super::lease_timetables::{self, Timetables};
+use crate::cli::node::view::unix_now;
+use crate::cli::node_args::{NodeArgs, ToArgs};
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::{self, Columns};
 
 /// `node lease`.
 #[derive(Args, Debug)]
@@ -174,9 +174,10 @@ fn row(lease: &Lease) -> [String; 5] {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_api::scripted::{Act, Script};
     use mutirao_wire::ErrorAnswer;
+
+    use super::*;
 
     fn lease(name: &str, holder: Option<&str>, tick: u64) -> Lease {
         let holder = holder.map(str::to_owned);

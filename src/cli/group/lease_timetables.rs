@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
-
 use mutirao_api::Client;
 use mutirao_api::ask::AskError;
 use mutirao_elect::record::{RUN_PREFIX, RunRecord, SCHEDULE_PREFIX, ScheduleRecord};
 use mutirao_wire::Lease;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 
 /// What is known of a timetable.
 #[derive(Debug, Serialize)]

@@ -3,14 +3,14 @@
 
 use clap::{Args, Subcommand};
 use comfy_table::Color;
+use mutirao_api::question::elect;
+use mutirao_wire::text::{one_line, printable};
+use mutirao_wire::{Address, Body, ElectAnswer, GroupId, Member, MembersAction, MembersDone, ServerId, Status};
 
 use crate::cli::exit;
 use crate::cli::node_args::{NodeArgs, RequestArgs};
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{self, Columns, name_and_id};
-use mutirao_api::question::elect;
-use mutirao_wire::text::{one_line, printable};
-use mutirao_wire::{Address, Body, ElectAnswer, GroupId, Member, MembersAction, MembersDone, ServerId, Status};
 
 /// Options of `node members` and `node leave`.
 #[derive(Args, Debug)]
@@ -201,8 +201,9 @@ fn row(member: &Member, part: &str) -> [String; 5] {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::{GroupRole, RaftId};
+
+    use super::*;
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
 

@@ -1,10 +1,10 @@
 //! `node set` and `node get`: settings that all masters of a group share.
 
 use clap::Subcommand;
-
-use crate::cli::node_args::RequestArgs;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, Json, Setting, SettingName, SettingsAnswer, SettingsQuery};
+
+use crate::cli::node_args::RequestArgs;
 
 /// The commands about shared settings.
 #[derive(Debug, Subcommand)]

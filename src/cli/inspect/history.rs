@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-
-use crate::cli::exit;
-use crate::cli::job::work::parse_service;
-use crate::cli::node_args::NodeArgs;
-use crate::cli::output::command_output::{CommandOutput, Form};
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::question::{Told, question};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, HISTORY_PAGE, HistoryAnswer, HistoryKind, HistoryQuery, ServerId, ServiceName};
+
+use crate::cli::exit;
+use crate::cli::job::work::parse_service;
+use crate::cli::node_args::NodeArgs;
+use crate::cli::output::command_output::{CommandOutput, Form};
 
 /// Options of `node history`.
 #[derive(Args, Debug)]

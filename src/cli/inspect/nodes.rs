@@ -6,18 +6,18 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use clap::Args;
-
-use super::status;
-use crate::cli::exit;
-use crate::cli::job::work::parse_service;
-use crate::cli::node_args::{NodeArgs, ToArgs};
-use crate::cli::output::command_output::{CommandOutput, Form, unwritten};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{Told, all_pages, question};
 use mutirao_proxy::discovery::instances;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, HelloAnswer, NodeEntry, NodesAnswer, NodesOffering, NodesQuery, ServiceName, Status};
+
+use super::status;
+use crate::cli::exit;
+use crate::cli::job::work::parse_service;
+use crate::cli::node_args::{NodeArgs, ToArgs};
+use crate::cli::output::command_output::{CommandOutput, Form, unwritten};
 
 /// Time between two requests of `--watch`. Events would not tell of changed services.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);

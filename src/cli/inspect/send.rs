@@ -3,16 +3,16 @@
 use std::io::{self, BufRead, Write};
 
 use clap::Args;
-use serde_json::Value;
-
-use crate::cli::exit;
-use crate::cli::output::command_output::{Form, unwritten};
-use crate::cli::output::pretty::pretty;
 use mutirao_api::connection::{Connection, ConnectionError};
 use mutirao_command::credentials;
 use mutirao_command::values::Span;
 use mutirao_wire::Address;
 use mutirao_wire::text::printable;
+use serde_json::Value;
+
+use crate::cli::exit;
+use crate::cli::output::command_output::{Form, unwritten};
+use crate::cli::output::pretty::pretty;
 
 /// Options of `node send`.
 #[derive(Args, Debug)]
@@ -145,11 +145,13 @@ fn line_to_send(typed: &str) -> Result<String, SendError> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use mutirao_api::scripted::peer;
     use std::io::BufReader;
     use std::net::TcpStream;
     use std::time::Duration;
+
+    use mutirao_api::scripted::peer;
+
+    use super::*;
 
     const RAW: Style = Style { pretty: false, terminal: false, colour: false };
 

@@ -3,11 +3,6 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use serde_json::{Value, json};
-
-use crate::cli::node::view::millis;
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{self, PeerRow, Room, rtt_text};
 use mutirao_api::ask::{AskError, excerpt};
 use mutirao_api::connection::{Connection, ConnectionError};
 use mutirao_api::question::{Told, each_page, question};
@@ -20,6 +15,11 @@ use mutirao_wire::{
     Address, Body, ElectAnswer, GroupRole, HelloAnswer, LoadAnswer, LoadReport, Message, NodeEntry, NodesAnswer,
     NodesQuery, Permille, Status,
 };
+use serde_json::{Value, json};
+
+use crate::cli::node::view::millis;
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::{self, PeerRow, Room, rtt_text};
 
 /// Maximum number of registry entries that are requested, in case a peer repeats its pages forever.
 const MAX_ENTRIES: usize = if cfg!(test) { 1000 } else { 100_000 };
@@ -270,12 +270,14 @@ fn group_text(group: &ElectAnswer) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::cli::node::view::tests::entry;
-    use mutirao_api::scripted::peer;
-    use mutirao_wire::{GroupId, Member, RaftId, ServerId};
     use std::io::{BufRead, BufReader, Write};
     use std::net::TcpStream;
+
+    use mutirao_api::scripted::peer;
+    use mutirao_wire::{GroupId, Member, RaftId, ServerId};
+
+    use super::*;
+    use crate::cli::node::view::tests::entry;
 
     const WAIT: Duration = Duration::from_secs(20);
     const ROOM: Room = Room { width: 120, height: u16::MAX, colour: false };

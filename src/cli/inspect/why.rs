@@ -4,11 +4,6 @@
 use std::time::Duration;
 
 use clap::Args;
-
-use crate::cli::farm::loans;
-use crate::cli::group::{lease, members};
-use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::{CommandOutput, Form};
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::question::{all_pages, question};
 use mutirao_bulk::fields::parse_key;
@@ -18,6 +13,11 @@ use mutirao_wire::{
     Address, Body, Decision, ErrorAnswer, ErrorCode, JobId, JobRef, Lease, LoanId, LoanView, MAX_ID_BYTES, NodesAnswer,
     NodesQuery, ServerId, WhyAnswer, WhyQuery, quote,
 };
+
+use crate::cli::farm::loans;
+use crate::cli::group::{lease, members};
+use crate::cli::node_args::ToArgs;
+use crate::cli::output::command_output::{CommandOutput, Form};
 
 /// Longest text of a decision that is shown, in characters.
 const LONGEST: usize = 2048;
@@ -253,9 +253,10 @@ fn known<T>(outcome: Result<T, AskError>) -> Result<Option<T>, AskError> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_api::scripted::{Act, Script};
     use mutirao_wire::{ErrorAnswer, ErrorCode, LeasesAnswer};
+
+    use super::*;
 
     #[test]
     fn a_decision_is_one_line_with_its_age() {

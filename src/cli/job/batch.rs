@@ -7,6 +7,14 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
+use mutirao_api::ask::AskError;
+use mutirao_api::question::{Told, all_pages, question};
+use mutirao_bulk::fields::parse_name;
+use mutirao_bulk::results::AWAY;
+use mutirao_wire::time::age_text;
+use mutirao_wire::{
+    BatchView, BatchesAnswer, Body, JobCounts, JobId, JobStatus, NamesQuery, RecordsQuery, ServiceName, literal,
+};
 
 use super::change::change_many;
 use super::collect::{Collector, Work};
@@ -16,14 +24,6 @@ use crate::cli::exit;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{Columns, grid};
-use mutirao_api::ask::AskError;
-use mutirao_api::question::{Told, all_pages, question};
-use mutirao_bulk::fields::parse_name;
-use mutirao_bulk::results::AWAY;
-use mutirao_wire::time::age_text;
-use mutirao_wire::{
-    BatchView, BatchesAnswer, Body, JobCounts, JobId, JobStatus, NamesQuery, RecordsQuery, ServiceName, literal,
-};
 
 /// Options of `node batch`.
 #[derive(Args, Debug)]

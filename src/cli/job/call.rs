@@ -3,11 +3,6 @@
 use std::time::Duration;
 
 use clap::Args;
-
-use super::work::{Target, parse_json};
-use crate::cli::exit;
-use crate::cli::output::command_output::{self, CommandOutput, Form};
-use crate::cli::output::table::{self, Columns};
 use mutirao_api::ask::{AskError, Conversation, Reply, ask, follow, unexpected};
 use mutirao_api::question::question;
 use mutirao_command::credentials;
@@ -16,6 +11,11 @@ use mutirao_wire::text::printable;
 use mutirao_wire::{
     Address, Body, Broadcast, BroadcastAnswer, Call, DEFAULT_CALL, Instance, Json, MAX_CALL, ServiceOffer,
 };
+
+use super::work::{Target, parse_json};
+use crate::cli::exit;
+use crate::cli::output::command_output::{self, CommandOutput, Form};
+use crate::cli::output::table::{self, Columns};
 
 /// Options of `node call`.
 #[derive(Args, Debug)]
@@ -172,10 +172,11 @@ fn methods(offer: &ServiceOffer) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::Parser;
     use mutirao_api::scripted::{Act, Script, redirect};
     use mutirao_wire::{CallAnswer, ErrorAnswer, ErrorCode, Place, ServerId, ServiceName};
+
+    use super::*;
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
 

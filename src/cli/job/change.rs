@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-
-use super::work::{JobArgs, parse_job_id};
-use crate::cli::node_args::{RequestArgs, ToArgs};
-use crate::cli::output::command_output::{CommandOutput, Form, status_line};
 use mutirao_api::ask::{AskError, Conversation, ask, line, refusal};
 use mutirao_api::question::{each_page_of_jobs, question};
 use mutirao_bulk::exchange::Exchange;
 use mutirao_bulk::fields::parse_key;
 use mutirao_bulk::pipeline::Fate;
 use mutirao_wire::{Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, JobsQuery, Message, RequestId};
+
+use super::work::{JobArgs, parse_job_id};
+use crate::cli::node_args::{RequestArgs, ToArgs};
+use crate::cli::output::command_output::{CommandOutput, Form, status_line};
 
 /// Options of `node cancel` and `node bury`.
 #[derive(Args, Debug)]
@@ -118,12 +118,13 @@ pub(crate) fn change_many(
 
 #[cfg(test)]
 mod tests {
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::{ErrorAnswer, JobAnswer, JobId, JobStatus, JobTask};
+
     use super::*;
     use crate::cli::exit;
     use crate::cli::job::jobs::tests::answer;
     use crate::cli::output::command_output::tests::job;
-    use mutirao_api::scripted::{Act, Script};
-    use mutirao_wire::{ErrorAnswer, JobAnswer, JobId, JobStatus, JobTask};
 
     #[test]
     fn the_job_is_told_as_it_stands_and_another_answer_is_an_error() {

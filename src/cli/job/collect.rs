@@ -7,16 +7,16 @@ use std::path::Path;
 use std::time::Instant;
 
 use crossbeam_channel::Receiver;
+use mutirao_bulk::exchange::Exchange;
+use mutirao_bulk::results::{Outcome, ResultsError, results};
+use mutirao_wire::text::one_line;
+use mutirao_wire::{JobId, ServiceName, Stream};
 
 use super::files::{self, write_stream};
 use super::job_file_submit::progress;
 use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::exit_code;
-use mutirao_bulk::exchange::Exchange;
-use mutirao_bulk::results::{Outcome, ResultsError, results};
-use mutirao_wire::text::one_line;
-use mutirao_wire::{JobId, ServiceName, Stream};
 
 /// What a job runs.
 pub(crate) struct Work {

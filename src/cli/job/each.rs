@@ -7,6 +7,11 @@ use std::{env, process, thread};
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use mutirao_api::waiting::nobody_offers;
+use mutirao_bulk::exchange::{self, Exchange};
+use mutirao_bulk::fields::{new_key, parse_name};
+use mutirao_bulk::job_file;
+use mutirao_command::interrupts::interrupts;
 use serde_json::json;
 
 use super::collect::{Collector, Work};
@@ -16,11 +21,6 @@ use super::template;
 use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output;
-use mutirao_api::waiting::nobody_offers;
-use mutirao_bulk::exchange::{self, Exchange};
-use mutirao_bulk::fields::{new_key, parse_name};
-use mutirao_bulk::job_file;
-use mutirao_command::interrupts::interrupts;
 
 /// Options of `node each`.
 #[derive(Args, Debug)]

@@ -10,11 +10,6 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use uuid::Uuid;
-
-use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::{self, CommandOutput};
-use crate::cli::path;
 use mutirao_api::ask::{AskError, Reply};
 use mutirao_auth::nonce;
 use mutirao_command::credentials;
@@ -22,6 +17,11 @@ use mutirao_net::files::Remote;
 use mutirao_store::{create_dir, default_base};
 use mutirao_wire::files::{FILE_NAME, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, STDIN_FILE, is_file_name};
 use mutirao_wire::{Address, Body, JobId, JobStatus, JobView, Json, ServiceName, Stream};
+use uuid::Uuid;
+
+use crate::cli::node_args::ToArgs;
+use crate::cli::output::command_output::{self, CommandOutput};
+use crate::cli::path;
 
 /// From this size a transfer shows its progress, and an upload is worth a record for resuming it.
 const LARGE: u64 = 8 << 20;

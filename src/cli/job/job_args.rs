@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::Args;
-
-use super::work::Target;
 use mutirao_bulk::fields::{parse_batch, parse_name};
 use mutirao_command::values::Span;
 use mutirao_wire::{
     DEFAULT_PRIORITY, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_PRIORITY, MAX_WAIT, ServiceName, Submit, literal,
 };
+
+use super::work::Target;
 
 /// How jobs are scheduled, grouped and stored.
 #[derive(Args, Debug)]

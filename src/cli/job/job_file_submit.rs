@@ -12,10 +12,6 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, select, unbounded};
 use indicatif::style::TemplateError;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
-
-use super::submit::SubmitArgs;
-use super::work::WaitLimit;
-use crate::cli::exit;
 use mutirao_api::ask::ask;
 use mutirao_api::waiting::{nobody_offers, status_query};
 use mutirao_bulk::exchange::{self, Exchange};
@@ -29,6 +25,10 @@ use mutirao_wire::text::printable;
 use mutirao_wire::text::to_utf8;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{ErrorCode, JobId, JobRef};
+
+use super::submit::SubmitArgs;
+use super::work::WaitLimit;
+use crate::cli::exit;
 
 /// Maximum number of invalid or refused lines that are listed.
 const NAMED: usize = 20;
@@ -375,8 +375,9 @@ impl Waiting {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_bulk::pipeline::Fate;
+
+    use super::*;
 
     #[test]
     fn the_progress_bar_has_a_template_that_is_one() {

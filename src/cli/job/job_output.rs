@@ -2,9 +2,10 @@
 
 use std::io::{self, Write};
 
-use crate::cli::output::command_output;
 use mutirao_api::ask::Reply;
 use mutirao_wire::{Body, JobOutput, Stream};
+
+use crate::cli::output::command_output;
 
 /// Maximum size of the output of a job that a worker of version 0.1 sends. The limit also applies to any worker with a master of
 /// version 0.1.
@@ -124,9 +125,10 @@ impl OutputWriter {
 
 #[cfg(test)]
 mod tests {
+    use mutirao_wire::{JobAnswer, JobId, JobStatus, JobTask, JobView, Json, Message};
+
     use super::*;
     use crate::cli::output::command_output::tests::job;
-    use mutirao_wire::{JobAnswer, JobId, JobStatus, JobTask, JobView, Json, Message};
 
     fn piece(attempt: u32, at: impl Into<Option<u64>>, data: &str) -> JobOutput {
         let job_id = JobId::new("a-1-1").unwrap();

@@ -5,6 +5,15 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::Args;
+use mutirao_api::ask::{AskError, Conversation};
+use mutirao_api::question::{each_page, each_page_of_jobs, question};
+use mutirao_bulk::fields::{parse_key, parse_name};
+use mutirao_wire::text::{one_line, printable};
+use mutirao_wire::time::age_text;
+use mutirao_wire::{
+    Body, DEFAULT_QUEUE, ErrorCode, JobCounts, JobRecord, JobStatus, JobView, JobsAnswer, JobsQuery, RecordsAnswer,
+    RecordsQuery, ServiceName, Share, literal, quote,
+};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
@@ -16,15 +25,6 @@ use crate::cli::exit;
 use crate::cli::node_args::NodeArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{bytes_text, fit};
-use mutirao_api::ask::{AskError, Conversation};
-use mutirao_api::question::{each_page, each_page_of_jobs, question};
-use mutirao_bulk::fields::{parse_key, parse_name};
-use mutirao_wire::text::{one_line, printable};
-use mutirao_wire::time::age_text;
-use mutirao_wire::{
-    Body, DEFAULT_QUEUE, ErrorCode, JobCounts, JobRecord, JobStatus, JobView, JobsAnswer, JobsQuery, RecordsAnswer,
-    RecordsQuery, ServiceName, Share, literal, quote,
-};
 
 /// Options of `node jobs`.
 #[derive(Args, Debug)]
@@ -265,11 +265,12 @@ fn row(cells: &Cells, width: u16) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::*;
-    use crate::cli::output::command_output::tests::job;
     use clap::Parser;
     use mutirao_api::scripted::{Act, Script};
     use mutirao_wire::{Durability, ErrorAnswer, JobId, ServerId};
+
+    use super::*;
+    use crate::cli::output::command_output::tests::job;
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
 

@@ -4,17 +4,17 @@ use std::error::Error;
 use std::time::Duration;
 
 use clap::Args;
+use mutirao_api::Client;
+use mutirao_api::ask::{AskError, Conversation};
+use mutirao_api::question::{Told, all_pages};
+use mutirao_bulk::fields::parse_name;
+use mutirao_wire::{Body, NamesQuery, QueueView, QueuesAnswer, SHARE_PREFIX, ServiceName, Share};
 use serde_json::json;
 
 use super::batch::grouped;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{Columns, grid};
-use mutirao_api::Client;
-use mutirao_api::ask::{AskError, Conversation};
-use mutirao_api::question::{Told, all_pages};
-use mutirao_bulk::fields::parse_name;
-use mutirao_wire::{Body, NamesQuery, QueueView, QueuesAnswer, SHARE_PREFIX, ServiceName, Share};
 
 /// Options of `node queue`.
 #[derive(Args, Debug)]

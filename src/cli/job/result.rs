@@ -5,15 +5,15 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mutirao_api::ask::{AskError, Conversation, Reply, ask};
+use mutirao_api::waiting::{Waiting, status_query};
+use mutirao_wire::{JobAnswer, JobOutput, Watch};
 
 use super::files::Saving;
 use super::job_output::OutputWriter;
 use super::work::{JobArgs, WaitLimit, runs_command};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, Form};
-use mutirao_api::ask::{AskError, Conversation, Reply, ask};
-use mutirao_api::waiting::{Waiting, status_query};
-use mutirao_wire::{JobAnswer, JobOutput, Watch};
 
 /// Options of `node result`.
 #[derive(Args, Debug)]
@@ -80,14 +80,15 @@ fn conclude(args: &ResultArgs, outcome: Result<Reply, AskError>, streamed: bool)
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::cli::exit;
-    use crate::cli::output::command_output::tests::job;
     use clap::Parser;
     use mutirao_api::scripted::{Act, Script};
     use mutirao_wire::{
         Body, ErrorAnswer, ErrorCode, JobAnswer, JobRef, JobStatus, JobTask, JobView, Json, ServiceName,
     };
+
+    use super::*;
+    use crate::cli::exit;
+    use crate::cli::output::command_output::tests::job;
 
     #[derive(Parser, Debug)]
     struct Line {

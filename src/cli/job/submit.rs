@@ -5,6 +5,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mutirao_api::ask::{self, AskError, Conversation, Reply, follow};
+use mutirao_api::waiting::{Waiting, nobody_offers};
+use mutirao_bulk::fields::{keeping_output, new_key, parse_key};
+use mutirao_command::credentials;
+use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch, literal};
 
 use super::files::FileArgs;
 use super::job_args::JobSettings;
@@ -15,11 +20,6 @@ use crate::cli::exit;
 use crate::cli::node::option_source::{time_after_wait, typed};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, Form};
-use mutirao_api::ask::{self, AskError, Conversation, Reply, follow};
-use mutirao_api::waiting::{Waiting, nobody_offers};
-use mutirao_bulk::fields::{keeping_output, new_key, parse_key};
-use mutirao_command::credentials;
-use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch, literal};
 
 /// Options of `node submit`.
 #[derive(Args, Debug)]
@@ -228,12 +228,13 @@ fn conclude(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: bool)
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::cli::output::command_output::tests::job;
     use clap::Parser;
     use mutirao_api::ask::TRIES;
     use mutirao_api::scripted::{Act, Script, redirect};
     use mutirao_wire::{ErrorAnswer, ErrorCode, JobAnswer, JobStatus, JobTask, JobView};
+
+    use super::*;
+    use crate::cli::output::command_output::tests::job;
 
     #[derive(Parser, Debug)]
     struct Line {

@@ -9,15 +9,15 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use mutirao_agree::GroupStanding;
+use mutirao_machine::{FarmView, Identity};
+use mutirao_net::Watcher;
+use mutirao_wire::{Event, EventKind, Iso8601, LoadAnswer, NodeEntry};
 
 use super::options::{LogLevel, Output};
 use super::screen::{Form, Item, Screen};
 use super::view::{self, Sightings, View};
 use crate::cli::output::table::{Room, terminal_size};
-use mutirao_agree::GroupStanding;
-use mutirao_machine::{FarmView, Identity};
-use mutirao_net::Watcher;
-use mutirao_wire::{Event, EventKind, Iso8601, LoadAnswer, NodeEntry};
 
 /// Capacity of the queue for the console thread. It holds a burst of a thousand peers that time out at once.
 const WAITING: usize = 4096;
@@ -246,10 +246,12 @@ pub(crate) fn filter_of(level: LogLevel) -> log::LevelFilter {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::{Condvar, Mutex};
+
+    use mutirao_wire::ServerId;
+
     use super::*;
     use crate::cli::node::view::tests::view;
-    use mutirao_wire::ServerId;
-    use std::sync::{Condvar, Mutex};
 
     /// A stream that blocks until it is opened.
     #[derive(Clone, Default)]

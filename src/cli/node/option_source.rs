@@ -17,15 +17,15 @@ use std::path::Path;
 
 use clap::Args;
 use clap::error::{ContextKind, ContextValue};
+use mutirao_command::options::OptionError;
+use mutirao_command::values::Span;
+use mutirao_wire::text;
+use mutirao_wire::text::typographic_quote;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use toml::de::{DeTable, Deserializer};
 
 use super::shared_options::SharedArgs;
-use mutirao_command::options::OptionError;
-use mutirao_command::values::Span;
-use mutirao_wire::text;
-use mutirao_wire::text::typographic_quote;
 
 /// Option variable that Kubernetes and Docker also set, for a service named `node`.
 const LINKED: &str = "NODE_PORT";
@@ -190,11 +190,13 @@ pub(crate) fn explain_toml(mut error: toml::de::Error, text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use mutirao_command::values::{Bytes, Discovery};
+
     use super::*;
     use crate::cli::node::options::{LogLevel, Output, RunArgs};
     use crate::cli::node::worker::WorkerArgs;
-    use mutirao_command::values::{Bytes, Discovery};
-    use std::time::Duration;
 
     fn words(line: &str) -> Vec<String> {
         line.split_whitespace().map(str::to_owned).collect()

@@ -4,9 +4,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::run_args::LendTo;
-pub(crate) use super::run_args::{LogLevel, Output, RunArgs, complete};
-use crate::cli::classroom::course::team::Team;
 use mutirao_agree::AgreementConfig;
 use mutirao_api::{Setup, StatePlace};
 use mutirao_command::options::{OptionError, check};
@@ -17,6 +14,10 @@ use mutirao_mqtt::MqttOptions;
 use mutirao_net::{Certificates, Reporting, Security};
 use mutirao_service::{ExecutorConfig, System};
 use mutirao_wire::{Address, Dialect, Durability, Permille, Role, literal};
+
+use super::run_args::LendTo;
+pub(crate) use super::run_args::{LogLevel, Output, RunArgs, complete};
+use crate::cli::classroom::course::team::Team;
 
 /// Shortest and longest `--interval`.
 const INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(3600));
@@ -306,8 +307,9 @@ fn mqtt_options(args: &RunArgs) -> mutirao_mqtt::Given {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::Parser;
+
+    use super::*;
 
     #[derive(Parser)]
     struct Line {

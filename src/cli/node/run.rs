@@ -11,10 +11,6 @@ use std::path::{Path, PathBuf};
 use std::process;
 use std::time::Duration;
 
-use super::console::Console;
-use super::option_source::{read_file, with_places};
-use super::options::{Options, RunArgs};
-use crate::cli::exit;
 use mutirao_api::setup::{listen, written};
 use mutirao_api::{Setup, StartError, StatePlace};
 use mutirao_command::options::OptionError;
@@ -23,6 +19,11 @@ use mutirao_net::{Launch, Listener, RunError, Stop, Tls, TlsError};
 use mutirao_store as store;
 use mutirao_store::{StateDir, StateError};
 use mutirao_wire::{Address, literal};
+
+use super::console::Console;
+use super::option_source::{read_file, with_places};
+use super::options::{Options, RunArgs};
+use crate::cli::exit;
 
 /// Why a node could not start, or why it failed.
 #[derive(Debug, thiserror::Error)]
@@ -249,9 +250,10 @@ pub(crate) fn shell_word(word: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_net::BindError;
     use mutirao_store::StateDir;
+
+    use super::*;
 
     const BIND: &str = "127.0.0.1:9101";
 

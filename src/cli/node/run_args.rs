@@ -4,13 +4,13 @@ use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
 use clap::{Arg, Args, ValueEnum};
+use mutirao_command::values::{
+    self, Advertise, BindHost, Bytes, Discovery, Durable, Label, Peers, Percent, Span, Supervisor,
+};
 use serde::Deserialize;
 
 use super::shared_options::SharedArgs;
 use crate::cli::path;
-use mutirao_command::values::{
-    self, Advertise, BindHost, Bytes, Discovery, Durable, Label, Peers, Percent, Span, Supervisor,
-};
 
 /// Value names of options that take a number, so that `-1` is a bad value and not an unknown option.
 const NUMBERS: [&str; 7] = ["BYTES", "COUNT", "JOBS", "PERCENT", "PORT", "SECONDS", "WORKERS"];

@@ -183,10 +183,12 @@ pub(crate) const REFRESH: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
+    use mutirao_wire::Status;
+
     use super::*;
     use crate::cli::node::view::tests::{entry, view};
-    use mutirao_wire::Status;
-    use std::io;
 
     const ROOM: Room = Room { width: 80, height: 24, colour: false };
 

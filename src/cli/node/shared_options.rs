@@ -6,17 +6,17 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use ipnet::IpNet;
+use mutirao_auth::TokenRole;
+use mutirao_command::options::{OptionError, check, list, read_text};
+use mutirao_net::Security;
+use mutirao_service::Redis;
+use mutirao_wire::{Address, Host, literal};
 use serde::{Deserialize, Deserializer};
 
 use super::option_source;
 use crate::cli::access::credentials::{BOTH, certificates, read_seal_key, read_secret, read_token};
 use crate::cli::classroom::course::team::TeamArgs;
 use crate::cli::path;
-use mutirao_auth::TokenRole;
-use mutirao_command::options::{OptionError, check, list, read_text};
-use mutirao_net::Security;
-use mutirao_service::Redis;
-use mutirao_wire::{Address, Host, literal};
 
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
 #[serde(default, rename_all = "kebab-case")]

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use serde::ser::{Serialize, Serializer};
-
 use mutirao_agree::GroupStanding;
 use mutirao_machine::{FarmView, Identity};
 use mutirao_wire::{Event, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
+use serde::ser::{Serialize, Serializer};
 
 /// The registry and the load of a node at one moment.
 #[derive(Clone, Debug)]
@@ -278,9 +277,10 @@ pub(crate) fn json(value: &impl Serialize) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::*;
     use mutirao_wire::{EventKind, GroupRole, Learnt, Role, ServerId, Status};
     use serde_json::Value;
+
+    use super::*;
 
     /// An entry of a native peer that answered 1.5 s ago.
     pub(crate) fn entry(key: &str, address: &str, status: Status) -> NodeEntry {

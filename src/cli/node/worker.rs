@@ -3,13 +3,6 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use serde::Deserialize;
-
-use super::option_source::read_file;
-use super::options::{LogLevel, Options, Output, RunArgs, complete, peers};
-use super::run::{self, Failure};
-use super::shared_options::SharedArgs;
-use crate::cli::path;
 use mutirao_api::worker_defaults;
 use mutirao_command::options::{OptionError, check};
 use mutirao_command::values::{self, BindHost, Discovery, Label, Peer, Peers, Span};
@@ -17,6 +10,13 @@ use mutirao_machine::WorkerConfig;
 use mutirao_net::DISCOVERY_PORT;
 use mutirao_service::SumRange;
 use mutirao_wire::course;
+use serde::Deserialize;
+
+use super::option_source::read_file;
+use super::options::{LogLevel, Options, Output, RunArgs, complete, peers};
+use super::run::{self, Failure};
+use super::shared_options::SharedArgs;
+use crate::cli::path;
 
 /// Options of a worker from one source, like [`RunArgs`] for a master.
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
@@ -228,11 +228,13 @@ fn options(args: WorkerArgs) -> Result<Options, Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::time::Duration;
+
     use clap::{CommandFactory, Parser};
     use mutirao_api::{Setup, StatePlace};
     use mutirao_wire::{Dialect, Role};
-    use std::time::Duration;
+
+    use super::*;
 
     #[derive(Parser)]
     struct Line {

@@ -4,14 +4,14 @@ use std::io::{self, IsTerminal, Write};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-
-use super::pretty::pretty;
-use super::table::{Room, terminal_size};
-use crate::cli::exit;
 use mutirao_api::ask::{AskError, job_line};
 use mutirao_api::question::Told;
 use mutirao_wire::text::printable;
 use mutirao_wire::{JobAnswer, JobStatus, Json, Stream};
+
+use super::pretty::pretty;
+use super::table::{Room, terminal_size};
+use crate::cli::exit;
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -243,8 +243,9 @@ pub(crate) fn status_line(answer: &JobAnswer) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::*;
     use mutirao_wire::{JobTask, JobView};
+
+    use super::*;
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
 

@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use comfy_table::{Cell, CellAlignment, Color, ContentArrangement, Row, Table, presets};
-
-use crate::cli::farm::workers;
-use crate::cli::node::view::{View, millis};
 use mutirao_agree::GroupStanding;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{GroupRole, NodeEntry, Permille, Status};
+
+use crate::cli::farm::workers;
+use crate::cli::node::view::{View, millis};
 
 /// Available space and whether to use colours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -304,10 +304,11 @@ pub(crate) fn fit(text: &str, width: u16) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::cli::node::view::tests::{entry, view};
     use mutirao_machine::FarmView;
     use mutirao_wire::{ServerId, ServiceName, WorkerState, WorkerView};
+
+    use super::*;
+    use crate::cli::node::view::tests::{entry, view};
 
     const ROOM: Room = Room { width: 120, height: 24, colour: false };
 

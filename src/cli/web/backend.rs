@@ -4,15 +4,15 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{BROKEN, Columns, UNUSUAL, WELL, grid};
 use mutirao_api::ask::AskError;
 use mutirao_command::credentials;
 use mutirao_command::values::Span;
 use mutirao_wire::Address;
 use mutirao_wire::text::printable;
+use serde_json::{Value, json};
+
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::{BROKEN, Columns, UNUSUAL, WELL, grid};
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 

@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use clap::{Args, ValueEnum};
-
-use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::print;
-use crate::cli::{exit, path};
 use mutirao_command::interrupts::interrupts;
 use mutirao_command::values::Span;
 use mutirao_proxy::discovery::{Instance, instances};
 use mutirao_store::disk;
 use mutirao_wire::{Address, ServiceName};
+
+use crate::cli::node_args::ToArgs;
+use crate::cli::output::command_output::print;
+use crate::cli::{exit, path};
 
 const RELOAD_WITHIN: Duration = Duration::from_secs(60);
 

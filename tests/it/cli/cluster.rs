@@ -8,12 +8,13 @@ use std::path::Path;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use crate::support::ports::free_port;
-use crate::support::process::{Output, Process, command, exits, fails, run, succeeds};
-use crate::support::wait::wait_within;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
+
+use crate::support::ports::free_port;
+use crate::support::process::{Output, Process, command, exits, fails, run, succeeds};
+use crate::support::wait::wait_within;
 
 /// How long anything may take: eight processes and their parent on two cores that others use as well.
 const LONG: Duration = Duration::from_secs(60);

@@ -4,11 +4,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use rustix::process::Signal;
+
 use crate::support::files::entries;
 use crate::support::ports::free_port;
 use crate::support::process::{EXIT_STATE_IN_USE, EXIT_STATE_UNUSABLE, Process, command};
 use crate::support::{NodeProcess, wait_until};
-use rustix::process::Signal;
 
 fn start(port: u16, data: &Path, more: &[&str]) -> NodeProcess {
     NodeProcess::start_on(port, &[&["--data-dir", data.to_str().unwrap()], more].concat())

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use serde_json::Value;
+use tempfile::TempDir;
+
 use crate::support::farm::{Master, worker};
 use crate::support::process::{Process, command};
 use crate::support::wait_until;
-use serde_json::Value;
-use tempfile::TempDir;
 
 /// A file of jobs, and a directory for what is kept about it.
 struct Batch {

@@ -1,12 +1,13 @@
 //! WHY says one true sentence with the figures: each reason brought about at a real master, with workers and neighbours typed by hand.
 
+use serde_json::{Value, json};
+
 use crate::support::fake_peer::FakePeer;
 use crate::support::farm::{Master, worker};
 use crate::support::ports::free_port;
 use crate::support::process::{NodeProcess, Process, command, succeeds};
 use crate::support::student::one_shot;
 use crate::support::{Client, wait_for, wait_until, with};
-use serde_json::{Value, json};
 
 /// A native worker on a connection of its own, as somebody with netcat would be one.
 struct ByHand {

@@ -4,12 +4,13 @@ use std::io::Write;
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
+use serde_json::Value;
+
 use crate::support::fake_peer::Closing;
 use crate::support::pattern::is_uuid;
 use crate::support::ports::free_port;
 use crate::support::{Client, FakePeer, NodeProcess, wait_for, wait_until};
-use rustix::process::Signal;
-use serde_json::Value;
 
 /// Heartbeats often enough for a test, and a timeout that a busy test machine does not run into.
 const FAST: [&str; 4] = ["--interval", "0.2", "--timeout", "2"];

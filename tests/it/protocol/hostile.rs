@@ -4,14 +4,15 @@ use std::io::{ErrorKind, Write};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use rustix::process::{Resource, getrlimit, setrlimit};
+use serde_json::{Value, json};
+
 use crate::support::group::{Masters, QUICK};
 use crate::support::ports::free_port;
 use crate::support::process::{PROGRAM, Process};
 use crate::support::wait::sleep;
 use crate::support::web::send;
 use crate::support::{Client, DEADLINE, Line, NodeProcess, wait_until, with};
-use rustix::process::{Resource, getrlimit, setrlimit};
-use serde_json::{Value, json};
 
 const HEARTBEAT: &str = r#"{"TASK":"HEARTBEAT"}"#;
 

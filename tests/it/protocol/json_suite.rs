@@ -10,8 +10,9 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::support::{DEADLINE, Line, NodeProcess};
 use serde_json::Value;
+
+use crate::support::{DEADLINE, Line, NodeProcess};
 
 /// What the node answers to the cases whose outcome RFC 8259 leaves open: name and code, a case a line.
 const CHOICES: &str = include_str!("../../fixtures/json_suite_choices.txt");

@@ -7,10 +7,11 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
+use mutirao::wire::{self, ErrorCode, EventKind, SettingName};
+
 use crate::support::ports::free_port;
 use crate::support::transcript::{Cut, Ports, Transcript, parse_all};
 use crate::support::{Client, DEADLINE, Line, NodeProcess};
-use mutirao::wire::{self, ErrorCode, EventKind, SettingName};
 
 /// The pages that have transcripts. The tables of messages, limits, errors and events stand in the first.
 const PAGES: &[&str] = &[

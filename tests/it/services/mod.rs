@@ -12,14 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
-
+use bench::*;
 use mutirao::core::{Outcome, Run, RunId};
 use mutirao::service::{Context, Executor, ExecutorConfig, Failure, Service, builtins};
 use mutirao::wire::{Json, MAX_OUTPUT_BYTES, ServiceName, ServiceOffer, Stream, Watch};
+use serde_json::{Value, json};
 
 use crate::support::{DEADLINE, wait_until};
-use bench::*;
 
 #[test]
 fn the_built_in_services_answer() {

@@ -3,10 +3,9 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use serde_json::json;
-
 use mutirao::core::{Outcome, RunId};
 use mutirao::wire::{Json, Stream};
+use serde_json::json;
 
 use super::bench::*;
 use crate::support::{DEADLINE, wait_until, watch};

@@ -4,10 +4,9 @@ use std::fs;
 use std::process::Command;
 use std::time::Instant;
 
-use serde_json::json;
-
 use mutirao::core::Outcome;
 use mutirao::wire::{MAX_OUTPUT_BYTES, Stream, Watch};
+use serde_json::json;
 
 use super::bench::*;
 use crate::support::{DEADLINE, wait_until};

@@ -15,11 +15,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::wait_until;
 use book::Book;
 use clients::{Caller, Doors, rounds};
 use contenders::Belief;
 use seed::{Draw, from_env};
+
+use crate::support::wait_until;
 
 const CALLERS: usize = 5;
 const CONTENDERS: usize = 3;

@@ -5,7 +5,6 @@
 //! disk that was replaced.
 
 use mutirao_sorted::SortedSet;
-
 use mutirao_wire::{
     AGREE_BYTES, Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Elect, ElectKind, ElectVote, Envelope, GroupId,
     MAX_MEMBERS, MAX_SNAPSHOT_BYTES, MAX_VOTERS, RaftId, VoterChange, VoterSets,

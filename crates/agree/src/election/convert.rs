@@ -4,14 +4,13 @@
 //! crate needs only its size and the content of voter changes. So the data of an entry is a constant of about the right
 //! length.
 
-use protobuf::Message as _;
-use raft::eraftpb::{
-    ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType, Snapshot,
-};
-
 use mutirao_wire::{
     Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Command, Elect, ElectKind, ElectVote, Envelope, LedgerEntry,
     LedgerItem, NewMember, RaftId, SnapshotHead, VoterChange, VoterSets,
+};
+use protobuf::Message as _;
+use raft::eraftpb::{
+    ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType, Snapshot,
 };
 
 use super::PeerMessage;

@@ -1,20 +1,19 @@
 //! The Raft engine of one member. See the documentation of the parent module.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
-use raft::eraftpb::{Entry, HardState, Message, MessageType};
-use raft::{RawNode, ReadOnlyOption, StateRole};
-
 use mutirao_machine::rng::Rng;
 use mutirao_machine::{GroupWrite, StoredGroup};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Command, Elect, ElectKind, Envelope, GroupId, GroupRole,
     LedgerEntry, LedgerItem, RaftId, SnapshotHead, VoterChange, VoterSets,
 };
+use raft::eraftpb::{Entry, HardState, Message, MessageType};
+use raft::{RawNode, ReadOnlyOption, StateRole};
 
 use super::check::{Validator, Verdict, invalid_sets, validate_change};
 use super::clock::{Clock, ELECTION_TICKS, MAX_ELECTION_TICKS};

@@ -1,11 +1,11 @@
 //! Read access to the state of an engine, and its invariants.
 
+use mutirao_wire::{LedgerEntry, RaftId};
 use raft::StateRole;
 
 use super::convert::sets_of;
 use super::engine::Engine;
 use super::{LogView, MemberProgress, Standing};
-use mutirao_wire::{LedgerEntry, RaftId};
 
 impl Engine {
     /// Role, term and leader.

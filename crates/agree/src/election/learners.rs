@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
+use mutirao_machine::FEW_MASTERS;
+use mutirao_wire::RaftId;
+use mutirao_wire::time::Time;
 use raft::eraftpb::MessageType;
 
 use super::clock::ELECTION_TICKS;
 use super::engine::Engine;
-use mutirao_machine::FEW_MASTERS;
-use mutirao_wire::RaftId;
-use mutirao_wire::time::Time;
 
 /// Learners that get each heartbeat.
 const PER_BEAT: usize = 2;

@@ -4,10 +4,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use mutirao_wire::{LedgerEntry, SnapshotHead};
 use raft::eraftpb::{Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
-
-use mutirao_wire::{LedgerEntry, SnapshotHead};
 
 use super::convert::{conf_state_of, entry_of};
 

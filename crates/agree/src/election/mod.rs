@@ -30,12 +30,11 @@ mod tests;
 
 use std::time::Duration;
 
+pub(crate) use engine::Engine;
 use mutirao_machine::{GroupWrite, LogTicket, Membership, StoredGroup};
 use mutirao_wire::{
     Agree, AgreeAnswer, Elect, ElectVote, Envelope, GroupId, GroupRole, LedgerEntry, RaftId, SnapshotHead, VoterSets,
 };
-
-pub(crate) use engine::Engine;
 
 /// The stored state with which a group starts that has only one voter. `text` is the ledger at `index`, the last index
 /// of `term`. A founder starts at index 1 of term 1, so that joining members get a snapshot first, which tells them who

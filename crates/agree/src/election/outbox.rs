@@ -3,8 +3,9 @@
 //!
 //! This only looks like a slower network, which Raft tolerates. Messages to one member keep their order.
 
-use super::PeerMessage;
 use mutirao_wire::{Agree, AgreeKind, RaftId};
+
+use super::PeerMessage;
 
 /// See the documentation of the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -68,8 +69,9 @@ fn merge(message: &mut PeerMessage, next: &mut PeerMessage) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::{Command, Envelope, GroupId, Json, LedgerEntry, LedgerItem};
+
+    use super::*;
 
     fn append(to: u64, term: u64, (index, prev_term): (u64, u64), count: u64, commit: u64) -> PeerMessage {
         let group_id = GroupId::new("00000000-0000").unwrap();

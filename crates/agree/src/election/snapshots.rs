@@ -16,13 +16,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_wire::time::Time;
+use mutirao_wire::{AGREE_BYTES, Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Envelope, RaftId, SnapshotHead};
 use raft::{SnapshotStatus, StateRole};
 
 use super::convert::snapshot_message;
 use super::engine::Engine;
 use super::{Action, PeerMessage};
-use mutirao_wire::time::Time;
-use mutirao_wire::{AGREE_BYTES, Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Envelope, RaftId, SnapshotHead};
 
 /// How often a chunk is sent before the leader gives up.
 const MAX_TRIES: u32 = 20;
@@ -218,8 +218,9 @@ impl Engine {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::VoterSets;
+
+    use super::*;
 
     fn head() -> SnapshotHead {
         let members = VoterSets { voters: vec![RaftId(1)], ..VoterSets::default() };

@@ -1,13 +1,14 @@
 //! What the request of a client makes of the record of a service.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
-use crate::ledger::Services;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::fleet::{
     Declaration, FleetChange, MAX_FLEET, MAX_FLEET_NAME, MAX_SPEC_BYTES, Revision, ServiceRecord, Spec, Stored,
 };
 use mutirao_wire::{ErrorCode, ServiceName, literal};
+
+use crate::ledger::Services;
 
 /// Long enough for a worker to go to another master, or for a lone master to restart.
 const LEASE: Duration = Duration::from_secs(20);

@@ -8,18 +8,19 @@
 //! A lease counts from before the report that has renewed it. TERM comes at 70 % of it and KILL at 80 %, so the process
 //! is gone before the leader gives the seat away, even if the speeds of their clocks differ by a fifth.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::log::Log;
-use super::{Launch, Limits, ProcessNews, ProcessOrder};
 use mutirao_machine::{Identity, LinkId, LogLevel, Machine, Outbox};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::fleet::InstanceState::{Backoff, Ready, Starting, Stopped, Stopping};
 use mutirao_wire::fleet::{FleetOrders, FleetSync, InstanceReport, InstanceState, LogLine, Order};
 use mutirao_wire::time::{self, Seconds, Time};
 use mutirao_wire::{Address, Body, Message, RequestId, literal};
+
+use super::log::Log;
+use super::{Launch, Limits, ProcessNews, ProcessOrder};
 
 /// The prefix of the `ID` of reports.
 const REPORT: &str = "fleet-";

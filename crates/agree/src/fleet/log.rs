@@ -52,8 +52,9 @@ impl Log {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::ServiceName;
+
+    use super::*;
 
     #[test]
     fn the_newest_lines_are_kept_and_read_once_each() {

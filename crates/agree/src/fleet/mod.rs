@@ -23,10 +23,9 @@ mod views;
 use std::net::SocketAddr;
 
 pub use keeper::{Keeper, is_report};
-pub(super) use scheduler::Scheduler;
-
 use mutirao_wire::fleet::Spec;
 use mutirao_wire::time::Time;
+pub(super) use scheduler::Scheduler;
 
 /// When a guard sends TERM and KILL to its process, unless it gets later times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -8,14 +8,15 @@
 //!   a new revision fails          the record goes back to its fallback, so the same rules undo the update
 //! ```
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
-use super::log::Log;
-use crate::ledger::{Ledger, Seat, Services};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::fleet::{Endpoint, FleetOrders, FleetSync, InstanceReport, InstanceState, Order, ServiceRecord};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Command, MAX_QUOTE, ServiceName, literal, quote};
+
+use super::log::Log;
+use crate::ledger::{Ledger, Seat, Services};
 
 /// The time between two plans, and the longest time between two reports of a worker.
 const PLAN_EVERY: Duration = Duration::from_millis(100);

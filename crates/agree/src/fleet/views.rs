@@ -1,13 +1,14 @@
 //! What a leader tells users about the services: why each instance is in its state, and what it has printed.
 
-use super::scheduler::{MAX_ON_WORKER, Scheduler};
-use crate::ledger::{Ledger, Seat};
 use mutirao_wire::fleet::{
     FleetAnswer, FleetLines, FleetLogs, FleetQuery, InstanceReport, InstanceState, InstanceView, ServiceRecord,
     ServiceView,
 };
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{ServiceName, literal};
+
+use super::scheduler::{MAX_ON_WORKER, Scheduler};
+use crate::ledger::{Ledger, Seat};
 
 /// The most instances that are shown of a service, so that it fits into a line.
 const SHOWN: usize = 128;

@@ -1,7 +1,12 @@
 //! The active membership of this node in a group: the Raft engine, the ledger, and the links to the other members.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
+
+use mutirao_machine::masters::View;
+use mutirao_machine::{FEW_MASTERS, LinkId, Membership};
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::time::Time;
+use mutirao_wire::{GroupRole, MAX_VOTERS, NewMember, RaftId, ServerId, Status, VoterSets};
 
 use super::policy::{Known, Policy};
 use super::proof::Proofs;
@@ -9,10 +14,6 @@ use super::twins::Twins;
 use crate::election::{Engine, Standing};
 use crate::fleet::Scheduler;
 use crate::ledger::{LeaseClock, Ledger};
-use mutirao_machine::masters::View;
-use mutirao_machine::{FEW_MASTERS, LinkId, Membership};
-use mutirao_wire::time::Time;
-use mutirao_wire::{GroupRole, MAX_VOTERS, NewMember, RaftId, ServerId, Status, VoterSets};
 
 /// A snapshot is taken after this many entries. A restart replays about as many.
 pub(super) const SNAPSHOT_EVERY: u64 = 4096;

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use super::machine::Group;
-use super::pending::{Fate, PATIENCE, PendingRequest};
-use crate::ledger::{Applied, Refusal};
 use mutirao_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Admission, Body, ErrorCode, Lease, LeaseAction, LedgerEntry, MembersAction, RaftId, Setting, SettingsAnswer,
 };
+
+use super::machine::Group;
+use super::pending::{Fate, PATIENCE, PendingRequest};
+use crate::ledger::{Applied, Refusal};
 
 impl Group {
     /// An entry was committed: answers the request for it.

@@ -17,12 +17,13 @@
 
 use std::time::Duration;
 
-use super::active_member::ActiveMember;
-use super::machine::Group;
-use crate::election::PeerMessage;
 use mutirao_machine::LogLevel;
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{Elect, ElectKind, Lease, RaftId};
+
+use super::active_member::ActiveMember;
+use super::machine::Group;
+use crate::election::PeerMessage;
 
 /// 2026, in seconds since 1970. An earlier time means that the clock was never set.
 const FIRST: Duration = Duration::from_secs(1_767_225_600);

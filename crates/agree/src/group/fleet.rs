@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use mutirao_machine::LogLevel;
+use mutirao_machine::links::Reply;
+use mutirao_wire::fleet::{FleetChange, FleetChanged};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, Command, ErrorCode, ServerId, literal};
+
 use super::Notice;
 use super::machine::Group;
 use super::pending::PendingRequest;
 use crate::election::Refused;
 use crate::fleet::changes::{changed, differences, not_found};
 use crate::ledger::{Seat, Services};
-use mutirao_machine::LogLevel;
-use mutirao_machine::links::Reply;
-use mutirao_wire::fleet::{FleetChange, FleetChanged};
-use mutirao_wire::time::Time;
-use mutirao_wire::{Body, Command, ErrorCode, ServerId, literal};
 
 /// The first [`mutirao_wire::LEDGER_VERSION`] that stores services.
 const STORES_SERVICES: u64 = 3;

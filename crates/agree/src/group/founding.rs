@@ -5,11 +5,11 @@
 //! that names another does not found a group as long as it sees that other one. If the network is split at the very first
 //! start, both sides may still found a group. `--expect` prevents that.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
 use mutirao_machine::LinkId;
 use mutirao_machine::masters::{Sight, View};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{GroupId, GroupPresence, ServerId};
 
@@ -138,8 +138,9 @@ impl Search {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(6);
 

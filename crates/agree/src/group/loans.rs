@@ -3,9 +3,6 @@
 //! Only members may request them. The leader chooses the new owner of an orphan by the loads in heartbeats, so that the
 //! orphans of a failed master spread over the group.
 
-use super::machine::Group;
-use super::pending::PATIENCE;
-use crate::ledger::Ledger;
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
 use mutirao_machine::masters::View;
@@ -14,6 +11,10 @@ use mutirao_wire::{
     Address, Adoption, Body, Command, ErrorCode, LentWorker, LoanAction, LoanDone, LoanId, LoanRecord, Orphan,
     ServerId, Turn,
 };
+
+use super::machine::Group;
+use super::pending::PATIENCE;
+use crate::ledger::Ledger;
 
 impl Group {
     /// Sends this node's own request to the group. The answer is a [`super::Notice::Answered`] with this `mark`.
@@ -126,9 +127,10 @@ fn spread(orphans: &[&Orphan], host: &ServerId, ledger: &Ledger, view: &View, ow
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_machine::masters::Sight;
     use mutirao_wire::{GroupId, GroupPresence, LedgerEntry, LedgerItem, NewMember};
+
+    use super::*;
 
     fn server(nth: u64) -> ServerId {
         ServerId::new(format!("master-{nth}")).unwrap()

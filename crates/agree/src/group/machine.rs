@@ -1,8 +1,18 @@
 //! The state machine of a master's group: combines the search for a group, the active membership and pending requests.
 
-use mutirao_sorted::SortedSet;
 use std::collections::VecDeque;
 use std::time::Duration;
+
+use mutirao_machine::links::Reply;
+use mutirao_machine::masters::View;
+use mutirao_machine::rng::Rng;
+use mutirao_machine::{FEW_MASTERS, GroupWrite, LinkId, LogLevel, LogTicket, Machine, Outbox, Output, StoredGroup};
+use mutirao_sorted::SortedSet;
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{
+    Address, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, GroupPresence, GroupRole, LedgerEntry,
+    LedgerItem, Message, Proof, RaftId, Refuses, RequestId, ServerId, SettingName, SnapshotHead, Turn,
+};
 
 use super::active_member::{ActiveMember, SNAPSHOT_EVERY};
 use super::fences::WallClock;
@@ -14,15 +24,6 @@ use super::{AgreementConfig, Notice};
 use crate::election;
 use crate::election::{Engine, Pace, PeerMessage};
 use crate::ledger::{Applied, Ledger};
-use mutirao_machine::links::Reply;
-use mutirao_machine::masters::View;
-use mutirao_machine::rng::Rng;
-use mutirao_machine::{FEW_MASTERS, GroupWrite, LinkId, LogLevel, LogTicket, Machine, Outbox, Output, StoredGroup};
-use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{
-    Address, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, GroupPresence, GroupRole, LedgerEntry,
-    LedgerItem, Message, Proof, RaftId, Refuses, RequestId, ServerId, SettingName, SnapshotHead, Turn,
-};
 
 /// The longest time between two checks of the peers.
 const LOOK: Duration = Duration::from_millis(250);

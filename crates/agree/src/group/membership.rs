@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
-use super::Notice;
-use super::founding::{Search, Verdict};
-use super::machine::{Group, LocalNode};
-use crate::election;
-use crate::ledger::Ledger;
 use mutirao_machine::{GroupWrite, LinkId, LogLevel, Membership, StoredGroup};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Admission, Admit, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, LEDGER_VERSION, LedgerEntry,
     LedgerItem, MembersAction, Message, NewMember, RaftId, RequestId, ServerId, SettingName,
 };
+
+use super::Notice;
+use super::founding::{Search, Verdict};
+use super::machine::{Group, LocalNode};
+use crate::election;
+use crate::ledger::Ledger;
 
 /// Pause before an unanswered request to join is repeated.
 const ASK_AGAIN: Duration = Duration::from_secs(1);

@@ -34,11 +34,10 @@ mod voters;
 
 use std::time::Duration;
 
+pub use machine::{Group, LocalNode};
 use mutirao_machine::config::within;
 use mutirao_machine::{ConfigError, LinkId};
 use mutirao_wire::{Address, Adoption, Body, GroupId, GroupRole, RaftId, SettingName, VoterSets};
-
-pub use machine::{Group, LocalNode};
 pub use pending::is_forwarded;
 pub use secret::Entropy;
 

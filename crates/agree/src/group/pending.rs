@@ -1,11 +1,11 @@
 //! Requests to the group that cannot be answered at once. Each has a deadline for its answer.
 
-use mutirao_sorted::SortedMap;
 use std::ops::{RangeBounds, RangeInclusive};
 use std::time::Duration;
 
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, LeaseAction, RaftId, RequestId};
 

@@ -9,9 +9,9 @@
 //!   removed from the ledger ─────────────────────> neither voter nor learner, then settled: it may go
 //! ```
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, Command, MAX_VOTERS, RaftId, ServerId, VoterChange, VoterSets};
 

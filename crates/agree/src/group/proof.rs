@@ -8,13 +8,14 @@
 //!
 //! A proof is valid for one connection.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
-use super::secret::{Claim, End, Entropy};
 use mutirao_machine::{LinkId, Membership};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{GroupId, LEDGER_VERSION, Proof, RaftId, Refuses, ServerId};
+
+use super::secret::{Claim, End, Entropy};
 
 /// Pause before an unanswered or refused challenge is repeated. The other node may have joined in the meantime.
 const AGAIN: Duration = Duration::from_millis(500);

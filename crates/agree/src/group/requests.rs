@@ -3,11 +3,6 @@
 //! Any member accepts any request. The leader executes it. Other members forward it to the leader and pass the answer back.
 //! A forwarded request is not forwarded again: it is refused, and the first member asks the next leader.
 
-use super::fences::Claim;
-use super::machine::Group;
-use super::pending::{MAX_WAITING, PATIENCE, PendingRequest, WaitingFor, is_forwarded};
-use crate::election::Refused;
-use crate::ledger::{Refusal, is_reserved};
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
 use mutirao_wire::time::{Seconds, Time};
@@ -15,6 +10,12 @@ use mutirao_wire::{
     Body, Command, ErrorAnswer, ErrorCode, GroupRole, LeaseAction, LeaseRequest, MAX_LEASE_WAIT, MembersAction,
     MembersDone, Message, NewMember, RequestId, ServerId,
 };
+
+use super::fences::Claim;
+use super::machine::Group;
+use super::pending::{MAX_WAITING, PATIENCE, PendingRequest, WaitingFor, is_forwarded};
+use crate::election::Refused;
+use crate::ledger::{Refusal, is_reserved};
 
 impl Group {
     /// Handles a request of a client, or one that a member has forwarded.
@@ -514,8 +515,9 @@ fn may_be_repeated(body: &Body) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::{Json, SettingsQuery};
+
+    use super::*;
 
     #[test]
     fn what_would_undo_the_work_of_others_is_not_done_twice() {

@@ -1,8 +1,9 @@
 //! A member that is about to be switched off gives its leadership away, and lets others stand for election first.
 
-use super::machine::Group;
 use mutirao_wire::time::Time;
 use mutirao_wire::{RaftId, ServerId};
+
+use super::machine::Group;
 
 impl Group {
     /// Hands the leadership to a voter that `may_lead`. Call it repeatedly, because a transfer can fail, and this member

@@ -2,9 +2,8 @@
 
 use std::fmt;
 
-use ring::hmac;
-
 use mutirao_wire::Refuses;
+use ring::hmac;
 
 /// Hexadecimal digits of a challenge.
 const CHALLENGE_DIGITS: usize = 32;

@@ -1,15 +1,16 @@
 //! Status answers about the group.
 
-use super::machine::Group;
-use super::pending::PendingRequest;
-use super::{GroupStanding, GroupView};
-use crate::ledger::describe;
 use mutirao_machine::links::Reply;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, ENTRIES_SHOWN, ElectAnswer, ErrorAnswer, ErrorCode, LEASES_PAGE, Lease, LeasesAnswer, LedgerAnswer,
     LedgerEntry, Member, MembersAnswer, RaftId, SettingName, SettingsAnswer, ShownEntry, Status, Votes,
 };
+
+use super::machine::Group;
+use super::pending::PendingRequest;
+use super::{GroupStanding, GroupView};
+use crate::ledger::describe;
 
 impl Group {
     /// The state of this member, for invariant checks. `None` without a group.

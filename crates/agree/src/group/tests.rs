@@ -1,8 +1,5 @@
 //! Edge cases in the life of a membership.
 
-use super::*;
-use crate::election;
-use crate::ledger::Ledger;
 use mutirao_machine::links::Reply;
 use mutirao_machine::masters::{Sight, View};
 use mutirao_machine::{GroupWrite, Machine, Membership, Output, StoredGroup};
@@ -11,6 +8,10 @@ use mutirao_wire::{
     Command, Epoch, ErrorCode, GroupPresence, Json, LeaseAction, LeaseRequest, LedgerEntry, LedgerItem, LentWorker,
     LoanAction, LoanId, LoanRecord, MembersAction, NewMember, ServerId, SettingsQuery, Turn,
 };
+
+use super::*;
+use crate::election;
+use crate::ledger::Ledger;
 
 const OTHER: LinkId = LinkId(1);
 

@@ -9,15 +9,16 @@
 //!
 //! The detection needs no clock. The state ends when one of the two was silent for a timeout.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
+
+use mutirao_machine::{LinkId, LogLevel};
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{Body, EventKind, Message, RequestId, ServerId};
 
 use super::Effect;
 use super::machine::Group;
 use super::proof::{Me, Responded};
-use mutirao_machine::{LinkId, LogLevel};
-use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{Body, EventKind, Message, RequestId, ServerId};
 
 /// The most remembered runs of one id.
 const MOST_RUNS: usize = 4;

@@ -1,7 +1,11 @@
 //! Regular checks of the members: identity proofs, changes of the voters, loss of the majority, and removed members.
 
-use mutirao_sorted::SortedSet;
 use std::time::Duration;
+
+use mutirao_machine::LogLevel;
+use mutirao_sorted::SortedSet;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Body, Command, EventKind, Message, NewMember, RaftId, RequestId, VoterSets};
 
 use super::Notice;
 use super::machine::Group;
@@ -9,9 +13,6 @@ use super::policy::{Patience, Step};
 use super::proof::Me;
 use crate::election::Refused;
 use crate::ledger::Ledger;
-use mutirao_machine::LogLevel;
-use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Body, Command, EventKind, Message, NewMember, RaftId, RequestId, VoterSets};
 
 /// A member that hears nothing for this long checks whether it still belongs to the group.
 const DOUBT: Duration = Duration::from_secs(3);

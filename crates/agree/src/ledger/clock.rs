@@ -11,12 +11,13 @@
 //! A holder counts from the moment when it sent a request, this clock from a moment after its arrival. So every lease ends
 //! at the holder first (see [`super::HeldLease`]).
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
-use super::{Applied, Ledger};
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Command, LedgerEntry};
+
+use super::{Applied, Ledger};
 
 /// Pause before an EXPIRE that could not be proposed is tried again.
 const AGAIN: Duration = Duration::from_millis(100);

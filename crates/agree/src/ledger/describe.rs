@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use super::state::Ledger;
 use mutirao_wire::time::Seconds;
 use mutirao_wire::{Command, LedgerEntry, LedgerItem, MAX_QUOTE, RaftId, SettingName, VoterChange, quote};
+
+use super::state::Ledger;
 
 /// Describes an entry. `ledger` provides the names of members; unknown ones appear as numbers.
 ///

@@ -14,11 +14,12 @@
 //! Clients see another number: the fence plus `ahead`, which is part of the entry (see `core::group::fences`). Version 0.1
 //! does not know `ahead`, so nothing here depends on it, and members of both versions get the same leases.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
-use super::{Refusal, check_name, contradicts};
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{JsonReader, LEASE_TTL, Lease, MAX_LEASES, MAX_QUOTE, Object, ServerId, is_valid_name, quote};
+
+use super::{Refusal, check_name, contradicts};
 
 /// All leases, by name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]

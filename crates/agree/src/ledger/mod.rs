@@ -23,10 +23,9 @@ mod workers;
 pub(crate) use clock::LeaseClock;
 pub(crate) use describe::describe;
 pub use holder::HeldLease;
+use mutirao_wire::{Adoption, Lease, RaftId, is_valid_name};
 pub(crate) use services::{Seat, Services, is_reserved};
 pub(crate) use state::Ledger;
-
-use mutirao_wire::{Adoption, Lease, RaftId, is_valid_name};
 
 /// The result of an applied entry, the same on every member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

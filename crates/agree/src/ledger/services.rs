@@ -8,13 +8,14 @@
 //!
 //! An older master skips these `SET`s as unknown settings.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_wire::fleet::{Endpoint, ServiceRecord, Stored};
+use mutirao_wire::{Command, Json, JsonReader, Object, ServiceName};
 
 use super::state::Ledger;
 use super::{Refusal, contradicts};
-use mutirao_wire::fleet::{Endpoint, ServiceRecord, Stored};
-use mutirao_wire::{Command, Json, JsonReader, Object, ServiceName};
 
 const RECORD: &str = "mutirao.service:";
 const READY: &str = "mutirao.ready:";

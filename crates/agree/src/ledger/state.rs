@@ -1,15 +1,15 @@
 //! The state of the ledger, and the effect of each entry on it.
 
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::{
+    Adoption, Command, GroupId, Lease, LedgerEntry, LedgerItem, LentWorker, MAX_ADOPTED, MAX_MEMBERS, MAX_QUOTE,
+    NewMember, RaftId, ServerId, Setting, SettingName, is_valid_name, quote,
+};
 
 use super::leases::Leases;
 use super::services::{Services, Write, is_reserved};
 use super::workers::WorkerRecords;
 use super::{Applied, Refusal, check_name, contradicts};
-use mutirao_wire::{
-    Adoption, Command, GroupId, Lease, LedgerEntry, LedgerItem, LentWorker, MAX_ADOPTED, MAX_MEMBERS, MAX_QUOTE,
-    NewMember, RaftId, ServerId, Setting, SettingName, is_valid_name, quote,
-};
 
 /// Everything that a group has agreed on up to an index. Equal on all members that have applied the same entries.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -3,16 +3,16 @@
 mod granting;
 mod workers;
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
-use proptest::prelude::*;
-
-use super::{Applied, Ledger, Refusal, describe};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::{
     Command, GroupId, Json, LEASE_TTL, LedgerEntry, LedgerItem, MAX_LEASES, MAX_MEMBERS, NewMember, RaftId, ServerId,
     SettingName, VoterChange,
 };
+use proptest::prelude::*;
+
+use super::{Applied, Ledger, Refusal, describe};
 
 /// A group or state id.
 pub(super) fn id(nth: u64) -> GroupId {

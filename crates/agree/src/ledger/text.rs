@@ -2,12 +2,12 @@
 //! texts.
 
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::{JsonReader, NewMember, Object, RaftId, SettingName, group_id, raft_ids};
 
 use super::leases::Leases;
 use super::services::Services;
 use super::state::Ledger;
 use super::workers::WorkerRecords;
-use mutirao_wire::{JsonReader, NewMember, Object, RaftId, SettingName, group_id, raft_ids};
 
 /// The current format. Larger numbers are rejected, because a newer version may have stored what this one does not
 /// know.

@@ -3,13 +3,14 @@
 //! Only an adoption increases the generation in a worker's epoch. So its record is kept for ever, and a former owner that was
 //! disconnected meanwhile has an outdated generation when it returns. A loan is kept until its end is recorded.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 
-use super::{Refusal, contradicts};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::{
     Adoption, Json, JsonReader, LentWorker, LoanId, MAX_ADOPTED_WORKERS, MAX_LOANS, MAX_QUOTE, Object, ServerId, quote,
 };
+
+use super::{Refusal, contradicts};
 
 /// How many ended loans are remembered. A busy group ends this many in some minutes, while the record of a start is
 /// late by seconds at most.

@@ -3,13 +3,13 @@
 use std::io::{self, BufReader, ErrorKind};
 use std::time::Instant;
 
+use mutirao_net::blocking::http::{self, Head};
+use mutirao_wire::{Address, ErrorAnswer, ErrorCode, MAX_HOPS};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{Connection, ConnectionError, is_timeout};
 use crate::ask::{AskError, unexpected};
-use mutirao_net::blocking::http::{self, Head};
-use mutirao_wire::{Address, ErrorAnswer, ErrorCode, MAX_HOPS};
 
 /// Enough for the state of a cluster with 100,000 workers.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;

@@ -1,9 +1,9 @@
 //! The counters in a report of generation 2026/2: the rules that they must obey, and their row in `reports.csv`.
 
+use mutirao_wire::course::VERSION;
 use serde_json::Value;
 
 use super::report::{find, text};
-use mutirao_wire::course::VERSION;
 
 const LABELS: &str = "timestamp_ms;group_label;node_label;node_id";
 const COUNTERS: &str = "uptime_seconds;tasks_pending;tasks_running;tasks_completed;tasks_failed;workers_owned;\

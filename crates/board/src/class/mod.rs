@@ -8,13 +8,13 @@ mod report;
 #[cfg(test)]
 mod tests;
 
-use mutirao_sorted::SortedMap;
 use std::net::IpAddr;
 
+use mutirao_sorted::SortedMap;
+use report::{Loan, Report};
 use serde_json::Value;
 
 use super::{Event, Jobs, Master, State, THROUGHPUT_STEP, Worker};
-use report::{Loan, Report};
 
 /// Seconds of silence after which a farm is stale, in TIMEOUT, and forgotten. It should report every 10 s.
 const STALE: u64 = 15;

@@ -1,9 +1,8 @@
 //! Reads a `performance_report` of any generation. Only the sender's id and one figure are required.
 
+use mutirao_wire::{MAX_NAME_BYTES, quote};
 use serde_json::Value;
 use uuid::Uuid;
-
-use mutirao_wire::{MAX_NAME_BYTES, quote};
 
 /// Loans that are read from one report. Further borrowed workers are only counted.
 const MAX_LOANS: usize = 64;

@@ -7,14 +7,13 @@ use std::thread::sleep;
 use std::time::{Duration, SystemTime};
 use std::{env, process, thread};
 
-use serde_json::{Map, Value, json};
-
 use mutirao_api::connection::Connection;
 use mutirao_command::exit;
 use mutirao_command::values::Span;
 use mutirao_http::framing::{Head, Reader};
 use mutirao_http::{Delivery, Response};
 use mutirao_wire::time::Time;
+use serde_json::{Map, Value, json};
 
 /// Requests since the start, and running requests. Health checks do not count.
 static REQUESTS: AtomicU64 = AtomicU64::new(0);

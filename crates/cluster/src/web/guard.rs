@@ -11,11 +11,11 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{bounded, select};
-
-use crate::child::how;
 use mutirao_command::exit;
 use mutirao_command::interrupts::interrupts;
 use mutirao_service::tree::{Stop, Tree};
+
+use crate::child::how;
 
 /// First argument of a guard. The program and its arguments follow.
 pub(super) const WORD: &str = "__cluster-guard";

@@ -8,16 +8,16 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, bounded};
-
-use super::WebOptions;
-use super::output::{Label, Output};
-use crate::{merge::LogLine, seconds};
 use mutirao_net::Listener;
 use mutirao_net::blocking::{Stream, http, is_timeout};
 use mutirao_proxy::checker::is_healthy;
 use mutirao_service::tree::Tree;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::Backoff;
+
+use super::WebOptions;
+use super::output::{Label, Output};
+use crate::{merge::LogLine, seconds};
 
 /// Failed checks in a row after which a process is replaced.
 const MAX_MISSES: u32 = 3;

@@ -12,12 +12,13 @@ use std::ops::RangeInclusive;
 use std::process::Command;
 use std::{env, io};
 
-use super::child::{program, remove_node_variables};
 use mutirao_command::exit;
 use mutirao_command::values::Span;
 use mutirao_net::{BindError, Listener};
 pub use {demo_server::demo_server, guard::guard};
 use {member::Member, output::Output, supervision::Halt};
+
+use super::child::{program, remove_node_variables};
 
 /// The servers and their proxy.
 #[derive(Debug)]

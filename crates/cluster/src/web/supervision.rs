@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
-use serde_json::{Value, json};
-
-use super::{WebOptions, member::Member, output::Output, url};
 use mutirao_api::connection::Connection;
 use mutirao_command::exit;
 use mutirao_command::interrupts::interrupts;
 use mutirao_net::Listener;
 use mutirao_wire::Address;
+use serde_json::{Value, json};
+
+use super::{WebOptions, member::Member, output::Output, url};
 
 const TICK: Duration = Duration::from_millis(25);
 

@@ -4,7 +4,6 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::subjects::Arrivals;
 use mutirao_farm::loans::{FOREIGN_SERVICE, Guest, Party};
 use mutirao_machine::links::Reply;
 use mutirao_machine::{LinkId, LogLevel};
@@ -12,6 +11,8 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, Epoch, REGISTER_WAIT, Registration, ServerId, ServiceName, StatusAck, Terms, WorkerAlive,
 };
+
+use super::subjects::Arrivals;
 
 /// A forwarded registration may be this old, because registrations are held back for a while. If the worker has spoken
 /// on another link since then, the registration is obsolete.
@@ -267,14 +268,15 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
-    use super::*;
-    use crate::node::Node;
     use mutirao_farm::loans::{Counts, LoanConfig};
     use mutirao_machine::{Config, Identity, Input, Output, PeerHint};
     use mutirao_wire::{
         HeartbeatAnswer, LoanAnswer, LoanForm, LoanRequest, LoanState, Message, MoveKind, NativeWorker, Registration,
         Release, RequestId, ServiceName, ServiceOffer,
     };
+
+    use super::*;
+    use crate::node::Node;
 
     const OWN: &str = "10.0.0.1:9101";
     const PEER: &str = "10.0.0.2:9102";

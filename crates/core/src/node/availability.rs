@@ -1,8 +1,9 @@
 //! Which masters take work: whether this one retires, and which others can stand in for it.
 
-use super::subjects::Availability;
 use mutirao_peers::registry::Neighbour;
 use mutirao_wire::Redirect;
+
+use super::subjects::Availability;
 
 impl<'a> Availability<'a> {
     #[inline]

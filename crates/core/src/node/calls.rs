@@ -1,6 +1,5 @@
 //! CALL, BROADCAST and REDIRECT: finds nodes and workers that can serve a call, and asks them.
 
-use super::subjects::Caller;
 use mutirao_farm::calls::{CallKey, Candidate, Notice, Place};
 use mutirao_machine::links::Reply;
 use mutirao_machine::{Outcome, Output, Run};
@@ -9,6 +8,8 @@ use mutirao_wire::{
     Attempt, Body, Broadcast, Call, ErrorAnswer, ErrorCode, INSTANCES_PAGE, Instance, JobOrder, MAX_HOPS, Message,
     Place as Where, Redirect, RequestId, Role, ServiceName, ServiceOffer, Status, Watch,
 };
+
+use super::subjects::Caller;
 
 /// A hot node redirects clients only to a peer whose score is lower by this much, in thousandths. Below that, the extra
 /// hop costs more than it saves.
@@ -230,13 +231,14 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
-    use super::*;
-    use crate::node::Node;
     use mutirao_machine::{Config, Identity, Input, LinkId, LoadConfig, LoadSample, Outcome, QueueConfig};
     use mutirao_wire::{
         CallAnswer, Durability, GroupPresence, HeartbeatAnswer, Json, LoadReport, Permille, Presence, Role, ServerId,
         Submit,
     };
+
+    use super::*;
+    use crate::node::Node;
 
     fn id(text: &str) -> ServerId {
         ServerId::new(text).unwrap()

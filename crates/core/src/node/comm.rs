@@ -3,20 +3,21 @@
 //! A handler cannot call the node. What needs the whole node is left as a [`FollowUp`], which the node carries out after
 //! the handler has returned and before the next effect of any machine.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 
-use super::flood::Floods;
-use super::why::Decisions;
-use crate::events::Events;
 use mutirao_farm::course::Pending;
 use mutirao_machine::links::{Links, Reply};
 use mutirao_machine::{LinkId, LogLevel, Machine, Outbox, Output};
 use mutirao_queue::history::classify;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, ErrorAnswer, ErrorCode, Event, EventKind, HistoryKind, Message, RequestId, ServerId, Turn,
 };
+
+use super::flood::Floods;
+use super::why::Decisions;
+use crate::events::Events;
 
 /// The links and the outputs of a node.
 #[derive(Debug, Default)]

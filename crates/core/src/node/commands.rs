@@ -6,12 +6,13 @@
 //! - A worker runs no commands for a master that is reachable from other machines.
 //! - Such a master passes no calls of `shell` to peers that serve only their own machine.
 
-use super::comm::Comm;
-use super::subjects::{Directory, Work};
 use mutirao_machine::{LinkId, LogLevel, Outcome, Output, Run};
 use mutirao_wire::files::FileOrder;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Call, ErrorAnswer, ErrorCode, RequestId, WorkerWelcome};
+
+use super::comm::Comm;
+use super::subjects::{Directory, Work};
 
 /// The service that runs commands.
 const SHELL: &str = "shell";

@@ -1,16 +1,16 @@
 //! CONTROL: an operator drains, resumes or releases one node, or asks whether it can be switched off. A refusal changes
 //! nothing.
 
-use mutirao_sorted::{SortedMap, SortedSet};
-
-use super::maintenance::counted_as;
-use super::subjects::Operator;
 use mutirao_machine::links::Reply;
 use mutirao_machine::{LinkId, LogLevel};
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Control, ControlAction, ControlAnswer, DrainMark, ErrorAnswer, ErrorCode, MAX_QUOTE, ServerId, quote,
 };
+
+use super::maintenance::counted_as;
+use super::subjects::Operator;
 
 const TASK: &str = "CONTROL";
 

@@ -1,10 +1,11 @@
 //! Connects the copies of jobs with the node: which masters may store them, and how requests and files get there.
 
-use super::subjects::Copier;
 use mutirao_machine::links::Reply;
 use mutirao_queue::copies::Copies;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, CopyRequest, ErrorAnswer, ErrorCode, JobRef, ServerId, Submit};
+
+use super::subjects::Copier;
 
 impl Copier<'_> {
     /// Starts the machine if it is not running, and tells it which masters are there.

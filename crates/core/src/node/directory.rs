@@ -6,11 +6,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::subjects::Directory;
 use mutirao_farm::loans::{LocalMaster, Party, of_borrower};
 use mutirao_machine::LinkId;
 use mutirao_machine::masters::Neighbour;
 use mutirao_wire::{Address, GroupPresence, Host, Listens, LoanRequest, ServerId, ServiceName, Status};
+
+use super::subjects::Directory;
 
 impl Directory<'_> {
     /// What heartbeats contain about the group.

@@ -1,16 +1,17 @@
 //! Connects the queue with the farm: assigns jobs to workers, records their results, and explains why a job waits.
 
-use mutirao_sorted::SortedMap;
 use std::sync::Arc;
 
-use super::subjects::{Jobs, Waits};
 use mutirao_farm::farm::{Ended, WorkerKey};
 use mutirao_machine::JobNumber;
 use mutirao_machine::links::Reply;
 use mutirao_queue::queue;
 use mutirao_queue::queue::{Cause, Finish};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
+
+use super::subjects::{Jobs, Waits};
 
 /// What is still to be done between the queue and the farm.
 #[derive(Debug, Default)]

@@ -4,12 +4,13 @@
 //! A worker reports only to a master that has asked for that. So workers of a group without services send nothing, and
 //! older masters get no message that they do not know.
 
-use super::subjects::{Agreement, Work};
 use mutirao_agree::fleet::{Keeper, is_report};
 use mutirao_machine::LinkId;
 use mutirao_wire::fleet::FleetChange;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, RequestId};
+
+use super::subjects::{Agreement, Work};
 
 impl Agreement<'_> {
     /// Passes a request about services to the group, with what only this master knows about its sender.

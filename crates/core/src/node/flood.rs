@@ -6,13 +6,14 @@
 //!   all subjects   400 in a second; while more than that come in each second, 20 and the count of the rest
 //! ```
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
-use super::comm::Comm;
 use mutirao_machine::{LogLevel, Machine, Outbox};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, RequestId, ServerId};
+
+use super::comm::Comm;
 
 /// Time between two reports of a count.
 const EVERY: Duration = Duration::from_secs(1);
@@ -188,11 +189,12 @@ impl Comm {
 mod tests {
     use std::net::SocketAddr;
 
-    use super::*;
-    use crate::node::Node;
     use mutirao_farm::LoanConfig;
     use mutirao_machine::{Config, Identity, Input, LinkId, Output};
     use mutirao_wire::decode;
+
+    use super::*;
+    use crate::node::Node;
 
     fn at(ms: u64) -> Time {
         Time::ZERO + Duration::from_millis(ms)

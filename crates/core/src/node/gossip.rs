@@ -1,6 +1,5 @@
 //! Connects gossip with the node: its transports, its way into a cluster, and the profile of this master.
 
-use super::subjects::Peers;
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
 use mutirao_peers::gossip;
@@ -8,6 +7,8 @@ use mutirao_peers::gossip::Gossip;
 use mutirao_wire::gossip::{Profile, Request};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorAnswer, ErrorCode, HeartbeatAnswer, Role};
+
+use super::subjects::Peers;
 
 /// The machine that waits for the answer to a request, and the master that was asked.
 #[derive(Debug)]

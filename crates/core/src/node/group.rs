@@ -1,13 +1,14 @@
 //! Connects the group with the node: passes on what members and clients say, and carries out the effects.
 
-use super::comm::stopping;
-use super::subjects::Agreement;
-use super::work::not_a_master;
 use mutirao_agree::election::PeerMessage;
 use mutirao_agree::group::is_forwarded;
 use mutirao_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, RequestId};
+
+use super::comm::stopping;
+use super::subjects::Agreement;
+use super::work::not_a_master;
 
 impl Agreement<'_> {
     /// Shows the group the current state of the peers if it is due.
@@ -96,12 +97,13 @@ impl Agreement<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::time::Duration;
 
-    use crate::node::Node;
     use mutirao_machine::{Config, Identity, Input, Output, QueueConfig};
     use mutirao_wire::{Durability, EventKind, ServerId, ServiceName, SettingName, Submit};
+
+    use super::*;
+    use crate::node::Node;
 
     fn node() -> Node {
         let identity = Identity { server_id: ServerId::new("master").unwrap(), name: "m".to_owned() };

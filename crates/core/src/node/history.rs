@@ -1,11 +1,12 @@
 //! HISTORY: records ended jobs and events, and chooses the masters for a search.
 
-use super::subjects::Historian;
 use mutirao_machine::links::Reply;
 use mutirao_queue::history::classify;
 use mutirao_queue::history::search::Peer;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Event, HistoryQuery, Role, ServerId, Status, Unreached};
+
+use super::subjects::Historian;
 
 impl Historian<'_> {
     #[inline]

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use super::subjects::Unread;
 use mutirao_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, LoanAnswer, Message};
+
+use super::subjects::Unread;
 
 /// The shortest time between two log lines about ignored lines, over all links.
 const EVERY: Duration = Duration::from_secs(1);
@@ -74,10 +75,11 @@ impl Unread<'_> {
 mod tests {
     use std::net::SocketAddr;
 
-    use super::*;
-    use crate::node::Node;
     use mutirao_machine::{Config, Identity, Input, Output};
     use mutirao_wire::{RequestId, ServerId};
+
+    use super::*;
+    use crate::node::Node;
 
     #[test]
     fn a_storm_is_a_few_lines() {

@@ -1,12 +1,13 @@
 //! Heartbeats and LEAVE, and what this node says about itself in them.
 
-use super::subjects::{Description, Peers};
 use mutirao_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, AuthAnswer, Body, ErrorAnswer, ErrorCode, Heartbeat, HeartbeatAnswer, Listens, Message, Permission,
     Presence, RequestId, Role, ServerId,
 };
+
+use super::subjects::{Description, Peers};
 
 impl Peers<'_> {
     pub(super) fn heartbeat(&mut self, link: LinkId, id: Option<RequestId>, heartbeat: Heartbeat, now: Time) {

@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::Node;
 use mutirao_agree::fleet::{ProcessNews, ProcessOrder};
 use mutirao_farm::course::Book;
 use mutirao_peers::gossip::Gossip;
@@ -11,6 +10,8 @@ use mutirao_peers::values::Batch;
 use mutirao_wire::gossip::{Packet, WebServer};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ServiceName};
+
+use super::Node;
 
 impl Node {
     /// Passes the wall-clock time since 1970, as read at `now`. A master needs it for fencing numbers and timetables.

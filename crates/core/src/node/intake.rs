@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use super::subjects::Intake;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, JobOptions, JobRef, Json, MAX_HOPS, Redirect, ServiceName, Submit};
+
+use super::subjects::Intake;
 
 /// After this time saturated and without borrowed workers, a node redirects clients that follow redirects.
 const NO_HELP: Duration = Duration::from_secs(5);

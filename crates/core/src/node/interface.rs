@@ -7,9 +7,6 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::Node;
-use super::startup::Startup;
-use super::view::CoreView;
 use mutirao_agree::fleet::{ProcessNews, ProcessOrder};
 use mutirao_farm::course::Book;
 use mutirao_machine::{Input, LinkId, Output};
@@ -18,6 +15,10 @@ use mutirao_wire::course::Envelope;
 use mutirao_wire::gossip::{Packet, WebServer};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorAnswer, Message, RequestId, ServiceName, Turn};
+
+use super::Node;
+use super::startup::Startup;
+use super::view::CoreView;
 
 /// Something that happened to a node.
 #[derive(Clone, Debug)]

@@ -2,9 +2,6 @@
 
 use std::time::Duration;
 
-use super::comm::stopping;
-use super::subjects::Jobs;
-use super::waiters::{MAX_WAITERS, Until, Waiter};
 use mutirao_machine::links::Reply;
 use mutirao_machine::{JobNumber, LogLevel};
 use mutirao_queue::queue::{Notice, Submitted};
@@ -13,6 +10,10 @@ use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, JobAnswer, JobOptions, JobRef, JobStatus, JobTask, MAX_WAIT, ResultQuery, Submit,
     Watch,
 };
+
+use super::comm::stopping;
+use super::subjects::Jobs;
+use super::waiters::{MAX_WAITERS, Until, Waiter};
 
 /// How long a client without a timeout of its own waits until its change is on disk. A busy disk needs less, and
 /// clients wait longer for an answer.
@@ -282,12 +283,13 @@ fn waiter(reply: Reply, task: JobTask, wait: Option<Duration>, output: Watch, no
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::node::Node;
     use mutirao_machine::{Config, Identity, Input, LinkId, Machine, Output, QueueConfig};
     use mutirao_wire::{Attempt, Durability, JobStatus, Message, NativeWorker, ServerId, ServiceOffer, WorkerAlive};
     use mutirao_wire::{JobsQuery, Json, ServiceName};
     use proptest::prelude::*;
+
+    use super::*;
+    use crate::node::Node;
 
     fn node(durability: Durability) -> Node {
         let config = Config { queue: QueueConfig { durability, ..QueueConfig::default() }, ..Config::default() };

@@ -1,20 +1,21 @@
 //! Connects the state machine for loans with the node: passes on what other masters and the ledger say.
 
-use mutirao_sorted::SortedSet;
 use std::time::Duration;
 
-use super::comm::stopping;
-use super::ownership::ADOPTION;
-use super::subjects::Lending;
-use super::work::not_a_master;
 use mutirao_farm::loans::{Asked, Proposal, Unagreed};
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
+use mutirao_sorted::SortedSet;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, LoanAction, LoanAnswer, MAX_QUOTE, ReleaseAnswer, RequestId, ServerId, StatusAck,
     quote,
 };
+
+use super::comm::stopping;
+use super::ownership::ADOPTION;
+use super::subjects::Lending;
+use super::work::not_a_master;
 
 /// Time from a change of the loans in the ledger until they are checked. Changes come in bursts, and the leader may
 /// confirm an entry before this member has applied it.
@@ -147,8 +148,9 @@ impl Lending<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::node::Node;
+    use std::net::SocketAddr;
+    use std::time::Duration;
+
     use mutirao_farm::loans::Saturation;
     use mutirao_farm::loans::{Counts, LoanConfig, Loans, Notice};
     use mutirao_machine::masters::Neighbour;
@@ -158,8 +160,9 @@ mod tests {
         ServiceName, ServiceOffer, WorkerAlive,
     };
     use mutirao_wire::{EventKind, Message};
-    use std::net::SocketAddr;
-    use std::time::Duration;
+
+    use super::*;
+    use crate::node::Node;
 
     fn id(text: &str) -> ServerId {
         ServerId::new(text).unwrap()

@@ -1,10 +1,11 @@
 //! Drives all state machines of a node in the same way, from one table.
 
-use super::Node;
-use super::outgoing::mark_order;
 use mutirao_machine::{Effect, Machine, Output};
 use mutirao_wire::Body;
 use mutirao_wire::time::Time;
+
+use super::Node;
+use super::outgoing::mark_order;
 
 /// The most rounds in which the state machines may react to each other's effects after one input.
 pub(super) const ROUNDS: u32 = 1000;

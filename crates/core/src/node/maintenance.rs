@@ -9,13 +9,14 @@
 //! A worker that is handed over keeps its owner. Its host treats it as an orphan, and so sends it home when the owner is
 //! alive and not drained. Steps are derived from the current state each time, so a restart continues where it was.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
-use super::subjects::{Duties, Operator};
 use mutirao_machine::LogLevel;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Durability, ServerId, Status};
+
+use super::subjects::{Duties, Operator};
 
 /// Time between two steps of a drained master, and of one that is about to stop.
 const STEP: Duration = Duration::from_millis(250);

@@ -3,15 +3,16 @@
 //! The master that an operator asks applies the change at once and stores it afterwards. So a master whose disk fails can
 //! still be drained.
 
-use mutirao_sorted::SortedMap;
 use std::ops::Bound;
+
+use mutirao_machine::LogLevel;
+use mutirao_machine::links::Reply;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, ControlAnswer, DRAIN_PREFIX, DrainMark, MAX_NAME_BYTES, ServerId, quote};
 
 use super::comm::Comm;
 use super::subjects::Operator;
-use mutirao_machine::LogLevel;
-use mutirao_machine::links::Reply;
-use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ControlAnswer, DRAIN_PREFIX, DrainMark, MAX_NAME_BYTES, ServerId, quote};
 
 /// The marks that this master follows. Those of workers take effect in the farm.
 #[derive(Debug, Default)]

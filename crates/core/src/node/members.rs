@@ -3,18 +3,18 @@
 //! Up to [`FEW_MASTERS`], heartbeats decide the status of a peer, and gossip only adds the masters that are not called. Above
 //! that, gossip decides, and the registry spares members their heartbeats.
 
-use mutirao_sorted::{SortedMap, SortedSet};
-
-use super::subjects::{Members, Peers};
 use mutirao_machine::{FEW_MASTERS, LinkId};
 use mutirao_peers::gossip::Member;
 use mutirao_peers::peer::Hearsay;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::gossip::{State, WebServer};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Body, DRAINED, ErrorAnswer, ErrorCode, EventKind, Learnt, NODES_PAGE, NodeEntry, NodesAnswer, NodesQuery,
     Role, ServerId, ServiceName, ServiceOffer, Status,
 };
+
+use super::subjects::{Members, Peers};
 
 /// What the node remembers for this.
 #[derive(Debug, Default)]

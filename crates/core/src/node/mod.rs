@@ -60,8 +60,9 @@ mod work;
 
 use std::collections::VecDeque;
 
-use crate::load::Load;
-use crate::report::Reports;
+use comm::Comm;
+pub use interface::{Core, CoreInput, CoreOutput, FilePush, Forbidden};
+use maintenance::Next;
 use mutirao_agree::fleet::Keeper;
 use mutirao_agree::group::Group;
 use mutirao_farm::calls::{CallKey, Calls};
@@ -82,16 +83,15 @@ use mutirao_queue::history::search::Searches;
 use mutirao_queue::queue::Queue;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, LoadAnswer, Message};
-
-use comm::Comm;
-pub use interface::{Core, CoreInput, CoreOutput, FilePush, Forbidden};
-use maintenance::Next;
 use own::Own;
 use progress::Progress;
 pub use startup::Startup;
 pub use statistics::Statistics;
 pub use view::CoreView;
 use waiters::Waiters;
+
+use crate::load::Load;
+use crate::report::Reports;
 
 machines::node! {
     |config, identity, boot, seed, now|

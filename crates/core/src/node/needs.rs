@@ -1,12 +1,13 @@
 //! Tells the state machine for loans how many jobs wait, for which services, and whether own workers can run them.
 
-use mutirao_sorted::SortedSet;
 use std::time::Duration;
 
-use super::subjects::Demand;
 use mutirao_farm::loans::{MAX_NEEDS, Need, Saturation};
+use mutirao_sorted::SortedSet;
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::Time;
+
+use super::subjects::Demand;
 
 /// The shortest time between two reports if only the number of waiting jobs has changed.
 const TELL_EVERY: Duration = Duration::from_millis(100);
@@ -116,8 +117,6 @@ impl Demand<'_> {
 mod tests {
     use std::net::SocketAddr;
 
-    use super::*;
-    use crate::node::Node;
     use mutirao_farm::loans::{LoanConfig, Notice};
     use mutirao_machine::masters::Neighbour;
     use mutirao_machine::{Config, Effect, Identity, Input, LinkId, LoadConfig, Machine, Output, QueueConfig};
@@ -125,6 +124,9 @@ mod tests {
         Body, Durability, Epoch, Json, LoanAnswer, LoanId, Message, MoveKind, NativeWorker, OfferTerms, OfferedWorker,
         ServerId, ServiceOffer, Submit, WhyQuery, WorkerAlive,
     };
+
+    use super::*;
+    use crate::node::Node;
 
     fn id(text: &str) -> ServerId {
         ServerId::new(text).unwrap()

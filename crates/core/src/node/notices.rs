@@ -1,11 +1,5 @@
 //! Passes on the notices that concern several subjects. The table of the node names the handlers of the others.
 
-use super::Node;
-use super::comm::FollowUp;
-use super::gossip::Purpose;
-use super::loans::CHECK_AFTER;
-use super::outgoing::AnswerTo;
-use super::ownership::ADOPTION;
 use mutirao_agree::group;
 use mutirao_farm::calls::CallKey;
 use mutirao_farm::loans::{Counts, Party, Unagreed};
@@ -16,6 +10,13 @@ use mutirao_peers::{gossip, registry, values};
 use mutirao_queue::copies;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, LoanAction, Message, WorkerMove};
+
+use super::Node;
+use super::comm::FollowUp;
+use super::gossip::Purpose;
+use super::loans::CHECK_AFTER;
+use super::outgoing::AnswerTo;
+use super::ownership::ADOPTION;
 
 impl Node {
     pub(super) fn on_registry(&mut self, notice: registry::Notice, now: Time) {

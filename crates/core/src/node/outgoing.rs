@@ -1,13 +1,14 @@
 //! Requests about loans that this master sends to other masters and to foreign workers. A request uses the native link
 //! to its receiver if there is one, otherwise a connection of its own.
 
-use super::subjects::Lending;
 use mutirao_farm::loans::{Loans, Party, Token};
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::requests::{Outcome, Policy, Request, Unanswered};
 use mutirao_machine::{Effect, LinkId, LogLevel, Machine, Output};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, LoanAnswer, Message, RequestId, ServerId, WorkerMove};
+
+use super::subjects::Lending;
 
 /// The loans and the farm have timeouts of their own.
 pub(super) const POLICY: Policy = Policy { owner: LinkOwner::Worker, shares: false, patience: None };

@@ -1,12 +1,13 @@
 //! What is read of a node without a request, where several subjects have a part of the answer.
 
-use super::Node;
-use super::statistics::Statistics;
 use mutirao_agree::group::GroupStanding;
 use mutirao_farm::loans::Counts;
 use mutirao_machine::{FarmView, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{LoanView, NodeEntry, Role};
+
+use super::Node;
+use super::statistics::Statistics;
 
 impl Node {
     /// The farm of a master. `None` on a worker.

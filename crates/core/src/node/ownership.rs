@@ -9,10 +9,11 @@
 
 use std::time::Duration;
 
-use super::subjects::Ownership;
 use mutirao_machine::LogLevel;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Adoption, Body, Epoch, EventKind, LoanAction, MAX_ADOPTED, Orphan, Status};
+
+use super::subjects::Ownership;
 
 /// Pause after the group has refused an adoption.
 const AGAIN: Duration = Duration::from_secs(5);

@@ -5,13 +5,14 @@
 //! logs it once and ticks that machine less and less often, down to once a second. One feature may stall then, but the rest
 //! of the node goes on, obeys signals and does not use up a core.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
-use super::Node;
 use mutirao_machine::timeline::earlier;
 use mutirao_machine::{Input, JobNumber, LogLevel, Machine};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::{Backoff, Seconds, Time};
+
+use super::Node;
 
 /// If an input comes this much later than the announced deadline, the process was suspended or starved. A smaller delay
 /// only means that it was busy. The limit is never longer than a heartbeat interval.

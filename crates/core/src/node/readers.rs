@@ -5,11 +5,11 @@
 //!          <── TAKEN ──         (its link has room again)
 //! ```
 
+use mutirao_machine::{JobNumber, LinkId};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::{Attempt, Body, JobOutput, Message, OutputTaken, Stream, Watch};
 
 use super::subjects::Jobs;
-use mutirao_machine::{JobNumber, LinkId};
-use mutirao_wire::{Attempt, Body, JobOutput, Message, OutputTaken, Stream, Watch};
 
 /// A worker gets an acknowledgement after this many bytes: a quarter of what it may send ahead.
 const TELL_EVERY: u64 = 64 * 1024;
@@ -93,11 +93,12 @@ impl Jobs<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::node::Node;
     use mutirao_machine::{Config, Identity, Input, Output, QueueConfig};
     use mutirao_wire::time::Time;
     use mutirao_wire::{Durability, JobId, NativeWorker, ServerId, ServiceName, ServiceOffer, Submit, WorkerAlive};
+
+    use super::*;
+    use crate::node::Node;
 
     const WORKER: LinkId = LinkId(0);
     const CLIENT: LinkId = LinkId(2);

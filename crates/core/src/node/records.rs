@@ -2,13 +2,14 @@
 
 use std::ops::Bound;
 
-use super::subjects::Jobs;
 use mutirao_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, JobId, JobsAnswer, JobsQuery, RecordsAnswer, RecordsQuery, SHARE_PREFIX, ServerId,
     ServiceName, Share, quote,
 };
+
+use super::subjects::Jobs;
 
 impl Jobs<'_> {
     pub(super) fn records_request(&mut self, reply: &Reply, request: &Body, now: Time) {

@@ -1,12 +1,13 @@
 //! Reports to the supervisor, with the same figures as `LOAD`, `WORKERS`, `LOANS`, `JOBS` and `NODES` at that moment.
 
-use super::subjects::Figures;
-use crate::report::{REPORT_EVERY, ReportNews};
 use mutirao_machine::Output;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     EventKind, MasterReport, NeighbourReport, Permille, Role, Status, TasksReport, ThresholdsReport, quote,
 };
+
+use super::subjects::Figures;
+use crate::report::{REPORT_EVERY, ReportNews};
 
 /// A threshold that is never reached.
 const NEVER: Permille = Permille::MAX;
@@ -79,8 +80,6 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
-    use super::*;
-    use crate::node::Node;
     use mutirao_farm::LoanConfig;
     use mutirao_machine::{
         Command, Config, Identity, Input, LinkId, LoadConfig, LoadSample, QueueConfig, WorkerConfig,
@@ -89,6 +88,9 @@ mod tests {
         Attempt, Body, BorrowedWorker, Durability, Event, HeartbeatAnswer, JobsAnswer, LoanState, LoansAnswer, Message,
         NodesQuery, ServerId, WorkerState, WorkerView, WorkersReport, decode,
     };
+
+    use super::*;
+    use crate::node::Node;
 
     fn at(ms: u64) -> Time {
         Time::ZERO + Duration::from_millis(ms)

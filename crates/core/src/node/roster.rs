@@ -8,11 +8,11 @@
 //!   ledger   adoptions
 //! ```
 
+use mutirao_farm::loans::{Counts, Loans};
 use mutirao_sorted::SortedMap;
+use mutirao_wire::{BorrowedWorker, Epoch, ServerId, Terms, WorkerAlive, WorkersReport};
 
 use super::subjects::Roster;
-use mutirao_farm::loans::{Counts, Loans};
-use mutirao_wire::{BorrowedWorker, Epoch, ServerId, Terms, WorkerAlive, WorkersReport};
 
 impl Roster<'_> {
     /// The owner and epoch that a native worker gets in the answer to ALIVE.

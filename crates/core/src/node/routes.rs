@@ -1,9 +1,5 @@
 //! Passes each message to the handler of its task.
 
-use super::Node;
-use super::comm::stopping;
-use super::intake::query_job;
-use super::work::not_a_master;
 use mutirao_farm::loans::Notice;
 use mutirao_machine::links::Reply;
 use mutirao_machine::{Effect, LinkId, Machine};
@@ -12,6 +8,11 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, Epoch, ErrorAnswer, JobOptions, JobTask, LoanAction, MAX_QUOTE, Message, RequestId, ServerId, Submit, quote,
 };
+
+use super::Node;
+use super::comm::stopping;
+use super::intake::query_job;
+use super::work::not_a_master;
 
 impl Node {
     pub(super) fn message(&mut self, link: LinkId, message: Message, now: Time) {

@@ -1,12 +1,13 @@
 //! Settings of the group. They override this node's own options.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
-use super::subjects::Agreement;
 use mutirao_farm::loans::{Lend, LoanConfig};
 use mutirao_machine::{LoadConfig, LogLevel};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::{Permille, SettingName, for_each_setting};
+
+use super::subjects::Agreement;
 
 /// What is needed to compute the options in force.
 #[derive(Debug, Default)]

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::Node;
 use mutirao_agree::AgreementConfig;
 use mutirao_agree::group::{Entropy, Group, LocalNode};
 use mutirao_farm::course::{Book, Course, Settings};
@@ -16,6 +15,8 @@ use mutirao_wire::gossip::{Bits, Profile};
 use mutirao_wire::shared::Entry;
 use mutirao_wire::time::Time;
 use mutirao_wire::{MAX_NAME_BYTES, Role};
+
+use super::Node;
 
 /// The settings and the stored state with which [`super::Core::start`] starts a node.
 #[derive(Debug)]

@@ -3,8 +3,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::subjects::Figures;
-use crate::report::Reports;
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
 use mutirao_queue::queue::{Queue, ServiceCounts};
@@ -14,6 +12,9 @@ use mutirao_wire::{
     Body, Dialect, ElectAnswer, HelloAnswer, JobStatus, LedgerAnswer, MAX_LINE_BYTES, ServerId, ServiceStats,
     StatsAnswer, WorkersAnswer, WorkersReport,
 };
+
+use super::subjects::Figures;
+use crate::report::Reports;
 
 /// The figures that [`Node::load`] and [`Node::registry`] do not have.
 pub struct Statistics<'a> {

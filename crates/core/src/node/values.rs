@@ -2,21 +2,22 @@
 //!
 //! The requests of a link take effect in their order, so a client reads its own writes without waiting for their answers.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::ops::Bound;
 use std::time::Duration;
 
-use super::comm::stopping;
-use super::subjects::ValueRequests;
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
 use mutirao_peers::values::{Refusal, Table, Values};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::shared::{
     Change, Entry, KeyPage, Keys, MAX_TTL, MAX_VALUE_BYTES, PIECE_BYTES, Publish, Published, is_valid_key,
 };
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ControlAnswer, ErrorAnswer, ErrorCode, MAX_QUOTE, quote};
+
+use super::comm::stopping;
+use super::subjects::ValueRequests;
 
 const KEYS_PAGE: usize = 500;
 const MAX_WATCHERS: usize = 1024;

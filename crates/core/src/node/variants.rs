@@ -1,15 +1,15 @@
 //! This node as master and as peer in the dialects of docs/protocol/variants.md.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
-use serde_json::{Value, json};
-
-use super::subjects::Classroom;
 use mutirao_machine::{LinkId, Machine, Outbox};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::version1::{Line, OFFLINE_AFTER, Said, accepted, error};
 use mutirao_wire::{Body, HeartbeatAnswer, Piggyback, ServerId, WorkerStatus};
+use serde_json::{Value, json};
+
+use super::subjects::Classroom;
 
 /// The most workers whose reconnections are counted.
 const MAX_REMEMBERED: usize = 4096;

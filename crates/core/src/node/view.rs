@@ -3,9 +3,6 @@
 
 use std::time::Duration;
 
-use super::Node;
-use super::interface::Core;
-use super::statistics::Statistics;
 use mutirao_agree::{GroupStanding, GroupView};
 use mutirao_farm::AssignmentView;
 use mutirao_farm::worker::Phase;
@@ -19,6 +16,10 @@ use mutirao_wire::{
     Address, Body, Heartbeat, JobId, JobRef, JobView, LoadAnswer, LoanView, NodeEntry, ServerId, ServiceName,
     ServiceOffer, WorkerView,
 };
+
+use super::Node;
+use super::interface::Core;
+use super::statistics::Statistics;
 
 /// A node between two inputs. It is a reference, and changes nothing.
 #[derive(Clone, Copy, Debug)]

@@ -1,11 +1,10 @@
 //! The clients that wait for jobs.
 
-use mutirao_sorted::{SortedMap, SortedSet};
-
 use mutirao_machine::links::Reply;
 use mutirao_machine::pages::Pages;
 use mutirao_machine::timeline::Timeline;
 use mutirao_machine::{JobNumber, LinkId, Machine, Outbox};
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobTask, Watch};
 

@@ -4,13 +4,14 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::subjects::Explainer;
 use mutirao_machine::Identity;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, Decision, ErrorAnswer, ErrorCode, JobRef, JobStatus, LoanId, MAX_QUOTE, ServerId, WHY_PAGE, WhyAnswer,
     WhyQuery, quote,
 };
+
+use super::subjects::Explainer;
 
 /// Ids of at least this many bytes are replaced by names in sentences. A shorter one could be a part of any word.
 const LONG_ID: usize = 32;

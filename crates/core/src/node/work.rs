@@ -1,6 +1,5 @@
 //! A node that is a worker: connects the worker's state machine with the node.
 
-use super::subjects::Work;
 use mutirao_farm::worker::Worker;
 use mutirao_machine::links::Reply;
 use mutirao_machine::{Config, Identity, LinkId, LogLevel, Output};
@@ -8,6 +7,8 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, Datagram, ErrorAnswer, ErrorCode, EventKind, Host, Json, MasterOffer, StatusAck, WorkerMove,
 };
+
+use super::subjects::Work;
 
 impl Work<'_> {
     /// Handles a task that a peer sends in answer to a heartbeat. A worker takes it if the peer is its master, and

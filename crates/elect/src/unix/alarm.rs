@@ -8,10 +8,10 @@ use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mio::{Events, Poll, Token, Waker};
-
-use super::Moment;
 use mutirao_net as net;
 use mutirao_wire::time::Time;
+
+use super::Moment;
 
 /// The current time on both clocks.
 pub(super) fn now() -> Moment {
@@ -87,8 +87,9 @@ impl Alarm {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crossbeam_channel::unbounded;
+
+    use super::*;
 
     #[test]
     fn it_rings_at_its_time_and_not_when_it_was_set_to_later() {

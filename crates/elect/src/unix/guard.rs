@@ -12,11 +12,11 @@
 
 use std::time::Duration;
 
+use mutirao_wire::time::Time;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Exit;
-use mutirao_wire::time::Time;
 
 /// Time between TERM and KILL if `node elect` is gone, but never beyond the last deadline.
 const ORPHAN_GRACE: Duration = Duration::from_secs(1);
@@ -150,8 +150,9 @@ pub(super) fn parse<T: DeserializeOwned>(line: &str) -> Option<T> {
 }
 
 mod micros {
-    use super::{Deserialize, Time};
     use serde::{Deserializer, Serializer};
+
+    use super::{Deserialize, Time};
 
     pub(super) fn serialize<S: Serializer>(time: &Time, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_u64(time.as_micros())
@@ -164,8 +165,9 @@ mod micros {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn at(ms: u64) -> Time {
         Time::from_micros(ms * 1000)

@@ -16,16 +16,16 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use mutirao_command::exit;
+use mutirao_net as net;
+use mutirao_service::tree;
+use mutirao_service::tree::{Placement, Stop, Tree};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 
 use super::alarm::Alarm;
 use super::guard::{self, Action, Event, Guard, Order, Report};
 use super::{Exit, program};
-use mutirao_command::exit;
-use mutirao_net as net;
-use mutirao_service::tree;
-use mutirao_service::tree::{Placement, Stop, Tree};
 
 /// First argument that starts a guard.
 pub(super) const WORD: &str = "__elect-guard";

@@ -11,13 +11,13 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::bounded;
-
-use super::guard::{self, Order, Report};
-use super::{guard_process, program, runner};
 use mutirao_agree::fleet::{Launch, Limits, ProcessNews};
 use mutirao_net::instances::{Guarded, Tell};
 use mutirao_service::tree::Tree;
 use mutirao_wire::time::Time;
+
+use super::guard::{self, Order, Report};
+use super::{guard_process, program, runner};
 
 /// Longer lines of output are split.
 const LINE_BYTES: u64 = 2000;

@@ -49,9 +49,10 @@ pub(crate) fn default_grace(ttl: Duration) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::LEASE_TTL;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn the_shares_are_those_of_the_picture() {

@@ -13,15 +13,16 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::limits::Limits;
-use super::requests::{Ask, Goal, Requests, request};
-use super::timetable::Timetable;
-use super::{Answer, End, Exit, Input, Moment, Output, Plan};
 use mutirao_agree::HeldLease;
 use mutirao_command::exit;
 use mutirao_command::values::Span;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorCode, Lease, LeaseAction};
+
+use super::limits::Limits;
+use super::requests::{Ask, Goal, Requests, request};
+use super::timetable::Timetable;
+use super::{Answer, End, Exit, Input, Moment, Output, Plan};
 
 /// How long a node may let a candidate wait for the lease before it answers.
 const WAIT: Duration = Duration::from_secs(4);

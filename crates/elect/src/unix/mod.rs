@@ -42,13 +42,14 @@ use std::ffi::OsString;
 use std::fmt;
 use std::time::Duration;
 
-use super::{Missed, Options};
 pub use instance::launch;
 pub(super) use limits::{default_grace, longest_grace};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, Lease};
 pub use program::die_with;
 pub(super) use runner::run;
+
+use super::{Missed, Options};
 
 /// Runs the internal processes, guard and trampoline, if the arguments ask for one. They are not subcommands, so that
 /// help, completions and the man page do not list them.

@@ -8,10 +8,9 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use rustix::fs::{Access, access};
-
 use mutirao_command::{ProgramName, exit};
 use mutirao_service::start_error;
+use rustix::fs::{Access, access};
 
 /// Exit code of a shell for a missing command.
 const NOT_FOUND: u8 = 127;

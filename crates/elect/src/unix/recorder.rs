@@ -1,22 +1,22 @@
 //! Publishes the records of a timetable, in order and on a thread of its own, so that no run waits for them.
 
-use mutirao_sorted::SortedMap;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
+use mutirao_api::Client;
+use mutirao_api::ask::AskError;
+use mutirao_api::connection::Connection;
+use mutirao_command::credentials;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::Address;
+use mutirao_wire::time::Time;
 use serde::Serialize;
 
 use super::alarm::now;
 use super::runner::say;
 use super::{End, Exit};
 use crate::record::{RUN_PREFIX, RunRecord, SCHEDULE_PREFIX, ScheduleRecord};
-use mutirao_api::Client;
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
-use mutirao_command::credentials;
-use mutirao_wire::Address;
-use mutirao_wire::time::Time;
 
 /// Time limit for each master, and for the last records when the process exits.
 const PATIENCE: Duration = Duration::from_secs(2);

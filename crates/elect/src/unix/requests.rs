@@ -9,9 +9,9 @@
 //! All requests are about the same lease and holder, so repeating them is harmless. The time of a lease counts from when
 //! the answered request was sent.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, LeaseAction, LeaseRequest};
 

@@ -10,6 +10,15 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use mutirao_api::ask::{line, refusal};
+use mutirao_api::connection::{Connection, ConnectionError};
+use mutirao_command::values::Span;
+use mutirao_command::{ProgramName, credentials, exit};
+use mutirao_net as net;
+use mutirao_service::tree::{Stop, Tree};
+use mutirao_wire as wire;
+use mutirao_wire::text::one_line;
+use mutirao_wire::{Address, Body, Message};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::SignalsInfo;
@@ -23,15 +32,6 @@ use super::recorder::Recorder;
 use super::requests::Request;
 use super::schedule::Schedule;
 use super::{Answer, End, Input, Moment, Options, Output, Plan, guard_process, program};
-use mutirao_api::ask::{line, refusal};
-use mutirao_api::connection::{Connection, ConnectionError};
-use mutirao_command::values::Span;
-use mutirao_command::{ProgramName, credentials, exit};
-use mutirao_net as net;
-use mutirao_service::tree::{Stop, Tree};
-use mutirao_wire as wire;
-use mutirao_wire::text::one_line;
-use mutirao_wire::{Address, Body, Message};
 
 /// Longest host name in a holder name, in bytes.
 const HOST_BYTES: usize = 64;

@@ -9,7 +9,6 @@ use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Year};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-
 use mutirao_wire::text::printable;
 
 /// By how many seconds the clocks of holders may differ under a calendar before one of them counts as wrong.

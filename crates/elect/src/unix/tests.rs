@@ -1,9 +1,11 @@
 //! Tests a candidate against scripts, and several candidates with guards against a model of the ledger and a lossy
 //! network.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Body, ErrorCode, Lease, LeaseAction};
 use proptest::prelude::*;
 
 use super::limits::{Limits, default_grace};
@@ -11,8 +13,6 @@ use super::machine::Candidate;
 use super::requests::Request;
 use super::schedule::Schedule;
 use super::{Answer, End, Exit, Input, Missed, Moment, Output, Plan};
-use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Body, ErrorCode, Lease, LeaseAction};
 
 const TTL: Duration = Duration::from_secs(10);
 

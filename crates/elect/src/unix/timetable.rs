@@ -85,8 +85,9 @@ impl Timetable {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn a_new_timetable_begins_with_the_next_tick() {

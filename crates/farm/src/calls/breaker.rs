@@ -1,8 +1,8 @@
 //! A circuit breaker for each instance: one that failed several times in a row is tried last for a while.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
+use mutirao_sorted::SortedMap;
 use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
 

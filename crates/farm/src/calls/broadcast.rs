@@ -3,15 +3,15 @@
 //! Each node gets one *part*, which has a [`CallKey`] like any call and is never repeated. The part of a peer stands for
 //! its workers, too. A broadcast continues if its client disconnects, so that it is not left half done.
 
-use mutirao_sorted::SortedMap;
-
-use super::{CallKey, Calls, Notice, Place};
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, Broadcast, BroadcastAnswer, BroadcastResult, ErrorAnswer, ErrorCode, Json, MAX_LINE_BYTES, ServerId, quote,
 };
+
+use super::{CallKey, Calls, Notice, Place};
 
 /// Maximum number of broadcasts at a time. They are searched linearly.
 const MAX_BROADCASTS: usize = 256;
@@ -158,8 +158,9 @@ impl Calls {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::{Message, RequestId, decode, encode};
+
+    use super::*;
 
     #[test]
     fn a_full_answer_fits_into_a_line_keeps_the_failures_and_counts_the_rest() {

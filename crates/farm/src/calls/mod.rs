@@ -14,16 +14,15 @@
 mod breaker;
 mod broadcast;
 
-use mutirao_sorted::{SortedMap, SortedSet};
-
-use super::farm::WorkerKey;
+use breaker::Breakers;
+use broadcast::Gathering;
 use mutirao_machine::links::Reply;
 use mutirao_machine::{LinkId, Machine, Outbox, Outcome, RunId};
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Body, Broadcast, Call, CallAnswer, ErrorAnswer, ErrorCode, JobId, ServerId};
 
-use breaker::Breakers;
-use broadcast::Gathering;
+use super::farm::WorkerKey;
 
 /// Maximum number of calls at a time. Each holds its parameters in memory.
 const MAX_CALLS: usize = 65_536;

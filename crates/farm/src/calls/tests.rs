@@ -1,7 +1,8 @@
 use std::time::Duration;
 
-use super::*;
 use mutirao_wire::{Json, RequestId, ServiceName};
+
+use super::*;
 
 type Effect = mutirao_machine::Effect<Notice>;
 

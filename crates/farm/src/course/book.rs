@@ -2,11 +2,10 @@
 
 use std::collections::VecDeque;
 
-use serde::{Deserialize, Serialize};
-use uuid::Uuid;
-
 use mutirao_wire::ServerId;
 use mutirao_wire::course::{Loan, LoanState, Party};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 /// Loans that are kept in each direction. Beyond that, the oldest ended ones are forgotten.
 const MAX_LOANS: usize = 256;

@@ -1,16 +1,16 @@
 //! Requests to other nodes. Each has a connection of its own, and is sent again on a new one if it gets no answer. Each ends
 //! with one [`Notice::Outcome`].
 
-use uuid::Uuid;
-
-use super::{ANSWER_WITHIN, Asker, Course, Notice, SENDS, trace};
-use crate::loans::Token;
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::requests::{Outcome, Policy, Request};
 use mutirao_machine::{Effect, Input, Machine, Output};
 use mutirao_wire::course::{Envelope, Loan, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Message};
+use uuid::Uuid;
+
+use super::{ANSWER_WITHIN, Asker, Course, Notice, SENDS, trace};
+use crate::loans::Token;
 
 pub(super) const POLICY: Policy = Policy { owner: LinkOwner::Course, shares: false, patience: Some(ANSWER_WITHIN) };
 

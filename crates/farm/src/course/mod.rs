@@ -11,23 +11,21 @@ mod book;
 mod exchanges;
 mod replies;
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::time::Duration;
-
-use uuid::Uuid;
-
-use mutirao_machine::requests::Requests;
-use mutirao_machine::rng::Rng;
-use mutirao_machine::{Effect, LinkId, LogLevel, Machine, Outbox, Output};
-use mutirao_wire::course::{Envelope, LoanState, Master, Party, Payload};
-use mutirao_wire::time::{Time, micros};
-use mutirao_wire::{Address, Attempt, Body, ServerId, quote};
 
 pub(crate) use book::Standing;
 pub use book::{Book, Record, Seat};
 pub use exchanges::Purpose;
+use mutirao_machine::requests::Requests;
+use mutirao_machine::rng::Rng;
+use mutirao_machine::{Effect, LinkId, LogLevel, Machine, Outbox, Output};
+use mutirao_sorted::SortedMap;
+use mutirao_wire::course::{Envelope, LoanState, Master, Party, Payload};
+use mutirao_wire::time::{Time, micros};
+use mutirao_wire::{Address, Attempt, Body, ServerId, quote};
 pub use replies::{Asker, Seen};
+use uuid::Uuid;
 
 /// How long a request waits for its answer.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(5);

@@ -1,16 +1,16 @@
 //! Answers requests, and keeps the answers, so that a repeated request gets the same bytes again.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 
-use uuid::Uuid;
-
-use super::{Book, Course, trace};
 use mutirao_machine::Effect;
 use mutirao_machine::links::Reply;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::Body;
 use mutirao_wire::course::{Envelope, Party, Payload};
 use mutirao_wire::time::Time;
+use uuid::Uuid;
+
+use super::{Book, Course, trace};
 
 /// Routine requests that are remembered, and as many others. A request is repeated within 15 s.
 const MAX_CACHED: usize = 8192;

@@ -1,8 +1,9 @@
 //! Workers that an operator has drained. The mark belongs to the id, so it outlasts the worker's connections.
 
+use mutirao_wire::{ServerId, ServiceName};
+
 use super::MAX_WORKERS;
 use super::machine::Farm;
-use mutirao_wire::{ServerId, ServiceName};
 
 impl Farm {
     /// Drains a worker, or undoes that. The worker need not be here.

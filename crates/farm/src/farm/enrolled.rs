@@ -3,13 +3,14 @@
 
 use std::net::IpAddr;
 
-use super::Notice;
-use super::machine::Farm;
-use super::worker::{Foreign, Kind};
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, JobOrder, ServerId, ServiceName, ServiceOffer};
+
+use super::Notice;
+use super::machine::Farm;
+use super::worker::{Foreign, Kind};
 
 /// The workers here. Each is busy, idle, reserved for a borrower, or away. Guests count only while they are connected.
 #[derive(Default)]

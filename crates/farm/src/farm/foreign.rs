@@ -15,9 +15,6 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::machine::{Ack, Ended, Farm, ending, outcome, told};
-use super::worker::{Foreign, Kind, Stage, Worker};
-use super::{Effect, MAX_LISTENING, Notice, WorkerKey};
 use mutirao_machine::links::Reply;
 use mutirao_machine::{LinkId, LogLevel};
 use mutirao_wire::time::{Seconds, Time};
@@ -25,6 +22,10 @@ use mutirao_wire::{
     Address, Body, EventKind, JobOrder, Json, MAX_NAME_BYTES, Message, ServerId, ServiceName, ServiceOffer, StatusAck,
     WorkerStatus, quote,
 };
+
+use super::machine::{Ack, Ended, Farm, ending, outcome, told};
+use super::worker::{Foreign, Kind, Stage, Worker};
+use super::{Effect, MAX_LISTENING, Notice, WorkerKey};
 
 /// The service that QUERY stands for.
 const QUERY: &str = "query";

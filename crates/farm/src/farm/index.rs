@@ -5,9 +5,9 @@
 //! best worker for a method is the first of one of a few sorted sets.
 
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::{MAX_METHODS, MAX_SERVICES, ServiceName, ServiceOffer};
 
 use super::{Census, WorkerKey};
-use mutirao_wire::{MAX_METHODS, MAX_SERVICES, ServiceName, ServiceOffer};
 
 /// A service with a certain set of methods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -309,8 +309,9 @@ pub(super) fn by_name(offers: Vec<ServiceOffer>) -> Vec<ServiceOffer> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn name(text: &str) -> ServiceName {
         ServiceName::new(text).unwrap()

@@ -1,24 +1,25 @@
 //! The state machine of the farm: its inputs, and what native and foreign workers have in common.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::index::Index;
-use super::quarantine::Successes;
-use super::worker::{Foreign, Kind, Running, Stage, Worker};
-use super::{Census, Effect, FORGET_AFTER, MAX_CANDIDATES, Notice, WorkerKey};
 use mutirao_machine::links::Reply;
 use mutirao_machine::worker_timing::lost_after;
 use mutirao_machine::{Config, Identity, LinkId, LogLevel, Machine, Outbox, Outcome};
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Attempt, Body, EventKind, Host, INSTANCES_PAGE, Instance, JobId, JobOrder, JobOutput, Json, Listens,
     MAX_QUOTE, Place, ServerId, ServiceName, ServiceOffer, StatusAck, Terms, WORKERS_PAGE, WorkerAlive, WorkerStatus,
     WorkerView, quote,
 };
+
+use super::index::Index;
+use super::quarantine::Successes;
+use super::worker::{Foreign, Kind, Running, Stage, Worker};
+use super::{Census, Effect, FORGET_AFTER, MAX_CANDIDATES, Notice, WorkerKey};
 
 /// The workers of a master.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

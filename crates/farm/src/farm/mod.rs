@@ -33,10 +33,9 @@ mod worker;
 
 use std::time::Duration;
 
+pub use machine::{Ended, Farm};
 use mutirao_machine::{LinkId, Outcome};
 use mutirao_wire::{Address, Attempt, JobId, JobOutput, ServerId, WorkerMove};
-
-pub use machine::{Ended, Farm};
 
 /// Maximum number of workers of one master. This is ten times what the largest classroom or office has.
 pub(crate) const MAX_WORKERS: usize = 20_000;

@@ -9,19 +9,20 @@
 //!
 //! A link that stays open loses nothing. An attempt that is missing in JOBS on such a link is still on its way.
 
-use mutirao_sorted::SortedSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::machine::{Ended, Farm, ending, told};
-use super::worker::{Kind, Native, Running, Welcome};
-use super::{Effect, MAX_CALLS, MAX_WORKERS, Notice, WorkerKey};
 use mutirao_machine::LogLevel;
 use mutirao_machine::links::Reply;
+use mutirao_sorted::SortedSet;
 use mutirao_wire::{
     Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, JobStop, Message, MoveKind, NativeWorker, ServerId,
     Terms, WorkerWelcome, quote,
 };
+
+use super::machine::{Ended, Farm, ending, told};
+use super::worker::{Kind, Native, Running, Welcome};
+use super::{Effect, MAX_CALLS, MAX_WORKERS, Notice, WorkerKey};
 
 impl Farm {
     /// Handles an ALIVE from a native worker that is new, refreshes its data, or resumes.

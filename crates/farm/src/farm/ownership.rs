@@ -6,16 +6,17 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::machine::Farm;
-use super::worker::{Call, Stage, Worker};
-use super::{Notice, WorkerKey};
-use crate::loans::Candidate;
 use mutirao_machine::links::Links;
 use mutirao_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Attempt, Body, Epoch, EventKind, LoanId, Message, MoveKind, NativeMove, ServerId, ServiceName, WorkerMove,
 };
+
+use super::machine::Farm;
+use super::worker::{Call, Stage, Worker};
+use super::{Notice, WorkerKey};
+use crate::loans::Candidate;
 
 /// How long a foreign worker may take to accept a connection, to answer, and to finish what it is doing.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);

@@ -8,12 +8,13 @@
 //!
 //! A failure that says that a retry would not help is the job's fault, and does not count.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
-use super::WorkerKey;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{MAX_SERVICES, ServiceName};
+
+use super::WorkerKey;
 
 /// How many failures of one service in a row lead to quarantine.
 const FAILURES: u32 = 3;

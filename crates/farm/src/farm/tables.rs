@@ -2,17 +2,18 @@
 //!
 //! Every change of a worker must end with [`Farm::settle`], which updates the worker's place in all tables.
 
-use mutirao_sorted::SortedSet;
 use std::net::IpAddr;
+
+use mutirao_machine::LinkId;
+use mutirao_machine::ring_map::RingMap;
+use mutirao_sorted::SortedSet;
+use mutirao_wire::{EventKind, ServerId, ServiceOffer, quote};
 
 use super::index::{Standing, by_name};
 use super::machine::{Ack, Farm};
 use super::quarantine::Conduct;
 use super::worker::{Call, Filed, Kind, Stage, Worker};
 use super::{Effect, MAX_LEFT_BEHIND, MAX_WORKERS, Notice, WorkerKey};
-use mutirao_machine::LinkId;
-use mutirao_machine::ring_map::RingMap;
-use mutirao_wire::{EventKind, ServerId, ServiceOffer, quote};
 
 impl Farm {
     pub(super) fn key_of(&self, id: &ServerId) -> Option<WorkerKey> {

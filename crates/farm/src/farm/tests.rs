@@ -5,19 +5,20 @@ mod classroom;
 mod native;
 mod random;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Effect, Ended, Farm, Notice, WorkerKey};
 use mutirao_machine::links::Reply;
 use mutirao_machine::{Config, Identity, LinkId, Machine, Outcome, Output};
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Body, EventKind, JobId, JobOrder, Json, Message, NativeWorker, ServerId, ServiceName, ServiceOffer, Turn,
     Watch, WorkerAlive, WorkerState, WorkerStatus, WorkerView, WorkerWelcome,
 };
+
+use super::{Effect, Ended, Farm, Notice, WorkerKey};
 
 const TIMEOUT: Duration = Duration::from_secs(6);
 

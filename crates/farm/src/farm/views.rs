@@ -1,11 +1,12 @@
 //! Queries of the node about workers.
 
-use super::WorkerKey;
-use super::machine::Farm;
-use super::worker::Worker;
 use mutirao_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Permille, ServerId, ServiceName, WorkerState, WorkersReport, quote};
+
+use super::WorkerKey;
+use super::machine::Farm;
+use super::worker::Worker;
 
 impl Farm {
     pub fn id_of(&self, worker: WorkerKey) -> Option<&ServerId> {

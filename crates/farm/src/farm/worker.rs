@@ -1,23 +1,24 @@
 //! What the farm knows about a single worker, and what follows from it.
 
-use mutirao_sorted::SortedSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+use mutirao_machine::LinkId;
+use mutirao_machine::links::Reply;
+use mutirao_machine::ring_map::RingMap;
+use mutirao_machine::worker_timing::lost_after;
+use mutirao_sorted::SortedSet;
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{
+    Address, Attempt, Epoch, JobId, JobOrder, ServerId, ServiceOffer, Terms, WorkerMove, WorkerState, WorkerView, quote,
+};
 
 use super::index::{Rank, Standing, Variant};
 use super::ownership::Ordered;
 use super::quarantine::Conduct;
 use super::{
     FORGET_AFTER, MAX_CALLS, PAUSE_BEFORE_PUSH, REPORTS_WITHIN, REPORTS_WITHIN_TIMES, WAITS_FOR_PUSH, WorkerKey,
-};
-use mutirao_machine::LinkId;
-use mutirao_machine::links::Reply;
-use mutirao_machine::ring_map::RingMap;
-use mutirao_machine::worker_timing::lost_after;
-use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{
-    Address, Attempt, Epoch, JobId, JobOrder, ServerId, ServiceOffer, Terms, WorkerMove, WorkerState, WorkerView, quote,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

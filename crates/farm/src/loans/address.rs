@@ -12,8 +12,9 @@
 
 use std::net::IpAddr;
 
-use super::Neighbour;
 use mutirao_wire::{Address, Host, LoanRequest};
+
+use super::Neighbour;
 
 /// Where to send workers for this borrower. `None`: the request does not say, and no peer is known at its host.
 pub fn of_borrower(
@@ -61,8 +62,9 @@ fn is_here(host: &Host, from: IpAddr) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::ServerId;
+
+    use super::*;
 
     fn address(text: &str) -> Address {
         text.parse().unwrap()

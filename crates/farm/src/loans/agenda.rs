@@ -1,7 +1,6 @@
 //! The next deadline of each worker, sorted by time, so that nobody has to search all workers.
 
 use mutirao_sorted::{SortedMap, SortedSet};
-
 use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
 

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use super::{Effect, LoanConfig, LocalMaster, Notice, Proposal, Token};
 use mutirao_machine::rng::Rng;
 use mutirao_machine::{LogLevel, Outbox};
 use mutirao_wire::time::Seconds;
 use mutirao_wire::{Address, Epoch, EventKind, LoanId, RequestId, ServerId};
+
+use super::{Effect, LoanConfig, LocalMaster, Notice, Proposal, Token};
 
 /// The low bits of an epoch's counter count the orders since the last start.
 const ORDER_BITS: u32 = 24;

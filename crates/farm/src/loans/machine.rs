@@ -4,13 +4,14 @@
 
 use std::time::Duration;
 
+use mutirao_machine::{Machine, Outbox};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Epoch, LoanState, LoanView, RequestId, ServerId};
+
 use super::borrower::Borrower;
 use super::context::Context;
 use super::owner::{Borrows, Owner};
 use super::{LoanConfig, LocalMaster, Notice};
-use mutirao_machine::{Machine, Outbox};
-use mutirao_wire::time::Time;
-use mutirao_wire::{Epoch, LoanState, LoanView, RequestId, ServerId};
 
 /// The loans of a master, both as owner and as borrower.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -76,6 +76,9 @@ mod tests;
 use std::net::IpAddr;
 use std::time::Duration;
 
+pub use address::of_borrower;
+pub use config::{Lend, LoanConfig};
+pub use machine::{Counts, Loans};
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
 use mutirao_machine::masters::Neighbour;
@@ -83,10 +86,6 @@ use mutirao_wire::{
     Address, Epoch, EventKind, LoanAction, LoanId, LoanRecord, LoanRequest, Release, ReleaseAnswer, RequestId,
     Returned, ServerId, ServiceName, WorkerMove,
 };
-
-pub use address::of_borrower;
-pub use config::{Lend, LoanConfig};
-pub use machine::{Counts, Loans};
 pub use owner::Offer;
 
 /// How long an owner waits for its group to agree on a loan. After that it lends on its own authority.

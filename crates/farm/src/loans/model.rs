@@ -12,23 +12,23 @@
 //!
 //! The guarantees of leases need clocks that agree; the tests in `masters` check those.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
+use mutirao_machine::links::Reply;
+use mutirao_machine::rng::Rng;
+use mutirao_machine::{LinkId, Machine, Output};
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Body, Epoch, LoanAction, LoanAnswer, LoanDone, LoanId, LoanRecord, LoanRequest, MoveKind, Returned, ServerId,
+    ServiceName, Turn,
+};
 use stateright::{Checker, Model, Property};
 
 use super::{
     Asked, Candidate, Effect, Guest, LoanConfig, Loans, LocalMaster, Need, Neighbour, Notice, Proposal, Saturation,
     Token, Unagreed,
-};
-use mutirao_machine::links::Reply;
-use mutirao_machine::rng::Rng;
-use mutirao_machine::{LinkId, Machine, Output};
-use mutirao_wire::time::Time;
-use mutirao_wire::{
-    Body, Epoch, LoanAction, LoanAnswer, LoanDone, LoanId, LoanRecord, LoanRequest, MoveKind, Returned, ServerId,
-    ServiceName, Turn,
 };
 
 /// The model has only this moment.

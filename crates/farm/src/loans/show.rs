@@ -1,14 +1,15 @@
 //! What users see of loans: the list, the latest ended ones, and a one-sentence explanation of each state.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
+use mutirao_wire::{LOANS_PAGE, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
 
 use super::context::{span, workers};
 use super::owner::{obstacle, well};
 use super::{Candidate, Counts, Lend, Loans, MAX_SHOWN_ENDED};
-use mutirao_wire::time::Time;
-use mutirao_wire::{LOANS_PAGE, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
 
 /// The latest ended loans, oldest first, each with the time of its end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

@@ -8,20 +8,21 @@ mod owner;
 mod strangers;
 mod worker;
 
-use mutirao_sorted::SortedSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{
-    Asked, Candidate, Effect, Guest, LoanConfig, Loans, LocalMaster, Need, Neighbour, Notice, Party, Proposal,
-    Saturation, Token, Unagreed,
-};
 use mutirao_machine::links::Reply;
 use mutirao_machine::{LinkId, Machine, Output};
+use mutirao_sorted::SortedSet;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, Epoch, EventKind, LentWorker, LoanAction, LoanAnswer, LoanDone, LoanId, LoanRecord, LoanRequest,
     NativeLoanRequest, OfferTerms, OfferedWorker, RequestId, ServerId, ServiceName, WorkerMove,
+};
+
+use super::{
+    Asked, Candidate, Effect, Guest, LoanConfig, Loans, LocalMaster, Need, Neighbour, Notice, Party, Proposal,
+    Saturation, Token, Unagreed,
 };
 
 fn id(text: &str) -> ServerId {

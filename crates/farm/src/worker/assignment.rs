@@ -31,12 +31,13 @@
 
 use std::time::Duration;
 
-use super::Standing;
-use super::phases::{Owner, Place, Worker};
-use crate::loans::longest_stay;
 use mutirao_machine::{LogLevel, Machine};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, Epoch, LoanId, MoveKind, NativeMove, ServerId, Terms, WorkerMove};
+
+use super::Standing;
+use super::phases::{Owner, Place, Worker};
+use crate::loans::longest_stay;
 
 /// How long a worker may finish its jobs after its lease has ended, so that jobs that are almost done are not repeated.
 const GRACE: Duration = Duration::from_secs(10);

@@ -9,18 +9,19 @@
 //!
 //! One request is open at a time, and is sent up to three times. The node answers the master's heartbeats.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
+
+use mutirao_machine::{Machine, Run};
+use mutirao_sorted::SortedMap;
+use mutirao_wire::course::{Assignment, Envelope, Loan, Master, Party, Payload, Range, SUM_RANGE, TaskResult};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Json, MAX_QUOTE, ServiceName, quote};
 
 use super::jobs::Held;
 use super::phases::Worker;
 use super::session::Stage;
 use super::{Effect, Notice};
 use crate::course::{ANSWER_WITHIN, BEAT, SENDS, SILENCE, Settings, Stamper, Standing, TASK_TIME, trace};
-use mutirao_machine::{Machine, Run};
-use mutirao_wire::course::{Assignment, Envelope, Loan, Master, Party, Payload, Range, SUM_RANGE, TaskResult};
-use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Json, MAX_QUOTE, ServiceName, quote};
 
 /// The limits of the pause after `no_task`.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(20), BEAT);

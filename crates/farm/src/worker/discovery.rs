@@ -1,14 +1,15 @@
 //! Discovery and election of a master: asks all masters, collects answers for three seconds, and elects the smallest
 //! name.
 
-use mutirao_sorted::SortedMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::masters::backoff;
 use mutirao_machine::rng::Rng;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Host, MasterOffer};
+
+use super::masters::backoff;
 
 /// How long answers are collected.
 pub(super) const COLLECT: Duration = Duration::from_secs(3);
@@ -155,10 +156,10 @@ impl Discovery {
 
 #[cfg(test)]
 mod tests {
+    use mutirao_machine::rng::Rng;
     use proptest::prelude::*;
 
     use super::*;
-    use mutirao_machine::rng::Rng;
 
     fn ms(n: u64) -> Time {
         Time::ZERO + Duration::from_millis(n)

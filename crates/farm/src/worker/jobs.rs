@@ -10,16 +10,17 @@
 //!
 //! A stopped run is forgotten at once. Run ids are never reused, so its end is ignored when the executor reports it.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::unread::Unread;
 use mutirao_machine::{LinkId, Outcome, Run, RunId};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::{
     Attempt, GIVEN_UP, JobOrder, Json, MAX_ID_BYTES, MAX_JSON_BYTES, OutputTaken, ServerId, ServiceName, StatusAck,
     Watch, WorkerStatus,
 };
+
+use super::unread::Unread;
 
 /// Maximum number of calls that run at a time. Calls use no slot; each is a thread or a process of the executor.
 pub(super) const MAX_CALLS: usize = 256;
@@ -359,10 +360,10 @@ fn query(run: RunId, user: &Json) -> Run {
 
 #[cfg(test)]
 mod tests {
+    use mutirao_wire::JobId;
     use proptest::prelude::*;
 
     use super::*;
-    use mutirao_wire::JobId;
 
     const LINK: LinkId = LinkId(3);
 

@@ -9,25 +9,25 @@
 //! - After each step, times, failure counters and link ids are set to fixed values. This keeps the number of states
 //!   finite.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mutirao_machine::links::LinkOwner;
+use mutirao_machine::rng::Rng;
+use mutirao_machine::worker_timing::lost_after;
+use mutirao_machine::{LinkId, Machine, Outcome, Output, RunId, WorkerConfig};
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Address, Attempt, Body, JobId, JobOrder, JobStop, Json, ServerId, ServiceName, StatusAck, Watch, WorkerAlive,
+    WorkerStatus, WorkerWelcome,
+};
 use stateright::{Checker, Model, Property};
 
 use super::masters::Masters;
 use super::phases::{Line, Place, Source};
 use super::session::Stage;
 use super::{Effect, Notice, Worker};
-use mutirao_machine::links::LinkOwner;
-use mutirao_machine::rng::Rng;
-use mutirao_machine::worker_timing::lost_after;
-use mutirao_machine::{LinkId, Machine, Outcome, Output, RunId, WorkerConfig};
-use mutirao_wire::time::Time;
-use mutirao_wire::{
-    Address, Attempt, Body, JobId, JobOrder, JobStop, Json, ServerId, ServiceName, StatusAck, Watch, WorkerAlive,
-    WorkerStatus, WorkerWelcome,
-};
 
 /// The model has only this moment.
 const NOW: Time = Time::from_micros(1_000_000_000_000);

@@ -9,13 +9,6 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::assignment::Assignment;
-use super::course::Enrolment;
-use super::discovery::{Discovery, Step};
-use super::jobs::{Ended, Held, Jobs};
-use super::masters::{Masters, Next, ROUND_FIRST, backoff};
-use super::session::Stage;
-use super::{Effect, Notice, Phase, Standing};
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::rng::Rng;
 use mutirao_machine::worker_timing::{AGAIN, ANSWER, DIAL, lost_after};
@@ -25,6 +18,14 @@ use mutirao_wire::{
     Address, Attempt, Body, Datagram, EventKind, JobOutput, Json, MAX_NAME_BYTES, MAX_QUOTE, Message, ServerId,
     ServiceOffer, Stream, quote,
 };
+
+use super::assignment::Assignment;
+use super::course::Enrolment;
+use super::discovery::{Discovery, Step};
+use super::jobs::{Ended, Held, Jobs};
+use super::masters::{Masters, Next, ROUND_FIRST, backoff};
+use super::session::Stage;
+use super::{Effect, Notice, Phase, Standing};
 
 /// The longest time for an attempt to connect. A SYN is repeated after 1 s and 3 s.
 const DIAL_WITHIN: Duration = Duration::from_secs(5);

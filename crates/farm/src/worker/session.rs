@@ -19,10 +19,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::jobs::{Held, Taken};
-use super::phases::{Line, Owner, Place, Source, Worker};
-use super::variants::{Beat, Variant};
-use super::{Effect, Notice};
 use mutirao_machine::worker_timing::refresh_within;
 use mutirao_machine::{LinkId, LogLevel, Machine, Output};
 use mutirao_wire::time::Time;
@@ -31,6 +27,11 @@ use mutirao_wire::{
     MAX_SERVICES, Message, NativeWorker, Piggyback, Registration, RequestId, ServiceOffer, WorkerAlive, WorkerWelcome,
     quote,
 };
+
+use super::jobs::{Held, Taken};
+use super::phases::{Line, Owner, Place, Source, Worker};
+use super::variants::{Beat, Variant};
+use super::{Effect, Notice};
 
 /// How long the worker waits for an answer. The course's protocol requires 5 s.
 pub(super) const ANSWER: Duration = Duration::from_secs(5);

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use super::*;
 use mutirao_machine::worker_timing::{AGAIN, ANSWER, DIAL, lost_after, pace};
 use mutirao_machine::{Machine, Outcome, Output, RunId, WorkerConfig};
 use mutirao_wire::time::Time;
 use mutirao_wire::*;
+
+use super::*;
 
 mod assignment;
 

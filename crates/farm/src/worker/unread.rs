@@ -2,9 +2,9 @@
 //!
 //! Its size is bounded, because the executor lets a run print at most 256 KiB more than was received.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 
+use mutirao_sorted::SortedMap;
 use mutirao_wire::{Attempt, JobOutput, OutputTaken};
 
 /// The output by attempt, in the order in which it was printed.
@@ -48,8 +48,9 @@ impl Unread {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::{JobId, Stream};
+
+    use super::*;
 
     #[test]
     fn what_was_taken_is_forgotten_and_the_rest_is_said_again_in_order() {

@@ -5,15 +5,15 @@
 
 use std::time::Duration;
 
+use mutirao_machine::{LinkId, Machine};
+use mutirao_wire::time::Time;
+use mutirao_wire::version1::{Line, Said, Sender};
+use mutirao_wire::{Address, Body, Json, Piggyback, WorkerStatus};
 use serde_json::json;
 
 use super::phases::Worker;
 use super::session::Stage;
 use super::{Effect, Notice};
-use mutirao_machine::{LinkId, Machine};
-use mutirao_wire::time::Time;
-use mutirao_wire::version1::{Line, Said, Sender};
-use mutirao_wire::{Address, Body, Json, Piggyback, WorkerStatus};
 
 /// The times of version 1.0, and how many missed acknowledgements in a row mean that the master is dead.
 const BEAT: Duration = Duration::from_secs(5);

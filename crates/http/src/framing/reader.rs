@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use super::{BodyDecoder, Head, Length, MAX_BODY_BYTES, MAX_HEAD_BYTES, Violation, field_space};
 use mutirao_wire::HEAD_DEADLINE;
 use mutirao_wire::shared::MAX_VALUE_BYTES;
 use mutirao_wire::time::Time;
+
+use super::{BodyDecoder, Head, Length, MAX_BODY_BYTES, MAX_HEAD_BYTES, Violation, field_space};
 
 /// Time from the first byte of a request to the end of its body. The longest value then needs 35 KiB/s.
 const BODY_DEADLINE: Duration = Duration::from_secs(30);

@@ -1,7 +1,8 @@
 //! The requirements of RFC 9110 and 9112 for reading requests. Those for responses are in `tests/it/http/semantics.rs`.
 
-use super::*;
 use mutirao_wire::time::Time;
+
+use super::*;
 
 /// Each request as `method host path?query body`, with `!` if the connection ends after it, and the status of a violation.
 fn read(text: &str, piece: usize) -> String {

@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 
+use mutirao_wire::Address;
 use serde_json::{Value, json};
 
 use super::{Outcome, Run, differs, failed, require};
 use crate::socket::Link;
-use mutirao_wire::Address;
 
 /// The name of the checker as a master.
 pub(super) const NAME: &str = "CHECKER";

@@ -5,11 +5,11 @@
 use std::sync::LazyLock;
 
 use clap::ValueEnum;
+use mutirao_wire::text::printable;
 use serde_json::{Value, json};
 
 use super::{Case, Checked, Finding, Run, TEXTS, Verdict, netcat, word};
 use crate::socket::{Event, Step};
-use mutirao_wire::text::printable;
 
 const VERDICTS: [Verdict; 5] =
     [Verdict::Passed, Verdict::Differs, Verdict::Failed, Verdict::NotReached, Verdict::NotApplicable];

@@ -14,7 +14,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, bounded, select};
-
 use generator::Generator;
 pub use report::Report;
 use report::Tally;

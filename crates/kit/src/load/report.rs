@@ -1,10 +1,10 @@
 //! Counts what happens in a run, and sums it up. Times have three significant digits.
 
-use mutirao_sorted::SortedMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
+use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Plan, Shared};

@@ -1,17 +1,17 @@
 //! Where a request goes, its bytes, and what a redirect makes of it. Credentials never leave their origin.
 
-use mutirao_sorted::SortedMap;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use mutirao_sorted::SortedMap;
+use mutirao_wire::Address;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::answer::Redirect;
-use mutirao_wire::Address;
 
 const HEARTBEAT: &[u8] = br#"{"TASK":"HEARTBEAT"}"#;
 

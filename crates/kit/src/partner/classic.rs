@@ -1,6 +1,5 @@
 //! The partner of the seed form, 2025/2 and 2026/1. An order for a worker is the answer to its next ALIVE.
 
-use mutirao_sorted::SortedMap;
 use std::io::{self, BufReader};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -8,11 +7,12 @@ use std::thread;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use mutirao_sorted::SortedMap;
+use mutirao_wire::Address;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{Generation, PATIENCE, Partner, address, lock, serve};
-use mutirao_wire::Address;
 
 const SATURATED_ABOVE: u32 = 10;
 const CALM_UP_TO: u32 = 3;

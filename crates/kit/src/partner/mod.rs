@@ -15,13 +15,13 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, select, unbounded};
+use mutirao_wire::Address;
+use mutirao_wire::text::printable;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::check::Generation;
 use super::socket::lock;
-use mutirao_wire::Address;
-use mutirao_wire::text::printable;
 
 /// The course's time limit for an answer.
 const PATIENCE: Duration = Duration::from_secs(5);

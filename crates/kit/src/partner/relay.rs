@@ -8,11 +8,11 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::{env, fs, thread};
 
+use mutirao_wire::Address;
 use serde_json::{Value, json};
 
 use super::{Partner, address, serve};
 use crate::check::course::catalogue::{GROUP, manifest};
-use mutirao_wire::Address;
 
 /// Each takes a port and a thread.
 const MAX_MASTERS: usize = 64;

@@ -1,7 +1,6 @@
 //! Compares live lines with recorded ones, and learns which live id stands for which recorded id.
 
 use mutirao_sorted::SortedMap;
-
 use serde_json::Value;
 
 use super::{clipped, is_secret, kind, parse, shown};

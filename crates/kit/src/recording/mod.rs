@@ -7,18 +7,17 @@ mod differences;
 pub mod relay;
 pub mod replay;
 
-use mutirao_sorted::SortedMap;
 use std::io::{self, ErrorKind};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::Path;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
-
+use mutirao_sorted::SortedMap;
 use mutirao_wire::text::{decode, printable};
 use mutirao_wire::{Address, quote};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 /// A line is cut after about this many bytes, which bounds the memory of a connection.
 const MAX_LINE: usize = 1 << 20;

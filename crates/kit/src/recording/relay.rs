@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use crossbeam_channel::Sender;
+use mutirao_wire::{Address, quote};
 
 use super::{Data, Direction, Event, MAX_LINE, Record, connect, is_pause, parse};
-use mutirao_wire::{Address, quote};
 
 /// Text without a newline is recorded after this much silence.
 const PAUSE: Duration = Duration::from_millis(500);

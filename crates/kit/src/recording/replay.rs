@@ -6,10 +6,10 @@ use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
+use mutirao_wire::Address;
 
 use super::differences::{Finding, Ids};
 use super::{Direction, Event, MAX_LINE, Record, clipped, connect, is_pause, kind, parse, parties, shown};
-use mutirao_wire::Address;
 
 /// How long to wait for lines beyond the recorded ones.
 const LINGER: Duration = Duration::from_millis(200);

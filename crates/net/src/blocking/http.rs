@@ -5,8 +5,9 @@
 use std::fmt::Display;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 
-use super::Stream;
 use mutirao_http::framing::{BodyDecoder, Length, MAX_HEAD_BYTES, ResponseHead, field_space};
+
+use super::Stream;
 
 /// The head of a request. Each line of `fields` ends with CR LF.
 pub fn request(method: &str, target: &str, host: impl Display, fields: &str) -> String {

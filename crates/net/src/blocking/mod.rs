@@ -6,8 +6,9 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use crate::tls::{Certificates, TlsStream, handshake};
 use mutirao_wire::Host;
+
+use crate::tls::{Certificates, TlsStream, handshake};
 
 /// The shortest timeout: the operating system does not accept zero.
 pub const SHORTEST: Duration = Duration::from_millis(1);

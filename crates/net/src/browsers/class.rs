@@ -3,7 +3,6 @@
 //! Each connection has a thread, which never holds the lock while it uses its socket. When there are too many, the address
 //! with the most connections loses its oldest one, so a report always gets in.
 
-use mutirao_sorted::SortedMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
@@ -13,16 +12,17 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use serde_json::Value;
-
-use crate::event_loop::clock::{Clock, wall_clock};
-use crate::{Certificates, Listener};
 use mutirao_board::Feed;
 use mutirao_board::class::{Class, counters};
 use mutirao_http::Sites;
 use mutirao_http::class::{Backend, Exchange};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Documents, HEAD_DEADLINE, LINE_DEADLINE, Opening, judge};
+use serde_json::Value;
+
+use crate::event_loop::clock::{Clock, wall_clock};
+use crate::{Certificates, Listener};
 
 const MAX_CONNECTIONS: usize = 512;
 const MAX_VIEWERS: usize = 256;

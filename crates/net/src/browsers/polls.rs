@@ -4,7 +4,6 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
 use std::time::{Duration, Instant};
 
-use crate::blocking::{Stream, http};
 use mutirao_core::CoreInput;
 use mutirao_http::{Polled, Registration, Response};
 use mutirao_machine::LinkId;
@@ -12,6 +11,7 @@ use mutirao_wire::gossip::WebServer;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, Permille};
 
+use crate::blocking::{Stream, http};
 use crate::event_loop::reactor::Reactor;
 use crate::event_loop::timers::TimerOwner;
 

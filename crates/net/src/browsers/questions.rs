@@ -5,8 +5,6 @@
 
 use std::time::Duration;
 
-use crate::event_loop::reactor::Reactor;
-use crate::guard::hide_results;
 use mutirao_auth::{Rights, forbidden};
 use mutirao_http::{MAX_RELAYED_WAIT, Response};
 use mutirao_machine::links::LinkOwner;
@@ -14,6 +12,9 @@ use mutirao_machine::requests::{Outcome, Policy, Request, Requests, Unanswered};
 use mutirao_machine::{Effect, Input, LinkId, Machine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, ServerId};
+
+use crate::event_loop::reactor::Reactor;
+use crate::guard::hide_results;
 
 /// The link on which this node asks its own core. No connection has this id.
 pub(crate) const OWN_LINK: LinkId = LinkOwner::EventLoop.link(0);

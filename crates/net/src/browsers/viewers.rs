@@ -3,17 +3,18 @@
 //! The work does not grow with the viewers, apart from one write for each, which happens in the time slices of HTTP. A viewer
 //! that has not taken its last event skips patches and gets a new snapshot.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
+
+use mutirao_board::{Collector, Feed, Known};
+use mutirao_http::Response;
+use mutirao_machine::LinkId;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, ErrorCode, NodeEntry, Role, ServerId};
 
 use super::questions::Purpose;
 use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
-use mutirao_board::{Collector, Feed, Known};
-use mutirao_http::Response;
-use mutirao_machine::LinkId;
-use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorCode, NodeEntry, Role, ServerId};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -7,18 +7,18 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mutirao_http::{Api, Caller, Need, Response, Session, Sites, View};
+use mutirao_machine::{Config, Input, LinkId};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, ErrorCode, Message, ServerId, Turn};
+use socket2::SockRef;
+
 use crate::Security;
 use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
 use crate::metrics::Metrics;
 use crate::sockets::connection::Phase;
 use crate::sockets::lifecycle::canonical;
-use mutirao_http::{Api, Caller, Need, Response, Session, Sites, View};
-use mutirao_machine::{Config, Input, LinkId};
-use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorCode, Message, ServerId, Turn};
-
-use socket2::SockRef;
 
 /// Enough for hundreds of small requests, and far below the timeouts of elections.
 const SLICE: Duration = Duration::from_millis(2);

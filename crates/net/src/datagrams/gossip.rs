@@ -6,11 +6,14 @@
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
+use mio::net::UdpSocket;
+use mio::{Interest, Registry};
 use mutirao_auth::SEAL_BYTES;
 use mutirao_core::CoreInput;
 use mutirao_wire::Role;
 use mutirao_wire::doctor::{DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
+use socket2::{Domain, Socket, Type};
 
 use super::udp::Window;
 use crate::event_loop::clock::wall_clock;
@@ -18,10 +21,6 @@ use crate::event_loop::reactor::Reactor;
 use crate::event_loop::tokens;
 use crate::limits::DATAGRAMS_PER_TURN;
 use crate::{Certificates, DISCOVERY_PORT, Discovery, LOG, Security};
-
-use mio::net::UdpSocket;
-use mio::{Interest, Registry};
-use socket2::{Domain, Socket, Type};
 
 const _: () = assert!(MAX_PACKET_BYTES + SEAL_BYTES <= MAX_DATAGRAM_BYTES);
 

@@ -4,18 +4,17 @@
 //! each sender, and excess requests get no answer. This prevents attackers from flooding others through this node. A
 //! node that serves only its own machine ignores datagrams from others.
 
-use mutirao_sorted::SortedMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
 
 use mio::net::UdpSocket;
 use mio::{Interest, Registry};
-use socket2::{Domain, Protocol, SockRef, Socket, Type};
-use sysinfo::Networks;
-
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Datagram, Undecodable, decode_datagram, encode_datagram};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use sysinfo::Networks;
 
 use crate::event_loop::tokens;
 use crate::limits::{
@@ -260,9 +259,9 @@ mod tests {
     use std::time::Instant;
 
     use mio::Poll;
+    use mutirao_wire::{Address, MasterOffer, ServerId};
 
     use super::*;
-    use mutirao_wire::{Address, MasterOffer, ServerId};
 
     const PATIENCE: Duration = Duration::from_secs(20);
 

@@ -3,11 +3,10 @@
 use std::io;
 
 use mutirao_machine::{GroupWrite, Input, JobWrite, LogTicket, Ticket};
-use mutirao_store::group::{GroupStore, GroupWriter};
-use mutirao_store::jobs::{JobStore, JobWriter};
-
 pub use mutirao_store::group::GroupNote;
+use mutirao_store::group::{GroupStore, GroupWriter};
 pub use mutirao_store::jobs::StoreNote;
+use mutirao_store::jobs::{JobStore, JobWriter};
 
 /// Reports the result of job writes to the event loop, from any thread. Never blocks. Does nothing once the loop has
 /// ended.

@@ -16,7 +16,6 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mio::{Registry, Token, Waker};
-
 use mutirao_machine::Input;
 
 use super::background::Continuation;
@@ -146,10 +145,10 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use mio::{Events, Poll};
-
-    use super::*;
     use mutirao_machine::{LoadSample, Outcome, RunId};
     use mutirao_wire::{Json, Permille};
+
+    use super::*;
 
     const PATIENCE: Duration = Duration::from_secs(20);
 

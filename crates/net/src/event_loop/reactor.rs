@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mio::{Events, Poll};
 use mutirao_core::{Core, CoreInput, Startup};
 use mutirao_machine::Input;
 use mutirao_service::Services;
@@ -43,8 +44,6 @@ use crate::sockets::resolver::Resolver;
 use crate::supervisor::Reporter;
 use crate::work::run_output::RunOutput;
 use crate::{Launch, Protocols, RunError, Settings, Stop, Watcher, os};
-
-use mio::{Events, Poll};
 
 /// A node and everything around it.
 ///

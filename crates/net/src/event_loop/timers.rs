@@ -1,7 +1,6 @@
 //! Timers of the event loop.
 
 use mutirao_sorted::SortedSet;
-
 use mutirao_wire::time::Time;
 
 /// The owner of a timer.

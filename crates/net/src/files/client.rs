@@ -9,17 +9,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError, never};
+use mutirao_http::framing::Length;
+use mutirao_wire::Address;
+use mutirao_wire::files::{Listing, is_file_name};
+use mutirao_wire::text::printable;
+use mutirao_wire::time::Backoff;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use crate::Certificates;
 use crate::blocking::Stream;
 use crate::blocking::http::{self, Head};
-use mutirao_http::framing::Length;
-use mutirao_wire::Address;
-use mutirao_wire::files::{Listing, is_file_name};
-use mutirao_wire::text::printable;
-use mutirao_wire::time::Backoff;
 
 /// Bytes of a file that a transfer holds in memory.
 pub(super) const BUFFER: usize = 128 * 1024;

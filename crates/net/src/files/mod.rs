@@ -11,16 +11,17 @@ mod client;
 mod server;
 mod worker;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io, mem};
 
+pub use client::Remote;
 use mutirao_auth::{Rights, nonce};
 use mutirao_core::{CoreInput, FilePush};
 use mutirao_machine::{Config, RunId};
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_store::Seal;
 use mutirao_store::files::{FILES, FileStore, WORK};
 use mutirao_wire::files::{FileOrder, folder_of};
@@ -30,8 +31,6 @@ use mutirao_wire::{Address, Durability, JobOrder, Role, ServiceName};
 use super::Storage;
 use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
-
-pub use client::Remote;
 
 pub(crate) const DEFAULT_MAX_BYTES: u64 = 1 << 30;
 

@@ -4,6 +4,11 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_http::framing::{BodyDecoder, Length};
+use mutirao_http::{Operation, Response, Transfer};
+use mutirao_machine::LinkId;
+use mutirao_store::files::{FileStore, Upload};
+use mutirao_wire::ErrorCode;
 use serde_json::json;
 use socket2::SockRef;
 
@@ -12,11 +17,6 @@ use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
 use crate::limits::LINGER_BYTES;
 use crate::sockets::transport::Transport;
-use mutirao_http::framing::{BodyDecoder, Length};
-use mutirao_http::{Operation, Response, Transfer};
-use mutirao_machine::LinkId;
-use mutirao_store::files::{FileStore, Upload};
-use mutirao_wire::ErrorCode;
 
 /// Requests that are served at a time. Each has a thread and one [`BUFFER`].
 const MAX_SERVING: usize = 64;

@@ -1,25 +1,25 @@
 //! A run with files: download the inputs, run the service, upload the outputs. The core learns of the end only after that,
 //! so the files of a job that has ended are durable.
 
-use mutirao_sorted::SortedMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use crossbeam_channel::{Sender, bounded};
-
-use super::Remote;
-use crate::event_loop::reactor::Reactor;
 use mutirao_auth::nonce;
 use mutirao_machine::{Input, Outcome, Run, RunId};
 use mutirao_service::{Failure, Workspace};
+use mutirao_sorted::SortedMap;
 use mutirao_store::create_dir;
 use mutirao_store::files::check_room;
 use mutirao_wire::files::{
     FILE_NAME, FileOrder, MAX_FILES, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, is_file_name, is_optional,
 };
 use mutirao_wire::{Json, MAX_JSON_BYTES, ServiceName};
+
+use super::Remote;
+use crate::event_loop::reactor::Reactor;
 
 /// A longer file of parameters is not read into memory. The service gets only its path.
 const MAX_READ_PARAMS: u64 = 16 << 20;

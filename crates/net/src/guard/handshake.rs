@@ -12,20 +12,19 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mio::net::TcpStream;
+use mutirao_auth as auth;
+use mutirao_auth::{Challenge, Key, Rights, Side, unauthorized};
+use mutirao_wire::gossip::Bits;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Auth, AuthProof, Body, Decoded, ErrorAnswer, ErrorCode, Message, quote};
+
 use super::{Access, describe};
 use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
 use crate::sockets::connection::Phase;
 use crate::sockets::lifecycle::canonical;
 use crate::sockets::transport::Stream;
-use mutirao_auth::{Challenge, Key, Rights, Side, unauthorized};
-use mutirao_wire::gossip::Bits;
-use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Auth, AuthProof, Body, Decoded, ErrorAnswer, ErrorCode, Message, quote};
-
-use mio::net::TcpStream;
-
-use mutirao_auth as auth;
 
 /// Time for the proof of a node that was called.
 const PROOF_WITHIN: Duration = Duration::from_secs(5);

@@ -10,6 +10,8 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+pub(super) use handshake::Handshake;
+use ipnet::IpNet;
 use mutirao_auth::{Authority, Key, Rights, unauthorized};
 use mutirao_core::{CoreInput, CoreView, Forbidden};
 use mutirao_machine::{LinkId, Output};
@@ -23,10 +25,6 @@ use mutirao_wire::{
 use super::{Certificates, Security};
 use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
-
-use ipnet::IpNet;
-
-pub(super) use handshake::Handshake;
 
 /// The security state of the event loop.
 pub(super) struct Guard {

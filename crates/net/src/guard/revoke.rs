@@ -5,14 +5,15 @@
 
 use std::mem::{replace, take};
 
-use super::Asker;
-use crate::LOG;
-use crate::event_loop::clock::wall_clock;
-use crate::event_loop::reactor::Reactor;
 use mutirao_auth::Rights;
 use mutirao_machine::LinkId;
 use mutirao_store::{Dir, revocations};
 use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Message};
+
+use super::Asker;
+use crate::LOG;
+use crate::event_loop::clock::wall_clock;
+use crate::event_loop::reactor::Reactor;
 
 /// The writes of the list. One runs at a time, and changes in the meantime share the next.
 #[derive(Default)]

@@ -6,10 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
-use sysinfo::{CpuRefreshKind, MINIMUM_CPU_UPDATE_INTERVAL, MemoryRefreshKind, System};
-
 use mutirao_machine::{Input, LoadSample};
 use mutirao_wire::Permille;
+use sysinfo::{CpuRefreshKind, MINIMUM_CPU_UPDATE_INTERVAL, MemoryRefreshKind, System};
 
 use crate::event_loop::mailbox::{Note, Post};
 use crate::limits::SAMPLE_INTERVAL;

@@ -3,13 +3,12 @@
 use std::fmt;
 use std::time::Duration;
 
+use mutirao_wire::Permille;
+use mutirao_wire::time::micros;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
-
-use mutirao_wire::Permille;
-use mutirao_wire::time::micros;
 
 /// The upper bounds of the buckets, in microseconds. One more bucket takes everything above.
 const BOUNDS: [u64; 12] =

@@ -11,11 +11,10 @@ use std::time::Duration;
 
 use mio::unix::SourceFd;
 use mio::{Interest, Registry, Token};
+use mutirao_wire::time::Time;
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
-
-use mutirao_wire::time::Time;
 
 /// An alarm that is this far from both now and the wanted time is put off, which costs an idle node less than waking.
 const FAR_APART: Duration = Duration::from_millis(100);
@@ -65,9 +64,10 @@ impl Alarm {
 
 #[cfg(test)]
 mod tests {
+    use mio::{Events, Poll};
+
     use super::*;
     use crate::os;
-    use mio::{Events, Poll};
 
     #[test]
     fn it_wakes_the_poll_at_its_time_again_and_again() {

@@ -4,7 +4,6 @@ use std::io;
 use std::time::Duration;
 
 use mio::{Registry, Token};
-
 use mutirao_wire::time::Time;
 
 /// An alarm for one poll.

@@ -5,9 +5,8 @@ use std::sync::LazyLock;
 use std::time::Instant;
 
 use mio::{Registry, Token};
-use socket2::{Socket, TcpKeepalive};
-
 use mutirao_wire::time::{Time, micros};
+use socket2::{Socket, TcpKeepalive};
 
 use super::super::limits::{CONNECTIONS, KEEPALIVE_IDLE};
 use crate::event_loop::mailbox::Stopper;

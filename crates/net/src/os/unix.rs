@@ -3,14 +3,12 @@
 use std::io;
 
 use mio::{Registry, Token};
+pub use mutirao_service::tree::raise_descriptor_limit;
+use mutirao_wire::time::Time;
 use rustix::io::Errno;
 use rustix::time::{ClockId, clock_gettime};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use socket2::{Socket, TcpKeepalive};
-
-use mutirao_wire::time::Time;
-
-pub use mutirao_service::tree::raise_descriptor_limit;
 
 use super::super::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
 use crate::event_loop::mailbox::Stopper;

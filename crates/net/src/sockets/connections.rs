@@ -1,15 +1,14 @@
 //! All connections, found by slot or by link.
 
-use mutirao_sorted::SortedMap;
 use std::io;
 
 use mio::net::TcpStream;
-use slab::Slab;
-
 use mutirao_machine::LinkId;
 use mutirao_machine::links::LinkOwner;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::Session;
 use mutirao_wire::time::Time;
+use slab::Slab;
 
 use super::connection::Connection;
 use super::transport::Stream;

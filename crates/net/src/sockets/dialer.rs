@@ -1,6 +1,5 @@
 //! Opens connections: looks up names, tries each address in turn, and gives up at a deadline.
 
-use mutirao_sorted::SortedSet;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -8,11 +7,11 @@ use std::time::Duration;
 
 use mio::net::TcpStream;
 use mio::{Interest, Registry};
-use slab::Slab;
-
 use mutirao_machine::LinkId;
+use mutirao_sorted::SortedSet;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Host};
+use slab::Slab;
 
 use super::resolver::Resolver;
 use crate::event_loop::timers::{TimerOwner, Timers};

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use mio::Interest;
 use mio::net::TcpStream;
-
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::{Input, LinkId};
 use mutirao_wire::time::Time;

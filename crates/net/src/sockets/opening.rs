@@ -1,8 +1,9 @@
 //! Gives an accepted connection the protocol that its first bytes show: TLS, HTTP or lines. Inside TLS they decide again.
 
+use mutirao_wire::Opening;
+
 use super::transport::Stream;
 use crate::event_loop::reactor::Reactor;
-use mutirao_wire::Opening;
 
 impl Reactor {
     /// Takes the input if it begins HTTP or TLS. Returns `false` if it is for the line session.

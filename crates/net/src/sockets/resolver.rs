@@ -61,10 +61,10 @@ pub(crate) fn look_up(name: &str) -> Result<Vec<IpAddr>, String> {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_sorted::SortedMap;
     use std::time::{Duration, Instant};
 
     use mio::{Events, Poll, Token};
+    use mutirao_sorted::SortedMap;
 
     use super::*;
     use crate::event_loop::mailbox::Mailbox;

@@ -6,11 +6,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
-
-use crate::blocking::{SHORTEST, Stream, http};
 use mutirao_wire::{Address, Host};
 
 use super::tls::Tls;
+use crate::blocking::{SHORTEST, Stream, http};
 use crate::limits::{LINGER, LINGER_BYTES, REPORT_WITHIN};
 use crate::sockets::resolver::look_up;
 
@@ -141,8 +140,9 @@ fn finish(mut stream: Stream) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::net::TcpListener;
+
+    use super::*;
 
     const SHORT: Duration = Duration::from_millis(300);
 

@@ -18,17 +18,15 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
-use uuid::Uuid;
-
+use delivery::Courier;
+use machine::Machine;
 use mutirao_machine::Input;
 use mutirao_wire::{Address, MasterReport, Report, ServerId, encode_report};
+pub use tls::{Tls, TlsError};
+use uuid::Uuid;
 
 use crate::event_loop::clock::wall_clock;
 use crate::event_loop::mailbox::{Note, Post};
-use delivery::Courier;
-use machine::Machine;
-
-pub use tls::{Tls, TlsError};
 
 /// The receiver of a master's reports.
 #[derive(Clone, Debug)]
@@ -105,10 +103,10 @@ mod tests {
     use std::time::Instant;
 
     use mio::{Events, Poll, Token};
+    use mutirao_wire::{Permille, TasksReport, ThresholdsReport, WorkersReport};
 
     use super::*;
     use crate::event_loop::mailbox::Mailbox;
-    use mutirao_wire::{Permille, TasksReport, ThresholdsReport, WorkersReport};
 
     const PATIENCE: Duration = Duration::from_secs(20);
 

@@ -5,13 +5,12 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mutirao_wire::Host;
 use rustls::{ClientConfig, ClientConnection, Error, RootCertStore};
 
+use super::delivery::unsent;
 use crate::blocking::Stream;
 use crate::tls::{add_authorities, client_builder, explain, read, server_name};
-use mutirao_wire::Host;
-
-use super::delivery::unsent;
 
 /// The certificates that are accepted from a supervisor.
 #[derive(Clone)]

@@ -7,17 +7,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use mio::Events;
-
-use super::*;
-use crate::limits::{
-    EVENTS_PER_TURN, HIGH_WATER, HOLD, OUTPUT_LIMIT, PRINTED_PIECES, PROBE_INTERVAL, READ_BUFFER, SERVICES_DEADLINE,
-    STOP_AFTER_GRACE,
-};
 use mutirao_machine::{Input, JobNumber, JobWrite, LinkId, Outcome, Output, Run, RunId, Ticket, WorkerConfig};
 use mutirao_service::Report;
 use mutirao_wire::{
     Attempt, Body, Datagram, JobId, JobOutput, JobStop, Json, MAX_WAITING, Message, Role, ServiceName, ServiceOffer,
     StatusAck, Stream, Turn, Watch,
+};
+
+use super::*;
+use crate::limits::{
+    EVENTS_PER_TURN, HIGH_WATER, HOLD, OUTPUT_LIMIT, PRINTED_PIECES, PROBE_INTERVAL, READ_BUFFER, SERVICES_DEADLINE,
+    STOP_AFTER_GRACE,
 };
 
 const LOAD: &[u8] = b"{\"TASK\":\"LOAD\"}\n";

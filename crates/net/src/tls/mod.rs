@@ -16,18 +16,18 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use mio::net::TcpStream;
-use rustls::pki_types::ServerName;
-use rustls::{ClientConnection, ServerConnection};
-
-use crate::sockets::transport::Transport;
 pub use configs::ANY_MASTER;
 pub use configs::read;
 use configs::{Configs, Contents};
 pub use configs::{add_authorities, client_builder};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use mio::net::TcpStream;
 use mutirao_wire::Host;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConnection, ServerConnection};
 pub use stream::{TlsStream, explain};
+
+use crate::sockets::transport::Transport;
 
 /// Time between two looks at the files. A change counts once two looks agree, since files are replaced one by one.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,6 +1,5 @@
 //! Starts, checks and stops the processes of instances, as the core orders.
 
-use mutirao_sorted::SortedMap;
 use std::io::{self, Read};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -9,6 +8,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::bounded;
 use mutirao_agree::fleet::{Launch, Limits, ProcessNews, ProcessOrder};
 use mutirao_core::CoreInput;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 
 use crate::blocking::{Stream, http, is_timeout};

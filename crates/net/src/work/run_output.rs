@@ -5,10 +5,10 @@
 //! `service::running`) and by the number of runs. The end of a run waits behind its output. Everything else overtakes
 //! the queue.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 
 use mutirao_machine::{Input, RunId};
+use mutirao_sorted::SortedMap;
 
 use crate::limits::PRINTED_PIECES;
 
@@ -71,9 +71,10 @@ impl RunOutput {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_machine::Outcome;
     use mutirao_wire::{Json, Stream};
+
+    use super::*;
 
     fn print(output: &mut RunOutput, run: u64) -> bool {
         output.admit(Input::Printed { run: RunId(run), stream: Stream::Out, data: Vec::new(), at: None }).is_some()

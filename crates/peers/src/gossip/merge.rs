@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Gossip, Member, Notice};
 use mutirao_wire::gossip::{Profile, Rumor, State};
 use mutirao_wire::{LoadReport, MAX_LINE_BYTES, MAX_NAME_BYTES};
+
+use super::{Gossip, Member, Notice};
 
 /// The most members in the table.
 pub(super) const MAX_MEMBERS: usize = 20_000;

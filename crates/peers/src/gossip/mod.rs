@@ -23,19 +23,18 @@ mod probes;
 mod pulls;
 mod rumors;
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use members::{Member, Members};
 use mutirao_machine::requests::Unanswered;
 use mutirao_machine::rng::Rng;
 use mutirao_machine::{Config, Effect, Machine, Outbox};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::gossip::{Bits, Packet, Profile, Request, State, ValueNote};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ServerId};
-
-pub use members::{Member, Members};
 pub(crate) use packets::Contact;
 
 /// The shortest time between two probes, however short the heartbeat interval is.

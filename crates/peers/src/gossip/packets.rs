@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
-use super::{Gossip, Member, Notice, Purpose};
 use mutirao_wire::gossip::{Bits, Kind, Packet, Request, State};
 use mutirao_wire::time::Time;
+
+use super::{Gossip, Member, Notice, Purpose};
 
 /// What this node has itself seen of a member.
 #[derive(Clone, Copy, Debug, Default)]

@@ -4,15 +4,16 @@
 //! Without an answer within half a period, three other members ping it too, and it is pinged over TCP. Without an answer
 //! a period later, it is suspected.
 
-use mutirao_sorted::SortedMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Gossip, Member, Notice, Purpose};
 use mutirao_machine::FEW_MASTERS;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::ServerId;
 use mutirao_wire::gossip::{Kind, Packet, Rumor, State};
 use mutirao_wire::time::{Time, micros};
+
+use super::{Gossip, Member, Notice, Purpose};
 
 const RELAYS: usize = 3;
 

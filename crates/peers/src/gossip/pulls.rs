@@ -3,11 +3,11 @@
 //! The list is only ever pulled. A stranger becomes a member when one of the members has called it and pulled its list.
 
 use mutirao_sorted::{SortedMap, SortedSet};
-
-use super::{Gossip, Notice, Purpose};
 use mutirao_wire::gossip::{MemberPage, Packet, Pull, Request};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ServerId};
+
+use super::{Gossip, Notice, Purpose};
 
 const MAX_RUNNING: usize = 16;
 const MAX_WAITING: usize = 1024;

@@ -5,9 +5,10 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::{Gossip, Member, Purpose};
 use mutirao_wire::gossip::{Kind, MAX_PACKET_BYTES, Packet, Rumor, State, ValueNote};
 use mutirao_wire::time::Time;
+
+use super::{Gossip, Member, Purpose};
 
 /// Members that get each round.
 const FANOUT: usize = 4;

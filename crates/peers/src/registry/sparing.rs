@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
-use super::{Key, Notice, Registry};
-use crate::peer::{Hearsay, Peer};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, EventKind, Presence, ServerId, Status};
+
+use super::{Key, Notice, Registry};
+use crate::peer::{Hearsay, Peer};
 
 /// All spared peers are called in about this time at most. Connections are closed after ten idle minutes.
 const ROUND: Duration = Duration::from_secs(400);

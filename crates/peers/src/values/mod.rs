@@ -10,17 +10,16 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_machine::{LinkId, Machine, Outbox};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::gossip::ValueNote;
 use mutirao_wire::shared::{Entry, Replicate, Version, piece};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, ServerId};
-
 pub use table::{Record, Table};
 
 /// Clients cannot add keys or bytes beyond these.

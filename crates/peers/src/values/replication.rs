@@ -3,19 +3,19 @@
 //! Records are only ever pulled, with one request to each source at a time. After a failure or an invalid answer the
 //! source is dropped, and a later repair finds what is missing.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use negentropy::{Id, Negentropy, NegentropyStorageVector};
-
-use super::table::{KeyHash, hash};
-use super::{MAX_BYTES, MAX_KEYS, Notice, Record, Refusal, Values};
 use mutirao_machine::{LinkId, LogLevel};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::gossip::{Bits, ValueNote};
 use mutirao_wire::shared::{Entry, Replicate, Replicated, Version};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorCode, MAX_LINE_BYTES};
+use negentropy::{Id, Negentropy, NegentropyStorageVector};
+
+use super::table::{KeyHash, hash};
+use super::{MAX_BYTES, MAX_KEYS, Notice, Record, Refusal, Values};
 
 const MAX_SOURCES: usize = 32;
 const MAX_WANTED: usize = 2048;

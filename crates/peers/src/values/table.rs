@@ -1,15 +1,14 @@
 //! The latest record of each key. Merging the same records in any order gives the same table, until tombstones are dropped.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ring::digest::{SHA256, digest};
-
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::shared::{Entry, Version};
 use mutirao_wire::time::Time;
+use ring::digest::{SHA256, digest};
 
 /// Beyond this, the tombstones with the lowest versions are dropped. That needs no clock, so all nodes drop the same.
 pub(super) const MAX_TOMBSTONES: usize = 100_000;

@@ -1,8 +1,9 @@
-use super::table::MAX_TOMBSTONES;
-use super::*;
 use mutirao_machine::rng::Rng;
 use mutirao_wire::shared::{MAX_VALUE_BYTES, PIECE_BYTES, Replicated};
 use mutirao_wire::{Body, MAX_LINE_BYTES, Message, decode, encode};
+
+use super::table::MAX_TOMBSTONES;
+use super::*;
 
 const START: Time = Time::ZERO;
 const LINK: LinkId = LinkId(2);

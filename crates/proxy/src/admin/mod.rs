@@ -7,10 +7,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use serde::Deserialize;
-use serde_json::json;
-
-use super::{ChangeError, LocalRoutes, Shared};
 use mutirao_auth::Secret;
 use mutirao_http::framing::Head;
 use mutirao_http::gate::{Gate, write_last};
@@ -18,6 +14,10 @@ use mutirao_http::{JSON, Response, asset, proxy_page};
 use mutirao_net::metrics::Metrics;
 use mutirao_net::wall_clock;
 use mutirao_wire::{ErrorCode, Permission};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{ChangeError, LocalRoutes, Shared};
 
 pub struct Admin {
     shared: Arc<Shared>,

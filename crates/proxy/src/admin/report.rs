@@ -1,15 +1,15 @@
 //! The figures of a proxy, as JSON and as metrics for Prometheus.
 
-use mutirao_sorted::SortedMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
-
-use crate::{BackendReport, Counters, Shared, Table};
 use mutirao_net::metrics::page;
 use mutirao_net::metrics::page::Page;
 use mutirao_net::metrics::page::Value::{Counter, Gauge, Seconds};
+use mutirao_sorted::SortedMap;
+use serde_json::{Value, json};
+
+use crate::{BackendReport, Counters, Shared, Table};
 
 const STATES: [&str; 5] = ["unchecked", "healthy", "unhealthy", "ejected", "draining"];
 

@@ -7,6 +7,10 @@ use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
 use mio::net::TcpStream;
+use mutirao_http::framing::{Head, Reader, field_space};
+use mutirao_net::transport::Stream;
+use mutirao_wire::time::Time;
+use mutirao_wire::{HEAD_DEADLINE, Opening, judge};
 
 use super::access_log::{Entry, Request};
 use super::event_loop::Context;
@@ -16,10 +20,6 @@ use super::headers::Peer;
 use super::queue::Grant;
 use super::socket::{Buffer, Input, Socket};
 use super::transfer::Transfer;
-use mutirao_http::framing::{Head, Reader, field_space};
-use mutirao_net::transport::Stream;
-use mutirao_wire::time::Time;
-use mutirao_wire::{HEAD_DEADLINE, Opening, judge};
 
 /// Input is discarded for this long after the last response. Closing a socket with unread input resets the connection,
 /// and the client may lose the response.

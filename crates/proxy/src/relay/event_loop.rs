@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
+use mutirao_net::Listener;
+use mutirao_net::listener::{Accepted, Acceptor};
 use slab::Slab;
 use smol_str::SmolStr;
 
@@ -20,8 +22,6 @@ use super::pool::Pool;
 use super::queue::Grant;
 use super::socket::{Spare, WINDOW};
 use crate::Table;
-use mutirao_net::Listener;
-use mutirao_net::listener::{Accepted, Acceptor};
 
 const EVENTS_PER_TURN: usize = 256;
 

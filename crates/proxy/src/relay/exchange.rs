@@ -2,9 +2,10 @@
 //!
 //! After `101 Switching Protocols`, each direction is a body that ends with its connection.
 
+use mutirao_http::framing::{BodyCopier, Head, Length, ResponseHead, field_space};
+
 use super::failure::Failure;
 use super::headers::{self, HopByHop, Origin, Peer, put};
-use mutirao_http::framing::{BodyCopier, Head, Length, ResponseHead, field_space};
 
 pub(super) const CLOSE: &str = "Connection: close\r\n";
 

@@ -5,8 +5,9 @@ use std::io::{self, ErrorKind};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::SystemTime;
 
-use crate::Counters;
 use mutirao_http::framing::Violation;
+
+use crate::Counters;
 
 #[derive(Debug)]
 pub(super) struct Failure {

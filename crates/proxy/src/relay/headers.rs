@@ -8,9 +8,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use httparse::Header;
 use ipnet::IpNet;
-use smol_str::{SmolStr, ToSmolStr};
-
 use mutirao_http::framing::{Head, Length, items};
+use smol_str::{SmolStr, ToSmolStr};
 
 /// Appends texts to a buffer.
 macro_rules! put {

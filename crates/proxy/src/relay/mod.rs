@@ -30,11 +30,12 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use super::{LocalRoutes, Shared};
 use access_log::AccessLog;
 use event_loop::{EventLoop, Mail, Mailbox};
 use mutirao_net::{Certificates, Listener};
 use queue::Queue;
+
+use super::{LocalRoutes, Shared};
 
 /// The running event loops.
 pub struct Relay {

@@ -1,6 +1,5 @@
 //! The connections of one event loop to backends. Each has a key, and either serves a client or is idle.
 
-use mutirao_sorted::SortedMap;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,12 +7,13 @@ use std::time::{Duration, Instant};
 use mio::Registry;
 use mio::event::Event;
 use mio::net::TcpStream;
+use mutirao_net::transport::Stream;
+use mutirao_sorted::SortedMap;
 use slab::Slab;
 
 use super::event_loop::Source;
 use super::socket::{Buffer, Input, Socket};
 use crate::Backend;
-use mutirao_net::transport::Stream;
 
 /// The time that a connection stays idle.
 pub(super) const MAX_IDLE_TIME: Duration = Duration::from_secs(30);

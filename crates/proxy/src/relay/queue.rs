@@ -2,11 +2,12 @@
 //!
 //! All event loops share one queue. With one each, the loop that frees a backend would always take it again.
 
-use mutirao_sorted::SortedMap;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
+
+use mutirao_sorted::SortedMap;
 
 use crate::{Algorithm, Lease, NoBackend, Route, Shared, Table};
 

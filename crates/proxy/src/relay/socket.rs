@@ -5,7 +5,6 @@ use std::io::{self, ErrorKind};
 
 use mio::event::Event;
 use mio::net::TcpStream;
-
 use mutirao_net::transport::{Stream, Transport};
 
 /// Bytes of one read. A sender is not read while this much of its data waits for the receiver.

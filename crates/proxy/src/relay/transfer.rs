@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use mutirao_http::framing::Head;
+use mutirao_wire::time::spoken;
+
 use super::access_log::{Entry, Request};
 use super::event_loop::Context;
 use super::exchange::Exchange;
@@ -16,8 +19,6 @@ use super::pool::MAX_IDLE_TIME;
 use super::queue::{Demand, Grant, Ticket};
 use super::socket::{Buffer, Input, WINDOW};
 use crate::{Backend, Forwarding, Lease};
-use mutirao_http::framing::Head;
-use mutirao_wire::time::spoken;
 
 /// A request that cannot be repeated only takes a connection that was idle for less than this. Servers close idle
 /// connections after 2 s or more, and a request that crosses the close is lost.

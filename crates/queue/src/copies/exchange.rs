@@ -1,19 +1,20 @@
 //! Sends and receives `COPY`. A request is answered when all its jobs are on the receiver's disk.
 
-use mutirao_sorted::SortedSet;
 use std::time::Duration;
 
-use super::partner::{Flight, Partner, Push, Stage};
-use super::{Copies, Notice};
-use crate::queue::{Merged, Queue};
 use mutirao_machine::links::Reply;
 use mutirao_machine::{Effect, JobNumber, LogLevel};
+use mutirao_sorted::SortedSet;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, COPY_JOBS, COPY_ROOM, CopyAnswer, CopyRequest, JobCopy, JobId, JobStatus, MAX_MEMBERS, MAX_QUOTE,
     Original, ServerId, ServiceName, literal, quote,
 };
+
+use super::partner::{Flight, Partner, Push, Stage};
+use super::{Copies, Notice};
+use crate::queue::{Merged, Queue};
 
 /// The pause after a failed request while jobs wait for the partner.
 const RETRY: Duration = Duration::from_millis(100);

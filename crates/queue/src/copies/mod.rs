@@ -18,15 +18,16 @@
 mod exchange;
 mod partner;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
-use super::queue::Queue;
 use exchange::Incoming;
 use mutirao_machine::{Config, JobNumber, LogLevel, Machine, Outbox};
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, BEING_COPIED, CopyRequest, JobId, ServerId, ServiceName};
 use partner::{Partner, Stage};
+
+use super::queue::Queue;
 
 /// The most jobs that one step reviews because a partner has come or gone. The next step follows a millisecond later.
 const REVIEW_BATCH: usize = 2000;

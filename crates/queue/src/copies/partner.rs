@@ -5,10 +5,10 @@
 //!                 └─> Pushing ─ files ─> Pushed ───┘ └──── failure ──> Dirty
 //! ```
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
 use mutirao_machine::JobNumber;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, JobId, ServiceName};
 

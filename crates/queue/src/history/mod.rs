@@ -9,11 +9,11 @@ pub mod search;
 #[cfg(test)]
 mod tests;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use mutirao_machine::JobNumber;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, HistoryKind, JobStatus, LoanId, ServerId, ServiceName, quote};
 

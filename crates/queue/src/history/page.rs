@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use super::{History, Record, What, classify, millis};
 use mutirao_machine::{Identity, JobNumber};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     EventKind, HISTORY_PAGE, HistoryAnswer, HistoryEntry, HistoryKind, HistoryQuery, JobId, MAX_LINE_BYTES,
 };
+
+use super::{History, Record, What, classify, millis};
 
 /// Bytes for the content of an answer. The rest of the line is for its `ID` and the other fields.
 pub(super) const ROOM: usize = MAX_LINE_BYTES - 2048;

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::page::{ROOM, limit};
 use mutirao_machine::links::Reply;
 use mutirao_machine::{LinkId, Machine, Outbox};
 use mutirao_wire::time::Time;
@@ -11,6 +10,8 @@ use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, HistoryAnswer, HistoryEntry, HistoryQuery, MAX_QUOTE, Message, RequestId, ServerId,
     Unreached, quote,
 };
+
+use super::page::{ROOM, limit};
 
 /// How long peers have to answer.
 const PATIENCE: Duration = Duration::from_secs(2);

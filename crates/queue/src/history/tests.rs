@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use super::search::{Peer, Searches};
-use super::*;
 use mutirao_machine::links::Reply;
 use mutirao_machine::{Effect, Identity, LinkId, Machine, Output};
 use mutirao_wire::{
     Body, HistoryAnswer, HistoryQuery, JobId, MAX_LINE_BYTES, Message, RequestId, Unreached, decode, encode,
 };
+
+use super::search::{Peer, Searches};
+use super::*;
 
 const NOW: u64 = 4_000_000;
 

@@ -6,17 +6,17 @@
 //! The states of a job are ordered by [`rank`], and merging keeps the higher one. So two masters end with the same
 //! state, in whatever order they tell each other.
 
+use mutirao_machine::{JobEnd, JobNumber, StoredState};
 use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Attempt, CopiedSpec, JobCopy, JobOptions, JobStatus, Json, Original, ServerId, StoredOptions, Submit, literal,
+};
 
 use super::job::{Job, Rare, State};
 use super::machine::{Queue, waits};
 use super::moment::Moment;
 use super::{Notice, Submitted};
-use mutirao_machine::{JobEnd, JobNumber, StoredState};
-use mutirao_wire::time::Time;
-use mutirao_wire::{
-    Attempt, CopiedSpec, JobCopy, JobOptions, JobStatus, Json, Original, ServerId, StoredOptions, Submit, literal,
-};
 
 /// The queue's tables for such jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -303,9 +303,10 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_machine::{Outcome, QueueConfig};
     use mutirao_wire::{Durability, GIVEN_UP, ServiceName};
+
+    use super::*;
 
     const NOW: Time = Time::ZERO;
 

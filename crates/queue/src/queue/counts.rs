@@ -3,10 +3,11 @@
 //! Clients choose the names of services. So only the first [`MAX_SERVICES`] names get counts of their own, which they keep
 //! until the node stops. All later ones are counted together.
 
+use mutirao_wire::{JobStatus, ServiceName};
+
 use super::machine::Queue;
 use super::names::Pair;
 use super::table::STATUSES;
-use mutirao_wire::{JobStatus, ServiceName};
 
 const MAX_SERVICES: usize = 100;
 

@@ -11,11 +11,11 @@
 //!      └────────────────────────────────────────────── written ──────────────────────────┘  then all postponed writes
 //! ```
 
-use mutirao_sorted::SortedSet;
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_machine::{JobNumber, Ticket};
+use mutirao_sorted::SortedSet;
 use mutirao_wire::time::{Backoff, Time};
 
 /// The pauses between retries. A disk that works again is noticed within the longest.

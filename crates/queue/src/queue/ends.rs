@@ -1,12 +1,13 @@
 //! Passes ended jobs to the history. They are copied at once, because the queue may remove a job within the same input.
 
+use mutirao_machine::JobNumber;
+use mutirao_wire::ServerId;
+use mutirao_wire::time::Time;
+
 use super::job::{Job, State};
 use super::machine::Queue;
 use super::names::Names;
 use crate::history::{History, What, brief};
-use mutirao_machine::JobNumber;
-use mutirao_wire::ServerId;
-use mutirao_wire::time::Time;
 
 /// An ended job with its worker and its reason.
 type NotedEnd = (Option<ServerId>, What, Box<str>);

@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
-use super::machine::{Queue, TICK_BATCH};
-use super::retention::Why;
 use mutirao_machine::{JobNumber, LogLevel};
 use mutirao_wire::JobStatus;
 use mutirao_wire::time::Time;
+
+use super::machine::{Queue, TICK_BATCH};
+use super::retention::Why;
 
 /// How long to wait if the disk has not confirmed the end of the oldest job.
 const REST: Duration = Duration::from_secs(1);

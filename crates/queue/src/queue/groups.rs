@@ -2,15 +2,16 @@
 //!
 //! A row exists as long as one of its jobs is kept. Jobs without options cost nothing here.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
+use mutirao_wire::{BatchView, BatchesAnswer, JOBS_PAGE, JobCounts, JobStatus, NamesQuery, ServiceName, literal};
 
 use super::job::Job;
 use super::machine::Queue;
 use super::moment::Moment;
 use super::table::{STATUSES, column};
-use mutirao_wire::time::Time;
-use mutirao_wire::{BatchView, BatchesAnswer, JOBS_PAGE, JobCounts, JobStatus, NamesQuery, ServiceName, literal};
 
 /// The jobs of one batch or queue.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

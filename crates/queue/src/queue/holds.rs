@@ -12,17 +12,18 @@
 //!
 //! An attempt that was not written yet may run twice, as always.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
+
+use mutirao_machine::{JobNumber, JobWrite, Output};
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{JobStatus, JobView, ServerId};
 
 use super::LogLevel;
 use super::disk::Kind;
 use super::job::{Job, Run, State};
 use super::machine::Queue;
 use super::moment::Moment;
-use mutirao_machine::{JobNumber, JobWrite, Output};
-use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{JobStatus, JobView, ServerId};
 
 /// How long an attempt runs before it is written. This may take up to twice as long.
 const NOTE_AFTER: Duration = Duration::from_millis(250);

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use mutirao_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, StoredJob, StoredState};
+use mutirao_wire::time::Time;
+use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobTask, ServiceName, StoredOptions, Submit, literal};
+
 use super::Submitted;
 use super::disk::Kind;
 use super::job::{Job, Making, Rare, State, cost_of, names_of};
 use super::lanes::MAX_LANES;
 use super::machine::{Queue, enter, refusal, unstored, waits};
 use super::moment::Moment;
-use mutirao_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, StoredJob, StoredState};
-use mutirao_wire::time::Time;
-use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobTask, ServiceName, StoredOptions, Submit, literal};
 
 impl Queue {
     /// Restores a job from the store. Must be called in ascending order, before the first input. A job that was running

@@ -1,8 +1,9 @@
 //! Consistency checks of the queue, which run after each change in debug builds.
 
+use mutirao_machine::JobNumber;
+
 use super::job::{Job, State};
 use super::machine::Queue;
-use mutirao_machine::JobNumber;
 
 impl Queue {
     /// Panics if the tables contradict each other. With more than a thousand jobs, only some of them are checked.

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::moment::Moment;
-use super::names::Pair;
-use super::past::Cause;
-use super::retention::Shelf;
 use mutirao_machine::{JobEnd, StoredState};
 use mutirao_wire::time::{Backoff, Seconds, Time, micros};
 use mutirao_wire::{
     JobId, JobOptions, JobStatus, JobView, Json, MAX_QUOTE, ServerId, ServiceName, StoredOptions, quote,
 };
+
+use super::moment::Moment;
+use super::names::Pair;
+use super::past::Cause;
+use super::retention::Shelf;
 
 /// Extra time that the master waits after the timeout of a job. The worker enforces the timeout itself, and its report
 /// takes a moment.

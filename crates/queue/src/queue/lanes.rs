@@ -5,15 +5,16 @@
 //! key is the most urgent. So a job of priority 9 overtakes jobs of priority 0 that have waited up to 90 s longer. No
 //! job waits forever, because the keys of new jobs keep growing.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
-use super::moment::Moment;
-use super::names::Pair;
 use mutirao_machine::JobNumber;
 use mutirao_machine::ring_map::RingMap;
 use mutirao_machine::timeline::{Timeline, earlier};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::{MAX_PRIORITY, ServiceName};
+
+use super::moment::Moment;
+use super::names::Pair;
 
 /// How much waiting time one step of priority is worth.
 const STEP: Duration = Duration::from_secs(10);
@@ -252,9 +253,10 @@ impl Lanes {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::time::Time;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn at(seconds: u64) -> Moment {
         Moment::at(Time::ZERO + Duration::from_secs(seconds))

@@ -1,14 +1,15 @@
 //! Lists jobs, one page at a time.
 
-use super::Queue;
-use super::job::{Job, State};
-use super::moment::Moment;
 use mutirao_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     DEFAULT_QUEUE, JOBS_PAGE, JobOptions, JobRecord, JobStatus, JobView, JobsQuery, MAX_LINE_BYTES, RecordsAnswer,
     RecordsQuery, ServerId, ServiceName, literal,
 };
+
+use super::Queue;
+use super::job::{Job, State};
+use super::moment::Moment;
 
 /// How many jobs a listing examines after it has found one. This takes some tenths of a millisecond.
 const LOOK_AT: usize = 10_000;

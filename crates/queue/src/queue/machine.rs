@@ -4,6 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_machine::timeline::{Timeline, earlier};
+use mutirao_machine::{JobNumber, LogLevel, Machine, Outbox, Outcome, QueueConfig};
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{
+    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, GIVEN_UP, JobId, JobOrder, JobRef, JobStatus, JobTask,
+    JobView, MAX_QUOTE, ServerId, ServiceName, Watch, quote,
+};
+
 use super::disk::Disk;
 use super::holds::Holds;
 use super::ids::Ids;
@@ -15,13 +23,6 @@ use super::past::NO_WAIT;
 use super::retention::Retention;
 use super::table::Table;
 use super::{Finish, Notice};
-use mutirao_machine::timeline::{Timeline, earlier};
-use mutirao_machine::{JobNumber, LogLevel, Machine, Outbox, Outcome, QueueConfig};
-use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{
-    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, GIVEN_UP, JobId, JobOrder, JobRef, JobStatus, JobTask,
-    JobView, MAX_QUOTE, ServerId, ServiceName, Watch, quote,
-};
 
 /// Maximum number of due jobs that one tick handles. The next tick is then due at once, so other inputs need not wait
 /// long.

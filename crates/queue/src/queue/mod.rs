@@ -47,13 +47,12 @@ mod tests;
 mod views;
 mod writes;
 
-use mutirao_machine::{JobNumber, LogLevel};
-use mutirao_wire::{Attempt, ErrorAnswer, EventKind, ServerId, ServiceName};
-
 pub(super) use copies::Merged;
 pub use counts::ServiceCounts;
 pub use lanes::Urgency;
 pub use machine::Queue;
+use mutirao_machine::{JobNumber, LogLevel};
+use mutirao_wire::{Attempt, ErrorAnswer, EventKind, ServerId, ServiceName};
 pub use names::Pair;
 pub use past::Cause;
 

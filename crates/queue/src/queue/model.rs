@@ -1,19 +1,19 @@
 //! Random tests of the queue's guarantees. No accepted job is lost, not even by a crash. No job has two results.
 //! Attempts are limited. If the disk and the workers behave, every job ends.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mutirao_machine::{
+    Effect, JobNumber, JobSpec, JobWrite, Machine, Outcome, Output, QueueConfig, StoredJob, StoredState, Ticket,
+};
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, Durability, EventKind, JobRef, JobStatus, Json, ServerId, Submit};
 use proptest::prelude::*;
 
 use super::tests::job;
 use super::{Finish, Notice, Queue, Submitted};
-use mutirao_machine::{
-    Effect, JobNumber, JobSpec, JobWrite, Machine, Outcome, Output, QueueConfig, StoredJob, StoredState, Ticket,
-};
-use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, Durability, EventKind, JobRef, JobStatus, Json, ServerId, Submit};
 
 #[derive(Clone, Debug)]
 enum Op {

@@ -2,9 +2,9 @@
 //! Each named queue has pairs of its own, and so lanes of its own.
 
 use mutirao_sorted::SortedMap;
+use mutirao_wire::ServiceName;
 
 use super::past::Stall;
-use mutirao_wire::ServiceName;
 
 /// The number of a service and method. It is reused when no job has this pair any more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -4,12 +4,13 @@
 
 use std::time::Duration;
 
-use super::machine::Queue;
-use super::moment::Moment;
-use super::names::Pair;
 use mutirao_machine::JobNumber;
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::{Seconds, Time};
+
+use super::machine::Queue;
+use super::moment::Moment;
+use super::names::Pair;
 
 /// The shortest time between two checks of one lane.
 const CHECK_EVERY: Duration = Duration::from_millis(200);

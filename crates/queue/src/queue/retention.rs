@@ -11,10 +11,11 @@
 
 use std::time::Duration;
 
-use super::moment::Moment;
 use mutirao_machine::timeline::Timeline;
 use mutirao_machine::{JobNumber, QueueConfig};
 use mutirao_wire::time::Time;
+
+use super::moment::Moment;
 
 /// How long an ended job is kept even if there are too many.
 const GRACE: Duration = Duration::from_millis(100);

@@ -4,14 +4,14 @@
 //! jobs cannot crowd out short ones. Among equals, stride scheduling hands out the starts in proportion to the weights.
 //! A queue is named by an `Option`, in which `None` is the default queue.
 
-use mutirao_sorted::{SortedMap, SortedSet};
-
-use super::groups::{counts_by, is_asked};
-use super::machine::Queue;
 use mutirao_machine::JobNumber;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{
     DEFAULT_QUEUE, JOBS_PAGE, JobStatus, NamesQuery, QueueView, QueuesAnswer, ServiceName, Share, literal,
 };
+
+use super::groups::{counts_by, is_asked};
+use super::machine::Queue;
 
 /// What one start adds to the pass of a queue of weight 1.
 const STRIDE: u64 = 720_720;

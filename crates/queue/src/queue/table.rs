@@ -5,12 +5,13 @@
 //! Pages are grouped into books of 64. This keeps the map above them small, which matters because every step of a job
 //! begins with a look-up.
 
-use super::counts::ByService;
-use super::groups::Groups;
-use super::job::{Job, State};
 use mutirao_machine::JobNumber;
 use mutirao_machine::ring_map::RingMap;
 use mutirao_wire::JobStatus;
+
+use super::counts::ByService;
+use super::groups::Groups;
+use super::job::{Job, State};
 
 /// The number of jobs in a page.
 const PAGE: u64 = 64;

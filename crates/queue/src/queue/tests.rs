@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::{Finish, Notice, Queue, Submitted};
 use mutirao_machine::{
     JobEnd, JobNumber, JobSpec, JobWrite, LogLevel, Machine, Outcome, Output, QueueConfig, StoredJob, StoredState,
     Ticket,
@@ -12,6 +11,8 @@ use mutirao_wire::{
     Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JOBS_PAGE, JobId, JobOrder, JobRef, JobStatus, JobView,
     JobsQuery, Json, ServerId, ServiceName, Submit,
 };
+
+use super::{Finish, Notice, Queue, Submitted};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use mutirao_machine::JobNumber;
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{EventKind, JobCounts, JobId, JobOptions, JobStatus, MAX_QUOTE, ServiceName, quote};
+
 use super::job::{Job, State};
 use super::machine::Queue;
 use super::moment::Moment;
 use super::names::Pair;
-use mutirao_machine::JobNumber;
-use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{EventKind, JobCounts, JobId, JobOptions, JobStatus, MAX_QUOTE, ServiceName, quote};
 
 impl Queue {
     /// Whether a job has ended (OK, NOK, CANCELLED or BURIED) or is unknown. `None`: its state is not durable yet and

@@ -1,12 +1,13 @@
 //! Sends the changes of jobs to the disk, and reports them once they are durable.
 
+use mutirao_machine::{JobNumber, JobWrite, Output, Ticket};
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{ErrorCode, EventKind, JobStatus, JobTask, MAX_QUOTE, quote};
+
 use super::Notice;
 use super::disk::Kind;
 use super::job::State;
 use super::machine::{Queue, refusal, unstored};
-use mutirao_machine::{JobNumber, JobWrite, Output, Ticket};
-use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{ErrorCode, EventKind, JobStatus, JobTask, MAX_QUOTE, quote};
 
 impl Queue {
     /// Reports that all writes up to this ticket are durable, except those that were reported as failed.

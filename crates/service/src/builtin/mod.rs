@@ -8,17 +8,15 @@ mod system;
 
 use std::time::Duration;
 
-use serde_json::Value;
-
 use mutirao_wire::{ServiceName, ServiceOffer};
-
-use super::{Failure, Service};
-
 pub use primes::Primes;
 pub use query::Query;
+use serde_json::Value;
 pub use sleep::Sleep;
 pub use sum_range::SumRange;
 pub use system::System;
+
+use super::{Failure, Service};
 
 /// All built-in services. `system` describes the machine; `sleep`, `query` and `primes` are sample work for trying out
 /// a cluster; `sum_range` is the task of the course.

@@ -1,11 +1,10 @@
 //! `primes`: CPU-bound sample work of any length, with a verifiable result.
 
+use mutirao_wire::ServiceOffer;
 use serde_json::{Value, json};
 
-use crate::{Context, Failure, Service};
-use mutirao_wire::ServiceOffer;
-
 use super::{offer, whole_number};
+use crate::{Context, Failure, Service};
 
 /// Largest `n`. It takes about ten seconds on one core, and the base primes need only some KiB.
 const MAX_N: u64 = 10_000_000_000;

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use mutirao_wire::{Json, MAX_ID_BYTES, ServiceOffer};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use crate::{Context, Failure, Service};
-use mutirao_wire::{Json, MAX_ID_BYTES, ServiceOffer};
-
 use super::offer;
+use crate::{Context, Failure, Service};
 
 /// `query.run {"USER":".."}`: returns the balance of an account in the format of the classroom's workers:
 /// `{"USER":"..","SALDO":"25.00"}`. If USER is a list, SALDO is a list, too.

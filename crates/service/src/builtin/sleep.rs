@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use mutirao_wire::{MAX_WAIT, ServiceOffer};
 use serde_json::{Value, json};
 
-use crate::{Context, Failure, Service};
-use mutirao_wire::{MAX_WAIT, ServiceOffer};
-
 use super::{offer, whole_number};
+use crate::{Context, Failure, Service};
 
 /// `sleep.run {"ms":n}`, or just the number: waits `n` milliseconds, at most 24 h, and returns `{"ms":n}`. Ends early
 /// when stopped.

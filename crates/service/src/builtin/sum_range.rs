@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use mutirao_wire::ServiceOffer;
+use mutirao_wire::course::{Range, SUM_RANGE};
 use serde_json::{Value, json};
 
 use crate::{Context, Failure, Service};
-use mutirao_wire::ServiceOffer;
-use mutirao_wire::course::{Range, SUM_RANGE};
 
 /// `sum_range.run {"start":1,"end":1000}` returns `{"sum":500500}` after this time, which stands for real work.
 ///

@@ -4,14 +4,13 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use mutirao_wire::{Json, ServiceOffer};
 use serde_json::{Value, json};
 use sysinfo::MemoryRefreshKind;
 
+use super::offer;
 use crate::cache::Filter;
 use crate::{Context, Failure, Service, call_with_values};
-use mutirao_wire::{Json, ServiceOffer};
-
-use super::offer;
 
 /// Maximum age of the memory measurement. Measuring takes about 30 us, and these methods run on the node's event loop.
 const FRESH: Duration = Duration::from_secs(1);

@@ -1,11 +1,12 @@
 //! The cache in memory. It has a limited size and evicts the least recently used entry.
 
-use mutirao_sorted::SortedMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::{Filter, Key};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::Json;
+
+use super::{Filter, Key};
 
 /// Limit for all entries together, in bytes.
 const MAX_BYTES: usize = 16 << 20;

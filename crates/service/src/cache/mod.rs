@@ -7,7 +7,6 @@
 mod memory;
 mod redis;
 
-use mutirao_sorted::SortedMap;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -15,15 +14,15 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use memory::Memory;
+use mutirao_machine::Run;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::{Json, MAX_QUOTE, ServiceName, quote};
 use ring::digest::{SHA256, digest};
 use serde_json::value::RawValue;
 
-use mutirao_machine::Run;
-use mutirao_wire::{Json, MAX_QUOTE, ServiceName, quote};
-
 pub use self::redis::Redis;
 use self::redis::{Lookup, RedisCache, Stamp};
-use memory::Memory;
 
 /// Longest cache time.
 pub(super) const MAX_CACHE_TIME: Duration = Duration::from_secs(24 * 3600);

@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use std::{fmt, io, thread};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
+use mutirao_wire::{Json, MAX_JSON_BYTES};
 use redis::{
     Client, Connection, InfoDict, IntoConnectionInfo, Pipeline, RedisResult, Value, cmd, from_redis_value, pipe,
 };
 
 use super::{Filter, Key, MAX_CACHE_TIME};
-use mutirao_wire::{Json, MAX_JSON_BYTES};
 
 /// Time limit for a request, and for the wait of a lookup in the queue.
 const TIMEOUT: Duration = Duration::from_millis(500);

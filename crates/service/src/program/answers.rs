@@ -5,15 +5,13 @@
 //! line. Text that looks like an answer but is invalid becomes [`Parsed::Unreadable`], so that its request fails
 //! immediately with a quote. Everything else, such as debug output, is not an answer.
 
+use mutirao_machine::Outcome;
 use mutirao_sorted::SortedMap;
-
+use mutirao_wire::Json;
 use serde_json::value::RawValue;
 
-use crate::output::head;
-use mutirao_machine::Outcome;
-use mutirao_wire::Json;
-
 use super::lines::{Line, leading_number};
+use crate::output::head;
 
 /// Longest quote from an invalid answer, in bytes.
 const QUOTED: usize = 300;

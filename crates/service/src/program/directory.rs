@@ -1,11 +1,11 @@
 //! Monitors the directory of manifests, so that services can be added and removed while the node runs.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{ServiceName, text};
 
 use super::manifest::Manifest;

@@ -2,9 +2,10 @@
 
 use std::io::{ErrorKind, Read};
 
-use crate::JobFiles;
 use mutirao_machine::Run;
 use mutirao_wire::Json;
+
+use crate::JobFiles;
 
 /// How many bytes of a line that is too long are kept, to find the request that it answers.
 const HEAD: usize = 1024;
@@ -142,11 +143,11 @@ pub(super) fn leading_number(text: &str) -> Option<u64> {
 mod tests {
     use std::time::Duration;
 
+    use mutirao_machine::RunId;
+    use mutirao_wire::{Attempt, JobId, ServiceName, Watch};
     use proptest::prelude::*;
 
     use super::*;
-    use mutirao_machine::RunId;
-    use mutirao_wire::{Attempt, JobId, ServiceName, Watch};
 
     /// Returns bytes in pieces of these sizes, repeatedly.
     struct Pieces<'a>(&'a [u8], Vec<usize>, usize);

@@ -1,6 +1,5 @@
 //! Manifests: TOML files that describe a program and its service.
 
-use mutirao_sorted::SortedMap;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -9,14 +8,15 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::text::typographic_quote;
+use mutirao_wire::time::{parse_duration, split_unit};
+use mutirao_wire::{MAX_METHODS, ServiceName, ServiceOffer};
 use ring::digest;
 use toml::{Table, Value};
 
 use crate::cache::MAX_CACHE_TIME;
 use crate::child_command;
-use mutirao_wire::text::typographic_quote;
-use mutirao_wire::time::{parse_duration, split_unit};
-use mutirao_wire::{MAX_METHODS, ServiceName, ServiceOffer};
 
 /// Default limit for a line of output: the longest RESULT that fits on the wire, with the other fields.
 const OUTPUT: usize = 64 * 1024;

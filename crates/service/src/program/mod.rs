@@ -23,7 +23,6 @@ mod manifest;
 mod process;
 mod supervisor;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -32,19 +31,17 @@ use std::time::{Duration, Instant};
 use std::{io, mem};
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded, unbounded};
-
+use directory::{Changes, Directory};
+use manifest::Manifest;
+pub use manifest::manifest_help;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{MAX_SERVICES, ServiceName, ServiceOffer};
+use supervisor::{Command, Supervisor};
 
 use super::Failure;
 use super::cache::Filter;
 use super::running::Running;
 use super::runs::Runs;
-
-use directory::{Changes, Directory};
-use manifest::Manifest;
-use supervisor::{Command, Supervisor};
-
-pub use manifest::manifest_help;
 
 /// All programs of this node.
 pub(super) struct Programs {

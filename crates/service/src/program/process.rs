@@ -4,14 +4,13 @@ use std::io::{self, Read, Write};
 use std::time::Instant;
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
-
-use crate::output::{Tail, head};
-use crate::shell::said;
-use crate::tree::{Tree, small_thread};
 use mutirao_wire::Stream;
 
 use super::lines::{Line, read_lines};
 use super::manifest::Manifest;
+use crate::output::{Tail, head};
+use crate::shell::said;
+use crate::tree::{Tree, small_thread};
 
 /// Maximum number of lines that have been read but not processed. Beyond it, the program blocks when it writes to its pipe.
 const UNREAD: usize = 64;

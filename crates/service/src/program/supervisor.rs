@@ -10,7 +10,6 @@
 //! A program is restarted without a pause if it hung in a request or if its only request was stopped. Otherwise, clients
 //! with short time limits could slow it down for others.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,14 +17,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, never, select};
-
-use crate::output::head;
-use crate::running::{Running, Why};
-use crate::runs::Runs;
-use crate::start_error::{cause, explain_start_error};
-use crate::tree::Stop;
-use crate::{Failure, STOP_GRACE};
 use mutirao_machine::{Outcome, RunId};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::Stream;
 use mutirao_wire::time::{Backoff, spoken};
 
@@ -35,6 +28,12 @@ use super::lines::{self, Line};
 use super::log_limiter::LogLimiter;
 use super::manifest::Manifest;
 use super::process::{Note, Process};
+use crate::output::head;
+use crate::running::{Running, Why};
+use crate::runs::Runs;
+use crate::start_error::{cause, explain_start_error};
+use crate::tree::Stop;
+use crate::{Failure, STOP_GRACE};
 
 /// The pauses before a crashed program is restarted.
 const RESTARTS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));

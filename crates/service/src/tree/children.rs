@@ -7,12 +7,12 @@
 //! orphans. In a container, process 1 may be this node. Ended orphans stay zombies until they are reaped, and a system
 //! can only hold a limited number of processes.
 
-use mutirao_sorted::SortedSet;
 use std::io;
 use std::os::fd::AsFd;
 use std::process::{Child, Command};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
+use mutirao_sorted::SortedSet;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Soft limit of open files at the start of this process. Set when the limit is raised.

@@ -4,9 +4,9 @@
 //! and then the process with this id is checked. If that process belongs to the tree, the descriptor refers to it, or
 //! to an ended process that gets no signal.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::{fs, io};
 
+use mutirao_sorted::{SortedMap, SortedSet};
 use rustix::io::Errno;
 use rustix::process::{
     Pid, PidfdFlags, Resource, Rlimit, Signal, pidfd_open, pidfd_send_signal, prlimit, test_kill_process,

@@ -23,11 +23,6 @@ use std::process::{Child, Command, ExitStatus};
 use std::thread;
 use std::time::Duration;
 
-#[cfg(not(unix))]
-use other as os;
-#[cfg(unix)]
-use unix as os;
-
 #[cfg(target_os = "linux")]
 pub use children::adopt_orphans;
 #[cfg(unix)]
@@ -35,6 +30,10 @@ pub use children::raise_descriptor_limit;
 #[cfg(target_os = "linux")]
 pub use children::reap_orphans;
 pub use os::Tree;
+#[cfg(not(unix))]
+use other as os;
+#[cfg(unix)]
+use unix as os;
 
 /// Environment variable that marks the processes of a tree. It contains random words separated by colons, starting with
 /// the outermost tree.

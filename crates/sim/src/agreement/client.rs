@@ -1,9 +1,11 @@
 //! A simulated client that sets and reads settings, holds leases, and sometimes acts as an operator.
 
-use mutirao_sorted::SortedMap;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mutirao_agree::HeldLease;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
 use serde_json::{Value, json};
 
 use crate::Planted;
@@ -11,8 +13,6 @@ use crate::client::{Asked, Client, Next, Request};
 use crate::context::Context;
 use crate::network::Host;
 use crate::plan::Program;
-use mutirao_agree::HeldLease;
-use mutirao_wire::time::Time;
 
 /// How long to wait for an answer, in addition to the wait that the request itself asks for. A member waits at most
 /// five seconds for a leader and its answer together.

@@ -16,12 +16,12 @@ mod oracle;
 use std::time::Duration;
 
 pub(super) use client::GroupClient;
+use mutirao_agree::AgreementConfig;
 pub(super) use oracle::Agreement;
 
 use super::dice::Dice;
 use super::network::Host;
 use super::plan::{Plan, Program, draw_timeout, masters};
-use mutirao_agree::AgreementConfig;
 
 /// Time without faults before a data directory is lost, plus eight timeouts.
 pub(super) const LULL: Duration = Duration::from_secs(8);

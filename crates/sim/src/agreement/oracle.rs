@@ -13,14 +13,15 @@
 //! 7. **Fences grow across groups.** If a group is founded anew after a loss of state, its fences are larger than all
 //!    that clients received before.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use mutirao_agree::{GroupView, HeldLease};
 use mutirao_core::CoreView;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{GroupId, GroupRole, RaftId};
+use serde_json::Value;
 
 use super::OneFounding;
 use super::client::Ask;
@@ -30,8 +31,6 @@ use crate::host::Observation;
 use crate::network::Host;
 use crate::oracle::{Oracle, View};
 use crate::{Planted, Tally};
-
-use serde_json::Value;
 
 /// The known lower bounds of a growing number, and when each became known.
 #[derive(Default)]

@@ -1,13 +1,14 @@
 //! Checks that nodes do not flood programs of other authors: these receive hardly more lines than they have sent,
 //! apart from occasional heartbeats and requests.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::{Time, micros};
 
 use crate::context::Check;
 use crate::network::Host;
 use crate::plan::Plan;
-use mutirao_wire::time::{Time, micros};
 
 /// Additional lines that may come at once, when connections are reopened and requests are repeated on each.
 const BURST: u64 = 60;

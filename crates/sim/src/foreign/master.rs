@@ -7,9 +7,10 @@
 //!   borrowed workers ── ALIVE, register ──> QUERY, NO_TASK; at the end of the loan the order to return home
 //! ```
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
 use serde_json::{Value, json};
 
 use super::behaviour::{Answers, Behaviour, Family, Heard, host_of};
@@ -17,7 +18,6 @@ use crate::actor::{Actor, take_line};
 use crate::context::{Check, Context};
 use crate::machine::master_of;
 use crate::network::{Arrival, Conn, Host};
-use mutirao_wire::time::Time;
 
 /// How long it waits for an answer or a connection.
 const PATIENCE: Duration = Duration::from_secs(5);

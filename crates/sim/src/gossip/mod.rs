@@ -13,12 +13,13 @@ mod tests;
 
 use std::time::Duration;
 
+use cluster::{Cluster, Counts, Life};
+pub use plot::plot;
+
 use super::Kind;
 use super::dice::Dice;
 use super::plan::{Plan, Program};
 use super::world::World;
-use cluster::{Cluster, Counts, Life};
-pub use plot::plot;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -1,7 +1,8 @@
-use super::*;
 use mutirao_peers::gossip::Notice;
 use mutirao_wire::ServiceName;
 use mutirao_wire::gossip::{Bits, Packet, State};
+
+use super::*;
 
 fn holds<T>(seed: u64, result: Result<T, String>) -> T {
     result.unwrap_or_else(|broken| panic!("seed {seed}: {broken}"))

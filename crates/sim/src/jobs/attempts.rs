@@ -1,11 +1,11 @@
 //! Records which worker received and started each attempt, and checks for forbidden repetitions.
 
 use mutirao_sorted::SortedMap;
+use mutirao_wire::Attempt;
+use mutirao_wire::time::Time;
 
 use crate::context::Check;
 use crate::network::Host;
-use mutirao_wire::Attempt;
-use mutirao_wire::time::Time;
 
 /// One start of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,8 +114,9 @@ impl Attempts {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::JobId;
+
+    use super::*;
 
     fn attempt() -> Attempt {
         Attempt { job_id: JobId::new("master-0-1-0").unwrap(), attempt: 1 }

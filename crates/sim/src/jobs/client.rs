@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use mutirao_wire::course::{Range, SUM_RANGE};
 use serde_json::{Value, json};
 
 use crate::client::{Asked, Client, Next, Request};
@@ -10,7 +11,6 @@ use crate::context::Context;
 use crate::loans::course::range_of;
 use crate::network::Host;
 use crate::plan::Program;
-use mutirao_wire::course::{Range, SUM_RANGE};
 
 /// How long to wait for an answer, in addition to the wait that the request itself asks for.
 const PATIENCE: Duration = Duration::from_secs(15);

@@ -16,9 +16,11 @@
 //! 6. **Slots are respected.** A worker never runs more jobs than it has slots, apart from those that it was told to
 //!    stop.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
 
+use mutirao_machine::{JobNumber, Run, StoredState, lost_after};
+use mutirao_sorted::SortedMap;
+use mutirao_wire::{Attempt, Body, JobId};
 use serde_json::Value;
 
 use super::attempts::Attempts;
@@ -31,8 +33,6 @@ use crate::machine::master_of;
 use crate::network::Host;
 use crate::oracle::{Oracle, View};
 use crate::plan::{FaultPlan, Program};
-use mutirao_machine::{JobNumber, Run, StoredState, lost_after};
-use mutirao_wire::{Attempt, Body, JobId};
 
 /// What is known about a job, by its id.
 #[derive(Default)]

@@ -6,8 +6,11 @@
 //! 3. **A repeated request gets the same answer.** For offers and commits that holds after a restart, too.
 //! 4. **Every loan ends**, in the books of both masters.
 
+use mutirao_farm::course::Settings;
+use mutirao_machine::Config;
 use mutirao_sorted::SortedMap;
-
+use mutirao_wire::course::{Assignment, Envelope, LoanState, Payload, Range};
+use mutirao_wire::{Address, Body};
 use uuid::Uuid;
 
 use crate::context::Check;
@@ -15,10 +18,6 @@ use crate::host::{Observation, address};
 use crate::network::Host;
 use crate::oracle::{Oracle, View};
 use crate::plan::{Plan, Program};
-use mutirao_farm::course::Settings;
-use mutirao_machine::Config;
-use mutirao_wire::course::{Assignment, Envelope, LoanState, Payload, Range};
-use mutirao_wire::{Address, Body};
 
 /// Turns a world of loans into one of this generation.
 pub(super) fn convert(mut plan: Plan) -> Plan {

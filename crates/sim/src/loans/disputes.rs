@@ -1,17 +1,17 @@
 //! Checks that owner, borrower, worker and ledger agree about each loan some time after the faults.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
+use mutirao_farm::AssignmentView;
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::time::Time;
+use mutirao_wire::{LoanState, LoanView};
 use serde_json::Value;
 
 use crate::context::Check;
 use crate::host::host_at;
 use crate::machine::master_of;
 use crate::network::Host;
-use mutirao_farm::AssignmentView;
-use mutirao_wire::time::Time;
-use mutirao_wire::{LoanState, LoanView};
 
 /// The records of one master.
 #[derive(Clone, Debug)]
@@ -105,10 +105,10 @@ pub(super) fn adopted(ledger: &Value, worker: Host) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use mutirao_wire::{LoanId, ServerId};
     use serde_json::json;
 
     use super::*;
-    use mutirao_wire::{LoanId, ServerId};
 
     fn view(out: bool, peer: &str) -> LoanView {
         LoanView {

@@ -3,14 +3,15 @@
 //! Only the time in which all of them are saturated is counted. Over [`ROUNDS`] turns of each borrower, none gets
 //! less than a quarter of the worker time of another.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::{Time, micros};
 
 use crate::Tally;
 use crate::context::Check;
 use crate::network::Host;
 use crate::oracle::{Oracle, View};
-use mutirao_wire::time::{Time, micros};
 
 /// Turns of each borrower before the result is checked.
 const ROUNDS: u32 = 3;

@@ -19,6 +19,9 @@ mod worker_orders;
 use std::time::Duration;
 
 pub(super) use fairness::Fairness;
+use mutirao_farm::LoanConfig;
+use mutirao_machine::LoadConfig;
+use mutirao_wire::Permille;
 pub(super) use oracle::Loans;
 
 use super::Planted;
@@ -27,9 +30,6 @@ use super::dice::Dice;
 use super::foreign::Behaviour;
 use super::jobs::{self, JobPlan, draw_jobs};
 use super::plan::{FaultPlan, Plan, Program, masters};
-use mutirao_farm::LoanConfig;
-use mutirao_machine::LoadConfig;
-use mutirao_wire::Permille;
 
 /// How long a fairness world runs, including the time in which the borrowers become saturated.
 const FAIRNESS_TIME: Duration = Duration::from_secs(600);

@@ -1,9 +1,11 @@
 //! Checks loans, based on what workers, masters and ledgers show. In the end all records must agree, and every worker
 //! must be where it belongs.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
+use mutirao_machine::Run;
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::{Epoch, Event, EventKind, ServerId};
 use serde_json::Value;
 
 use super::disputes::{Disputes, Statement, adopted, disputed};
@@ -15,8 +17,6 @@ use crate::machine::master_of;
 use crate::network::Host;
 use crate::oracle::{Oracle, View};
 use crate::plan::Program;
-use mutirao_machine::Run;
-use mutirao_wire::{Epoch, Event, EventKind, ServerId};
 
 /// Time after which records of a loan must agree, plus two leases and ten timeouts. Owners compare the ledger with
 /// their own records once a minute.

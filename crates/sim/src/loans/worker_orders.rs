@@ -6,13 +6,13 @@
 //! 3. **One master at a time**: a worker starts only jobs of its current master, and runs no job of another master at
 //!    the same time, unless it was told to stop that job.
 
+use mutirao_farm::AssignmentView;
 use mutirao_sorted::SortedMap;
+use mutirao_wire::{Epoch, LoanId};
 
 use crate::context::Check;
 use crate::host::host_at;
 use crate::network::Host;
-use mutirao_farm::AssignmentView;
-use mutirao_wire::{Epoch, LoanId};
 
 /// Observations of all workers, by host and start count.
 #[derive(Clone, Debug, Default)]
@@ -52,9 +52,10 @@ impl WorkerOrders {
 
 #[cfg(test)]
 mod tests {
+    use mutirao_wire::{Address, ServerId};
+
     use super::*;
     use crate::host::address;
-    use mutirao_wire::{Address, ServerId};
 
     fn bond(counter: u64, owner: Host, at: Host, loan: Option<&str>) -> AssignmentView {
         AssignmentView {

@@ -6,12 +6,13 @@
 
 use std::io;
 
+use mutirao_machine::{GroupWrite, StoredGroup};
+use mutirao_wire::ServerId;
+
 use super::frame::{self, Group};
 use super::record;
 use crate::log::append::Appender;
 use crate::log::disk::{Disk, DiskError};
-use mutirao_machine::{GroupWrite, StoredGroup};
-use mutirao_wire::ServerId;
 
 /// Size limits. Tests use small ones.
 #[derive(Clone, Copy, Debug)]

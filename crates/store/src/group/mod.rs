@@ -41,15 +41,14 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
+use mutirao_machine::{LogTicket, StoredGroup};
+use mutirao_wire::{GroupId, ServerId};
 use uuid::Uuid;
-
 pub use writer::GroupWriter;
 
 use self::log::Log;
 use super::log::disk::FileDisk;
 use super::{Dir, StateError, reserve};
-use mutirao_machine::{LogTicket, StoredGroup};
-use mutirao_wire::{GroupId, ServerId};
 
 /// The directory of the log in the state directory, and the prefix of the file names.
 pub(super) const GROUP: &str = "group";

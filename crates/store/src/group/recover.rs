@@ -2,6 +2,9 @@
 //!
 //! [`scan`] changes nothing. Only a log that was read without errors is repaired, by [`resume`].
 
+use mutirao_machine::StoredGroup;
+use mutirao_wire::{GroupId, ServerId};
+
 use super::frame::Group;
 use super::log::{Log, Sizes};
 use super::record::{self, Line};
@@ -9,8 +12,6 @@ use crate::StateError;
 use crate::log::append::Appender;
 use crate::log::disk::Disk;
 use crate::log::recover::{Newest, damaged, read_all, read_first, read_newest};
-use mutirao_machine::StoredGroup;
-use mutirao_wire::{GroupId, ServerId};
 
 /// The result of reading the log.
 #[derive(Debug)]

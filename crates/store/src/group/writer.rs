@@ -4,11 +4,12 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
+use mutirao_machine::{GroupWrite, LogTicket};
+
 use super::log::Log;
 use super::{GROUP, GroupNote};
 use crate::log::disk::Disk;
 use crate::log::writer::{LogWriter, Storing};
-use mutirao_machine::{GroupWrite, LogTicket};
 
 /// Pause before a failed write is retried.
 const RETRY: Duration = Duration::from_millis(200);

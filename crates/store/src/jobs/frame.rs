@@ -1,10 +1,11 @@
 //! The binary format of a segment: its header, and the frames that follow.
 
+use mutirao_wire::{MAX_ID_BYTES, ServerId};
+
 use super::JOBS;
 use crate::Seal;
 use crate::log::{Format, Frame};
 use crate::seal::OVERHEAD;
-use mutirao_wire::{MAX_ID_BYTES, ServerId};
 
 /// The first bytes of a segment.
 const SEGMENT_MAGIC: [u8; 8] = *b"mutijobs";

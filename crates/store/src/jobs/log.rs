@@ -3,15 +3,15 @@
 //! A batch is reported as failed only when it is certain that no restart will find it ([`Log::settle`]): when the segment
 //! that may hold it is followed by another one, whose header says where it ends.
 
+use mutirao_machine::{JobNumber, JobWrite, Ticket};
 use mutirao_sorted::SortedMap;
+use mutirao_wire::ServerId;
 
 use super::frame::{self, FRAME_HEAD_BYTES, Header, Jobs};
 use super::index::{JobIndex, JobLocations, Location};
 use super::record::{self, MAX_RECORD_BYTES};
 use crate::log::append::Appender;
 use crate::log::disk::{Disk, DiskError};
-use mutirao_machine::{JobNumber, JobWrite, Ticket};
-use mutirao_wire::ServerId;
 
 /// Size limits. Tests use small ones.
 #[derive(Clone, Copy, Debug)]

@@ -47,14 +47,14 @@ use std::io;
 use std::path::Path;
 
 pub(super) use boot::BOOT;
+use mutirao_machine::{StoredJob, Ticket};
+use mutirao_wire::{Durability, ServerId};
 pub(super) use recover::convert;
 pub use writer::JobWriter;
 
 use self::log::Log;
 use super::log::disk::FileDisk;
 use super::{Dir, StateError, reserve};
-use mutirao_machine::{StoredJob, Ticket};
-use mutirao_wire::{Durability, ServerId};
 
 /// The directory of the segments in the state directory.
 pub(super) const JOBS: &str = "jobs";

@@ -5,6 +5,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mutirao_machine::{JobNumber, JobSpec, JobWrite, StoredJob, StoredState};
+use mutirao_sorted::SortedMap;
+use mutirao_wire::ServerId;
+
 use super::frame::{self, HEADER_BYTES, Header, HeaderError, Jobs};
 use super::index::{JobIndex, JobLocations, Location};
 use super::log::{Log, Sizes};
@@ -14,9 +18,6 @@ use crate::log::disk::{Disk, FileDisk};
 use crate::log::recover::{Newest, damaged, read_all, read_frames, read_newest};
 use crate::log::{Format, Frame};
 use crate::{Dir, StateError};
-use mutirao_machine::{JobNumber, JobSpec, JobWrite, StoredJob, StoredState};
-use mutirao_sorted::SortedMap;
-use mutirao_wire::ServerId;
 
 /// The result of reading the log.
 #[derive(Debug, Default)]

@@ -4,11 +4,12 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use mutirao_machine::{JobWrite, Ticket};
+
 use super::log::Log;
 use super::{JOBS, StoreNote};
 use crate::log::disk::Disk;
 use crate::log::writer::{LogWriter, Storing};
-use mutirao_machine::{JobWrite, Ticket};
 
 /// Pause before retrying [`Log::settle`].
 const RETRY: Duration = Duration::from_millis(500);

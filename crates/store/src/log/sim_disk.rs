@@ -1,9 +1,10 @@
 //! A simulated disk for tests. It fails, crashes and loses power when the test says so.
 
-use mutirao_sorted::SortedMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+
+use mutirao_sorted::SortedMap;
 
 use super::disk::Disk;
 use crate::Seal;

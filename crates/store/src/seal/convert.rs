@@ -10,6 +10,7 @@
 use std::path::Path;
 use std::{fs, io};
 
+use mutirao_wire::ServerId;
 use serde::de::IgnoredAny;
 
 use super::keyring::{Keyring, SealError, SealKey, Target};
@@ -18,7 +19,6 @@ use crate::disk::if_found;
 use crate::identity::IDENTITY;
 use crate::state_dir::{io_error, unreadable};
 use crate::{StateDir, StateError, course, dialects, disk, files, group, history, jobs, revocations, values};
-use mutirao_wire::ServerId;
 
 /// The directory of the converted copy.
 const STAGE: &str = "converting";
@@ -195,11 +195,12 @@ fn remove(path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use mutirao_auth::Secret;
+    use mutirao_wire::Durability;
+
     use super::*;
     use crate::group::GroupStore;
     use crate::jobs::JobStore;
-    use mutirao_auth::Secret;
-    use mutirao_wire::Durability;
 
     /// Starts as a master does. Returns the directory, the id, the state id of the group and the count of starts.
     fn start(base: &Path, key: Option<&SealKey>, unseal: bool) -> (StateDir, ServerId, String, u32) {

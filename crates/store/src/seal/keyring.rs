@@ -14,6 +14,7 @@ use std::{fmt, io};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use crossbeam_channel::{RecvTimeoutError, bounded};
+use mutirao_auth::{Key, Secret, SecretError, read_keys};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +22,6 @@ use super::{Seal, data_key, not_authentic, random};
 use crate::log::writer::WritingThread;
 use crate::state_dir::io_error;
 use crate::{StateError, disk};
-use mutirao_auth::{Key, Secret, SecretError, read_keys};
 
 /// The format of a keyring. The plain `identity.json` has format 1.
 const FORMAT: u64 = 2;

@@ -179,8 +179,9 @@ impl fmt::Display for Iso8601 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn iso(seconds: u64) -> String {
         Iso8601(Duration::from_secs(seconds)).to_string()

@@ -10,16 +10,15 @@ mod manifest;
 mod party;
 mod payload;
 
+pub use manifest::Manifest;
+pub use party::{Master, Party, Role, derived_id};
+pub use payload::{Assignment, Loan, LoanState, Payload, Range, SUM_RANGE, TaskResult};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
 use super::{Body, Message, quote};
 use crate::declaration::fields::Fields;
-
-pub use manifest::Manifest;
-pub use party::{Master, Party, Role, derived_id};
-pub use payload::{Assignment, Loan, LoanState, Payload, Range, SUM_RANGE, TaskResult};
 
 /// The value of `version`.
 pub const VERSION: &str = "sd_2026_2_v1";

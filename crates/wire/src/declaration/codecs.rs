@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD as STANDARD;
+pub(crate) use group::*;
 use serde_json::value::RawValue;
 
 use super::declare::{Codec, Declared, Name, Plain, Value, codec, maybe};
@@ -17,8 +18,6 @@ use crate::{
     MAX_METHODS, MAX_QUOTE, MAX_SERVICES, MAX_SLOTS, MAX_TERM, MAX_WAIT, MAX_WORKERS_NEEDED, ServerId, ServiceName,
     ServiceOffer, Watch, quote,
 };
-
-pub(crate) use group::*;
 
 /// Reserved at the end of a line, after the lists of a worker, in bytes. An ALIVE for an unknown dialect repeats some
 /// fields in lower case there.

@@ -6,7 +6,6 @@
 mod tasks;
 
 use serde_json::{Map, Value, json};
-
 pub use tasks::{TaskSchema, http_tasks};
 pub use tasks::{http_task, is_text_field};
 

@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 
+use super::Shape;
 use crate::declaration::codecs::Opaque;
 use crate::declaration::declare::{Codec, Declared, Plain};
 use crate::declaration::fields::Fields;
@@ -12,8 +13,6 @@ use crate::{
     Attempt, Body, JobId, Json, Listens, LoanId, MAX_JSON_BYTES, NativeWorker, ServerId, StatusAck, WorkerAlive,
     WorkerStatus,
 };
-
-use super::Shape;
 
 const LOAN_FORM: &str = "1 to 64 printable characters without blanks";
 

@@ -4,6 +4,8 @@
 //!
 //! No error is ever sent in reply to an envelope. An incomplete one is ignored, with one sentence for the log.
 
+use super::Shape;
+use super::loose::{self, Loose, Why};
 use crate::declaration::declare::{Codec, Declared, Name, Plain, maybe};
 use crate::declaration::fields::Fields;
 use crate::declaration::parts::Parts;
@@ -12,9 +14,6 @@ use crate::{
     NativeLoanRequest, NativeMove, OfferTerms, OfferedWorker, Registration, RequestId, Returned, ServerId, ServiceName,
     StatusAck, WorkerMove, is_valid_name,
 };
-
-use super::Shape;
-use super::loose::{self, Loose, Why};
 
 /// What an envelope is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,10 +1,9 @@
 //! Explains in the log why a line was ignored. Few lines are, so each is simply read a second time.
 
+use super::{Shape, cycle, envelope, is_answer, older};
 use crate::declaration::fields::Fields;
 use crate::framing::mistake;
 use crate::{Body, LoanAnswer, MAX_JSON_BYTES, Message, RequestId};
-
-use super::{Shape, cycle, envelope, is_answer, older};
 
 const _: () = assert!(MAX_JSON_BYTES == 60 * 1024, "the words of this file say so");
 

@@ -20,6 +20,8 @@ mod request;
 #[cfg(test)]
 mod tests;
 
+pub(super) use ignored::{refusal, why_ignored, wrong_answer};
+
 use super::course::Envelope;
 use super::dialect::gen2026_1::is_answer_type;
 use super::message::read_answer;
@@ -31,8 +33,6 @@ use crate::declaration::declare::Declared;
 use crate::declaration::fields::{Fields, NoFields};
 use crate::declaration::parts::{Fault, Manner, Parts};
 use crate::framing::mistake;
-
-pub(super) use ignored::{refusal, why_ignored, wrong_answer};
 
 /// What to do with a line that is no message.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,14 +2,13 @@
 //!
 //! These lines are no tasks of this node, and no error is sent in reply. An incomplete line is ignored, with one sentence for the log.
 
+use super::Shape;
+use super::loose::{self, Loose, Why};
 use crate::declaration::fields::Fields;
 use crate::{
     Body, LoanAnswer, LoanForm, LoanRequest, MAX_LINE_BYTES, MAX_WORKERS_NEEDED, MoveKind, OfferedWorker, Release,
     ReleaseAnswer, ServerId, WorkerMove,
 };
-
-use super::Shape;
-use super::loose::{self, Loose, Why};
 
 /// What a line is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

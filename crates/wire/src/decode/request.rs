@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use super::{Shape, Undecoded, cycle, envelope, older, presence, refuse, server_id};
 use crate::declaration::codecs::{Opaque, Service};
 use crate::declaration::declare::{Codec, Declared, Value};
 use crate::declaration::fields::Fields;
@@ -12,8 +13,6 @@ use crate::message::{TASKS, read_request};
 use crate::{
     Body, ErrorCode, Heartbeat, JobOrder, JobTask, Json, Message, Proof, RequestId, ServerId, ServiceName, Token,
 };
-
-use super::{Shape, Undecoded, cycle, envelope, older, presence, refuse, server_id};
 
 const TASK_FORM: &str = "the name of a task, such as \"HEARTBEAT\"";
 const REQUEST_ID_FORM: &str = "a string of at most 128 bytes";

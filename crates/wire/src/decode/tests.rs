@@ -2,12 +2,10 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use crate::*;
-
+use super::*;
 use crate::declaration::parts::QUOTE_CHARS;
 use crate::message::TASKS;
-
-use super::*;
+use crate::*;
 
 mod group;
 mod loans;

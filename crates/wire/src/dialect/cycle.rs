@@ -10,12 +10,11 @@ use std::collections::BTreeMap;
 
 use serde_json::value::RawValue;
 
+use super::Dialect;
 use crate::declaration::fields::is_known;
 use crate::decode::Shape;
 use crate::encode::{Object, encode};
 use crate::{Body, Json, MAX_LINE_BYTES, Message, WorkerAlive, WorkerStatus};
-
-use super::Dialect;
 
 /// The form of the worker cycle on one link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -221,6 +220,8 @@ mod tests {
 
     use proptest::prelude::*;
 
+    use super::*;
+    use crate::StatusAck;
     use crate::dialect::{Decoded, Edge, Prepared};
     use crate::encode::tests::{json, worker_alive, worker_status};
     use crate::time::Time;
@@ -228,9 +229,6 @@ mod tests {
         Attempt, JobId, JobOrder, NativeWorker, RequestId, ServerId, ServiceName, ServiceOffer, Watch, WorkerWelcome,
         decode,
     };
-
-    use super::*;
-    use crate::StatusAck;
 
     fn id(text: &str) -> ServerId {
         ServerId::new(text).unwrap()

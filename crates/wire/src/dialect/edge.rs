@@ -1,5 +1,9 @@
 //! The state machine of one link.
 
+use super::cycle::{self, Form, Meaning};
+use super::loans::{self, Held, Known};
+use super::opening::{self, Opening};
+use super::{CloseReason, Decoded, Dialect, ErrorCounts, Prepared, gen2025_2, gen2026_1, native, seed};
 use crate::classroom::version1;
 use crate::course::{Envelope, VERSION};
 use crate::decode::{Shape, Undecoded, jobs, read_from, refusal, why_ignored, wrong_answer};
@@ -10,11 +14,6 @@ use crate::{
     Body, ErrorAnswer, ErrorCode, HEAD_DEADLINE, Heartbeat, HeartbeatAnswer, LINE_DEADLINE, LoanForm, MAX_LINE_BYTES,
     MAX_QUOTE, Message, Piggyback, RequestId, ServerId, quote,
 };
-
-use super::cycle::{self, Form, Meaning};
-use super::loans::{self, Held, Known};
-use super::opening::{self, Opening};
-use super::{CloseReason, Decoded, Dialect, ErrorCounts, Prepared, gen2025_2, gen2026_1, native, seed};
 
 /// The edge of one link: turns received bytes into messages, and messages into bytes to send.
 ///

@@ -1,10 +1,9 @@
 //! 2026/1 has the heartbeats of 2025/2, and adds envelopes with a lower-case `type`.
 
-use crate::encode::Object;
-use crate::{RequestId, ServerId};
-
 /// Heartbeats are the same in both generations.
 pub(super) use super::gen2025_2::heartbeat;
+use crate::encode::Object;
+use crate::{RequestId, ServerId};
 
 /// Appends the answer to a lower-case heartbeat. One family of programs writes everything so.
 pub(super) fn lower_alive(server_id: &ServerId, id: Option<&RequestId>, out: &mut Vec<u8>) {

@@ -7,13 +7,12 @@
 //!                                                             which native nodes speak, too
 //! ```
 
+use super::Decoded;
+use super::cycle::Form;
 use crate::decode::Shape;
 use crate::encode::{Object, encode, loans as forms};
 use crate::time::Time;
 use crate::{Body, Dialect, LoanForm, Message, REGISTER_WAIT, Registration};
-
-use super::Decoded;
-use super::cycle::Form;
 
 impl LoanForm {
     /// The form that the shape of a line shows. `None` if the line is not about loans.
@@ -262,14 +261,13 @@ mod tests {
 
     use proptest::prelude::*;
 
+    use super::*;
     use crate::dialect::{Decoded, Edge, Prepared};
     use crate::encode::tests::loans::{registration, worker_move};
     use crate::{
         Epoch, HeartbeatAnswer, LoanAnswer, LoanRequest, MoveKind, NativeMove, OfferedWorker, Release, ReleaseAnswer,
         RequestId, Returned, ServerId, StatusAck, WorkerMove, decode,
     };
-
-    use super::*;
 
     fn id(text: &str) -> ServerId {
         ServerId::new(text).unwrap()

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Address, MAX_DIALECTS};
-
 use super::Dialect;
+use crate::{Address, MAX_DIALECTS};
 
 /// Remembers which dialect the peer at each address speaks. The operator tells it with `--peer host:port,dialect=NAME`, or this node finds out.
 ///

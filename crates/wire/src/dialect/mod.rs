@@ -14,13 +14,13 @@ mod native;
 pub(super) mod opening;
 mod seed;
 
-use super::{Body, Message, ServerId};
-use crate::declaration::declare::words;
-
 pub use edge::Edge;
 pub use error_counts::ErrorCounts;
 pub use memory::DialectMemory;
 pub use opening::Opening;
+
+use super::{Body, Message, ServerId};
+use crate::declaration::declare::words;
 
 words! {
     /// A generation of the protocol, as far as its heartbeats and their answers differ from those of others.

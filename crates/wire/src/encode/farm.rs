@@ -1,8 +1,7 @@
 //! Writes what workers and masters say to each other, in native form.
 
-use crate::{Address, Presence, RequestId, Role, ServerId, StatusAck, WorkerAlive, WorkerStatus};
-
 use super::object::Object;
+use crate::{Address, Presence, RequestId, Role, ServerId, StatusAck, WorkerAlive, WorkerStatus};
 
 /// Appends the result of an attempt or of a query.
 pub(super) fn worker_status(status: &WorkerStatus, id: Option<&RequestId>, out: &mut Vec<u8>) {

@@ -1,8 +1,7 @@
 //! Writes how the tasks about jobs are used.
 
-use crate::JobTask;
-
 use super::object::Object;
+use crate::JobTask;
 
 /// How to use a task: one sentence, and an example to type.
 fn usage(task: JobTask) -> (&'static str, &'static str) {

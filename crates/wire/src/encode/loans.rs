@@ -2,14 +2,13 @@
 //!
 //! The form is that of 2026/1, envelopes, with native fields beside the payload if the message has any. Some functions write the form of 2025/2.
 
+use super::object::{Object, push_text};
+use super::request;
 use crate::declaration::declare::{Codec, Plain, SENTENCE};
 use crate::{
     Body, LoanAnswer, LoanForm, LoanId, LoanRequest, MAX_LINE_BYTES, MoveKind, OfferedWorker, Registration, Release,
     ReleaseAnswer, RequestId, Returned, ServerId, ServiceName, WorkerMove,
 };
-
-use super::object::{Object, push_text};
-use super::request;
 
 /// The form of 2025/2, which has no envelopes.
 const OLDER: Option<LoanForm> = Some(LoanForm::Older);

@@ -13,13 +13,13 @@ mod report;
 #[cfg(test)]
 pub(super) mod tests;
 
-use super::message::write_declared;
-use super::{Body, Message, Proof, RequestId};
-use crate::declaration::declare::{Choice, Declared};
-
 pub use object::{Object, push_number};
 pub(super) use object::{push_decimal, push_text, push_thousandths};
 pub use report::encode_report;
+
+use super::message::write_declared;
+use super::{Body, Message, Proof, RequestId};
+use crate::declaration::declare::{Choice, Declared};
 
 /// Appends `message` as a line in native form, newline included.
 ///

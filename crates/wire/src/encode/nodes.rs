@@ -1,8 +1,7 @@
 //! Writes what nodes say about themselves, and errors.
 
-use crate::{ErrorAnswer, Heartbeat};
-
 use super::object::Object;
+use crate::{ErrorAnswer, Heartbeat};
 
 impl<'o> Object<'o> {
     pub(super) fn heartbeat(self, heartbeat: &Heartbeat) -> Object<'o> {

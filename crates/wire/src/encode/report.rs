@@ -1,12 +1,11 @@
 //! Writes the report to a supervisor. `docs/protocol/supervisor.md` explains its fields.
 
+use super::object::Object;
 use crate::classroom::report::Iso8601;
 use crate::{
     BorrowedWorker, Json, MAX_LINE_BYTES, MachineReport, NeighbourReport, Permille, Report, TasksReport,
     ThresholdsReport, WorkersReport,
 };
-
-use super::object::Object;
 
 /// Most bytes of the list of workers that are not at home: enough for about three hundred. The counts beside the list include all of them.
 const LENT_BYTES: usize = 24 * 1024;

@@ -1,13 +1,12 @@
+use std::time::Duration;
+
 use proptest::collection::vec;
 use proptest::option::of;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use std::time::Duration;
-
-use crate::*;
-
 use super::*;
+use crate::*;
 
 mod group;
 pub(crate) mod loans;

@@ -14,11 +14,10 @@ use std::mem;
 use std::ops::Deref;
 
 use memchr::memchr;
+use scan::{Scan, Step};
 
 use crate::time::Time;
-
 use crate::{LINE_DEADLINE, MAX_LINE_BYTES};
-use scan::{Scan, Step};
 
 /// Splits one stream of bytes into lines.
 pub(crate) struct Lines {

@@ -9,11 +9,6 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, value_parser};
-use serde_json::json;
-use uuid::Uuid;
-
-use super::{exchange, identify, probe, request, say};
-use crate::cli::node_args::NodeArgs;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{all_pages, question};
 use mutirao_api::waiting::{nobody_offers, status_query};
@@ -24,6 +19,11 @@ use mutirao_machine::LoadConfig;
 use mutirao_service::SumRange;
 use mutirao_wire::course::{Party, Payload, Range, SUM_RANGE};
 use mutirao_wire::{Address, Body, JobAnswer, JobRef, Permille, ServerId, WorkersAnswer};
+use serde_json::json;
+use uuid::Uuid;
+
+use super::{exchange, identify, probe, request, say};
+use crate::cli::node_args::NodeArgs;
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 

@@ -6,15 +6,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, value_parser};
-use uuid::Uuid;
-
-use super::{identify, import_dir, imported, read, read_partly, say};
-use crate::cli::path;
 use mutirao_api::connection::Connection;
 use mutirao_command::values::{Collector, GroupLabel};
 use mutirao_store::disk;
 use mutirao_wire::course::{Manifest, Master, Party};
 use mutirao_wire::{Address, Host};
+use uuid::Uuid;
+
+use super::{identify, import_dir, imported, read, read_partly, say};
+use crate::cli::path;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ManifestCommand {

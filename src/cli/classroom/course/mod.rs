@@ -10,16 +10,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use uuid::Uuid;
-
-use crate::cli::exit;
-use crate::cli::output::command_output;
 use mutirao_api::connection::{Connection, ConnectionError};
 use mutirao_net::wall_clock;
 use mutirao_store::default_base;
 use mutirao_wire::course::{Envelope, Manifest, Party, Payload};
 use mutirao_wire::text::printable;
 use mutirao_wire::{ServerId, quote, text};
+use uuid::Uuid;
+
+use crate::cli::exit;
+use crate::cli::output::command_output;
 
 fn import_dir() -> Result<PathBuf, String> {
     default_base().map(|base| base.join("manifests")).map_err(|error| error.to_string())

@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use clap::Args;
-use serde::Deserialize;
-
-use crate::cli::node::options::RunArgs;
-use crate::cli::path;
 use mutirao_command::options::{OptionError, check};
 use mutirao_command::values::{Advertise, BindHost, Collector, GroupLabel, Label, Peer, Peers, Span};
 use mutirao_farm::course::Settings;
 use mutirao_wire::Host;
 use mutirao_wire::course::{Manifest, Master, Party, Role};
+use serde::Deserialize;
+
+use crate::cli::node::options::RunArgs;
+use crate::cli::path;
 
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
 #[serde(default, rename_all = "kebab-case")]

@@ -9,10 +9,6 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-
-use crate::cli::node_args::{RequestArgs, ToArgs};
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::{exit, path};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{AGREEMENT, question};
@@ -20,6 +16,10 @@ use mutirao_wire::fleet::{Declaration, FleetChange, FleetChanged, InstanceState,
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, ServiceName, literal};
 use settings::{Settings, parse_name};
+
+use crate::cli::node_args::{RequestArgs, ToArgs};
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::{exit, path};
 
 /// How long a command waits for a worker, and for a master that may be restarting.
 const NO_WORKER: Duration = Duration::from_secs(3);

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use serde::Deserialize;
-
-use crate::cli::path;
 use mutirao_command::values::Span;
 use mutirao_wire::fleet::{Declaration, Environment, MAX_COPIES, MAX_FLEET_NAME, MAX_SPEC_BYTES};
 use mutirao_wire::{LEASE_TTL, ServiceName, literal, text};
+use serde::Deserialize;
+
+use crate::cli::path;
 
 #[derive(Args, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]

@@ -6,12 +6,6 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use clap::Args;
-
-use super::settings::parse_name;
-use crate::cli::exit;
-use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::{Form, unwritten};
-use crate::cli::output::table::{Columns, grid};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{AGREEMENT, Told, all_pages, question};
@@ -19,6 +13,12 @@ use mutirao_wire::fleet::{FleetAnswer, FleetLines, FleetLogs, FleetQuery, Instan
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, ServiceName, literal};
+
+use super::settings::parse_name;
+use crate::cli::exit;
+use crate::cli::node_args::ToArgs;
+use crate::cli::output::command_output::{Form, unwritten};
+use crate::cli::output::table::{Columns, grid};
 
 #[derive(Args, Debug)]
 pub(crate) struct LogsArgs {

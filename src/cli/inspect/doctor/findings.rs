@@ -2,13 +2,13 @@
 
 use std::fmt::Display;
 
-use serde::Serialize;
-
-use super::Visit;
 use mutirao_api::ask::AskError;
 use mutirao_wire::doctor::{DoctorAnswer, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::{Address, ErrorCode, NodeEntry, ServerId, Status};
+use serde::Serialize;
+
+use super::Visit;
 
 /// Seconds by which two clocks may differ. Clocks that follow NTP are far closer.
 const MAX_SKEW: f64 = 1.0;

@@ -12,11 +12,6 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use crossbeam_channel::{RecvTimeoutError, Sender, unbounded};
-use serde_json::json;
-
-use crate::cli::exit;
-use crate::cli::node_args::NodeArgs;
-use crate::cli::output::command_output::CommandOutput;
 use findings::{Finding, Level};
 use mutirao_api::ask::{self, AskError};
 use mutirao_api::connection::Connection;
@@ -27,6 +22,11 @@ use mutirao_net::wall_clock;
 use mutirao_wire::doctor::{DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::{Address, Body, NodeEntry, NodesAnswer, NodesQuery, Role, Status, quote};
+use serde_json::json;
+
+use crate::cli::exit;
+use crate::cli::node_args::NodeArgs;
+use crate::cli::output::command_output::CommandOutput;
 
 /// Every network carries this, and every answer to an echo is shorter.
 const SMALL_ECHO_BYTES: usize = 320;

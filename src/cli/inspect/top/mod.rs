@@ -13,18 +13,18 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use crossbeam_channel::{Receiver, bounded, never, select};
-use ratatui::DefaultTerminal;
-use ratatui::crossterm::event;
-use serde_json::Value;
-
-use crate::cli::exit;
-use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::{CommandOutput, Form};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_command::credentials;
 use mutirao_command::interrupts::interrupts;
+use ratatui::DefaultTerminal;
+use ratatui::crossterm::event;
+use serde_json::Value;
 use view::{Action, View};
+
+use crate::cli::exit;
+use crate::cli::node_args::ToArgs;
+use crate::cli::output::command_output::{CommandOutput, Form};
 
 const STATE: &str = "/cluster/state";
 const EVERY: Duration = Duration::from_secs(1);

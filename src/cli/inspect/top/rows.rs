@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use ratatui::style::Color;
-
 use mutirao_board::{Jobs, Master, State, THROUGHPUT_STEP, Worker};
 use mutirao_wire::time::age_text;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use ratatui::style::Color;
 
 /// The title of each pane, which stands above the names, and the heads of its other columns.
 pub(super) const TITLES: [(&str, &str); 3] = [

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use mutirao_board::State;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::KeyCode::{self, *};
@@ -9,7 +10,6 @@ use ratatui::style::Color;
 use serde_json::json;
 
 use super::view::{Action, View};
-use mutirao_board::State;
 
 /// Masters with `each` workers. m0 is overloaded and has borrowed the last worker. m1 is dead.
 fn cluster(masters: usize, each: usize) -> State {

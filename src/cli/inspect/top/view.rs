@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use mutirao_board::State;
+use mutirao_wire::text::one_line;
 use ratatui::Frame;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use ratatui::layout::Constraint::{Fill, Length};
@@ -11,8 +13,6 @@ use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Wrap};
 
 use super::rows::{Row, Source, TITLES, age};
-use mutirao_board::State;
-use mutirao_wire::text::one_line;
 
 /// Seconds without an answer after which the node counts as lost.
 const LOST_AFTER: u64 = 4;

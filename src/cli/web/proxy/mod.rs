@@ -10,12 +10,6 @@ use std::{io, thread};
 
 use clap::Args;
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded, select};
-
-use crate::cli::access::credentials::{self, CredentialArgs, read_seal_key, read_secret};
-use crate::cli::node::console::{Console, filter_of};
-use crate::cli::node::options::{LogLevel, Output};
-use crate::cli::node::run::Failure;
-use crate::cli::{exit, path};
 use mutirao_api::connection::Connection;
 use mutirao_api::credentials::Credentials;
 use mutirao_api::setup::listen;
@@ -28,6 +22,12 @@ use mutirao_proxy::{Admin, Config, Relay, Shared, discovery, stored_key};
 use mutirao_store::Keyring;
 use mutirao_wire::Address;
 use settings::{ForwardingArgs, RouteArgs};
+
+use crate::cli::access::credentials::{self, CredentialArgs, read_seal_key, read_secret};
+use crate::cli::node::console::{Console, filter_of};
+use crate::cli::node::options::{LogLevel, Output};
+use crate::cli::node::run::Failure;
+use crate::cli::{exit, path};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -4,16 +4,16 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use clap::Args;
-use serde::Deserialize;
-
-use crate::cli::job::work::parse_service;
-use crate::cli::node::option_source::explain_toml;
-use crate::cli::node::shared_options::{network, one_or_more};
 use mutirao_auth::Secret;
 use mutirao_command::options::list;
 use mutirao_command::values::Span;
 use mutirao_proxy::{Algorithm, Checks, Config, Forwarding, RouteConfig, Target};
 use mutirao_wire::Host;
+use serde::Deserialize;
+
+use crate::cli::job::work::parse_service;
+use crate::cli::node::option_source::explain_toml;
+use crate::cli::node::shared_options::{network, one_or_more};
 
 /// Gives the key of sticky cookies. It is called only if a route needs it.
 type Key<'a> = &'a dyn Fn() -> Result<Secret, String>;

@@ -12,13 +12,14 @@ mod stage;
 
 use std::collections::BTreeSet;
 
+use recording::Recording;
+use serde_json::{Value, json};
+use stage::{Cast, Stage};
+
 use crate::support::Client;
 use crate::support::farm::{Master, worker_command};
 use crate::support::process::Process;
 use crate::support::wait::wait_until;
-use recording::Recording;
-use serde_json::{Value, json};
-use stage::{Cast, Stage};
 
 /// A recording, and how its programs speak.
 struct Film {

@@ -1,18 +1,19 @@
 //! A test bench for engines: one clock, a simulated network, disks that lose unwritten data, and checks of all
 //! invariants.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
-use super::super::*;
 use mutirao_machine::rng::Rng;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Command, Elect, ElectKind, ElectVote, GroupId, Json, LedgerItem,
     VoterChange,
 };
+
+use super::super::*;
 
 /// A new leader must exist after this time, in ms: three times the longest election timeout.
 pub(super) const THREE_TIMEOUTS: u64 = 3 * 500;

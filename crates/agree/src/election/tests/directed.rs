@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use super::super::*;
-use super::bench::*;
 use mutirao_wire::{
     Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Command, Elect, ElectKind, ElectVote, LedgerItem, VoterChange,
 };
+
+use super::super::*;
+use super::bench::*;
 
 fn envelope(from: u64, to: u64, term: u64) -> Envelope {
     Envelope { group_id: group(), from: RaftId(from), to: RaftId(to), term }

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Elect, ElectKind, ElectVote, GroupId, LedgerItem, VoterChange,
+};
 use proptest::prelude::*;
 
 use super::super::check::{MAX_INDEX, MAX_TERM_STEP, invalid_sets};
 use super::super::convert::conf_state_of;
 use super::super::*;
 use super::bench::*;
-use mutirao_wire::time::Time;
-use mutirao_wire::{
-    Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Elect, ElectKind, ElectVote, GroupId, LedgerItem, VoterChange,
-};
 
 /// Numbers close to valid ones, and some far from them.
 fn number() -> impl Strategy<Value = u64> {

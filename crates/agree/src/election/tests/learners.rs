@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use super::bench::*;
 use mutirao_wire::RaftId;
+
+use super::bench::*;
 
 /// Three voters and twenty idle learners, and the leader.
 fn large() -> (Bench, u64) {

@@ -4,8 +4,9 @@
 //! `MUTIRAO_SIM_SEED=7 cargo test --lib core::election::tests::random` runs only that seed.
 //! `MUTIRAO_SIM_SEEDS=10000` sets the number of seeds.
 
-use mutirao_sorted::SortedSet;
 use std::time::Duration;
+
+use mutirao_sorted::SortedSet;
 
 use super::super::*;
 use super::bench::*;

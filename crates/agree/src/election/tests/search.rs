@@ -1,8 +1,9 @@
 //! A bounded search over the actions of three engines. Engines cannot be cloned, so each path is replayed from the
 //! start. The bench reports broken invariants on the shortest path that leads to them.
 
-use mutirao_sorted::SortedSet;
 use std::hash::{Hash, Hasher};
+
+use mutirao_sorted::SortedSet;
 
 use super::super::*;
 use super::bench::*;

@@ -1,8 +1,9 @@
 //! Learners that catch up by a snapshot in chunks, with restarts at every point.
 
+use mutirao_wire::{AGREE_BYTES, Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind};
+
 use super::super::*;
 use super::bench::*;
-use mutirao_wire::{AGREE_BYTES, Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind};
 
 fn is_piece(peer_message: &PeerMessage) -> bool {
     matches!(peer_message, PeerMessage::Agree(Agree { kind: AgreeKind::Snapshot { .. }, .. }))

@@ -2,15 +2,16 @@
 //! of the leader. At every moment, a client that may rely on the lease by its own clock must be the holder in the
 //! ledger.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
+
+use mutirao_machine::rng::Rng;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Command, LedgerEntry, LedgerItem};
 
 use super::{Log, id, member};
 use crate::ledger::clock::NotRenewed;
 use crate::ledger::{Applied, HeldLease, LeaseClock, Ledger};
-use mutirao_machine::rng::Rng;
-use mutirao_wire::time::Time;
-use mutirao_wire::{Command, LedgerEntry, LedgerItem};
 
 const NAME: &str = "backup";
 const MASTERS: usize = 3;

@@ -1,7 +1,8 @@
 //! Adoptions and loans.
 
-use super::*;
 use mutirao_wire::{Adoption, Epoch, LentWorker, LoanId, MAX_ADOPTED};
+
+use super::*;
 
 fn server(nth: u64) -> ServerId {
     member(nth, 1).server_id

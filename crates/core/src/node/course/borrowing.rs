@@ -8,17 +8,17 @@
 //! While the worker of an open loan is not here, its owner is asked for the status every 5 s. That repairs every lost message
 //! and every restart.
 
-use uuid::Uuid;
-
-use super::sessions::{Admission, registered};
-use super::sum_range;
-use crate::node::subjects::Classroom;
 use mutirao_farm::course::{ANSWER_WITHIN, Asker, Purpose, Record, SENDS};
 use mutirao_farm::loans;
 use mutirao_farm::loans::{Guest, Token};
 use mutirao_wire::course::{Loan, LoanState, Party, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, LoanAnswer, OfferedWorker, ServerId};
+use uuid::Uuid;
+
+use super::sessions::{Admission, registered};
+use super::sum_range;
+use crate::node::subjects::Classroom;
 
 /// A loan is closed if its owner does not answer and it has not changed for this long.
 const GIVE_UP_MS: u64 = 600_000;

@@ -1,11 +1,12 @@
 //! Who this node is in this generation, and the messages that it sends in its name.
 
-use crate::node::subjects::Classroom;
 use mutirao_farm::course::{ANSWER_WITHIN, Purpose};
 use mutirao_machine::LinkId;
 use mutirao_wire::course::{Envelope, Master, Party, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorAnswer};
+
+use crate::node::subjects::Classroom;
 
 impl Classroom<'_> {
     /// A native master as this generation knows it: as a manifest lists it, or else at this address.

@@ -11,10 +11,6 @@
 
 use std::time::Duration;
 
-use uuid::Uuid;
-
-use super::sum_range;
-use crate::node::subjects::Classroom;
 use mutirao_farm::course::{Asker, Notice, Purpose, Record, Seat};
 use mutirao_farm::loans;
 use mutirao_farm::loans::Offer;
@@ -22,6 +18,10 @@ use mutirao_machine::{Effect, LinkId, Output};
 use mutirao_wire::course::{Loan, LoanState, Master, Party, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Host, ServerId, WorkerMove};
+use uuid::Uuid;
+
+use super::sum_range;
+use crate::node::subjects::Classroom;
 
 /// How long an offer waits for its confirmation.
 const RESERVATION_MS: u64 = 15_000;

@@ -14,14 +14,14 @@ mod report;
 mod sessions;
 mod tasks;
 
-use super::Node;
 use mutirao_farm::course::{Asker, Course, Notice, Purpose, Seen, trace};
 use mutirao_machine::LinkId;
 use mutirao_wire::ServiceName;
 use mutirao_wire::course::{Envelope, LoanState, Payload, SUM_RANGE};
 use mutirao_wire::time::Time;
-
 use sessions::Admission;
+
+use super::Node;
 
 pub(super) fn sum_range() -> ServiceName {
     ServiceName::new(SUM_RANGE).expect("a valid name")

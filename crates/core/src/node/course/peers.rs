@@ -6,12 +6,13 @@
 
 use std::time::Duration;
 
-use crate::node::subjects::Classroom;
 use mutirao_farm::course::Neighbour;
 use mutirao_machine::{LinkId, LogLevel};
 use mutirao_wire::course::{Envelope, Party, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, HeartbeatAnswer, MAX_QUOTE, Status, quote};
+
+use crate::node::subjects::Classroom;
 
 /// How long a first heartbeat may be unanswered before this generation is tried.
 const PROBE_AFTER: Duration = Duration::from_secs(1);

@@ -1,14 +1,13 @@
 //! `performance_report`, which a master sends to the collector every 10 s.
 
-use mutirao_sorted::SortedSet;
-
-use serde_json::{Value, json};
-
-use crate::node::subjects::Classroom;
 use mutirao_farm::course::{BEAT, Purpose, Record};
+use mutirao_sorted::SortedSet;
 use mutirao_wire::course::{Master, Party, Payload};
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{EventKind, ServerId, Status};
+use serde_json::{Value, json};
+
+use crate::node::subjects::Classroom;
 
 /// The most loans in a report, and the most neighbours, so that it fits on a line.
 const MAX_LISTED: usize = 48;

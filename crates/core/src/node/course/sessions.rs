@@ -1,14 +1,14 @@
 //! Registers workers, exchanges heartbeats with them, and gives them orders. A worker is in the farm as long as its connection
 //! lasts. If it registers on a second one, the newer one counts.
 
-use uuid::Uuid;
-
-use super::sum_range;
-use crate::node::subjects::Classroom;
 use mutirao_farm::course::{ANSWER_WITHIN, Asker, BEAT, Record, SILENCE, Seat, Session};
 use mutirao_machine::{LinkId, LogLevel};
 use mutirao_wire::course::{LoanState, Master, Party, Payload};
 use mutirao_wire::time::Time;
+use uuid::Uuid;
+
+use super::sum_range;
+use crate::node::subjects::Classroom;
 
 /// The most workers of this generation that are connected at a time.
 const MAX_SESSIONS: usize = 1024;

@@ -4,11 +4,6 @@
 //! the course's three attempts of 30 s. Any other job uses its job id as `task_id`, and the attempts that a worker of this
 //! generation spoils do not count for it.
 
-use serde_json::{Value, json};
-use uuid::Uuid;
-
-use super::sum_range;
-use crate::node::subjects::Classroom;
 use mutirao_farm::course::{ANSWER_WITHIN, Asker, Pending, TASK_TIME};
 use mutirao_machine::links::Reply;
 use mutirao_machine::{JobNumber, LinkId};
@@ -18,6 +13,11 @@ use mutirao_wire::{
     Attempt, Body, JobId, JobRef, JobStatus, Json, MAX_ID_BYTES, MAX_QUOTE, RequestId, ResultQuery, ServerId,
     ServiceName, Submit, Watch, WorkerStatus, quote,
 };
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::sum_range;
+use crate::node::subjects::Classroom;
 
 const ATTEMPTS: u32 = 3;
 

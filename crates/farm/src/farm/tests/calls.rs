@@ -1,9 +1,10 @@
 //! Tests of connections to foreign workers that listen, which order them to go.
 
-use super::*;
-use crate::farm::Notice;
 use mutirao_machine::Output;
 use mutirao_wire::{Address, Listens, MoveKind, WorkerMove};
+
+use super::*;
+use crate::farm::Notice;
 
 fn redirect() -> WorkerMove {
     let (target, target_id, target_name, native, dialect) = (at(9101), None, None, None, None);

@@ -1,9 +1,10 @@
 //! Tests of the classroom's workers, in the variants of their protocol.
 
-use super::*;
-use crate::farm::{MAX_LEFT_BEHIND, PAUSE_BEFORE_PUSH, REPORTS_WITHIN, WAITS_FOR_PUSH};
 use mutirao_machine::Output;
 use mutirao_machine::links::Links;
+
+use super::*;
+use crate::farm::{MAX_LEFT_BEHIND, PAUSE_BEFORE_PUSH, REPORTS_WITHIN, WAITS_FOR_PUSH};
 
 const CPF: &str = r#"{"USER":"11111111111"}"#;
 

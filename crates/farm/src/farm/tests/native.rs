@@ -1,11 +1,12 @@
 //! Tests of native workers: slots, resumption, calls, quarantine and size.
 
-use super::*;
-use crate::farm::{MAX_CALLS, MAX_CANDIDATES, MAX_WORKERS, Notice};
 use mutirao_machine::Machine;
 use mutirao_machine::links::Links;
 use mutirao_machine::worker_timing::lost_after;
 use mutirao_wire::{Epoch, ErrorCode, JobOutput, LoanId, MoveKind, NativeMove, Stream, Terms, Turn, WorkerMove};
+
+use super::*;
+use crate::farm::{MAX_CALLS, MAX_CANDIDATES, MAX_WORKERS, Notice};
 
 fn welcome(effects: &[Effect]) -> &WorkerWelcome {
     let welcomes: Vec<&WorkerWelcome> = said(effects)

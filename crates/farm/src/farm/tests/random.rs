@@ -1,10 +1,10 @@
 //! Random inputs: each reply comes back exactly once, each attempt ends exactly once, and no worker exceeds its slots.
 
+use mutirao_machine::Machine;
 use proptest::prelude::*;
 
 use super::*;
 use crate::farm::Notice;
-use mutirao_machine::Machine;
 
 /// A random input. There are few workers, links and jobs, so that they often interact.
 #[derive(Clone, Debug)]

@@ -11,9 +11,16 @@
 //! asked in the next form at once, until each was tried. If it stays silent, the next round uses the next form. The
 //! form that it answers is remembered ([`RequestForm`]).
 
-use mutirao_sorted::SortedSet;
 use std::collections::VecDeque;
 use std::time::Duration;
+
+use mutirao_machine::LogLevel;
+use mutirao_sorted::SortedSet;
+use mutirao_wire::time::{Backoff, Time};
+use mutirao_wire::{
+    Epoch, EventKind, LoanAnswer, LoanForm, LoanId, LoanRequest, LoanState, LoanView, MAX_QUOTE, MAX_WORKERS_NEEDED,
+    NativeLoanRequest, OfferedWorker, RequestId, ServerId, ServiceName, quote,
+};
 
 use super::guests::{Stage, Visit};
 use super::need::Offers;
@@ -21,12 +28,6 @@ use super::{Borrower, MAX_OLDER};
 use crate::loans::agenda::take_out;
 use crate::loans::context::{span, workers};
 use crate::loans::{Loans, MAX_PROMISED, MAX_ROUND, Neighbour, Notice, Party, Token};
-use mutirao_machine::LogLevel;
-use mutirao_wire::time::{Backoff, Time};
-use mutirao_wire::{
-    Epoch, EventKind, LoanAnswer, LoanForm, LoanId, LoanRequest, LoanState, LoanView, MAX_QUOTE, MAX_WORKERS_NEEDED,
-    NativeLoanRequest, OfferedWorker, RequestId, ServerId, ServiceName, quote,
-};
 
 /// Pause after a round, until the node's load shows how much the new guests help.
 const PAUSE: Duration = Duration::from_secs(2);

@@ -1,11 +1,12 @@
 //! Hooks for the model check, which may let any pending deadline pass at any moment. Most return false if there is no
 //! such deadline.
 
+use mutirao_wire::ServerId;
+use mutirao_wire::time::Time;
+
 use super::Borrower;
 use super::guests::{Stage, Visit};
 use crate::loans::show::History;
-use mutirao_wire::ServerId;
-use mutirao_wire::time::Time;
 
 impl Borrower {
     /// The neighbour that was asked does not answer in time.

@@ -1,16 +1,17 @@
 //! Guests: their arrival, the renewal of their leases, and their departure.
 
-use mutirao_sorted::SortedSet;
 use std::time::Duration;
 
-use super::ask::Promise;
-use crate::loans::context::{named_by, span, workers};
-use crate::loans::{Guest, Loans, MAX_LOANS, Neighbour, Notice, Party, Token};
+use mutirao_sorted::SortedSet;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Epoch, EventKind, LoanAction, LoanDone, LoanId, LoanState, LoanView, MAX_NAME_BYTES, MAX_WORKERS_NEEDED,
     RequestId, Returned, ServerId, ServiceName, quote,
 };
+
+use super::ask::Promise;
+use crate::loans::context::{named_by, span, workers};
+use crate::loans::{Guest, Loans, MAX_LOANS, Neighbour, Notice, Party, Token};
 
 /// Why a guest is here.
 pub(super) const WORKS_HERE: &str = "it works here";

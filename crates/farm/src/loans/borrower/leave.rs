@@ -1,21 +1,22 @@
 //! Sends guests home: because they are not needed any more, because their owner wants them back, or because their lease
 //! is over.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
+
+use mutirao_machine::LogLevel;
+use mutirao_machine::links::Reply;
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Body, Epoch, ErrorAnswer, ErrorCode, EventKind, LoanAction, LoanDone, LoanForm, LoanId, MAX_WORKERS_NEEDED,
+    MoveKind, NativeMove, Release, ReleaseAnswer, ServerId, WorkerMove,
+};
 
 use super::MAX_SILENT;
 use super::guests::{Stage, Visit, WORKS_HERE};
 use crate::loans::agenda::keys_where;
 use crate::loans::context::{span, workers};
 use crate::loans::{Loans, Notice, Party, Token};
-use mutirao_machine::LogLevel;
-use mutirao_machine::links::Reply;
-use mutirao_wire::time::Time;
-use mutirao_wire::{
-    Body, Epoch, ErrorAnswer, ErrorCode, EventKind, LoanAction, LoanDone, LoanForm, LoanId, MAX_WORKERS_NEEDED,
-    MoveKind, NativeMove, Release, ReleaseAnswer, ServerId, WorkerMove,
-};
 
 /// A `COMMAND_RELEASE` that waits for its answer. Its guests leave when the answer arrives or the deadline passes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

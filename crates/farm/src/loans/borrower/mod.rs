@@ -22,18 +22,18 @@ mod leave;
 mod need;
 mod surplus;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
-
-use super::agenda::{Agenda, keys_where};
-use super::show::History;
-use super::{Loans, MAX_LOANS, MAX_NEEDS, MAX_PROMISED, Saturation, Token};
-use mutirao_wire::time::Time;
-use mutirao_wire::{LoanId, LoanView, ServerId, Terms};
 
 use ask::{Promise, RequestForm, Round, Unnamed};
 use guests::{Renewing, Stage, Visit};
 use leave::PendingRelease;
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::time::Time;
+use mutirao_wire::{LoanId, LoanView, ServerId, Terms};
+
+use super::agenda::{Agenda, keys_where};
+use super::show::History;
+use super::{Loans, MAX_LOANS, MAX_NEEDS, MAX_PROMISED, Saturation, Token};
 
 /// Maximum number of masters that are remembered as TIMEOUT.
 const MAX_SILENT: usize = 1024;

@@ -1,9 +1,9 @@
 //! How many more workers the queue needs, and from which neighbours.
 
 use mutirao_sorted::SortedSet;
+use mutirao_wire::ServiceName;
 
 use crate::loans::{FOREIGN_SERVICE, MAX_LOANS, Need, Neighbour, Saturation};
-use mutirao_wire::ServiceName;
 
 /// The services that a worker or a neighbour offers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,8 +86,9 @@ impl Saturation {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn of(pending: u64, capacity: u64, workers: u64) -> u32 {
         let load = Saturation { saturated: true, pending, capacity, workers, ..Saturation::default() };

@@ -1,15 +1,16 @@
 //! Decides which guests are still needed. A guest must be able to run some waiting job. When fewer jobs than `release`
 //! are pending, only guests stay that run what this master's own workers cannot.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
+use mutirao_wire::{ServerId, ServiceName};
 
 use super::Borrower;
 use super::guests::{Stage, Visit};
 use crate::loans::Loans;
 use crate::loans::context::span;
-use mutirao_wire::time::Time;
-use mutirao_wire::{ServerId, ServiceName};
 
 impl Borrower {
     /// Whether a guest must stay, whatever the load. If its owner is TIMEOUT, it stays until its lease ends: at home it

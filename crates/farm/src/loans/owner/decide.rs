@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use mutirao_wire::{LoanRequest, MAX_WORKERS_NEEDED, ServiceName};
+
 use super::fairness::{Rival, hand};
 use crate::loans::context::{span, workers};
 use crate::loans::{Candidate, FOREIGN_SERVICE, Lend, LoanConfig};
-use mutirao_wire::{LoanRequest, MAX_WORKERS_NEEDED, ServiceName};
 
 /// What the decision depends on, besides the request and the workers.
 #[derive(Clone, Debug)]
@@ -191,8 +192,9 @@ pub(in crate::loans) fn well(candidates: &[Candidate]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mutirao_wire::ServerId;
+
+    use super::*;
 
     const FACTS: Facts<'static> = Facts {
         config: &LoanConfig {

@@ -11,14 +11,15 @@
 //!
 //! Strangers do not understand recalls, so their workers only become free when they come home.
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
+use mutirao_wire::{MAX_WORKERS_NEEDED, ServerId, ServiceName};
 
 use super::{Owner, Renewal, Stage};
 use crate::loans::Loans;
 use crate::loans::context::workers;
-use mutirao_wire::time::Time;
-use mutirao_wire::{MAX_WORKERS_NEEDED, ServerId, ServiceName};
 
 /// A borrower that has not asked for this long does not wait any more. This is longer than a round of requests and the
 /// longest pause after it.

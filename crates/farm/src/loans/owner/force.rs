@@ -1,10 +1,11 @@
 //! Hooks for the model check, which may let any pending deadline pass at any moment. Most return false if there is no
 //! such deadline.
 
-use super::{Owner, Stage, margin};
-use crate::loans::show::History;
 use mutirao_wire::time::Time;
 use mutirao_wire::{ServerId, ServiceName};
+
+use super::{Owner, Stage, margin};
+use crate::loans::show::History;
 
 impl Owner {
     /// This lent worker runs only this service.

@@ -1,20 +1,21 @@
 //! The life of a loan on the owner's side: the worker arrives at the borrower, the lease is renewed, the worker comes
 //! home.
 
-use mutirao_sorted::SortedSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{Lent, OrderForm, Renewal, Stage, margin};
-use crate::loans::agenda::keys_where;
-use crate::loans::context::{Context, workers};
-use crate::loans::{Lend, Loans, MAX_LOANS, MAX_RELEASES, Notice, longest_stay};
 use mutirao_machine::links::Reply;
+use mutirao_sorted::SortedSet;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, Epoch, EventKind, Host, LoanDone, LoanForm, LoanId, MAX_WORKERS_NEEDED, Release, ReleaseAnswer, RequestId,
     Returned, ServerId,
 };
+
+use super::{Lent, OrderForm, Renewal, Stage, margin};
+use crate::loans::agenda::keys_where;
+use crate::loans::context::{Context, workers};
+use crate::loans::{Lend, Loans, MAX_LOANS, MAX_RELEASES, Notice, longest_stay};
 
 /// A `COMMAND_RELEASE` whose workers have not all come home.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -19,24 +19,23 @@ mod record;
 mod request;
 mod views;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
+
+pub(in crate::loans) use decide::{Borrows, obstacle, well};
+use fairness::WaitingBorrower;
+use lifecycle::PendingRelease;
+use mutirao_machine::LinkId;
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Epoch, EventKind, LoanForm, LoanId, RequestId, ServerId, ServiceName};
+pub use offers::Offer;
+use record::Proposed;
+use request::Deal;
 
 use super::agenda::{Agenda, keys_where};
 use super::context::span;
 use super::show::History;
 use super::{Loans, MAX_COOLING, MAX_LOANS, MAX_UNRECORDED, Notice, Party, Proposal, Token, longest_stay};
-use mutirao_machine::LinkId;
-use mutirao_wire::time::Time;
-use mutirao_wire::{Epoch, EventKind, LoanForm, LoanId, RequestId, ServerId, ServiceName};
-
-use fairness::WaitingBorrower;
-use lifecycle::PendingRelease;
-use record::Proposed;
-use request::Deal;
-
-pub(in crate::loans) use decide::{Borrows, obstacle, well};
-pub use offers::Offer;
 
 /// The shortest time that a loan lasts after a stranger's heartbeat. Strangers send one about every ten seconds.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);

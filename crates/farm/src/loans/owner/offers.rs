@@ -1,12 +1,13 @@
 //! Loans that the borrower must confirm, as in generation 2026/2. The node stores them and keeps the time of an offer, so the
 //! group is not asked. After the commit they are like any other loan to a stranger.
 
+use mutirao_wire::time::Time;
+use mutirao_wire::{Epoch, EventKind, LoanId, LoanRequest, NativeLoanRequest, ServerId, ServiceName};
+
 use super::decide::{Verdict, decide, obstacle, well};
 use super::request::Terms;
 use super::{Lent, Record, Renewal, Stage};
 use crate::loans::{Candidate, Loans, Notice, Party};
-use mutirao_wire::time::Time;
-use mutirao_wire::{Epoch, EventKind, LoanId, LoanRequest, NativeLoanRequest, ServerId, ServiceName};
 
 /// A worker that is offered to a borrower.
 #[derive(Clone, Debug)]

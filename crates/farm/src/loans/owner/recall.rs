@@ -1,13 +1,13 @@
 //! Recalls workers: when their owner is saturated itself, when it is another borrower's turn, or for an operator.
 
 use mutirao_sorted::SortedSet;
+use mutirao_wire::time::Time;
+use mutirao_wire::{EventKind, LoanAction, ServerId, ServiceName};
 
 use super::{Renewal, Stage};
 use crate::loans::agenda::take_out;
 use crate::loans::context::span;
 use crate::loans::{Loans, Notice, Saturation, Token};
-use mutirao_wire::time::Time;
-use mutirao_wire::{EventKind, LoanAction, ServerId, ServiceName};
 
 impl Loans {
     /// If this master is saturated, cancels its deals and calls back as many workers as its queue needs.

@@ -8,14 +8,14 @@
 //! After a start, loans from before are known only from the ledger. They are not renewed. Each is shown as returning
 //! until its worker is home or its lease must be over.
 
-use super::{Lent, Record, Renewal, Stage, margin};
-use crate::loans::agenda::keys_where;
-use crate::loans::{Loans, MAX_LOANS, MAX_PROPOSED, MAX_UNRECORDED, Notice, PROPOSE_AGAIN, Party, Proposal, Unagreed};
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, LentWorker, LoanId, LoanRecord, ServerId};
 
+use super::{Lent, Record, Renewal, Stage, margin};
 #[cfg(doc)]
 use crate::loans::AGREE_WITHIN;
+use crate::loans::agenda::keys_where;
+use crate::loans::{Loans, MAX_LOANS, MAX_PROPOSED, MAX_UNRECORDED, Notice, PROPOSE_AGAIN, Party, Proposal, Unagreed};
 
 /// The subject of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

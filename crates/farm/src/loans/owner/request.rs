@@ -3,13 +3,6 @@
 
 use std::time::Duration;
 
-use super::decide::{Facts, Verdict, decide, needed_services};
-use super::fairness::Rival;
-use super::{Lent, Record, Renewal, Stage};
-use crate::loans::address::of_borrower;
-use crate::loans::agenda::keys_where;
-use crate::loans::context::{Context, named_by, span, workers};
-use crate::loans::{AGREE_WITHIN, Asked, Candidate, Effect, Loans, Notice, Party, UNHEARD_FOR, longest_stay};
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
 use mutirao_wire::time::Time;
@@ -17,6 +10,14 @@ use mutirao_wire::{
     Body, Epoch, EventKind, LoanAnswer, LoanForm, LoanRequest, MAX_NAME_BYTES, MoveKind, NativeMove, OfferTerms,
     OfferedWorker, ServerId, WorkerMove, quote,
 };
+
+use super::decide::{Facts, Verdict, decide, needed_services};
+use super::fairness::Rival;
+use super::{Lent, Record, Renewal, Stage};
+use crate::loans::address::of_borrower;
+use crate::loans::agenda::keys_where;
+use crate::loans::context::{Context, named_by, span, workers};
+use crate::loans::{AGREE_WITHIN, Asked, Candidate, Effect, Loans, Notice, Party, UNHEARD_FOR, longest_stay};
 
 /// The same refusal to the same master is published at most once in this time.
 const QUIET: Duration = Duration::from_secs(1);

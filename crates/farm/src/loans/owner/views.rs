@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use mutirao_wire::time::Time;
+use mutirao_wire::{LoanState, LoanView, ServerId};
+
 use super::{Lent, Owner, Record, Renewal, Stage};
 use crate::loans::context::Context;
 use crate::loans::{Loans, MAX_DEALS, MAX_LOANS};
-use mutirao_wire::time::Time;
-use mutirao_wire::{LoanState, LoanView, ServerId};
 
 impl Owner {
     /// The number of lent workers: reserved, on their way, or at a borrower.

@@ -1,9 +1,10 @@
 //! Tests of the borrower's side.
 
-use super::*;
-use crate::loans::Notice;
 use mutirao_machine::Machine;
 use mutirao_wire::{LoanState, MoveKind, RequestId};
+
+use super::*;
+use crate::loans::Notice;
 
 const EPOCH: Epoch = Epoch { generation: 0, counter: 7 };
 

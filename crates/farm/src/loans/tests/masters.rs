@@ -1,16 +1,15 @@
 //! Three masters, each owner and borrower at once, with their workers. Their channels lose, duplicate and reorder
 //! messages.
 
+use mutirao_machine::rng::Rng;
+use mutirao_machine::{Machine, Output};
 use mutirao_sorted::SortedMap;
-
+use mutirao_wire::{MoveKind, Returned, Terms, Turn};
 use proptest::prelude::*;
 
 use super::*;
 use crate::loans::Notice;
 use crate::loans::context::named_by;
-use mutirao_machine::rng::Rng;
-use mutirao_machine::{Machine, Output};
-use mutirao_wire::{MoveKind, Returned, Terms, Turn};
 
 const MASTERS: usize = 3;
 const WORKERS: usize = 3;

@@ -1,10 +1,11 @@
 //! Tests of how many workers a borrower requests, from whom, and which guests it keeps.
 
+use mutirao_machine::Machine;
+use mutirao_wire::{LoanState, MAX_WORKERS_NEEDED};
+
 use super::borrower::*;
 use super::*;
 use crate::loans::Notice;
-use mutirao_machine::Machine;
-use mutirao_wire::{LoanState, MAX_WORKERS_NEEDED};
 
 /// A queue with these jobs, above the capacity of 100, at a master with 4 workers.
 fn full_of(waiting: &[(&str, u64)]) -> Saturation {

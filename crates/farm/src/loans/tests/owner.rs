@@ -1,9 +1,10 @@
 //! Tests of the owner's side.
 
-use super::*;
-use crate::loans::{AGREE_WITHIN, Lend, MAX_COOLING, MAX_PROPOSED, Notice, PROPOSE_AGAIN};
 use mutirao_machine::Machine;
 use mutirao_wire::{LoanState, MoveKind, Returned};
+
+use super::*;
+use crate::loans::{AGREE_WITHIN, Lend, MAX_COOLING, MAX_PROPOSED, Notice, PROPOSE_AGAIN};
 
 /// An owner that has just lent these workers to A, and the epochs of the orders.
 fn lent(workers: &[&str]) -> (Harness, Vec<Epoch>) {

@@ -1,8 +1,9 @@
 //! Tests with masters and workers of the classroom, which know no leases or recalls and use other forms of messages.
 
+use mutirao_wire::{LoanForm, LoanState, Release, ReleaseAnswer, Returned};
+
 use super::*;
 use crate::loans::{Notice, UNHEARD_FOR};
-use mutirao_wire::{LoanForm, LoanState, Release, ReleaseAnswer, Returned};
 
 const HOST: [u8; 4] = [10, 0, 0, 7];
 

@@ -1,12 +1,12 @@
 //! Tests that the real worker obeys the same orders as the simplified worker of the model check.
 
+use mutirao_machine::{Effect, Machine, Output, WorkerConfig};
+use mutirao_wire::{MoveKind, NativeMove, Terms, WorkerWelcome};
 use proptest::prelude::*;
 
 use super::*;
 use crate::loans::model::{A, B, Order, Worker as Checked};
 use crate::worker::Worker;
-use mutirao_machine::{Effect, Machine, Output, WorkerConfig};
-use mutirao_wire::{MoveKind, NativeMove, Terms, WorkerWelcome};
 
 /// A message to the worker from the master that it is connected to.
 #[derive(Clone, Debug)]

@@ -1,7 +1,8 @@
 //! Tests of where a worker belongs, and where it goes.
 
-use super::*;
 use mutirao_machine::{Machine, Output};
+
+use super::*;
 
 fn server(name: &str) -> ServerId {
     ServerId::new(name).unwrap()

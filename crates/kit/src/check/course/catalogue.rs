@@ -2,11 +2,11 @@
 
 use std::time::UNIX_EPOCH;
 
+use mutirao_wire::Address;
 use serde_json::{Value, json};
 use uuid::{Builder, Uuid, Variant};
 
 use crate::check::{Finding, Outcome, differs, failed, require};
-use mutirao_wire::Address;
 
 pub(crate) const GROUP: &str = "grupo_98";
 pub(super) const VERSION: &str = "sd_2026_2_v1";

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use mutirao_wire::Address;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -15,7 +16,6 @@ use super::master::{dial, drain, enrol, register, submit};
 use super::talk::{Call, PLACE, Talk, answer_plainly, arrival, is_refusal, payload, reason, same};
 use crate::check::{Outcome, Run, differs, failed, not_applicable, not_reached, require, within};
 use crate::socket::{Server, lock};
-use mutirao_wire::Address;
 
 /// A little more than a lender refuses an asker after its last request.
 const COOL_DOWN: Duration = Duration::from_millis(5500);

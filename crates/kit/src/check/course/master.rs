@@ -1,9 +1,10 @@
 //! The checker as the workers and the load generator of a master.
 
-use mutirao_sorted::SortedSet;
 use std::cell::Cell;
 use std::thread::sleep;
 
+use mutirao_sorted::SortedSet;
+use mutirao_wire::Address;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -11,7 +12,6 @@ use super::catalogue::{envelope, located, number, own_master, pick, text, worker
 use super::talk::{PLACE, Talk, is_refusal, payload, reason, same};
 use super::{MOMENT, version};
 use crate::check::{Outcome, Run, differs, failed, not_reached, require, within};
-use mutirao_wire::Address;
 
 /// The checked master, and the last known epochs of the checker's two workers there.
 struct Known(Value, [Cell<u64>; 2]);

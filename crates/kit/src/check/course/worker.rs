@@ -1,5 +1,6 @@
 //! The checker as the master of a worker. It takes the identity that the worker expects, and listens anew for each case.
 
+use mutirao_wire::Address;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -9,7 +10,6 @@ use super::talk::{Call, PLACE, Talk, answer_plainly, arrival, desk, same};
 use super::{MOMENT, version};
 use crate::check::{Outcome, Run, failed, not_reached, object, require, within};
 use crate::socket::{Server, TICK};
-use mutirao_wire::Address;
 
 /// The conversation that a registration begins.
 fn greet<'a>(run: &'a Run, desk: &'a Server, (link, hello): Call) -> Talk<'a> {

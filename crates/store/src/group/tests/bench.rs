@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::unbounded;
+use mutirao_machine::LogTicket;
 
 use super::*;
 use crate::group::{GroupNote, GroupStore};
-use mutirao_machine::LogTicket;
 
 /// How long each measurement takes.
 const LONG: Duration = Duration::from_millis(700);

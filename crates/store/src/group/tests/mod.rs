@@ -4,13 +4,14 @@ mod bench;
 mod faults;
 mod store;
 
+use mutirao_machine::{GroupWrite, Membership, StoredGroup};
+use mutirao_wire::{Command, GroupId, Json, LedgerEntry, LedgerItem, RaftId, ServerId, SnapshotHead, VoterSets};
+
 use super::log::{Log, Sizes};
 use super::recover::{self, Scan};
 use crate::StateError;
 use crate::log::disk::DiskError;
 use crate::log::sim_disk::SimDisk;
-use mutirao_machine::{GroupWrite, Membership, StoredGroup};
-use mutirao_wire::{Command, GroupId, Json, LedgerEntry, LedgerItem, RaftId, ServerId, SnapshotHead, VoterSets};
 
 /// So small that a short history is compacted often.
 const SMALL: Sizes = Sizes { fill: 200, compact: 1_500, round: 1 << 20 };

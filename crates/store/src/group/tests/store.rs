@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, unbounded};
+use mutirao_machine::LogTicket;
 
 use super::*;
 use crate::group::{GROUP, GroupNote, GroupStore, GroupWriter, describe, writer};
 use crate::log::sim_disk::{Fault, Keep};
-use mutirao_machine::LogTicket;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 

@@ -6,10 +6,10 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, unbounded};
+use mutirao_wire::Durability;
 
 use super::*;
 use crate::jobs::{JobStore, JobWriter, StoreNote};
-use mutirao_wire::Durability;
 
 /// How long each measurement takes.
 const LONG: Duration = Duration::from_millis(700);

@@ -4,15 +4,16 @@ mod bench;
 mod faults;
 mod store;
 
-use mutirao_sorted::SortedMap;
 use std::time::Duration;
+
+use mutirao_machine::{JobEnd, JobNumber, JobSpec, JobWrite, StoredJob, StoredState, Ticket};
+use mutirao_sorted::SortedMap;
+use mutirao_wire::{JobStatus, Json, ServerId, ServiceName};
 
 use super::log::{Log, Sizes};
 use super::recover::{self, Scan};
 use crate::StateError;
 use crate::log::sim_disk::SimDisk;
-use mutirao_machine::{JobEnd, JobNumber, JobSpec, JobWrite, StoredJob, StoredState, Ticket};
-use mutirao_wire::{JobStatus, Json, ServerId, ServiceName};
 
 /// So small that a short history has several segments and is compacted often.
 const SMALL: Sizes = Sizes { segment: 900, fill: 200, step: 300, round: 1 << 20 };

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, unbounded};
+use mutirao_wire::Durability;
 
 use super::*;
 use crate::jobs::{BOOT, JOBS, JobStore, JobWriter, Recovered, StoreNote, writer};
 use crate::log::sim_disk::{Fault, Keep};
-use mutirao_wire::Durability;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 

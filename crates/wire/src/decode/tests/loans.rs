@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::*;
 use crate::encode::encode;
 use crate::time::Time;
-
-use super::*;
 
 fn sid(text: &str) -> ServerId {
     ServerId::new(text).unwrap()

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use crate::{GroupPresence, LoadReport, Presence, Role, SILENCE_ENDS_LINE, ServerId};
-
 use super::*;
+use crate::{GroupPresence, LoadReport, Presence, Role, SILENCE_ENDS_LINE, ServerId};
 
 const BARE: &str = "{\"TASK\":\"HEARTBEAT\"}\n";
 const ALIVE: &str = "{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",\"SERVER_ID\":\"ME\"}\n";

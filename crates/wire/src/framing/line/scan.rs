@@ -10,9 +10,8 @@
 
 use std::time::Duration;
 
-use crate::{OBJECT_PAUSE, SILENCE_ENDS_LINE};
-
 use super::is_blank;
+use crate::{OBJECT_PAUSE, SILENCE_ENDS_LINE};
 
 /// What to do with the next byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,22 +1,22 @@
 //! A node in virtual time, which reads and writes bytes. Its disk is instant.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mutirao_farm::LoanConfig;
+use mutirao_farm::course::{BEAT, Book, Settings};
+use mutirao_machine as core;
+use mutirao_machine::{Config, Identity, Input, LinkId, LoadConfig, Outcome, Output, WorkerConfig};
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::course::{Master, Party, Range};
+use mutirao_wire::time::{Time, micros};
+use mutirao_wire::{Address, Decoded, Json, Prepared, Role, ServerId, ServiceName, ServiceOffer, Session};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::super::sum_range;
 use super::recording::{Run, kind};
 use crate::Node;
-use mutirao_farm::LoanConfig;
-use mutirao_farm::course::{BEAT, Book, Settings};
-use mutirao_machine as core;
-use mutirao_machine::{Config, Identity, Input, LinkId, LoadConfig, Outcome, Output, WorkerConfig};
-use mutirao_wire::course::{Master, Party, Range};
-use mutirao_wire::time::{Time, micros};
-use mutirao_wire::{Address, Decoded, Json, Prepared, Role, ServerId, ServiceName, ServiceOffer, Session};
 
 /// Three samples, a second apart.
 pub(super) const HOLD: Duration = Duration::from_secs(2);

@@ -9,7 +9,6 @@ mod recording;
 mod replay;
 
 use mutirao_sorted::SortedSet;
-
 use recording::{Record, kind, runs};
 use replay::Replay;
 

@@ -5,15 +5,15 @@
 
 use std::time::Duration;
 
+use mutirao_machine::LinkId;
+use mutirao_wire::Address;
+use mutirao_wire::course::{Party, VERSION, derived_id};
+use mutirao_wire::time::{Time, micros};
 use serde_json::{Value, json};
 
 use super::host::{HOLD, Sent};
 use super::recording::{Record, kind};
 use super::replay::{Replay, SLACK};
-use mutirao_machine::LinkId;
-use mutirao_wire::Address;
-use mutirao_wire::course::{Party, VERSION, derived_id};
-use mutirao_wire::time::{Time, micros};
 
 #[derive(Default)]
 pub(super) struct Omitted {

@@ -4,11 +4,10 @@
 use std::io::read_to_string;
 
 use flate2::read::GzDecoder;
-use serde::Deserialize;
-use serde_json::Value;
-
 use mutirao_wire::course::Master;
 use mutirao_wire::time::Time;
+use serde::Deserialize;
+use serde_json::Value;
 
 const LOAN: &[u8] = include_bytes!("../../../../../../tests/fixtures/2026-2-loan.ndjson.gz");
 const CASES: &[u8] = include_bytes!("../../../../../../tests/fixtures/2026-2-cases.ndjson.gz");

@@ -1,16 +1,16 @@
 //! Plays a run to a node at the recorded times, and lists where the node differs from the program whose place it has.
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 
+use mutirao_machine::LinkId;
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::time::Time;
 use serde_json::Value;
 use uuid::Uuid;
 
 use super::host::{Host, Sent};
 use super::omitted::Omitted;
 use super::recording::{Record, Run, kind};
-use mutirao_machine::LinkId;
-use mutirao_wire::time::Time;
 
 /// How much earlier or later than in the recording a line may come.
 pub(super) const SLACK: Duration = Duration::from_millis(1500);
