@@ -16,7 +16,7 @@ use mutirao_wire::{
 use super::subjects::Figures;
 use crate::report::Reports;
 
-/// The figures that [`Node::load`] and [`Node::registry`] do not have.
+/// The figures that `Node::load` and `Node::registry` do not have.
 pub struct Statistics<'a> {
     pub uptime: Duration,
     /// Heartbeats answered since the start.
