@@ -3,19 +3,23 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::support::client::Line;
 use crate::support::ports::with_free_ports;
 use crate::support::process::{PROGRAM, Process, command};
 use crate::support::shell::{Example, lines_match, netcat, parse, words};
 use crate::support::transcript::escapes;
+use crate::support::wait::wait_within;
 use crate::support::{Client, DEADLINE, wait_until};
 
 const EXAMPLES: &str = include_str!("../../../run_examples.txt");
 
 /// A file that lost its commands must not pass.
 const AT_LEAST: usize = 15;
+
+/// The limit for one command. The simulation computes for seconds without optimisation, and shares the cores with other tests.
+const ENDS_WITHIN: Duration = Duration::from_secs(120);
 
 /// How a command of the file begins that runs this program.
 const CARGO_RUN: [&str; 3] = ["cargo", "run", "--"];
@@ -60,7 +64,7 @@ impl Session {
             self.background.push(process);
             return;
         }
-        wait_until(&format!("`{}` to end", example.command), || process.ended().is_some());
+        wait_within(ENDS_WITHIN, &format!("`{}` to end", example.command), || process.ended());
         let (status, _) = process.wait();
         assert_eq!(status.code(), Some(example.exit), "`{}`: {}", example.command, process.stderr.text());
         wait_until(&format!("`{}` to print {:#?}", example.command, example.expected), || {
