@@ -173,7 +173,8 @@ impl Metrics {
     }
 
     fn add_http(&self, page: &mut Page) {
-        let (mut counts, mut took) = (SortedMap::new(), SortedMap::<_, Box<Histogram>>::new());
+        let mut counts = SortedMap::new();
+        let mut took = SortedMap::<_, Box<Histogram>>::new();
         for route in self.routes.iter().filter(|route| !route.statuses.is_empty()) {
             took.entry(route.path).or_default().merge(&route.took);
             for (status, count) in &route.statuses {

@@ -192,7 +192,8 @@ impl World {
         }
         let Process::Node { it, .. } = &mut machine.process else { return Ok(()) };
         it.check()?;
-        let (requests, observations) = (std::mem::take(&mut it.requests), std::mem::take(&mut it.observations));
+        let requests = std::mem::take(&mut it.requests);
+        let observations = std::mem::take(&mut it.observations);
         let stopped = it.stopped;
         // The oracles must see a process as soon as it is started.
         let (orders, requests): (Vec<_>, Vec<_>) =

@@ -56,7 +56,8 @@ impl Relay {
         let port = master.node.port;
         let server = Server::forwarding(free_port(), port, move |way, mut source, mut sink| {
             let most = if counts[way].load(SeqCst) < BIG / 2 { BIG / 2 } else { u64::MAX };
-            let (mut from, mut buffer) = (source.take(most), [0; 65536]);
+            let mut from = source.take(most);
+            let mut buffer = [0; 65536];
             while let Ok(count @ 1..) = from.read(&mut buffer) {
                 counts[way].fetch_add(count as u64, SeqCst);
                 let _ = sink.write_all(&buffer[..count]);

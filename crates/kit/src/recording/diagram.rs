@@ -63,7 +63,8 @@ impl Diagram {
 
     /// Keeps the first round of each exchange that two programs repeat, with a count. Only a note interrupts it, not other programs.
     fn fold(&mut self) {
-        let (mut pairs, mut section) = (SortedMap::<_, Vec<&mut Row>>::new(), 0);
+        let mut pairs = SortedMap::<_, Vec<&mut Row>>::new();
+        let mut section = 0;
         for row in &mut self.rows {
             match row.arrow {
                 Some([from, to]) => pairs.entry((section, from.min(to), from.max(to))).or_default().push(row),
