@@ -33,7 +33,7 @@ impl Client {
 
     /// Takes over a connection.
     pub(crate) fn on(stream: TcpStream) -> Client {
-        // Some systems refuse options once the peer has gone. The next read tells.
+        // Some systems refuse options once the peer has gone. The next read then reports the closed connection.
         let _ = stream.set_nodelay(true);
         let _ = stream.set_write_timeout(Some(DEADLINE));
         Client { stream, unread: Vec::new() }

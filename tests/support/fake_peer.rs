@@ -80,7 +80,7 @@ impl Talk {
         }
     }
 
-    /// The next line, whatever it is: heartbeats are not answered. `None` at the end of the stream.
+    /// Returns the next line, even a heartbeat, and does not answer it. `None` at the end of the stream.
     pub(crate) fn hear_all(&mut self) -> Option<Value> {
         self.student.hear_within(Duration::MAX).line().inspect(|line| self.note(line))
     }
@@ -253,7 +253,7 @@ impl FakePeer {
         });
     }
 
-    /// Panics if one of its threads did.
+    /// Panics if a thread of this peer has panicked, so that the test fails.
     fn check(&self) {
         let faults = self.shared.faults.lock().expect("no holder of this lock panics").clone();
         assert!(faults.is_empty(), "{}: {faults:?}; heard {:?}", self.shared.name, self.lines());

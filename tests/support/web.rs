@@ -54,7 +54,7 @@ pub(crate) struct Wire<S = TcpStream>(pub(crate) BufReader<S>);
 
 impl Wire {
     pub(crate) fn new(socket: TcpStream) -> Wire {
-        // Some systems refuse options once the peer has gone. The next read tells.
+        // Some systems refuse options once the peer has gone. The next read then reports the closed connection.
         let _ = socket.set_nodelay(true);
         let _ = socket.set_read_timeout(Some(DEADLINE));
         let _ = socket.set_write_timeout(Some(DEADLINE));

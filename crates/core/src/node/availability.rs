@@ -25,7 +25,7 @@ impl<'a> Availability<'a> {
         self.registry.masters().into_iter().filter(move |other| !self.marks.has_master(&other.presence.server_id))
     }
 
-    /// The masters that may get the workers of this one.
+    /// The masters to which this master may send its workers.
     pub(super) fn hosts(self) -> impl Iterator<Item = Neighbour<'a>> {
         self.masters_in_service().filter(move |other| self.directory().is_fellow(&other.presence.server_id))
     }

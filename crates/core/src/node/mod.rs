@@ -136,7 +136,7 @@ machines::node! {
         reports: Option<Box<Reports>> = config.supervisor.as_ref().map(|_| Reports::new(now).into()) => nothing,
     }
 
-    // What the subjects remember besides. A field without a value starts with its default.
+    // The state that handlers keep outside the machines. A field without a value starts with its default.
     state {
         own: Own = Own::new(config.clone(), identity.clone(), now),
         progress: Progress = Progress::new(now + config.interval, now),

@@ -36,7 +36,7 @@ impl Own {
                 known.push(offer);
             }
         }
-        // Every node offers it for itself.
+        // The service `system` is left out, because every node has its own.
         known.retain(|offer| offer.name.as_str() != "system");
         known.truncate(MAX_SERVICES);
         known
