@@ -1806,7 +1806,7 @@ const _: () = { fn check() {
   m::wire::Body::Version1(f0) => { let _: m::wire::version1::Line = f0; }
   m::wire::Body::Piggyback(f0) => { let _: Box<m::wire::Piggyback> = f0; }
   m::wire::Body::Error(f0) => { let _: Box<m::errors::ErrorAnswer> = f0; }
- }
+ _ => {} }
 } };
 const _: () = { fn check() {
  let _: fn(&m::wire::Body) -> m::wire::Permission = <m::wire::Body>::permission;

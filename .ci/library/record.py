@@ -368,7 +368,9 @@ def checks(library: Library, number: int) -> Iterator[str]:
             for variant in library.public(inner["variants"]):
                 shape = variant["inner"]["variant"]["kind"]
                 statements.append(f" {pattern(syntax, paths[0] + '::' + variant['name'], variant, shape)}")
-            statements.append(" _ => {} }" if "non_exhaustive" in item["attrs"] else "}")
+            # The page on compatibility says that a match on messages needs an arm for others.
+            may_grow = "non_exhaustive" in item["attrs"] or paths[0].endswith("::wire::Body")
+            statements.append(" _ => {} }" if may_grow else "}")
         yield from block(syntax, inner["generics"], statements)
         if kind != "type_alias":
             yield from implementations(library, item)

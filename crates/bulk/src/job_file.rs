@@ -347,11 +347,12 @@ fn job_options(fields: &Fields, defaults: &JobOptions) -> Result<JobOptions, Str
     options.queue = name("QUEUE", parse_name)?.or(options.queue);
     options.retry_on_exit = fields.read("RETRY_ON_EXIT", "true or false")?.unwrap_or(options.retry_on_exit);
     options.copies = fields.number("COPIES", 1, 2)?.or(options.copies);
+    options.local = fields.read("LOCAL", "true or false")?.unwrap_or(options.local);
     Ok(options)
 }
 
 /// The fields that a job may have. Unknown ones are refused, because a misspelt `PARAMS` would start the wrong work.
-const FIELDS: [&str; 13] = [
+const FIELDS: [&str; 14] = [
     "SERVICE",
     "METHOD",
     "PARAMS",
@@ -363,6 +364,7 @@ const FIELDS: [&str; 13] = [
     "QUEUE",
     "RETRY_ON_EXIT",
     "COPIES",
+    "LOCAL",
     "KEY",
     "TASK",
 ];

@@ -1,5 +1,5 @@
-//! The state machines of workers: a master's `farm`, the `worker` itself, `loans` between masters, the loans of
-//! generation 2026/2 (`course`), and `calls` of services.
+//! The state machines of workers: a master's `farm`, the `worker` itself, `slots` that masters lend each other,
+//! `loans` of whole workers, the loans of generation 2026/2 (`course`), and `calls` of services.
 //!
 //! It uses `machine` and `wire`, and knows no socket, clock, thread or source of randomness.
 
@@ -7,6 +7,7 @@ pub mod calls;
 pub mod course;
 pub mod farm;
 pub mod loans;
+pub mod slots;
 pub mod worker;
 
 pub use loans::{Lend, LoanConfig};

@@ -18,6 +18,8 @@ pub enum LinkOwner {
     Worker,
     /// Generation 2026/2, for its requests.
     Course,
+    /// Masters that lend and borrow slots.
+    Slots,
     /// Gossip, shared values and copies, for their requests.
     Requests,
     /// Another thread of this process, which asks the core. This link and the following ones are no connections.
@@ -35,7 +37,8 @@ impl LinkOwner {
             LinkOwner::Listener => (0, 2, u64::MAX - 7),
             LinkOwner::Registry => (1, 4, u64::MAX - 2),
             LinkOwner::Worker => (3, 4, (1 << 57) - 1),
-            LinkOwner::Course => ((1 << 57) + 3, 4, (1 << 58) - 1),
+            LinkOwner::Course => ((1 << 57) + 3, 4, (3 << 56) - 1),
+            LinkOwner::Slots => ((3 << 56) + 3, 4, (1 << 58) - 1),
             LinkOwner::Requests => ((1 << 58) + 3, 4, u64::MAX),
             LinkOwner::Thread => (u64::MAX - 5, 2, u64::MAX - 5),
             LinkOwner::EventLoop => (u64::MAX - 3, 2, u64::MAX - 3),

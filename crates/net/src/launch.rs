@@ -3,6 +3,7 @@
 use std::thread;
 
 use mutirao_farm::course;
+use mutirao_farm::slots::SlotConfig;
 use mutirao_store::Dir;
 use mutirao_wire::Address;
 
@@ -53,6 +54,7 @@ pub struct Protocols {
     pub(crate) no_udp: bool,
     pub(crate) course: course::Settings,
     pub(crate) reporting: Reporting,
+    pub(crate) slots: SlotConfig,
 }
 
 impl Protocols {
@@ -69,6 +71,11 @@ impl Protocols {
     /// The nodes that are known to speak generation 2026/2.
     pub fn set_speakers(&mut self, speakers: Vec<Address>) {
         self.course.speakers = speakers;
+    }
+
+    /// How a master lends and borrows slots.
+    pub fn set_slots(&mut self, slots: SlotConfig) {
+        self.slots = slots;
     }
 
     /// The form of reports to the supervisor.

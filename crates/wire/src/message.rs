@@ -319,6 +319,9 @@ pub enum Body {
     /// `LOANS` / `OK` with `ACTION`: the action is done. Nobody answers.
     LoanDone(Box<LoanDone>),
 
+    /// `SLOTS`: a message between two masters about lent slots. Nobody answers.
+    #[doc(hidden)]
+    Slots(Box<crate::slots::SlotMessage>),
     /// `WHY`: why is something in its current state, or what were the latest decisions? The receiver answers
     /// [`Body::WhyAnswer`], or an error `NOT_FOUND`.
     Why(Box<WhyQuery>),
@@ -435,7 +438,7 @@ tasks! {
         ask Leave { server_id: "SERVER_ID" } needs Work;
     }
     "SUBMIT" Typed {
-        ask SubmitWith(submit if "BATCH" | "QUEUE" | "RETRY_ON_EXIT" | "COPIES" | "FILES") needs Submit;
+        ask SubmitWith(submit if "BATCH" | "QUEUE" | "RETRY_ON_EXIT" | "COPIES" | "FILES" | "LOCAL") needs Submit;
         ask Submit(submit) needs Submit;
     }
     "RESULT" Typed {
@@ -522,6 +525,9 @@ tasks! {
         ask Loans { after: "AFTER" } needs Read;
         tell LoanDone(done) if "ACTION";
         tell LoansAnswer(answer);
+    }
+    "SLOTS" Quoted {
+        ask Slots(message) needs Node;
     }
     "WHY" Quoted {
         ask Why(query) needs Read;

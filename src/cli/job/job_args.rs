@@ -45,6 +45,10 @@ pub(crate) struct JobSettings {
     /// Accept a job only when this many masters have stored it: 1 or 2 [default: as the master is set]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=2))]
     copies: Option<u32>,
+
+    /// Run only on workers that belong to the master that takes the job, never on borrowed ones
+    #[arg(long)]
+    local: bool,
 }
 
 impl JobSettings {
@@ -67,6 +71,7 @@ impl JobSettings {
             queue,
             retry_on_exit: self.retry_on_exit,
             copies: self.copies,
+            local: self.local,
             ..JobOptions::default()
         })
     }

@@ -8,6 +8,7 @@ use mutirao_agree::AgreementConfig;
 use mutirao_api::{Setup, StatePlace};
 use mutirao_command::options::{OptionError, check};
 use mutirao_command::values::{Peer, Peers, Span, Supervisor};
+use mutirao_farm::slots::{Rule, SlotConfig};
 use mutirao_farm::{Lend, LoanConfig};
 use mutirao_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
 use mutirao_mqtt::MqttOptions;
@@ -15,7 +16,7 @@ use mutirao_net::{Certificates, Reporting, Security};
 use mutirao_service::{ExecutorConfig, System};
 use mutirao_wire::{Address, Dialect, Durability, Permille, Role, literal};
 
-use super::run_args::LendTo;
+use super::run_args::{LendTo, LendingRule};
 pub(crate) use super::run_args::{LogLevel, Output, RunArgs, complete};
 use crate::cli::classroom::course::team::Team;
 
@@ -108,6 +109,7 @@ impl Options {
         agreement.check().map_err(|error| OptionError(format!("--{error}")))?;
 
         let loans = loans(&args)?;
+        let slots = slots(&args);
         let capacity = args.capacity.unwrap_or(100);
         check((1..=MAX_CAPACITY).contains(&capacity), || {
             format!("--capacity {capacity}: expected 1 to {MAX_CAPACITY} jobs")
@@ -204,6 +206,7 @@ impl Options {
             ..Setup::new(config, services)
         });
         setup.protocols.set_reporting(reporting);
+        setup.protocols.set_slots(slots);
         setup.check().map_err(|error| OptionError(error.to_string()))?;
         let RunArgs { supervisor, supervisor_ca, .. } = args;
         let options =
@@ -246,6 +249,20 @@ fn loans(args: &RunArgs) -> Result<LoanConfig, OptionError> {
     };
     loans.check().map_err(|error| OptionError(format!("--{error}")))?;
     Ok(loans)
+}
+
+/// The rule of lending, and which options were set, because some defaults apply only to whole workers.
+fn slots(args: &RunArgs) -> SlotConfig {
+    SlotConfig {
+        rule: args.lending.map(|rule| match rule {
+            LendingRule::Slots => Rule::Slots,
+            LendingRule::Threshold => Rule::Threshold,
+        }),
+        sets_threshold: args.capacity.is_some() || args.release.is_some() || args.hold.is_some(),
+        sets_keep: args.keep.is_some(),
+        sets_cooldown: args.cooldown.is_some(),
+        neighbours: Vec::new(),
+    }
 }
 
 /// Options for the queue of a master. The core checks their ranges.

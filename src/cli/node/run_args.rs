@@ -87,11 +87,16 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
     pub(crate) forget_owner: Option<Span>,
 
+    /// When this master borrows, and what it lends [default: slots, or threshold if --capacity, --release or --hold
+    /// is set]
+    #[arg(long, value_enum, value_name = "RULE", help_heading = "Loans")]
+    pub(crate) lending: Option<LendingRule>,
+
     /// Who may borrow workers from this master [default: everyone]
     #[arg(long, value_enum, value_name = "WHO", help_heading = "Loans")]
     pub(crate) lend: Option<LendTo>,
 
-    /// Number of own workers that are never lent [default: 1]
+    /// Number of own workers that are never lent [default: 1]. The default applies only to whole workers
     #[arg(long, value_name = "WORKERS", help_heading = "Loans", value_parser = values::parse_count)]
     pub(crate) keep: Option<u32>,
 
@@ -99,7 +104,8 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "WORKERS", help_heading = "Loans", value_parser = values::parse_count)]
     pub(crate) cap: Option<u32>,
 
-    /// Pause between two loans to the same borrower, and after workers were given back [default: 5]
+    /// Pause between two loans to the same borrower, and after workers were given back [default: 5]. The default
+    /// applies only to whole workers
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
     pub(crate) cooldown: Option<Span>,
 
@@ -107,7 +113,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
     pub(crate) lease: Option<Span>,
 
-    /// How long a recalled worker may continue its running jobs. If given, also how long this master may finish its
+    /// How long a job of this master waits for a guest job or a recalled worker. If given, also how long this master may finish its
     /// jobs after it is told to stop [default: 10]
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
     pub(crate) grace: Option<Span>,
@@ -327,6 +333,16 @@ pub(crate) enum LendTo {
     Nobody,
 }
 
+/// `--lending`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum LendingRule {
+    /// Free slots are lent as soon as a job waits.
+    Slots,
+    /// Whole workers are lent to a master that is saturated.
+    Threshold,
+}
+
 /// `--output`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -356,8 +372,8 @@ impl RunArgs {
             ($($field:ident),*) => { RunArgs { shared: self.shared.or(other.shared), $($field: self.$field.or(other.$field)),* } };
         }
         each! {
-            port, host, peer, advertise, insecure, interval, timeout, forget, forget_owner, lend, keep, cap, cooldown,
-            lease, grace, name, group, expect, election, data_dir, fresh, ephemeral, capacity, release, hold,
+            port, host, peer, advertise, insecure, interval, timeout, forget, forget_owner, lending, lend, keep, cap,
+            cooldown, lease, grace, name, group, expect, election, data_dir, fresh, ephemeral, capacity, release, hold,
             cpu_threshold, durability, copies, max_jobs, max_bytes, max_file_bytes, attempts, job_timeout, retry_pause, keep_results,
             keep_for, services, allow_exec, discovery, supervisor, supervisor_ca, supervisor_name, log_level, output, config, no_udp,
             collector, mqtt, mqtt_password_file, mqtt_ca, mqtt_cert, mqtt_key, mqtt_topic, mqtt_discovery, mqtt_method,

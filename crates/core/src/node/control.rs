@@ -144,6 +144,7 @@ impl Operator<'_> {
         let loans = self.loans.as_mut();
         let ended =
             loans.and_then(|it| it.call_home(worker, why, now).or_else(|| it.dismiss(worker, why, now).map(Ok)));
+        let ended = ended.or_else(|| self.slots.as_mut()?.release(worker, now).map(Ok));
         ended.unwrap_or(Err("is neither lent nor borrowed"))
     }
 
@@ -206,6 +207,9 @@ impl Operator<'_> {
     fn find_target(&self, control: &Control, now: Time) -> Result<(ServerId, Target), ErrorAnswer> {
         let wants_drained = matches!(control.action, ControlAction::Resume | ControlAction::Check);
         let workers = self.workers_called(&control.worker, wants_drained);
+        let lends_here = || self.slots.as_ref()?.named(control.worker.as_str());
+        let is_release = control.action == ControlAction::Release;
+        let workers = if workers.is_empty() && is_release { lends_here().into_iter().collect() } else { workers };
         let mut found: SortedMap<_, _> = workers.into_iter().map(|id| (id.clone(), Target::Worker)).collect();
         let mut kind = "workers";
         if found.is_empty() {

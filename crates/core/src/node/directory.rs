@@ -120,6 +120,12 @@ impl Directory<'_> {
         }
     }
 
+    /// The address of a master, if a link from this host can belong to it.
+    pub(super) fn address_if_at(&self, master: &ServerId, from: IpAddr) -> Option<Address> {
+        let known = self.registry.neighbours().into_iter().find(|neighbour| neighbour.peer == *master)?;
+        self.is_at(&known, from).then_some(known.address)
+    }
+
     /// Finds the neighbour that sends a request for workers over a link from the host `from`, and the addresses to which
     /// workers may be sent. `speaker` is the sender's id if it has proved it on this link.
     pub(super) fn borrower(

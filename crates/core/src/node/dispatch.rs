@@ -3,14 +3,16 @@
 use std::sync::Arc;
 
 use mutirao_farm::farm::{Ended, WorkerKey};
+use mutirao_farm::slots::{Lane, Rule};
 use mutirao_machine::JobNumber;
 use mutirao_machine::links::Reply;
 use mutirao_queue::queue;
 use mutirao_queue::queue::{Cause, Finish};
 use mutirao_sorted::SortedMap;
-use mutirao_wire::time::Time;
+use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
 
+use super::slots::{lane_of_job, offering};
 use super::subjects::{Jobs, Waits};
 
 /// What is still to be done between the queue and the farm.
@@ -69,6 +71,9 @@ impl Jobs<'_> {
             _ => Cause::Busy,
         };
         self.queue.note_stalls(cause_of, now);
+        if let Some(slots) = self.slots.as_deref_mut() {
+            slots.dispatched(self.queue.waiting_lanes() > 0);
+        }
     }
 
     /// The most urgent job for which a worker has room, and that worker. Searches either the services with waiting jobs
@@ -104,7 +109,9 @@ impl Jobs<'_> {
         method: &ServiceName,
         number: JobNumber,
     ) -> Option<(JobNumber, WorkerKey)> {
-        Some((number, self.farm.pick(service, method)?))
+        let is_local = self.farm.has_guests() && self.queue.options_of(number).is_some_and(|options| options.local);
+        let worker = if is_local { self.farm.pick_own(service, method) } else { self.farm.pick(service, method) };
+        Some((number, worker?))
     }
 
     /// Records the end of an attempt, as reported by its worker. The worker gets its ACK when the record is durable.
@@ -113,6 +120,13 @@ impl Jobs<'_> {
             return self.comm.unanswered(&reply);
         }
         let Some(Ended { attempt, outcome, ack }) = self.farm.status(reply, status, now) else { return };
+        if let Some(slots) =
+            self.slots.as_deref_mut().filter(|it| it.has_guests() && it.is_guest(&ack.worker, &attempt))
+        {
+            slots.guest_ended(&ack.worker, attempt.clone(), outcome, now);
+            self.assignments.may_assign = true;
+            return self.farm.acknowledge(attempt, ack);
+        }
         if let Some(loans) = self.loans.as_mut().filter(|loans| loans.counts().1 > 0) {
             loans.done(&ack.worker, now);
         }
@@ -137,7 +151,59 @@ impl Waits<'_> {
     pub(super) fn why_queued(&self, number: JobNumber) -> Option<String> {
         let ahead = self.queue.ahead_of(number)?;
         let (_, service, method) = self.queue.pair_of(number)?;
-        Some(self.queue.explain_share(number, self.why_waits(service, method, ahead)))
+        let mut clauses = vec![self.why_waits(service, method, ahead)];
+        clauses.extend(self.why_no_help(&lane_of_job(self.queue, number)?));
+        Some(self.queue.explain_share(number, clauses.join("; ")))
+    }
+
+    /// Why the workers of other masters do not run the jobs of a lane, as clauses.
+    fn why_no_help(&self, lane: &Lane) -> Vec<String> {
+        let service = &lane.method.service;
+        let mut others = offering(self.registry, service);
+        let mut clauses = Vec::from_iter(self.why_guests(lane));
+        if lane.is_local {
+            clauses.extend((!others.is_empty()).then(|| "it is local, so no other master is asked".to_owned()));
+            return clauses;
+        }
+        clauses.extend(self.slots.iter().flat_map(|slots| slots.why_no_slot(lane)));
+        let uses_slots = self.slots.as_deref().is_some_and(|slots| slots.policy().rule == Rule::Slots);
+        others.retain(|(id, _)| !uses_slots || !self.slots.as_deref().is_some_and(|slots| slots.is_lender(id)));
+        let is_stranded = self.farm.census(service, &lane.method.method).offering == 0;
+        if let Some((_, name)) = others.first().filter(|_| is_stranded && !self.load.report().saturated) {
+            let capacity = self.load.config().capacity;
+            clauses.push(format!(
+                "{name} offers it, but its workers are borrowed only when more than {capacity} jobs wait (threshold rule)"
+            ));
+        }
+        clauses
+    }
+
+    /// How many slots that a lane could use are lent.
+    fn why_guests(&self, lane: &Lane) -> Option<String> {
+        let slots = self.slots.as_deref()?;
+        let lent =
+            match slots.guests_on(&|worker| self.farm.could_run(worker, &lane.method.service, &lane.method.method)) {
+                0 => return None,
+                1 => "1 slot is lent".to_owned(),
+                more => format!("{more} slots are lent"),
+            };
+        let grace = Seconds(slots.policy().grace);
+        Some(format!("{lent}, and a guest job is stopped for a job that has waited {grace} s"))
+    }
+
+    fn why_none_offers(&self, service: &ServiceName) -> String {
+        let borrowers: Vec<&str> = self.loans.iter().flat_map(|loans| loans.borrowers_of(service)).collect();
+        match borrowers.as_slice() {
+            [] if offering(self.registry, service).is_empty() => {
+                format!("waits: no worker offers the service `{service}`")
+            }
+            [] => format!("waits: no worker of this master offers the service `{service}`"),
+            [only] => format!("waits: the only worker that offers `{service}` is lent to {only}"),
+            [first, rest @ ..] => {
+                let others = if rest.iter().all(|it| it == first) { "" } else { " and others" };
+                format!("waits: all {} workers that offer `{service}` are lent to {first}{others}", borrowers.len())
+            }
+        }
     }
 
     /// Why a job of this method waits, with `ahead` jobs before it.
@@ -149,7 +215,7 @@ impl Waits<'_> {
             more => format!("{more} jobs ahead of it"),
         };
         match (census.offering, census.alive, census.idle) {
-            (0, _, _) => format!("waits: no worker offers the service `{service}`"),
+            (0, _, _) => self.why_none_offers(service),
             (1, 0, _) => format!("waits: the only worker that offers `{service}` is not ALIVE"),
             (offering, 0, _) => format!("waits: {offering} workers offer `{service}`, none of them is ALIVE"),
             (_, 1, 0) if census.draining == 1 => {

@@ -39,8 +39,8 @@ impl Intake<'_> {
         if let Some(error) = error {
             return Some(Body::Error(Box::new(error)));
         }
-        // The jobs of a batch stay together, and files are here already.
-        let stays = options.is_some_and(|it| it.batch.is_some() || it.files.is_some());
+        // The jobs of a batch stay together, files are here already, and a local job is meant for the workers here.
+        let stays = options.is_some_and(|it| it.batch.is_some() || it.files.is_some() || it.local);
         if self.availability().is_retiring() {
             return self.turn_away(submit, stays);
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use mutirao_agree::fleet::{ProcessNews, ProcessOrder};
 use mutirao_farm::course::Book;
+use mutirao_farm::slots::Grant;
 use mutirao_machine::{Input, LinkId, Output};
 use mutirao_peers::values::Batch;
 use mutirao_wire::course::Envelope;
@@ -44,6 +45,8 @@ pub enum CoreInput {
     BookStored(Result<(), String>),
     /// A request of generation 2026/2 came from somebody who may not send it. The core only words the refusal.
     Forbidden(Box<Forbidden>),
+    /// A master of another cluster has shown its token on this accepted link. Pass it before its first message.
+    Neighbour(LinkId, Box<Grant>),
     /// Something has happened to the process with this number.
     Process(u64, ProcessNews),
     /// The files of [`CoreOutput::PushFiles`] are durable on the other master, or the push has failed for this reason.
@@ -201,6 +204,9 @@ impl Core {
             CoreInput::WatcherHasRoom(link) => self.send_change(link, now),
             CoreInput::BookStored(result) => self.node.book_stored(result, now),
             CoreInput::Forbidden(forbidden) => self.refuse(*forbidden),
+            CoreInput::Neighbour(link, grant) => {
+                self.node.slots.iter_mut().for_each(|it| it.granted(link, (*grant).clone()))
+            }
             CoreInput::Process(process, news) => self.node.process_news(process, news, now),
             CoreInput::FilesPushed(push, result) => {
                 self.node.settle(now);

@@ -221,11 +221,13 @@ impl Jobs<'_> {
                 self.answer_ready_waiters(number, now);
             }
             Notice::Unwanted { attempt, worker, reason } => {
+                self.slots.iter_mut().for_each(|slots| slots.unwanted(&attempt, &reason, now));
                 self.farm.unwanted(&worker, &attempt, reason, now);
                 self.assignments.may_assign = true;
             }
             Notice::Ended { kind, mut detail, worker } => {
-                if let Some(known) = worker.and_then(|worker| self.farm.describe(&worker)) {
+                let describe = |worker| self.farm.describe(&worker).or_else(|| self.slots.as_ref()?.describe(&worker));
+                if let Some(known) = worker.and_then(describe) {
                     detail.push_str("; ");
                     detail.push_str(&known);
                 }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_farm::loans::{Asked, Proposal, Unagreed};
+use mutirao_farm::loans::{Asked, Candidate, Loans, Proposal, Unagreed};
+use mutirao_farm::slots::{Rule, Slots};
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
 use mutirao_sorted::SortedSet;
@@ -21,6 +22,17 @@ use super::work::not_a_master;
 /// confirm an entry before this member has applied it.
 pub(super) const CHECK_AFTER: Duration = Duration::from_secs(1);
 
+/// Whom a master asks for slots and for workers, or why it asks nobody, as a sentence without its subject.
+pub(super) fn why_asks(loans: &Loans, slots: Option<&Slots>, now: Time) -> String {
+    match slots.filter(|slots| slots.policy().rule == Rule::Slots) {
+        Some(slots) if loans.is_asking() => {
+            format!("{}; for whole workers it {}", slots.why_asks(), loans.why_asks(now))
+        }
+        Some(slots) => slots.why_asks(),
+        None => loans.why_asks(now),
+    }
+}
+
 impl Lending<'_> {
     /// Handles a request about loans.
     pub(super) fn loan_request(&mut self, reply: Reply, body: Body, now: Time) {
@@ -37,7 +49,7 @@ impl Lending<'_> {
         match body {
             Body::LoanRequest(request) => {
                 let (known, trusted) = self.directory().borrower(&request, from, speaker);
-                let candidates = self.farm.own(&self.comm.links).collect();
+                let candidates = self.candidates(known.as_ref().map(|it| &it.peer));
                 let Some(loans) = &mut self.loans else { return };
                 loans.asked(Asked { reply, from, request: *request, known, trusted, candidates }, now);
             }
@@ -71,7 +83,9 @@ impl Lending<'_> {
             Body::Loans { after } => {
                 let counts = self.roster().counts();
                 let Some(loans) = &self.loans else { return };
-                let mut answer = loans.answer(after.as_ref(), counts, now);
+                let slots = self.slots.iter().flat_map(|slots| slots.views(now)).collect();
+                let mut answer = loans.answer_with(slots, after.as_ref(), counts, now);
+                answer.asks = why_asks(loans, self.slots.as_deref(), now);
                 // A borrower that was restarted does not know whether the group agreed. The ledger does.
                 if let Some(group) = &self.group {
                     let guests = answer.loans.iter_mut().filter(|view| !view.out && !view.agreed);
@@ -81,6 +95,17 @@ impl Lending<'_> {
             }
             _ => self.comm.unanswered(&reply),
         }
+    }
+
+    /// The workers that may be lent whole to this borrower. One that gets slots takes only those that have none to lend.
+    fn candidates(&self, borrower: Option<&ServerId>) -> Vec<Candidate> {
+        let mut all: Vec<Candidate> = self.farm.own(&self.comm.links).collect();
+        let Some(slots) = self.slots.as_deref() else { return all };
+        let gets_slots = borrower.is_some_and(|borrower| slots.lends_slots_to(borrower));
+        // A worker with guest jobs is not one of those that are kept.
+        all.retain(|candidate| !slots.is_shared(&candidate.worker));
+        all.iter_mut().for_each(|it| it.idle &= !gets_slots || !self.farm.lends_slots(&it.worker));
+        all
     }
 
     /// Refuses a request because this node is a worker, is stopping, or lends nothing. Foreign masters get a refusal in

@@ -48,6 +48,7 @@ mod report;
 mod roster;
 mod routes;
 mod settings;
+mod slots;
 mod startup;
 mod statistics;
 mod subjects;
@@ -69,6 +70,7 @@ use mutirao_farm::calls::{CallKey, Calls};
 use mutirao_farm::course::Course;
 use mutirao_farm::farm::Farm;
 use mutirao_farm::loans::Loans;
+use mutirao_farm::slots::Slots;
 use mutirao_farm::worker::Worker;
 use mutirao_machine::links::{LinkOwner, Reply};
 use mutirao_machine::requests::{Policy, Requests};
@@ -118,6 +120,8 @@ machines::node! {
         group: Option<Box<Group>> = None => on_group,
         /// `None` on a worker.
         loans: Option<Box<Loans>> = None => on_loans,
+        /// `None` on a worker.
+        slots: Option<Box<Slots>> = None => on_slots in jobs,
         /// `None` on a worker.
         gossip: Option<Box<Gossip>> = None => on_gossip,
         /// `None` on a worker.
@@ -251,7 +255,7 @@ impl Node {
             self.throughput.advance(now, &self.queue);
             self.advance(now);
         }
-        if self.farm.has_guests() {
+        if self.farm.has_guests() || self.slots.as_deref().is_some_and(Slots::is_borrowing) {
             self.reception.helped = Some(now);
         }
         self.queue.mute(!self.own.config.tell_ends && !self.comm.events.is_heard());
@@ -278,6 +282,13 @@ impl Node {
             }
             Input::Message { link, message } if LinkOwner::Requests.owns(link) => {
                 self.requests.answered(link, message, now);
+            }
+            Input::LinkOpened { link, local, remote } if LinkOwner::Slots.owns(link) => {
+                self.comm.links.opened(link, local, remote);
+                self.slots.iter_mut().for_each(|slots| slots.opened(link, now));
+            }
+            Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } if LinkOwner::Slots.owns(link) => {
+                self.forget_link(link, &reason, now)
             }
             Input::LinkOpened { link, local, remote } => {
                 self.comm.links.opened(link, local, remote);
@@ -434,6 +445,9 @@ impl Node {
             return;
         }
         self.comm.event(EventKind::Stopping, None, None, "this node stops".to_owned());
+        if let Some(slots) = &mut self.slots {
+            slots.dismiss(None, "the owner of the worker stops", self.own.now);
+        }
         let links: Vec<LinkId> = self.registry.native_links().chain(self.comm.links.native()).collect();
         for link in links {
             let body = Body::Leave { server_id: self.own.identity.server_id.clone() };
@@ -463,6 +477,8 @@ impl Node {
         for _ in 0..machines::ROUNDS {
             self.copier().step_copies(now);
             self.jobs().dispatch(now);
+            self.jobs().share_slots(now);
+            self.sharing().trade_slots(now);
             self.farm.end_of_input(now);
             if !self.carry_out_effects(now) {
                 break;
@@ -506,6 +522,7 @@ impl Node {
             worker.hang_up_calls(link);
             self.registry.go_on(link, now);
         }
+        self.slots.iter_mut().for_each(|slots| slots.closed(link, reason, now));
         self.keeper.iter_mut().for_each(|keeper| keeper.closed(link));
         self.jobs().reader(link, false);
         self.farm.closed(link, now);

@@ -31,6 +31,9 @@ impl Node {
                 {
                     loans.peer_timeout(peer, now);
                 }
+                if let (EventKind::PeerTimeout, Some(peer), Some(slots)) = (kind, &server_id, &mut self.slots) {
+                    slots.peer_timeout(peer, now);
+                }
                 if server_id.as_ref().is_none_or(|peer| self.peers().is_news(kind, peer)) {
                     self.comm.event(kind, server_id, Some(address), detail);
                 }
@@ -63,10 +66,11 @@ impl Node {
             }
             Notice::Call { worker, address, order } => self.lending().call_worker(worker, address, *order, now),
             Notice::HangUp { worker } => self.lending().cancel_outgoing(&AnswerTo::Worker(worker), now),
-            Notice::Lost { attempt, reason, taken, .. } => {
-                match taken {
-                    true => self.queue.taken_away(&attempt, &reason, now),
-                    false => self.queue.lost(&attempt, &reason, now),
+            Notice::Lost { attempt, worker, reason, taken } => {
+                match self.slots.as_deref_mut().filter(|slots| slots.is_guest(&worker, &attempt)) {
+                    Some(slots) => slots.guest_lost(&worker, attempt, &reason, !taken, now),
+                    None if taken => self.queue.taken_away(&attempt, &reason, now),
+                    None => self.queue.lost(&attempt, &reason, now),
                 }
                 self.assignments.may_assign = true;
             }
@@ -88,7 +92,12 @@ impl Node {
                     self.calls.lost(call, &reason, now);
                 }
             }
-            Notice::Printed(worker, output) => self.jobs().printed(worker, &output),
+            Notice::Printed(link, output) => {
+                let lender = self.slots.as_deref_mut().zip(self.farm.worker_on(link));
+                if !lender.is_some_and(|(slots, worker)| slots.guest_printed(worker, &output, now)) {
+                    self.jobs().printed(link, &output);
+                }
+            }
             Notice::Gone { worker } => self.arrivals().worker_gone(&worker, now),
         }
     }

@@ -31,7 +31,8 @@ impl Node {
 
     /// All current loans in both directions, for invariant checks.
     pub(super) fn loan_views(&self, now: Time) -> Vec<LoanView> {
-        self.loans.as_ref().map_or_else(Vec::new, |loans| loans.views(now))
+        let of_slots = self.slots.iter().flat_map(|slots| slots.views(now));
+        self.loans.iter().flat_map(|loans| loans.views(now)).chain(of_slots).collect()
     }
 
     pub(super) fn statistics(&self, now: Time) -> Statistics<'_> {

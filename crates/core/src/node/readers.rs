@@ -7,6 +7,7 @@
 
 use mutirao_machine::{JobNumber, LinkId};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::{Attempt, Body, JobOutput, Message, OutputTaken, Stream, Watch};
 
 use super::subjects::Jobs;
@@ -54,7 +55,7 @@ impl Jobs<'_> {
         if self.has_slow_reader(number) {
             self.readers.held.insert(number, (worker, taken));
         } else if self.readers.held.remove(&number).is_some() || at / TELL_EVERY != through / TELL_EVERY {
-            self.comm.send(worker, Message::plain(Body::OutputTaken(Box::new(taken))));
+            self.confirm_output(worker, taken);
         }
     }
 
@@ -80,9 +81,18 @@ impl Jobs<'_> {
         let free: Vec<JobNumber> = self.readers.held.keys().copied().filter(free).collect();
         for number in free {
             if let Some((worker, taken)) = self.readers.held.remove(&number) {
-                self.comm.send(worker, Message::plain(Body::OutputTaken(Box::new(taken))));
+                self.confirm_output(worker, taken);
             }
         }
+    }
+
+    /// Tells a worker, or the lender of its slot, how much output was received.
+    fn confirm_output(&mut self, link: LinkId, taken: OutputTaken) {
+        let body = match self.slots.as_deref().is_some_and(|slots| slots.has_link(link)) {
+            true => Body::Slots(Box::new(SlotMessage::Taken(taken))),
+            false => Body::OutputTaken(Box::new(taken)),
+        };
+        self.comm.send(link, Message::plain(body));
     }
 
     fn has_slow_reader(&self, number: JobNumber) -> bool {

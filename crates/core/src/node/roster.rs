@@ -10,6 +10,7 @@
 
 use mutirao_farm::loans::{Counts, Loans};
 use mutirao_sorted::SortedMap;
+use mutirao_wire::slots::Side;
 use mutirao_wire::{BorrowedWorker, Epoch, ServerId, Terms, WorkerAlive, WorkersReport};
 
 use super::subjects::Roster;
@@ -58,15 +59,23 @@ impl Roster<'_> {
         WorkersReport { home: self.counts().local, away_from_home, ..self.farm.figures(self.own.now) }
     }
 
-    /// Own workers that are reserved, on their way or at a borrower, each with its borrower.
+    /// Own workers that are reserved, on their way, at a borrower or running its jobs, each with its borrower.
     fn lent(&self) -> impl Iterator<Item = (&ServerId, &ServerId)> {
-        self.loans.as_deref().into_iter().flat_map(Loans::lent)
+        let shared = self.slots.iter().flat_map(|slots| slots.workers(Side::Lender));
+        self.loans.as_deref().into_iter().flat_map(Loans::lent).chain(shared)
     }
 
-    /// Guests that have registered but not asked for work yet, each with its owner. The farm does not know them.
+    /// Borrowed workers that the farm does not know, each with its owner: those of which only slots are borrowed, and
+    /// guests that have registered but not asked for work yet.
     fn arriving(&self) -> impl Iterator<Item = (&ServerId, &str)> {
-        let guests =
-            self.loans.as_deref().into_iter().flat_map(Loans::guests).map(|(worker, owner)| (worker, owner.as_str()));
+        let shared = self.slots.iter().flat_map(|slots| slots.workers(Side::Borrower));
+        let guests = self
+            .loans
+            .as_deref()
+            .into_iter()
+            .flat_map(Loans::guests)
+            .chain(shared)
+            .map(|(worker, owner)| (worker, owner.as_str()));
         guests.filter(|(worker, _)| self.farm.is_borrowed(worker).is_none())
     }
 }

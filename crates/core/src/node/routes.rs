@@ -36,6 +36,13 @@ impl Node {
             Body::HistoryAnswer(_) | Body::Error(_) if id.as_ref().is_some_and(Searches::has_sent) => {
                 self.searches.answered(link, id, body, now);
             }
+            Body::Slots(message) => {
+                let reply = self.comm.links.take(link, id);
+                self.sharing().slot_message(&reply, *message, now);
+            }
+            Body::Error(error) if self.slots.as_deref().is_some_and(|slots| slots.has_link(link)) => {
+                self.sharing().slots_refused(link, &error, now)
+            }
             Body::Error(error) if self.registry.peer_of_link(link) => {
                 if id.as_ref().is_some_and(|id| mutirao_farm::calls::CallKey::of_id(id.as_str()).is_some()) {
                     return self.caller().call_answered(id.as_ref(), Body::Error(error), now);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mutirao_farm::loans::{Lend, LoanConfig};
+use mutirao_farm::slots::{Policy, SlotConfig};
 use mutirao_machine::{LoadConfig, LogLevel};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{Permille, SettingName, for_each_setting};
@@ -16,6 +17,21 @@ pub(super) struct Settings {
     agreed: SortedMap<SettingName, u64>,
     /// This node's own options for loans. Its others are in its `Config`.
     pub(super) loan_options: LoanConfig,
+    /// Its own options for slots.
+    pub(super) slot_options: SlotConfig,
+}
+
+impl Settings {
+    /// The settings for slots that follow from these for loans, and from what the group has set.
+    pub(super) fn slot_policy(&self, loans: &LoanConfig) -> Policy {
+        let is_set = |name| self.agreed.contains_key(&name);
+        let mut options = self.slot_options.clone();
+        options.sets_threshold |=
+            [SettingName::Capacity, SettingName::Release, SettingName::Hold].into_iter().any(is_set);
+        options.sets_keep |= is_set(SettingName::Keep);
+        options.sets_cooldown |= is_set(SettingName::Cooldown);
+        options.policy(loans)
+    }
 }
 
 /// The options of a node that the group can override.
@@ -102,6 +118,9 @@ impl Agreement<'_> {
             return self.comm.log(LogLevel::Warn, what);
         }
         self.load.configure(options.load);
+        if let Some(slots) = &mut self.slots {
+            slots.configure(self.settings.slot_policy(&options.loans));
+        }
         if let Some(loans) = &mut self.loans {
             loans.configure(options.loans);
         }

@@ -6,13 +6,16 @@ use mutirao_agree::AgreementConfig;
 use mutirao_agree::group::{Entropy, Group, LocalNode};
 use mutirao_farm::course::{Book, Course, Settings};
 use mutirao_farm::loans::Loans;
+use mutirao_farm::slots::{SlotConfig, Slots};
 use mutirao_farm::{LoanConfig, course};
-use mutirao_machine::{Config, ConfigError, Identity, StoredGroup, StoredJob};
+use mutirao_machine::worker_timing::lost_after;
+use mutirao_machine::{Config, ConfigError, Identity, LoadConfig, StoredGroup, StoredJob};
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::values::Values;
 use mutirao_queue::history::History;
 use mutirao_wire::gossip::{Bits, Profile};
 use mutirao_wire::shared::Entry;
+use mutirao_wire::slots::{Hello, Side};
 use mutirao_wire::time::Time;
 use mutirao_wire::{MAX_NAME_BYTES, Role};
 
@@ -36,6 +39,7 @@ pub struct Startup {
     group: Option<(AgreementConfig, StoredGroup, [u8; 32], u64)>,
     snapshot_every: Option<u64>,
     loans: Option<(LoanConfig, u32, u64)>,
+    slots: Option<SlotConfig>,
     course: Option<(course::Settings, Option<Book>, u64)>,
 }
 
@@ -62,6 +66,7 @@ impl Startup {
             group: None,
             snapshot_every: None,
             loans: None,
+            slots: None,
             course: None,
         })
     }
@@ -126,6 +131,11 @@ impl Startup {
         self.loans = Some((settings, boot, seed));
     }
 
+    /// Makes a master that has [`Startup::loans`] also lend and borrow slots.
+    pub fn slots(&mut self, settings: SlotConfig) {
+        self.slots = Some(settings);
+    }
+
     /// Says who is who in generation 2026/2, and continues with a stored book. Without one, no book is stored.
     pub fn course(&mut self, settings: course::Settings, book: Option<Book>, seed: u64) {
         self.course = Some((settings, book, seed));
@@ -156,6 +166,9 @@ impl Startup {
         }
         if let Some((settings, boot, seed)) = self.loans {
             node.lend(settings, boot, seed, now)?;
+        }
+        if let Some(settings) = self.slots.filter(|_| node.loans.is_some()) {
+            node.start_slots(settings, now);
         }
         if let Some((settings, book, seed)) = self.course {
             node.start_course(settings, book, seed, wall, now);
@@ -211,6 +224,28 @@ impl Node {
         (self.loans, self.settings.loan_options) = (Some(Box::new(loans)), settings);
         self.ledger_check.due = self.group.is_some().then_some(now);
         Ok(())
+    }
+
+    /// Makes this master lend and borrow slots. Call it once, after [`Node::lend`].
+    fn start_slots(&mut self, mut settings: SlotConfig, now: Time) {
+        let (config, default) = (&self.own.config, LoadConfig::default());
+        let thresholds = |load: &LoadConfig| (load.capacity, load.release, load.hold);
+        settings.sets_threshold |= thresholds(&config.load) != thresholds(&default);
+        let own = Hello {
+            server_id: self.own.identity.server_id.clone(),
+            name: self.own.identity.name.clone(),
+            side: Side::Borrower,
+            port: self.directory().own_address().port.into(),
+            timeout: config.timeout,
+            open: config.is_open() && !self.own.protected,
+        };
+        self.settings.slot_options = settings;
+        let policy = self.settings.slot_policy(&self.settings.loan_options);
+        let mut slots = Slots::new(own, policy, &self.settings.slot_options.neighbours);
+        if self.queue.held() > 0 {
+            slots.search(now + lost_after(config.timeout), now);
+        }
+        self.slots = Some(Box::new(slots));
     }
 
     /// Makes this master take part in gossip. Call it once, before the first input. `run` must come from the operating

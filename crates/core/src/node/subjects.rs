@@ -84,7 +84,7 @@ subjects! {
         }
         /// Answers WHY.
         Explainer as explainer {
-            reads: own, comm, load, registry, queue, copies, farm, worker, group, loans, gossip, cluster, marks,
+            reads: own, comm, load, registry, queue, copies, farm, worker, group, loans, slots, gossip, cluster, marks,
                 maintenance;
             uses: directory, duties, members, waits;
         }
@@ -94,12 +94,12 @@ subjects! {
         }
         /// All workers that a master owns or hosts, at one moment.
         Roster as roster {
-            reads: own, comm, registry, farm, group, loans;
+            reads: own, comm, registry, farm, group, loans, slots;
             uses: directory;
         }
         /// Why jobs wait.
         Waits as waits {
-            reads: queue, farm;
+            reads: load, registry, queue, farm, loans, slots;
         }
     }
 
@@ -107,12 +107,12 @@ subjects! {
         /// Shows the group its peers, passes it their messages, and applies its settings.
         Agreement as agreement {
             reads: own, registry, farm, worker;
-            changes: comm, load, group, loans, settings;
+            changes: comm, load, group, loans, slots, settings;
             uses: directory;
         }
         /// Tells the loans and the farm of workers that come and go.
         Arrivals as arrivals {
-            reads: own, registry, worker, group;
+            reads: own, registry, worker, group, slots;
             changes: comm, farm, loans;
             uses: directory, roster;
         }
@@ -136,13 +136,13 @@ subjects! {
         }
         /// Tells the loans the load, and whom they can ask for workers.
         Demand as demand {
-            reads: own, comm, load, registry, queue, farm, group, course, marks;
+            reads: own, comm, load, registry, queue, farm, slots, group, course, marks;
             changes: loans, load_report, reported;
             uses: directory;
         }
         /// Answers HELLO, WORKERS, STATS and DOCTOR, and reports to the supervisor.
         Figures as figures {
-            reads: own, load, registry, queue, farm, group, loans, gossip, throughput;
+            reads: own, load, registry, queue, farm, group, loans, slots, gossip, throughput;
             changes: comm, reports;
             uses: description, directory, roster;
         }
@@ -159,25 +159,25 @@ subjects! {
         }
         /// Queues, assigns and lists jobs, and passes their output and results to the clients that wait.
         Jobs as jobs {
-            reads: own, copies, worker, values, history;
-            changes: comm, waiters, queue, farm, loans, assignments, readers, files;
+            reads: own, load, registry, copies, worker, values;
+            changes: comm, waiters, queue, farm, loans, slots, history, assignments, readers, files;
             uses: waits;
         }
         /// Connects the loans with other masters and with the ledger.
         Lending as lending {
-            reads: own, registry, worker, group, marks, maintenance;
+            reads: own, registry, worker, group, slots, marks, maintenance;
             changes: comm, farm, loans, outgoing;
             uses: availability, directory, roster;
         }
         /// Drains, resumes and stops workers and masters.
         Operator as operator {
             reads: own, registry, queue, copies, gossip, cluster;
-            changes: comm, farm, group, loans, values, orphan_check, handover, value_clients, marks, maintenance;
+            changes: comm, farm, group, loans, slots, values, orphan_check, handover, value_clients, marks, maintenance;
             uses: availability, directory, duties, members, roster;
         }
         /// Looks after guests whose owner is gone or drained.
         Ownership as ownership {
-            reads: own, registry, marks;
+            reads: own, registry, slots, marks;
             changes: comm, farm, group, loans, orphan_check, adopting;
             uses: directory, roster;
         }
@@ -186,6 +186,12 @@ subjects! {
             reads: own, load, worker, marks;
             changes: comm, registry, farm, group, loans, gossip, cluster;
             uses: description, directory, members;
+        }
+        /// Connects the slots with other masters, and offers them the free slots of the farm.
+        Sharing as sharing {
+            reads: own, registry, queue, worker, group, gossip, cluster, marks, maintenance;
+            changes: comm, farm, slots;
+            uses: availability, directory, members;
         }
         /// Logs or refuses lines that cannot be read.
         Unread as unread {

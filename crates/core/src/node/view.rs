@@ -11,6 +11,7 @@ use mutirao_peers::values::Table;
 use mutirao_queue::history::History;
 use mutirao_wire::fleet::Endpoint;
 use mutirao_wire::gossip::{State, WebServer};
+use mutirao_wire::slots::Side;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, Heartbeat, JobId, JobRef, JobView, LoadAnswer, LoanView, NodeEntry, ServerId, ServiceName,
@@ -229,7 +230,9 @@ impl<'a> CoreView<'a> {
 
     /// The number of own workers that are lent or promised, and of borrowed workers.
     pub fn loan_counts(self) -> (u64, u64) {
-        self.node().loans.as_ref().map_or((0, 0), |loans| loans.counts())
+        let (lent, borrowed) = self.node().loans.as_ref().map_or((0, 0), |loans| loans.counts());
+        let shared = |side| self.node().slots.as_ref().map_or(0, |slots| slots.workers(side).len() as u64);
+        (lent + shared(Side::Lender), borrowed + shared(Side::Borrower))
     }
 
     /// All current loans in both directions.

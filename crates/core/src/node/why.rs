@@ -11,6 +11,7 @@ use mutirao_wire::{
     WhyQuery, quote,
 };
 
+use super::loans::why_asks;
 use super::subjects::Explainer;
 
 /// Ids of at least this many bytes are replaced by names in sentences. A shorter one could be a part of any word.
@@ -169,7 +170,10 @@ impl Explainer<'_> {
         let past = self.queue.past(number, now).map(|past| format!("; {past}")).unwrap_or_default();
         let copies = self.copies.as_ref().and_then(|it| it.describe(number)).map(|it| format!("; {it}"));
         let why = match view.status {
-            JobStatus::Queued | JobStatus::Delayed => reason,
+            JobStatus::Queued | JobStatus::Delayed => match self.queue.last_failure(number) {
+                Some(why) => format!("{reason}; attempt {attempt} has ended: {why}"),
+                None => reason,
+            },
             JobStatus::Running => format!("attempt {attempt} runs{worker}{past}"),
             JobStatus::Ok => format!("it ended OK at attempt {attempt}{worker}{past}"),
             status => format!("{} at attempt {attempt}{worker}: {reason}{past}", status.as_str()),
@@ -180,7 +184,7 @@ impl Explainer<'_> {
     /// Finds the id of a worker by its id or name: a worker of the farm, or this node itself.
     fn named_worker(&self, worker: &ServerId) -> ServerId {
         let Identity { server_id, name } = &self.own.identity;
-        match self.farm.named(worker) {
+        match self.farm.named(worker).or_else(|| self.slots.as_ref()?.named(worker.as_str()).cloned()) {
             Some(known) => known,
             None if self.worker.is_some() && worker.as_str() == name => server_id.clone(),
             None => worker.clone(),
@@ -193,7 +197,7 @@ impl Explainer<'_> {
         }
         let here = self.farm.reason_of(worker, now);
         let own: Vec<_> = self.farm.own(&self.comm.links).collect();
-        let lent = self.loans.as_ref().and_then(|loans| loans.why(worker, &own, now));
+        let lent = self.why_slots(worker, now).or_else(|| self.loans.as_ref()?.why(worker, &own, now));
         match (here, lent) {
             (Some(here), Some(lent)) => Ok(format!("{here}; {lent}")),
             (Some(why), None) | (None, Some(why)) => Ok(why),
@@ -201,6 +205,19 @@ impl Explainer<'_> {
                 Err(format!("no worker `{}` is known here; WORKERS lists them", quote(worker.as_str(), MAX_QUOTE)))
             }
         }
+    }
+
+    /// Who has slots of a worker. `None`: it is lent only whole.
+    fn why_slots(&self, worker: &ServerId, now: Time) -> Option<String> {
+        let slots = self.slots.as_deref()?;
+        let loans = slots.views(now).filter(|view| view.worker == *worker);
+        let loans: Vec<String> = loans.map(|view| format!("{} on loan {}", view.reason, view.loan_id)).collect();
+        if !loans.is_empty() {
+            return Some(loans.join("; "));
+        }
+        let is_here = self.farm.is_borrowed(worker) == Some(false) && self.farm.lends_slots(worker);
+        let is_lent_whole = self.loans.as_ref().is_some_and(|loans| loans.has_lent(worker));
+        slots.why_not_lent().filter(|_| is_here && !is_lent_whole).map(|why| format!("not lent: {why}"))
     }
 
     fn why_peer(&self, peer: &str, now: Time) -> Result<(String, String), String> {
@@ -213,7 +230,7 @@ impl Explainer<'_> {
         let Some(entry) = entry else {
             return Err(format!("no peer `{}` is known here; NODES lists them", quote(peer, MAX_QUOTE)));
         };
-        let asks = self.loans.as_ref().map(|loans| loans.why_asks(now)).unwrap_or_default();
+        let asks = self.loans.as_ref().map(|loans| why_asks(loans, self.slots.as_deref(), now)).unwrap_or_default();
         let asks = if asks.is_empty() { asks } else { format!("; for workers this master {asks}") };
         Ok((entry.key.clone(), format!("{}: {}{asks}", entry.status.as_str(), entry.reason)))
     }
@@ -235,8 +252,10 @@ impl Explainer<'_> {
             None => "not saturated".to_owned(),
         };
         let (pending, capacity, release) = (report.pending, config.capacity, config.release);
-        let asks =
-            self.loans.as_ref().map_or_else(|| "neither lends nor borrows".to_owned(), |loans| loans.why_asks(now));
+        let asks = self.loans.as_ref().map_or_else(
+            || "neither lends nor borrows".to_owned(),
+            |loans| why_asks(loans, self.slots.as_deref(), now),
+        );
         let drained = self.duties().why_retiring().map(|why| format!("{why}; ")).unwrap_or_default();
         format!(
             "{drained}it is this master itself, {saturated}: {pending} jobs pending, capacity={capacity}, release={release}; \
@@ -246,7 +265,8 @@ impl Explainer<'_> {
 
     fn why_loan(&self, loan: &LoanId, now: Time) -> Result<String, String> {
         let why = self.loans.as_ref().and_then(|loans| loans.why_loan(loan, now));
-        why.ok_or_else(|| format!("no loan `{loan}` is known here; LOANS lists them"))
+        let of_slots = || self.slots.as_ref()?.views(now).find(|view| view.loan_id == *loan).map(|view| view.reason);
+        why.or_else(of_slots).ok_or_else(|| format!("no loan `{loan}` is known here; LOANS lists them"))
     }
 }
 

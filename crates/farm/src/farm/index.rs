@@ -174,6 +174,20 @@ impl Index {
         first.map(|(_, _, worker)| *worker)
     }
 
+    /// All workers that can take a job of this method, the best of each variant first.
+    pub(super) fn idle<'a>(
+        &'a self,
+        service: &ServiceName,
+        method: &'a ServiceName,
+    ) -> impl Iterator<Item = WorkerKey> {
+        self.entries_of(service, method).flat_map(|entry| &entry.idle).map(|(_, _, worker)| *worker)
+    }
+
+    /// How many workers name this method in their offers.
+    pub(super) fn listing(&self, service: &ServiceName, method: &ServiceName) -> u64 {
+        self.entries_of(service, method).filter(|it| !it.offer.methods.is_empty()).map(|entry| entry.offering).sum()
+    }
+
     /// How many variants have a worker that can take a job.
     pub(super) fn with_room(&self) -> usize {
         self.roomy.len()

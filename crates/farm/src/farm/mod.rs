@@ -20,6 +20,7 @@
 mod drain;
 mod enrolled;
 mod foreign;
+mod guests;
 mod index;
 mod machine;
 mod native;

@@ -253,6 +253,7 @@ impl Farm {
         own.map(|worker| {
             // A worker that answers unknown lines with an error would not understand an order to go.
             let quiet = worker.running.is_empty()
+                && worker.native().is_none_or(|native| native.offered == 0)
                 && worker.foreign().is_none_or(|it| !matches!(it.stage, Stage::Reported) && !it.objects);
             let remote = worker.link.and_then(|link| links.get(link)).map(|link| link.remote);
             Candidate {

@@ -83,8 +83,7 @@ impl Farm {
     /// At least one.
     pub fn in_a_row(&self, worker: WorkerKey, service: &ServiceName, method: &ServiceName) -> usize {
         let Some(picked) = self.workers.get(&worker) else { return 1 };
-        let Some(native) = picked.native() else { return 1 };
-        let room = (native.slots as usize).saturating_sub(picked.running.len());
+        let room = picked.free_slots() as usize;
         let row = self.index.before_next(worker, service, method);
         row.map_or(room, |row| room.min(row as usize)).max(1)
     }

@@ -78,6 +78,8 @@ pub(super) enum Kind {
 pub(super) struct Native {
     /// How many jobs it can run at a time. 0: it is draining.
     pub(super) slots: u32,
+    /// Free slots that are offered to other masters.
+    pub(super) offered: u32,
     pub(super) calls: SortedSet<JobId>,
     /// The counter value of the last call that it got.
     pub(super) called: u64,
@@ -246,15 +248,25 @@ impl Worker {
         self.running.values().any(|running| !running.unwanted)
     }
 
+    /// The slots of a native worker that are neither busy nor offered.
+    #[inline]
+    pub(super) fn free_slots(&self) -> u32 {
+        let running = u32::try_from(self.running.len()).unwrap_or(u32::MAX);
+        self.native().map_or(0, |native| native.slots.saturating_sub(native.offered).saturating_sub(running))
+    }
+
+    /// Whether it gets new jobs when it has room for them.
+    pub(super) fn takes_jobs(&self) -> bool {
+        !self.reserved && !self.is_draining() && self.conduct.quarantine().is_none()
+    }
+
     /// Whether it can take a job now.
     pub(super) fn has_room(&self, now: Time) -> bool {
         if self.reserved || self.goes() || self.drained || self.conduct.quarantine().is_some() {
             return false;
         }
         match &self.kind {
-            Kind::Native(native) => {
-                self.link.is_some() && native.welcome.is_none() && self.running.len() < native.slots as usize
-            }
+            Kind::Native(native) => self.link.is_some() && native.welcome.is_none() && self.free_slots() > 0,
             Kind::Foreign(foreign) => match foreign.stage {
                 Stage::Asking { .. } => true,
                 _ => self.link.is_some() && foreign.pushable().is_some_and(|from| from <= now),

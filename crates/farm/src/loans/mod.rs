@@ -216,11 +216,11 @@ impl Saturation {
 /// A worker of this master that is here.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Candidate {
-    pub(crate) worker: ServerId,
+    pub worker: ServerId,
     /// It knows epochs and leases.
     pub(crate) native: bool,
     /// It runs nothing and is not reserved.
-    pub(crate) idle: bool,
+    pub idle: bool,
     /// It is reserved for another master and gets no new jobs.
     pub(crate) promised: bool,
     pub(crate) quarantined: bool,

@@ -44,8 +44,14 @@ impl History {
 
 impl Loans {
     /// The answer to `LOANS`. `counts` comes from the farm.
+    #[cfg(test)]
     pub fn answer(&self, after: Option<&LoanId>, counts: Counts, now: Time) -> LoansAnswer {
-        let all = self.owner.views(now).into_iter().chain(self.borrower.views(now));
+        self.answer_with(Vec::new(), after, counts, now)
+    }
+
+    /// The same, with the loans of slots among those of workers.
+    pub fn answer_with(&self, slots: Vec<LoanView>, after: Option<&LoanId>, counts: Counts, now: Time) -> LoansAnswer {
+        let all = self.owner.views(now).into_iter().chain(self.borrower.views(now)).chain(slots);
         // A loan may have ended as a lent one and go on as a borrowed one, or the reverse. Show the side that goes on.
         let mut listed: SortedMap<LoanId, LoanView> = SortedMap::new();
         for view in all.filter(|view| after.is_none_or(|after| view.loan_id > *after)) {

@@ -42,6 +42,19 @@ const TASK_TIMEOUT: Duration = Duration::from_secs(600);
 /// worker back and sends them again, they are not repeated. This is as many as one worker can hold.
 const MAX_RETIRED: usize = 1024;
 
+/// Why a worker takes no new jobs.
+pub(super) const DRAINING: &str = "the worker is draining";
+pub(super) const MOVING: &str = "the worker is about to go to another master";
+
+/// How the other refusals end.
+const SLOTS_BUSY: &str = " slots are busy";
+const UNACKNOWLEDGED: &str = " results are not acknowledged; expected ACK of some first";
+
+/// Whether this is the `DETAIL` of a job that its worker has not started.
+pub(crate) fn is_refusal(detail: &str) -> bool {
+    [DRAINING, MOVING, GIVEN_UP].contains(&detail) || detail.ends_with(SLOTS_BUSY) || detail.ends_with(UNACKNOWLEDGED)
+}
+
 /// An attempt or a task that the worker holds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Held {
@@ -132,10 +145,10 @@ impl Jobs {
         } else if call {
             (self.calls.len() >= MAX_CALLS).then(|| format!("{MAX_CALLS} calls run here already"))
         } else if self.runs.len() >= self.slots as usize {
-            Some(format!("all {} slots are busy", self.slots))
+            Some(format!("all {}{SLOTS_BUSY}", self.slots))
         } else {
             let (is_full, done) = (self.listed + bytes > MAX_JOBS_BYTES, self.held.len() - self.runs.len());
-            is_full.then(|| format!("{done} results are not acknowledged; expected ACK of some first"))
+            is_full.then(|| format!("{done}{UNACKNOWLEDGED}"))
         };
         if let Some(why) = refusal {
             return Taken::Say(self.refusal(Some(attempt), &why));

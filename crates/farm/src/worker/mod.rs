@@ -34,7 +34,9 @@ mod unread;
 mod variants;
 
 pub use assignment::AssignmentView;
+pub(crate) use jobs::is_refusal;
 pub use phases::Worker;
+pub(crate) use unread::Unread;
 
 type Effect = mutirao_machine::Effect<Notice>;
 

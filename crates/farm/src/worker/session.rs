@@ -28,7 +28,7 @@ use mutirao_wire::{
     quote,
 };
 
-use super::jobs::{Held, Taken};
+use super::jobs::{DRAINING, Held, MOVING, Taken};
 use super::phases::{Line, Owner, Place, Source, Worker};
 use super::variants::{Beat, Variant};
 use super::{Effect, Notice};
@@ -485,8 +485,8 @@ impl Worker {
             return self.out.log(LogLevel::Warn, text);
         }
         let closed = match (self.draining, &self.assignment.moving) {
-            (Some(_), _) => Some("the worker is draining"),
-            (None, Some(_)) => Some("the worker is about to go to another master"),
+            (Some(_), _) => Some(DRAINING),
+            (None, Some(_)) => Some(MOVING),
             (None, None) => None,
         };
         match self.jobs.take(order, link, closed) {

@@ -9,11 +9,11 @@ use mutirao_wire::{Attempt, JobOutput, OutputTaken};
 
 /// The output by attempt, in the order in which it was printed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Unread(SortedMap<Attempt, VecDeque<JobOutput>>);
+pub(crate) struct Unread(SortedMap<Attempt, VecDeque<JobOutput>>);
 
 impl Unread {
     /// Keeps this output. Does nothing if the master never confirms output.
-    pub(super) fn keep(&mut self, output: &JobOutput) {
+    pub(crate) fn keep(&mut self, output: &JobOutput) {
         if output.at.is_some() {
             let attempt = Attempt { job_id: output.job_id.clone(), attempt: output.attempt };
             self.0.entry(attempt).or_default().push_back(output.clone());
@@ -21,7 +21,7 @@ impl Unread {
     }
 
     /// Drops output that was received.
-    pub(super) fn taken(&mut self, taken: &OutputTaken) {
+    pub(crate) fn taken(&mut self, taken: &OutputTaken) {
         let Some(pieces) = self.0.get_mut(&taken.attempt) else { return };
         while pieces.front().is_some_and(|piece| piece.end().is_some_and(|end| end <= taken.through)) {
             pieces.pop_front();
@@ -32,11 +32,11 @@ impl Unread {
     }
 
     /// Drops the output of this attempt.
-    pub(super) fn forget(&mut self, attempt: &Attempt) {
+    pub(crate) fn forget(&mut self, attempt: &Attempt) {
         self.0.remove(attempt);
     }
 
-    pub(super) fn all(&self) -> Vec<JobOutput> {
+    pub(crate) fn all(&self) -> Vec<JobOutput> {
         self.0.values().flatten().cloned().collect()
     }
 

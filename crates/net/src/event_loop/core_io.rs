@@ -120,9 +120,7 @@ impl Reactor {
             Output::Send { link: OWN_LINK, message } => _ = self.questions.take_answer(OWN_LINK, &message, self.now),
             Output::Send { link: INSIDE_LINK, message } => self.inside.answer(message),
             Output::Send { link, mut message } => {
-                if let Body::Job(order) = &mut message.body {
-                    self.add_files(order);
-                }
+                self.add_files(&mut message.body);
                 if self.guard.is_active {
                     self.expel_if_invalid(link);
                 }

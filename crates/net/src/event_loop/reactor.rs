@@ -202,7 +202,8 @@ impl Reactor {
         if let Some(loans) = settings.loans {
             startup.loans(loans, boot, seed.rotate_left(16));
         }
-        let Protocols { no_udp, course, reporting } = protocols;
+        let Protocols { no_udp, course, reporting, slots } = protocols;
+        startup.slots(slots);
         let state_dir = storage.dir;
         let master_dir = state_dir.as_ref().filter(|_| role == Role::Master);
         let history = master_dir.map(|dir| HistorySaver::open(dir, &own, &mut startup, boot, now)).transpose()?;

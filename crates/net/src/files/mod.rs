@@ -25,8 +25,9 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_store::Seal;
 use mutirao_store::files::{FILES, FileStore, WORK};
 use mutirao_wire::files::{FileOrder, folder_of};
+use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Durability, JobOrder, Role, ServiceName};
+use mutirao_wire::{Address, Body, Durability, JobOrder, JobStatus, Role, ServiceName};
 
 use super::Storage;
 use crate::event_loop::clock::wall_clock;
@@ -101,12 +102,29 @@ impl Drop for Files {
 
 impl Reactor {
     /// Tells the worker that gets this order about the files of its job, if it has any.
-    pub(super) fn add_files(&self, order: &mut Arc<JobOrder>) {
-        let Some((set, job)) = self.node.view().files_of(&order.attempt.job_id, self.now) else { return };
+    #[inline]
+    pub(super) fn add_files(&self, body: &mut Body) {
+        match body {
+            Body::Job(order) => self.file_order(order).into_iter().for_each(|it| it.wrap(Arc::make_mut(order))),
+            Body::Slots(message) => {
+                if let SlotMessage::Run { order, .. } = &mut **message {
+                    self.file_order(order).into_iter().for_each(|it| it.wrap(order));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn file_order(&self, order: &JobOrder) -> Option<FileOrder> {
+        let (set, job) = self.node.view().files_of(&order.attempt.job_id, self.now)?;
+        // This master may store the copy of a guest job, whose files come from its borrower all the same.
+        if job.status != JobStatus::Running {
+            return None;
+        }
         let folder = folder_of(&job);
         let ticket = self.ticket(set, &folder, order.timeout);
         let (service, max_bytes) = (order.service.to_string(), self.files.store.max_bytes);
-        FileOrder { set: set.to_string(), folder, service, max_bytes, ticket }.wrap(Arc::make_mut(order));
+        Some(FileOrder { set: set.to_string(), folder, service, max_bytes, ticket, master: None })
     }
 
     fn ticket(&self, set: &ServiceName, folder: &str, time: Duration) -> Option<String> {

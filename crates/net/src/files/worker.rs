@@ -16,7 +16,8 @@ use mutirao_store::files::check_room;
 use mutirao_wire::files::{
     FILE_NAME, FileOrder, MAX_FILES, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, is_file_name, is_optional,
 };
-use mutirao_wire::{Json, MAX_JSON_BYTES, ServiceName};
+use mutirao_wire::slots::FILES_OUT_OF_REACH;
+use mutirao_wire::{Address, Json, MAX_JSON_BYTES, ServiceName};
 
 use super::Remote;
 use crate::event_loop::reactor::Reactor;
@@ -31,6 +32,8 @@ pub(super) struct FileRun {
     workspace: Arc<Workspace>,
     outputs: Remote,
     inputs: Inputs,
+    /// The files are at another master than that of this worker.
+    is_guest: bool,
     /// Dropped to stop the transfers.
     wanted: Option<Sender<()>>,
 }
@@ -55,11 +58,21 @@ impl Reactor {
         let slot = link.and_then(|link| self.connections.find(link));
         let is_plain = slot.and_then(|slot| self.connections.get(slot)).is_some_and(|it| !it.stream.is_encrypted());
         let tls = self.guard.certificates.clone().filter(|_| !is_plain);
-        let (mut remote, (wanted, stop)) = (Remote::of_node(master.clone(), tls, &order.set, order.ticket), bounded(0));
-        (remote.stop, remote.is_known) = (stop, true.into());
+        let borrower = order.master.as_deref().and_then(|address| borrower_at(address, master));
+        let is_guest = borrower.is_some();
+        let mut remote = Remote::of_node(borrower.unwrap_or_else(|| master.clone()), tls, &order.set, order.ticket);
+        let (wanted, stop) = bounded(0);
+        // A borrower that this worker has never reached may be out of its reach, and is not waited for.
+        (remote.stop, remote.is_known) = (stop, (!is_guest).into());
         let workspace = Arc::new(Workspace::new(self.files.scratch.join(nonce()), order.max_bytes));
         let outputs = remote.in_folder(&order.folder);
-        let entry = FileRun { workspace: Arc::clone(&workspace), outputs, inputs: Inputs::new(), wanted: Some(wanted) };
+        let entry = FileRun {
+            workspace: Arc::clone(&workspace),
+            outputs,
+            inputs: Inputs::new(),
+            is_guest,
+            wanted: Some(wanted),
+        };
         self.files.runs.insert(id, entry);
         let (run, begun) = (Run { service, params, ..run }, self.now);
         if is_optional {
@@ -73,7 +86,7 @@ impl Reactor {
                     let timeout = run.timeout.saturating_sub(reactor.now.since(begun));
                     reactor.run_with_files(Run { params: params.unwrap_or(run.params), timeout, ..run }, inputs);
                 }
-                Err(error) => reactor.end_with_files(id, failure(&error)),
+                Err(error) => reactor.end_with_files(id, failure_of(&error, is_guest)),
             },
         );
         None
@@ -107,11 +120,14 @@ impl Reactor {
         let Some(entry) = self.files.runs.get(&run) else { return };
         let (workspace, remote, inputs) = (Arc::clone(&entry.workspace), entry.outputs.clone(), entry.inputs.clone());
         let delivers = entry.wanted.is_some() && workspace.is_used();
+        let is_guest = entry.is_guest;
         let step = move || {
             if delivers && let Err(error) = deliver(&remote, &workspace, &inputs, &mut outcome) {
                 log::warn!(target: crate::LOG, "outputs of a job are lost: {error}");
                 // A command that only printed too much is not repeated. Its result says what was left out.
-                if workspace.files().is_some() && matches!(outcome, Outcome::Ok(_)) {
+                if is_guest && is_passing(&error) {
+                    outcome = failure_of(&error, true);
+                } else if workspace.files().is_some() && matches!(outcome, Outcome::Ok(_)) {
                     outcome = failure(&error);
                 }
             }
@@ -129,9 +145,28 @@ impl Reactor {
     }
 }
 
+/// Where this worker finds the master of a guest job. A loopback address is meant as the owner sees it.
+fn borrower_at(address: &str, owner: &Address) -> Option<Address> {
+    let address: Address = address.parse().ok()?;
+    let is_at_owner = address.is_loopback() && !owner.is_loopback();
+    Some(if is_at_owner { Address { host: owner.host.clone(), ..address } } else { address })
+}
+
+/// Whether another attempt may not have this error.
+fn is_passing(error: &io::Error) -> bool {
+    !matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::FileTooLarge)
+}
+
 fn failure(error: &io::Error) -> Outcome {
-    let retry = !matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::FileTooLarge);
-    Outcome::Failed { detail: error.to_string(), result: None, retry }
+    Outcome::Failed { detail: error.to_string(), result: None, retry: is_passing(error) }
+}
+
+/// Like [`failure`]. A guest job goes back to its master, whose own workers may be able to run it.
+fn failure_of(error: &io::Error, is_guest: bool) -> Outcome {
+    match is_guest {
+        true => Outcome::Failed { detail: format!("{FILES_OUT_OF_REACH}: {error}"), result: None, retry: true },
+        false => failure(error),
+    }
 }
 
 /// An error that another attempt would have, too.

@@ -18,6 +18,7 @@ use mutirao_machine::{LinkId, Output};
 use mutirao_store::{Dir, revocations};
 use mutirao_wire::course::{Payload, SUM_RANGE};
 use mutirao_wire::gossip::Bits;
+use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::{
     Auth, AuthAnswer, Body, ErrorAnswer, JobRef, JobView, Message, Permission, RequestId, ServiceName, Turn,
 };
@@ -148,6 +149,12 @@ impl Reactor {
             },
             (Ok(()), Body::WorkerWelcome(welcome)) if rights != Rights::All => {
                 welcome.open = Some(true);
+                return true;
+            }
+            (Ok(()), Body::Slots(message)) if rights != Rights::All => {
+                if let SlotMessage::Hello(hello) = &mut **message {
+                    hello.open = true;
+                }
                 return true;
             }
             (Ok(()), _) => return true,

@@ -3,7 +3,7 @@
 //! Clients choose the names of services. So only the first [`MAX_SERVICES`] names get counts of their own, which they keep
 //! until the node stops. All later ones are counted together.
 
-use mutirao_wire::{JobStatus, ServiceName};
+use mutirao_wire::{JobOptions, JobStatus, ServiceName};
 
 use super::machine::Queue;
 use super::names::Pair;
@@ -62,8 +62,13 @@ impl ByService {
 impl Queue {
     /// The pair of these names, for a job that is about to enter the table.
     #[inline]
-    pub(super) fn take_pair(&mut self, service: ServiceName, method: ServiceName, queue: Option<&ServiceName>) -> Pair {
-        let pair = self.names.take(service, method, queue);
+    pub(super) fn take_pair(
+        &mut self,
+        service: ServiceName,
+        method: ServiceName,
+        options: Option<&JobOptions>,
+    ) -> Pair {
+        let pair = self.names.take(service, method, options);
         if self.names.is_used_once(pair) {
             self.table.by_service.assign(pair, self.names.service(pair));
         }

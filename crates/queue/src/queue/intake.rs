@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mutirao_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, StoredJob, StoredState};
 use mutirao_wire::time::Time;
-use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobTask, ServiceName, StoredOptions, Submit, literal};
+use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobTask, StoredOptions, Submit, literal};
 
 use super::Submitted;
 use super::disk::Kind;
@@ -33,7 +33,7 @@ impl Queue {
             self.ids.alias(number, original.job_id.clone());
         }
         let names = names_of(&service, &method);
-        let pair = self.take_pair(service, method, stored.as_ref().and_then(|it| it.options.named_queue()));
+        let pair = self.take_pair(service, method, stored.as_ref().map(|it| &it.options));
         let since = put.after(delay);
         let making =
             Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state: State::Queued };
@@ -98,8 +98,8 @@ impl Queue {
         if let Some(number) = submit.key.as_deref().and_then(|key| self.keys.get(key)) {
             return Ok(Submitted::Known(*number));
         }
-        let queue = rare.as_ref().and_then(|rare| rare.stored.options.named_queue());
-        self.check_room(&submit, queue)?;
+        let options = rare.as_ref().map(|rare| &rare.stored.options);
+        self.check_room(&submit, options)?;
         let number = self.next;
         if number.boot() != self.ids.boot() {
             let detail = "this master has used up the job numbers of this start; restart it";
@@ -122,7 +122,7 @@ impl Queue {
             self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Put { number, spec }) });
         }
         let names = names_of(&service, &method);
-        let pair = self.take_pair(service, method, queue);
+        let pair = self.take_pair(service, method, options);
         let key: Option<Arc<str>> = key.map(Arc::from);
         if let Some(key) = &key {
             self.keys.insert(key.clone(), number);
@@ -143,7 +143,7 @@ impl Queue {
     }
 
     #[inline]
-    fn check_room(&self, submit: &Submit, queue: Option<&ServiceName>) -> Result<(), ErrorAnswer> {
+    fn check_room(&self, submit: &Submit, options: Option<&JobOptions>) -> Result<(), ErrorAnswer> {
         let QueueConfig { max_jobs, max_bytes, .. } = self.config;
         let full = |detail: String| Err(refusal(JobTask::Submit, ErrorCode::QueueFull, detail));
         let open = self.table.open();
@@ -158,7 +158,8 @@ impl Queue {
                 "the queue is full: jobs and results take {bytes} bytes, this job {cost}, and --max-bytes is {max_bytes}"
             ));
         }
-        if !self.lanes.has_room(None) && !self.lanes.has_room(self.names.find(&submit.service, &submit.method, queue)) {
+        if !self.lanes.has_room(None) && !self.lanes.has_room(self.names.find(&submit.service, &submit.method, options))
+        {
             return full(format!("the queue is full: jobs of {MAX_LANES} methods wait or run, which is the limit"));
         }
         Ok(())

@@ -206,6 +206,13 @@ impl Lanes {
         self.of(service, |_| true).filter_map(|(method, lane)| Some((method, lane.head?)))
     }
 
+    /// How many jobs of a lane wait, and since when the oldest has.
+    pub(super) fn backlog(&self, pair: Pair) -> Option<(u64, Moment)> {
+        let waiting = &self.lane(pair)?.waiting;
+        let oldest = waiting.iter().filter_map(|jobs| jobs.first()).map(|(since, _)| *since).min()?;
+        Some((waiting.iter().map(|jobs| jobs.len() as u64).sum(), oldest))
+    }
+
     /// Since when the oldest job has waited.
     pub(super) fn oldest(&self) -> Option<Moment> {
         let waiting = self.heads.values().filter_map(|pair| self.lane(*pair));

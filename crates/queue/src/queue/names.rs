@@ -1,8 +1,8 @@
 //! The services and methods of jobs. Each pair of names is stored only once, under a small number.
-//! Each named queue has pairs of its own, and so lanes of its own.
+//! Each named queue has pairs of its own, and so lanes of its own. So have the jobs that must stay on own workers.
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::ServiceName;
+use mutirao_wire::{JobOptions, ServiceName};
 
 use super::past::Stall;
 
@@ -28,8 +28,8 @@ pub(super) struct Names {
     /// The entries by pair. An entry without uses is free.
     entries: Vec<Entry>,
     free: Vec<Pair>,
-    /// The pairs by service and then by method and queue.
-    pairs: SortedMap<ServiceName, SortedMap<(ServiceName, Option<ServiceName>), Pair>>,
+    /// The pairs by service and then by method, queue and whether they are local.
+    pairs: SortedMap<ServiceName, SortedMap<(ServiceName, Option<ServiceName>, bool), Pair>>,
     /// The pair that was taken last.
     last: Pair,
 }
@@ -39,9 +39,16 @@ struct Entry {
     service: ServiceName,
     method: ServiceName,
     queue: Option<ServiceName>,
+    is_local: bool,
     stall: Stall,
     /// How many jobs have it.
     uses: u64,
+}
+
+/// The named queue of a job with these options, and whether it is local.
+#[inline]
+fn group(options: Option<&JobOptions>) -> (Option<&ServiceName>, bool) {
+    options.map_or((None, false), |options| (options.named_queue(), options.local))
 }
 
 impl Names {
@@ -50,38 +57,41 @@ impl Names {
         &self,
         service: &ServiceName,
         method: &ServiceName,
-        queue: Option<&ServiceName>,
+        options: Option<&JobOptions>,
     ) -> Option<Pair> {
-        self.pairs.get(service)?.get(&(method.clone(), queue.cloned())).copied()
+        let (queue, is_local) = group(options);
+        self.pairs.get(service)?.get(&(method.clone(), queue.cloned(), is_local)).copied()
     }
 
     /// The pair of these names, for another job.
     #[inline]
-    pub(super) fn take(&mut self, service: ServiceName, method: ServiceName, queue: Option<&ServiceName>) -> Pair {
+    pub(super) fn take(&mut self, service: ServiceName, method: ServiceName, options: Option<&JobOptions>) -> Pair {
         // Jobs of one kind often come in rows.
         if let Some(entry) = self.entries.get_mut(self.last.index())
             && entry.uses > 0
             && entry.service == service
             && entry.method == method
-            && entry.queue.as_ref() == queue
+            && (entry.queue.as_ref(), entry.is_local) == group(options)
         {
             entry.uses += 1;
             return self.last;
         }
-        let pair = self.take_other(service, method, queue);
+        let pair = self.take_other(service, method, options);
         self.last = pair;
         pair
     }
 
-    fn take_other(&mut self, service: ServiceName, method: ServiceName, queue: Option<&ServiceName>) -> Pair {
-        if let Some(pair) = self.find(&service, &method, queue) {
+    fn take_other(&mut self, service: ServiceName, method: ServiceName, options: Option<&JobOptions>) -> Pair {
+        if let Some(pair) = self.find(&service, &method, options) {
             self.entries[pair.index()].uses += 1;
             return pair;
         }
+        let (queue, is_local) = group(options);
         let entry = Entry {
             service: service.clone(),
             method: method.clone(),
             queue: queue.cloned(),
+            is_local,
             stall: Stall::default(),
             uses: 1,
         };
@@ -98,7 +108,7 @@ impl Names {
                 )
             }
         };
-        self.pairs.entry(service).or_default().insert((method, queue.cloned()), pair);
+        self.pairs.entry(service).or_default().insert((method, queue.cloned(), is_local), pair);
         pair
     }
 
@@ -110,7 +120,7 @@ impl Names {
             return;
         }
         if let Some(methods) = self.pairs.get_mut(&entry.service) {
-            methods.remove(&(entry.method.clone(), entry.queue.take()));
+            methods.remove(&(entry.method.clone(), entry.queue.take(), entry.is_local));
             if methods.is_empty() {
                 self.pairs.remove(&entry.service);
             }
@@ -147,6 +157,11 @@ impl Names {
         self.entries[pair.index()].queue.as_ref()
     }
 
+    /// Whether the jobs of a pair that is in use must stay on own workers.
+    pub(super) fn is_local(&self, pair: Pair) -> bool {
+        self.entries[pair.index()].is_local
+    }
+
     /// What has held up the jobs of a pair that is in use.
     pub(super) fn stall(&mut self, pair: Pair) -> &mut Stall {
         &mut self.entries[pair.index()].stall
@@ -168,7 +183,7 @@ impl Names {
         assert_eq!(listed + self.free.len(), self.entries.len(), "each pair is in use or free");
         for (service, methods) in &self.pairs {
             assert!(!methods.is_empty(), "empty services are dropped");
-            for ((method, _), pair) in methods {
+            for ((method, ..), pair) in methods {
                 let entry = &self.entries[pair.index()];
                 assert!((&entry.service, &entry.method) == (service, method) && entry.uses > 0);
             }

@@ -50,6 +50,12 @@ impl Queue {
         self.share(queue).limit.is_some_and(|limit| self.count_in(queue, JobStatus::Running) >= limit)
     }
 
+    /// How many more jobs of a queue may run.
+    pub(super) fn room_in(&self, queue: Option<&ServiceName>) -> u64 {
+        let running = || self.count_in(queue, JobStatus::Running);
+        self.share(queue).limit.map_or(u64::MAX, |limit| limit.saturating_sub(running()))
+    }
+
     /// The QUEUED jobs that no further worker would start.
     pub(super) fn over_limits(&self) -> u64 {
         let full = self.shares.set.keys().map(Option::as_ref).filter(|queue| self.is_at_limit(*queue));

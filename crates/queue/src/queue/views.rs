@@ -27,9 +27,33 @@ impl Queue {
         Some(self.lanes.ahead_of(self.names.service(job.pair), same_queue, job.priority, job.since, number))
     }
 
-    /// The services with jobs that wait for a worker, each with their number.
+    /// The lanes whose jobs lack only a slot: how many of them could start, and since when the oldest has waited.
+    pub fn startable(&self) -> impl Iterator<Item = (Pair, u64, Time)> {
+        self.lanes.heads().filter_map(|(pair, _)| {
+            let (count, since) = self.lanes.backlog(pair)?;
+            let count = count.min(self.room_in(self.names.queue(pair)));
+            (count > 0).then_some((pair, count, since.time()))
+        })
+    }
+
+    /// The service and method of a pair that is in use.
+    pub fn method_of(&self, pair: Pair) -> (&ServiceName, &ServiceName) {
+        (self.names.service(pair), self.names.method(pair))
+    }
+
+    /// The named queue of a pair that is in use, and whether its jobs must stay on own workers.
+    pub fn group_of(&self, pair: Pair) -> (Option<&ServiceName>, bool) {
+        (self.names.queue(pair), self.names.is_local(pair))
+    }
+
+    /// Why the last attempt of a job has ended, if the job waits for another.
+    pub fn last_failure(&self, number: JobNumber) -> Option<&str> {
+        self.table.get(number).filter(|job| matches!(job.state, State::Queued))?.why.as_deref()
+    }
+
+    /// The services with jobs that wait for a worker and may run on a borrowed one, each with their number.
     pub fn waiting_services(&self) -> Vec<(ServiceName, u64)> {
-        self.lanes.waiting_services(|pair| !self.is_at_limit(self.names.queue(pair)))
+        self.lanes.waiting_services(|pair| !self.is_at_limit(self.names.queue(pair)) && !self.names.is_local(pair))
     }
 
     /// The most urgent waiting job, with its service and method as a pair.

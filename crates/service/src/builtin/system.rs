@@ -4,6 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use mutirao_wire::slots::FEATURES;
 use mutirao_wire::{Json, ServiceOffer};
 use serde_json::{Value, json};
 use sysinfo::MemoryRefreshKind;
@@ -22,6 +23,7 @@ const FRESH: Duration = Duration::from_secs(1);
 /// | `info`, `get_system_info` | `OS`, `HOST`, `CORES`, `MEMORY` (bytes), `VERSION` of mutirão, `PID` |
 /// | `health` | `STATUS` `ok`, `UPTIME_MS` |
 /// | `metrics`, `get_system_metrics` | `UPTIME_MS`; `RUNS`, `RUNS_OK`, `RUNS_FAILED`, `RUNNING`; `MEMORY`, `MEMORY_USED` (bytes); `CACHE_MEMORY_HITS`, `CACHE_REDIS_HITS`, `CACHE_MISSES`, `CACHE_REDIS_ERRORS` |
+/// | `features` | `FEATURES`: `lent-slots`. A master lends slots only of workers that offer this method. |
 /// | `echo` | its PARAMS |
 /// | `invalidate` | drops cached results, narrowed by PARAMS `service`, `method` and `params`: `REMOVED` from memory; `REDIS` `none`, `done` or `pending` |
 pub struct System {
@@ -69,7 +71,8 @@ impl Default for System {
 
 impl Service for System {
     fn offer(&self) -> ServiceOffer {
-        let methods = ["info", "health", "metrics", "echo", "invalidate", "get_system_info", "get_system_metrics"];
+        let methods =
+            ["info", "health", "metrics", "echo", "invalidate", "get_system_info", "get_system_metrics", FEATURES];
         offer("system", &methods, &methods)
     }
 
@@ -79,6 +82,7 @@ impl Service for System {
         match method {
             "echo" => Ok(params.clone()),
             "invalidate" => invalidate(&Json::of(params), context),
+            FEATURES => Ok(json!({ "FEATURES": ["lent-slots"] })),
             "health" => Ok(json!({ "STATUS": "ok", "UPTIME_MS": uptime })),
             "metrics" | "get_system_metrics" => {
                 let (total, used) = self.memory();

@@ -99,7 +99,7 @@ macro_rules! tasks {
                 _ => {}
             }
             // These have no request without a selector.
-            if matches!(task, "GOSSIP" | "REPLICATE") {
+            if matches!(task, "GOSSIP" | "REPLICATE" | "SLOTS") {
                 return Err(parts.missing("ACTION", "one of the actions in docs/protocol; only masters use this task"));
             }
             Ok(None)

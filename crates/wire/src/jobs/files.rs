@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::{JobOrder, JobView, Json, MAX_JSON_BYTES, ServiceName};
+use crate::{Address, JobOrder, JobView, Json, MAX_JSON_BYTES, ServiceName};
 
 /// The folder that clients upload to.
 pub const INPUTS: &str = "in";
@@ -68,6 +68,9 @@ pub struct FileOrder {
     pub max_bytes: u64,
     /// Gives access to the set on a protected master.
     pub ticket: Option<String>,
+    /// The address of the master that has the set, if that is not the master of the worker.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub master: Option<String>,
 }
 
 impl FileOrder {
@@ -85,6 +88,25 @@ impl FileOrder {
         {
             order.params = params;
         }
+    }
+
+    /// Names the master that has the files of an order, if it has any. Returns false if `PARAMS` has no room for that.
+    pub fn serve_from(order: &mut JobOrder, master: &Address) -> bool {
+        let Some((files, _)) = FileOrder::of(&order.service, &order.params) else { return true };
+        let files = FileOrder { master: Some(master.to_string()), ..files };
+        let Ok(mut others) = serde_json::from_str::<BTreeMap<String, &RawValue>>(order.params.as_str()) else {
+            return false;
+        };
+        others.remove(WRAPPER);
+        let own = serde_json::to_string(&files).expect("it has only texts and numbers");
+        let others = serde_json::to_string(&others).expect("it was read from JSON");
+        let separator = if others == "{}" { "" } else { "," };
+        let params = format!("{WRAPPED}{own}{separator}{}", &others[1..]);
+        let fits = params.len() <= MAX_JSON_BYTES;
+        if fits {
+            order.params = Json::trusted(params);
+        }
+        fits
     }
 
     /// Reverses [`FileOrder::wrap`], and returns the parameters too. `None` for an order without files.

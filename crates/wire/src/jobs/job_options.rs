@@ -1,4 +1,4 @@
-//! The fields of `SUBMIT` that most jobs do without: batch, queue, retries of commands, copies and files.
+//! The fields of `SUBMIT` that most jobs do without: batch, queue, retries of commands, copies, files, and where it may run.
 //!
 //! A line that has none of them is a [`Body::Submit`], and any other a [`Body::SubmitWith`].
 
@@ -27,6 +27,8 @@ declare! {
         pub copies: Option<u32> = "COPIES" as Within<1, 2>,
         /// `FILES`: the id of the job's set of files.
         pub files: Option<ServiceName> = "FILES" as Label,
+        /// `LOCAL`: the job runs only on workers that belong to its master.
+        pub local: bool = "LOCAL" as Sparse,
     }
 
     /// `SUBMIT` with options.

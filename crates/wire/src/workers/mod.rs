@@ -5,3 +5,4 @@ pub(crate) mod farm;
 pub mod fleet;
 pub(crate) mod loan;
 pub(crate) mod service;
+pub mod slots;

@@ -464,6 +464,12 @@ impl Loans {
         }
     }
 
+    /// Whether this master is saturated and has found a master to ask for workers, or has borrowed some.
+    pub fn is_asking(&self) -> bool {
+        self.is_borrowing()
+            || (self.borrower.load.saturated && (self.borrower.round.is_some() || self.borrower.fruitless > 0))
+    }
+
     /// Explains in one sentence whom this master asks for workers, or why it asks nobody.
     pub fn why_asks(&self, now: Time) -> String {
         let load = &self.borrower.load;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mutirao_wire::time::Time;
-use mutirao_wire::{LoanState, LoanView, ServerId};
+use mutirao_wire::{LoanState, LoanView, ServerId, ServiceName};
 
 use super::{Lent, Owner, Record, Renewal, Stage};
 use crate::loans::context::Context;
@@ -54,6 +54,11 @@ impl Loans {
     /// Whether this worker is lent and native. Then only messages of a native worker can come from it.
     pub fn has_lent_native(&self, worker: &ServerId) -> bool {
         self.owner.lent.get(worker).is_some_and(|loan| loan.native)
+    }
+
+    /// The names of the masters that have lent workers with this service, one for each worker.
+    pub fn borrowers_of(&self, service: &ServiceName) -> impl Iterator<Item = &str> {
+        self.owner.lent.values().filter(move |loan| loan.services.contains(service)).map(|loan| loan.name.as_str())
     }
 
     /// The lent workers, each with its borrower.

@@ -1,0 +1,196 @@
+//! Connects the state machine for slots with the queue, the farm and the other masters.
+//!
+//! After the node has given its jobs to its own workers, [`Jobs::share_slots`] gives those that are left to borrowed
+//! slots, and offers the slots that are left to others.
+
+use mutirao_farm::slots::{Acquaintance, Candidate, Lane, Notice, Offer, Slots, Waiting};
+use mutirao_machine::links::Reply;
+use mutirao_machine::{JobNumber, LinkId};
+use mutirao_queue::queue::{Pair, Queue};
+use mutirao_wire::slots::{Method, SlotMessage};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    Address, Body, ErrorAnswer, ErrorCode, MAX_QUOTE, NodeEntry, Role, ServerId, ServiceName, Status, Watch, quote,
+};
+
+use super::subjects::{Jobs, Sharing};
+use super::work::not_a_master;
+
+const TASK: &str = "SLOTS";
+
+/// The lane of a pair, as the slots name it.
+fn lane_of(queue: &Queue, pair: Pair) -> Lane {
+    let (service, method) = queue.method_of(pair);
+    let (name, is_local) = queue.group_of(pair);
+    Lane { method: Method { service: service.clone(), method: method.clone() }, queue: name.cloned(), is_local }
+}
+
+pub(super) fn lane_of_job(queue: &Queue, number: JobNumber) -> Option<Lane> {
+    Some(lane_of(queue, queue.pair_of(number)?.0))
+}
+
+/// The next job for an offered slot.
+fn job_for(queue: &mut Queue, slots: &Slots, offer: &Offer) -> Option<(JobNumber, Lane)> {
+    let mut ready = Vec::new();
+    for Method { service, method } in offer.methods() {
+        let heads = queue.heads_of(service).filter(|(it, ..)| *it == method);
+        let fitting = heads.filter(|(.., number)| lane_of_job(queue, *number).is_some_and(|it| slots.fits(offer, &it)));
+        ready.extend(fitting.map(|(_, urgency, number)| (urgency, (number, ()))));
+    }
+    let (number, ()) = match queue.is_shared() {
+        true => queue.fairest(&ready)?,
+        false => ready.iter().min_by_key(|(urgency, _)| *urgency)?.1,
+    };
+    Some((number, lane_of_job(queue, number)?))
+}
+
+impl Jobs<'_> {
+    /// Uses the slots that others offer, and stops a guest if a job of this master has waited too long for it.
+    #[inline]
+    pub(super) fn share_slots(&mut self, now: Time) {
+        let Some(slots) = self.slots.as_deref_mut().filter(|_| !self.own.stopped) else { return };
+        while let Some(offer) = slots.next_offer() {
+            let job = job_for(self.queue, slots, offer);
+            let started =
+                job.and_then(|(number, lane)| Some((number, lane, self.queue.start(number, offer.worker(), now)?)));
+            match started {
+                Some((number, lane, mut order)) => {
+                    order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
+                    slots.run(lane, order, now);
+                }
+                None => slots.decline(),
+            }
+        }
+        if slots.wants_waiting(now) {
+            let lanes = self.queue.startable();
+            let waiting = lanes.map(|(pair, count, since)| Waiting { lane: lane_of(self.queue, pair), count, since });
+            slots.waiting(waiting.collect(), now);
+            slots.make_room(&|worker, method| self.farm.could_run(worker, &method.service, &method.method), now);
+        }
+    }
+
+    pub(super) fn on_slots(&mut self, notice: Notice, now: Time) {
+        let Some(slots) = self.slots.as_deref_mut() else { return };
+        match notice {
+            Notice::Reserve { worker, slots } => self.farm.reserve_slots(&worker, slots, now),
+            Notice::Start { worker, order } => {
+                let attempt = order.attempt.clone();
+                if !self.farm.start_guest(&worker, order, now) {
+                    slots.guest_lost(&worker, attempt, "the slot is not free any more", false, now);
+                }
+            }
+            Notice::Stop { worker, attempt, reason } => self.farm.stop_guest(&worker, &attempt, reason, now),
+            Notice::Taken { worker, taken } => {
+                if let Some(link) = self.farm.link_of(&worker) {
+                    self.comm.send(link, mutirao_wire::Message::plain(Body::OutputTaken(Box::new(taken))));
+                }
+            }
+            Notice::Claim { lender, worker, name, attempt } => {
+                let lane = self.queue.number(&attempt.job_id).and_then(|number| lane_of_job(self.queue, number));
+                // A worker that is here reports its attempts itself.
+                let may_go_on =
+                    |lane: &Lane| slots.may_go_to(&lender, lane) && self.farm.is_borrowed(&worker).is_none();
+                let lane = lane.filter(may_go_on).filter(|_| self.queue.claim(&attempt, &worker, now));
+                slots.claimed(&lender, (worker, &name), attempt, lane, now);
+            }
+            Notice::Finished { worker, attempt, outcome } => _ = self.queue.finish(&attempt, &worker, outcome, now),
+            Notice::Lost { attempt, reason, counts: true } => self.queue.lost(&attempt, &reason, now),
+            Notice::Lost { attempt, reason, counts: false } => self.queue.taken_away(&attempt, &reason, now),
+            Notice::Printed(link, output) => return self.printed(link, &output),
+            Notice::Named { worker, name } => {
+                let is_here = |id: &ServerId| self.farm.is_borrowed(id).is_some() || slots.has_loan(id);
+                self.history.learn_name(&worker, &name, is_here);
+            }
+        }
+        self.assignments.may_assign = true;
+    }
+}
+
+impl Sharing<'_> {
+    /// Asks for slots, offers those that are free, and sends what is due.
+    #[inline]
+    pub(super) fn trade_slots(&mut self, now: Time) {
+        let Some(slots) = self.slots.as_deref().filter(|_| !self.own.stopped) else { return };
+        let (asks, lends) = (slots.wants_candidates(now), slots.wants_spares());
+        if asks {
+            self.ask_for_slots(now);
+        }
+        if lends {
+            self.lend_slots(now);
+        }
+        if let Some(slots) = self.slots.as_deref_mut().filter(|slots| slots.is_unsettled()) {
+            let queue = self.queue;
+            slots.settle(&|attempt| queue.number(&attempt.job_id).is_none_or(|number| queue.is_settled(number)), now);
+        }
+    }
+
+    fn ask_for_slots(&mut self, now: Time) {
+        let candidate = |entry: NodeEntry| {
+            let is_in_service = entry.role == Some(Role::Master) && entry.status == Status::Alive;
+            let server_id = entry.server_id.filter(|id| is_in_service && !self.marks.has_master(id))?;
+            let is_busy = entry.load.is_some_and(|load| load.pending > 0 || load.workers == 0);
+            Some(Candidate { server_id, address: entry.address, is_busy })
+        };
+        let candidates = self.members().entries(now).into_iter().filter_map(candidate).collect();
+        if let Some(slots) = self.slots.as_deref_mut() {
+            slots.ask(candidates, now);
+        }
+    }
+
+    fn lend_slots(&mut self, now: Time) {
+        let is_retiring = self.availability().is_retiring();
+        let Some(slots) = self.slots.as_deref_mut() else { return };
+        self.farm.settle_loose();
+        let has_room = |method: &Method| self.farm.pick(&method.service, &method.method).is_some();
+        let may_offer = !is_retiring && self.farm.kinds_with_room() > 0 && slots.wanted().any(has_room);
+        let spares = if may_offer { self.farm.spares() } else { Vec::new() };
+        let healthy = if slots.policy().keep > 0 { self.farm.healthy() } else { 0 };
+        let is_member = |id: &ServerId| self.group.as_deref().is_some_and(|group| group.has_member(id));
+        slots.lend(&spares, (healthy, self.farm.has_whole_workers()), &is_member, now);
+    }
+
+    /// Handles a message about slots.
+    pub(super) fn slot_message(&mut self, reply: &Reply, message: SlotMessage, now: Time) {
+        let link = reply.link;
+        let known = match &message {
+            SlotMessage::Hello(hello) => self.acquaintance(link, &hello.server_id),
+            _ => None,
+        };
+        let Some(slots) = self.slots.as_deref_mut().filter(|_| !self.own.stopped) else {
+            if self.own.stopped || link.is_outbound() {
+                return self.comm.unanswered(reply);
+            }
+            let none = || ErrorAnswer::new(TASK, ErrorCode::NotAMaster, "this node lends and borrows no slots");
+            return self.comm.reply_error(reply, not_a_master(self.worker.as_deref(), TASK).unwrap_or_else(none));
+        };
+        self.comm.unanswered(reply);
+        match (message, known) {
+            (SlotMessage::Hello(hello), Some(known)) => slots.hello(link, hello, known, now),
+            (message, _) => slots.message(link, message, now),
+        }
+    }
+
+    /// The partner on a link for slots has sent an error.
+    pub(super) fn slots_refused(&mut self, link: LinkId, error: &ErrorAnswer, now: Time) {
+        let reason = format!("it answers {}: {}", quote(error.code.as_str(), 40), quote(&error.detail, MAX_QUOTE));
+        self.slots.iter_mut().for_each(|slots| slots.refused(link, reason.clone(), now));
+    }
+
+    fn acquaintance(&self, link: LinkId, id: &ServerId) -> Option<Acquaintance> {
+        let remote = self.comm.links.get(link)?.remote;
+        let from = remote.ip().to_canonical();
+        let address = self.directory().address_if_at(id, from);
+        let is_unchecked = !from.is_loopback() && !self.own.protected;
+        Some(Acquaintance { host: Address::of(remote).host, address, is_unchecked })
+    }
+}
+
+/// The other masters that offer a service, by name, according to their heartbeats.
+pub(super) fn offering(registry: &mutirao_peers::registry::Registry, service: &ServiceName) -> Vec<(ServerId, String)> {
+    let offers = |it: &mutirao_wire::Presence| {
+        let is_built_in = service.as_str() == "system" && it.load.workers > 0;
+        is_built_in || it.services.iter().any(|offer| offer.name == *service)
+    };
+    let masters = registry.masters().into_iter().map(|master| master.presence);
+    masters.filter(|it| offers(it)).map(|it| (it.server_id.clone(), it.name.clone())).collect()
+}

@@ -1,0 +1,97 @@
+//! Slots that are lent: which are free, their reservation, and the attempts of other masters that run on them.
+//!
+//! For the farm such an attempt is like any other. The node knows whose it is.
+
+use std::sync::Arc;
+
+use mutirao_wire::slots::FEATURES;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, Body, JobOrder, Message, ServerId, ServiceName};
+
+use super::WorkerKey;
+use super::machine::Farm;
+use super::worker::Worker;
+use crate::slots::Spare;
+
+/// The method that a worker offers if its slots can be lent.
+fn mark() -> (ServiceName, ServiceName) {
+    let name = |text| ServiceName::new(text).expect("a name of letters");
+    (name("system"), name(FEATURES))
+}
+
+impl Worker {
+    fn lends_slots(&self) -> bool {
+        let (service, method) = mark();
+        self.native().is_some() && self.services.iter().any(|it| it.name == service && it.methods.contains(&method))
+    }
+}
+
+impl Farm {
+    /// The own workers with free slots that can be lent, the least busy first. Call [`Farm::settle_loose`] first.
+    pub fn spares(&self) -> Vec<Spare<'_>> {
+        let (service, method) = mark();
+        let workers = self.index.idle(&service, &method).filter_map(|key| self.workers.get(&key));
+        let own = workers.filter(|worker| worker.owner.is_none() && worker.lends_slots());
+        own.map(|it| Spare { worker: &it.id, name: &it.name, free: it.free_slots(), services: &it.services }).collect()
+    }
+
+    /// Whether the slots of this worker can be lent. Any other worker can only be lent whole.
+    pub fn lends_slots(&self, worker: &ServerId) -> bool {
+        self.get(worker).is_some_and(Worker::lends_slots)
+    }
+
+    /// Whether there may be own workers that can only be lent whole.
+    pub fn has_whole_workers(&self) -> bool {
+        let (service, method) = mark();
+        self.index.listing(&service, &method) < self.workers()
+    }
+
+    /// How many own workers take jobs.
+    pub fn healthy(&self) -> usize {
+        self.workers.values().filter(|worker| worker.owner.is_none() && worker.takes_jobs()).count()
+    }
+
+    /// Whether a worker would get a job of this method if it had a free slot.
+    pub fn could_run(&self, worker: &ServerId, service: &ServiceName, method: &ServiceName) -> bool {
+        let Some(worker) = self.get(worker).filter(|it| it.takes_jobs() && it.link.is_some()) else { return false };
+        worker.services.iter().any(|offer| offer.name == *service && offer.has(method))
+    }
+
+    /// Like [`Farm::pick`], among the workers that belong to this master.
+    pub fn pick_own(&self, service: &ServiceName, method: &ServiceName) -> Option<WorkerKey> {
+        let is_own = |key: &WorkerKey| !self.guests.contains(key);
+        self.pick(service, method).filter(is_own).or_else(|| self.index.idle(service, method).find(is_own))
+    }
+
+    /// Keeps this many free slots of a worker from other jobs.
+    pub fn reserve_slots(&mut self, worker: &ServerId, slots: u32, now: Time) {
+        self.advance(now);
+        let Some(key) = self.key_of(worker) else { return };
+        if let Some(native) = self.workers.get_mut(&key).and_then(Worker::native_mut) {
+            native.offered = slots;
+        }
+        self.settle(key);
+    }
+
+    /// Gives an attempt of another master to an own worker. Returns false if the worker cannot take it.
+    pub fn start_guest(&mut self, worker: &ServerId, order: JobOrder, now: Time) -> bool {
+        let can_take =
+            |it: &&Worker| it.owner.is_none() && it.has_room(now) && it.running.get(&order.attempt).is_none();
+        let Some(key) = self.get(worker).filter(can_take).map(|it| it.key) else { return false };
+        let order = Arc::new(order);
+        if let Some(link) = self.assign(key, &order, now) {
+            self.out.send(link, Message::plain(Body::Job(order)));
+        }
+        true
+    }
+
+    /// Stops such an attempt. Unlike [`Farm::unwanted`], this is no failure of the worker.
+    pub fn stop_guest(&mut self, worker: &ServerId, attempt: &Attempt, reason: String, now: Time) {
+        self.advance(now);
+        let Some(key) = self.key_of(worker) else { return };
+        if self.workers.get_mut(&key).and_then(|worker| worker.running.remove(attempt)).is_some() {
+            self.native_stop(key, attempt.clone(), reason);
+            self.settle(key);
+        }
+    }
+}

@@ -1,0 +1,367 @@
+//! The borrower's side: the attempts of this master that run on slots of others.
+//!
+//! Each such attempt ends in exactly one [`Notice::Finished`] or [`Notice::Lost`], unless the node has called
+//! [`Slots::unwanted`] before. `wants` decides what the lenders are asked for, and `why` explains it.
+
+mod wants;
+mod why;
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use mutirao_machine::worker_timing::lost_after;
+use mutirao_machine::{LinkId, Outcome};
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::slots::{Ended, Ending, Method, Offered, Side, SlotMessage, Unused, Want};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, JobOrder, Json, MAX_JSON_BYTES, MAX_QUOTE, MAX_SLOTS, ServerId, quote};
+use wants::{Asking, Bar};
+
+use super::links::Partner;
+use super::{Lane, Notice, Slots};
+
+/// An offered slot that needs a job now, or goes back.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Offer {
+    lender: ServerId,
+    slots: Offered,
+}
+
+impl Offer {
+    pub fn worker(&self) -> &ServerId {
+        &self.slots.worker
+    }
+
+    /// The methods that it may run.
+    pub fn methods(&self) -> &[Method] {
+        &self.slots.methods
+    }
+}
+
+/// An attempt on a borrowed slot.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Borrowed {
+    lender: ServerId,
+    worker: ServerId,
+    lane: Lane,
+}
+
+/// A master from which this one borrows.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Lender {
+    partner: Partner,
+    session: Option<Session>,
+    /// When its attempts are given up. `Some` from the end of a link until the first OFFER of the next.
+    give_up_at: Option<Time>,
+    /// How many attempts it has.
+    running: usize,
+}
+
+/// What is known on the current link to a lender.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Session {
+    link: LinkId,
+    /// The attempts that it has listed so far. `None` after its first OFFER.
+    listed: Option<SortedSet<Attempt>>,
+    /// What it believes to be wanted.
+    told: Vec<Want>,
+    /// Offered slots that go back with the next WANT.
+    unused: Vec<Unused>,
+    /// The attempts of those ENDED that are not stored yet, in their order.
+    unstored: VecDeque<Attempt>,
+    stored: u64,
+    /// The value of `stored` that it was told.
+    confirmed: u64,
+    /// When a slot was last wanted or in use.
+    needed: Time,
+    has_whole_workers: bool,
+    refusal: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Borrowing {
+    lenders: SortedMap<ServerId, Lender>,
+    running: SortedMap<Attempt, Borrowed>,
+    offers: VecDeque<Offer>,
+    /// Workers that get no jobs of a lane, by lender and lane.
+    bars: SortedMap<(ServerId, Lane), Bar>,
+    asking: Asking,
+}
+
+impl Borrowing {
+    pub(super) fn link_of(&self, lender: &ServerId) -> Option<LinkId> {
+        Some(self.lenders.get(lender)?.session.as_ref()?.link)
+    }
+
+    fn session(&mut self, lender: &ServerId) -> Option<&mut Session> {
+        self.lenders.get_mut(lender)?.session.as_mut()
+    }
+
+    pub(super) fn excuse(&mut self, lost: Duration) {
+        self.lenders.values_mut().flat_map(|lender| &mut lender.give_up_at).for_each(|due| *due = *due + lost);
+    }
+
+    /// `booked`: the number of slots according to the book.
+    pub(super) fn check_invariants(&self, booked: usize) {
+        assert_eq!(self.running.len(), booked);
+        assert_eq!(self.lenders.values().map(|lender| lender.running).sum::<usize>(), booked);
+        for lender in self.lenders.values() {
+            assert!(lender.session.is_some() || lender.give_up_at.is_some(), "its jobs would never end: {lender:?}");
+        }
+    }
+}
+
+impl Slots {
+    pub(super) fn lender_linked(&mut self, link: LinkId, partner: Partner, now: Time) {
+        let id = partner.id.clone();
+        let before = self.borrowing.lenders.remove(&id);
+        let session = Session {
+            link,
+            listed: Some(SortedSet::new()),
+            told: Vec::new(),
+            unused: Vec::new(),
+            unstored: VecDeque::new(),
+            stored: 0,
+            confirmed: 0,
+            needed: now,
+            has_whole_workers: false,
+            refusal: None,
+        };
+        let lender = Lender {
+            partner,
+            session: Some(session),
+            give_up_at: before.as_ref().and_then(|it| it.give_up_at),
+            running: before.map_or(0, |it| it.running),
+        };
+        self.borrowing.lenders.insert(id, lender);
+    }
+
+    pub(super) fn lender_unlinked(&mut self, link: LinkId, id: &ServerId, now: Time) {
+        if self.borrowing.link_of(id) != Some(link) {
+            return;
+        }
+        self.borrowing.offers.retain(|offer| offer.lender != *id);
+        let lender = self.borrowing.lenders.get_mut(id).expect("it has a link");
+        lender.session = None;
+        lender.give_up_at.get_or_insert(now + lost_after(self.links.own.timeout));
+        if lender.running == 0 {
+            self.borrowing.lenders.remove(id);
+        }
+    }
+
+    /// Handles a message of a lender. Returns false if no lender may send it.
+    pub(super) fn lender_says(&mut self, link: LinkId, id: &ServerId, message: SlotMessage, now: Time) -> bool {
+        match message {
+            SlotMessage::Hold { worker, name, attempt } => return self.held(id, worker, name, attempt, now),
+            SlotMessage::Offer { workers, whole, refusal } => {
+                self.finish_listing(id, now);
+                if let Some(session) = self.borrowing.session(id) {
+                    session.has_whole_workers = whole;
+                    session.refusal = refusal.map(|text| quote(&text, 2 * MAX_QUOTE));
+                }
+                workers.into_iter().for_each(|slots| self.offered(id, slots));
+            }
+            SlotMessage::Ended(ended) => self.ended(id, ended, now),
+            SlotMessage::Output(output) => {
+                let attempt = Attempt { job_id: output.job_id.clone(), attempt: output.attempt };
+                if self.borrowing.running.get(&attempt).is_some_and(|it| it.lender == *id) {
+                    self.links.out.notice(Notice::Printed(link, output));
+                }
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    fn held(&mut self, id: &ServerId, worker: ServerId, name: String, attempt: Attempt, now: Time) -> bool {
+        let known = self.borrowing.running.get(&attempt).map(|it| it.lender == *id && it.worker == worker);
+        let Some(listed) = self.borrowing.session(id).and_then(|session| session.listed.as_mut()) else { return false };
+        match known {
+            Some(true) => _ = listed.insert(attempt),
+            Some(false) => self.say_stop(id, worker, attempt, "the attempt runs elsewhere".to_owned(), now),
+            None => self.links.out.notice(Notice::Claim { lender: id.clone(), worker, name, attempt }),
+        }
+        true
+    }
+
+    /// Answers a [`Notice::Claim`]. `lane`: that of the job, if the attempt may continue.
+    pub fn claimed(
+        &mut self,
+        id: &ServerId,
+        worker: (ServerId, &str),
+        attempt: Attempt,
+        lane: Option<Lane>,
+        now: Time,
+    ) {
+        let Some(lane) = lane else {
+            return self.say_stop(id, worker.0, attempt, "nobody waits for it any more".to_owned(), now);
+        };
+        if let Some(listed) = self.borrowing.session(id).and_then(|session| session.listed.as_mut()) {
+            listed.insert(attempt.clone());
+        }
+        self.begin(attempt, Borrowed { lender: id.clone(), worker: worker.0, lane }, worker.1, now);
+    }
+
+    /// Whether jobs of this lane may run on slots of this lender.
+    pub fn may_go_to(&self, id: &ServerId, lane: &Lane) -> bool {
+        let allows = |lender: &Lender| lender.partner.grant.as_ref().is_none_or(|grant| grant.may_see(&lane.method));
+        !lane.is_local && self.borrowing.lenders.get(id).is_some_and(allows)
+    }
+
+    /// A lender has listed all that it has. Its other attempts were lost with a link or in a restart.
+    fn finish_listing(&mut self, id: &ServerId, now: Time) {
+        let Some(listed) = self.borrowing.session(id).and_then(|session| session.listed.take()) else { return };
+        self.give_up(id, &listed, "does not have it any more", now);
+        self.borrowing.asking.may_tell = true;
+    }
+
+    fn give_up(&mut self, id: &ServerId, except: &SortedSet<Attempt>, why: &str, now: Time) {
+        let Some(lender) = self.borrowing.lenders.get_mut(id) else { return };
+        lender.give_up_at = None;
+        if lender.running == 0 {
+            return;
+        }
+        let reason = format!("it ran on a slot of {}, which {why}; the attempt does not count", lender.partner.name);
+        let lost = self.borrowing.running.iter().filter(|(attempt, it)| it.lender == *id && !except.contains(*attempt));
+        for attempt in lost.map(|(attempt, _)| attempt.clone()).collect::<Vec<_>>() {
+            self.end(&attempt, false, now);
+            self.links.out.notice(Notice::Lost { attempt, reason: reason.clone(), counts: false });
+        }
+    }
+
+    fn offered(&mut self, id: &ServerId, mut slots: Offered) {
+        slots.count = slots.count.min(MAX_SLOTS);
+        if slots.count > 0 {
+            self.borrowing.offers.push_back(Offer { lender: id.clone(), slots });
+        }
+    }
+
+    fn ended(&mut self, id: &ServerId, ended: Ended, now: Time) {
+        let Ended { worker, attempt, ending, detail, retry, methods, result } = ended;
+        let Some(lender) = self.borrowing.lenders.get_mut(id) else { return };
+        lender.session.iter_mut().for_each(|session| session.unstored.push_back(attempt.clone()));
+        let owner = lender.partner.name.clone();
+        let (name, has_succeeded) = self.book.borrowed(id, &worker).unwrap_or((worker.short(), false));
+        let name = name.to_owned();
+        if !methods.is_empty() {
+            self.offered(id, Offered { worker: worker.clone(), name: name.clone(), count: 1, methods });
+        }
+        if self.borrowing.running.get(&attempt).is_none_or(|it| it.lender != *id || it.worker != worker) {
+            return;
+        }
+        let Some(Borrowed { lane, .. }) = self.end(&attempt, ending == Ending::Ok, now) else { return };
+        let detail = detail.unwrap_or_default();
+        // A worker whose service is broken would otherwise use up the attempts of one job after the other.
+        let seems_broken = ending == Ending::Nok && retry && !has_succeeded;
+        if ending == Ending::Unfit || seems_broken {
+            self.bar(id, (&worker, &name), lane, (ending, &detail), now);
+        }
+        let result = result.filter(|json| json.as_str().len() <= MAX_JSON_BYTES);
+        let detail_quoted = || quote(&detail, 2 * MAX_QUOTE);
+        let notice = match ending {
+            Ending::Ok => Notice::Finished { worker, attempt, outcome: Outcome::Ok(result.unwrap_or_else(Json::null)) },
+            Ending::Nok => Notice::Finished { worker, attempt, outcome: Outcome::Failed { detail, result, retry } },
+            Ending::Lost => Notice::Lost {
+                attempt,
+                reason: format!("{name} of {owner} is lost: {}", detail_quoted()),
+                counts: true,
+            },
+            Ending::Returned | Ending::Unfit => {
+                let reason = format!("{name} of {owner} handed it back, which does not count: {}", detail_quoted());
+                Notice::Lost { attempt, reason, counts: false }
+            }
+        };
+        self.links.out.notice(notice);
+    }
+
+    /// The next offered slot. The node answers it with [`Slots::run`] or [`Slots::decline`].
+    #[inline]
+    pub fn next_offer(&self) -> Option<&Offer> {
+        self.borrowing.offers.front()
+    }
+
+    /// Whether a job of this lane may run on an offered slot.
+    pub fn fits(&self, offer: &Offer, lane: &Lane) -> bool {
+        let bar = self.borrowing.bars.get(&(offer.lender.clone(), lane.clone()));
+        self.may_go_to(&offer.lender, lane) && bar.is_none_or(|bar| !bar.workers.contains(offer.worker()))
+    }
+
+    /// Uses the next offered slot for an attempt that the queue has started on its worker.
+    pub fn run(&mut self, lane: Lane, order: JobOrder, now: Time) {
+        let Some(offer) = self.borrowing.offers.front_mut() else { return };
+        let (id, worker, name) = (offer.lender.clone(), offer.slots.worker.clone(), offer.slots.name.clone());
+        offer.slots.count -= 1;
+        if offer.slots.count == 0 {
+            self.borrowing.offers.pop_front();
+        }
+        let session = self.borrowing.session(&id).expect("offers end with their link");
+        super::lender::use_want(&mut session.told, &lane.method);
+        session.confirmed = session.stored;
+        let (link, received) = (session.link, session.stored);
+        self.begin(order.attempt.clone(), Borrowed { lender: id, worker: worker.clone(), lane }, &name, now);
+        self.links.send(link, SlotMessage::Run { worker, received, order }, now);
+        self.shortage.warm(now);
+        self.shortage.changed(true);
+    }
+
+    /// Gives back the next offered slot, and all others of its worker.
+    pub fn decline(&mut self) {
+        let Some(Offer { lender, slots }) = self.borrowing.offers.pop_front() else { return };
+        if let Some(session) = self.borrowing.session(&lender) {
+            session.unused.push(Unused { worker: slots.worker, count: slots.count });
+        }
+        // With an outdated want, the lender would offer the slot again at once.
+        self.shortage.is_urgent = true;
+    }
+
+    /// Stops an attempt that nobody waits for any more. Does nothing unless it runs on a borrowed slot.
+    pub fn unwanted(&mut self, attempt: &Attempt, reason: &str, now: Time) {
+        if let Some(Borrowed { lender, worker, .. }) = self.end(attempt, false, now) {
+            self.say_stop(&lender, worker, attempt.clone(), reason.to_owned(), now);
+        }
+    }
+
+    /// Whether any job of this master runs on a borrowed slot.
+    #[inline]
+    pub fn is_borrowing(&self) -> bool {
+        !self.borrowing.running.is_empty()
+    }
+
+    /// A lender without a link learns it when it lists the attempt on the next one.
+    fn say_stop(&mut self, lender: &ServerId, worker: ServerId, attempt: Attempt, reason: String, now: Time) {
+        if let Some(link) = self.borrowing.link_of(lender) {
+            self.links.send(link, SlotMessage::Stop { worker, attempt, reason }, now);
+        }
+    }
+
+    fn begin(&mut self, attempt: Attempt, borrowed: Borrowed, worker_name: &str, now: Time) {
+        let lender = self.borrowing.lenders.get_mut(&borrowed.lender).expect("only a known lender gets attempts");
+        lender.running += 1;
+        let partner = (&borrowed.lender, lender.partner.name.as_str());
+        self.book.begin(Side::Borrower, partner, (&borrowed.worker, worker_name), &mut self.links.out, now);
+        self.borrowing.running.insert(attempt, borrowed);
+        self.is_unsettled = true;
+    }
+
+    fn end(&mut self, attempt: &Attempt, is_ok: bool, now: Time) -> Option<Borrowed> {
+        let borrowed = self.borrowing.running.remove(attempt)?;
+        self.borrowing.lenders.get_mut(&borrowed.lender).expect("a lender with attempts is kept").running -= 1;
+        self.book.end(Side::Borrower, &borrowed.lender, &borrowed.worker, is_ok, now);
+        self.shortage.warm(now);
+        self.is_unsettled = true;
+        Some(borrowed)
+    }
+
+    pub(super) fn tick_borrowing(&mut self, now: Time) {
+        let lost = self.borrowing.lenders.iter().filter(|(_, it)| it.give_up_at.is_some_and(|due| due <= now));
+        for id in lost.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            self.give_up(&id, &SortedSet::new(), "cannot be reached", now);
+            match self.borrowing.link_of(&id) {
+                // It has listed attempts that are given up now. On a new link it is told to stop them.
+                Some(link) => self.hang_up(link, "it has not listed its attempts in time", now),
+                None => _ = self.borrowing.lenders.remove(&id),
+            }
+        }
+        self.lift_bars(now);
+    }
+}

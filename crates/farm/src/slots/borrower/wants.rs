@@ -1,0 +1,290 @@
+//! What a short master asks for, and whom.
+//!
+//! It first asks a few masters, and twice as many every [`WIDEN_EVERY`] while it stays short. So a single job does not
+//! make a hundred masters offer a slot each. Neighbours are always asked.
+//!
+//! A lender counts each RUN off what is wanted, and so does the borrower. The borrower speaks again only if it wants
+//! much more than the lender believes, or gives a slot back. A want that is too high costs one unused offer.
+
+use std::time::Duration;
+
+use mutirao_machine::LinkId;
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::slots::{Ending, MAX_EXCEPTED, MAX_UNUSED, MAX_WANTS, Method, Side, SlotMessage, Want};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Attempt, MAX_QUOTE, ServerId, quote};
+
+use crate::slots::links::{IDLE_FOR, Partner};
+use crate::slots::{Candidate, Lane, Rule, Slots, Waiting};
+
+const WIDEN_EVERY: Duration = Duration::from_millis(10);
+
+/// When all are asked, the time until the next look for masters that are new or were not reached.
+const ASK_AGAIN: Duration = Duration::from_millis(250);
+
+/// A first guess at the free slots of a master, and the fewest masters that are asked at once.
+const SLOTS_PER_MASTER: u64 = 4;
+const FIRST_BREADTH: usize = 2;
+
+/// How long a worker gets no jobs of a lane. For a batch or a named queue, the time starts again while its jobs wait.
+const BARRED_FOR: Duration = Duration::from_secs(60);
+
+/// Maximum number of bars. If there are more, the one that ends first is lifted.
+const MAX_BARS: usize = 4096;
+
+/// A lender is told after this many results, even if nothing else is to be said, so that it can forget them.
+const CONFIRM_EVERY: u64 = 256;
+
+/// Workers of one lender that get no jobs of one lane.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Bar {
+    pub(super) workers: SortedSet<ServerId>,
+    /// Why the last of them was barred, as one sentence.
+    pub(super) reason: String,
+    until: Time,
+    is_renewed: bool,
+}
+
+/// Whom this master asks during the current shortage.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Asking {
+    asked: SortedSet<Address>,
+    /// How many masters are to be asked. 0: this master is not short.
+    breadth: usize,
+    due: Option<Time>,
+    /// Until then all masters are called, because they may run jobs from before a restart.
+    searches_until: Time,
+    /// What is wanted may differ from what a lender was told.
+    pub(super) may_tell: bool,
+}
+
+impl Slots {
+    /// This master was restarted with jobs that were running. It looks for them at all masters until `until`.
+    pub fn search(&mut self, until: Time, now: Time) {
+        self.borrowing.asking.searches_until = until;
+        self.borrowing.asking.due = Some(now);
+    }
+
+    /// The node has assigned jobs, or tried to. `has_jobs`: some still wait.
+    #[inline]
+    pub fn dispatched(&mut self, has_jobs: bool) {
+        self.shortage.changed(has_jobs);
+        self.lending.may_lend = true;
+    }
+
+    /// Whether the node must call [`Slots::waiting`] now.
+    #[inline]
+    pub fn wants_waiting(&self, now: Time) -> bool {
+        self.shortage.is_urgent || self.shortage.due.is_some_and(|due| due <= now)
+    }
+
+    /// Takes all lanes whose jobs have no free slot here.
+    pub fn waiting(&mut self, all: Vec<Waiting>, now: Time) {
+        self.shortage.look(all, self.policy.grace, now);
+        self.renew_bars(now);
+        let jobs: u64 = self.shortage.short().map(|(_, count)| count).sum();
+        let asking = &mut self.borrowing.asking;
+        if jobs == 0 || self.policy.rule == Rule::Threshold {
+            asking.asked.clear();
+            asking.breadth = 0;
+        } else if asking.breadth == 0 {
+            asking.breadth = usize::try_from(jobs / SLOTS_PER_MASTER).unwrap_or(usize::MAX).max(FIRST_BREADTH);
+            asking.due = Some(now);
+        }
+        asking.may_tell = true;
+        self.is_unsettled = true;
+    }
+
+    /// Whether the node must call [`Slots::ask`] now.
+    #[inline]
+    pub fn wants_candidates(&self, now: Time) -> bool {
+        self.borrowing.asking.due.is_some_and(|due| due <= now)
+    }
+
+    /// Takes the other masters of this cluster that are in service, and asks more of them.
+    pub fn ask(&mut self, mut candidates: Vec<Candidate>, now: Time) {
+        // Each master begins with those after its own id, so that not all ask the same ones first.
+        let own = &self.links.own.server_id;
+        candidates.sort_by_cached_key(|it| (it.is_busy, it.server_id < *own, it.server_id.clone()));
+        let asking = &mut self.borrowing.asking;
+        let searches = now < asking.searches_until;
+        let mut are_all_asked = true;
+        for Candidate { address, .. } in &candidates {
+            if asking.asked.len() < asking.breadth {
+                asking.asked.insert(address.clone());
+            }
+            let is_asked = asking.asked.contains(address);
+            if is_asked || searches {
+                self.links.call(Side::Borrower, address, now);
+            }
+            are_all_asked &= is_asked;
+        }
+        asking.due = match (asking.breadth, are_all_asked) {
+            (0, _) => searches.then(|| now + ASK_AGAIN),
+            (_, true) => Some(now + ASK_AGAIN),
+            (_, false) => Some(now + WIDEN_EVERY),
+        };
+        asking.breadth = asking.breadth.saturating_mul(2);
+        asking.may_tell = true;
+        self.is_unsettled = true;
+    }
+
+    /// Whether this master lends by slots all that it has, so that `request_help` would bring nothing.
+    pub fn gets_all_from(&self, peer: &ServerId) -> bool {
+        let session = self.borrowing.lenders.get(peer).and_then(|lender| lender.session.as_ref());
+        self.policy.rule == Rule::Slots && session.is_some_and(|session| !session.has_whole_workers)
+    }
+
+    /// Gives a worker no more jobs of a lane.
+    pub(super) fn bar(&mut self, id: &ServerId, worker: (&ServerId, &str), lane: Lane, why: (Ending, &str), now: Time) {
+        let bars = &mut self.borrowing.bars;
+        if bars.len() >= MAX_BARS
+            && let Some(first) = bars.iter().min_by_key(|(_, bar)| bar.until).map(|(key, _)| key.clone())
+        {
+            bars.remove(&first);
+        }
+        let (ending, detail) = why;
+        let is_renewed = ending == Ending::Unfit && lane.queue.is_some();
+        let reason = format!("{} gets no more such jobs: {}", worker.1, quote(detail, MAX_QUOTE));
+        self.links.out.decision(worker.0, reason.clone());
+        let until = now + BARRED_FOR;
+        let new = Bar { workers: SortedSet::new(), reason: String::new(), until, is_renewed };
+        let bar = bars.entry((id.clone(), lane)).or_insert(new);
+        bar.workers.insert(worker.0.clone());
+        bar.reason = reason;
+        bar.until = until;
+        bar.is_renewed |= is_renewed;
+    }
+
+    /// Gives a borrowed worker no more jobs of the lanes that it runs. Returns whether it runs any.
+    pub(in crate::slots) fn spare_worker(&mut self, worker: &ServerId, now: Time) -> bool {
+        let running = self.borrowing.running.values().filter(|it| it.worker == *worker);
+        let lanes: SortedSet<(ServerId, Lane)> = running.map(|it| (it.lender.clone(), it.lane.clone())).collect();
+        let has_any = !lanes.is_empty();
+        for (id, lane) in lanes {
+            let name = self.book.borrowed(&id, worker).map_or(worker.short(), |(name, _)| name).to_owned();
+            self.bar(&id, (worker, &name), lane, (Ending::Returned, "an operator has released it"), now);
+        }
+        has_any
+    }
+
+    fn renew_bars(&mut self, now: Time) {
+        for ((_, lane), bar) in &mut self.borrowing.bars {
+            if bar.is_renewed && self.shortage.has(lane) {
+                bar.until = now + BARRED_FOR;
+            }
+        }
+    }
+
+    pub(super) fn lift_bars(&mut self, now: Time) {
+        if self.borrowing.bars.values().any(|bar| bar.until <= now) {
+            self.renew_bars(now);
+            self.borrowing.bars.retain(|_, bar| bar.until > now);
+            self.borrowing.asking.may_tell = true;
+        }
+    }
+
+    /// What this master wants from a lender.
+    fn wants_of(&self, partner: &Partner, link: LinkId) -> Vec<Want> {
+        let asking = &self.borrowing.asking;
+        let is_asked = match (&partner.grant, self.links.called(link)) {
+            (None, Some(address)) => asking.asked.contains(address),
+            (None, None) => asking.breadth > 0,
+            (Some(_), _) => true,
+        };
+        if !is_asked {
+            return Vec::new();
+        }
+        let mut by_method: SortedMap<&Method, Want> = SortedMap::new();
+        for (lane, count) in self.shortage.short().filter(|(lane, _)| self.may_go_to(&partner.id, lane)) {
+            let barred = self.borrowing.bars.get(&(partner.id.clone(), lane.clone())).map(|bar| &bar.workers);
+            let except = barred.into_iter().flatten().cloned().collect();
+            let want = by_method.entry(&lane.method).or_insert(Want { method: lane.method.clone(), count: 0, except });
+            want.count += count;
+            // A worker that may run one of the lanes is still wanted.
+            want.except.retain(|worker| barred.is_some_and(|barred| barred.contains(worker)));
+        }
+        let mut wants: Vec<Want> = by_method.into_values().collect();
+        wants.sort_by_key(|want| std::cmp::Reverse(want.count));
+        let mut room = MAX_EXCEPTED;
+        wants.retain(|want| room.checked_sub(want.except.len()).map(|rest| room = rest).is_some());
+        wants.truncate(MAX_WANTS);
+        wants
+    }
+
+    pub(in crate::slots) fn settle_borrowing(&mut self, is_stored: &dyn Fn(&Attempt) -> bool, now: Time) {
+        let may_tell = std::mem::take(&mut self.borrowing.asking.may_tell);
+        let mut speaking = Vec::new();
+        let mut idle = Vec::new();
+        for (id, lender) in &mut self.borrowing.lenders {
+            let Some(session) = &mut lender.session else {
+                if lender.partner.grant.is_none() {
+                    self.links.call(Side::Borrower, &lender.partner.address, now);
+                }
+                continue;
+            };
+            let link = session.link;
+            while session.unstored.front().is_some_and(is_stored) {
+                session.unstored.pop_front();
+                session.stored += 1;
+            }
+            let is_in_use = lender.running > 0 || !session.unstored.is_empty() || session.confirmed < session.stored;
+            let is_neighbour = lender.partner.grant.is_some();
+            self.links.watch(link, is_in_use || is_neighbour, now);
+            if is_in_use || is_neighbour || self.borrowing.asking.breadth > 0 {
+                session.needed = now;
+            }
+            let must_speak = !session.unused.is_empty()
+                || session.stored - session.confirmed >= CONFIRM_EVERY
+                || self.links.is_due(link, now);
+            if session.needed + IDLE_FOR <= now {
+                idle.push(link);
+            } else if must_speak || (may_tell && session.listed.is_none()) {
+                speaking.push((id.clone(), link, must_speak));
+            }
+        }
+        for link in idle {
+            self.hang_up(link, "it is not needed any more", now);
+        }
+        for (id, link, must_speak) in speaking {
+            self.tell(&id, link, must_speak, now);
+        }
+    }
+
+    /// Tells a lender what is wanted, if it `must` or believes too little.
+    fn tell(&mut self, id: &ServerId, link: LinkId, must: bool, now: Time) {
+        let wants = self.wants_of(&self.borrowing.lenders[id].partner, link);
+        let session = self.borrowing.session(id).expect("it has a link");
+        let covers = |told: &Want, want: &Want| {
+            let bars_no_more = told.except.iter().all(|worker| want.except.contains(worker));
+            told.method == want.method && want.count <= told.count.saturating_mul(2) && bars_no_more
+        };
+        if !must && wants.iter().all(|want| session.told.iter().any(|told| covers(told, want))) {
+            return;
+        }
+        session.confirmed = session.stored;
+        loop {
+            let unused = session.unused.drain(..session.unused.len().min(MAX_UNUSED)).collect();
+            self.links.send(link, SlotMessage::Want { wants: wants.clone(), unused, received: session.stored }, now);
+            if session.unused.is_empty() {
+                break;
+            }
+        }
+        session.told = wants;
+        let lender = &self.borrowing.lenders[id];
+        let awaits = lender.session.as_ref().is_some_and(|session| !session.unstored.is_empty());
+        self.links.watch(link, lender.running > 0 || awaits || lender.partner.grant.is_some(), now);
+    }
+
+    pub(in crate::slots) fn borrowing_deadline(&self) -> Option<Time> {
+        let lenders = self.borrowing.lenders.values().flat_map(|lender| {
+            let next = match &lender.session {
+                Some(session) => Some(session.needed + IDLE_FOR),
+                None => self.links.callable_at(&lender.partner.address).filter(|_| lender.partner.grant.is_none()),
+            };
+            [lender.give_up_at, next]
+        });
+        let bars = self.borrowing.bars.values().map(|bar| bar.until);
+        lenders.flatten().chain(bars).chain(self.borrowing.asking.due).min()
+    }
+}

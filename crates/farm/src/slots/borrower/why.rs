@@ -1,0 +1,72 @@
+//! Explains what the lenders mean for jobs that wait.
+
+use mutirao_wire::ServerId;
+
+use super::Lender;
+use crate::slots::{Lane, Slots};
+
+/// Maximum number of masters that one sentence names.
+const MAX_NAMED: usize = 3;
+
+impl Slots {
+    /// Why the jobs of a lane get no slot of others, as clauses. Empty if no lender is known.
+    pub fn why_no_slot(&self, lane: &Lane) -> Vec<String> {
+        let mut clauses = Vec::new();
+        let mut asked = Vec::new();
+        for (id, lender) in &self.borrowing.lenders {
+            let Some(session) = &lender.session else { continue };
+            let name = &lender.partner.name;
+            if !self.may_go_to(id, lane) {
+                clauses.push(format!("the neighbour {name} may not get jobs of `{}`", lane.method));
+            } else if let Some(refusal) = &session.refusal {
+                clauses.push(format!("{name} {refusal}"));
+            } else if let Some(bar) = self.borrowing.bars.get(&(id.clone(), lane.clone())) {
+                clauses.push(format!("at {name}, {}", bar.reason));
+            } else if session.told.iter().any(|want| want.method == lane.method) {
+                asked.push(name.as_str());
+            }
+        }
+        clauses.extend(self.links.unreached().map(|(at, why)| format!("the neighbour {at} is not connected: {why}")));
+        clauses.truncate(MAX_NAMED);
+        if !asked.is_empty() {
+            let verb = if asked.len() == 1 { "is asked, and has" } else { "are asked, and have" };
+            clauses.push(format!("{} {verb} no free slot for it", listed(&asked)));
+        }
+        clauses
+    }
+
+    /// What this master borrows and asks for, as a sentence without its subject.
+    pub fn why_asks(&self) -> String {
+        let lenders = || self.borrowing.lenders.values();
+        let using: Vec<&str> = lenders().filter(|it| it.running > 0).map(|it| it.partner.name.as_str()).collect();
+        let is_told = |lender: &&Lender| lender.session.as_ref().is_some_and(|session| !session.told.is_empty());
+        let asked: Vec<&str> = lenders().filter(is_told).map(|it| it.partner.name.as_str()).collect();
+        let jobs: u64 = self.shortage.short().map(|(_, count)| count).sum();
+        let asks = match (jobs, asked.is_empty()) {
+            (0, _) => "asks nobody: no job waits that could run elsewhere".to_owned(),
+            (_, true) => {
+                format!("asks nobody for its {jobs} waiting jobs: no other master that lends slots is reached")
+            }
+            (_, false) => format!("asks {} for slots: {jobs} jobs wait", listed(&asked)),
+        };
+        match self.borrowing.running.len() {
+            0 => asks,
+            slots => format!("runs {slots} jobs on slots of {}, and {asks}", listed(&using)),
+        }
+    }
+
+    /// Whether this master has a link on which it may borrow slots from that one.
+    pub fn is_lender(&self, peer: &ServerId) -> bool {
+        self.borrowing.lenders.get(peer).is_some_and(|lender| lender.session.is_some())
+    }
+}
+
+/// `alpha`, `alpha and beta`, `alpha, beta, gamma and 2 more`.
+fn listed(names: &[&str]) -> String {
+    match names {
+        [] => "nobody".to_owned(),
+        [only] => (*only).to_owned(),
+        [first @ .., last] if names.len() <= MAX_NAMED => format!("{} and {last}", first.join(", ")),
+        _ => format!("{} and {} more", names[..MAX_NAMED].join(", "), names.len() - MAX_NAMED),
+    }
+}

@@ -1,0 +1,95 @@
+//! Slots: a master whose jobs wait runs them on free slots of other masters' workers.
+//!
+//! ```text
+//!        as borrower                                         as lender
+//!   a job has waited 25 ms ── WANT ────────────────────> remembers the want
+//!                                                           │ a slot is free, and no job of its own needs it
+//!   starts an attempt <─────────────────────────── OFFER ───┘
+//!        └── RUN, or the slot goes back at once ───────> gives the job to its worker, as a guest
+//!   records the result <──────────── ENDED, and perhaps the next offer
+//! ```
+//!
+//! The worker never leaves its owner and does not know whose job it runs. So a slot works for one master at a time, a
+//! worker never exceeds its slots, and the owner decides anew each time a slot becomes free. The job stays in the
+//! queue of the borrower. Whole workers are lent by [`crate::loans`].
+//!
+//! A *partner* is the master at the other end of a link. A *guest* is an attempt of a partner on a worker of this
+//! master. A *neighbour* is a partner of another cluster, which is known only by a token (see [`Grant`]).
+//!
+//! # Rules
+//!
+//! - **The owner comes first.** The node gives free slots to its own jobs before it calls [`Slots::lend`]. If one of
+//!   its jobs has waited for the grace time, the youngest guest that is in its way is stopped.
+//! - **Borrowers share equally.** A free slot goes to the one that has the fewest, then to the one that has lent most.
+//! - **Nobody polls.** A lender remembers what is wanted until the borrower changes it.
+//! - **A cut link loses nothing.** Guests go on and results are kept. On the next link the lender lists what it has,
+//!   and the borrower queues the rest again. Without a link for the timeout, both give up. Such attempts do not count.
+//!
+//! # What the node must do
+//!
+//! [`Slots`] knows neither the queue nor the farm. Each time the node has assigned its own jobs, it takes these steps
+//! and then carries out the effects: it answers each [`Slots::next_offer`], passes [`Slots::waiting`] and
+//! [`Slots::ask`] if they are wanted, calls [`Slots::make_room`] and [`Slots::lend`], and last [`Slots::settle`].
+
+mod account;
+mod book;
+mod borrower;
+mod config;
+mod lender;
+mod links;
+mod machine;
+mod shortage;
+
+pub use account::{Account, Favours};
+pub use borrower::Offer;
+pub use config::{Grant, Neighbour, Policy, Rule, SlotConfig};
+pub use lender::Spare;
+pub use links::{Acquaintance, Candidate};
+pub use machine::Slots;
+use mutirao_machine::{LinkId, Outcome};
+use mutirao_wire::slots::Method;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, JobOrder, JobOutput, OutputTaken, ServerId, ServiceName};
+
+/// Jobs that wait together: those of one method in one queue. A batch has a queue of its own unless it names one.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Lane {
+    pub method: Method,
+    /// `None` stands for the default queue.
+    pub queue: Option<ServiceName>,
+    /// Its jobs run only on workers of this master.
+    pub is_local: bool,
+}
+
+/// The jobs of a lane for which this master has no free slot.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Waiting {
+    pub lane: Lane,
+    /// How many could start now, at least 1.
+    pub count: u64,
+    /// Since when the oldest has waited.
+    pub since: Time,
+}
+
+/// What [`Slots`] tells the rest of the node.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Notice {
+    /// Keep this many free slots of an own worker from other jobs, because they are offered. Replaces the last number.
+    Reserve { worker: ServerId, slots: u32 },
+    /// Give a guest to an own worker. If that is impossible, call [`Slots::guest_lost`].
+    Start { worker: ServerId, order: JobOrder },
+    /// Stop a guest. Its slot is free at once.
+    Stop { worker: ServerId, attempt: Attempt, reason: String },
+    /// Tell an own worker how much output of a guest was received.
+    Taken { worker: ServerId, taken: OutputTaken },
+    /// A lender runs an attempt that this master does not know. Answer at once with [`Slots::claimed`].
+    Claim { lender: ServerId, worker: ServerId, name: String, attempt: Attempt },
+    /// An attempt on a borrowed slot has ended.
+    Finished { worker: ServerId, attempt: Attempt, outcome: Outcome },
+    /// An attempt on a borrowed slot has no result. `counts`: it is one of the job's attempts all the same.
+    Lost { attempt: Attempt, reason: String, counts: bool },
+    /// An attempt on a borrowed slot has printed something. Confirm it with TAKEN on this link.
+    Printed(LinkId, JobOutput),
+    /// A worker of another master has this name.
+    Named { worker: ServerId, name: String },
+}

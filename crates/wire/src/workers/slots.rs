@@ -1,0 +1,242 @@
+//! The task SLOTS: a master lends free slots of its workers to another one. `docs/protocol/slots.md` has the rules.
+//!
+//! ```text
+//!   borrower                      lender                        its worker
+//!      │ HELLO ────────────────────> │                              │
+//!      │ <──────── HELLO, HOLD ..., OFFER                           │
+//!      │ WANT ─────────────────────> │                              │
+//!      │ <──────────────────── OFFER │                              │
+//!      │ RUN ──────────────────────> │ JOB ───────────────────────> │
+//!      │ <──────────────────── ENDED │ <──────────────────── STATUS │
+//! ```
+//!
+//! A connection serves one direction of lending, whichever side has opened it. No message is answered in turn.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::declaration::declare::{Flat, Name, OrDefault, Sentence, Sparse, Value, declare, words};
+use crate::declaration::parts::string;
+use crate::declaration::schema::Schema;
+use crate::encode::push_text;
+use crate::{Attempt, JobOrder, JobOutput, Json, OutputTaken, ServerId, ServiceName};
+
+/// Most methods in one `WANT`. With the longest names and the lists below, the line still fits.
+pub const MAX_WANTS: usize = 128;
+
+/// Most workers in all `EXCEPT` lists of one `WANT` together.
+pub const MAX_EXCEPTED: usize = 128;
+
+/// Most workers in `UNUSED` of one `WANT`.
+pub const MAX_UNUSED: usize = 64;
+
+/// Most `METHODS` in an `ENDED`, so that they fit beside the longest result.
+pub const MAX_OFFERED_AGAIN: usize = 4;
+
+/// A worker offers this method of `system` if it can exchange files with another master than its own. Only the slots
+/// of such workers are lent.
+pub const FEATURES: &str = "features";
+
+/// How the failure of a job begins if its worker cannot exchange its files with the borrower.
+pub const FILES_OUT_OF_REACH: &str = "the worker cannot exchange files with the master of the job";
+
+/// The most bytes of a sentence in these messages.
+const REASON_BYTES: usize = 2048;
+
+/// A method of a service. On the wire it is `"service.method"`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Method {
+    /// The service.
+    pub service: ServiceName,
+    /// Its method.
+    pub method: ServiceName,
+}
+
+impl fmt::Display for Method {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.service, self.method)
+    }
+}
+
+impl Value for Method {
+    const FORM: &'static str = "a string \"service.method\"";
+    const SCHEMA: Schema = Schema::Text(r"^[A-Za-z0-9_-]{1,64}\.[A-Za-z0-9_-]{1,64}$", "sleep.run");
+
+    fn read_json(json: &str) -> Option<Method> {
+        let text = string(json)?;
+        let (service, method) = text.split_once('.')?;
+        Some(Method { service: ServiceName::new(service)?, method: ServiceName::new(method)? })
+    }
+
+    fn write_json(&self, out: &mut Vec<u8>) {
+        push_text(out, &self.to_string());
+    }
+}
+
+words! {
+    /// What a master does on a connection.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+    pub enum Side of "BORROWER or LENDER" {
+        /// It has the jobs.
+        Borrower = "BORROWER",
+        /// It owns the workers.
+        Lender = "LENDER",
+    }
+
+    /// How an attempt on a lent slot has ended.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+    pub enum Ending of "OK, NOK, LOST, RETURNED or UNFIT" {
+        /// It has succeeded.
+        Ok = "OK",
+        /// It has failed.
+        Nok = "NOK",
+        /// Its worker is lost. The attempt counts.
+        Lost = "LOST",
+        /// The lender has stopped it, or could not start it. The attempt does not count.
+        Returned = "RETURNED",
+        /// The worker lacks what the job needs. The attempt does not count, and the worker gets no more such jobs.
+        Unfit = "UNFIT",
+    }
+}
+
+impl Side {
+    /// The side of the partner.
+    #[must_use]
+    pub const fn opposite(self) -> Side {
+        match self {
+            Side::Borrower => Side::Lender,
+            Side::Lender => Side::Borrower,
+        }
+    }
+}
+
+declare! {
+    /// `SLOTS`: a message between two masters about lent slots.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub enum SlotMessage by "ACTION" of "HELLO, WANT, RUN, STOP, TAKEN, OFFER, HOLD, OUTPUT or ENDED" {
+        /// The first message of each side.
+        Hello(hello: Hello) = "HELLO",
+        /// The borrower says which jobs wait. It also sends this as a sign of life.
+        Want {
+            /// `WANTS`: all that it wants. This replaces the last list.
+            wants: Vec<Want> = "WANTS" as OrDefault,
+            /// `UNUSED`: offered slots for which it has no job.
+            unused: Vec<Unused> = "UNUSED" as Sparse,
+            /// `RECEIVED`: how many `ENDED` of this connection it has stored.
+            received: u64 = "RECEIVED" as Sparse,
+        } = "WANT",
+        /// The borrower uses an offered slot. It then wants one slot fewer for that method.
+        Run {
+            /// `WORKER_UUID`.
+            worker: ServerId = "WORKER_UUID",
+            /// `RECEIVED`, as in `WANT`.
+            received: u64 = "RECEIVED" as Sparse,
+            /// The fields of `JOB`.
+            order: JobOrder = "" as Flat,
+        } = "RUN",
+        /// The borrower no longer wants an attempt.
+        Stop {
+            /// `WORKER_UUID`.
+            worker: ServerId = "WORKER_UUID",
+            /// `JOB_ID` and `ATTEMPT`.
+            attempt: Attempt = "" as Flat,
+            /// `REASON`: one sentence.
+            reason: String = "REASON" as Sentence<REASON_BYTES>,
+        } = "STOP",
+        /// The borrower confirms output.
+        Taken(taken: OutputTaken) = "TAKEN",
+        /// The lender offers slots. It also sends this as a sign of life.
+        Offer {
+            /// `WORKERS` with free slots.
+            workers: Vec<Offered> = "WORKERS" as OrDefault,
+            /// `WHOLE`: it has workers that it lends only whole, to a master that sends `request_help`.
+            whole: bool = "WHOLE" as Sparse,
+            /// `REFUSAL`: why it lends no slots to this borrower, or not for all jobs, as one clause.
+            refusal: Option<String> = "REFUSAL" as Sentence<REASON_BYTES>,
+        } = "OFFER",
+        /// The lender has this attempt from an earlier connection. All `HOLD` come before the first `OFFER`.
+        Hold {
+            /// `WORKER_UUID`.
+            worker: ServerId = "WORKER_UUID",
+            /// `NAME` of the worker.
+            name: String = "NAME" as Name,
+            /// `JOB_ID` and `ATTEMPT`.
+            attempt: Attempt = "" as Flat,
+        } = "HOLD",
+        /// The lender passes on what a job has printed.
+        Output(output: JobOutput) = "OUTPUT",
+        /// The lender reports the end of an attempt.
+        Ended(ended: Ended) = "ENDED",
+    }
+}
+
+declare! {
+    /// `SLOTS` `HELLO`.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct Hello {
+        /// `SERVER_ID` of the speaker.
+        pub server_id: ServerId = "SERVER_ID",
+        /// `NAME` of the speaker.
+        pub name: String = "NAME" as Name,
+        /// `SIDE` of the speaker on this connection.
+        pub side: Side = "SIDE",
+        /// `PORT` on which the speaker serves the files of its jobs.
+        pub port: u32 = "PORT",
+        /// `TIMEOUT_MS`: after this much silence the speaker closes a connection on which slots are in use.
+        pub timeout: Duration = "TIMEOUT_MS",
+        /// `OPEN`: whether anybody on other machines can submit jobs to the speaker.
+        pub open: bool = "OPEN" as Sparse,
+    }
+
+    /// The jobs of one method that wait at the borrower.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct Want {
+        /// `METHOD`.
+        pub method: Method = "METHOD",
+        /// `COUNT`: how many slots they can use.
+        pub count: u64 = "COUNT",
+        /// `EXCEPT`: workers that must not be offered for them.
+        pub except: Vec<ServerId> = "EXCEPT" as Sparse,
+    }
+
+    /// Free slots of one worker.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct Offered {
+        /// `WORKER_UUID`.
+        pub worker: ServerId = "WORKER_UUID",
+        /// `NAME` of the worker.
+        pub name: String = "NAME" as Name,
+        /// `COUNT` of the slots.
+        pub count: u32 = "COUNT",
+        /// `METHODS`: those of the wanted methods that it may run.
+        pub methods: Vec<Method> = "METHODS",
+    }
+
+    /// Offered slots that go back at once.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct Unused {
+        /// `WORKER_UUID`.
+        pub worker: ServerId = "WORKER_UUID",
+        /// `COUNT` of the slots.
+        pub count: u32 = "COUNT",
+    }
+
+    /// `SLOTS` `ENDED`.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct Ended {
+        /// `WORKER_UUID`.
+        pub worker: ServerId = "WORKER_UUID",
+        /// `JOB_ID` and `ATTEMPT`.
+        pub attempt: Attempt = "" as Flat,
+        /// `ENDING`.
+        pub ending: Ending = "ENDING",
+        /// `DETAIL`, unless it is OK: one sentence.
+        pub detail: Option<String> = "DETAIL" as Sentence<REASON_BYTES>,
+        /// `RETRY`, with NOK: whether another attempt may succeed.
+        pub retry: bool = "RETRY" as Sparse,
+        /// `METHODS`: if there are any, the slot is offered again for these.
+        pub methods: Vec<Method> = "METHODS" as Sparse,
+        /// `RESULT`, with OK and NOK.
+        pub result: Option<Json> = "RESULT",
+    }
+}
