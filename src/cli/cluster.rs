@@ -1,13 +1,27 @@
-//! The arguments of `node cluster` and `node webserver`.
+//! The arguments of `node cluster`, `node demo` and `node webserver`.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
 use mutirao_cluster::web::{self, WebOptions};
-use mutirao_cluster::{Kill, Options};
+use mutirao_cluster::{Kill, Options, Rule};
 use mutirao_command::values::{self, Span};
 use mutirao_proxy::Algorithm;
+
+use super::node::run_args::LendingRule;
+
+/// Options of `node demo`.
+#[derive(Args, Debug)]
+pub(super) struct DemoArgs {
+    /// Open the dashboard in a browser instead, and keep the cluster busy until Ctrl-C
+    #[arg(long)]
+    page: bool,
+
+    /// When the masters borrow, and what they lend
+    #[arg(long, value_enum, value_name = "RULE", default_value = "slots")]
+    lending: LendingRule,
+}
 
 /// Options of `node cluster`.
 #[derive(Args, Clone, Debug, PartialEq)]
@@ -28,6 +42,10 @@ pub(super) struct ClusterArgs {
     /// Duration of each job
     #[arg(long, value_name = "MILLISECONDS", default_value_t = 100, value_parser = clap::value_parser!(u64).range(0..=60_000))]
     job_ms: u64,
+
+    /// When the masters borrow, and what they lend
+    #[arg(long, value_enum, value_name = "RULE", default_value = "slots")]
+    lending: LendingRule,
 
     /// Kill this node (like kill -9) this long after the jobs are submitted; can be repeated
     #[arg(long, value_name = "NAME@SECONDS")]
@@ -55,7 +73,8 @@ Examples:
   node cluster
   node cluster --masters 3 --workers 2 --jobs 500
   node cluster --kill m2@2                     the lender dies
-  node cluster --kill w4@1 --kill w1@2         a lent worker, and one at home
+  node cluster --kill w4@1 --kill w1@2         a worker of the lender, and one of m1
+  node cluster --lending threshold             whole workers move, as in the course
   node cluster --jobs 5000 --port 9101         runs long enough for queries:
     node loans 127.0.0.1:9101 --follow
     printf '{\"TASK\":\"LOANS\"}\\n' | nc 127.0.0.1 9101
@@ -69,9 +88,9 @@ node; ids are replaced by names. In between, the state of each master is shown
 when it has changed. With --keep-dir, the complete logs are kept, one file for
 each node.
 
-The command ends when all jobs have ended and all workers are back at their own
-masters. The exit code is 0 if all jobs ended OK, otherwise 1. All nodes end
-with this command, even if it is killed.
+The command ends when all jobs have ended and nothing is lent any more. The exit
+code is 0 if all jobs ended OK, otherwise 1. All nodes end with this command,
+even if it is killed.
 
 Web servers run until Ctrl-C, and are replaced if they end or freeze. SIGHUP
 restarts them one by one without losing a request.";
@@ -79,7 +98,7 @@ restarts them one by one without losing a request.";
 /// Any of these options chooses a cluster of web servers.
 #[derive(Args, Clone, Debug, PartialEq)]
 #[command(next_help_heading = "Web servers behind a proxy, instead of masters and workers")]
-#[group(conflicts_with_all = ["masters", "workers", "jobs", "job_ms", "kill", "port", "keep_dir", "limit"])]
+#[group(conflicts_with_all = ["masters", "workers", "jobs", "job_ms", "lending", "kill", "port", "keep_dir", "limit"])]
 struct WebArgs {
     /// Number of web servers
     #[arg(short, long, value_name = "COUNT", default_value_t = 2, value_parser = value_parser!(u16).range(1..=64))]
@@ -156,6 +175,19 @@ pub(super) struct DemoServer {
     server_id: Option<String>,
 }
 
+fn rule(lending: LendingRule) -> Rule {
+    match lending {
+        LendingRule::Slots => Rule::Slots,
+        LendingRule::Threshold => Rule::Threshold,
+    }
+}
+
+impl DemoArgs {
+    pub(super) fn run(self) -> u8 {
+        mutirao_cluster::demo(rule(self.lending), self.page)
+    }
+}
+
 impl ClusterArgs {
     fn options(&self) -> Options {
         Options {
@@ -163,6 +195,7 @@ impl ClusterArgs {
             workers: self.workers,
             jobs: self.jobs,
             job_ms: self.job_ms,
+            rule: rule(self.lending),
             kill: self.kill.clone(),
             port: self.port,
             keep_dir: self.keep_dir.clone(),
@@ -260,7 +293,7 @@ mod tests {
 
     #[test]
     fn every_node_is_called_with_options_that_node_takes() {
-        for line in ["", "--masters 1 --workers 1", "--masters 5", "--masters 9"] {
+        for line in ["", "--masters 1 --workers 1", "--masters 5 --lending threshold", "--masters 9"] {
             let mut plan = Plan::new(&parsed(&format!("--port 9101 {line}")).unwrap().options()).unwrap();
             plan.choose_ports().unwrap();
             for who in plan.all() {

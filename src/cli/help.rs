@@ -449,6 +449,7 @@ files are kept. To renew a certificate, remove its two files and run this again.
 = demo
   node demo
   node demo --page                             watch it in a browser
+  node demo --lending threshold                whole workers move, as in the course
   node cluster --jobs 5000                     similar, with your own options
 
 = backend

@@ -136,11 +136,7 @@ enum Command {
     /// Check the address, UDP, clock and secret of a node and its peers
     Doctor(doctor::DoctorArgs),
     /// Show a guided tour with a cluster on this machine
-    Demo {
-        /// Open the dashboard in a browser instead, and keep the cluster busy until Ctrl-C
-        #[arg(long)]
-        page: bool,
-    },
+    Demo(cluster::DemoArgs),
     /// Run a whole cluster on this machine, with jobs for it; or web servers behind a proxy
     Cluster(Box<cluster::ClusterArgs>),
     /// Start a demo web server that says who has answered
@@ -245,7 +241,7 @@ fn run_command() -> u8 {
         Some(Command::Doctor(args)) => doctor::run(&args),
         Some(Command::Cert(args)) => cert::run(&args),
         Some(Command::Top(node)) => top::run(&node.to()),
-        Some(Command::Demo { page }) => mutirao_cluster::demo(page),
+        Some(Command::Demo(args)) => args.run(),
         Some(Command::Cluster(args)) => cluster::run(&args),
         Some(Command::Webserver(server)) => server.run(),
         Some(Command::Listen(args)) => listen::run(&args).err().unwrap_or(exit::OK),

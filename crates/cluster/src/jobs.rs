@@ -22,12 +22,14 @@ const WRITTEN: Duration = Duration::from_secs(5);
 /// Time limit for reaching the master.
 const GIVE_UP: Duration = Duration::from_secs(30);
 
-/// Submits `count` jobs that sleep. Each has a key, so that none runs twice if it has to be sent again. Returns the
-/// number of accepted jobs, or an error sentence.
-pub(super) fn submit_all(address: &Address, count: u32, job: Duration) -> Result<u32, String> {
+/// Submits `count` jobs that sleep. Each has a key, so that none runs twice if it has to be sent again. `local` jobs
+/// run only on the master's own workers. Returns the number of accepted jobs, or an error sentence.
+pub(super) fn submit_all(address: &Address, count: u32, job: Duration, local: bool) -> Result<u32, String> {
     let text = format!("{{\"SERVICE\":\"sleep\",\"PARAMS\":{{\"ms\":{}}}}}\n", job.as_millis()).repeat(count as usize);
     let plain = |target: &Target| Submit::new(target.service.clone(), target.method.clone(), Json::null());
-    let (jobs, _) = job_file::read(text.as_bytes(), &new_key(), &|_| false, &plain, &JobOptions::default());
+    let mut options = JobOptions::default();
+    options.local = local;
+    let (jobs, _) = job_file::read(text.as_bytes(), &new_key(), &|_| false, &plain, &options);
     let mut exchange = Exchange::new(jobs.len(), address, PATIENCE, false);
     exchange.jobs.begin_slowly();
     exchange::submit(&mut exchange, &jobs, GIVE_UP, |_, _| {}).map_err(|error| error.to_string())?;
@@ -138,7 +140,7 @@ mod tests {
                 stream.get_mut().write_all(answer.as_bytes()).unwrap();
             }
         });
-        assert_eq!(submit_all(&address, 5, Duration::from_millis(50)), Ok(5));
+        assert_eq!(submit_all(&address, 5, Duration::from_millis(50), false), Ok(5));
         let keys = seen.lock().unwrap();
         assert_eq!((keys.len(), keys.iter().collect::<SortedSet<_>>().len()), (6, 5));
     }

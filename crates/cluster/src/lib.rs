@@ -1,5 +1,5 @@
-//! `node cluster`: starts masters and workers as processes on this machine, and submits jobs that saturate the first
-//! master. `node demo` does the same as a guided tour. With `--nodes`, [`web`] runs web servers instead.
+//! `node cluster`: starts masters and workers as processes on this machine, and gives the first master more jobs than
+//! it has workers. `node demo` does the same as a guided tour. With `--nodes`, [`web`] runs web servers instead.
 //!
 //! ```text
 //!   node cluster, node demo
@@ -30,7 +30,7 @@ use std::time::Duration;
 
 pub use child::arguments;
 use mutirao_command::exit;
-pub use plan::{Kill, NodeIndex, Options, Plan};
+pub use plan::{Kill, NodeIndex, Options, Plan, Rule};
 pub use runner::without_counts;
 
 /// Runs a cluster and prints what happens.
@@ -42,11 +42,11 @@ pub fn run(options: &Options) -> u8 {
 }
 
 /// Runs the guided tour, or with `page` a cluster for the dashboard.
-pub fn demo(page: bool) -> u8 {
+pub fn demo(rule: Rule, page: bool) -> u8 {
     if page {
-        return runner::run(Plan::of_the_page(), &mut page::Page(printer::Printer::here()));
+        return runner::run(Plan::of_the_page(rule), &mut page::Page(printer::Printer::here()));
     }
-    runner::run(Plan::of_the_tour(), &mut tour::Tour::here())
+    runner::run(Plan::of_the_tour(rule), &mut tour::Tour::here(rule))
 }
 
 /// Formats a duration: `0.31 s`.

@@ -3,9 +3,9 @@
 use mutirao_sorted::SortedMap;
 use mutirao_wire::EventKind;
 
-use crate::plan::NodeIndex;
+use crate::plan::{NodeIndex, Rule};
 
-/// Phases of a successful loan, in order.
+/// Phases of a successful loan, in order. Each rule has some of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Phase {
     /// More jobs wait than the capacity allows.
@@ -16,8 +16,12 @@ pub(super) enum Phase {
     Agreed,
     /// The neighbour redirects its workers.
     Redirected,
-    /// A redirected worker has finished a job.
+    /// The neighbour runs a job of the master on a free slot.
+    Lent,
+    /// A worker of the neighbour has finished a job.
     Working,
+    /// A borrowed slot is not needed any more.
+    GivenBack,
     /// The queue is short again.
     Released,
     /// All workers are back at their own masters.
@@ -25,26 +29,42 @@ pub(super) enum Phase {
 }
 
 impl Phase {
-    /// All phases in order.
-    pub(super) const ALL: [Phase; 7] = [
-        Phase::Saturated,
-        Phase::Asked,
-        Phase::Agreed,
-        Phase::Redirected,
-        Phase::Working,
-        Phase::Released,
-        Phase::Home,
-    ];
+    /// The phases of a rule, in order.
+    pub(super) fn of(rule: Rule) -> &'static [Phase] {
+        match rule {
+            Rule::Slots => &[Phase::Lent, Phase::Working, Phase::GivenBack],
+            Rule::Threshold => &[
+                Phase::Saturated,
+                Phase::Asked,
+                Phase::Agreed,
+                Phase::Redirected,
+                Phase::Working,
+                Phase::Released,
+                Phase::Home,
+            ],
+        }
+    }
 
     /// Name of the phase in the output.
     pub(super) fn as_str(self) -> &'static str {
-        ["saturated", "asked", "agreed", "redirected", "working there", "released", "home again"][self as usize]
+        match self {
+            Phase::Saturated => "saturated",
+            Phase::Asked => "asked",
+            Phase::Agreed => "agreed",
+            Phase::Redirected => "redirected",
+            Phase::Lent => "lent",
+            Phase::Working => "working there",
+            Phase::GivenBack => "given back",
+            Phase::Released => "released",
+            Phase::Home => "home again",
+        }
     }
 }
 
 /// First sign of each phase, in milliseconds since 1970, and the owners of the workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PhaseTracker {
+    rule: Rule,
     seen: SortedMap<Phase, u64>,
     /// Owner of each worker, by the worker's id.
     homes: SortedMap<String, NodeIndex>,
@@ -53,6 +73,11 @@ pub(super) struct PhaseTracker {
 }
 
 impl PhaseTracker {
+    /// Creates a tracker that sees only the phases of this rule.
+    pub(super) fn new(rule: Rule) -> PhaseTracker {
+        PhaseTracker { rule, ..PhaseTracker::default() }
+    }
+
     /// Records the owner of a worker.
     pub(super) fn belongs(&mut self, worker: &str, home: NodeIndex) {
         self.homes.entry(worker.to_owned()).or_insert(home);
@@ -71,7 +96,10 @@ impl PhaseTracker {
             EventKind::LoanAsked => Phase::Asked,
             // Both masters log this event. The lender does so first.
             EventKind::LoanAccepted if text.contains(" lent to ") => Phase::Agreed,
+            EventKind::WorkerLent if self.rule == Rule::Slots => Phase::Lent,
             EventKind::WorkerLent => Phase::Redirected,
+            // The borrower logs this even if the lender has died.
+            EventKind::WorkerReturned if text.contains(" given back to ") => Phase::GivenBack,
             EventKind::JobEnded if worker_of(text).is_some_and(|id| self.is_of_another(id, master)) => Phase::Working,
             EventKind::Released => Phase::Released,
             _ => return None,
@@ -91,7 +119,7 @@ impl PhaseTracker {
     }
 
     fn see(&mut self, phase: Phase, at: u64) -> Option<Phase> {
-        if self.seen.contains_key(&phase) {
+        if self.seen.contains_key(&phase) || !Phase::of(self.rule).contains(&phase) {
             return None;
         }
         self.seen.insert(phase, at);
@@ -101,6 +129,15 @@ impl PhaseTracker {
     /// When a phase was first seen.
     pub(super) fn at(&self, phase: Phase) -> Option<u64> {
         self.seen.get(&phase).copied()
+    }
+
+    /// Whether the log has shown the beginning of a loan, but not yet its end.
+    pub(super) fn awaits_end(&self) -> bool {
+        let (first, last) = match self.rule {
+            Rule::Slots => (Phase::Working, Phase::GivenBack),
+            Rule::Threshold => (Phase::Saturated, Phase::Released),
+        };
+        self.at(first).is_some() && self.at(last).is_none()
     }
 
     /// Milliseconds between two phases, if both were seen.
@@ -123,7 +160,7 @@ mod tests {
 
     #[test]
     fn each_phase_is_seen_once_by_its_line() {
-        let mut story = PhaseTracker::default();
+        let mut story = PhaseTracker::new(Rule::Threshold);
         story.belongs("W-4", NodeIndex(1));
         let lines = [
             ("SATURATED: 111 pending, above the capacity of 12 for 0.3 s", Phase::Saturated),
@@ -140,7 +177,7 @@ mod tests {
         assert_eq!(story.all_home(19), None, "those that are told to go are still here");
         story.not_home();
         assert_eq!((story.all_home(20), story.all_home(21)), (Some(Phase::Home), None));
-        assert!(Phase::ALL.iter().all(|phase| story.at(*phase).is_some()));
+        assert!(Phase::of(Rule::Threshold).iter().all(|phase| story.at(*phase).is_some()));
         assert_eq!(story.between(Phase::Saturated, Phase::Working), Some(4));
         for other in [
             "",
@@ -149,13 +186,32 @@ mod tests {
             "it is SATURATED: no",
             "loan message request_help to m2",
         ] {
-            assert_eq!(PhaseTracker::default().line(NodeIndex(0), other, 1), None, "{other}");
+            assert_eq!(PhaseTracker::new(Rule::Threshold).line(NodeIndex(0), other, 1), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn a_loan_of_slots_has_its_own_phases() {
+        let mut story = PhaseTracker::new(Rule::Slots);
+        story.belongs("W-4", NodeIndex(1));
+        let lines = [
+            ("SATURATED: 111 pending, above the capacity of 100 for 2 s", None, false),
+            ("WORKER_LENT (W-4): free slots of w4 are lent to m1 on loan slots-1", Some(Phase::Lent), false),
+            (DONE, Some(Phase::Working), true),
+            (
+                "WORKER_RETURNED (W-4): the slots of w4 are given back to m2: loan slots-1",
+                Some(Phase::GivenBack),
+                false,
+            ),
+        ];
+        for (line, phase, awaits_end) in lines {
+            assert_eq!((story.line(NodeIndex(0), line, 1), story.awaits_end()), (phase, awaits_end), "{line}");
         }
     }
 
     #[test]
     fn only_what_workers_of_others_have_done_is_a_sign_that_they_work() {
-        let mut story = PhaseTracker::default();
+        let mut story = PhaseTracker::new(Rule::Threshold);
         story.belongs("W-4", NodeIndex(1));
         story.belongs("W-4", NodeIndex(0));
         for (master, line) in [
@@ -171,7 +227,7 @@ mod tests {
 
     #[test]
     fn a_worker_that_goes_again_is_not_home_and_comes_home_again() {
-        let mut story = PhaseTracker::default();
+        let mut story = PhaseTracker::new(Rule::Threshold);
         story.not_home();
         assert_eq!(story.all_home(2), Some(Phase::Home));
         story.not_home();

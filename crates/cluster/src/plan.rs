@@ -8,18 +8,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use mutirao_command::values::Span;
 use mutirao_wire::Address;
 
-/// Largest capacity of a master. With fewer jobs, it gets a smaller one.
+/// Largest capacity of a master under the threshold rule. With fewer jobs, it gets a smaller one.
 const CAPACITY: u32 = 20;
 
 /// Options for every node. The short times show within seconds what otherwise takes minutes.
 const QUICK: [&str; 6] = ["--interval", "0.5", "--timeout", "2", "--log-level", "debug"];
 
 /// Further options for every master.
-const MASTER: [&str; 12] = [
-    "--hold",
-    "0.3",
-    "--cooldown",
-    "1",
+const MASTER: [&str; 8] = [
     "--lease",
     "5",
     "--grace",
@@ -34,6 +30,16 @@ const MASTER: [&str; 12] = [
 /// Range for the search for free ports, below the ports that systems use for outgoing connections.
 const PORTS: std::ops::Range<u16> = 10_000..32_000;
 
+/// The rule by which the masters lend.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Rule {
+    /// Free slots are lent as soon as a job waits.
+    #[default]
+    Slots,
+    /// Whole workers are lent to a master that is saturated.
+    Threshold,
+}
+
 /// The size and the work of a cluster.
 #[derive(Debug, Default)]
 pub struct Options {
@@ -45,6 +51,8 @@ pub struct Options {
     pub jobs: u32,
     /// Duration of each job, in milliseconds.
     pub job_ms: u64,
+    /// How the masters lend.
+    pub rule: Rule,
     /// Nodes to kill.
     pub kill: Vec<Kill>,
     /// Port of the first master. `None`: free ports.
@@ -89,7 +97,11 @@ pub struct Plan {
     pub(super) jobs: u32,
     /// Duration of each job.
     pub(super) job: Duration,
-    /// A master is saturated when more jobs than this wait.
+    /// How the masters lend.
+    pub(super) rule: Rule,
+    /// Whether the first master first runs the same jobs without help, to measure the time that this takes.
+    pub(super) measures_alone: bool,
+    /// Under the threshold rule, a master is saturated when more jobs than this wait.
     pub(super) capacity: u32,
     /// Nodes to kill, ordered by time.
     pub(super) kills: Vec<(Duration, NodeIndex)>,
@@ -111,6 +123,8 @@ impl Plan {
             workers: options.workers as usize,
             jobs: options.jobs,
             job: Duration::from_millis(options.job_ms),
+            rule: options.rule,
+            measures_alone: false,
             capacity: (options.jobs / 10).clamp(1, CAPACITY),
             kills: Vec::new(),
             limit: options.limit,
@@ -139,15 +153,18 @@ impl Plan {
     }
 
     /// Creates the plan of `node demo`, which normally takes about five seconds.
-    pub(super) fn of_the_tour() -> Plan {
+    pub(super) fn of_the_tour(rule: Rule) -> Plan {
+        // The threshold rule needs a long queue before anything happens.
+        let (jobs, job_ms) = if rule == Rule::Slots { (24, 200) } else { (120, 100) };
         let limit = Some(Duration::from_secs(30));
-        let options = Options { masters: 2, workers: 3, jobs: 120, job_ms: 100, limit, ..Options::default() };
-        Plan::new(&options).expect("no option is invalid")
+        let options = Options { masters: 2, workers: 3, jobs, job_ms, rule, limit, ..Options::default() };
+        Plan { measures_alone: rule == Rule::Slots, ..Plan::new(&options).expect("no option is invalid") }
     }
 
-    /// Creates the plan of `node demo --page`. Workers stay away for about 15 s in each wave.
-    pub(super) fn of_the_page() -> Plan {
-        Plan { masters: 3, job: Duration::from_secs(1), limit: None, waves: true, ..Plan::of_the_tour() }
+    /// Creates the plan of `node demo --page`. The loans of each wave last about 15 s.
+    pub(super) fn of_the_page(rule: Rule) -> Plan {
+        let options = Options { masters: 3, workers: 3, jobs: 120, job_ms: 1000, rule, ..Options::default() };
+        Plan { waves: true, ..Plan::new(&options).expect("no option is invalid") }
     }
 
     /// All nodes.
@@ -223,11 +240,13 @@ impl Plan {
         let name = self.name(who);
         let home = self.address(self.home(who));
         if self.is_master(who) {
-            let (port, capacity) = (home.port.to_string(), self.capacity.to_string());
-            add(&["--port", &port, "--capacity", &capacity, "--output", "text"]);
+            add(&["--port", &home.port.to_string(), "--output", "text"]);
             add(&MASTER);
-            // A master with a single worker must be able to lend it.
-            add(&["--keep", if self.workers > 1 { "1" } else { "0" }]);
+            if self.rule == Rule::Threshold {
+                add(&["--capacity", &self.capacity.to_string(), "--hold", "0.3", "--cooldown", "1"]);
+                // A master with a single worker must be able to lend it.
+                add(&["--keep", if self.workers > 1 { "1" } else { "0" }]);
+            }
             for other in self.masters().filter(|other| *other != who) {
                 add(&["--peer", &self.address(other).to_string()]);
             }
@@ -243,9 +262,23 @@ impl Plan {
         words
     }
 
-    /// Time that the workers of the first master would need for all jobs without help.
+    /// Number of jobs that the first master gets, including those that measure its time alone.
+    pub(super) fn all_jobs(&self) -> u32 {
+        if self.measures_alone { 2 * self.jobs } else { self.jobs }
+    }
+
+    /// Computed time that the workers of the first master would need for the jobs without help.
     pub(super) fn alone(&self) -> Duration {
-        let rounds = (self.jobs as usize).div_ceil(self.workers.max(1));
+        self.time_on(self.workers)
+    }
+
+    /// Computed time that one pool of all workers would need for the jobs.
+    pub(super) fn ideal(&self) -> Duration {
+        self.time_on(self.masters * self.workers)
+    }
+
+    fn time_on(&self, workers: usize) -> Duration {
+        let rounds = (self.jobs as usize).div_ceil(workers.max(1));
         self.job.saturating_mul(u32::try_from(rounds).unwrap_or(u32::MAX))
     }
 }
@@ -292,7 +325,21 @@ pub(super) mod tests {
         for (jobs, capacity) in [(1, 1), (19, 1), (60, 6), (200, 20), (50_000, 20)] {
             assert_eq!(Plan::new(&Options { jobs, ..options() }).unwrap().capacity, capacity);
         }
-        assert_eq!(plan().alone(), Duration::from_millis(6700));
+    }
+
+    #[test]
+    fn computed_times_are_rounded_up_to_whole_jobs() {
+        assert_eq!((plan().alone(), plan().ideal()), (Duration::from_millis(6700), Duration::from_millis(3400)));
+    }
+
+    #[test]
+    fn lending_is_tuned_only_for_the_threshold_rule() {
+        for rule in [Rule::Slots, Rule::Threshold] {
+            let words = Plan { rule, ..plan() }.options(NodeIndex(0), Path::new("state"));
+            for option in ["--capacity", "--hold", "--keep", "--cooldown"] {
+                assert_eq!(words.iter().any(|word| word == option), rule == Rule::Threshold, "{option}: {words:?}");
+            }
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mutirao_command::has_colours;
 use mutirao_wire::text::{one_line, printable};
 
-use crate::plan::{NodeIndex, Plan};
+use crate::plan::{NodeIndex, Plan, Rule};
 use crate::polling::Counts;
 use crate::runner::{Item, Presenter, Summary};
 use crate::seconds;
@@ -97,12 +97,14 @@ impl Presenter for Printer {
                 self.of_cluster(at, &format!("state and logs in {}", dir.display()))
             }
             Item::Ready => self.of_cluster(at, "all masters see each other, and all workers have registered"),
+            Item::LocalJobsCome => Ok(()),
             Item::JobsCome => {
-                let (jobs, ms, capacity) = (plan.jobs, plan.job.as_millis(), plan.capacity);
+                let rule = match plan.rule {
+                    Rule::Slots => "it borrows free slots as soon as a job waits".to_owned(),
+                    Rule::Threshold => format!("it is saturated when more than {} wait", plan.capacity),
+                };
                 let name = plan.name(NodeIndex(0));
-                let text =
-                    format!("{name} gets {jobs} jobs of {ms} ms; it is saturated when more than {capacity} wait");
-                self.of_cluster(at, &text)
+                self.of_cluster(at, &format!("{name} gets {} jobs of {} ms; {rule}", plan.jobs, plan.job.as_millis()))
             }
             Item::Log { text, .. } if is_common(text) => Ok(()),
             Item::Log { who, level, text } => {
@@ -138,15 +140,26 @@ pub(super) fn summary_lines(plan: &Plan, summary: &Summary) -> Vec<String> {
     match &summary.tally {
         Some(tally) => {
             let open = if tally.open > 0 { format!(", {} not ended", tally.open) } else { String::new() };
-            lines.push(format!(
-                "{} jobs: {} OK, {} failed{open}, in {}; alone, the workers of {first} would take {}",
-                summary.accepted,
-                tally.ok,
-                tally.failed,
-                seconds(summary.took),
-                seconds(plan.alone())
-            ));
-            lines.push(format!("{} of them were done by workers of other masters", summary.by_others));
+            let outcome = format!("{} jobs: {} OK, {} failed{open}", summary.accepted, tally.ok, tally.failed);
+            let took = seconds(summary.took);
+            let pool = format!("one pool of all {} workers", plan.workers().count());
+            let ideal = seconds(plan.ideal());
+            let by_others = summary.by_others;
+            // The time of a round that was cut short must not look like a gain.
+            match summary.alone.filter(|_| tally.ok == u64::from(plan.all_jobs())) {
+                Some(alone) => lines.extend([
+                    format!("alone      {}  measured", seconds(alone)),
+                    format!("with help  {took}  measured; {by_others} of the {} jobs ran on borrowed slots", plan.jobs),
+                    format!("ideal      {ideal}  computed for {pool}"),
+                    outcome,
+                ]),
+                None if plan.measures_alone => lines.push(outcome),
+                None => lines.extend([
+                    format!("{outcome}, in {took}; alone, the workers of {first} would take {}", seconds(plan.alone())),
+                    format!("{by_others} of them were done by workers of other masters"),
+                    format!("{pool} would take {ideal}"),
+                ]),
+            }
         }
         None => lines.push(format!("{} jobs are on the disk of {first}, which does not answer", summary.accepted)),
     }
@@ -243,6 +256,7 @@ mod tests {
             tally: Some(tally),
             by_others: 41,
             took: Duration::from_millis(4610),
+            alone: None,
             phases: vec![(Phase::Saturated, Duration::from_millis(330)), (Phase::Home, Duration::from_millis(4600))],
             help_after: Some(Duration::from_millis(120)),
             away: vec!["w4".to_owned()],
@@ -255,6 +269,7 @@ mod tests {
             [
                 "200 jobs: 198 OK, 1 failed, 1 not ended, in 4.61 s; alone, the workers of m1 would take 6.70 s",
                 "41 of them were done by workers of other masters",
+                "one pool of all 6 workers would take 3.40 s",
                 "time after the jobs were submitted: saturated 0.33 s, home again 4.60 s",
                 "0.12 s from saturation to the first job done by a borrowed worker",
                 "not at home: w4",
@@ -264,5 +279,30 @@ mod tests {
         );
         let dead = Summary { accepted: 9, ..Summary::default() };
         assert_eq!(summary_lines(&plan(), &dead)[0], "9 jobs are on the disk of m1, which does not answer");
+    }
+
+    #[test]
+    fn times_are_compared_only_if_both_rounds_have_succeeded() {
+        let lines = |ok: u64| {
+            let summary = Summary {
+                accepted: 48,
+                tally: Some(Tally { ok, open: 48 - ok, ..Tally::default() }),
+                by_others: 12,
+                took: Duration::from_millis(850),
+                alone: Some(Duration::from_millis(1620)),
+                ..Summary::default()
+            };
+            summary_lines(&Plan::of_the_tour(Rule::Slots), &summary)
+        };
+        assert_eq!(
+            lines(48)[..4],
+            [
+                "alone      1.62 s  measured",
+                "with help  0.85 s  measured; 12 of the 24 jobs ran on borrowed slots",
+                "ideal      0.80 s  computed for one pool of all 6 workers",
+                "48 jobs: 48 OK, 0 failed",
+            ]
+        );
+        assert_eq!(lines(30)[0], "48 jobs: 30 OK, 0 failed, 18 not ended");
     }
 }

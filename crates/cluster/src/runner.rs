@@ -4,6 +4,8 @@
 //!   start ── masters connected, workers registered ──> submit jobs ── all jobs ended, workers back ──> summary, end
 //!      └ fails after 25 s                                └ also ends on --for, Ctrl-C, or death of the first master
 //! ```
+//!
+//! The tour submits the jobs in two rounds. The first is `LOCAL`, and measures the time without help.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -22,7 +24,7 @@ use crate::child::{Child, how};
 use crate::jobs::{self, Tally};
 use crate::merge::{LogLine, Merge, WINDOW};
 use crate::phases::{Phase, PhaseTracker};
-use crate::plan::{NodeIndex, Plan};
+use crate::plan::{NodeIndex, Plan, Rule};
 use crate::polling::{self, Counts, MasterState};
 
 /// Time limit until all masters see each other and all workers have registered with their own master.
@@ -69,6 +71,8 @@ pub(super) enum Item {
     Begins { dir: PathBuf },
     /// All masters see each other, and all workers have registered with their own master.
     Ready,
+    /// The first master is about to get jobs that only its own workers may run.
+    LocalJobsCome,
     /// The first master is about to get the jobs.
     JobsCome,
     /// A log line of a node, with ids replaced by names.
@@ -96,6 +100,8 @@ pub(super) struct Summary {
     pub(super) by_others: u64,
     /// Time from submitting the jobs until all had ended, or until the end of the run.
     pub(super) took: Duration,
+    /// Measured time of the same jobs without help.
+    pub(super) alone: Option<Duration>,
     /// Time from submitting the jobs to the first sign of each phase.
     pub(super) phases: Vec<(Phase, Duration)>,
     /// Time from saturation to the first job that a worker of another master finished.
@@ -216,8 +222,12 @@ struct Runner<'a> {
     /// Timestamp of the last log line of each node, for lines without one.
     stamps: SortedMap<NodeIndex, u64>,
     began: u64,
-    /// When the jobs were submitted, on both clocks.
+    /// When the last round of jobs was submitted, on both clocks.
     came: Option<(Instant, u64)>,
+    /// How many jobs have ended according to the log of the first master, and the timestamp of the last one.
+    logged_ends: (u32, u64),
+    /// Measured time of the round without help.
+    alone: Option<Duration>,
     /// The master that got the last wave, and when the cluster was last busy.
     wave: (NodeIndex, Instant),
     kills: VecDeque<(Duration, NodeIndex)>,
@@ -246,11 +256,13 @@ impl<'a> Runner<'a> {
             looks: SortedMap::new(),
             told: SortedMap::new(),
             names: SortedMap::new(),
-            story: PhaseTracker::default(),
+            story: PhaseTracker::new(plan.rule),
             merge: Merge::default(),
             stamps: SortedMap::new(),
             began: clock(),
             came: None,
+            logged_ends: (0, 0),
+            alone: None,
             wave: (NodeIndex(0), Instant::now()),
             kills: plan.kills.iter().copied().collect(),
             accepted: None,
@@ -288,13 +300,16 @@ impl<'a> Runner<'a> {
             if self.came.is_none() {
                 let missing = self.missing();
                 if missing.is_empty() {
-                    self.submit_jobs()?;
+                    self.push(Item::Ready);
+                    self.plan.masters().for_each(|master| self.print_counts(master));
+                    self.submit_round()?;
                 } else if started.elapsed() >= READY {
                     self.flush(true);
                     let missing = missing.join(", ");
                     return Err(Trouble::Failed(format!("not ready within {} s: {missing}", READY.as_secs())));
                 }
             }
+            self.next_round()?;
             self.next_wave()?;
             self.kill_due_nodes();
             self.check_workers_home();
@@ -329,7 +344,7 @@ impl<'a> Runner<'a> {
             Note::Ended { who } => return self.handle_end(who),
             Note::MasterState { who, look: Some(look) } => self.update_state(who, look),
             Note::MasterState { who, look: None } => drop(self.looks.remove(&who)),
-            Note::Submitted(Ok(accepted)) => self.accepted = Some(accepted),
+            Note::Submitted(Ok(accepted)) => self.accepted = Some(self.accepted.unwrap_or(0) + accepted),
             Note::Submitted(Err(why)) => {
                 self.accepted = Some(0);
                 let what = format!("cannot submit the jobs: {why}");
@@ -351,6 +366,9 @@ impl<'a> Runner<'a> {
         }
         let at = at.or_else(|| self.stamps.get(&who).copied()).unwrap_or_else(clock);
         self.stamps.insert(who, at);
+        if who == NodeIndex(0) && text.starts_with("JOB_ENDED") {
+            self.logged_ends = (self.logged_ends.0.saturating_add(1), at);
+        }
         let phase = if self.plan.is_master(who) { self.story.line(who, &text, at) } else { None };
         // Remove the counts in this text, since more recent ones are printed separately.
         let text = without_counts(&text).to_owned();
@@ -403,8 +421,9 @@ impl<'a> Runner<'a> {
         if self.came.is_some() && (moved || waited) {
             self.print_counts(who);
         }
-        let (accepted, ended) = (self.accepted.map(u64::from), counts.done + counts.failed);
-        if who == NodeIndex(0) && self.all_ended.is_none() && accepted.is_some_and(|accepted| ended >= accepted) {
+        let jobs = self.plan.all_jobs();
+        let have_ended = self.accepted == Some(jobs) && counts.done + counts.failed >= jobs.into();
+        if who == NodeIndex(0) && self.all_ended.is_none() && have_ended {
             self.all_ended = Some(Instant::now());
             self.plan.masters().for_each(|master| self.print_counts(master));
         }
@@ -482,12 +501,32 @@ impl<'a> Runner<'a> {
         self.looks.values().any(|look| look.counts.lent > 0)
     }
 
-    fn submit_jobs(&mut self) -> Result<(), Trouble> {
-        self.push(Item::Ready);
-        self.plan.masters().for_each(|master| self.print_counts(master));
-        self.push(Item::JobsCome);
+    /// Whether the round that measures the time without help has not ended yet.
+    fn is_alone(&self) -> bool {
+        self.plan.measures_alone && self.alone.is_none()
+    }
+
+    fn submit_round(&mut self) -> Result<(), Trouble> {
+        self.push(if self.is_alone() { Item::LocalJobsCome } else { Item::JobsCome });
         self.came = Some((Instant::now(), clock()));
         self.submit_to(NodeIndex(0))
+    }
+
+    /// Submits the jobs again when the round without help has ended.
+    fn next_round(&mut self) -> Result<(), Trouble> {
+        if !self.is_alone() {
+            return Ok(());
+        }
+        let Some(alone) = self.logged_time(self.plan.jobs) else { return Ok(()) };
+        self.alone = Some(alone);
+        self.submit_round()
+    }
+
+    /// Time of the last round, if the log shows that this many jobs have ended. It is more exact than polling.
+    fn logged_time(&self, jobs: u32) -> Option<Duration> {
+        let (_, came_at) = self.came?;
+        let (ended, last_at) = self.logged_ends;
+        (ended >= jobs).then(|| Duration::from_millis(last_at.saturating_sub(came_at)))
     }
 
     /// Gives the jobs to the next master that answers, once the cluster has been calm for a while.
@@ -509,8 +548,9 @@ impl<'a> Runner<'a> {
             self.wave = (master, Instant::now());
             self.say(&format!("{} gets {jobs} jobs", self.plan.name(master)));
         }
+        let local = self.is_alone();
         // The receiver may be gone.
-        let submit = move || drop(tell.send(Note::Submitted(jobs::submit_all(&address, jobs, job))));
+        let submit = move || drop(tell.send(Note::Submitted(jobs::submit_all(&address, jobs, job, local))));
         let thread = thread::Builder::new().name("submit".to_owned()).spawn(submit);
         thread.map(drop).map_err(|error| Trouble::Failed(format!("cannot start a thread for the jobs: {error}")))
     }
@@ -524,8 +564,11 @@ impl<'a> Runner<'a> {
             child.kill();
             let what = match (self.plan.is_master(who), who == NodeIndex(0)) {
                 (true, true) => "its jobs stay on its disk; its workers will find another master",
+                (true, false) if self.plan.rule == Rule::Slots => {
+                    "jobs on its slots will be queued again; its workers will find another master"
+                }
                 (true, false) => "its lent workers stay until their lease ends; the others will find another master",
-                (false, _) => "its master will queue the interrupted job again",
+                (false, _) => "the interrupted job will be queued again",
             };
             self.say(&format!("killing {name}, {} after the jobs were submitted: {what}", super::seconds(after)));
         }
@@ -557,7 +600,7 @@ impl<'a> Runner<'a> {
         let done = self.all_ended.is_some() && own.is_empty() && !self.is_lending();
         self.settled = if done { self.settled.or_else(|| Some(Instant::now())) } else { None };
         // The last phases come from the log, which may arrive later than the polled state.
-        let told = self.story.at(Phase::Saturated).is_none() || self.story.at(Phase::Released).is_some();
+        let told = !self.story.awaits_end();
         let all = self.settled.is_some_and(|since| (orphans.is_empty() && told) || since.elapsed() >= ORPHANS);
         let limit = self.plan.limit.is_some_and(|limit| came.elapsed() >= limit);
         let first_master_died = self.first_master_died.is_some_and(|since| since.elapsed() >= AFTER_FIRST_MASTER);
@@ -587,22 +630,25 @@ impl<'a> Runner<'a> {
             by_others.filter(|(worker, _)| self.story.is_of_another(worker, NodeIndex(0))).map(|(_, count)| count);
         let by_others = by_others.sum();
         let after = |at: u64| Duration::from_millis(at.saturating_sub(came_at));
-        let phases = Phase::ALL.into_iter().filter_map(|phase| Some((phase, after(self.story.at(phase)?))));
+        let phases = Phase::of(self.plan.rule).iter().filter_map(|phase| Some((*phase, after(self.story.at(*phase)?))));
         let phases = phases.collect();
         let (away, orphans) = self.away();
         if !orphans.is_empty() {
             self.troubles.push(format!("{} lost their master and have not found another one", orphans.join(", ")));
         }
-        let all_ok = tally.as_ref().is_some_and(|tally| tally.ok == u64::from(self.plan.jobs) && tally.open == 0);
+        let jobs = self.plan.all_jobs();
+        let polled = self.all_ended.map_or_else(|| came.elapsed(), |ended| ended.saturating_duration_since(came));
+        let all_ok = tally.as_ref().is_some_and(|tally| tally.ok == u64::from(jobs) && tally.open == 0);
         if self.children.is_empty() {
             self.troubles.push("no node is running any more".to_owned());
         }
         Summary {
-            fine: all_ok && away.is_empty() && self.troubles.is_empty() && accepted == self.plan.jobs,
+            fine: all_ok && away.is_empty() && self.troubles.is_empty() && accepted == jobs,
             accepted,
             tally,
             by_others,
-            took: self.all_ended.map_or_else(|| came.elapsed(), |ended| ended.saturating_duration_since(came)),
+            took: self.logged_time(jobs).unwrap_or(polled),
+            alone: self.alone,
             phases,
             help_after: self.story.between(Phase::Saturated, Phase::Working).map(Duration::from_millis),
             away,

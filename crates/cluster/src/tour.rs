@@ -7,7 +7,7 @@ use mutirao_command::ProgramName;
 use mutirao_sorted::SortedMap;
 
 use crate::phases::Phase;
-use crate::plan::{NodeIndex, Plan};
+use crate::plan::{NodeIndex, Plan, Rule};
 use crate::polling::Counts;
 use crate::printer::{Printer, counts_text};
 use crate::runner::{Item, Presenter};
@@ -22,19 +22,24 @@ pub(super) struct Tour {
 
 impl Tour {
     /// Creates the output for standard output.
-    pub(super) fn here() -> Tour {
-        Tour { painter: Printer::here(), captions: Captions::default(), returned: Vec::new() }
+    pub(super) fn here(rule: Rule) -> Tour {
+        Tour { painter: Printer::here(), captions: Captions::new(rule), returned: Vec::new() }
     }
 }
 
 /// Sorts the phases. Their signs come from two masters, so a later phase may be seen first.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Captions {
+    phases: &'static [Phase],
     seen: SortedMap<Phase, (Duration, NodeIndex, String)>,
     next: usize,
 }
 
 impl Captions {
+    fn new(rule: Rule) -> Captions {
+        Captions { phases: Phase::of(rule), seen: SortedMap::new(), next: 0 }
+    }
+
     /// Adds a phase. Returns all phases that can be shown next.
     fn seen(
         &mut self,
@@ -45,7 +50,7 @@ impl Captions {
     ) -> Vec<(Phase, Duration, NodeIndex, String)> {
         self.seen.entry(phase).or_insert((at, who, text));
         let mut turn = Vec::new();
-        while let Some(phase) = Phase::ALL.get(self.next).copied()
+        while let Some(phase) = self.phases.get(self.next).copied()
             && let Some((at, who, text)) = self.seen.remove(&phase)
         {
             turn.push((phase, at, who, text));
@@ -56,18 +61,18 @@ impl Captions {
 
     /// Whether the tour is between its first and last phase, when counts are shown.
     fn are_under_way(&self) -> bool {
-        (1..Phase::ALL.len()).contains(&self.next)
+        (1..self.phases.len()).contains(&self.next)
     }
 
     fn missing(&self) -> &'static [Phase] {
-        &Phase::ALL[self.next..]
+        &self.phases[self.next..]
     }
 }
 
 /// The caption for a phase.
 fn caption(phase: Phase, plan: &Plan) -> String {
     let capacity = plan.capacity;
-    let number = phase as usize + 1;
+    let number = 1 + Phase::of(plan.rule).iter().take_while(|earlier| **earlier != phase).count();
     let words = match phase {
         Phase::Saturated => format!(
             "Saturated. More than {capacity} jobs have waited at m1 for 0.3 s: more than its workers are meant to have before them."
@@ -76,6 +81,14 @@ fn caption(phase: Phase, plan: &Plan) -> String {
         Phase::Agreed => "Agreed. m2 has nothing to do itself: it lends workers, and keeps one.".to_owned(),
         Phase::Redirected => {
             "Redirected. m2, the owner, tells its workers to go to m1. Only the owner may do that.".to_owned()
+        }
+        Phase::Lent => {
+            "Lent. Jobs wait at m1, so it asks for help. m2 has nothing to do itself, and lends its free slots."
+                .to_owned()
+        }
+        Phase::GivenBack => {
+            "Given back. A slot returns to m2 as soon as its job ends. A second after the last one, the loan is over."
+                .to_owned()
         }
         Phase::Working => "Working there. A worker of m2 has done its first job for m1.".to_owned(),
         Phase::Released => "Released. The queue of m1 is short again: the guests may go.".to_owned(),
@@ -103,6 +116,18 @@ impl Presenter for Tour {
             Item::Ready => {
                 painter.line("")?;
                 painter.bold("0. At home. The masters see each other, and each worker is at its own master.")
+            }
+            Item::LocalJobsCome => {
+                let (jobs, ms) = (plan.jobs, plan.job.as_millis());
+                painter.line("")?;
+                painter.line(&format!(
+                    "First without help: m1 gets {jobs} jobs of {ms} ms that only its own workers may run."
+                ))
+            }
+            Item::JobsCome if plan.measures_alone => {
+                painter.line("")?;
+                painter
+                    .line(&format!("Now with help: m1 gets the same {} jobs, and any worker may run them.", plan.jobs))
             }
             Item::JobsCome => {
                 let (jobs, ms, alone) = (plan.jobs, plan.job.as_millis(), plan.alone().as_secs_f64());
@@ -144,7 +169,7 @@ impl Presenter for Tour {
                     let names: Vec<&str> = missing.iter().map(|phase| phase.as_str()).collect();
                     painter.bold(&format!("not seen: {}", names.join(", ")))?;
                 }
-                go_on().iter().try_for_each(|line| painter.line(line))
+                go_on(plan.rule).iter().try_for_each(|line| painter.line(line))
             }
         }
     }
@@ -156,19 +181,20 @@ fn is_calm(counts: Counts) -> bool {
 }
 
 /// Suggests what to try next.
-fn go_on() -> Vec<String> {
+fn go_on(rule: Rule) -> Vec<String> {
     let node = ProgramName::typed();
+    let lending = if rule == Rule::Threshold { " --lending threshold" } else { "" };
     let lines = [
         String::new(),
         "Next steps. In one terminal, run a cluster that is busy for a minute and prints its log:".to_owned(),
-        format!("  {node} cluster --jobs 2000 --port 9101"),
+        format!("  {node} cluster{lending} --jobs 3500 --port 9101"),
         "Meanwhile, query its masters from another terminal with lines of JSON:".to_owned(),
         r#"  printf '{"TASK":"LOANS"}\n' | nc 127.0.0.1 9101"#.to_owned(),
         r#"  printf '{"TASK":"WORKERS"}\n' | nc 127.0.0.1 9102"#.to_owned(),
         r#"  printf '{"TASK":"EVENTS"}\n' | nc 127.0.0.1 9101"#.to_owned(),
         format!("  {node} loans 127.0.0.1:9101 --follow"),
         "Kill some nodes; no job is lost:".to_owned(),
-        format!("  {node} cluster --kill m2@2 --kill w1@3"),
+        format!("  {node} cluster{lending} --kill m2@2 --kill w1@3"),
         "To run masters and workers on several machines, see README.md and".to_owned(),
         format!("  {node} --help"),
     ];
@@ -177,12 +203,11 @@ fn go_on() -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::plan::tests::plan;
     use super::*;
 
     #[test]
     fn captions_come_in_their_order_whatever_is_seen_first() {
-        let mut captions = Captions::default();
+        let mut captions = Captions::new(Rule::Threshold);
         let mut see = |phase: Phase| {
             let turn = captions.seen(phase, Duration::ZERO, NodeIndex(0), String::new());
             turn.into_iter().map(|(phase, ..)| phase).collect::<Vec<_>>()
@@ -198,10 +223,11 @@ mod tests {
 
     #[test]
     fn every_phase_has_a_caption_with_its_name_and_number() {
-        let plan = plan();
-        for (number, phase) in (1..).zip(Phase::ALL) {
-            let text = caption(phase, &plan).to_lowercase();
-            assert!(text.starts_with(&format!("{number}. {}.", phase.as_str())), "{text}");
+        for rule in [Rule::Slots, Rule::Threshold] {
+            for (number, phase) in (1..).zip(Phase::of(rule)) {
+                let text = caption(*phase, &Plan::of_the_tour(rule)).to_lowercase();
+                assert!(text.starts_with(&format!("{number}. {}.", phase.as_str())), "{text}");
+            }
         }
     }
 }

@@ -71,8 +71,23 @@ fn processes_with(dir: &Path) -> usize {
 const PHASES: [&str; 7] = ["saturated", "asked", "agreed", "redirected", "working there", "released", "home again"];
 
 #[test]
+fn a_cluster_lends_slots_by_default_and_no_worker_moves() {
+    let mut cluster = Cluster::start(&["--jobs", "60"]);
+    let status = cluster.wait_end();
+    cluster.wait_line(&["8 nodes were ended"]);
+    let text = cluster.process.stdout.text();
+    assert_eq!(status.code(), Some(0), "{text}");
+    for part in ["lent, seen at m2", "working there, seen at m1", "given back, seen at m1", "60 jobs: 60 OK, 0 failed"]
+    {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+    assert!(!text.contains("goes to ") && !text.contains("\n0 of them were done"), "{text}");
+    assert_eq!(cluster.nodes(), 0);
+}
+
+#[test]
 fn a_cluster_shows_every_phase_and_ends_with_all_at_home_and_nobody_left() {
-    let mut cluster = Cluster::start(&["--jobs", "60", "--job-ms", "50"]);
+    let mut cluster = Cluster::start(&["--lending", "threshold", "--jobs", "60", "--job-ms", "50"]);
     let status = cluster.wait_end();
     let text = wait_within(LONG, "all that it prints", || {
         let text = cluster.process.stdout.text();
@@ -125,12 +140,12 @@ fn nodes_die_with_who_started_them_even_if_it_is_killed() {
 }
 
 #[test]
-fn a_worker_that_is_killed_costs_no_job() {
-    let mut cluster = Cluster::start(&["--jobs", "150", "--kill", "w1@2"]);
+fn own_and_borrowed_workers_that_are_killed_cost_no_job() {
+    let mut cluster = Cluster::start(&["--jobs", "150", "--kill", "w4@1", "--kill", "w1@2"]);
     let status = cluster.wait_end();
     cluster.wait_line(&["150 jobs: 150 OK, 0 failed"]);
     cluster.wait_line(&["killing w1, 2.00 s after the jobs were submitted"]);
-    cluster.wait_line(&["7 nodes were ended"]);
+    cluster.wait_line(&["6 nodes were ended"]);
     assert_eq!(status.code(), Some(0));
     assert_eq!(cluster.nodes(), 0);
 }
@@ -146,8 +161,17 @@ fn a_cluster_whose_jobs_are_done_waits_for_nobody_s_death() {
 }
 
 #[test]
-fn a_lender_that_is_killed_costs_no_job() {
-    let mut cluster = Cluster::start(&["--jobs", "200", "--kill", "m2@2"]);
+fn a_lender_of_slots_that_is_killed_costs_no_job() {
+    kill_the_lender("slots");
+}
+
+#[test]
+fn a_lender_of_workers_that_is_killed_costs_no_job() {
+    kill_the_lender("threshold");
+}
+
+fn kill_the_lender(rule: &str) {
+    let mut cluster = Cluster::start(&["--lending", rule, "--jobs", "200", "--kill", "m2@2"]);
     let status = cluster.wait_end();
     cluster.wait_line(&["200 jobs: 200 OK, 0 failed"]);
     cluster.wait_line(&["killing m2, 2.00 s after the jobs were submitted"]);
@@ -160,7 +184,7 @@ fn a_lender_that_is_killed_costs_no_job() {
 #[test]
 fn a_node_that_dies_by_itself_is_told_with_the_end_of_its_log() {
     let mut cluster = Cluster::start(&["--jobs", "600", "--for", "4"]);
-    cluster.wait_line(&["saturated, seen at m1"]);
+    cluster.wait_line(&["working there, seen at m1"]);
     let pid = process_of(&cluster, "w2");
     rustix::process::kill_process(pid, Signal::KILL).expect("it lives");
     cluster.wait_line(&["w2 ended unexpectedly: signal: 9", "the end of its log:"]);
@@ -183,10 +207,26 @@ fn process_of(cluster: &Cluster, name: &str) -> rustix::process::Pid {
 }
 
 #[test]
-fn the_tour_has_all_captions_with_their_proofs_and_ends_by_itself() {
-    let started = Instant::now();
-    let text = succeeds(&mut command(["demo"]));
-    assert!(started.elapsed() < LONG);
+fn the_tour_shows_a_loan_of_slots_and_compares_three_times() {
+    let captions = [
+        ("0. At home.", "local 3  lent 0  borrowed 0"),
+        ("First without help", "Now with help"),
+        ("1. Lent.", "m2      WORKER_LENT"),
+        ("2. Working there.", "m1      JOB_ENDED: "),
+        ("3. Given back.", "m1      WORKER_RETURNED"),
+    ];
+    let end = end_of_tour(&["demo"], &captions);
+    let seconds = |label: &str| -> f64 {
+        let number = end.lines().find_map(|line| line.strip_prefix(label)?.split_whitespace().next()?.parse().ok());
+        number.unwrap_or_else(|| panic!("{label}: {end}"))
+    };
+    // The jobs sleep, so no machine can be faster than this.
+    assert!(seconds("alone") >= 1.59 && seconds("with help") >= 0.79, "{end}");
+    assert!(end.contains("ideal      0.80 s") && end.contains("48 jobs: 48 OK, 0 failed"), "{end}");
+}
+
+#[test]
+fn the_tour_of_the_threshold_rule_has_all_captions_with_their_proofs() {
     let captions = [
         ("0. At home.", "local 3  lent 0  borrowed 0"),
         ("1. Saturated.", "m1      SATURATED: "),
@@ -197,13 +237,23 @@ fn the_tour_has_all_captions_with_their_proofs_and_ends_by_itself() {
         ("6. Released.", "m1      RELEASED: "),
         ("7. Home again.", "m2      WORKER_RETURNED"),
     ];
+    let end = end_of_tour(&["demo", "--lending", "threshold"], &captions);
+    assert!(end.contains("120 jobs: 120 OK, 0 failed"), "{end}");
+}
+
+/// Runs a tour, and checks that each caption is followed by its proof. Returns what it prints after the last one.
+fn end_of_tour(args: &[&str], captions: &[(&str, &str)]) -> String {
+    let started = Instant::now();
+    let text = succeeds(&mut command(args));
+    assert!(started.elapsed() < LONG);
     let mut rest = text.as_str();
     for (caption, proof) in captions {
         rest = rest.split_once(caption).unwrap_or_else(|| panic!("{caption}: {text}")).1;
         rest = rest.split_once(proof).unwrap_or_else(|| panic!("{caption} without {proof}: {text}")).1;
     }
-    assert!(rest.contains("120 jobs: 120 OK, 0 failed") && rest.contains("| nc 127.0.0.1 9101"), "{rest}");
+    assert!(rest.contains("| nc 127.0.0.1 9101"), "{rest}");
     assert!(!text.contains("not seen"), "{text}");
+    rest.to_owned()
 }
 
 #[test]
@@ -219,7 +269,7 @@ fn loans_are_listed_and_followed() {
     let json = Process::spawn(&mut command(["loans", &address, "--follow", "--output", "json"]));
     seen(&follow.stdout, &["nobody listens", "tries again"]);
     seen(&json.stderr, &["nobody listens", "tries again"]);
-    let cluster = Cluster::start(&["--jobs", "150", "--port", &port.to_string()]);
+    let cluster = Cluster::start(&["--lending", "threshold", "--jobs", "150", "--port", &port.to_string()]);
     seen(&follow.stdout, &["following", &address]);
     seen(&follow.stdout, &["LOAN_ASKED", "[local 3, lent 0, borrowed "]);
     seen(&follow.stdout, &["WORKER_BORROWED", "borrowed 2]"]);

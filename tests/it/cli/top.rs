@@ -73,7 +73,7 @@ fn the_demo_opens_its_page_and_lends_workers_until_it_is_ended() {
     let mut demo = Process::spawn(site.command("demo --page").env("BROWSER", "no-such-browser:sh browser"));
     let url = wait_for("the browser", || fs::read_to_string(site.path("opened")).ok().filter(|it| it.ends_with('\n')));
     let top = format!("top {}", url.split('/').nth(2).unwrap());
-    wait_until("a loan", || site.ok(&top).contains("busy, lent to m1"));
+    wait_until("a loan", || site.ok(&top).contains("lent to m1"));
     assert!(demo.stdout.text().contains(url.trim()));
     demo.signal(Signal::TERM);
     assert!(demo.wait().0.success());
