@@ -426,6 +426,7 @@ The exit code is 1 if there is a problem.
   node token --secret-file cluster.secret --role admin > admin.token
   node token --secret-file cluster.secret --role worker --ttl 90d
   node token --secret-file cluster.secret --role client --method 'text.*'
+  node token --secret-file cluster.secret --role neighbour --subject beta
   node status --token-file admin.token
 
 The token goes to standard output, and its id to standard error.

@@ -27,7 +27,7 @@ pub(super) fn toml_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Op
 
 /// Replaces a leading `~` by `home`. A path that exists as written is kept: release 0.1 created directories named `~`,
 /// which may contain state.
-fn with_home(path: PathBuf, home: Option<PathBuf>) -> Result<PathBuf, String> {
+pub(super) fn with_home(path: PathBuf, home: Option<PathBuf>) -> Result<PathBuf, String> {
     let mut parts = path.components();
     let Some(Component::Normal(first)) = parts.next() else { return Ok(path) };
     let (first, rest) = (first.to_string_lossy(), parts.as_path());

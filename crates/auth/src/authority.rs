@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use mutirao_wire::{ErrorAnswer, Token};
 
-use super::{Revocations, Rights, Secret, unauthorized};
+use super::token::expired;
+use super::{AnyClaims, Revocations, Rights, Secret, unauthorized};
 
 /// What a node knows in order to authenticate itself and others.
 pub struct Authority {
@@ -28,15 +29,19 @@ impl Authority {
     /// The rights that a token gives.
     pub fn check(&self, token: &Token, now: u64) -> Result<Rights, ErrorAnswer> {
         let claims = self.secret()?.verify(token, now).map_err(|error| unauthorized(error.to_string()))?;
-        let rights = Rights::Token(Arc::new(claims));
+        let rights = match claims {
+            AnyClaims::Own(claims) => Rights::Token(Arc::new(claims)),
+            AnyClaims::Neighbour(claims) => Rights::Neighbour(Some(Arc::new(claims))),
+        };
         self.recheck(&rights, now).map(|()| rights)
     }
 
     /// Checks that rights which were given earlier still hold.
     pub fn recheck(&self, rights: &Rights, now: u64) -> Result<(), ErrorAnswer> {
         let is_retired = |signer| self.secret.as_ref().is_some_and(|secret| !secret.accepts(signer));
-        match rights.claims() {
-            Some(claims) if claims.expires <= now => Err(unauthorized("the token has expired; get a new one")),
+        let claims = if let Rights::Neighbour(Some(claims)) = rights { Some(claims.common()) } else { rights.claims() };
+        match claims {
+            Some(claims) if claims.expires <= now => Err(unauthorized(expired(claims.expires))),
             Some(claims) if self.revoked.contains(claims) => Err(unauthorized("the token was revoked")),
             Some(claims) if claims.signer.is_some_and(is_retired) => {
                 Err(unauthorized("the secret that has signed the token was replaced; get a new token"))

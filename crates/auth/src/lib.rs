@@ -7,6 +7,7 @@
 //!   secret       reads and creates the file;  rotation: follows its changes
 //!   seal         encrypts datagrams
 //!   token        issues and verifies tokens;  hs256: their signatures
+//!   neighbour    tokens for masters of other clusters
 //!   ticket       lets a node transfer the files of one job
 //!   authority    whether a token is accepted at this moment
 //!   rights       what a caller may do
@@ -17,6 +18,7 @@
 mod authority;
 mod challenge;
 mod hs256;
+mod neighbour;
 mod revocations;
 mod rights;
 mod rotation;
@@ -29,6 +31,7 @@ pub use authority::Authority;
 pub use challenge::{Challenge, Side};
 pub use challenge::{is_marked, marked_nonce, unsigned};
 use mutirao_wire::{ErrorAnswer, ErrorCode};
+pub use neighbour::{AnyClaims, NeighbourClaims};
 pub use revocations::Revocations;
 pub use rights::Rights;
 pub use rotation::read_keys;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mutirao_wire::{ErrorAnswer, Permission};
 
-use super::{Claims, TokenRole, forbidden, unauthorized};
+use super::{Claims, NeighbourClaims, TokenRole, forbidden, unauthorized};
 
 /// The rights of a connection or an HTTP request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,12 +17,15 @@ pub enum Rights {
     Open,
     /// The caller has shown a token.
     Token(Arc<Claims>),
+    /// The other side is a master of another cluster. It has no permission, but may exchange heartbeats and `SLOTS`.
+    /// `None`: this node has called it, with a token from there.
+    Neighbour(Option<Arc<NeighbourClaims>>),
     /// The caller has proved the secret, or this node has none.
     All,
 }
 
 impl Rights {
-    /// The claims of the caller's token.
+    /// The claims of the caller's token. A neighbour has none here, so it cannot exchange its token for another.
     pub fn claims(&self) -> Option<&Claims> {
         if let Rights::Token(claims) = self { Some(claims) } else { None }
     }
@@ -30,7 +33,7 @@ impl Rights {
     pub fn has(&self, permission: Permission) -> bool {
         match self {
             _ if permission == Permission::Public => true,
-            Rights::Anonymous | Rights::Unencrypted => false,
+            Rights::Anonymous | Rights::Unencrypted | Rights::Neighbour(_) => false,
             Rights::Open | Rights::All => true,
             Rights::Token(claims) => match claims.role {
                 TokenRole::Admin => permission != Permission::Node,
@@ -51,6 +54,9 @@ impl Rights {
             (Rights::Anonymous, _) => unauthorized(
                 "this node is protected; send a token from `node token` as TOKEN in HELLO, or as a bearer token over HTTP",
             ),
+            (Rights::Neighbour(_), _) => {
+                forbidden("a neighbour may only exchange heartbeats, and borrow and lend slots")
+            }
             (_, Permission::Node) => forbidden("only nodes that have the secret may send this"),
             (_, Permission::Admin) => forbidden("this needs a token with the role admin"),
             (_, Permission::Work) => forbidden("this needs a token with the role worker or admin"),
@@ -69,6 +75,7 @@ impl Rights {
             self.require(Permission::Admin)?;
         }
         match self {
+            Rights::Neighbour(_) => self.require(Permission::Submit),
             Rights::Open if service == "shell" => Err(unauthorized("commands need a token, even with --allow-open")),
             Rights::Token(claims) if service == "shell" || !claims.methods.is_empty() => {
                 let name = format!("{service}.{method}");

@@ -9,9 +9,10 @@ use mutirao_wire::gossip::Bits;
 use mutirao_wire::{Iso8601, MAX_QUOTE, ServerId, ServiceName, Token, is_valid_name, quote};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
 
 use super::rights::covers;
-use super::{Secret, hs256};
+use super::{AnyClaims, Key, Secret, hs256};
 
 /// Patterns in one token. With this many, a token still fits into the head of an HTTP request.
 const MAX_PATTERNS: usize = 32;
@@ -157,7 +158,7 @@ impl Claims {
         Err(TokenError(wrong.to_owned()))
     }
 
-    fn with_id(mut self, token: &Token) -> Claims {
+    pub(super) fn with_id(mut self, token: &Token) -> Claims {
         if ServerId::new(self.id.as_str()).is_none() {
             self.id = super::hex(&digest(&SHA256, super::unsigned(token).as_bytes()).as_ref()[..16]);
         }
@@ -168,21 +169,51 @@ impl Claims {
 /// Why a token cannot be issued or is not accepted. The text never contains the token.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct TokenError(String);
+pub struct TokenError(pub(super) String);
 
 fn explain(error: jsonwebtoken::errors::Error) -> TokenError {
     let text = match error.kind() {
         ErrorKind::InvalidSignature => "the token was not signed with the secret of this node",
         ErrorKind::InvalidAudience => "the token has the claim `aud`, so it is meant for another service",
-        _ => "the token is not a JWT with the algorithm HS256 and the claims `role` and `exp`",
+        _ => return malformed(),
     };
     TokenError(text.to_owned())
 }
 
-/// Reads the claims of a token without verifying it. Fails if it is not a token for nodes.
+pub(super) fn malformed() -> TokenError {
+    TokenError("the token is not a JWT with the algorithm HS256 and the claims `role` and `exp`".to_owned())
+}
+
+fn date(seconds: u64) -> Iso8601 {
+    Iso8601(Duration::from_secs(seconds))
+}
+
+/// Why a token is refused that has expired at this time.
+pub(super) fn expired(at: u64) -> String {
+    format!("the token expired at {}; get a new one", date(at))
+}
+
+pub(super) fn read_unverified(token: &Token) -> Result<Value, TokenError> {
+    jsonwebtoken::dangerous::insecure_decode_claims(token.expose()).map_err(explain)
+}
+
+/// Reads the claims of a token without verifying it. Fails if it is not a token for nodes, or is one for a master of another
+/// cluster.
 pub fn inspect(token: &Token) -> Result<Claims, TokenError> {
-    let claims: Claims = jsonwebtoken::dangerous::insecure_decode_claims(token.expose()).map_err(explain)?;
-    Ok(claims.with_id(token))
+    match AnyClaims::inspect(token)? {
+        AnyClaims::Own(claims) => Ok(claims),
+        AnyClaims::Neighbour(_) => Err(TokenError(
+            "the token has the role neighbour, which is only for the option --neighbour of a master".into(),
+        )),
+    }
+}
+
+impl Key {
+    pub(super) fn sign(&self, claims: &Value) -> Result<Token, TokenError> {
+        hs256::install();
+        let key = EncodingKey::from_secret(&self.bytes).map_err(explain)?;
+        jsonwebtoken::encode(&Header::new(Algorithm::HS256), claims, &key).map(Token::new).map_err(explain)
+    }
 }
 
 impl Secret {
@@ -193,35 +224,33 @@ impl Secret {
 
     #[doc(hidden)]
     pub fn sign(&self, claims: &Claims) -> Result<Token, TokenError> {
-        hs256::install();
         let keys = self.accepted();
         let key = keys.iter().find(|key| claims.signer.is_none_or(|signer| signer == key.fingerprint));
-        let key = key.ok_or_else(|| explain(ErrorKind::InvalidSignature.into()))?;
-        let key = EncodingKey::from_secret(&key.bytes).map_err(explain)?;
-        jsonwebtoken::encode(&Header::new(Algorithm::HS256), claims, &key).map(Token::new).map_err(explain)
+        key.ok_or_else(|| explain(ErrorKind::InvalidSignature.into()))?.sign(&serde_json::json!(claims))
     }
 
     /// The claims of a token that was signed with an accepted secret and is valid at `now`.
-    pub(crate) fn verify(&self, token: &Token, now: u64) -> Result<Claims, TokenError> {
+    pub(crate) fn verify(&self, token: &Token, now: u64) -> Result<AnyClaims, TokenError> {
         hs256::install();
         let mut validation = Validation::new(Algorithm::HS256);
         validation.validate_exp = false;
         let keys = self.accepted();
-        let mut tries = keys.iter().map(|key| -> jsonwebtoken::errors::Result<Claims> {
+        let mut tries = keys.iter().map(|key| -> jsonwebtoken::errors::Result<(Value, Bits)> {
             let decoded = jsonwebtoken::decode(token.expose(), &DecodingKey::from_secret(&key.bytes)?, &validation)?;
-            Ok(Claims { signer: Some(key.fingerprint), ..decoded.claims })
+            Ok((decoded.claims, key.fingerprint))
         });
         let signed =
             tries.find(|tried| !tried.as_ref().is_err_and(|it| matches!(it.kind(), ErrorKind::InvalidSignature)));
-        let claims = signed.unwrap_or_else(|| Err(ErrorKind::InvalidSignature.into())).map_err(explain)?;
-        let date = |seconds| Iso8601(Duration::from_secs(seconds));
+        let (json, signer) = signed.unwrap_or_else(|| Err(ErrorKind::InvalidSignature.into())).map_err(explain)?;
+        let read = AnyClaims::read(json, |claims| Claims { signer: Some(signer), ..claims.with_id(token) })?;
+        let claims = read.common();
         if claims.expires <= now {
-            return Err(TokenError(format!("the token expired at {}; get a new one", date(claims.expires))));
+            return Err(TokenError(expired(claims.expires)));
         }
         if now < claims.not_before {
             return Err(TokenError(format!("the token is not valid before {}", date(claims.not_before))));
         }
-        Ok(claims.with_id(token))
+        Ok(read)
     }
 }
 
@@ -241,7 +270,8 @@ pub(super) mod tests {
     fn a_token_is_valid_with_its_secret_until_it_expires() {
         let (secret, claims) = (Secret::new([b'a'; 32]).unwrap(), claims(Client, &["a.*"]));
         let token = secret.sign(&claims).unwrap();
-        assert_eq!(secret.verify(&token, 1059), Ok(Claims { signer: Some(secret.current().fingerprint), ..claims }));
+        let verified = Claims { signer: Some(secret.current().fingerprint), ..claims };
+        assert_eq!(secret.verify(&token, 1059), Ok(AnyClaims::Own(verified)));
         assert!(secret.verify(&token, 1060).unwrap_err().0.contains("expired at 1970-01-01T00:17:40Z"));
         assert!(Secret::new([b'b'; 32]).unwrap().verify(&token, 1000).unwrap_err().0.contains("not signed"));
     }
@@ -255,7 +285,7 @@ pub(super) mod tests {
             secret.verify(&secret.current().complete(&parts.join(".")), 1000)
         };
         let good = r#"{"role":"client","exp":2000.5}"#;
-        assert_eq!(verify("HS256", good).unwrap().id.len(), 32, "it can be revoked without `jti`");
+        assert_eq!(verify("HS256", good).unwrap().id().len(), 32, "it can be revoked without `jti`");
         for algorithm in ["none", "HS512", "RS256"] {
             assert!(verify(algorithm, good).is_err(), "{algorithm}");
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use mutirao_auth::{Claims, Rights, Secret, TokenError, TokenRequest, TokenRole, forbidden, inspect, unauthorized};
+use mutirao_auth::{AnyClaims, Claims, Rights, Secret, TokenError, TokenRequest, TokenRole, forbidden, unauthorized};
 use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Permission, ServerId, Token};
 use serde::Deserialize;
 use serde_json::json;
@@ -110,7 +110,8 @@ pub(super) fn revoke(context: &mut Context<'_>) -> Handled {
     credentials(context)?;
     let (token_id, expires) = match context.object()? {
         Request { token: Some(token), token_id: None } => {
-            inspect(&Token::new(token)).map(|claims| (claims.id, Some(claims.expires))).map_err(bad_field)?
+            let claims = AnyClaims::inspect(&Token::new(token)).map_err(bad_field)?;
+            (claims.id().to_owned(), Some(claims.expires()))
         }
         Request { token: None, token_id: Some(id) } if ServerId::new(&*id).is_some() => (id, None),
         _ => return Err(Response::error(ErrorCode::BadField, "expected `token`, or `token_id` with 1 to 128 bytes")),

@@ -9,7 +9,7 @@ use mutirao_wire::Address;
 
 use crate::event_loop::reactor::Reactor;
 use crate::work::instances::Launcher;
-use crate::{Listener, Reporting, RunError, Running, Security, Settings, Stop, Watcher};
+use crate::{Listener, NeighbourLogin, Reporting, RunError, Running, Security, Settings, Stop, Watcher};
 
 /// What a node keeps, and where. By default nothing survives the process.
 #[derive(Clone, Debug)]
@@ -55,6 +55,7 @@ pub struct Protocols {
     pub(crate) course: course::Settings,
     pub(crate) reporting: Reporting,
     pub(crate) slots: SlotConfig,
+    pub(crate) neighbour_logins: Vec<NeighbourLogin>,
 }
 
 impl Protocols {
@@ -76,6 +77,11 @@ impl Protocols {
     /// How a master lends and borrows slots.
     pub fn set_slots(&mut self, slots: SlotConfig) {
         self.slots = slots;
+    }
+
+    /// How a master calls the neighbours of [`Protocols::set_slots`]. Each of them needs a login.
+    pub fn set_neighbour_logins(&mut self, logins: Vec<NeighbourLogin>) {
+        self.neighbour_logins = logins;
     }
 
     /// The form of reports to the supervisor.

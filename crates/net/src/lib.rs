@@ -62,6 +62,7 @@ pub use datagrams::udp::{DISCOVERY_PORT, Discovery};
 pub use disk::stores::{GroupAtRest, GroupLog, GroupNote, Jobs, JobsAtRest, StoreNote, TellGroup, TellStored};
 pub use event_loop::clock::wall_clock;
 pub use event_loop::inside;
+pub use guard::NeighbourLogin;
 pub use launch::{Launch, Protocols, Storage};
 pub use mutirao_service::{Services, ServicesAtRest};
 #[cfg(unix)]

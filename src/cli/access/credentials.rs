@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use mutirao_api::credentials::{Credentials, Login};
-use mutirao_auth::{Claims, Secret, SecretError, TokenRequest, TokenRole, inspect};
+use mutirao_auth::{AnyClaims, Claims, Secret, SecretError, TokenRequest, TokenRole, inspect};
 use mutirao_command::options::{OptionError, check, read_text};
 use mutirao_net::{CertificateFiles, Certificates};
 use mutirao_store::SealKey;
@@ -151,12 +151,20 @@ fn unusable(option: &str, path: &Path, error: &SecretError) -> OptionError {
     }
 }
 
-/// Reads a token. Anything else is refused, so that a secret in the wrong option is not sent anywhere.
+/// Like [`read_any_token`], and also refuses the token of a neighbour.
 pub(crate) fn read_token(option: &str, path: &Path) -> Result<(Token, Claims), OptionError> {
-    check(inspect(&Token::new(path.to_string_lossy())).is_err(), || {
+    let (token, _) = read_any_token(option, path)?;
+    let claims = inspect(&token).map_err(|error| OptionError(format!("{option} {}: {error}", path.display())))?;
+    Ok((token, claims))
+}
+
+/// Reads a token. Anything else is refused, so that a secret in the wrong option is not sent anywhere.
+pub(crate) fn read_any_token(option: &str, path: &Path) -> Result<(Token, AnyClaims), OptionError> {
+    check(AnyClaims::inspect(&Token::new(path.to_string_lossy())).is_err(), || {
         format!("{option}: expected the name of a file, not the token itself: other users can see command lines")
     })?;
     let token = Token::new(read_text(option, path)?);
-    let claims = inspect(&token).map_err(|error| OptionError(format!("{option} {}: {error}", path.display())))?;
+    let claims =
+        AnyClaims::inspect(&token).map_err(|error| OptionError(format!("{option} {}: {error}", path.display())))?;
     Ok((token, claims))
 }

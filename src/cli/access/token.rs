@@ -2,20 +2,42 @@
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use mutirao_auth::{Secret, TokenRequest, TokenRole, inspect};
-use mutirao_command::values::Span;
+use mutirao_auth::{AnyClaims, Secret, TokenRequest, TokenRole};
+use mutirao_command::values::{Span, parse_count};
 use mutirao_wire::time::parse_duration;
-use mutirao_wire::{Auth, AuthAnswer, Body, MAX_LINE_BYTES, Token, literal};
+use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MAX_LINE_BYTES, Token, literal};
 
-use super::credentials::{read_secret, read_token};
+use super::credentials::{read_any_token, read_secret};
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::{exit, path};
 
 type Outcome = Result<u8, Box<dyn std::error::Error>>;
+
+/// The default lifetime of the token of a neighbour. Its renewal needs people of two clusters.
+const NEIGHBOUR_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// `--role`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Role {
+    Own(TokenRole),
+    Neighbour,
+}
+
+impl FromStr for Role {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Role, &'static str> {
+        match text {
+            "neighbour" => Ok(Role::Neighbour),
+            _ => text.parse().map(Role::Own).map_err(|_| "expected the role admin, client, worker or neighbour"),
+        }
+    }
+}
 
 /// Options of `node token`.
 #[derive(Args, Debug)]
@@ -25,13 +47,18 @@ pub(crate) struct TokenArgs {
     #[arg(long, env = "NODE_SECRET_FILE", value_name = "FILE", required = true, value_parser = path::parser())]
     secret_file: Option<PathBuf>,
 
-    /// client reads, submits jobs, calls services and holds leases; admin also changes the cluster; worker runs jobs
-    #[arg(long, value_name = "admin|client|worker", required = true)]
-    role: Option<TokenRole>,
+    /// client reads, submits jobs, calls services and holds leases; admin also changes the cluster; worker runs jobs;
+    /// neighbour lets a master of another cluster borrow and lend slots
+    #[arg(long, value_name = "admin|client|worker|neighbour", required = true)]
+    role: Option<Role>,
 
-    /// How long the token is valid, in seconds or as 15m, 12h, 90d; at most 3650d
-    #[arg(long, value_name = "SECONDS", default_value = "24h", value_parser = parse_ttl)]
-    ttl: Duration,
+    /// How long the token is valid, in seconds or as 15m, 12h, 90d; at most 3650d [default: 24h, for a neighbour 365d]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
+    ttl: Option<Duration>,
+
+    /// Most slots that a neighbour may use at a time, at each master [default: all]
+    #[arg(long, value_name = "COUNT", value_parser = parse_count, allow_negative_numbers = true)]
+    slots: Option<u32>,
 
     /// Allow only this method, such as text.reverse or text.*; can be repeated [default: all]
     #[arg(long, value_name = "PATTERN")]
@@ -78,27 +105,37 @@ pub(crate) fn run(args: TokenArgs) -> u8 {
 
 fn issue(args: TokenArgs) -> Outcome {
     let (path, role) = args.secret_file.zip(args.role).expect("the parser demands both");
-    let request = literal!(TokenRequest {
-        subject: args.subject,
-        ttl: args.ttl,
-        methods: args.method,
-        ..TokenRequest::new(role)
-    });
-    let token = read_secret(&path)?.issue(&request)?;
+    let default = match role {
+        Role::Own(_) if args.slots.is_some() => return Err("--slots is only for --role neighbour".into()),
+        Role::Own(role) => TokenRequest::new(role),
+        Role::Neighbour => literal!(TokenRequest { ttl: NEIGHBOUR_TTL, ..TokenRequest::new(TokenRole::Client) }),
+    };
+    let ttl = args.ttl.unwrap_or(default.ttl);
+    let request = literal!(TokenRequest { subject: args.subject, ttl, methods: args.method, ..default });
+    let secret = read_secret(&path)?;
+    let token = match role {
+        Role::Own(_) => secret.issue(&request)?,
+        Role::Neighbour => secret.issue_to_neighbour(&request, args.slots)?,
+    };
+    let claims = AnyClaims::inspect(&token)?;
     // The id is what revokes a token that was given away or lost.
-    let err = format!("token id: {}\n", inspect(&token)?.id);
+    let mut err = format!("token id: {}\n", claims.id());
+    if role == Role::Neighbour {
+        err += &format!("valid until: {}\n", Iso8601(Duration::from_secs(claims.expires())));
+        err += "the other cluster starts its master with: --neighbour HOST:PORT,token-file=FILE\n";
+    }
     Ok(CommandOutput { err, ..CommandOutput::line(token.expose(), exit::OK) }.print())
 }
 
 fn revoke(Revoke::Revoke { file, id, request }: Revoke) -> Outcome {
     let claims = match file {
         Some(path) if path == Path::new("-") => {
-            Some(inspect(&Token::new(io::read_to_string(io::stdin().take(MAX_LINE_BYTES as u64))?))?)
+            Some(AnyClaims::inspect(&Token::new(io::read_to_string(io::stdin().take(MAX_LINE_BYTES as u64))?))?)
         }
-        Some(path) => Some(read_token("FILE", &path)?.1),
+        Some(path) => Some(read_any_token("FILE", &path)?.1),
         None => None,
     };
-    let (claimed, expires) = claims.map(|claims| (claims.id, claims.expires)).unzip();
+    let (claimed, expires) = claims.map(|claims| (claims.id().to_owned(), claims.expires())).unzip();
     let token_id = claimed.or(id).expect("the parser demands one of them");
     let done = format!("revoked token {token_id}");
     Ok(request.ask_group(Body::Auth(Box::new(Auth::Revoke { token_id, expires })), |_: AuthAnswer| done))

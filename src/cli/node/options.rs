@@ -16,6 +16,7 @@ use mutirao_net::{Certificates, Reporting, Security};
 use mutirao_service::{ExecutorConfig, System};
 use mutirao_wire::{Address, Dialect, Durability, Permille, Role, literal};
 
+use super::neighbours;
 use super::run_args::{LendTo, LendingRule};
 pub(crate) use super::run_args::{LogLevel, Output, RunArgs, complete};
 use crate::cli::classroom::course::team::Team;
@@ -161,6 +162,8 @@ impl Options {
         }
 
         let peers = peers("--peer", args.peer.unwrap_or_default())?;
+        let named = args.neighbour.as_deref().unwrap_or_default();
+        let (neighbours, logins) = neighbours::read(named, &peers, security.certificates.as_ref())?;
         let hint = |peer: &Peer| PeerHint { older: peer.dialect == Some(Dialect::Gen2025_2), workers: peer.workers };
         let hints = peers.iter().map(|peer| (peer.address.clone(), hint(peer)));
         let (log_level, output) = (args.log_level.unwrap_or(LogLevel::Info), args.output.unwrap_or(Output::Auto));
@@ -206,7 +209,8 @@ impl Options {
             ..Setup::new(config, services)
         });
         setup.protocols.set_reporting(reporting);
-        setup.protocols.set_slots(slots);
+        setup.protocols.set_slots(SlotConfig { neighbours, ..slots });
+        setup.protocols.set_neighbour_logins(logins);
         setup.check().map_err(|error| OptionError(error.to_string()))?;
         let RunArgs { supervisor, supervisor_ca, .. } = args;
         let options =

@@ -92,6 +92,13 @@ pub(crate) struct RunArgs {
     #[arg(long, value_enum, value_name = "RULE", help_heading = "Loans")]
     pub(crate) lending: Option<LendingRule>,
 
+    /// A master of another cluster, with which this one lends and borrows slots; can be repeated. token-file has a token
+    /// from there, with the role neighbour. Further parts: slots=COUNT and method=PATTERN limit that cluster here; ca=FILE or
+    /// ca=none, cert=FILE and key=FILE replace the options for TLS
+    #[arg(long, value_name = "HOST:PORT,token-file=FILE", help_heading = "Loans")]
+    #[serde(deserialize_with = "super::shared_options::one_or_more")]
+    pub(crate) neighbour: Option<Vec<String>>,
+
     /// Who may borrow workers from this master [default: everyone]
     #[arg(long, value_enum, value_name = "WHO", help_heading = "Loans")]
     pub(crate) lend: Option<LendTo>,
@@ -377,7 +384,7 @@ impl RunArgs {
             cpu_threshold, durability, copies, max_jobs, max_bytes, max_file_bytes, attempts, job_timeout, retry_pause, keep_results,
             keep_for, services, allow_exec, discovery, supervisor, supervisor_ca, supervisor_name, log_level, output, config, no_udp,
             collector, mqtt, mqtt_password_file, mqtt_ca, mqtt_cert, mqtt_key, mqtt_topic, mqtt_discovery, mqtt_method,
-            mqtt_switches, mqtt_forget
+            mqtt_switches, mqtt_forget, neighbour
         }
     }
 }

@@ -92,7 +92,7 @@ struct Contact {
     failures: u32,
     /// `Some` for a neighbour, which is called again until it answers.
     grant: Option<Grant>,
-    /// Why the last link ended before a HELLO.
+    /// Why the last link ended, until the next HELLO.
     trouble: Option<String>,
 }
 
@@ -275,7 +275,7 @@ impl Links {
                 let text = format!("neighbour {address} is not connected: {reason}; it is called again");
                 self.out.log_limited(LogLevel::Warn, "neighbours", text);
             }
-            contact.trouble = partner.is_none().then(|| reason.to_owned());
+            contact.trouble = Some(reason.to_owned());
         }
         Some((side, partner?.0))
     }

@@ -183,7 +183,8 @@ impl Reactor {
         let now = clock.now();
         let prepared = Prepared::new(&identity.server_id);
         let web = Web::new(&security, &config);
-        let guard = Guard::new(security.clone(), storage.dir.clone())?;
+        let Protocols { no_udp, course, reporting, slots, neighbour_logins } = protocols;
+        let guard = Guard::new(security.clone(), neighbour_logins, storage.dir.clone())?;
         let files = Files::new(&storage, &config);
         let poll = Poll::new()?;
         let role = config.role;
@@ -202,7 +203,6 @@ impl Reactor {
         if let Some(loans) = settings.loans {
             startup.loans(loans, boot, seed.rotate_left(16));
         }
-        let Protocols { no_udp, course, reporting, slots } = protocols;
         startup.slots(slots);
         let state_dir = storage.dir;
         let master_dir = state_dir.as_ref().filter(|_| role == Role::Master);

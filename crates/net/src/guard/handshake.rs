@@ -15,6 +15,7 @@ use std::time::Duration;
 use mio::net::TcpStream;
 use mutirao_auth as auth;
 use mutirao_auth::{Challenge, Key, Rights, Side, unauthorized};
+use mutirao_machine::LinkId;
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Auth, AuthProof, Body, Decoded, ErrorAnswer, ErrorCode, Message, quote};
@@ -65,7 +66,13 @@ impl Access {
 impl Reactor {
     /// Adds TLS to a connection that this node has opened, if it is needed. Also returns whether only a native node can be at
     /// the other end.
-    pub(crate) fn secure(&self, socket: TcpStream, address: &Address) -> io::Result<(Stream, bool)> {
+    pub(crate) fn secure(&self, socket: TcpStream, link: LinkId, address: &Address) -> io::Result<(Stream, bool)> {
+        if let Some(neighbour) = self.guard.neighbour_at(link, address) {
+            return Ok(match &self.guard.neighbours[neighbour].login.certificates {
+                Some(tls) => (Stream::Layered(tls.connect_to_neighbour(socket, &address.host)?), true),
+                None => (Stream::Plain(socket), true),
+            });
+        }
         Ok(match (self.guard.basic_rights(socket.peer_addr()?.ip(), false), &self.guard.certificates) {
             (Rights::Unencrypted, Some(tls)) => (Stream::Layered(tls.connect(socket, &address.host)?), true),
             (rights, _) => (Stream::Plain(socket), rights == Rights::Anonymous),
@@ -74,6 +81,10 @@ impl Reactor {
 
     /// Announces a connection that this node has opened to the core, now or after the other side's proof.
     pub(crate) fn greet(&mut self, slot: usize) {
+        if self.called_neighbour(slot).is_some() {
+            self.grant(slot, Rights::Neighbour(None), None);
+            return self.challenge(slot, Some(self.now + PROOF_WITHIN));
+        }
         if self.guard.authority.is_protected() {
             match self.access(slot) {
                 Some(Access { rights: Rights::Open, handshake, .. }) => *handshake = Handshake::Optional,
@@ -102,9 +113,14 @@ impl Reactor {
     }
 
     fn challenge(&mut self, slot: usize, until: Option<Time>) {
-        let secret = self.guard.authority.secret.as_ref().map(|secret| secret.current());
+        let neighbour = self.called_neighbour(slot);
         let is_open = self.rights(slot) == Rights::Open;
-        let (key, claims) = match (&secret, &self.guard.authority.token) {
+        let authority = &self.guard.authority;
+        let (secret, token) = match neighbour {
+            Some(neighbour) => (None, Some(&self.guard.neighbours[neighbour].login.token)),
+            None => (authority.secret.as_ref().map(|secret| secret.current()), authority.token.as_ref()),
+        };
+        let (key, claims) = match (&secret, token) {
             (Some(secret), _) => (secret.node_key(), None),
             (None, Some(token)) => (token.clone(), Some(auth::unsigned(token).to_owned())),
             (None, None) => return,
@@ -114,7 +130,8 @@ impl Reactor {
         // Chosen addresses are not named, so that they may be forwarded ports.
         let config = self.node.view().config();
         let chosen = config.worker.as_ref().map_or(&config.peers, |worker| &worker.masters);
-        let is_chosen = !is_open && connection.outbound.as_ref().is_some_and(|it| chosen.contains(&it.address));
+        let is_listed = connection.outbound.as_ref().is_some_and(|it| chosen.contains(&it.address));
+        let is_chosen = neighbour.is_some() || (is_listed && !is_open);
         let called = connection.outbound.as_ref().map(|outbound| outbound.address.clone());
         let reached = connection.stream.socket().peer_addr().ok().map(canonical).map(Address::of);
         let to: Vec<Address> = called.into_iter().chain(reached).filter(|_| !is_chosen).collect();
@@ -128,9 +145,16 @@ impl Reactor {
 
     /// Takes what belongs to the handshake of a connection that this node has opened. Returns `false` for anything else.
     pub(crate) fn continue_handshake(&mut self, slot: usize, decoded: &Decoded) -> bool {
+        let neighbour = self.called_neighbour(slot);
         let open = self.connections.get(slot).filter(|it| it.link.is_outbound() && it.phase == Phase::Open);
         let Some((link, Some(access))) = open.map(|it| (it.link, it.access.as_mut())) else { return false };
         let body = if let Decoded::Message(message) = decoded { Some(&message.body) } else { None };
+        if let (Some(neighbour), Some(Body::Error(error))) = (neighbour, body)
+            && matches!(error.code, ErrorCode::Unauthorized | ErrorCode::Busy)
+        {
+            self.turned_away(slot, neighbour, Some(error));
+            return true;
+        }
         match (&access.handshake, body) {
             (Handshake::Optional, Some(Body::HeartbeatAnswer(answer))) if answer.presence.is_some() => {
                 self.challenge(slot, None);
@@ -142,7 +166,10 @@ impl Reactor {
                 let (proof, secret) = (challenge.proof(Side::Caller, &answer.nonce), *secret);
                 access.handshake = Handshake::None;
                 self.send(link, &Message::plain(Body::Auth(Box::new(Auth::Prove { proof }))));
-                self.grant(slot, Rights::All, secret);
+                // A neighbour has proved only that it knows the token, and keeps the rights that it has.
+                if neighbour.is_none() {
+                    self.grant(slot, Rights::All, secret);
+                }
                 self.introduce(slot);
             }
             (Handshake::Challenged(_, Some(_), _), Some(Body::Error(error)))
@@ -160,7 +187,10 @@ impl Reactor {
 
     /// Closes a connection whose other side has not given its proof.
     pub(crate) fn unproved(&mut self, slot: usize) {
-        self.close(slot, UNPROVED);
+        match self.called_neighbour(slot) {
+            Some(neighbour) => self.turned_away(slot, neighbour, None),
+            None => self.close(slot, UNPROVED),
+        }
     }
 
     /// Answers the challenge of a caller.

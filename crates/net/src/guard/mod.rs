@@ -1,9 +1,11 @@
 //! Stands between the connections of a protected node and its core. The core sees only messages that their senders may
 //! send, over lines and over HTTP alike. Others are answered `UNAUTHORIZED` or `FORBIDDEN` and change nothing.
 //!
-//! `handshake` authenticates connections between nodes, and `revoke` stores and spreads revocations.
+//! `handshake` authenticates connections between nodes, `neighbours` those with other clusters, and `revoke` stores and
+//! spreads revocations.
 
 mod handshake;
+mod neighbours;
 mod revoke;
 
 use std::io;
@@ -23,6 +25,7 @@ use mutirao_wire::{
     Auth, AuthAnswer, Body, ErrorAnswer, JobRef, JobView, Message, Permission, RequestId, ServiceName, Turn,
 };
 
+pub use self::neighbours::NeighbourLogin;
 use super::{Certificates, Security};
 use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
@@ -34,6 +37,7 @@ pub(super) struct Guard {
     pub(super) authority: Authority,
     pub(super) certificates: Option<Certificates>,
     allow_open: Vec<IpNet>,
+    neighbours: Vec<neighbours::Called>,
     saves: revoke::Saves,
     /// The accepted secrets, as of the last check of all connections.
     keys: Arc<[Key]>,
@@ -58,17 +62,19 @@ struct Asker {
 
 impl Guard {
     /// Fails if the stored revocations cannot be read.
-    pub(super) fn new(security: Security, state_dir: Option<Dir>) -> io::Result<Guard> {
+    pub(super) fn new(security: Security, logins: Vec<NeighbourLogin>, state_dir: Option<Dir>) -> io::Result<Guard> {
         let Security { secret, token, allow_open, certificates, .. } = security;
         let dir = state_dir.filter(|_| secret.is_some());
         let revoked = dir.as_ref().map(revocations::load).transpose()?.unwrap_or_default();
         let authority = Authority { secret, token, revoked };
-        let is_active = authority.is_protected() || certificates.as_ref().is_some_and(Certificates::has_authority);
+        let demands_tls = certificates.as_ref().is_some_and(Certificates::has_authority);
+        let is_active = authority.is_protected() || demands_tls || !logins.is_empty();
         Ok(Guard {
             is_active,
             authority,
             certificates,
             allow_open,
+            neighbours: logins.into_iter().map(neighbours::Called::new).collect(),
             saves: revoke::Saves::new(dir),
             keys: Arc::default(),
         })
@@ -151,10 +157,19 @@ impl Reactor {
                 welcome.open = Some(true);
                 return true;
             }
-            (Ok(()), Body::Slots(message)) if rights != Rights::All => {
-                if let SlotMessage::Hello(hello) = &mut **message {
-                    hello.open = true;
+            (Ok(()), Body::Slots(message)) => {
+                match (&mut **message, &rights) {
+                    (SlotMessage::Hello(hello), Rights::Open) => hello.open = true,
+                    (SlotMessage::Hello(_), Rights::Neighbour(Some(claims))) => {
+                        self.tell_core(CoreInput::Neighbour(link, Box::new(neighbours::grant_of(claims))));
+                    }
+                    _ => {}
                 }
+                return true;
+            }
+            (Ok(()), Body::Error(_)) if matches!(rights, Rights::Neighbour(_)) => {
+                // It must not pass for the answer to a request that went to somebody else.
+                message.id = None;
                 return true;
             }
             (Ok(()), _) => return true,
@@ -203,8 +218,10 @@ impl Reactor {
 
 /// Checks the permission of a message, and the method that it uses.
 fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
-    if *rights == Rights::All {
-        return Ok(());
+    match rights {
+        Rights::All => return Ok(()),
+        Rights::Neighbour(_) => return neighbours::permits(body),
+        _ => {}
     }
     rights.require(body.permission())?;
     let method = |service: &ServiceName, name: &ServiceName| rights.require_method(service.as_str(), name.as_str());
@@ -255,6 +272,9 @@ pub(super) fn hide_results(page: &mut Body, rights: &Rights) {
 
 fn describe(rights: &Rights) -> Body {
     let permissions = Permission::ALL.into_iter().filter(|permission| rights.has(*permission)).collect();
-    let subject = rights.claims().and_then(|claims| claims.subject.clone());
+    let subject = match rights {
+        Rights::Neighbour(Some(claims)) => Some(claims.name().to_owned()),
+        _ => rights.claims().and_then(|claims| claims.subject.clone()),
+    };
     Body::AuthAnswer(Box::new(AuthAnswer { permissions, subject }))
 }

@@ -81,7 +81,7 @@ impl Reactor {
 
     fn connected(&mut self, link: LinkId, address: Address, stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
-        let (stream, is_native) = self.secure(stream, &address)?;
+        let (stream, is_native) = self.secure(stream, link, &address)?;
         let dialect = if is_native {
             Some(Dialect::Native)
         } else if LinkOwner::Registry.owns(link) {

@@ -143,6 +143,13 @@ impl Certificates {
         Ok(Box::new(self.client(socket, host)?))
     }
 
+    /// Like `connect`. Errors name the parts of `--neighbour` instead of the options for TLS.
+    pub(crate) fn connect_to_neighbour(&self, socket: TcpStream, host: &Host) -> io::Result<Box<dyn Transport>> {
+        let mut stream = self.client(socket, host)?;
+        stream.explain = stream::explain_for_neighbour;
+        Ok(Box::new(stream))
+    }
+
     /// Like `connect`, for any socket.
     pub(crate) fn client<S: Read + Write>(&self, socket: S, host: &Host) -> io::Result<TlsStream<S>> {
         let config = self.configs().client.ok_or_else(|| invalid("calling a node with TLS needs --tls-ca".into()))?;

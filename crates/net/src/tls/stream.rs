@@ -24,11 +24,14 @@ pub struct TlsStream<S: Read + Write> {
     unannounced: bool,
     /// Whether any plaintext was written.
     has_written: bool,
+    /// Says what has failed, and what helps.
+    pub(super) explain: fn(&Error) -> String,
 }
 
 impl<S: Read + Write> TlsStream<S> {
     pub(super) fn new(socket: S, tls: Connection) -> TlsStream<S> {
-        TlsStream { socket, tls, plain: Vec::new(), ended: false, unannounced: true, has_written: false }
+        let explain = |error: &Error| explain(error, "--tls-ca") + advice(error);
+        TlsStream { socket, tls, plain: Vec::new(), ended: false, unannounced: true, has_written: false, explain }
     }
 
     pub(crate) fn is_handshaking(&self) -> bool {
@@ -65,7 +68,7 @@ impl<S: Read + Write> TlsStream<S> {
             let state = self.tls.process_new_packets().map_err(|error| {
                 // The alert tells the other side why. The connection ends whether it can be sent or not.
                 let _ = self.send();
-                super::invalid(explain(&error, "--tls-ca") + advice(&error))
+                super::invalid((self.explain)(&error))
             })?;
             let start = self.plain.len();
             self.plain.resize(start + state.plaintext_bytes_to_read(), 0);
@@ -166,6 +169,21 @@ pub fn explain(error: &Error, option: &str) -> String {
         Error::InvalidMessage(error) => format!("it does not speak TLS ({error:?})"),
         error => format!("the TLS handshake failed: {error}"),
     }
+}
+
+/// Explains a failure between a master and the neighbour that it calls.
+pub(super) fn explain_for_neighbour(error: &Error) -> String {
+    let advice = match error {
+        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
+            return "its certificate comes from an authority that is not trusted here; name the authority with \
+                    ca=FILE in --neighbour"
+                .to_owned();
+        }
+        Error::InvalidMessage(_) => "; ca=none in --neighbour calls it without TLS",
+        Error::AlertReceived(_) => "; give a certificate from its authority with ca=, cert= and key= in --neighbour",
+        _ => "",
+    };
+    explain(error, "ca=") + advice
 }
 
 /// What helps against a failure between nodes and their clients.

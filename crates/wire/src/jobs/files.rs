@@ -116,6 +116,11 @@ impl FileOrder {
         }
         let fields: BTreeMap<String, &RawValue> = serde_json::from_str(params.as_str()).ok()?;
         let order: FileOrder = serde_json::from_str(fields.get(WRAPPER)?.get()).ok()?;
+        // These go into the head of an HTTP request, and may come from another cluster.
+        let is_word = |text: &String| text.bytes().all(|byte| byte.is_ascii_graphic());
+        if ServiceName::new(&order.set).is_none() || !is_word(&order.folder) || !order.ticket.iter().all(is_word) {
+            return None;
+        }
         match service.as_str() {
             WRAPPER => Some((order, fields.get("PARAMS").map(|inner| Json::trusted(inner.get())))),
             _ => (order.service == "shell").then(|| (order, Some(params.clone()))),

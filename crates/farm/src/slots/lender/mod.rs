@@ -185,8 +185,11 @@ impl Slots {
         }
         self.withdraw_offers(id);
         let borrower = self.lending.borrowers.get_mut(id).expect("it has a link");
-        // Its guests are stopped no later than it gives them up.
-        let gives_up = now + lost_after(borrower.partner.timeout);
+        // Its guests are stopped no later than it gives them up. A neighbour, whose token may be revoked, cannot ask for
+        // more time than this master takes itself.
+        let Partner { timeout, grant, .. } = &borrower.partner;
+        let timeout = if grant.is_some() { self.links.own.timeout.min(*timeout) } else { *timeout };
+        let gives_up = now + lost_after(timeout);
         let has_nothing = borrower.running == 0 && borrower.results.is_empty();
         borrower.give_up_at = Some(if has_nothing { borrower.cools_until.max(now) } else { gives_up });
         borrower.link = None;

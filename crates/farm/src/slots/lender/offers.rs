@@ -191,8 +191,13 @@ impl Slots {
 
     /// What a borrower wants but may not run here, as a sentence without its subject.
     fn forbidden(&self, borrower: &Borrower) -> Option<String> {
-        let Want { method, .. } =
-            borrower.wants.iter().find(|want| !borrower.may_run(&want.method, &self.links.own))?;
+        let Some(Want { method, .. }) = borrower.wants.iter().find(|it| !borrower.may_run(&it.method, &self.links.own))
+        else {
+            let most = borrower.partner.grant.as_ref()?.slots?;
+            let wanted = borrower.wants.iter().fold(0, |sum: u64, want| sum.saturating_add(want.count));
+            let is_limited = wanted > u64::from(most.saturating_sub(borrower.running));
+            return is_limited.then(|| format!("limits this neighbour (slots={most})"));
+        };
         Some(match &borrower.partner.grant {
             Some(grant) if !grant.may_run(method) => format!("does not allow `{method}` to this neighbour"),
             _ => "runs no commands for a master that anybody can reach".to_owned(),

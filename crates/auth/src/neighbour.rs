@@ -1,0 +1,150 @@
+//! Tokens with the role `neighbour`, for masters of other clusters.
+//!
+//! The published [`TokenRole`] cannot grow, and a program that reads [`Claims`] must not take a neighbour for one of its
+//! roles. So these tokens have a type of their own, and everything that is published refuses them.
+
+use mutirao_wire::{Token, is_valid_name};
+use serde_json::Value;
+
+use super::token::{malformed, read_unverified};
+use super::{Claims, Secret, TokenError, TokenRequest, TokenRole};
+
+const ROLE: &str = "neighbour";
+
+/// The content of a token with the role `neighbour`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NeighbourClaims {
+    /// What all tokens have. Its role means nothing, so it stays in this crate.
+    common: Claims,
+    /// `slots`: the most slots that it may use at a time. `None`: all.
+    pub slots: Option<u32>,
+}
+
+impl NeighbourClaims {
+    /// Who has the token: its subject, or else its id. 1 to 64 bytes.
+    pub fn name(&self) -> &str {
+        self.common.subject.as_ref().unwrap_or(&self.common.id)
+    }
+
+    /// The only methods of which jobs are exchanged with it. Empty: all.
+    pub fn methods(&self) -> &[String] {
+        &self.common.methods
+    }
+
+    pub(super) fn common(&self) -> &Claims {
+        &self.common
+    }
+}
+
+/// The content of a token with any role.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AnyClaims {
+    /// It belongs to somebody of this cluster.
+    Own(Claims),
+    /// It belongs to a master of another cluster.
+    Neighbour(NeighbourClaims),
+}
+
+impl AnyClaims {
+    /// Reads the claims of a token without verifying it. Fails if it is not a token for nodes.
+    pub fn inspect(token: &Token) -> Result<AnyClaims, TokenError> {
+        AnyClaims::read(read_unverified(token)?, |claims| claims.with_id(token))
+    }
+
+    /// The id by which the token is revoked.
+    pub fn id(&self) -> &str {
+        &self.common().id
+    }
+
+    /// From then on the token is refused.
+    pub fn expires(&self) -> u64 {
+        self.common().expires
+    }
+
+    /// Reads the JSON of a token. `complete` adds what is not written there.
+    pub(super) fn read(mut json: Value, complete: impl FnOnce(Claims) -> Claims) -> Result<AnyClaims, TokenError> {
+        let common = |json| serde_json::from_value(json).map(complete).map_err(|_| malformed());
+        if json["role"] != ROLE {
+            return common(json).map(AnyClaims::Own);
+        }
+        let slots = serde_json::from_value(json["slots"].take());
+        let slots = slots.map_err(|_| TokenError("the claim `slots` is invalid; expected a whole number".into()))?;
+        json["role"] = serde_json::json!(TokenRole::Client);
+        let claims = NeighbourClaims { common: common(json)?, slots };
+        if !is_valid_name(claims.name()) {
+            return Err(TokenError(
+                "the claim `sub` is invalid; expected 1 to 64 bytes without control characters".into(),
+            ));
+        }
+        Ok(AnyClaims::Neighbour(claims))
+    }
+
+    pub(super) fn common(&self) -> &Claims {
+        match self {
+            AnyClaims::Own(claims) => claims,
+            AnyClaims::Neighbour(claims) => &claims.common,
+        }
+    }
+}
+
+impl Secret {
+    /// Like [`Secret::issue`], with the role `neighbour` in place of that of the request.
+    #[doc(hidden)]
+    pub fn issue_to_neighbour(&self, request: &TokenRequest, slots: Option<u32>) -> Result<Token, TokenError> {
+        let request = TokenRequest { role: TokenRole::Client, ..request.clone() };
+        let mut json = serde_json::json!(request.claims(jsonwebtoken::get_current_timestamp())?);
+        json["role"] = ROLE.into();
+        if let Some(slots) = slots {
+            json["slots"] = slots.into();
+        }
+        self.current().sign(&json)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mutirao_wire::Permission;
+    use serde_json::json;
+
+    use super::*;
+    use crate::{Authority, Revocations, Rights, inspect};
+
+    fn authority() -> Authority {
+        Authority { secret: Secret::new([b'a'; 32]).ok(), token: None, revoked: Revocations::default() }
+    }
+
+    #[test]
+    fn a_neighbour_has_its_limits_and_none_of_the_other_roles() {
+        let mut authority = authority();
+        let request = TokenRequest { methods: vec!["a.*".into()], ..TokenRequest::new(TokenRole::Admin) };
+        let token = authority.secret().unwrap().issue_to_neighbour(&request, Some(3)).unwrap();
+        let rights = authority.check(&token, 0).unwrap();
+        let Rights::Neighbour(Some(claims)) = &rights else { panic!("{rights:?}") };
+        assert_eq!((claims.slots, claims.methods()), (Some(3), &request.methods[..]));
+        assert!(Permission::ALL.into_iter().all(|it| rights.has(it) == (it == Permission::Public)));
+        assert_eq!(rights.claims(), None, "there is nothing to exchange");
+        assert!(rights.require_method("a", "run").is_err());
+        assert!(inspect(&token).unwrap_err().0.contains("--neighbour"));
+        assert!(serde_json::from_value::<Claims>(read_unverified(&token).unwrap()).is_err());
+
+        let read = AnyClaims::inspect(&token).unwrap();
+        assert!(authority.recheck(&rights, read.expires()).unwrap_err().detail.contains("expired"));
+        authority.revoked.add(read.id(), None, 0).unwrap();
+        assert!(authority.recheck(&rights, 0).unwrap_err().detail.contains("revoked"));
+    }
+
+    #[test]
+    fn a_limit_that_cannot_be_read_is_not_taken_for_no_limit() {
+        let authority = authority();
+        let check = |key: &str, value: Value| {
+            let mut json = json!({"role": "neighbour", "exp": 2000});
+            json[key] = value;
+            authority.check(&authority.secret().unwrap().current().sign(&json).unwrap(), 0)
+        };
+        assert!(check("slots", json!(0)).is_ok());
+        for (key, value) in [("slots", json!(-1)), ("slots", json!("2")), ("methods", json!("a.*")), ("sub", json!(""))]
+        {
+            assert!(check(key, value.clone()).is_err(), "{key}: {value}");
+        }
+    }
+}

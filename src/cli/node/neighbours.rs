@@ -1,0 +1,188 @@
+//! `--neighbour`: checks its values, and reads the files that they name.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use mutirao_auth::{AnyClaims, TokenRequest, TokenRole};
+use mutirao_command::options::{OptionError, check};
+use mutirao_command::values::Peer;
+use mutirao_farm::slots::{Grant, Neighbour};
+use mutirao_net::{CertificateFiles, Certificates, NeighbourLogin};
+use mutirao_wire::{Address, MAX_NAME_BYTES, Token, literal, quote};
+
+use crate::cli::access::credentials::read_any_token;
+use crate::cli::path::with_home;
+
+const PARTS: &str = "token-file=FILE, slots=COUNT, method=PATTERN, ca=FILE, cert=FILE or key=FILE";
+
+/// An error shows only this much of an unknown part, which may be a token.
+const SHOWN_BYTES: usize = 20;
+
+/// The parts of one value, behind its address.
+#[derive(Debug, Default, PartialEq)]
+struct Parts {
+    token_file: Option<PathBuf>,
+    slots: Option<u32>,
+    methods: Vec<String>,
+    ca: Option<PathBuf>,
+    cert: Option<PathBuf>,
+    key: Option<PathBuf>,
+}
+
+/// Reads all values of the option. `peers` and `own`: the peers and the certificates of this master.
+pub(super) fn read(
+    values: &[String],
+    peers: &[Peer],
+    own: Option<&Certificates>,
+) -> Result<(Vec<Neighbour>, Vec<NeighbourLogin>), OptionError> {
+    let mut neighbours: Vec<Neighbour> = Vec::new();
+    let mut logins = Vec::new();
+    // An empty NODE_NEIGHBOUR names none.
+    for value in values.iter().filter(|value| !value.is_empty()) {
+        let (address, rest) = value.split_once(',').unwrap_or((value, ""));
+        let Peer { address, .. } = address.parse().map_err(|error| OptionError(format!("--neighbour: {error}")))?;
+        let wrong = |what: String| OptionError(format!("--neighbour {address}: {what}"));
+        if neighbours.iter().any(|known| known.address == address) {
+            return Err(wrong("given twice; expected once".to_owned()));
+        }
+        if peers.iter().any(|peer| peer.address == address) {
+            return Err(wrong(
+                "it is also a peer, which belongs to this cluster; expected only one of the two".to_owned(),
+            ));
+        }
+        let parts = Parts::parse(rest).map_err(wrong)?;
+        logins.push(parts.login(&address, own).map_err(|error| wrong(error.0))?);
+        let grant = Grant { name: name_of(&address), slots: parts.slots, methods: parts.methods };
+        neighbours.push(Neighbour { address, grant });
+    }
+    Ok((neighbours, logins))
+}
+
+/// The address, without the middle of a host name that is too long for a name.
+fn name_of(address: &Address) -> String {
+    let text = address.to_string();
+    match text.len().checked_sub(MAX_NAME_BYTES) {
+        // Host names are ASCII.
+        Some(extra) => [&text[..MAX_NAME_BYTES / 2], &text[MAX_NAME_BYTES / 2 + extra..]].concat(),
+        None => text,
+    }
+}
+
+impl Parts {
+    fn parse(text: &str) -> Result<Parts, String> {
+        let mut parts = Parts::default();
+        for part in text.split(',').filter(|part| !part.is_empty()) {
+            let unknown = || format!("`{}` is unknown or has no value; expected {PARTS}", quote(part, SHOWN_BYTES));
+            let (key, value) = part.split_once('=').filter(|(_, value)| !value.is_empty()).ok_or_else(unknown)?;
+            let path = || with_home(value.into(), env::home_dir());
+            let is_repeated = match key {
+                "token-file" => parts.token_file.replace(path()?).is_some(),
+                "ca" => parts.ca.replace(path()?).is_some(),
+                "cert" => parts.cert.replace(path()?).is_some(),
+                "key" => parts.key.replace(path()?).is_some(),
+                "slots" => {
+                    let slots = value.parse().map_err(|_| format!("{part}: expected a whole number, 0 or more"))?;
+                    parts.slots.replace(slots).is_some()
+                }
+                "method" => {
+                    parts.methods.push(value.to_owned());
+                    false
+                }
+                _ => return Err(unknown()),
+            };
+            if is_repeated {
+                return Err(format!("{key}= is given twice; expected once"));
+            }
+        }
+        // The patterns follow the rules of those in a token.
+        let request = literal!(TokenRequest { methods: parts.methods.clone(), ..TokenRequest::new(TokenRole::Client) });
+        request.claims(0).map_err(|error| error.to_string())?;
+        Ok(parts)
+    }
+
+    fn login(&self, address: &Address, own: Option<&Certificates>) -> Result<NeighbourLogin, OptionError> {
+        let missing =
+            "token-file=FILE is missing; the other cluster creates the token with `node token --role neighbour`";
+        let file = self.token_file.clone().ok_or_else(|| OptionError(missing.to_owned()))?;
+        let token = read_token(&file)?;
+        // A pipe can be read only once.
+        let reread = Arc::new(move || file.is_file().then(|| read_token(&file).ok()).flatten());
+        Ok(NeighbourLogin { address: address.clone(), token, reread, certificates: self.certificates(own)? })
+    }
+
+    fn certificates(&self, own: Option<&Certificates>) -> Result<Option<Certificates>, OptionError> {
+        check(self.cert.is_some() == self.key.is_some(), || "cert= and key= belong together; expected both".into())?;
+        let identity = self.cert.clone().zip(self.key.clone());
+        let Some(authority) = self.ca.clone().filter(|path| path != Path::new("none")) else {
+            check(identity.is_none(), || "cert= needs ca=FILE, to check the certificate of the neighbour".into())?;
+            return Ok(own.filter(|own| self.ca.is_none() && own.has_authority()).cloned());
+        };
+        let loaded = CertificateFiles { identity, authority: Some(authority), clients_optional: false }.load();
+        // The error begins with the option for such a file, as in `--tls-ca FILE`.
+        let renamed = |error: String| error.strip_prefix("--tls-").map(|it| it.replacen(' ', "=", 1)).unwrap_or(error);
+        loaded.map(Some).map_err(|error| OptionError(renamed(error.to_string())))
+    }
+}
+
+/// Reads a token. Any other role is refused, because it would give this master rights that nobody meant to give.
+fn read_token(file: &Path) -> Result<Token, OptionError> {
+    let (token, claims) = read_any_token("token-file", file)?;
+    check(matches!(claims, AnyClaims::Neighbour(_)), || {
+        format!(
+            "token-file {}: this token has another role; expected one from `node token --role neighbour`",
+            file.display()
+        )
+    })?;
+    Ok(token)
+}
+
+#[cfg(test)]
+mod tests {
+    use mutirao_auth::Secret;
+
+    use super::*;
+
+    #[test]
+    fn limits_are_read_and_each_mistake_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        let secret = Secret::new([b'a'; 32]).unwrap();
+        let request = TokenRequest::new(TokenRole::Client);
+        let token = secret.issue_to_neighbour(&request, None).unwrap();
+        std::fs::write(dir.path().join("good"), token.expose()).unwrap();
+        std::fs::write(dir.path().join("client"), secret.issue(&request).unwrap().expose()).unwrap();
+        let read = |line: &str| {
+            let filled =
+                |value: &str| value.replace("DIR", dir.path().to_str().unwrap()).replace("JWT", token.expose());
+            let values: Vec<String> = line.split(' ').map(filled).collect();
+            read(&values, &["peer:1".parse().unwrap()], None).map(|(neighbours, _)| neighbours).map_err(|error| error.0)
+        };
+        let grant = Grant { name: "a:1".into(), slots: Some(2), methods: vec!["a.*".into(), "b.c".into()] };
+        assert_eq!(read("a:1,method=a.*,slots=2,token-file=DIR/good,method=b.c").unwrap()[0].grant, grant);
+        for (line, what) in [
+            ("a,token-file=DIR/good", "has no port"),
+            ("a:1", "token-file=FILE is missing"),
+            ("a:1,token-file=DIR/absent", "cannot read the file"),
+            ("a:1,token-file=DIR/client", "another role"),
+            ("a:1,token-file=JWT", "not the token itself"),
+            ("a:1,token=JWT", "is unknown"),
+            ("a:1,token-file=DIR/good,slots=-1", "whole number"),
+            ("a:1,token-file=DIR/good,slots=1,slots=2", "twice"),
+            ("a:1,token-file=DIR/good,method=a.b.c", "pattern"),
+            ("a:1,token-file=DIR/good,ca=DIR/good", "a:1: ca="),
+            ("a:1,token-file=DIR/good,cert=c", "belong together"),
+            ("a:1,token-file=DIR/good,cert=c,key=k", "needs ca="),
+            ("a:1,token-file=DIR/good a:1,token-file=DIR/good", "twice"),
+            ("peer:1,token-file=DIR/good", "also a peer"),
+        ] {
+            let error = read(line).unwrap_err();
+            assert!(error.contains(what) && !error.contains(token.expose()), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_long_host_name_keeps_its_beginning_and_its_port() {
+        let name = name_of(&format!("lab.{0}.{0}:9101", "x".repeat(60)).parse().unwrap());
+        assert!(name.len() == MAX_NAME_BYTES && name.starts_with("lab.") && name.ends_with(":9101"), "{name}");
+    }
+}
