@@ -1,6 +1,7 @@
 //! Secrets, tokens, permissions, TLS and encryption at rest.
 
 mod commands;
+mod neighbours;
 mod permissions;
 #[cfg(unix)]
 mod sealed;

@@ -9,12 +9,14 @@ use serde_json::{Value, json};
 
 use crate::support::NodeProcess;
 use crate::support::keys::{Keys, bearer};
+use crate::support::process::{command, succeeds};
 use crate::support::web::{Wire, request, send, text_of};
 
-/// Each request with who may send it: a(dmin), c(lient), l(imited to `system.*`), w(orker), n(o token), o(pen address).
+/// Each request with who may send it: a(dmin), c(lient), l(imited to `system.*`), w(orker), n(o token), o(pen address),
+/// f(oreign master: a neighbour).
 const TASKS: &[(&str, &str, &str)] = &[
-    ("HEARTBEAT", "", "aclwno"),
-    ("HELLO", "", "aclwno"),
+    ("HEARTBEAT", "", "aclwnof"),
+    ("HELLO", "", "aclwnof"),
     ("DOCTOR", "", "aclwno"),
     ("NODES", "", "aclo"),
     ("LOAD", "", "aclo"),
@@ -78,11 +80,12 @@ const BETWEEN_NODES: &[(&str, &str)] = &[
     (r#"{"TASK":"GOSSIP","ACTION":"PULL","SERVER_ID":"x","ADDRESS":"127.0.0.1:1","AFTER":"x"}"#, "o"),
     (r#"{"TASK":"LOANS","ACTION":"RENEW","LOANS":["x"]}"#, "o"),
     (r#"{"type":"request_help","request_id":"1","payload":{"master_id":"x","workers_needed":1}}"#, "o"),
+    (r#"{"TASK":"SLOTS","ACTION":"HELLO","SERVER_ID":"x","NAME":"x","SIDE":"LENDER","PORT":1,"TIMEOUT_MS":99}"#, "of"),
     (r#"{"TASK":"AUTH","ACTION":"REVOKED","TOKEN_ID":"x"}"#, ""),
 ];
 
 const ROUTES: &[(&str, &str, &str)] = &[
-    ("GET", "/health /livez /readyz /healthz", "aclwno"),
+    ("GET", "/health /livez /readyz /healthz", "aclwnof"),
     ("GET", "/ /ping /load /redirect /nodes /cluster/status /cluster/nodes /local/services /local/services/a", "aclo"),
     ("GET", "/debug/registry /jobs /jobs/1 /events /metrics /openapi.json /docs /assets/icon.svg", "aclo"),
     ("GET", "/cluster/state /cluster/stream", "aclo"),
@@ -171,11 +174,15 @@ fn each_credential_allows_the_same_over_every_transport() {
     let (admin, revoked) = (keys.token(Admin, &[]), keys.token(Admin, &[]));
     let body = json!({"token": revoked}).to_string();
     assert_eq!(request(node.port, "POST /auth/revoke", &[&bearer(&admin)], &body).status, 200);
+    let neighbour = succeeds(&mut command(["token", "--secret-file", &keys.path, "--role", "neighbour"]));
+    let neighbour = neighbour.trim().to_owned();
     let cells = [
         (&node, 'a', Some(admin.clone())),
         (&node, 'c', Some(keys.token(Client, &[]))),
         (&node, 'l', Some(keys.token(Client, &["system.*"]))),
         (&node, 'w', Some(keys.token(Worker, &[]))),
+        (&node, 'f', Some(neighbour.clone())),
+        (&open, 'f', Some(neighbour.clone())),
         (&node, 'n', None),
         (&node, 'n', Some(revoked)),
         (&node, 'n', Some(keys.expiring_at(1))),
@@ -189,6 +196,9 @@ fn each_credential_allows_the_same_over_every_transport() {
             Asker { port: node.port, tls, token: token.as_deref() }.check_all(*who);
         }
     }
+    // With a second token, a connection would outlive the revocation of the first.
+    let login = json!({"TASK": "HELLO", "TOKEN": neighbour}).to_string();
+    assert_eq!(Asker { port: node.port, tls: None, token: Some(&neighbour) }.line(&login), Some(403));
     let metrics = request(node.port, "GET /metrics", &[&bearer(&admin)], "");
     let shown = node.process.stdout.text() + &node.process.stderr.text() + metrics.text();
     assert!(cells.iter().flat_map(|cell| &cell.2).all(|token| !shown.contains(&token[token.len() - 20..])));
@@ -198,6 +208,6 @@ fn each_credential_allows_the_same_over_every_transport() {
 fn the_matrix_has_every_task() {
     let refusal = NodeProcess::start(&[]).ask(r#"{"TASK":"?"}"#);
     let all: BTreeSet<&str> = refusal["DETAIL"].as_str().unwrap().split_once("are ").unwrap().1.split(", ").collect();
-    let between_nodes = ["COPY", "GOSSIP", "LEAVE", "REPLICATE"];
+    let between_nodes = ["COPY", "GOSSIP", "LEAVE", "REPLICATE", "SLOTS"];
     assert_eq!(TASKS.iter().map(|row| row.0).chain(between_nodes).collect::<BTreeSet<_>>(), all);
 }

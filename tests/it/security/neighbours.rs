@@ -1,0 +1,292 @@
+//! Two clusters with different secrets lend to each other. Alpha issues the token, and beta calls with it.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+
+use serde_json::{Value, json};
+
+use crate::support::keys::sign;
+use crate::support::ports::free_port;
+use crate::support::process::Process;
+use crate::support::site::{Site, says};
+use crate::support::{DEADLINE, NodeProcess, wait_for, wait_until};
+
+const SECRET: &str = "--secret-file secret";
+const TLS: &str = "--tls-ca certs/ca.pem --tls-cert certs/localhost.pem --tls-key certs/localhost.key";
+const LONG_JOB: &str = r#"sleep.run {"ms":500000}"#;
+
+/// A cluster with one master, which stores its state.
+struct Lab {
+    site: Site,
+    master: NodeProcess,
+    /// The command line of the master.
+    line: String,
+    /// The credentials of its workers and clients, and of the master.
+    access: String,
+}
+
+impl Lab {
+    fn start(site: Site, name: &str, access: &str, options: &str) -> Lab {
+        let (master, line) = wait_for("a free port", || {
+            let port = free_port();
+            let line = format!("--name {name} --port {port} --data-dir data --durability os {access} {options}");
+            Some((NodeProcess::listening(site.spawn(&line), port)?, line))
+        });
+        Lab { site, master, line, access: access.to_owned() }
+    }
+
+    fn alpha(access: &str) -> Lab {
+        Lab::start(Site::new(), "alpha", access, "")
+    }
+
+    /// Starts beta with a token that has these options, and with these further parts of `--neighbour`.
+    fn invite(&self, token: &str, access: &str, parts: &str) -> Lab {
+        self.issue(token);
+        let option = format!("--neighbour {},token-file={}{parts}", self.master.address(), self.file("beta.token"));
+        Lab::start(Site::new(), "beta", access, &option)
+    }
+
+    fn issue(&self, options: &str) {
+        self.site.token("beta.token", &format!("--role neighbour --subject beta {options}"));
+    }
+
+    fn file(&self, name: &str) -> String {
+        self.site.path(name).display().to_string()
+    }
+
+    fn restart(&mut self) {
+        self.master.process.kill();
+        let port = self.master.port;
+        self.master = wait_for("the port is free again", || NodeProcess::listening(self.site.spawn(&self.line), port));
+    }
+
+    /// Starts a worker with four slots that runs commands.
+    fn worker(&self) -> Process {
+        let master = self.master.address();
+        let line = format!("worker --master {master} --ephemeral --slots 4 --allow-exec {}", self.access);
+        let worker = self.site.spawn(&line);
+        says(&worker, "WORKER_JOINED");
+        worker
+    }
+
+    fn ok(&self, command: &str, rest: &str) -> String {
+        self.site.ok(&format!("{command} --to {} {} {rest}", self.master.address(), self.access))
+    }
+
+    fn ask(&self, command: &str) -> Value {
+        self.ok(command, "--json").parse().unwrap()
+    }
+
+    /// Submits a job, and returns its id.
+    fn submit(&self, job: &str) -> String {
+        self.ok("submit", job).split_whitespace().next().unwrap().to_owned()
+    }
+
+    fn runs_a_job(&self) {
+        assert_eq!(self.ok("submit", "--wait system.echo 5").trim(), "5");
+    }
+
+    fn wait_running(&self, count: u64) {
+        wait_until(&format!("{count} jobs run"), || self.ask("jobs")["RUNNING"] == count);
+    }
+
+    fn wait_why(&self, job: &str, words: &str) {
+        let said = || self.ok("why", job).split_whitespace().collect::<Vec<_>>().join(" ");
+        wait_until(words, || said().contains(words));
+    }
+}
+
+#[test]
+fn both_lend_and_stay_separate_clusters() {
+    for access in [SECRET, ""] {
+        let alpha = Lab::alpha(SECRET);
+        let beta = alpha.invite("", access, "");
+        for (lender, borrower) in [(&alpha, &beta), (&beta, &alpha)] {
+            let _worker = lender.worker();
+            borrower.runs_a_job();
+            says(&borrower.master.process, "WORKER_BORROWED");
+        }
+        for (lab, other) in [(&alpha, &beta), (&beta, &alpha)] {
+            for list in [lab.ok("members", ""), lab.ok("nodes", "")] {
+                assert!(list.contains(&lab.master.address()) && !list.contains(&other.master.address()), "{list}");
+            }
+        }
+    }
+}
+
+#[test]
+fn each_side_limits_the_slots_of_the_other() {
+    let alpha = Lab::alpha(SECRET);
+    let beta = alpha.invite("--slots 2", SECRET, ",slots=1");
+    for (lender, borrower, most) in [(&alpha, &beta, 2), (&beta, &alpha, 1)] {
+        let _worker = lender.worker();
+        let jobs = [(); 3].map(|()| borrower.submit(LONG_JOB));
+        borrower.wait_running(most);
+        borrower.wait_why(&jobs[2], &format!("limits this neighbour (slots={most})"));
+        assert_eq!(borrower.ask("jobs")["RUNNING"], most);
+        jobs.iter().rev().for_each(|job| drop(borrower.ok("cancel", job)));
+    }
+}
+
+#[test]
+fn a_limit_to_methods_holds_for_the_jobs_of_both_clusters() {
+    for (token, parts) in [("--method system.*", ""), ("", ",method=system.*")] {
+        let alpha = Lab::alpha(SECRET);
+        let beta = alpha.invite(token, SECRET, parts);
+        let (strict, other) = if parts.is_empty() { (&alpha, &beta) } else { (&beta, &alpha) };
+        for (lender, borrower, words) in
+            [(strict, other, "does not allow `sleep.run`"), (other, strict, "may not get jobs of `sleep.run`")]
+        {
+            let _worker = lender.worker();
+            let job = borrower.submit(LONG_JOB);
+            borrower.runs_a_job();
+            borrower.wait_why(&job, words);
+            assert_eq!(borrower.ask("jobs")["RUNNING"], 0);
+            borrower.ok("cancel", &job);
+        }
+    }
+}
+
+#[test]
+#[cfg(unix)]
+fn commands_run_only_where_they_are_named_and_get_their_files() {
+    for (token, parts) in [("--method shell.*", ",method=*"), ("", ",method=shell.run")] {
+        let alpha = Lab::alpha(SECRET);
+        let beta = alpha.invite(token, SECRET, parts);
+        let (naming, other) = if token.is_empty() { (&beta, &alpha) } else { (&alpha, &beta) };
+        let worker = naming.worker();
+        fs::write(other.site.path("input"), "from next door").unwrap();
+        assert_eq!(other.ok("submit", "--wait --input input shell.run -- cat input").trim(), "from next door");
+        assert_eq!(other.ok("submit", "--wait shell.run -- seq 200000").lines().count(), 200_000);
+        drop(worker);
+
+        let _worker = other.worker();
+        naming.wait_why(&naming.submit("shell.run -- true"), "does not allow `shell.run`");
+    }
+}
+
+#[test]
+fn a_revocation_ends_the_loans_and_a_new_token_needs_no_restart() {
+    let alpha = Lab::alpha(SECRET);
+    let beta = alpha.invite("", "", "");
+    let _worker = alpha.worker();
+    let job = beta.submit(LONG_JOB);
+    beta.wait_running(1);
+    alpha.ok("token revoke", "beta.token");
+    says(&beta.master.process, "the token was revoked");
+    wait_until("alpha has stopped the job", || alpha.ok("loans", "").contains("lent 0"));
+    beta.wait_running(0);
+    beta.wait_why(&job, "the token was revoked");
+    let log = beta.master.process.stderr.lines();
+    assert_eq!(log.iter().filter(|line| line.contains("WARN") && line.contains("neighbour")).count(), 1);
+    alpha.issue("");
+    beta.wait_running(1);
+}
+
+#[test]
+fn beta_is_told_why_a_token_does_not_work() {
+    let alpha = Lab::alpha(SECRET);
+    let beta = alpha.invite("--ttl 3", SECRET, "");
+    says(&beta.master.process, "the token expired at");
+    fs::write(alpha.site.path("beta.token"), beta.site.token("own", "--role neighbour")).unwrap();
+    says(&beta.master.process, "did not prove that it has issued the token");
+
+    beta.site.fails("worker --master 127.0.0.1:1 --token-file own", 2, "--neighbour");
+    beta.site.fails("token --secret-file secret --role client --slots 1", 2, "only for --role neighbour");
+}
+
+#[test]
+fn lending_goes_on_after_a_restart_of_either_master() {
+    let mut alpha = Lab::alpha(SECRET);
+    let mut beta = alpha.invite("", SECRET, "");
+    let worker = alpha.worker();
+    beta.runs_a_job();
+    alpha.restart();
+    beta.runs_a_job();
+    drop(worker);
+    let _worker = beta.worker();
+    alpha.runs_a_job();
+    beta.restart();
+    alpha.runs_a_job();
+}
+
+#[test]
+fn tls_works_between_different_authorities_and_on_one_side_only() {
+    let with_tls = format!("{SECRET} {TLS}");
+    let alpha = Lab::alpha(&with_tls);
+    let ca = format!(",ca={}", alpha.file("certs/ca.pem"));
+    for (access, parts, words) in [(SECRET, "", "add ca=FILE"), (&with_tls, "", "ca=FILE in"), (SECRET, &ca, "cert=")] {
+        says(&alpha.invite("", access, parts).master.process, words);
+    }
+    let all = format!("{ca},cert={},key={}", alpha.file("certs/client.pem"), alpha.file("certs/client.key"));
+    let plain = Lab::alpha(SECRET);
+    for (alpha, access, parts) in [(&alpha, &*with_tls, &*all), (&alpha, SECRET, &all), (&plain, &with_tls, ",ca=none")]
+    {
+        let beta = alpha.invite("", access, parts);
+        for (lender, borrower) in [(alpha, &beta), (&beta, alpha)] {
+            let _worker = lender.worker();
+            borrower.runs_a_job();
+        }
+    }
+}
+
+#[test]
+#[cfg(unix)]
+fn a_job_whose_files_are_out_of_reach_waits_for_a_worker_at_home() {
+    let alpha = Lab::alpha(SECRET);
+    let beta = alpha.invite("--method shell.*", &format!("{SECRET} {TLS}"), ",ca=none");
+    let _guest_worker = alpha.worker();
+    fs::write(beta.site.path("input"), "at home").unwrap();
+    let job = beta.submit("--attempts 1 --input input shell.run -- cat input");
+    beta.wait_why(&job, "cannot exchange files");
+    let _worker = beta.worker();
+    assert!(beta.ok("result", &format!("{job} --wait")).contains("at home"));
+}
+
+#[test]
+fn the_called_cluster_gets_neither_the_token_nor_other_rights_at_the_caller() {
+    for access in [SECRET, ""] {
+        let alpha = TcpListener::bind("127.0.0.1:0").unwrap();
+        alpha.set_nonblocking(true).unwrap();
+        let site = Site::new();
+        let token = site.token("token", "--role neighbour");
+        let option = format!("--neighbour {},token-file=token", alpha.local_addr().unwrap());
+        let beta = Lab::start(site, "beta", access, &option);
+        // A connection is over if the proof has taken too long on a busy machine. Then beta calls again.
+        let (mut socket, mut lines) = wait_for("beta has accepted the proof", || {
+            let (mut socket, _) = alpha.accept().ok()?;
+            socket.set_nonblocking(false).unwrap();
+            socket.set_read_timeout(Some(DEADLINE)).unwrap();
+            let mut lines = BufReader::new(socket.try_clone().unwrap()).lines().map_while(Result::ok);
+            let challenge: Value = lines.next()?.parse().unwrap();
+            assert_eq!(challenge["CLAIMS"], token.rsplit_once('.').unwrap().0);
+            let nonce = "b".repeat(32);
+            let signed = sign(&token, &format!("callee {nonce} {} ", challenge["NONCE"].as_str().unwrap()));
+            let proof: String = signed.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+            writeln!(socket, "{}", json!({"TASK": "AUTH", "RESPONSE": "OK", "NONCE": nonce, "PROOF": proof})).ok()?;
+            assert!(lines.next()?.contains("PROVE"));
+            assert!(lines.next()?.contains("SLOTS"), "no revocations come first");
+            Some((socket, lines))
+        });
+        let mut ask = |line: &str| {
+            writeln!(socket, "{line}").unwrap();
+            lines.next().unwrap_or_else(|| panic!("no answer to {line}"))
+        };
+        for line in [
+            r#"{"TASK":"JOBS"}"#,
+            r#"{"TASK":"DOCTOR"}"#,
+            r#"{"TASK":"SETTINGS","NAME":"capacity","VALUE":null}"#,
+            r#"{"TASK":"AUTH","ACTION":"REVOKED","TOKEN_ID":"x"}"#,
+            r#"{"TASK":"GOSSIP","ACTION":"PULL","SERVER_ID":"x","ADDRESS":"127.0.0.1:1","AFTER":"x"}"#,
+        ] {
+            let answer = ask(line);
+            assert!(answer.contains("FORBIDDEN"), "{line}: {answer}");
+        }
+        // A request for whole workers gets no answer on a connection that its receiver has opened.
+        let help = r#"{"type":"request_help","request_id":"1","payload":{"master_id":"x","workers_needed":1}}"#;
+        let heartbeat = r#"{"TASK":"HEARTBEAT","SERVER_ID":"stranger"}"#;
+        assert!(ask(&format!("{help}\n{heartbeat}")).contains("ALIVE"));
+        assert!(!beta.ok("nodes", "").contains("stranger"));
+    }
+}
