@@ -34,11 +34,11 @@ pub(super) const COMMANDS: &str = "\
 pub(super) const OPTIONS: &str = "\
     advertise allow-exec allow-open attempts cap capacity collector config cooldown copies cpu-threshold data-dir discovery \
     durability election ephemeral expect forget forget-owner fresh grace group group-label hold host http-host \
-    http-origin insecure interval job-timeout keep keep-for keep-results label lease lend log-level manifest \
+    http-origin insecure interval job-timeout keep keep-for keep-results label lease lend lending log-level manifest \
     max-bytes max-file-bytes max-jobs mqtt mqtt-ca mqtt-cert mqtt-discovery mqtt-forget mqtt-key mqtt-method \
-    mqtt-password-file mqtt-switches mqtt-topic name no-udp output peer port redis-password-file redis-url release \
-    retry-pause seal-key-file secret-file services supervisor supervisor-ca supervisor-name timeout tls-ca tls-cert \
-    tls-client-auth tls-key unseal";
+    mqtt-password-file mqtt-switches mqtt-topic name neighbour no-udp output peer port redis-password-file redis-url \
+    release retry-pause seal-key-file secret-file services supervisor supervisor-ca supervisor-name timeout tls-ca \
+    tls-cert tls-client-auth tls-key unseal";
 
 /// The program that a command line is meant for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -369,7 +369,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 72);
+        assert_eq!(count, 74);
     }
 
     #[test]

@@ -41,6 +41,9 @@ pub(super) fn read(
     // An empty NODE_NEIGHBOUR names none.
     for value in values.iter().filter(|value| !value.is_empty()) {
         let (address, rest) = value.split_once(',').unwrap_or((value, ""));
+        check(AnyClaims::inspect(&Token::new(address)).is_err(), || {
+            "--neighbour: expected HOST:PORT,token-file=FILE, not the token itself".to_owned()
+        })?;
         let Peer { address, .. } = address.parse().map_err(|error| OptionError(format!("--neighbour: {error}")))?;
         let wrong = |what: String| OptionError(format!("--neighbour {address}: {what}"));
         if neighbours.iter().any(|known| known.address == address) {
@@ -165,6 +168,7 @@ mod tests {
             ("a:1,token-file=DIR/absent", "cannot read the file"),
             ("a:1,token-file=DIR/client", "another role"),
             ("a:1,token-file=JWT", "not the token itself"),
+            ("JWT", "not the token itself"),
             ("a:1,token=JWT", "is unknown"),
             ("a:1,token-file=DIR/good,slots=-1", "whole number"),
             ("a:1,token-file=DIR/good,slots=1,slots=2", "twice"),
