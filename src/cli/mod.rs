@@ -35,6 +35,7 @@ mod output;
 mod path;
 mod simulate;
 mod simulate_gossip;
+mod simulate_lending;
 mod web;
 
 use std::ffi::{OsStr, OsString};

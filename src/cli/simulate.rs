@@ -1,13 +1,14 @@
 //! `node simulate`: simulates many clusters and farms with faults, each from its own seed.
 
 use std::io::Write as _;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use mutirao_command::values::Span;
 use mutirao_sim as sim;
 
-use super::{exit, simulate_gossip};
+use super::{exit, path, simulate_gossip, simulate_lending};
 
 /// Number of seeds between two progress messages.
 const PROGRESS_EVERY: u64 = 1000;
@@ -23,7 +24,7 @@ enum Worlds {
     Cuts,
     /// Agreement in groups of masters under faults
     Group,
-    /// Jobs and workers while masters lend workers to each other
+    /// Jobs and workers while masters lend workers and slots to each other
     Loans,
     /// Every kind, for each seed
     All,
@@ -68,18 +69,28 @@ pub(super) struct SimulateArgs {
     log: bool,
 
     /// Show one fault and the recovery from it as a timeline
-    #[arg(long, value_enum, conflicts_with_all = ["world", "within", "seeds", "gossip"])]
+    #[arg(long, value_enum, conflicts_with_all = ["world", "within", "seeds", "gossip", "lending"])]
     scenario: Option<Scenario>,
 
     #[command(flatten)]
     gossip: simulate_gossip::GossipArgs,
+
+    #[command(flatten)]
+    lending: simulate_lending::LendingArgs,
+
+    /// Write what --gossip or --lending measures as a plot (SVG)
+    #[arg(long, value_name = "FILE", requires = "measurement", value_parser = path::parser())]
+    plot: Option<PathBuf>,
 }
 
 /// Runs the simulations and prints statistics. Stops at the first violated invariant and prints the seed that
 /// reproduces it.
 pub(super) fn run(args: &SimulateArgs) -> u8 {
     if args.gossip.gossip {
-        return simulate_gossip::run(&args.gossip, args.seed, args.seeds);
+        return simulate_gossip::run(&args.gossip, args.plot.as_deref(), args.seed, args.seeds);
+    }
+    if args.lending.lending {
+        return simulate_lending::run(&args.lending, args.plot.as_deref(), args.seed);
     }
     let begun = Instant::now();
     if args.log {
@@ -150,8 +161,8 @@ pub(super) fn run(args: &SimulateArgs) -> u8 {
     } = total;
     println!(
         "seeds {} to {}: {runs} simulations, {steps} steps, {faults} faults: {crashes} crashes, {cuts} cuts, \
-         {failed_writes} failed writes; {jobs} jobs in {attempts} attempts, {timeouts} expected timeouts; {loans} workers \
-         lent, {strange} of them with other implementations, {adopted} adopted, shared fairly in {feasts} simulations; \
+         {failed_writes} failed writes; {jobs} jobs in {attempts} attempts, {timeouts} expected timeouts; {loans} loans \
+         of workers or slots, {strange} of them with other implementations, {adopted} adopted, shared fairly in {feasts} simulations; \
          {agreed} settings and leases agreed under {leaders} leaders, {lost} data directories lost, recovered within \
          {healed_ms} ms, {:.1} s: all invariants hold",
         args.seed,

@@ -1,13 +1,13 @@
 //! `node simulate --gossip`: prints how gossip behaves in large clusters and under faults.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
 use mutirao_command::values::Span;
 use mutirao_sim::gossip;
 
-use super::{exit, path};
+use super::exit;
 
 /// The simulated time for each rate of loss.
 const LOSS_TIME: Duration = Duration::from_secs(60);
@@ -15,7 +15,7 @@ const LOSS_TIME: Duration = Duration::from_secs(60);
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
 pub(super) struct GossipArgs {
     /// Measure gossip instead: convergence, traffic, packet loss, suspended nodes, a partition and shared values
-    #[arg(long, conflicts_with_all = ["world", "within", "log"])]
+    #[arg(long, group = "measurement", conflicts_with_all = ["world", "within", "log"])]
     pub(super) gossip: bool,
 
     /// Size of the largest cluster; 10000 nodes need about 1 GB of memory
@@ -25,21 +25,17 @@ pub(super) struct GossipArgs {
     /// Simulated length of the partition, at least a minute
     #[arg(long, value_name = "SECONDS", default_value = "3600", requires = "gossip")]
     partition: Span,
-
-    /// Write times and traffic as a plot (SVG)
-    #[arg(long, value_name = "FILE", requires = "gossip", value_parser = path::parser())]
-    plot: Option<PathBuf>,
 }
 
 /// `seeds`: how often the short experiments are repeated.
-pub(super) fn run(args: &GossipArgs, seed: u64, seeds: u64) -> u8 {
+pub(super) fn run(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> u8 {
     if args.partition.0 < Duration::from_secs(60) {
         return exit::error(exit::USAGE, "--partition is too short to be noticed; expected at least 60 seconds");
     }
-    report(args, seed, seeds).map_or_else(|error| exit::error(exit::FAILURE, error), |()| exit::OK)
+    report(args, plot, seed, seeds).map_or_else(|error| exit::error(exit::FAILURE, error), |()| exit::OK)
 }
 
-fn report(args: &GossipArgs, seed: u64, seeds: u64) -> Result<(), String> {
+fn report(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> Result<(), String> {
     let broken = |seed: u64| move |what: String| format!("invariant violated: {what}; repeat it with --seed {seed}");
     println!("seed {seed}\n        seconds until all know              sent per node and second: idle, during changes");
     println!(" nodes  joined stopped  killed unplugged    packets   bytes packets   bytes");
@@ -51,7 +47,7 @@ fn report(args: &GossipArgs, seed: u64, seeds: u64) -> Result<(), String> {
         println!("{nodes:6}{join:8.2}{leave:8.2}{kill:8.2}{unplug:10.2}   {idle}{busy}");
         sizes.push(size);
     }
-    if let Some(file) = &args.plot {
+    if let Some(file) = plot {
         std::fs::write(file, gossip::plot(&sizes)).map_err(|error| format!("--plot {}: {error}", file.display()))?;
     }
     for percent in [0, 5, 10, 20, 30] {

@@ -27,6 +27,7 @@ use super::jobs::draw_jobs;
 use super::network::Host;
 use super::oracle::{Oracle, View};
 use super::plan::{FaultPlan, Plan, Program, masters};
+use super::slots::Relays;
 use super::world::{Step, World};
 
 /// Draws a world.
@@ -82,6 +83,7 @@ pub(super) struct Copies {
     /// The accepted jobs, each with the first end that was reported.
     jobs: SortedMap<JobId, Option<(JobStatus, Option<Json>)>>,
     attempts: u64,
+    relays: Relays,
 }
 
 /// The ids of the jobs on the disk of each master.
@@ -125,19 +127,17 @@ fn is_orderly(plan: &Plan) -> bool {
 
 impl Oracle for Copies {
     fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
-        observations.iter().try_for_each(|observation| match observation {
-            Observation::Sent { body: Body::JobAnswer(answer), .. } => self.reported(answer.task, &answer.job, see),
-            Observation::Sent { body: Body::Job(order), .. } => {
-                self.attempts += 1;
-                match self.jobs.get(&order.attempt.job_id) {
-                    Some(Some(end)) if is_orderly(see.plan) => {
-                        Err(format!("master {host} starts {:?}, which was reported as {end:?}", order.attempt))
-                    }
-                    _ => Ok(()),
-                }
+        for observation in observations {
+            if let Observation::Sent { body: Body::JobAnswer(answer), .. } = observation {
+                self.reported(answer.task, &answer.job, see)?;
             }
-            _ => Ok(()),
-        })
+            let Some((order, _)) = self.relays.order(host, observation) else { continue };
+            self.attempts += 1;
+            if let Some(Some(end)) = self.jobs.get(&order.attempt.job_id).filter(|_| is_orderly(see.plan)) {
+                return Err(format!("master {host} starts {:?}, which was reported as {end:?}", order.attempt));
+            }
+        }
+        Ok(())
     }
 
     fn survey(&mut self, see: &View<'_>) -> Result<Vec<String>, String> {

@@ -41,13 +41,17 @@ pub(super) struct Executor {
 }
 
 impl Executor {
-    /// Starts a run that will compute `made`. Returns how long it takes.
+    /// Starts a run that will compute `made`. Returns how long it takes, which `MICROS` in its PARAMS may set.
     pub(super) fn start(&mut self, run: &Run, made: Made, plan: &JobPlan, dice: &mut Dice) -> Duration {
         let result = Json::of(&match Range::of(&run.params.value()) {
             Ok(range) => serde_json::json!({ "sum": range.sum() }),
             Err(_) => serde_json::json!({ "SERIAL": made.serial, "KEY": &made.key }),
         });
-        let takes = dice.duration(plan.run_least, plan.run_most);
+        let mut takes = dice.duration(plan.run_least, plan.run_most);
+        if plan.short > 0 && dice.chance(plan.short) {
+            takes /= 50;
+        }
+        let takes = run.params.value()["MICROS"].as_u64().map_or(takes, Duration::from_micros);
         let outcome = if takes > run.timeout {
             Outcome::Failed { detail: "its time is up".to_owned(), result: None, retry: true }
         } else if !dice.chance(plan.failing) {

@@ -6,6 +6,7 @@ use mutirao_core::{Core, CoreInput, CoreOutput};
 use mutirao_machine::{Input, JobWrite, LinkId, Output};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
+use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, Decoded, DialectMemory, Event, Message, Prepared, Session, StoredOptions, decode_datagram,
@@ -21,13 +22,14 @@ pub(super) const PORT: u16 = 9101;
 
 /// The address of a machine.
 pub(super) fn address(host: Host) -> SocketAddr {
-    SocketAddr::from(([10, 0, 0, u8::try_from(host).expect("a handful of hosts")], PORT))
+    let [high, low] = u16::try_from(host).expect("no world has that many hosts").to_be_bytes();
+    SocketAddr::from(([10, 0, high, low], PORT))
 }
 
 /// The machine at an address.
 pub(super) fn host_at(address: &Address) -> Host {
     match address.socket() {
-        Some(SocketAddr::V4(v4)) => usize::from(v4.ip().octets()[3]),
+        Some(SocketAddr::V4(v4)) => (v4.ip().to_bits() & 0xffff) as Host,
         _ => unreachable!("the world has only the addresses that `address` makes"),
     }
 }
@@ -47,6 +49,20 @@ pub(super) enum Observation {
     NewJob,
     /// The core reported an event.
     Event(Event),
+}
+
+impl Observation {
+    /// The message about slots that was sent, and its link.
+    pub(super) fn slots_sent(&self) -> Option<(LinkId, &SlotMessage)> {
+        let Observation::Sent { link, body: Body::Slots(message), .. } = self else { return None };
+        Some((*link, message))
+    }
+
+    /// The message about slots that was received, and its link.
+    pub(super) fn slots_received(&self) -> Option<(LinkId, &SlotMessage)> {
+        let Observation::Received { link, body: Body::Slots(message), .. } = self else { return None };
+        Some((*link, message))
+    }
 }
 
 fn is_new_job(output: &Output) -> bool {

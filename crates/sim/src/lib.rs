@@ -22,7 +22,8 @@
 //! | an `oracle::Oracle`, which checks the invariants | `registry::Registry`, `jobs::Jobs` |
 //!
 //! Gossip, shared values and drains have no kind of their own. They run beside the other subjects, with the laws of
-//! `membership`, `values` and `drains`. Only `gossip` runs that one machine without a node, to measure large clusters.
+//! `membership`, `values` and `drains`. So do lent `slots`, which also have some worlds of loans to themselves.
+//! Only `gossip` runs that one machine without a node, to measure large clusters. `scale` measures lending with whole nodes.
 //!
 //! The same seed gives the same run: [`Report::trace`] is a hash of everything that every node did.
 
@@ -49,8 +50,11 @@ mod network;
 mod oracle;
 mod plan;
 mod planted;
+mod plot;
 mod registry;
+pub mod scale;
 pub mod scenario;
+mod slots;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -76,7 +80,7 @@ pub enum Kind {
     Cuts,
     /// Masters that agree: are leaders, settings and leases consistent?
     Group,
-    /// Masters that lend workers to each other: are jobs, workers and loans consistent?
+    /// Masters that lend workers and slots to each other: are jobs, workers and loans consistent?
     Loans,
     /// Masters that store copies of each other's jobs, and lose their disks: is no job lost or repeated?
     Copies,
@@ -128,7 +132,7 @@ pub struct Tally {
     pub lost: u64,
     /// Elected leaders.
     pub leaders: u64,
-    /// Lent workers.
+    /// Loans of workers, or of their slots.
     pub loans: u64,
     /// Loans to or from simulated programs of other authors. Included in `loans`.
     pub strange: u64,

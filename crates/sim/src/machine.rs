@@ -9,6 +9,7 @@ use mutirao_farm::course::Book;
 use mutirao_machine::{Config, Identity, Input, QueueConfig, WorkerConfig};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::course::SUM_RANGE;
+use mutirao_wire::slots::FEATURES;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Role, ServerId, ServiceName, ServiceOffer};
 
@@ -27,6 +28,7 @@ use super::host::{NativeHost, address};
 use super::jobs::JobClient;
 use super::network::{Arrival, Host};
 use super::plan::{Plan, Program};
+use super::scale;
 use super::values::ValueClient;
 use super::world::BEGIN;
 
@@ -137,7 +139,7 @@ impl Machine {
                 let it = Box::new(NativeHost::new(host, self.clock, self.node_from_disk(host, context)?));
                 self.process = Process::Node { it, paused: None, inbox: VecDeque::new() };
                 let works = matches!(context.plan.programs[host], Program::Worker { .. });
-                return Ok(Event::Told(if works { offers(&context.plan) } else { Input::Tick }.into()));
+                return Ok(Event::Told(if works { offers(host, &context.plan) } else { Input::Tick }.into()));
             }
             Program::ForeignMaster(behaviour) => Box::new(ForeignMaster::new(host, self.life, behaviour, context)),
             Program::ForeignWorker { home } => {
@@ -155,6 +157,7 @@ impl Machine {
             Program::GroupClient => Box::new(Caller::new(host, GroupClient::new(host), context.now)),
             Program::ValueClient => Box::new(Caller::new(host, ValueClient::new(host), context.now)),
             Program::Drainer => Box::new(Caller::new(host, Drainer::default(), context.now)),
+            Program::Submitter(jobs) => Box::new(scale::Submitter::new(host, jobs)),
         };
         self.process = Process::Actor(actor);
         Ok(Event::Tick)
@@ -181,7 +184,7 @@ impl Machine {
             }
             Program::Master { peers } => {
                 config.peers = at(peers);
-                self.master_id(host)
+                if plan.is_measured { scale::master_id(host) } else { self.master_id(host) }
             }
             other => return Err(format!("{other:?} is no node")),
         };
@@ -206,7 +209,11 @@ impl Machine {
         if let Some(loans) = loans {
             // Deliberate fault: a new start reuses the epochs of the first.
             let boot = if plan.planted == Planted::OldBoots { 1 } else { boot };
-            startup.loans(LoanConfig::clone(&loans.config), boot, seed);
+            let grace = if plan.slots.ignores_grace { Duration::from_secs(3600) } else { loans.config.grace };
+            startup.loans(LoanConfig { grace, ..loans.config.clone() }, boot, seed);
+        }
+        if let Some(slots) = plan.slots.config(host) {
+            startup.slots(slots);
         }
         if let Some(agreement) = agreement {
             let mut entropy = [0; 32];
@@ -227,16 +234,22 @@ impl Machine {
 }
 
 /// The services that a worker offers.
-fn offers(plan: &Plan) -> Input {
-    let offer = |name| ServiceOffer {
-        name: ServiceName::new(name).expect("a name of letters"),
-        methods: vec![ServiceName::run()],
-        idempotent: Vec::new(),
+fn offers(host: Host, plan: &Plan) -> Input {
+    let name = |text: &str| ServiceName::new(text).expect("a name of letters");
+    let offer =
+        |service, method| ServiceOffer { name: name(service), methods: vec![name(method)], idempotent: Vec::new() };
+    let services = match plan.slots.services.get(&host) {
+        Some(services) => services.clone(),
+        None if plan.kind == super::Kind::Fleet => vec!["shell"],
+        None => vec!["query", if plan.is_course { SUM_RANGE } else { "work" }],
     };
-    if plan.kind == super::Kind::Fleet {
-        return Input::Offers(vec![offer("shell")]);
-    }
-    Input::Offers(vec![offer("query"), offer(if plan.is_course { SUM_RANGE } else { "work" })])
+    let mark = plan.slots.lendable.contains(&host).then(|| offer("system", FEATURES));
+    Input::Offers(services.into_iter().map(|service| offer(service, "run")).chain(mark).collect())
+}
+
+/// The native worker with this id, `worker-N`.
+pub(super) fn worker_of(id: &str) -> Option<Host> {
+    id.strip_prefix("worker-")?.parse().ok()
 }
 
 /// The native master with this id, `master-N`, or with this job, `master-N-<boot>-<count>`.

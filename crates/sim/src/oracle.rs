@@ -17,6 +17,7 @@ use super::membership::Membership;
 use super::network::Host;
 use super::plan::{Plan, Program};
 use super::registry::Registry;
+use super::slots::{Guests, Offers, Waits};
 use super::values::Values;
 use super::{Kind, Tally};
 
@@ -76,6 +77,17 @@ pub(super) struct Oracles {
 
 impl Oracles {
     pub(super) fn new(plan: &Plan) -> Oracles {
+        Oracles {
+            jobs: Jobs::default(),
+            agreement: Agreement::default(),
+            values: Values::default(),
+            flood: Flood::default(),
+            checks_jobs: plan.kind != Kind::Copies && !plan.is_measured,
+            others: if plan.is_measured { Vec::new() } else { Oracles::others(plan) },
+        }
+    }
+
+    fn others(plan: &Plan) -> Vec<Box<dyn Oracle>> {
         let mut others: Vec<Box<dyn Oracle>> = Vec::new();
         if plan.has_gossip {
             others.push(Box::new(Membership));
@@ -92,23 +104,24 @@ impl Oracles {
         if plan.kind == Kind::Fleet {
             others.push(Box::new(super::fleet::Fleet::default()));
         }
-        if let Some(loans) = &plan.loans {
+        if let Some(loans) = plan.loans.as_ref().filter(|_| plan.kind == Kind::Loans) {
             others.push(Box::new(Loans::default()));
             if loans.fairness {
                 others.push(Box::new(Fairness::new(loans.config.lease)));
             }
         }
+        if !plan.slots.rules.is_empty() {
+            others.push(Box::new(Offers::default()));
+        }
+        // These laws assume that each job has one master.
+        if !plan.slots.rules.is_empty() && plan.kind != Kind::Copies {
+            others.push(Box::new(Guests::default()));
+            others.push(Box::new(Waits::default()));
+        }
         if plan.is_course {
             others.push(Box::new(course::Course::default()));
         }
-        Oracles {
-            jobs: Jobs::default(),
-            agreement: Agreement::default(),
-            values: Values::default(),
-            flood: Flood::default(),
-            checks_jobs: plan.kind != Kind::Copies,
-            others,
-        }
+        others
     }
 
     pub(super) fn all(&mut self) -> impl Iterator<Item = &mut dyn Oracle> {

@@ -1,5 +1,6 @@
 //! The parameters of a world. All subjects use this one format; each draws its own plans from the seed.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::agreement::{self, AgreementPlan};
@@ -9,7 +10,8 @@ use super::foreign::Behaviour;
 use super::jobs::{self, JobPlan};
 use super::loans::{self, LoanPlan};
 use super::network::Host;
-use super::{Kind, Planted, registry};
+use super::slots::{self, SlotPlan};
+use super::{Kind, Planted, registry, scale};
 
 /// The program that runs on a machine.
 #[derive(Clone, Debug)]
@@ -31,6 +33,8 @@ pub(super) enum Program {
     ValueClient,
     /// An operator who drains and resumes nodes at any master.
     Drainer,
+    /// A client that submits these jobs at their times.
+    Submitter(Arc<[scale::Job]>),
 }
 
 /// The faults of the first phase.
@@ -91,6 +95,10 @@ pub struct Plan {
     pub(super) agreement: Option<AgreementPlan>,
     /// How masters lend workers to each other. `None` if they do not.
     pub(super) loans: Option<LoanPlan>,
+    /// Who also lends slots.
+    pub(super) slots: SlotPlan,
+    /// Whether this world only measures. It is too large for the laws of jobs and loans.
+    pub(super) is_measured: bool,
     /// Whether the nodes speak generation 2026/2.
     pub(super) is_course: bool,
     /// Whether masters gossip. Scenarios and the worlds of a [`Planted`] fault do without it.
@@ -136,6 +144,8 @@ impl Plan {
             jobs: JobPlan::default(),
             agreement: None,
             loans: None,
+            slots: SlotPlan::default(),
+            is_measured: false,
             is_course: false,
             has_gossip: true,
             has_udp: dice.chance(80),
@@ -158,6 +168,9 @@ impl Plan {
         };
         // A world with a deliberate fault has only its own subject, so that the law of that one is broken first.
         plan.has_gossip = planted == Planted::Nothing;
+        if planted == Planted::Nothing && matches!(kind, Kind::Farm | Kind::Cuts | Kind::Copies | Kind::Loans) {
+            slots::add_to(&mut plan);
+        }
         if plan.has_gossip && matches!(plan.faults, FaultPlan::Everything) {
             plan.programs.push(Program::ValueClient);
             // The laws of fleets do not know the handover of an instance that a drain causes.
@@ -188,8 +201,8 @@ impl Plan {
 
     /// Whether this machine runs a client.
     pub(super) fn is_client(&self, host: Host) -> bool {
-        use Program::{Drainer, GroupClient, JobClient, ValueClient};
-        matches!(self.programs[host], JobClient { .. } | GroupClient | ValueClient | Drainer)
+        use Program::{Drainer, GroupClient, JobClient, Submitter, ValueClient};
+        matches!(self.programs[host], JobClient { .. } | GroupClient | ValueClient | Drainer | Submitter(_))
     }
 
     /// The native masters that gossip must connect with this one, in their order and including itself. Those of

@@ -1,11 +1,15 @@
-//! Small worlds that show that the laws of gossip, shared values and drains hold, and that each notices a planted fault.
+//! Small worlds that show that the laws of gossip, shared values, drains and slots hold, and that each notices a planted fault.
 
 use std::time::Duration;
 
-use super::Kind;
+use mutirao_farm::LoanConfig;
+
 use super::jobs::JobPlan;
-use super::plan::{Plan, Program, masters};
+use super::loans::LoanPlan;
+use super::plan::{FaultPlan, Plan, Program, masters};
+use super::slots::SlotPlan;
 use super::world::World;
+use super::{Kind, Planted};
 
 /// The seeds in which a planted fault must be noticed.
 const SEEDS: u64 = 30;
@@ -46,6 +50,33 @@ fn farm(seed: u64) -> Plan {
     Plan { jobs, recovery: Duration::from_secs(300), ..small(Kind::Farm, programs, seed) }
 }
 
+/// Two masters without faults that lend slots, each with a worker and a client. The long jobs come in two bursts.
+fn labs(seed: u64) -> Plan {
+    let second = Duration::from_secs(1);
+    let mut programs = masters(2, 0);
+    programs.extend([0, 1].map(|home| Program::Worker { home, masters: vec![home], slots: 2, relief: false }));
+    programs.extend([0, 1].map(|home| Program::JobClient { home }));
+    let jobs = JobPlan {
+        count: 6,
+        run_least: second * 4,
+        run_most: second * 8,
+        timeout: second * 20,
+        local: 20,
+        bursts: vec![second * 20, second * 21],
+        ..JobPlan::default()
+    };
+    let config = LoanConfig { grace: second / 2, ..LoanConfig::default() };
+    Plan {
+        faults: FaultPlan::Nothing,
+        safety: Duration::ZERO,
+        recovery: second * 300,
+        jobs,
+        loans: Some(LoanPlan { config, ..LoanPlan::with_timeout(second * 3) }),
+        slots: SlotPlan::everybody(&programs),
+        ..small(Kind::Loans, programs, seed)
+    }
+}
+
 /// Fails unless one of these worlds breaks the law whose report has these words.
 #[track_caller]
 fn assert_noticed(words: &str, plan: impl Fn(u64) -> Plan) {
@@ -73,7 +104,7 @@ fn age(line: &str, task: &str) -> String {
 #[test]
 fn without_a_planted_fault_the_small_worlds_keep_all_laws() {
     for seed in 0..2 {
-        for plan in [row(seed), farm(seed)] {
+        for plan in [row(seed), farm(seed), labs(seed)] {
             World::new(plan).run().unwrap_or_else(|failure| panic!("small world, seed {seed}: {}", failure.what));
         }
     }
@@ -135,4 +166,40 @@ fn a_restart_that_ends_the_drain_of_a_worker_is_noticed() {
 #[test]
 fn a_restart_that_ends_the_drain_of_a_master_is_noticed() {
     assert_noticed("the drained master 0 accepts", |seed| Plan { forgets_values: true, ..farm(seed) });
+}
+
+#[test]
+fn a_job_that_waits_beside_a_free_slot_is_noticed() {
+    assert_noticed("beside a free slot", |seed| Plan { tamper: Some(|line| lose(line, "\"WANT\"")), ..labs(seed) });
+}
+
+#[test]
+fn a_guest_that_stays_beyond_the_grace_time_is_noticed() {
+    assert_noticed("behind a guest", |seed| {
+        let plan = labs(seed);
+        Plan { slots: SlotPlan { ignores_grace: true, ..plan.slots.clone() }, ..plan }
+    });
+}
+
+#[test]
+fn a_stop_for_the_owner_that_costs_an_attempt_is_noticed() {
+    let tamper = |line: &str| line.replace("\"RETURNED\"", "\"LOST\"");
+    assert_noticed("was handed back, but", |seed| Plan { tamper: Some(tamper), ..labs(seed) });
+}
+
+#[test]
+fn a_local_job_on_a_borrowed_slot_is_noticed() {
+    let tamper = |line: &str| line.replace("\"LOCAL\":true", "\"LOCAL\":false");
+    assert_noticed("the local job", |seed| Plan { tamper: Some(tamper), ..labs(seed) });
+}
+
+#[test]
+fn a_slot_that_is_offered_while_it_works_is_noticed() {
+    assert_noticed("a slot has two masters", |seed| {
+        let mut plan = Plan { planted: Planted::TooManySlots, ..labs(seed) };
+        // Only the first master has jobs, and only the second has workers.
+        plan.programs[2] = plan.programs[3].clone();
+        plan.programs.pop();
+        plan
+    });
 }

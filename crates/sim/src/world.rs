@@ -106,6 +106,12 @@ impl World {
         Ok(Report { kind, seed, tally, trace: self.context.trace() })
     }
 
+    /// Takes the next step. There always is one until the world has ended.
+    pub(super) fn step(&mut self) -> Check {
+        let step = self.context.next_step().ok_or("nothing is left to happen")?;
+        self.execute(step)
+    }
+
     pub(super) fn execute(&mut self, step: Step) -> Check {
         let Context { now, network, .. } = &mut self.context;
         match step {

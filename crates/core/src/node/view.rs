@@ -251,6 +251,12 @@ impl<'a> CoreView<'a> {
         queue.pair_of(queue.find(job)?).map(|(_, service, method)| (service, method))
     }
 
+    /// The kinds of jobs that lack only a slot: their service, whether they are local, and since when the oldest has waited.
+    pub fn waiting_lanes(self) -> impl Iterator<Item = (&'a ServiceName, bool, Time)> {
+        let queue = &self.node().queue;
+        queue.startable().map(|(pair, _, since)| (queue.method_of(pair).0, queue.group_of(pair).1, since))
+    }
+
     /// All jobs with attempts that do not count, with the number of these attempts.
     pub fn all_spared(self) -> impl Iterator<Item = (JobId, u32)> {
         self.node().queue.all_spared()

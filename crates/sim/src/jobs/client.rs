@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use mutirao_wire::course::{Range, SUM_RANGE};
+use mutirao_wire::time::Time;
 use serde_json::{Value, json};
 
 use crate::client::{Asked, Client, Next, Request};
@@ -11,6 +12,7 @@ use crate::context::Context;
 use crate::loans::course::range_of;
 use crate::network::Host;
 use crate::plan::Program;
+use crate::slots::RARE;
 
 /// How long to wait for an answer, in addition to the wait that the request itself asks for.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -23,6 +25,8 @@ const MAX_KICKS: u32 = 2;
 struct Job {
     key: String,
     submit: Value,
+    /// The time of its burst, if it belongs to one.
+    burst: Option<Time>,
     submitted: bool,
     id: Option<String>,
     /// The last reported state, and its reason.
@@ -52,6 +56,8 @@ impl JobClient {
     pub(crate) fn new(host: Host, home: Host, context: &mut Context) -> JobClient {
         let (plan, dice) = (&context.plan, &mut context.dice);
         let foreigners = plan.programs.iter().any(|program| matches!(program, Program::ForeignWorker { .. }));
+        // So the jobs of one master are often running when those of another come.
+        let lag = dice.duration(Duration::ZERO, plan.jobs.run_most / 2);
         let jobs = (0..plan.jobs.count).map(|nth| {
             let key = format!("job-{host}-{nth}");
             let foreign = foreigners && dice.chance(50);
@@ -66,15 +72,36 @@ impl JobClient {
                 (submit["SERVICE"], submit["PARAMS"]) =
                     (json!(SUM_RANGE), json!({ "USER": &key, "start": start, "end": end }));
             }
-            Job { key, submit, ..Job::default() }
+            let is_local = dice.chance(plan.jobs.local);
+            if is_local {
+                submit["LOCAL"] = json!(true);
+                submit["PARAMS"]["STAYS"] = json!(true);
+            }
+            if !plan.jobs.services.is_empty() {
+                let may_borrow = !is_local && plan.slots.is_used_by(home);
+                let drawn = Some(dice.one_of(&plan.jobs.services)).filter(|service| *service != RARE || may_borrow);
+                submit["SERVICE"] = json!(drawn.unwrap_or("work"));
+            }
+            let burst = (!plan.jobs.bursts.is_empty()).then(|| Time::ZERO + dice.one_of(&plan.jobs.bursts) + lag);
+            Job { key, submit, burst, ..Job::default() }
         });
         JobClient { home, jobs: jobs.collect(), asked: 0, meddle: plan.jobs.meddle, calm: context.calm.is_some() }
+    }
+
+    /// `wait`: how long the master may wait with the answer, in milliseconds.
+    fn request(&mut self, about: usize, mut line: Value, wait: u64) -> Request<usize> {
+        self.asked += 1;
+        line["ID"] = json!(self.asked.to_string());
+        if wait > 0 {
+            line["WAIT_MS"] = json!(wait);
+        }
+        Request { line, patience: PATIENCE + Duration::from_millis(wait), about }
     }
 
     fn wants_to_know(&self, nth: usize, context: &mut Context) -> bool {
         let job = &self.jobs[nth];
         let again = if self.calm { !job.checked } else { context.dice.chance(20) };
-        job.id.is_some() && (!job.is_ended() || again)
+        job.id.is_some() && job.burst.is_none_or(|burst| burst <= context.now) && (!job.is_ended() || again)
     }
 
     /// A query or an order for an accepted job, and how long the master may wait with the answer.
@@ -104,6 +131,8 @@ impl JobClient {
             0 => (job.submit.clone(), 0),
             1 => (json!({ "TASK": "RESULT", "KEY": &job.key }), 0),
             2 => (json!({ "TASK": "RESULT", "JOB_ID": id }), 0),
+            // A long wait would miss the time in which the other jobs of the burst can be cancelled.
+            _ if job.burst.is_some() => (json!({ "TASK": "RESULT", "JOB_ID": id }), dice.between(1, 500)),
             _ => (json!({ "TASK": "RESULT", "JOB_ID": id }), dice.between(1, 20_000)),
         }
     }
@@ -121,11 +150,15 @@ impl Client for JobClient {
     fn ask(&mut self, context: &mut Context) -> Option<Request<usize>> {
         let fresh = self.jobs.iter().position(|job| job.id.is_none());
         let known: Vec<usize> = (0..self.jobs.len()).filter(|nth| self.wants_to_know(*nth, context)).collect();
-        let (about, (mut line, wait)) = match fresh {
+        let (about, (line, wait)) = match fresh {
             Some(nth) if known.is_empty() || context.dice.chance(70) => {
                 let job = &mut self.jobs[nth];
                 if !std::mem::replace(&mut job.submitted, true) {
                     context.oracles.jobs.submitted(&job.key, job.submit["ATTEMPTS"].as_u64().unwrap_or(1));
+                }
+                if let Some(burst) = job.burst {
+                    job.submit["DELAY_MS"] = json!(burst.since(context.now).as_millis() as u64);
+                    return Some(self.request(nth, self.jobs[nth].submit.clone(), 0));
                 }
                 let wait = if context.dice.chance(20) { context.dice.between(1, 3000) } else { 0 };
                 (nth, (job.submit.clone(), wait))
@@ -136,12 +169,7 @@ impl Client for JobClient {
                 (nth, self.about(nth, context))
             }
         };
-        self.asked += 1;
-        line["ID"] = json!(self.asked.to_string());
-        if wait > 0 {
-            line["WAIT_MS"] = json!(wait);
-        }
-        Some(Request { line, patience: PATIENCE + Duration::from_millis(wait), about })
+        Some(self.request(about, line, wait))
     }
 
     fn heard(&mut self, answer: &Value, asked: Option<&Asked<usize>>, context: &mut Context) -> Result<Next, String> {

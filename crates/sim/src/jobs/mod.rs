@@ -44,6 +44,14 @@ pub(super) struct JobPlan {
     pub(super) run_least: Duration,
     /// Longest duration of an attempt.
     pub(super) run_most: Duration,
+    /// Attempts that take only a fiftieth of that, in percent.
+    pub(super) short: u64,
+    /// Jobs that must stay on the workers of their master, in percent.
+    pub(super) local: u64,
+    /// The services from which that of each job is drawn. If there are none, it is the usual one.
+    pub(super) services: Vec<&'static str>,
+    /// Times since the start, until about one of which each job is delayed.
+    pub(super) bursts: Vec<Duration>,
     /// Failing attempts, in percent.
     pub(super) failing: u64,
     /// The TIMEOUT_MS of the jobs.
@@ -99,6 +107,7 @@ pub(super) fn draw_jobs(timeout: Duration, dice: &mut Dice) -> JobPlan {
         timeout: dice.duration(run_most / 2, run_most * 4).max(ms(10)),
         retry_pause: dice.duration(ms(0), ms(1000)),
         grace: dice.duration(ms(0), timeout * 2),
+        ..JobPlan::default()
     }
 }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use mutirao_machine::{JobNumber, Run, StoredState, lost_after};
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{Attempt, Body, JobId};
+use mutirao_wire::{Attempt, JobId};
 use serde_json::Value;
 
 use super::attempts::Attempts;
@@ -29,10 +29,11 @@ use crate::context::Check;
 use crate::executor::Made;
 use crate::host::Observation;
 use crate::loans::course::range_of;
-use crate::machine::master_of;
+use crate::machine::{master_of, worker_of};
 use crate::network::Host;
 use crate::oracle::{Oracle, View};
 use crate::plan::{FaultPlan, Program};
+use crate::slots::Relays;
 
 /// What is known about a job, by its id.
 #[derive(Default)]
@@ -73,6 +74,7 @@ pub(crate) struct Jobs {
     /// The job for which each result of a native worker was reported.
     used: SortedMap<u64, String>,
     attempts: Attempts,
+    relays: Relays,
 }
 
 impl Jobs {
@@ -192,7 +194,7 @@ impl Oracle for Jobs {
         let until = see.now + hold.saturating_sub(Duration::from_millis(1));
         for job in machine.disk.stored_jobs(see.now) {
             let StoredState::Begun { attempt, worker, .. } = job.state else { continue };
-            let Some(worker) = worker.strip_prefix("worker-").and_then(|host| host.parse().ok()) else { continue };
+            let Some(worker) = worker_of(&worker) else { continue };
             let id = format!("master-{host}-{}-{}", job.number.boot(), job.number.count());
             let Some(job_id) = JobId::new(id) else { continue };
             self.attempts.held(Attempt { job_id, attempt }, worker, until);
@@ -204,9 +206,9 @@ impl Oracle for Jobs {
             let record = self.jobs.entry(job.as_str().to_owned()).or_default();
             record.spared = record.spared.max(spared);
         }
-        observations.iter().try_for_each(|observation| match observation {
-            Observation::Sent { to, body: Body::Job(order), .. } => self.ordered(&order.attempt, *to, host, see),
-            _ => Ok(()),
+        observations.iter().try_for_each(|observation| match self.relays.order(host, observation) {
+            Some((order, worker)) => self.ordered(&order.attempt, worker, host, see),
+            None => Ok(()),
         })
     }
 

@@ -52,7 +52,13 @@ pub(super) fn disputed(masters: &[Statement], workers: &SortedMap<Host, Assignme
     let mut all = SortedSet::new();
     let of = |host: Host| masters.iter().find(|one| one.host == host);
     let has = |one: &Statement, out: bool, view: &LoanView| {
-        one.loans.iter().any(|other| other.out == out && other.loan_id == view.loan_id)
+        // Each side numbers the loans of slots itself.
+        let is_of_slots = |view: &LoanView| view.loan_id.as_str().starts_with("slots-");
+        let is_same = |other: &LoanView| match is_of_slots(view) {
+            true => is_of_slots(other) && other.worker == view.worker,
+            false => other.loan_id == view.loan_id,
+        };
+        one.loans.iter().any(|other| other.out == out && is_same(other))
     };
     for one in masters {
         let (host, ledger) = (one.host, one.ledger.as_ref());

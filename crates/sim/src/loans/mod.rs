@@ -8,7 +8,7 @@
 //! Some worlds check fairness instead. They have no faults, one owner without jobs, and several borrowers that are
 //! saturated for long. The borrowers must get fair shares of the owner's workers.
 //!
-//! Every fourth world, from seed 3 on, speaks generation 2026/2.
+//! Every fourth world, from seed 3 on, speaks generation 2026/2. Every fourth from seed 1 on is drawn by `slots`.
 
 pub(super) mod course;
 mod disputes;
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 pub(super) use fairness::Fairness;
 use mutirao_farm::LoanConfig;
-use mutirao_machine::LoadConfig;
+use mutirao_machine::{Config, LoadConfig};
 use mutirao_wire::Permille;
 pub(super) use oracle::Loans;
 
@@ -53,11 +53,22 @@ pub(super) struct LoanPlan {
     pub(super) fairness: bool,
 }
 
+impl LoanPlan {
+    /// The default settings, but that workers wait longer for their owner than this timeout.
+    pub(super) fn with_timeout(timeout: Duration) -> LoanPlan {
+        let forget_owner = Config::default().forget_owner.max(timeout * 2);
+        LoanPlan { load: LoadConfig::default(), config: LoanConfig::default(), forget_owner, fairness: false }
+    }
+}
+
 /// Draws the world of a seed.
 pub(super) fn plan(seed: u64, planted: Planted) -> Plan {
     let mut dice = Dice::new(seed ^ 0x10a9_10a9_10a9_10a9);
     if planted == Planted::Nothing && seed % 4 == 3 {
         return course::convert(faulty(seed, planted, &mut dice));
+    }
+    if planted == Planted::Nothing && seed % 4 == 1 {
+        return super::slots::plan(seed, &mut dice);
     }
     let fairness = match planted {
         Planted::Nothing => dice.chance(FAIRNESS_PERCENT),
@@ -174,7 +185,7 @@ fn fair(seed: u64, dice: &mut Dice) -> Plan {
     }
 }
 
-fn draw_load(capacity: u64, dice: &mut Dice) -> LoadConfig {
+pub(super) fn draw_load(capacity: u64, dice: &mut Dice) -> LoadConfig {
     LoadConfig {
         capacity,
         release: dice.between(1, capacity),
@@ -184,7 +195,7 @@ fn draw_load(capacity: u64, dice: &mut Dice) -> LoadConfig {
 }
 
 /// Lets masters form groups, and makes the network and the disks fast enough for their elections.
-fn form_groups(of: Vec<usize>, plan: &mut Plan, dice: &mut Dice) {
+pub(super) fn form_groups(of: Vec<usize>, plan: &mut Plan, dice: &mut Dice) {
     let ms = Duration::from_millis;
     let election = dice.duration(ms(200), ms(800));
     plan.delay_min = plan.delay_min.min(dice.duration(ms(0), election / 50));

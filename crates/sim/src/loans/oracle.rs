@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mutirao_machine::Run;
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_wire::{Epoch, Event, EventKind, ServerId};
+use mutirao_wire::{Attempt, Body, Epoch, Event, EventKind, ServerId};
 use serde_json::Value;
 
 use super::disputes::{Disputes, Statement, adopted, disputed};
@@ -33,6 +33,8 @@ pub(crate) struct Loans {
     adoptions: SortedSet<String>,
     /// The worker that each owner has lent in each epoch.
     epochs: SortedMap<(Host, Epoch), ServerId>,
+    /// The master that has given each attempt to each worker. On a lent slot that is the lender.
+    givers: SortedMap<(Attempt, Host), Host>,
 }
 
 impl Loans {
@@ -55,6 +57,9 @@ impl Oracle for Loans {
     fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
         let machine = &see.machines[host];
         for observation in observations {
+            if let Observation::Received { from, body: Body::Job(order), .. } = observation {
+                self.givers.insert((order.attempt.clone(), host), *from);
+            }
             let Observation::Event(event) = observation else { continue };
             self.event(event);
             let lender = machine.node().filter(|_| event.kind == EventKind::WorkerLent);
@@ -73,9 +78,10 @@ impl Oracle for Loans {
     fn starts(&mut self, worker: Host, run: &Run, see: &View<'_>) -> Check {
         let machine = &see.machines[worker];
         let bond = machine.node().and_then(|node| node.assignment_view());
-        let master = run.attempt.as_ref().and_then(|attempt| master_of(attempt.job_id.as_str()));
+        let giver = |attempt: &Attempt| self.givers.get(&(attempt.clone(), worker)).copied();
+        let master = run.attempt.as_ref().and_then(giver);
         let (Some(bond), Some(master)) = (bond, master) else { return Ok(()) };
-        let mut beside = machine.executor.unstopped().flatten().filter_map(|other| master_of(other.job_id.as_str()));
+        let mut beside = machine.executor.unstopped().flatten().filter_map(giver);
         if let Some(other) = beside.find(|other| *other != master) {
             return Err(format!("worker {worker} starts a job of master {master} while it runs one of master {other}"));
         }

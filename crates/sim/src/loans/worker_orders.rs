@@ -4,7 +4,7 @@
 //! 2. **One place per epoch**: in one epoch, a worker starts jobs either for its owner or for one borrower on one
 //!    loan. This does not apply to a worker that has lost its owner and works elsewhere without an order.
 //! 3. **One master at a time**: a worker starts only jobs of its current master, and runs no job of another master at
-//!    the same time, unless it was told to stop that job.
+//!    the same time, unless it was told to stop that job. A job on a lent slot counts as one of the lender.
 
 use mutirao_farm::AssignmentView;
 use mutirao_sorted::SortedMap;
