@@ -11,6 +11,8 @@ mod job_kills;
 mod listing;
 #[cfg(target_os = "linux")]
 mod loan_kills;
+#[cfg(unix)]
+mod slot_kills;
 mod start_orders;
 #[path = "../support/mod.rs"]
 mod support;

@@ -25,6 +25,7 @@ pub(crate) mod screen;
 pub(crate) mod server;
 pub(crate) mod shell;
 pub(crate) mod site;
+pub(crate) mod slots;
 pub(crate) mod student;
 pub(crate) mod tap;
 #[cfg(target_os = "linux")]

@@ -20,7 +20,7 @@ fn another_leads_when_the_leader_dies_and_it_follows_when_it_is_back() {
     assert_eq!(masters.set(second, "capacity", 300)["RESPONSE"], "OK");
     masters.start(first);
     wait_until("the first to follow", || masters.ask(first, &json!({"TASK": "ELECT"}))["STATE"] == "FOLLOWER");
-    assert_eq!(masters.get(first, "capacity"), 300);
+    wait_until("the first to catch up", || masters.get(first, "capacity") == 300);
     wait_until("one line in the log of each", || {
         (0..3).all(|nth| masters.node(nth).process.stderr.text().contains("leads at term"))
     });

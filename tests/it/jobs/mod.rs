@@ -16,4 +16,6 @@ mod files;
 mod history;
 #[cfg(unix)]
 mod maintenance;
+#[cfg(unix)]
+mod slots;
 mod why;

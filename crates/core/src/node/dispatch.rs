@@ -65,7 +65,13 @@ impl Jobs<'_> {
                 self.comm.send(link, Message::plain(Body::Job(order)));
             }
         }
+        let (registry, loans) = (self.registry, &*self.loans);
+        let is_elsewhere = |service: &ServiceName| {
+            let is_lent = loans.iter().any(|loans| loans.borrowers_of(service).next().is_some());
+            is_lent || !offering(registry, service).is_empty()
+        };
         let cause_of = |service: &_, method: &_| match self.farm.census(service, method) {
+            census if census.offering == 0 && is_elsewhere(service) => Cause::Elsewhere,
             census if census.offering == 0 => Cause::NoWorker,
             census if census.quarantined + census.draining + census.promised >= census.alive => Cause::Unavailable,
             _ => Cause::Busy,

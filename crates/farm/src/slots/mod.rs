@@ -39,6 +39,8 @@ mod lender;
 mod links;
 mod machine;
 mod shortage;
+#[cfg(test)]
+mod tests;
 
 pub use account::{Account, Favours};
 pub use borrower::Offer;

@@ -29,11 +29,12 @@ pub enum Cause {
     Unavailable = 3,
     Limit = 4,
     Delay = 5,
+    Elsewhere = 6,
 }
 
 impl Cause {
-    pub(super) const ALL: [Cause; 6] =
-        [Cause::Unknown, Cause::Busy, Cause::NoWorker, Cause::Unavailable, Cause::Limit, Cause::Delay];
+    pub(super) const ALL: [Cause; 7] =
+        [Cause::Unknown, Cause::Busy, Cause::NoWorker, Cause::Unavailable, Cause::Limit, Cause::Delay, Cause::Elsewhere];
 }
 
 /// What has held up a lane.
@@ -88,6 +89,7 @@ impl Queue {
             Cause::Unavailable => format!(
                 ", as the workers that offer `{service}` were down, draining, quarantined or promised to others"
             ),
+            Cause::Elsewhere => format!(", as only workers at other masters offered `{service}`"),
             Cause::Limit => ", as its queue was at its limit".to_owned(),
             Cause::Delay => ", as its DELAY_MS said".to_owned(),
         };

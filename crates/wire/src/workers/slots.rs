@@ -15,6 +15,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use crate::declaration::codecs::Opaque;
 use crate::declaration::declare::{Flat, Name, OrDefault, Sentence, Sparse, Value, declare, words};
 use crate::declaration::parts::string;
 use crate::declaration::schema::Schema;
@@ -237,6 +238,6 @@ declare! {
         /// `METHODS`: if there are any, the slot is offered again for these.
         pub methods: Vec<Method> = "METHODS" as Sparse,
         /// `RESULT`, with OK and NOK.
-        pub result: Option<Json> = "RESULT",
+        pub result: Option<Json> = "RESULT" as Opaque,
     }
 }

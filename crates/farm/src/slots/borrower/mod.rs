@@ -14,7 +14,7 @@ use mutirao_machine::{LinkId, Outcome};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::slots::{Ended, Ending, Method, Offered, Side, SlotMessage, Unused, Want};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, JobOrder, Json, MAX_JSON_BYTES, MAX_QUOTE, MAX_SLOTS, ServerId, quote};
+use mutirao_wire::{Attempt, JobOrder, Json, MAX_QUOTE, MAX_SLOTS, ServerId, quote};
 use wants::{Asking, Bar};
 
 use super::links::Partner;
@@ -256,7 +256,6 @@ impl Slots {
         if ending == Ending::Unfit || seems_broken {
             self.bar(id, (&worker, &name), lane, (ending, &detail), now);
         }
-        let result = result.filter(|json| json.as_str().len() <= MAX_JSON_BYTES);
         let detail_quoted = || quote(&detail, 2 * MAX_QUOTE);
         let notice = match ending {
             Ending::Ok => Notice::Finished { worker, attempt, outcome: Outcome::Ok(result.unwrap_or_else(Json::null)) },

@@ -12,6 +12,7 @@ const DOCTOR: &str = include_str!("../../../../../docs/doctor.md");
 const GOSSIP: &str = include_str!("../../../../../docs/protocol/gossip.md");
 const AGREEMENT: &str = include_str!("../../../../../docs/protocol/agreement.md");
 const LOANS: &str = include_str!("../../../../../docs/protocol/loans.md");
+const SLOTS: &str = include_str!("../../../../../docs/protocol/slots.md");
 const BROADCAST: &str = include_str!("../../../../../docs/protocol/broadcast.md");
 const BATCHES: &str = include_str!("../../../../../docs/protocol/batches.md");
 const HISTORY: &str = include_str!("../../../../../docs/protocol/history.md");
@@ -88,6 +89,8 @@ const OF_LOANS: &[Table] = &[
     ("## LOANS", 0, &[of::<LoansAnswer>()], &[]),
     ("## LOANS", 1, &[of::<LoanView>()], &[]),
 ];
+
+const OF_SLOTS: &[Table] = &[("## HELLO", 0, &[of::<slots::Hello>()], &[])];
 
 const OF_BROADCAST: &[Table] = &[
     ("# BROADCAST", 0, &[of::<Broadcast>()], &[]),
@@ -223,7 +226,8 @@ fn the_tables_of_fields_in_the_manual_are_those_of_the_messages() {
         (DOCTOR, OF_DOCTOR),
         (LOANS, OF_LOANS),
         (OUTPUT, OF_OUTPUT),
-        (BROADCAST, OF_BROADCAST),
+        (SLOTS, OF_SLOTS),
+(BROADCAST, OF_BROADCAST),
         (VALUES, OF_VALUES),
         (HISTORY, OF_HISTORY),
         (CONTROL, OF_CONTROL),

@@ -1,0 +1,101 @@
+//! A job on a borrowed slot, whose borrower, owner or worker is killed with SIGKILL or suspended.
+//! The job ends OK, it runs again only if its result cannot arrive any more, and every slot comes back.
+
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::support::slots::{Pair, wait_why, worker_in};
+use crate::support::wait::wait_until;
+
+const QUICK: [&str; 4] = ["--interval", "0.3", "--timeout", "3"];
+
+/// A pair with a job that runs on the borrowed slot and is known to do so on the borrower's disk.
+fn running(options: &[&str], attempts: u32) -> (Pair, String) {
+    let pair = Pair::start(1, options);
+    let job = pair.gated_with(&pair.alpha, "job", attempts);
+    pair.wait_starts("job", 1);
+    // A master writes down an attempt within half a second, and a later job is stored after that.
+    wait_until("the attempt to be old enough", || {
+        pair.alpha.ask(&json!({"TASK": "RECORDS"}))["JOBS"][0]["DURATION_MS"].as_u64() > Some(1000)
+    });
+    pair.alpha.ask(&json!({"TASK": "SUBMIT", "SERVICE": "none", "DELAY_MS": 3_600_000}));
+    (pair, job)
+}
+
+/// Lets the job end, and checks how often it was started and that the owner has its slot back.
+fn ends(pair: &Pair, job: &str, starts: usize) {
+    pair.open("job");
+    let result = pair.alpha.result(job);
+    assert_eq!((&result["STATUS"], pair.starts("job")), (&json!("OK"), starts), "{result}");
+    let own = pair.beta.ask(&json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": 1}, "LOCAL": true}));
+    assert_eq!(pair.beta.result(own["JOB_ID"].as_str().unwrap())["STATUS"], "OK");
+    assert_eq!(pair.beta.ask(&json!({"TASK": "LOANS"}))["LENT"], 0);
+}
+
+#[test]
+fn the_borrower_is_restarted_and_the_job_goes_on() {
+    let (mut pair, job) = running(&["--timeout", "30"], 1);
+    pair.alpha.crash();
+    wait_why(&pair.alpha, &job, "attempt 1 runs");
+    ends(&pair, &job, 1);
+}
+
+#[test]
+fn the_job_ends_while_the_borrower_is_down_and_its_result_arrives() {
+    let (mut pair, job) = running(&["--timeout", "30"], 1);
+    pair.alpha.node.process.kill();
+    pair.open("job");
+    pair.beta.wait_worker("b1", "IDLE");
+    pair.alpha.crash();
+    ends(&pair, &job, 1);
+}
+
+#[test]
+fn the_borrower_stays_away_and_the_owner_stops_its_job() {
+    let (mut pair, job) = running(&QUICK, 1);
+    pair.alpha.node.process.kill();
+    pair.beta.wait_worker("b1", "IDLE");
+    pair.alpha.crash();
+    pair.wait_starts("job", 2);
+    ends(&pair, &job, 2);
+}
+
+#[test]
+fn the_owner_is_restarted_and_the_job_runs_again_without_losing_an_attempt() {
+    let (mut pair, job) = running(&["--timeout", "30"], 1);
+    pair.beta.crash();
+    pair.wait_starts("job", 2);
+    ends(&pair, &job, 2);
+}
+
+#[test]
+fn the_owner_stays_away_and_the_job_runs_at_home() {
+    let (mut pair, job) = running(&QUICK, 1);
+    pair.beta.node.process.kill();
+    pair.worker.kill();
+    let _own = worker_in(&pair.place, &pair.alpha, "a1", "1");
+    pair.wait_starts("job", 2);
+    pair.beta.crash();
+    pair.restart_worker();
+    ends(&pair, &job, 2);
+}
+
+#[test]
+fn the_worker_dies_and_the_job_uses_its_second_attempt() {
+    let (mut pair, job) = running(&QUICK, 2);
+    pair.worker.kill();
+    wait_why(&pair.alpha, &job, "b1 of beta is lost");
+    pair.restart_worker();
+    pair.wait_starts("job", 2);
+    ends(&pair, &job, 2);
+}
+
+#[test]
+fn a_suspended_borrower_loses_the_slot_and_borrows_it_again() {
+    let (pair, job) = running(&QUICK, 1);
+    pair.alpha.node.process.signal(Signal::STOP);
+    pair.beta.wait_worker("b1", "IDLE");
+    pair.alpha.node.process.signal(Signal::CONT);
+    pair.wait_starts("job", 2);
+    ends(&pair, &job, 2);
+}
