@@ -23,6 +23,7 @@ const PAGES: &[&str] = &[
     "docs/protocol/history.md",
     "docs/protocol/control.md",
     "docs/protocol/fleet.md",
+    "docs/protocol/slots.md",
     "docs/protocol/loans.md",
     "docs/protocol/2026-2.md",
     "docs/protocol/agreement.md",
