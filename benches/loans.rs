@@ -73,11 +73,11 @@ fn kind<'a>(kinds: &'a [&str]) -> impl Fn(&Value) -> bool + 'a {
     move |event| kinds.iter().any(|kind| event["EVENT"] == **kind)
 }
 
-/// How soon borrowed workers help, and how soon they are home.
+/// How soon borrowed workers help under the threshold rule, and how soon they are home.
 fn help(options: &Options, node: &Path, targets: &mut Targets) -> Result<Value, Failure> {
-    let lender = Farm::start(node, "lender", 3, &[])?;
+    let lender = Farm::start(node, "lender", 3, &["--capacity", "100"])?;
     let peer = lender.address.to_string();
-    let hungry = Farm::start(node, "hungry", 1, &["--peer", &peer])?;
+    let hungry = Farm::start(node, "hungry", 1, &["--capacity", "100", "--peer", &peer])?;
     hungry.wait("the lender to be ALIVE", |farm| {
         farm.ask(&json!({"TASK": "NODES"})).is_ok_and(|nodes| nodes.to_string().contains("\"ALIVE\""))
     })?;
