@@ -42,8 +42,10 @@ pub fn status_query(job: JobRef, wait: Option<Duration>) -> Body {
 
 fn no_worker_note(job: &JobView) -> Option<String> {
     let why = job.reason.as_deref()?.strip_prefix("waits: ")?;
-    let no_worker_note = job.status == JobStatus::Queued && why.starts_with("no worker offers");
-    no_worker_note.then(|| format!("{}; the job is kept until one comes", printable(why)))
+    let stays_here = why.contains("it is local") || why.contains("(threshold rule)");
+    let has_no_worker = why.starts_with("no worker offers") || (why.starts_with("no worker of this") && stays_here);
+    (job.status == JobStatus::Queued && has_no_worker)
+        .then(|| format!("{}; the job is kept until one comes", printable(why)))
 }
 
 /// Settings for waiting.

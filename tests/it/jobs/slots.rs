@@ -109,7 +109,19 @@ fn files_and_long_output_travel_to_a_borrowed_slot_and_back() {
         assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
         output.stdout
     };
-    run(&["submit", "--wait", "--input", "in.txt", "--output", "copy.txt", "shell.run", "--", "cp", "in.txt", "copy.txt"]);
+    run(&[
+        "submit",
+        "--wait",
+        "--input",
+        "in.txt",
+        "--output",
+        "copy.txt",
+        "shell.run",
+        "--",
+        "cp",
+        "in.txt",
+        "copy.txt",
+    ]);
     assert_eq!(fs::read_to_string(desk.path().join("copy.txt")).unwrap(), "seed\n");
     // More than a worker may print before its output is confirmed.
     let printed = run(&["submit", "--wait", "shell.run", "--", "seq", "200000"]);

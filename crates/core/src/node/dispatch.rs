@@ -199,8 +199,9 @@ impl Waits<'_> {
 
     fn why_none_offers(&self, service: &ServiceName) -> String {
         let borrowers: Vec<&str> = self.loans.iter().flat_map(|loans| loans.borrowers_of(service)).collect();
+        let may_be_borrowed = self.slots.as_deref().is_some_and(|slots| slots.may_find(service));
         match borrowers.as_slice() {
-            [] if offering(self.registry, service).is_empty() => {
+            [] if offering(self.registry, service).is_empty() && !may_be_borrowed => {
                 format!("waits: no worker offers the service `{service}`")
             }
             [] => format!("waits: no worker of this master offers the service `{service}`"),

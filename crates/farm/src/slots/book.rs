@@ -121,7 +121,7 @@ impl Book {
             let way = if *side == Side::Lender { "back from" } else { "given back to" };
             let span = Seconds(loan.used.since(loan.since));
             let detail = format!(
-                "the slots of {worker_name} are {way} {partner_name}: loan {}, after {span} s and {done} jobs",
+                "the slots of {worker_name} are {way} {partner_name}: loan {}, after {span} s; jobs done: {done}",
                 loan.id()
             );
             out.decision(worker, detail.clone());

@@ -435,7 +435,7 @@ impl Queue {
         let pause = if lost || taken { Duration::ZERO } else { job.pause(self.config.retry_pause, nth) };
         let next = match (last, taken) {
             (true, _) => "it was the last".to_owned(),
-            (_, true) => "it does not count".to_owned(),
+            (_, true) => "it waits again with all its attempts".to_owned(),
             _ => format!("again in {} s", Seconds(pause)),
         };
         let text = format!(

@@ -33,8 +33,15 @@ pub enum Cause {
 }
 
 impl Cause {
-    pub(super) const ALL: [Cause; 7] =
-        [Cause::Unknown, Cause::Busy, Cause::NoWorker, Cause::Unavailable, Cause::Limit, Cause::Delay, Cause::Elsewhere];
+    pub(super) const ALL: [Cause; 7] = [
+        Cause::Unknown,
+        Cause::Busy,
+        Cause::NoWorker,
+        Cause::Unavailable,
+        Cause::Limit,
+        Cause::Delay,
+        Cause::Elsewhere,
+    ];
 }
 
 /// What has held up a lane.

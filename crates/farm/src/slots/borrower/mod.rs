@@ -221,7 +221,7 @@ impl Slots {
         if lender.running == 0 {
             return;
         }
-        let reason = format!("it ran on a slot of {}, which {why}; the attempt does not count", lender.partner.name);
+        let reason = format!("it ran on a slot of {}, which {why}, so it does not count", lender.partner.name);
         let lost = self.borrowing.running.iter().filter(|(attempt, it)| it.lender == *id && !except.contains(*attempt));
         for attempt in lost.map(|(attempt, _)| attempt.clone()).collect::<Vec<_>>() {
             self.end(&attempt, false, now);

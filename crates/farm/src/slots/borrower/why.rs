@@ -1,6 +1,6 @@
 //! Explains what the lenders mean for jobs that wait.
 
-use mutirao_wire::ServerId;
+use mutirao_wire::{ServerId, ServiceName};
 
 use super::Lender;
 use crate::slots::{Lane, Slots};
@@ -44,21 +44,30 @@ impl Slots {
         let jobs: u64 = self.shortage.short().map(|(_, count)| count).sum();
         let asks = match (jobs, asked.is_empty()) {
             (0, _) => "asks nobody: no job waits that could run elsewhere".to_owned(),
-            (_, true) => {
-                format!("asks nobody for its {jobs} waiting jobs: no other master that lends slots is reached")
-            }
-            (_, false) => format!("asks {} for slots: {jobs} jobs wait", listed(&asked)),
+            (_, true) => "asks nobody: no other master that lends slots is reached".to_owned(),
+            (_, false) => format!("asks {} for slots, to run {} more", listed(&asked), counted(jobs)),
         };
         match self.borrowing.running.len() {
             0 => asks,
-            slots => format!("runs {slots} jobs on slots of {}, and {asks}", listed(&using)),
+            slots => format!("runs {} on slots of {}, and {asks}", counted(slots as u64), listed(&using)),
         }
+    }
+
+    /// Whether a lender runs this service, or may: no heartbeat tells what a neighbour offers.
+    pub fn may_find(&self, service: &ServiceName) -> bool {
+        let has_neighbour = self.borrowing.lenders.values().any(|lender| lender.partner.grant.is_some());
+        has_neighbour || self.borrowing.running.values().any(|it| it.lane.method.service == *service)
     }
 
     /// Whether this master has a link on which it may borrow slots from that one.
     pub fn is_lender(&self, peer: &ServerId) -> bool {
         self.borrowing.lenders.get(peer).is_some_and(|lender| lender.session.is_some())
     }
+}
+
+/// `1 job`, `2 jobs`.
+fn counted(jobs: u64) -> String {
+    if jobs == 1 { "1 job".to_owned() } else { format!("{jobs} jobs") }
 }
 
 /// `alpha`, `alpha and beta`, `alpha, beta, gamma and 2 more`.

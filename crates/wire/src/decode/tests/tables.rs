@@ -227,7 +227,7 @@ fn the_tables_of_fields_in_the_manual_are_those_of_the_messages() {
         (LOANS, OF_LOANS),
         (OUTPUT, OF_OUTPUT),
         (SLOTS, OF_SLOTS),
-(BROADCAST, OF_BROADCAST),
+        (BROADCAST, OF_BROADCAST),
         (VALUES, OF_VALUES),
         (HISTORY, OF_HISTORY),
         (CONTROL, OF_CONTROL),
