@@ -63,7 +63,11 @@ impl Jobs<'_> {
         }
         if slots.wants_waiting(now) {
             let lanes = self.queue.startable();
-            let waiting = lanes.map(|(pair, count, since)| Waiting { lane: lane_of(self.queue, pair), count, since });
+            let waiting = lanes.map(|(pair, count, since)| {
+                let lane = lane_of(self.queue, pair);
+                let is_slow = self.farm.is_slow(&lane.method.service, &lane.method.method);
+                Waiting { lane, count, since, is_slow }
+            });
             slots.waiting(waiting.collect(), now);
             slots.make_room(&|worker, method| self.farm.could_run(worker, &method.service, &method.method), now);
         }

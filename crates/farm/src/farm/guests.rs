@@ -3,15 +3,19 @@
 //! For the farm such an attempt is like any other. The node knows whose it is.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mutirao_wire::slots::FEATURES;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, Body, JobOrder, Message, ServerId, ServiceName};
+use mutirao_wire::{Attempt, Body, JobOrder, MAX_SERVICES, Message, ServerId, ServiceName};
 
 use super::WorkerKey;
 use super::machine::Farm;
 use super::worker::Worker;
 use crate::slots::Spare;
+
+/// A job that waits behind one of this length will not start within a moment.
+const SLOW: Duration = Duration::from_millis(50);
 
 /// The method that a worker offers if its slots can be lent.
 fn mark() -> (ServiceName, ServiceName) {
@@ -55,6 +59,20 @@ impl Farm {
     pub fn could_run(&self, worker: &ServerId, service: &ServiceName, method: &ServiceName) -> bool {
         let Some(worker) = self.get(worker).filter(|it| it.takes_jobs() && it.link.is_some()) else { return false };
         worker.services.iter().any(|offer| offer.name == *service && offer.has(method))
+    }
+
+    #[inline]
+    pub(super) fn note_duration(&mut self, service: &ServiceName, took: Duration) {
+        if took < SLOW {
+            self.slow.remove(service);
+        } else if self.slow.len() < MAX_SERVICES {
+            self.slow.insert(service.clone());
+        }
+    }
+
+    /// Whether jobs that wait for this method will not start here within a moment, as far as can be foreseen.
+    pub fn is_slow(&self, service: &ServiceName, method: &ServiceName) -> bool {
+        self.slow.contains(service) || self.census(service, method).alive == 0
     }
 
     /// Like [`Farm::pick`], among the workers that belong to this master.

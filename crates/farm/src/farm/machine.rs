@@ -48,6 +48,8 @@ pub struct Farm {
     /// The attempts in `ended` by the link of their reply.
     pub(super) ack_links: SortedMap<LinkId, SortedSet<Attempt>>,
     pub(super) successes: Successes,
+    /// The services whose last successful job here was slow.
+    pub(super) slow: SortedSet<ServiceName>,
     /// Workers that belong to other masters.
     pub(super) guests: SortedSet<WorkerKey>,
     /// Workers that an operator has drained, here or not.
@@ -109,6 +111,7 @@ impl Farm {
             ended: SortedMap::new(),
             ack_links: SortedMap::new(),
             successes: Successes::default(),
+            slow: SortedSet::new(),
             guests: SortedSet::new(),
             drained: SortedSet::new(),
             drained_everywhere: SortedSet::new(),
@@ -441,6 +444,7 @@ impl Farm {
                 if let Some(service) = service {
                     worker.conduct.succeeded(service);
                     self.successes.note(service, key, now);
+                    self.note_duration(service, now.since(running.begun));
                 }
             }
             Outcome::Failed { retry, .. } => {

@@ -71,6 +71,8 @@ pub struct Waiting {
     pub count: u64,
     /// Since when the oldest has waited.
     pub since: Time,
+    /// Such jobs have been slow here, or no worker here can run them.
+    pub is_slow: bool,
 }
 
 /// What [`Slots`] tells the rest of the node.

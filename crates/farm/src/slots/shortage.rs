@@ -16,6 +16,9 @@ const SHORT_AFTER: Duration = Duration::from_millis(25);
 /// The same for a lane that shrinks quickly.
 const SHRINKING_SHORT_AFTER: Duration = Duration::from_millis(75);
 
+/// The same for jobs that are known to be slow. The first quick job of a burst has time to correct that.
+const SLOW_SHORT_AFTER: Duration = Duration::from_millis(5);
+
 /// For this long after a borrowed slot was used, a lane is short at once, so that a chain of bursts waits only once.
 const WARM_FOR: Duration = Duration::from_secs(1);
 
@@ -30,6 +33,7 @@ struct Watched {
     count: u64,
     /// The highest count since it was first seen.
     peak: u64,
+    is_slow: bool,
     /// It stays short until it is empty.
     is_short: bool,
 }
@@ -37,7 +41,12 @@ struct Watched {
 impl Watched {
     fn short_at(&self) -> Time {
         let shrinks = self.count * 4 <= self.peak * 3;
-        self.since + if shrinks { SHRINKING_SHORT_AFTER } else { SHORT_AFTER }
+        let wait = match (self.is_slow, shrinks) {
+            (true, _) => SLOW_SHORT_AFTER,
+            (false, true) => SHRINKING_SHORT_AFTER,
+            (false, false) => SHORT_AFTER,
+        };
+        self.since + wait
     }
 }
 
@@ -70,11 +79,12 @@ impl Shortage {
     /// Takes all lanes with waiting jobs.
     pub(super) fn look(&mut self, all: Vec<Waiting>, grace: Duration, now: Time) {
         let mut before = std::mem::take(&mut self.lanes);
-        for Waiting { lane, count, since } in all {
-            let new = Watched { first_seen: now, since: now, count, peak: count, is_short: false };
+        for Waiting { lane, count, since, is_slow } in all {
+            let new = Watched { first_seen: now, since: now, count, peak: count, is_slow, is_short: false };
             let mut watched = before.remove(&lane).unwrap_or(new);
             watched.since = since.max(watched.first_seen);
             watched.count = count;
+            watched.is_slow = is_slow;
             watched.peak = watched.peak.max(count);
             watched.is_short |= watched.short_at() <= now || now < self.warm_until;
             self.lanes.insert(lane, watched);

@@ -60,6 +60,17 @@ fn one_waiting_job_gets_a_slot_within_a_moment() {
 }
 
 #[test]
+fn help_comes_sooner_for_jobs_that_are_known_to_be_slow() {
+    for is_slow in [false, true] {
+        let mut world = World::new(&[&[1], &[1]]);
+        world.masters[0].is_slow = is_slow;
+        world.submit(0, &sleep(), 2);
+        world.run(Duration::from_millis(10));
+        assert_eq!(running(&world, 0, 1), usize::from(is_slow));
+    }
+}
+
+#[test]
 fn a_queue_that_empties_by_itself_causes_no_message() {
     let mut world = World::new(&[&[1], &[1]]);
     world.submit(0, &sleep(), 30);

@@ -74,6 +74,8 @@ pub(super) struct Master {
     pub(super) workers: Vec<Worker>,
     /// It neither reads nor ticks.
     pub(super) is_frozen: bool,
+    /// Its jobs are known to be slow.
+    pub(super) is_slow: bool,
     held_until: Option<Time>,
     neighbours: Vec<Neighbour>,
 }
@@ -134,6 +136,7 @@ impl World {
                 jobs: Vec::new(),
                 workers: farm.iter().enumerate().map(worker).collect(),
                 is_frozen: false,
+                is_slow: false,
                 held_until: None,
                 neighbours: Vec::new(),
             }
@@ -189,6 +192,8 @@ impl World {
         let own: Vec<(usize, LinkId)> = self.ends.iter().filter(|it| it.master == master).map(|it| it.other).collect();
         self.ends.retain(|end| end.master != master);
         own.into_iter().for_each(|other| self.post(other, Arrival::Closed));
+        // The new process numbers its links anew, and must get nothing that is sent on the old ones.
+        self.ends.iter_mut().filter(|end| end.other.0 == master).for_each(|end| end.other.1 = LinkId(u64::MAX));
         let it = &mut self.masters[master];
         it.slots = Slots::new(hello(master), it.slots.policy().clone(), &it.neighbours);
         for worker in &mut it.workers {
@@ -397,7 +402,7 @@ impl Master {
         for job in self.jobs.iter().filter(|job| job.state == State::Waiting) {
             match all.iter_mut().find(|it| it.lane == job.lane) {
                 Some(waiting) => waiting.count += 1,
-                None => all.push(Waiting { lane: job.lane.clone(), count: 1, since: job.since }),
+                None => all.push(Waiting { lane: job.lane.clone(), count: 1, since: job.since, is_slow: self.is_slow }),
             }
         }
         all
