@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
+use mutirao_wire::favours::{Favours, TotalsQuery};
 use mutirao_wire::{Body, HistoryQuery, LoadAnswer, LoanView, ServerId, StatsAnswer, WorkerView};
 
 use super::events::Events;
 
-/// Workers, and also loans, that are fetched from one master.
+/// Workers, and also loans and partners, that are fetched from one master.
 const MAX_LISTED: usize = 1000;
 
 /// The answers of one round.
@@ -21,6 +22,7 @@ pub(super) struct Report {
     pub(super) load: Option<LoadAnswer>,
     pub(super) workers: Vec<WorkerView>,
     pub(super) loans: Vec<LoanView>,
+    pub(super) favours: Vec<Favours>,
     pub(super) stats: Option<StatsAnswer>,
 }
 
@@ -30,6 +32,7 @@ enum Step {
     Load,
     Workers,
     Loans,
+    Totals,
     Stats,
     Events,
 }
@@ -67,6 +70,7 @@ impl Collector {
         let (step, mut report) = source.round.take()?;
         let events =
             |since| Body::History(Box::new(HistoryQuery { local: true, since: Some(since), ..Default::default() }));
+        let totals = |after| Body::Totals(Box::new(TotalsQuery::after(after)));
         let (step, request) = match (step, answer?) {
             (Step::Load, Body::LoadAnswer(load)) => {
                 report.load = Some(*load);
@@ -78,9 +82,13 @@ impl Collector {
             },
             (Step::Loans, Body::LoansAnswer(page)) => match append(&mut report.loans, page.loans, page.more) {
                 Some(last) => (step, Body::Loans { after: Some(last.loan_id.clone()) }),
+                None => (Step::Totals, totals(None)),
+            },
+            (Step::Totals, Body::TotalsAnswer(page)) => match append(&mut report.favours, page.totals, page.more) {
+                Some(last) => (step, totals(Some(last.peer.clone()))),
                 None => (Step::Stats, Body::Stats),
             },
-            (Step::Loans, _) => (Step::Stats, Body::Stats),
+            (Step::Loans | Step::Totals, _) => (Step::Stats, Body::Stats),
             (Step::Stats, answer) => {
                 let stats = if let Body::StatsAnswer(stats) = answer { Some(*stats) } else { None };
                 source.report = Some(Report { time: now, stats, ..std::mem::take(&mut report) });

@@ -1,17 +1,22 @@
 //! Puts the reports of the masters together to one [`State`]. The registry alone decides who is alive.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
+use mutirao_sorted::SortedMap;
 use mutirao_wire::{LoanState, NodeEntry, Status, WorkerState, quote};
 
 use super::collector::Report;
-use super::{Collector, Jobs, Master, State, THROUGHPUT_STEP, Worker, key_of};
+use super::{Collector, Favours, Jobs, Master, State, THROUGHPUT_STEP, Worker, key_of};
 
 /// A report that is older is stale. Masters are asked every second.
 const FRESH: Duration = Duration::from_secs(3);
 
 /// Workers in a state. Others are only counted.
 const MAX_WORKERS: usize = 2000;
+
+/// Entries of each account of favours in a state, so that it does not grow with the square of the masters.
+const MAX_FAVOURS: usize = 5;
 
 /// Steps of throughput in a state. STATS covers one more, which is incomplete.
 const THROUGHPUT_STEPS: u64 = 58;
@@ -50,6 +55,7 @@ impl Collector {
             reports.iter().for_each(|(key, report)| self.add_lent(&mut state, key, report));
             reports.iter().for_each(|(key, report)| add_workers(&mut state, key, report, true));
         }
+        reports.iter().for_each(|(key, report)| add_borrowers(&mut state, key, report));
         reports.iter().for_each(|(_, report)| add_throughput(&mut state, report));
         self.names = state.workers.iter().map(|(key, worker)| (key.clone(), worker.name.clone())).collect();
         state
@@ -59,7 +65,7 @@ impl Collector {
     fn add_lent(&self, state: &mut State, owner: &str, report: &Report) {
         let lent =
             report.loans.iter().filter(|it| it.out && !matches!(it.status, LoanState::Proposed | LoanState::Ended));
-        for loan in lent {
+        for loan in lent.filter(|loan| !loan.is_of_slots()) {
             let (id, key) = (loan.worker.to_string(), key_of(loan.worker.as_str()));
             if !state.workers.contains_key(&key) && state.workers.len() < MAX_WORKERS {
                 let (name, at) = (self.names.get(&key).unwrap_or(&key).clone(), master_named(state, &loan.peer));
@@ -80,6 +86,7 @@ fn master(Known { entry, is_suspect }: &Known, report: Option<&Report>, now: Dur
     let load = answer.map(|answer| answer.load).or(entry.load);
     let listed = report.map_or(0, |report| report.workers.len() as u64);
     let services = stats.into_iter().flat_map(|stats| &stats.services);
+    let account = || report.into_iter().flat_map(|report| &report.favours);
     Master {
         id: entry.server_id.as_ref().map(ToString::to_string).unwrap_or_default(),
         name: entry.name.clone().unwrap_or_else(|| key_of(&entry.key)),
@@ -107,6 +114,38 @@ fn master(Known { entry, is_suspect }: &Known, report: Option<&Report>, now: Dur
         services: services
             .map(|it| (it.name.clone(), Jobs { waiting: it.waiting, running: it.running, failed: it.failed }))
             .collect(),
+        favours: report.map(largest_favours).unwrap_or_default(),
+        lent_slots: Some(account().map(|it| u64::from(it.lent_slots)).sum()).filter(|slots| *slots > 0),
+        borrowed_slots: Some(account().map(|it| u64::from(it.borrowed_slots)).sum()).filter(|slots| *slots > 0),
+    }
+}
+
+/// The partners that have slots of this master now come first, because the arrows between the farms need them.
+fn largest_favours(report: &Report) -> SortedMap<String, Favours> {
+    let mut account: Vec<_> = report.favours.iter().collect();
+    account.sort_by_key(|it| Reverse((it.lent_slots > 0, it.exchanged())));
+    let largest = account.into_iter().take(MAX_FAVOURS).map(|it| {
+        let name = quote(&it.name, 64);
+        let favours =
+            Favours { name, lent: it.lent.as_secs(), borrowed: it.borrowed.as_secs(), lent_slots: it.lent_slots };
+        (key_of(it.peer.as_str()), favours)
+    });
+    largest.collect()
+}
+
+/// Notes who borrows slots of the workers of `owner`. Only the owner is believed, because it decides.
+fn add_borrowers(state: &mut State, owner: &str, report: &Report) {
+    for loan in report.loans.iter().filter(|loan| loan.out && loan.is_of_slots()) {
+        let borrower = master_named(state, &loan.peer);
+        // A master of another cluster is not in the registry, but the account has its name.
+        if let Some(favours) = report.favours.iter().find(|it| it.peer.as_str() == loan.peer)
+            && let Some(master) = state.masters.get_mut(&borrower).filter(|master| master.id.is_empty())
+        {
+            master.name = quote(&favours.name, 64);
+        }
+        if let Some(worker) = state.workers.get_mut(&key_of(loan.worker.as_str())).filter(|it| it.at == owner) {
+            worker.borrowers.insert(borrower, true);
+        }
     }
 }
 
@@ -130,6 +169,7 @@ fn add_workers(state: &mut State, at: &str, report: &Report, away: bool) {
             status: if takes_jobs { "" } else { view.status.as_str() }.to_owned(),
             running: view.running,
             slots: view.slots,
+            borrowers: SortedMap::new(),
         };
         state.workers.insert(key, worker);
     }
@@ -164,8 +204,8 @@ mod tests {
         decode(line.as_bytes()).expect(&line).body
     }
 
-    /// Lets a master of version 0.1 answer a round at this second.
-    fn round(collector: &mut Collector, master: &str, workers: &str, loans: &str, second: u64) {
+    /// Lets a master answer a round at this second. Without totals it answers as version 0.1 does.
+    fn round(collector: &mut Collector, master: &str, [workers, loans, totals]: [&str; 3], second: u64) {
         let master = ServerId::new(master).unwrap();
         let mut next = collector.begin(&master);
         assert_eq!(collector.begin(&master), None, "one round at a time");
@@ -175,6 +215,9 @@ mod tests {
                     answer("LOAD", r#""SCORE":0,"HOT":false,"CAPACITY":9,"RELEASE":5,"HOLD_MS":0,"CPU_THRESHOLD":0"#)
                 }
                 "WORKERS" => answer("WORKERS", &format!(r#""WORKERS":[{workers}]"#)),
+                "LOANS" if matches!(request, Body::Totals(_)) && !totals.is_empty() => {
+                    answer("LOANS", &format!(r#""TOTALS":[{totals}]"#))
+                }
                 "LOANS" => answer("LOANS", &format!(r#""LOCAL":0,"LENT":0,"BORROWED":0,"LOANS":[{loans}]"#)),
                 _ => decode(br#"{"RESPONSE":"ERROR","ERROR":"UNKNOWN_TASK"}"#).unwrap().body,
             };
@@ -192,6 +235,23 @@ mod tests {
     }
 
     #[test]
+    fn a_worker_whose_slots_are_lent_stays_at_home_and_names_all_borrowers() {
+        let worker = r#"{"WORKER_UUID":"w","NAME":"ana","STATUS":"BUSY","NATIVE":true,"SLOTS":4,"RUNNING":3,"DONE":0,"FAILED":0,"SERVICES":[],"LAST_SEEN_MS":0}"#;
+        let loans = [(1, "w", "a"), (2, "w", "far"), (3, "gone", "a")].map(|(nth, worker, peer)| {
+            let rest = r#""DIRECTION":"OUT","STATUS":"ACTIVE","AGREED":false,"DONE":0"#;
+            format!(r#"{{"LOAN_ID":"slots-{nth}","WORKER_UUID":"{worker}","PEER":"{peer}",{rest}}}"#)
+        });
+        let totals = r#"{"PEER":"far","NAME":"lab","LENT_MS":61500,"BORROWED_MS":0,"LENT_SLOTS":2,"BORROWED_SLOTS":0}"#;
+        let mut collector = Collector::default();
+        round(&mut collector, "b", [worker, &loans.join(","), totals], 1);
+        let State { workers, masters, .. } = state(&mut collector, 1);
+        assert_eq!((workers.len(), workers["w"].at.as_str(), workers["w"].status.as_str()), (1, "b", ""));
+        assert_eq!(workers["w"].borrowers.keys().collect::<Vec<_>>(), ["a", "far"]);
+        assert_eq!(masters["b"].favours["far"], Favours { name: "lab".into(), lent: 61, borrowed: 0, lent_slots: 2 });
+        assert_eq!((masters["b"].lent_slots, masters["far"].name.as_str()), (Some(2), "lab"));
+    }
+
+    #[test]
     fn a_lent_worker_is_always_in_one_place_and_a_silent_master_is_not_believed() {
         let own = r#"{"WORKER_UUID":"w","NAME":"ana","STATUS":"IDLE","NATIVE":true,"SLOTS":1,"RUNNING":0,"DONE":0,"FAILED":0,"SERVICES":[],"LAST_SEEN_MS":0}"#;
         let guest = own.replace('{', r#"{"OWNER":"b","#);
@@ -203,7 +263,7 @@ mod tests {
             (3, "a", &guest, "", ["ana", "b", "a", ""]),
             (7, "b", own, "", ["ana", "b", "b", ""]),
         ] {
-            round(&mut collector, master, workers, loans, second);
+            round(&mut collector, master, [workers, loans, ""], second);
             let Worker { name, home, at, status, .. } = &state(&mut collector, second).workers["w"];
             assert_eq!([name, home, at, status], expected, "at {second} s");
         }

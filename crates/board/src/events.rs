@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{EventKind, HistoryEntry, ServerId, quote};
+use mutirao_wire::{EventKind, HistoryEntry, LoanView, ServerId, quote};
 
 use super::{Event, key_of};
 
@@ -62,6 +62,7 @@ impl Events {
                 other.about == event.about
                     && other.time.abs_diff(event.time) <= MOVE_SECONDS
                     && matches!(EventKind::parse(&other.kind), Some(WorkerLent | WorkerBorrowed | WorkerReturned))
+                    && !is_about_slots(other)
             }),
             Some(kind) if !kind.is_change() => recent.any(|other| other.kind == event.kind),
             _ => false,
@@ -77,6 +78,11 @@ impl Events {
     }
 }
 
+/// A loan of slots moves no worker, so one that leaves at that time is really gone.
+fn is_about_slots(event: &Event) -> bool {
+    event.text.contains(&format!(" loan {}", LoanView::OF_SLOTS))
+}
+
 /// Events about loans end with the numbers of own, lent and borrowed workers, which the farms show already.
 fn without_counts(detail: &str) -> &str {
     detail.rsplit_once("; ").filter(|(_, counts)| counts.ends_with(" borrowed")).map_or(detail, |(rest, _)| rest)
@@ -85,6 +91,15 @@ fn without_counts(detail: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_loss_of_a_worker_is_shown_although_its_slots_were_lent() {
+        let left = Event { kind: "WORKER_LEFT".into(), about: "w".into(), ..Event::default() };
+        let text = "the slots of w are back from beta: loan slots-1, after 2.0 s and 0 jobs".to_owned();
+        let mut events = Events::default();
+        events.insert(&[left.clone(), Event { kind: "WORKER_RETURNED".into(), text, ..left }]);
+        assert_eq!(events.by_key().len(), 2);
+    }
 
     #[test]
     fn repeats_and_the_side_effects_of_loans_are_left_out() {

@@ -59,6 +59,26 @@ pub struct Master {
     /// Workers that are there but not in [`State::workers`].
     pub unlisted: u64,
     pub services: SortedMap<String, Jobs>,
+    /// The largest entries of its account of favours, by the key of the partner. That one may be gone.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub favours: SortedMap<String, Favours>,
+    /// The slots that it lends now, those of whole workers included. `None` if there are none, or it does not say.
+    pub lent_slots: Option<u64>,
+    /// The same for the slots that it borrows.
+    pub borrowed_slots: Option<u64>,
+}
+
+/// What a master and one partner have done for each other, as that master has counted.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Favours {
+    /// The name of the partner.
+    pub name: String,
+    /// Seconds of slot time.
+    pub lent: u64,
+    pub borrowed: u64,
+    /// The slots that the partner has now, those of whole workers included.
+    pub lent_slots: u32,
 }
 
 /// The jobs of one service at one master.
@@ -87,6 +107,9 @@ pub struct Worker {
     pub running: u32,
     /// 0 if it is not known.
     pub slots: u32,
+    /// The keys of the masters that borrow slots of it while it stays at home. Each value is true.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub borrowers: SortedMap<String, bool>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -90,6 +90,7 @@ fn next_page(body: &Body) -> Option<(&'static str, String)> {
         Body::WorkersAnswer(_) => ("WORKERS", "WORKER_UUID", "after"),
         Body::LeasesAnswer(_) => ("LEASES", "NAME", "after"),
         Body::LoansAnswer(_) => ("LOANS", "LOAN_ID", "after"),
+        Body::TotalsAnswer(_) => ("TOTALS", "PEER", "after"),
         Body::WhyAnswer(_) => ("DECISIONS", "SEQ", "before"),
         Body::HistoryAnswer(answer) if answer.next.is_some() => ("", "NEXT", "before"),
         _ => return None,

@@ -12,8 +12,8 @@ macro_rules! embed {
 
 const ASSETS: &[(&str, &str)] = embed! {
     "icon.svg" "docs.css" "docs.js" "dashboard.css" "farms.css" "actions.js" "api.js" "dashboard.js" "dom.js"
-    "events.js" "farms.js" "format.js" "history.js" "jobs.js" "loans.js" "model.js" "queue.js" "selection.js"
-    "shell.js" "stream.js" "proxy.css" "proxy.js"
+    "events.js" "farms.js" "favours.js" "format.js" "history.js" "jobs.js" "loans.js" "model.js" "queue.js"
+    "selection.js" "shell.js" "stream.js" "proxy.css" "proxy.js"
 };
 
 pub(super) fn serve(context: &mut Context<'_>) -> Handled {

@@ -15,6 +15,7 @@
 //!   GET /metrics        tell_heartbeats and settle_node, then cache(counts) and render
 //! ```
 
+mod favours;
 mod gossip;
 pub mod page;
 
@@ -144,6 +145,7 @@ impl Metrics {
         if node.config().role == Role::Master {
             add_jobs(&mut page, node, &statistics);
             self.add_workers(&mut page, &statistics.workers);
+            favours::add_to(&mut page, node.favours());
             self.packets.add_to(&mut page, node);
         }
         if let Some((election, ledger)) = &statistics.group {

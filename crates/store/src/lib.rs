@@ -9,6 +9,7 @@
 //!       dialects.json                         the dialect of each peer; a cache, rewritten by `Writer`
 //!       boot.json                             how often this master was started; part of its job numbers
 //!       revoked.json                          tokens that are no longer accepted
+//!       favours.json                          slot time lent to and borrowed from each other master
 //!       reserve                               disk space kept for a start on a full disk
 //!       converting/                           the copy that a conversion makes; see `seal`
 //!       files/                                inputs and outputs of jobs; see `files`
@@ -30,6 +31,7 @@ pub mod course;
 mod dialects;
 pub mod disk;
 mod error;
+pub mod favours;
 pub mod files;
 pub mod group;
 pub mod history;

@@ -1,5 +1,6 @@
-//! The thread that writes `dialects.json`, so that the event loop never waits for a disk.
+//! The threads that write small files, such as `dialects.json`, so that the event loop never waits for a disk.
 
+use std::io;
 use std::path::Path;
 
 use crossbeam_channel::{Receiver, TryRecvError, TrySendError, bounded};
@@ -8,16 +9,14 @@ use mutirao_wire::DialectMemory;
 use super::dialects::{self, Snapshot};
 use super::log::writer::{WritingThread, write_until_closed};
 use super::state_dir::io_error;
-use super::{StateDir, StateError};
+use super::{Dir, StateDir, StateError};
 
 /// Writes `dialects.json` on its own thread.
 ///
 /// Dropping the writer stores the last snapshot, waiting at most half a second.
 #[derive(Debug)]
 pub struct Writer {
-    waiting: Receiver<Snapshot>,
-    /// Its queue holds one snapshot; a newer one replaces it.
-    thread: WritingThread<Snapshot>,
+    dialects: NewestWriter<Snapshot>,
     /// Unlocked when the thread has ended.
     _dir: Option<StateDir>,
 }
@@ -25,12 +24,8 @@ pub struct Writer {
 impl Writer {
     /// Starts the thread for this directory, which must stay locked while the writer exists.
     pub fn start(dir: &StateDir) -> Result<Writer, StateError> {
-        let (newest, waiting) = bounded(1);
-        let (place, snapshots) = (dir.dir(), waiting.clone());
-        let body = move || write_all(&snapshots, |snapshot| dialects::write(&place, snapshot), &place.path);
-        let thread =
-            WritingThread::start("store", "state", newest, body).map_err(io_error("start a thread for", dir.path()))?;
-        Ok(Writer { waiting, thread, _dir: None })
+        let started = NewestWriter::start(dir.dir(), dialects::DIALECTS, dialects::write);
+        Ok(Writer { dialects: started.map_err(io_error("start a thread for", dir.path()))?, _dir: None })
     }
 
     /// Keeps the directory locked until the writer is dropped.
@@ -43,23 +38,46 @@ impl Writer {
     /// Queues the dialects of all peers for writing. Returns at once. Of several calls in a row, only the last is
     /// certain to be written.
     pub fn save_dialects(&self, memory: &DialectMemory) {
-        let mut snapshot = dialects::snapshot(memory);
-        while let Err(TrySendError::Full(refused)) = self.thread.queue().try_send(snapshot) {
-            snapshot = refused;
-            // Remove the older snapshot, unless the thread has just taken it.
-            let _: Result<Snapshot, TryRecvError> = self.waiting.try_recv();
-        }
+        self.dialects.save(dialects::snapshot(memory));
     }
 
     /// Writes what is queued and ends the thread, waiting at most half a second. Dropping does the same.
     pub fn finish(self) {}
 }
 
+/// A thread that writes the newest content of one small file. Dropping it writes what is queued, waiting at most half a
+/// second.
+#[derive(Debug)]
+pub(super) struct NewestWriter<T> {
+    waiting: Receiver<T>,
+    /// Its queue holds one snapshot; a newer one replaces it.
+    thread: WritingThread<T>,
+}
+
+impl<T: Send + 'static> NewestWriter<T> {
+    /// `name` is that of the file that `write` replaces.
+    pub(super) fn start(dir: Dir, name: &str, write: fn(&Dir, &T) -> io::Result<()>) -> io::Result<NewestWriter<T>> {
+        let (newest, waiting) = bounded(1);
+        let file = dir.join(name);
+        let snapshots = waiting.clone();
+        let body = move || write_all(&snapshots, |snapshot| write(&dir, snapshot), &file);
+        Ok(NewestWriter { waiting, thread: WritingThread::start("store", "state", newest, body)? })
+    }
+
+    /// Queues a snapshot in place of the one that waits, and returns at once.
+    pub(super) fn save(&self, mut snapshot: T) {
+        while let Err(TrySendError::Full(refused)) = self.thread.queue().try_send(snapshot) {
+            snapshot = refused;
+            // Remove the older snapshot, unless the thread has just taken it.
+            let _: Result<T, TryRecvError> = self.waiting.try_recv();
+        }
+    }
+}
+
 /// Writes each snapshot, retrying after failures, until the channel is closed and empty.
-fn write_all(snapshots: &Receiver<Snapshot>, mut write: impl FnMut(&Snapshot) -> std::io::Result<()>, path: &Path) {
-    let file = path.join(dialects::DIALECTS);
+fn write_all<T>(snapshots: &Receiver<T>, mut write: impl FnMut(&T) -> io::Result<()>, file: &Path) {
     let mut failed = None;
-    let write = |newer: Option<Snapshot>| match newer.or(failed.take()) {
+    let write = |newer: Option<T>| match newer.or(failed.take()) {
         Some(snapshot) => write(&snapshot).inspect_err(|_| failed = Some(snapshot)),
         None => Ok(()),
     };
@@ -71,8 +89,6 @@ fn write_all(snapshots: &Receiver<Snapshot>, mut write: impl FnMut(&Snapshot) ->
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-
     use mutirao_wire::{Address, Dialect};
 
     use super::*;

@@ -81,4 +81,4 @@ pub use workers::farm::*;
 pub use workers::fleet;
 pub use workers::loan::*;
 pub use workers::service::*;
-pub use workers::slots;
+pub use workers::{favours, slots};

@@ -318,6 +318,12 @@ pub enum Body {
     LoanAction(Box<LoanAction>),
     /// `LOANS` / `OK` with `ACTION`: the action is done. Nobody answers.
     LoanDone(Box<LoanDone>),
+    /// `LOANS` with `TOTALS`: how much slot time was lent and borrowed? The receiver answers with a page of its account.
+    #[doc(hidden)]
+    Totals(Box<crate::favours::TotalsQuery>),
+    /// `LOANS` / `OK` with `TOTALS`: a page of the account of favours. Nobody answers.
+    #[doc(hidden)]
+    TotalsAnswer(Box<crate::favours::TotalsAnswer>),
 
     /// `SLOTS`: a message between two masters about lent slots. Nobody answers.
     #[doc(hidden)]
@@ -522,8 +528,10 @@ tasks! {
     }
     "LOANS" Quoted {
         ask LoanAction(action) needs Node;
+        ask Totals(query if "TOTALS") needs Read;
         ask Loans { after: "AFTER" } needs Read;
         tell LoanDone(done) if "ACTION";
+        tell TotalsAnswer(answer) if "TOTALS";
         tell LoansAnswer(answer);
     }
     "SLOTS" Quoted {

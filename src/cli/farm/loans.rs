@@ -1,5 +1,5 @@
 //! `node loans`: shows the lent and borrowed workers of a master. With `--follow` it also reports events about loans
-//! and workers.
+//! and workers. `--totals` is in `totals`.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -17,6 +17,7 @@ use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, Body, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
 
+use super::totals;
 use crate::cli::exit;
 use crate::cli::node::view::{event_text, json, unix_now};
 use crate::cli::output::command_output::{CommandOutput, Form, unwritten};
@@ -34,6 +35,10 @@ pub(crate) struct LoansArgs {
     #[arg(long)]
     follow: bool,
 
+    /// Show the slot time that this master has lent to and borrowed from each other master, across restarts
+    #[arg(long, conflicts_with = "follow")]
+    totals: bool,
+
     /// Output format
     #[arg(long, value_enum, value_name = "FORM", default_value = "text")]
     output: Shape,
@@ -47,10 +52,15 @@ const EXAMPLES: &str = "\
 Examples:
   node loans
   node loans 127.0.0.1:9102 --follow
+  node loans --totals
   node loans --output json
 
 OUT: lent by this master; IN: borrowed by this master. LEASE is the remaining
-time. With --output json, answers are printed unchanged, one line for each page.
+time. A loan `slots-N` is of slots: it has no lease, it is listed while its jobs
+run, and each master gives it a number of its own. With --totals, two slots for
+an hour are 2 h.
+
+With --output json, answers are printed unchanged, one line for each page.
 Events are printed as lines with the counts local, lent and borrowed, which are
 null if the master does not answer.";
 
@@ -79,7 +89,16 @@ pub(crate) fn run(args: &LoansArgs) -> u8 {
         return follow(args.output, &mut following, &mut node, &mut io::stdout().lock());
     }
     let form = Form::here(args.output == Shape::Json);
-    CommandOutput::answer(pages(&mut node), form, |answer| listing(&answer, form)).print()
+    if !args.totals {
+        return CommandOutput::answer(pages(&mut node), form, |answer| listing(&answer, form)).print();
+    }
+    match totals::pages(&mut node).transpose() {
+        Some(account) => CommandOutput::answer(account, form, totals::listing).print(),
+        None => {
+            let why = "keeps no account of favours, because it runs an older version; upgrade it";
+            exit::error(exit::FAILURE, format!("{} {why}", args.address))
+        }
+    }
 }
 
 /// Requests all pages. Returns all loans, with the counts of the last page.
@@ -119,7 +138,7 @@ fn listing(answer: &LoansAnswer, form: Form) -> String {
     let LoansAnswer { local, lent, borrowed, asks, .. } = answer;
     let mut lines = vec![format!("local {local}, lent {lent}, borrowed {borrowed}"), one_line(asks)];
     if answer.loans.is_empty() {
-        lines.push("no loans yet: a master asks its neighbours when more jobs wait than its --capacity".to_owned());
+        lines.push("no loans now; --totals shows what was lent and borrowed so far".to_owned());
         return lines.join("\n");
     }
     lines.push(String::new());
@@ -132,7 +151,7 @@ fn row(loan: &LoanView) -> [String; 10] {
     let peer = ServerId::new(loan.peer.as_str()).map_or_else(|| loan.peer.clone(), |id| id.tag().to_owned());
     let lease = match loan.lease {
         Some(lease) => age_text(lease),
-        None if loan.status == LoanState::Ended => String::new(),
+        None if loan.status == LoanState::Ended || loan.is_of_slots() => String::new(),
         None => "open".to_owned(),
     };
     [
@@ -307,9 +326,11 @@ mod tests {
         assert_eq!(lines[3], "LOAN WAY WORKER PEER STATUS EPOCH LEASE AGE DONE REASON");
         assert_eq!(lines[4], "a-1 IN 22033f58 790ef0b8 ACTIVE 0.16777217 3.8 s 1.2 s 11 it works here");
         assert_eq!(lines[5], "a-2 OUT 22033f58 790ef0b8 ENDED 0.16777217 1.2 s it works here");
-        assert!(listing(&answer(Vec::new(), false), PLAIN).contains("--capacity"));
+        assert!(listing(&answer(Vec::new(), false), PLAIN).contains("--totals"));
         let open = LoanView { lease: None, ..loan("a-1", false, LoanState::Active) };
         assert_eq!(row(&open)[6], "open");
+        let of_slots = LoanView { loan_id: LoanId::new("slots-1").unwrap(), epoch: None, ..open };
+        assert_eq!(row(&of_slots)[5..7], ["", ""], "slots have no epoch and no lease");
     }
 
     #[test]

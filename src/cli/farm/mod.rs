@@ -2,4 +2,5 @@
 
 pub(super) mod control;
 pub(super) mod loans;
+mod totals;
 pub(super) mod workers;

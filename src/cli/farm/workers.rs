@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use clap::Args;
 use comfy_table::Color;
+use mutirao_api::ask::Conversation;
 use mutirao_api::question::farm;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{ServerId, WorkerState, WorkerView};
 
+use super::loans;
 use crate::cli::node_args::NodeArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{self, Columns, name_and_id};
@@ -27,7 +29,17 @@ pub(crate) struct WorkersArgs {
 /// Requests the workers and prints them.
 pub(crate) fn run(args: &WorkersArgs) -> u8 {
     let form = Form::here(args.json);
-    CommandOutput::answer(farm(&mut args.node.to().open()), form, |workers| listing(&workers, form)).print()
+    let mut node = args.node.to().open();
+    let workers = farm(&mut node);
+    CommandOutput::answer(workers, form, |workers| listing(&workers, form) + &slot_loans(&mut node)).print()
+}
+
+/// A paragraph about lent and borrowed slots, or nothing. The table shows neither whose jobs a worker runs, nor the
+/// workers of other masters whose slots are borrowed.
+fn slot_loans(talk: &mut dyn Conversation) -> String {
+    let all = loans::pages(talk).map(|(_, answer)| answer.loans).unwrap_or_default();
+    let lines: Vec<String> = all.iter().filter(|loan| loan.is_of_slots()).map(|loan| one_line(&loan.reason)).collect();
+    if lines.is_empty() { String::new() } else { format!("\n\n{}", lines.join("\n")) }
 }
 
 const FARM: Columns = Columns {

@@ -70,6 +70,31 @@ fn all_assets_are_served_and_have_less_than_100_kb() {
 
 #[test]
 #[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+fn lent_slots_and_the_account_are_shown_and_the_worker_stays_in_its_farm() {
+    let browser = Browser::start();
+    let owner = Master::start(&["--name", "owner"]);
+    let borrower = Master::start(&["--name", HOSTILE, "--peer", &owner.address()]);
+    let _worker = worker(&owner, "w", &["--slots", "4"]);
+    open(&browser, &owner.address());
+    let jobs = [(); 3].map(|()| borrower.submit("sleep", json!(600_000)));
+    browser.sees("#arrows", "3 slots");
+    browser.sees("[data-name=owner] [data-name=w]", &format!("helps {HOSTILE}"));
+    browser.sees("#farms", "Slots of 1 worker borrowed from owner");
+    browser.sees("[data-account=owner]", &format!("{HOSTILE}: lent "));
+    browser.sees_no(".worker.gap, .worker.guest, main img");
+    browser.assert_accessible();
+
+    for job in jobs {
+        borrower.ask(&json!({"TASK": "CANCEL", "JOB_ID": job}));
+    }
+    browser.sees("[data-name=owner] [data-name=w]", "idle");
+    browser.sees_no("#arrows g");
+    browser.sees("#accounts", "owner: lent 0");
+    browser.assert_quiet(&owner.address(), &[]);
+}
+
+#[test]
+#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
 fn a_cluster_lends_changes_its_leader_and_loses_masters() {
     let browser = Browser::start();
     let options = "--interval 0.3 --timeout 3 --capacity 5 --hold 0.2 --cooldown 600 --cpu-threshold 0 --keep 0";

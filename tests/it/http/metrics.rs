@@ -133,7 +133,10 @@ fn the_manual_lists_every_metric_and_nothing_names_a_missing_one() {
         let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
         words.filter(|word| word.starts_with("mutirao_")).collect()
     }
-    let master = Master::start(&[]);
+    let mut master = Master::start(&[]);
+    let account = r#"{"format":1,"peers":{"B":{"name":"beta","lent_ms":1500,"borrowed_ms":0}}}"#;
+    fs::write(master.state("favours.json"), account).unwrap();
+    master.crash();
     use_everything(&master.node);
     let page = get(master.node.port, "/metrics");
     assert_eq!(page.field("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));

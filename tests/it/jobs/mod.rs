@@ -11,6 +11,8 @@ mod control;
 mod copies;
 mod farm;
 #[cfg(unix)]
+mod favours;
+#[cfg(unix)]
 mod files;
 #[cfg(unix)]
 mod history;

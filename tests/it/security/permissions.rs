@@ -41,6 +41,7 @@ const TASKS: &[(&str, &str, &str)] = &[
     ("REDIRECT", "", "aclo"),
     ("WHY", "", "aclo"),
     ("LOANS", "", "aclo"),
+    ("LOANS", r#","TOTALS":true"#, "aclo"),
     ("ELECT", "", "aclo"),
     ("AGREE", "", "aclo"),
     ("MEMBERS", "", "aclo"),

@@ -145,11 +145,13 @@ fn no_plain_text_is_stored_after_a_conversion_and_all_data_comes_back() {
     let id = node.server_id();
     vault.fill("old", "");
     stop(node);
-    // Only other programs as peers would make a node write these two.
+    // Only peers would make a node write these three.
     let book = include_str!("../../fixtures/course-format-1.json");
     fs::write(vault.dir().join("course.json"), book).unwrap();
     fs::write(vault.dir().join("dialects.json"), r#"{"format":1,"dialects":{"127.0.0.1:1":"seed"}}"#).unwrap();
-    let all = ["boot", "course", "dialects", "files", "group", "history", "identity", "jobs", "revoked", "values"];
+    fs::write(vault.dir().join("favours.json"), r#"{"format":1,"peers":{}}"#).unwrap();
+    let all =
+        ["boot", "course", "dialects", "favours", "files", "group", "history", "identity", "jobs", "revoked", "values"];
     assert_eq!((vault.readable(), vault.worker_is_readable()), (all.map(String::from).into(), true));
     fs::write(vault.dir().join(".course.json.tmp"), book).unwrap();
 

@@ -13,6 +13,7 @@ use mutirao_farm::slots::Grant;
 use mutirao_machine::{Input, LinkId, Output};
 use mutirao_peers::values::Batch;
 use mutirao_wire::course::Envelope;
+use mutirao_wire::favours::Favours;
 use mutirao_wire::gossip::{Packet, WebServer};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorAnswer, Message, RequestId, ServiceName, Turn};
@@ -74,6 +75,8 @@ pub enum CoreOutput {
     DropWatcher(LinkId),
     /// Make the book of generation 2026/2 durable, then pass [`CoreInput::BookStored`].
     StoreBook(Box<Book>),
+    /// Store the account of favours in the background. Nothing waits for it. Never used without [`Startup::favours`].
+    StoreFavours(Vec<Favours>),
     /// Do this with the process that has this number.
     Process(u64, ProcessOrder),
     /// Copy the complete files of a set to another master, then pass [`CoreInput::FilesPushed`].
@@ -173,6 +176,9 @@ impl Core {
         }
         if let Some(book) = self.node.poll_book() {
             self.more.push_back(CoreOutput::StoreBook(Box::new(book)));
+        }
+        if let Some(totals) = self.node.bookkeeping.to_store.take() {
+            self.more.push_back(CoreOutput::StoreFavours(totals));
         }
         for (set, to) in self.node.files.take_file_pushes() {
             self.more.push_back(CoreOutput::PushFiles(Box::new(FilePush { set, to })));

@@ -18,6 +18,7 @@ mod copies;
 mod course;
 mod directory;
 mod dispatch;
+mod favours;
 mod files;
 mod fleet;
 mod flood;
@@ -136,6 +137,8 @@ machines::node! {
         ledger_check: Timer = Timer::default() => check_ledger in lending,
         /// Wakes the node, which tells the loans its load when it settles.
         load_report: Timer = Timer::default() => nothing,
+        /// Runs while the account of favours has changes that are not stored.
+        account_write: Timer = Timer::default() => store_account in accountant,
         /// `None` without a supervisor.
         reports: Option<Box<Reports>> = config.supervisor.as_ref().map(|_| Reports::new(now).into()) => nothing,
     }
@@ -168,6 +171,7 @@ machines::node! {
         /// Whether a request for new owners of orphans waits for the group's answer.
         adopting: bool,
         permits: commands::Permits,
+        bookkeeping: favours::Bookkeeping,
     }
 }
 
@@ -492,6 +496,7 @@ impl Node {
         if self.farm.has_guests() {
             self.orphan_check.due.get_or_insert(now);
         }
+        self.accountant().keep_account(now);
         self.historian().record_jobs();
         self.value_requests().check_value_sources();
         self.jobs().release_output();

@@ -80,6 +80,8 @@ impl Node {
                 self.farm.claimed(worker, &attempt, kept);
             }
             Notice::Welcomed { worker } | Notice::ForeignJoined { worker } => {
+                // A guest that has registered first tells its slots only now.
+                self.bookkeeping.must_count |= self.farm.has_guests();
                 self.assignments.may_assign |= self.queue.returned(&worker, now)
             }
             Notice::CallEnded { call, worker, outcome } => {
@@ -137,6 +139,7 @@ impl Node {
 
     pub(super) fn on_loans(&mut self, notice: loans::Notice, now: Time) {
         use loans::Notice;
+        self.bookkeeping.must_count |= matches!(notice, Notice::Changed { .. } | Notice::Stop { .. });
         match notice {
             Notice::Ask { token, to: Party { address: Some(to), .. }, request, .. }
                 if self.classroom().ask_for_help(token, &to, request.load) => {}

@@ -6,7 +6,8 @@ use mutirao_machine::{Effect, LinkId, Machine};
 use mutirao_queue::history::search::Searches;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Body, Epoch, ErrorAnswer, JobOptions, JobTask, LoanAction, MAX_QUOTE, Message, RequestId, ServerId, Submit, quote,
+    Body, Epoch, ErrorAnswer, JobOptions, JobTask, LoanAction, LoanId, MAX_QUOTE, Message, RequestId, ServerId, Submit,
+    quote,
 };
 
 use super::Node;
@@ -194,6 +195,11 @@ impl Node {
                 }
                 self.lending().loan_request(reply, body, now);
             }
+            Body::Totals(query) if query.totals => self.accountant().totals(&reply, query.after.as_ref(), now),
+            Body::Totals(query) => {
+                let after = query.after.and_then(|id| LoanId::new(id.as_str()));
+                self.serve(reply, Body::Loans { after }, now);
+            }
             Body::Move(order) => self.work().called_to_go(&reply, *order, now),
             Body::WorkerAlive(_) | Body::TaskRequest { .. } | Body::ElectionAck { .. } | Body::Register(_) => {
                 if let Some(arrival) = self.arrivals().worker_says(reply, body, now) {
@@ -218,7 +224,7 @@ impl Node {
             Body::Copy(_) if !link.is_outbound() => is_worker().or_else(stops),
             Body::Control(_) | Body::Broadcast(_) => stops().or_else(is_worker),
             Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Queues(_) => is_worker(),
-            Body::Workers { .. } | Body::Stats | Body::History(_) => is_worker(),
+            Body::Workers { .. } | Body::Stats | Body::History(_) | Body::Totals(_) => is_worker(),
             Body::Call(_) | Body::Gossip(_) => stops(),
             _ => None,
         }

@@ -6,13 +6,14 @@ use mutirao_agree::AgreementConfig;
 use mutirao_agree::group::{Entropy, Group, LocalNode};
 use mutirao_farm::course::{Book, Course, Settings};
 use mutirao_farm::loans::Loans;
-use mutirao_farm::slots::{SlotConfig, Slots};
+use mutirao_farm::slots::{Account, SlotConfig, Slots};
 use mutirao_farm::{LoanConfig, course};
 use mutirao_machine::worker_timing::lost_after;
 use mutirao_machine::{Config, ConfigError, Identity, LoadConfig, StoredGroup, StoredJob};
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::values::Values;
 use mutirao_queue::history::History;
+use mutirao_wire::favours::Favours;
 use mutirao_wire::gossip::{Bits, Profile};
 use mutirao_wire::shared::Entry;
 use mutirao_wire::slots::{Hello, Side};
@@ -40,6 +41,7 @@ pub struct Startup {
     snapshot_every: Option<u64>,
     loans: Option<(LoanConfig, u32, u64)>,
     slots: Option<SlotConfig>,
+    favours: Option<Vec<Favours>>,
     course: Option<(course::Settings, Option<Book>, u64)>,
 }
 
@@ -67,6 +69,7 @@ impl Startup {
             snapshot_every: None,
             loans: None,
             slots: None,
+            favours: None,
             course: None,
         })
     }
@@ -136,6 +139,11 @@ impl Startup {
         self.slots = Some(settings);
     }
 
+    /// Makes a master that has [`Startup::slots`] continue with this account of favours, and have it stored.
+    pub fn favours(&mut self, stored: Vec<Favours>) {
+        self.favours = Some(stored);
+    }
+
     /// Says who is who in generation 2026/2, and continues with a stored book. Without one, no book is stored.
     pub fn course(&mut self, settings: course::Settings, book: Option<Book>, seed: u64) {
         self.course = Some((settings, book, seed));
@@ -169,6 +177,10 @@ impl Startup {
         }
         if let Some(settings) = self.slots.filter(|_| node.loans.is_some()) {
             node.start_slots(settings, now);
+        }
+        if let (Some(slots), Some(stored)) = (&mut node.slots, self.favours) {
+            *slots.account_mut() = Account::restored(stored);
+            node.bookkeeping.is_durable = true;
         }
         if let Some((settings, book, seed)) = self.course {
             node.start_course(settings, book, seed, wall, now);
@@ -302,6 +314,7 @@ impl Node {
         (self.course.is_durable, self.course.stamper.wall) = (is_durable, (wall, now));
         self.course.probes = Some(Default::default());
         self.classroom().restore_lent(now);
+        self.bookkeeping.must_count = true;
         self.course.check_later(now);
     }
 }

@@ -104,6 +104,11 @@ subjects! {
     }
 
     change {
+        /// Keeps the account of favours.
+        Accountant as accountant {
+            reads: own, farm, loans;
+            changes: comm, slots, account_write, bookkeeping;
+        }
         /// Shows the group its peers, passes it their messages, and applies its settings.
         Agreement as agreement {
             reads: own, registry, farm, worker;

@@ -9,6 +9,7 @@ use mutirao_farm::worker::Phase;
 use mutirao_machine::{Config, FarmView, Identity, LinkId};
 use mutirao_peers::values::Table;
 use mutirao_queue::history::History;
+use mutirao_wire::favours::Favours;
 use mutirao_wire::fleet::Endpoint;
 use mutirao_wire::gossip::{State, WebServer};
 use mutirao_wire::slots::Side;
@@ -238,6 +239,18 @@ impl<'a> CoreView<'a> {
     /// All current loans in both directions.
     pub fn loan_views(self, now: Time) -> Vec<LoanView> {
         self.node().loan_views(now)
+    }
+
+    /// The account of favours, ordered by partner. It is that of the last input, so no later total is smaller.
+    pub fn favours(self) -> Vec<Favours> {
+        let node = self.node();
+        node.slots.iter().flat_map(|slots| slots.account().totals(None, node.own.now)).collect()
+    }
+
+    /// Whether the account has changed since the event loop was last told to store it.
+    pub fn has_unsaved_favours(self) -> bool {
+        let node = self.node();
+        node.bookkeeping.to_store.is_some() || node.slots.as_ref().is_some_and(|slots| slots.account().is_unsaved())
     }
 
     /// Own workers that get no jobs because they are promised to a borrower.

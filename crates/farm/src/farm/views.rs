@@ -23,6 +23,11 @@ impl Farm {
         self.by_link.keys().copied().collect()
     }
 
+    /// How many slots a worker has. `None`: it is not known, or it drains and so reports none.
+    pub fn slots_of(&self, id: &ServerId) -> Option<u32> {
+        Some(self.get(id)?.native().map_or(1, |native| native.slots)).filter(|slots| *slots > 0)
+    }
+
     /// Whether this worker is known and native.
     pub fn is_native(&self, id: &ServerId) -> bool {
         self.get(id).is_some_and(|worker| worker.native().is_some())

@@ -12,6 +12,7 @@ use super::borrower::Borrower;
 use super::context::Context;
 use super::owner::{Borrows, Owner};
 use super::{LoanConfig, LocalMaster, Notice};
+use crate::slots::WholeLoan;
 
 /// The loans of a master, both as owner and as borrower.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -67,6 +68,12 @@ impl Loans {
     pub fn views(&self, now: Time) -> Vec<LoanView> {
         let all = self.owner.views(now).into_iter().chain(self.borrower.views(now));
         all.filter(|view| view.status != LoanState::Ended).collect()
+    }
+
+    /// The loans that count in the account of favours. They change only together with a [`Notice::Changed`] or a
+    /// [`Notice::Stop`], or when the node restores them.
+    pub fn whole(&self) -> impl Iterator<Item = WholeLoan<'_>> {
+        self.owner.whole().chain(self.borrower.whole())
     }
 
     /// The epoch for an order that begins no loan. `None`: the epochs of this run are used up.

@@ -35,7 +35,7 @@ struct Loan {
 
 impl Loan {
     fn id(&self) -> LoanId {
-        LoanId::new(format!("slots-{}", self.number)).expect("short and without blanks")
+        LoanId::new(format!("{}{}", LoanView::OF_SLOTS, self.number)).expect("short and without blanks")
     }
 
     fn describe(&self, side: Side) -> String {

@@ -210,6 +210,11 @@ impl Slots {
     pub fn account(&self) -> &Account {
         &self.book.account
     }
+
+    /// For the node, which restores and stores the account, and tells it of whole workers.
+    pub fn account_mut(&mut self) -> &mut Account {
+        &mut self.book.account
+    }
 }
 
 impl Machine for Slots {
@@ -238,6 +243,7 @@ impl Machine for Slots {
         self.shortage.excuse(lost);
         self.borrowing.excuse(lost);
         self.lending.excuse(lost);
+        self.book.account.excuse(lost, now);
         self.is_unsettled = true;
     }
 

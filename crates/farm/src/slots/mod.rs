@@ -42,7 +42,7 @@ mod shortage;
 #[cfg(test)]
 mod tests;
 
-pub use account::{Account, Favours};
+pub use account::{Account, WholeLoan};
 pub use borrower::Offer;
 pub use config::{Grant, Neighbour, Policy, Rule, SlotConfig};
 pub use lender::Spare;

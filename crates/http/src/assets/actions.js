@@ -11,7 +11,7 @@ const PARALLEL = 3;
 const CONTROLS = {
   Drain: 'The worker finishes its jobs and gets no more.',
   Resume: 'The worker gets jobs again.',
-  Release: 'The loan ends, and the worker goes home.',
+  Release: 'The loan ends. A lent worker goes home. Jobs on lent slots are stopped after the grace time.',
 };
 
 export function submitJobs(preferred = cluster.viewer) {

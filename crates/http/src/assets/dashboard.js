@@ -4,6 +4,7 @@ import { submitJobs } from './actions.js';
 import { $, h, render } from './dom.js';
 import { drawEvents } from './events.js';
 import { drawFarms } from './farms.js';
+import { drawFavours } from './favours.js';
 import { count, duration, number } from './format.js';
 import './history.js';
 import { drawArrows } from './loans.js';
@@ -15,7 +16,7 @@ import { follow } from './stream.js';
 function drawTotals() {
   const masters = aliveMasters();
   const workers = cluster.workers.filter(worker => worker.at.alive && worker.status !== 'AWAY');
-  const lent = workers.filter(worker => worker.lent).length;
+  const lent = workers.filter(worker => worker.lent || worker.borrowers.length > 0).length;
   const total = (label, value, bad) => h('div', {}, h('dt', {}, label), h('dd', { class: bad && 'failed' }, cluster.lost ? '?' : value));
   render($('totals'),
     total('masters', `${masters.length}/${cluster.masters.length}`, masters.length < cluster.masters.length),
@@ -50,7 +51,7 @@ function drawProxies() {
 }
 
 function draw() {
-  for (const part of [drawTotals, drawFarms, drawProxies, drawQueue, drawEvents, drawSelection]) part();
+  for (const part of [drawTotals, drawFarms, drawProxies, drawQueue, drawEvents, drawFavours, drawSelection]) part();
 }
 
 $('submit').onclick = () => submitJobs();

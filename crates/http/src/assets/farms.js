@@ -48,6 +48,8 @@ function farm(master) {
     workers.map(worker => (worker ? place(worker, master, open) : h('span'))));
   const toggle = () => { memory.open = !open; drawFarms(); };
   const lent = own.filter(worker => worker.lent);
+  const sharing = own.filter(worker => worker.borrowers.length > 0);
+  const helping = cluster.workers.filter(worker => worker.borrowers.includes(master));
   const size = count(own.length + unlisted, 'worker');
   const classes = [master.colour, !alive && 'down', alive && master.saturated && 'saturated', open && large && 'wide'];
   return h('article.farm', { key: master.key, class: classes, 'data-name': master.name },
@@ -68,11 +70,13 @@ function farm(master) {
     lent.length > 0 && h('p.caption', {}, h('b', {}, `− ${lent.length} lent to ${partners(lent, 'at')}`)),
     guests.length > 0 && h('p.caption', {}, h('b', {}, `+ ${guests.length} borrowed from ${partners(guests, 'home')}`)),
     guests.length > 0 && group(memory.guests),
+    sharing.length > 0 && h('p.caption', {}, h('b', {}, `Slots of ${count(sharing.length, 'worker')} lent to ${partners(sharing, 'borrowers')}`)),
+    helping.length > 0 && h('p.caption', {}, h('b', {}, `Slots of ${count(helping.length, 'worker')} borrowed from ${partners(helping, 'home')}`)),
     master.reason && h('p.reason', {}, master.reason));
 }
 
-function partners(workers, side) {
-  const masters = [...new Set(workers.map(worker => worker[side]))];
+export function partners(workers, side) {
+  const masters = [...new Set(workers.flatMap(worker => worker[side]))];
   return masters.length > 2 ? count(masters.length, 'farm') : masters.map(master => master.name).join(' and ');
 }
 
@@ -114,6 +118,7 @@ function place(worker, master, named) {
   return h('button.worker', { ...attributes, ...selects(worker), 'data-name': worker.name },
     h('b', {}, worker.name),
     h('span', {}, gap ? `→ ${worker.at.name}` : activity(worker)),
+    worker.borrowers.length > 0 && h('span', {}, `helps ${partners([worker], 'borrowers')}`),
     guest && h('span', {}, `from ${worker.home.name}`));
 }
 

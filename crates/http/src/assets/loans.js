@@ -41,7 +41,9 @@ export function drawArrows() {
   const anchor = (index, distance) => cards[index].x - left + cards[index].width * (0.5 + 0.3 / distance);
   return render($('arrows'), cluster.masters.map((owner, from) => cluster.masters.map((borrower, to) => {
     const lent = borrower.guests.filter(worker => worker.home === owner).length;
-    if (!lent) return undefined;
+    // The owner's count includes the slots of whole workers.
+    const slots = owner.own.some(worker => worker.borrowers.includes(borrower)) && owner.favours?.[borrower.key]?.lent_slots;
+    if (!lent && !slots) return undefined;
     const [start, end] = [anchor(from, to - from), anchor(to, from - to)];
     const [top, bend] = [unit * (Math.abs(to - from) > 1 ? 1.5 : 5), Math.sign(to - from) * 2.5 * unit];
     const below = top + Math.abs(bend);
@@ -49,6 +51,6 @@ export function drawArrows() {
       h('path', { d: `M${start} ${height} V${below} Q${start} ${top} ${start + bend} ${top} H${end - bend}
         Q${end} ${top} ${end} ${below} V${height - 2} m${-1.5 * unit} ${-2 * unit} L${end} ${height - 2} l${1.5 * unit} ${-2 * unit}` }),
       h('rect', { x: (start + end) / 2 - 11 * unit, y: top - 2 * unit, width: 22 * unit, height: 4 * unit, rx: 2 * unit }),
-      h('text', { x: (start + end) / 2, y: top }, count(lent, 'worker')));
+      h('text', { x: (start + end) / 2, y: top }, slots ? count(slots, 'slot') : count(lent, 'worker')));
   })));
 }

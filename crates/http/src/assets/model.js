@@ -30,7 +30,9 @@ export function load(state, age, lost) {
     if (!home) return [];
     const [at, name] = [masters.get(worker.at) ?? home, worker.name ?? worker.id ?? 'unnamed'];
     const identity = `${home.identity} ${(state.viewer && worker.id) || key}`;
-    return [{ ...worker, key, identity, name, home, at, lent: at !== home }];
+    // These masters borrow slots of it, while it stays at home.
+    const borrowers = Object.keys(worker.borrowers ?? {}).flatMap(borrower => masters.get(borrower) ?? []).sort(byName);
+    return [{ ...worker, key, identity, name, home, at, borrowers, lent: at !== home }];
   }).sort(byName);
   for (const worker of workers) {
     worker.home.own.push(worker);

@@ -3,7 +3,7 @@
 import { control, lead, submitJobs } from './actions.js';
 import { ask } from './api.js';
 import { $, h, render } from './dom.js';
-import { activity } from './farms.js';
+import { activity, partners } from './farms.js';
 import { clock } from './format.js';
 import { cluster, select, selected } from './model.js';
 
@@ -28,10 +28,11 @@ export function drawSelection() {
   explain(node, master);
   const button = (label, onclick, key = label) => h('button', { key, name: label, onclick }, label);
   const verb = node.status === 'DRAINING' ? 'Resume' : 'Drain';
+  const shared = node.borrowers?.length > 0 && `slots lent to ${partners([node], 'borrowers')}`;
   const actions = node.at
-    ? [button(verb, () => control(verb, node), 'drain'), node.lent && button('Release', () => control('Release', node))]
+    ? [button(verb, () => control(verb, node), 'drain'), (node.lent || shared) && button('Release', () => control('Release', node))]
     : [button('Submit jobs', () => submitJobs(node)), !node.leader && button('Make leader', () => lead(node))];
-  const facts = node.at ? [`worker of ${node.home.name}`, node.lent && `lent to ${master.name}`, activity(node)] : [node.status, node.address];
+  const facts = node.at ? [`worker of ${node.home.name}`, node.lent && `lent to ${master.name}`, shared, activity(node)] : [node.status, node.address];
   render($('selection'),
     h('div', {},
       h('p', {}, h('b.name', { class: (node.home ?? node).colour }, node.name), ' ', facts.filter(Boolean).join(' · ')),
@@ -43,7 +44,7 @@ export function drawSelection() {
 
 /** Asks the master for its reasons, again whenever the situation of the node has changed. */
 async function explain(node, master) {
-  const situation = [master.identity, master.status, master.saturated, node.status].join();
+  const situation = [master.identity, master.status, master.saturated, node.status, node.borrowers?.length].join();
   if (explanation.situation === situation) return;
   const mine = { situation };
   explanation = mine;

@@ -100,6 +100,7 @@ impl Reactor {
                 CoreOutput::StoreValues(batch) => self.store_values(batch),
                 CoreOutput::DropWatcher(link) => self.drop_watcher(link),
                 CoreOutput::StoreBook(book) => self.store_book(book),
+                CoreOutput::StoreFavours(totals) => self.store_favours(totals),
                 CoreOutput::Process(process, order) => self.order_process(process, order),
                 CoreOutput::PushFiles(push) => self.files.pushes.push_back(*push),
                 CoreOutput::ReleaseFiles(set) => self.files.released.push(set),

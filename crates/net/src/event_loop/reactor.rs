@@ -119,6 +119,7 @@ pub(crate) struct Reactor {
     pub(crate) state_dir: Option<mutirao_store::Dir>,
     history: Option<HistorySaver>,
     pub(crate) values: ValueSaver,
+    pub(crate) favours: Option<mutirao_store::favours::FavoursStore>,
     writer: Option<mutirao_store::Writer>,
     pub(crate) jobs: Option<Box<dyn Jobs>>,
     pub(crate) group: Option<Box<dyn GroupLog>>,
@@ -209,6 +210,7 @@ impl Reactor {
         let history = master_dir.map(|dir| HistorySaver::open(dir, &own, &mut startup, boot, now)).transpose()?;
         startup.course(course, state_dir.as_ref().map(mutirao_store::course::load).transpose()?, random());
         let values = ValueSaver::open(master_dir, &mut startup)?;
+        let favours = master_dir.and_then(|dir| crate::disk::favours::open(dir, &mut startup));
         let gossip =
             GossipSocket::open(role, listener.local_addr(), &security, no_udp, discovery.as_ref(), poll.registry());
         startup.gossip(random(), gossip.is_ok());
@@ -283,6 +285,7 @@ impl Reactor {
             state_dir,
             history,
             values,
+            favours,
             writer: settings.writer,
             jobs,
             group,
@@ -326,14 +329,15 @@ impl Reactor {
         if let Some(saver) = &mut self.history {
             saver.save(self.node.view().history());
         }
-        let Reactor { mailbox, services, jobs, group, history, values, files, writer, .. } = self;
+        self.store_last_favours();
+        let Reactor { mailbox, services, jobs, group, history, values, favours, files, writer, .. } = self;
         // Drop the mailbox first, so that no thread waits for the loop to receive something.
         drop(mailbox);
         if let Some(services) = services {
             let grace = if matches!(ended, Ok(Stop::Graceful)) { SERVICES_DEADLINE } else { Duration::ZERO };
             services.finish(grace);
         }
-        drop((group, jobs, history, values, files, writer));
+        drop((group, jobs, history, values, favours, files, writer));
         ended
     }
 

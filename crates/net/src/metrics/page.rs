@@ -40,6 +40,8 @@ impl Histogram {
 #[derive(Debug)]
 pub enum Value {
     Counter(u64),
+    /// A counter of time.
+    TotalSeconds(Duration),
     Gauge(u64),
     Seconds(Duration),
     Ratio(Permille),
@@ -91,7 +93,7 @@ impl Collector for Page {
         for Metric { name, help, samples } in &self.0 {
             let kind = match samples.first() {
                 None => continue,
-                Some((_, Value::Counter(_))) => MetricType::Counter,
+                Some((_, Value::Counter(_) | Value::TotalSeconds(_))) => MetricType::Counter,
                 Some((_, Value::Durations(_))) => MetricType::Histogram,
                 Some(_) => MetricType::Gauge,
             };
@@ -100,6 +102,9 @@ impl Collector for Page {
                 let mut sample = metric.encode_family(labels)?;
                 match value {
                     Value::Counter(count) => sample.encode_counter::<NoLabelSet, _, u64>(count, None),
+                    Value::TotalSeconds(time) => {
+                        sample.encode_counter::<NoLabelSet, _, u64>(&seconds(micros(*time)), None)
+                    }
                     Value::Gauge(count) => sample.encode_gauge(count),
                     Value::Seconds(duration) => sample.encode_gauge(&seconds(micros(*duration))),
                     Value::Ratio(share) => sample.encode_gauge(&(share.get() as f64 / 1e3)),

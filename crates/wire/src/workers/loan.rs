@@ -473,6 +473,18 @@ declare! {
     }
 }
 
+impl LoanView {
+    /// How the id of a loan of slots begins. A number of the master that lists it follows.
+    #[doc(hidden)]
+    pub const OF_SLOTS: &str = "slots-";
+
+    /// Whether only slots are lent. Then the worker stays with its owner, and may have several loans at once.
+    #[doc(hidden)]
+    pub fn is_of_slots(&self) -> bool {
+        self.epoch.is_none() && self.loan_id.as_str().starts_with(LoanView::OF_SLOTS)
+    }
+}
+
 words! {
     /// The state of a loan.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -2,6 +2,7 @@
 
 pub(crate) mod control;
 pub(crate) mod farm;
+pub mod favours;
 pub mod fleet;
 pub(crate) mod loan;
 pub(crate) mod service;

@@ -84,6 +84,8 @@ impl Source {
         text += &self.staleness(master);
         let flags = [(master.leader, " leader"), (master.saturated, " saturated"), (master.hot, " hot")];
         text.extend(flags.into_iter().filter_map(|(is, word)| is.then_some(word)));
+        text.extend(master.lent_slots.map(|count| format!(", lends {}", slots(count))));
+        text.extend(master.borrowed_slots.map(|count| format!(", borrows {}", slots(count))));
         text.extend(master.cpu.map(|cpu| format!(", CPU {cpu}%")));
         text.extend((!master.reason.is_empty()).then(|| format!(": {}", master.reason)));
         let colour = match self.is_current(master) {
@@ -96,14 +98,17 @@ impl Source {
     }
 
     fn worker(&self, key: &str, worker: &Worker) -> Row {
-        let Worker { id, name, home, at, status, running, slots } = worker;
+        let Worker { id, name, home, at, status, running, slots, borrowers } = worker;
+        let helps = at != home || !borrowers.is_empty();
         let was = if self.state.masters.get(at).is_some_and(|master| self.is_current(master)) { "" } else { "was " };
         let (status, colour) = match status.as_str() {
-            "" => (if *running > 0 { "busy" } else { "idle" }, if at == home { Color::Reset } else { Color::Cyan }),
+            "" => (if *running > 0 { "busy" } else { "idle" }, if helps { Color::Cyan } else { Color::Reset }),
             other => (other, Color::Yellow),
         };
         let mut text = format!("{:>12} {was}{status}", format!("{running}/{slots}"));
         text.extend((at != home).then(|| format!(", lent to {}", self.name(at))));
+        let borrowers: Vec<&str> = borrowers.keys().map(|key| self.name(key)).collect();
+        text.extend((!borrowers.is_empty()).then(|| format!(", slots lent to {}", borrowers.join(", "))));
         let why = self.target(at, "/tasks/why?worker_uuid", id).into_iter().collect();
         Row { key: (home.clone(), key.to_owned()), name: format!("  {name}"), text, colour, why }
     }
@@ -158,6 +163,10 @@ impl Source {
         let [value, at] = [value, &master.id].map(|text| utf8_percent_encode(text, NON_ALPHANUMERIC));
         Some(format!("{start}={value}&at={at}"))
     }
+}
+
+fn slots(count: u64) -> String {
+    if count == 1 { "1 slot".to_owned() } else { format!("{count} slots") }
 }
 
 pub(super) fn age(seconds: u64) -> String {

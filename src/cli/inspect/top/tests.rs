@@ -70,6 +70,16 @@ fn a_small_cluster_fits_on_one_screen_and_old_data_says_so() {
 }
 
 #[test]
+fn a_worker_whose_slots_are_lent_stays_in_its_farm() {
+    let mut state = cluster(3, 2);
+    let worker = state.workers.get_mut("w4").unwrap();
+    (worker.running, worker.slots) = (3, 4);
+    worker.borrowers = [("m0".to_owned(), true), ("m1".to_owned(), true)].into_iter().collect();
+    state.masters.get_mut("m2").unwrap().lent_slots = Some(3);
+    shows(&mut view_of(state, true), &[], &["6, 2 lent", "ALIVE, lends 3 slots", "w4 3/4 busy, slots lent to m0, m1"]);
+}
+
+#[test]
 fn a_large_cluster_is_folded_scrolled_and_filtered() {
     let view = &mut view_of(cluster(20, 50), true);
     shows(view, &[End], &[">m19 50-1", "of 20)"]);

@@ -177,7 +177,7 @@ impl View {
             return [format!("{address} is LOST; this data is {} old; trying again", age(silent)), why.to_owned()];
         }
         let alive = masters.values().filter(|master| master.status == "ALIVE").count();
-        let lent = workers.values().filter(|worker| worker.at != worker.home).count();
+        let lent = workers.values().filter(|worker| worker.at != worker.home || !worker.borrowers.is_empty()).count();
         let title =
             format!("{address}  masters: {alive} of {} ALIVE  workers: {}, {lent} lent", masters.len(), workers.len());
         [title, self.source.throughput(self.unicode)]

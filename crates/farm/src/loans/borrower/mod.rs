@@ -28,12 +28,14 @@ use ask::{Promise, RequestForm, Round, Unnamed};
 use guests::{Renewing, Stage, Visit};
 use leave::PendingRelease;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::slots::Side;
 use mutirao_wire::time::Time;
 use mutirao_wire::{LoanId, LoanView, ServerId, Terms};
 
 use super::agenda::{Agenda, keys_where};
 use super::show::History;
 use super::{Loans, MAX_LOANS, MAX_NEEDS, MAX_PROMISED, Saturation, Token};
+use crate::slots::WholeLoan;
 
 /// Maximum number of masters that are remembered as TIMEOUT.
 const MAX_SILENT: usize = 1024;
@@ -131,6 +133,17 @@ impl Borrower {
         let guests = self.guests.iter().map(|(worker, visit)| visit.view(worker, now));
         let promised = self.promises.iter().filter_map(|(worker, promise)| promise.view(worker, now));
         guests.chain(promised).chain(self.over.views().cloned()).collect()
+    }
+
+    /// The guests that may be used. A native one that nobody has lent is an orphan; a foreign one does not say.
+    pub(super) fn whole(&self) -> impl Iterator<Item = WholeLoan<'_>> {
+        let is_lent = |visit: &Visit| visit.stage != Stage::Over && (visit.invited || !visit.native);
+        let lent = self.guests.iter().filter(move |(_, visit)| is_lent(visit));
+        lent.map(|(worker, visit)| WholeLoan {
+            side: Side::Borrower,
+            worker,
+            partner: (&visit.owner.peer, &visit.name),
+        })
     }
 
     /// Panics if the tables contradict each other.

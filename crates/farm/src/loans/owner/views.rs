@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use mutirao_wire::slots::Side;
 use mutirao_wire::time::Time;
 use mutirao_wire::{LoanState, LoanView, ServerId, ServiceName};
 
 use super::{Lent, Owner, Record, Renewal, Stage};
 use crate::loans::context::Context;
 use crate::loans::{Loans, MAX_DEALS, MAX_LOANS};
+use crate::slots::WholeLoan;
 
 impl Owner {
     /// The number of lent workers: reserved, on their way, or at a borrower.
@@ -19,6 +21,13 @@ impl Owner {
     pub(in crate::loans) fn views(&self, now: Time) -> Vec<LoanView> {
         let live = self.lent.iter().map(|(worker, loan)| loan.view(worker, now));
         live.chain(self.over.views().cloned()).collect()
+    }
+
+    /// The workers that were ordered to go and are not home yet. A loan from before the last start is not renewed, and
+    /// its worker may have been gone for long.
+    pub(in crate::loans) fn whole(&self) -> impl Iterator<Item = WholeLoan<'_>> {
+        let away = self.lent.iter().filter(|(_, loan)| loan.state() != LoanState::Proposed && !loan.remembered);
+        away.map(|(worker, loan)| WholeLoan { side: Side::Lender, worker, partner: (&loan.borrower.peer, &loan.name) })
     }
 
     /// How many more loans can begin, and the reason if none can.

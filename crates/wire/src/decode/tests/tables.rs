@@ -88,6 +88,8 @@ const OF_LOANS: &[Table] = &[
     ("### Orders to a worker", 1, &[of::<NativeMove>()], &["SERVER_ID", "REGISTER"]),
     ("## LOANS", 0, &[of::<LoansAnswer>()], &[]),
     ("## LOANS", 1, &[of::<LoanView>()], &[]),
+    ("## The account of favours", 0, &[of::<crate::favours::TotalsAnswer>()], &[]),
+    ("## The account of favours", 1, &[of::<crate::favours::Favours>()], &[]),
 ];
 
 const OF_SLOTS: &[Table] = &[("## HELLO", 0, &[of::<slots::Hello>()], &[])];

@@ -80,6 +80,8 @@ fn the_examples_of_loans_in_the_manual_are_lines_of_a_node_and_of_others() {
         "ReleaseAnswer true",
         "Loans ",
         "LoansAnswer ",
+        "Totals ",
+        "TotalsAnswer ",
         "LoanAction Renew",
         "LoanAction Recall",
         "LoanAction Record",

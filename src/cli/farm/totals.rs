@@ -1,0 +1,126 @@
+//! `node loans --totals`: shows the slot time that a master has lent to and borrowed from each other master.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use mutirao_api::ask::{AskError, Conversation};
+use mutirao_api::question::{Told, question};
+use mutirao_wire::Body;
+use mutirao_wire::favours::{Favours, TotalsAnswer, TotalsQuery};
+use mutirao_wire::text::one_line;
+
+/// What a master says to the question for its totals.
+enum Said {
+    Totals(TotalsAnswer),
+    /// An older version ignores `TOTALS`, and lists its loans.
+    Loans,
+}
+
+impl mutirao_api::question::Answer for Said {
+    fn of(body: Body) -> Option<Said> {
+        match body {
+            Body::TotalsAnswer(answer) => Some(Said::Totals(*answer)),
+            Body::LoansAnswer(_) => Some(Said::Loans),
+            _ => None,
+        }
+    }
+}
+
+/// Requests all pages. `None`: the master is of a version that keeps no account.
+pub(super) fn pages(talk: &mut dyn Conversation) -> Result<Option<Told<Vec<Favours>>>, AskError> {
+    let mut replies = Vec::new();
+    let mut all: Vec<Favours> = Vec::new();
+    loop {
+        let after = all.last().map(|last| last.peer.clone());
+        let request = Body::Totals(Box::new(TotalsQuery::after(after.clone())));
+        let (line, Said::Totals(mut page)) = question(talk, request, Duration::ZERO)? else { return Ok(None) };
+        all.append(&mut page.totals);
+        replies.extend(line);
+        // Without progress this would loop forever.
+        if !page.more || all.last().map(|last| &last.peer) <= after.as_ref() {
+            return Ok(Some((replies, all)));
+        }
+    }
+}
+
+/// A line for each partner, the one with the most slot time first.
+pub(super) fn listing(mut account: Vec<Favours>) -> String {
+    if account.is_empty() {
+        return "nothing lent or borrowed yet".to_owned();
+    }
+    account.sort_by_key(|favours| Reverse(favours.exchanged()));
+    let line = |Favours { peer, name, lent, borrowed, .. }: &Favours| {
+        let is_ambiguous = name.is_empty() || account.iter().any(|other| other.name == *name && other.peer != *peer);
+        let who = if is_ambiguous { format!("{name} {}", peer.tag()) } else { name.clone() };
+        format!("{}: lent {}, borrowed {}", one_line(who.trim()), slot_time(*lent), slot_time(*borrowed))
+    };
+    account.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
+/// Rounds down. Long times stay in hours, the usual unit of computing time.
+fn slot_time(time: Duration) -> String {
+    match time.as_secs() {
+        0 if time.subsec_millis() > 0 => format!("{} ms", time.subsec_millis()),
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3600),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::{ServerId, decode};
+
+    use super::*;
+
+    fn favours(peer: &str, name: &str, lent_ms: u64, borrowed_ms: u64) -> Favours {
+        Favours {
+            peer: ServerId::new(peer).unwrap(),
+            name: name.to_owned(),
+            lent: Duration::from_millis(lent_ms),
+            borrowed: Duration::from_millis(borrowed_ms),
+            lent_slots: 0,
+            borrowed_slots: 0,
+        }
+    }
+
+    fn page(peer: &str, more: bool) -> Act {
+        let totals = vec![favours(peer, peer, 1, 1)];
+        Act::Say(Body::TotalsAnswer(Box::new(TotalsAnswer { server_id: ServerId::new("m").unwrap(), totals, more })))
+    }
+
+    #[test]
+    fn each_partner_has_a_line_with_units_that_suit_it() {
+        let account = vec![
+            favours("C", "twin", 250, 0),
+            favours("B", "beta", 41 * 3_600_000, 12 * 3_600_000),
+            favours("D", "twin", 119_999, 7_199_000),
+            favours("E", "\x1b[2J\nx", 0, 0),
+        ];
+        let expected = [
+            "beta: lent 41 h, borrowed 12 h",
+            "twin D: lent 119 s, borrowed 119 min",
+            "twin C: lent 250 ms, borrowed 0 s",
+            "\\u001b[2J x: lent 0 s, borrowed 0 s",
+        ];
+        assert_eq!(listing(account), expected.join("\n"));
+    }
+
+    #[test]
+    fn all_pages_are_asked_for_and_a_circle_is_left() {
+        let mut script = Script::new("a:1", [page("A", true), page("B", false)]);
+        assert_eq!(pages(&mut script).unwrap().unwrap().1.len(), 2);
+        assert_eq!(script.told()[1], Body::Totals(Box::new(TotalsQuery::after(ServerId::new("A")))));
+        let mut script = Script::new("a:1", (0..9).map(|_| page("A", true)));
+        pages(&mut script).unwrap();
+        assert_eq!(script.told().len(), 2);
+    }
+
+    #[test]
+    fn an_older_master_is_recognised_by_its_list_of_loans() {
+        let line = br#"{"TASK":"LOANS","RESPONSE":"OK","SERVER_ID":"m","LOCAL":0,"LENT":0,"BORROWED":0,"LOANS":[]}"#;
+        let mut script = Script::new("a:1", [Act::Say(decode(line).unwrap().body)]);
+        assert!(pages(&mut script).unwrap().is_none());
+    }
+}
