@@ -3,6 +3,9 @@
 //! It first asks a few masters, and twice as many every [`WIDEN_EVERY`] while it stays short. So a single job does not
 //! make a hundred masters offer a slot each. Neighbours are always asked.
 //!
+//! In a large, busy cluster most waits are brief, and nearly every master that was asked would offer its slot too late.
+//! So a master that has just given back an offer widens slowly, once it has asked enough masters for its jobs.
+//!
 //! A lender counts each RUN off what is wanted, and so does the borrower. The borrower speaks again only if it wants
 //! much more than the lender believes, or gives a slot back. A want that is too high costs one unused offer.
 
@@ -18,6 +21,16 @@ use crate::slots::links::{IDLE_FOR, Partner};
 use crate::slots::{Candidate, Lane, Rule, Slots, Waiting};
 
 const WIDEN_EVERY: Duration = Duration::from_millis(10);
+
+/// The same for a master that widens slowly. It still reaches several hundred masters within a second.
+const WIDEN_SLOWLY_EVERY: Duration = Duration::from_millis(150);
+
+/// For how long after giving back an offer a master widens slowly.
+const WARY_FOR: Duration = Duration::from_secs(2);
+
+/// How many masters are enough for each waiting job, and the fewest that are enough.
+const ENOUGH_PER_JOB: u64 = 2;
+const ENOUGH_AT_LEAST: u64 = 8;
 
 /// When all are asked, the time until the next look for masters that are new or were not reached.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
@@ -52,10 +65,20 @@ pub(super) struct Asking {
     /// How many masters are to be asked. 0: this master is not short.
     breadth: usize,
     due: Option<Time>,
+    /// How many masters are enough for the jobs that wait.
+    enough: u64,
+    /// Until then this master widens slowly.
+    wary_until: Time,
     /// Until then all masters are called, because they may run jobs from before a restart.
     searches_until: Time,
     /// What is wanted may differ from what a lender was told.
     pub(super) may_tell: bool,
+}
+
+impl Asking {
+    fn has_asked_enough(&self) -> bool {
+        self.asked.len() as u64 >= self.enough
+    }
 }
 
 impl Slots {
@@ -84,11 +107,15 @@ impl Slots {
         self.renew_bars(now);
         let jobs: u64 = self.shortage.short().map(|(_, count)| count).sum();
         let asking = &mut self.borrowing.asking;
+        let had_asked_enough = asking.has_asked_enough();
+        asking.enough = jobs.saturating_mul(ENOUGH_PER_JOB).max(ENOUGH_AT_LEAST);
         if jobs == 0 || self.policy.rule == Rule::Threshold {
             asking.asked.clear();
             asking.breadth = 0;
         } else if asking.breadth == 0 {
             asking.breadth = usize::try_from(jobs / SLOTS_PER_MASTER).unwrap_or(usize::MAX).max(FIRST_BREADTH);
+            asking.due = Some(now);
+        } else if had_asked_enough && !asking.has_asked_enough() {
             asking.due = Some(now);
         }
         asking.may_tell = true;
@@ -122,6 +149,7 @@ impl Slots {
         asking.due = match (asking.breadth, are_all_asked) {
             (0, _) => searches.then(|| now + ASK_AGAIN),
             (_, true) => Some(now + ASK_AGAIN),
+            (_, false) if now < asking.wary_until && asking.has_asked_enough() => Some(now + WIDEN_SLOWLY_EVERY),
             (_, false) => Some(now + WIDEN_EVERY),
         };
         asking.breadth = asking.breadth.saturating_mul(2);
@@ -263,6 +291,7 @@ impl Slots {
             return;
         }
         session.confirmed = session.stored;
+        let gives_back = !session.unused.is_empty();
         loop {
             let unused = session.unused.drain(..session.unused.len().min(MAX_UNUSED)).collect();
             self.links.send(link, SlotMessage::Want { wants: wants.clone(), unused, received: session.stored }, now);
@@ -271,6 +300,9 @@ impl Slots {
             }
         }
         session.told = wants;
+        if gives_back {
+            self.borrowing.asking.wary_until = now + WARY_FOR;
+        }
         let lender = &self.borrowing.lenders[id];
         let awaits = lender.session.as_ref().is_some_and(|session| !session.unstored.is_empty());
         self.links.watch(link, lender.running > 0 || awaits || lender.partner.grant.is_some(), now);
