@@ -22,6 +22,10 @@ pub(super) const OFFERED_FOR: Duration = Duration::from_millis(750);
 /// The most names of workers and methods in one OFFER. Even the longest ones fit into a line.
 const NAMES_PER_OFFER: usize = 128;
 
+/// A borrower with this many slots wins a tie for the slot on which its job has just ended, because that offer needs no
+/// message of its own. With fewer, one slot matters too much, so they take turns.
+const KEEPS_FROM: u32 = 8;
+
 /// A worker of this master with slots that no job of this master needs.
 #[derive(Clone, Copy, Debug)]
 pub struct Spare<'a> {
@@ -50,6 +54,11 @@ impl Borrower {
 
     fn slots(&self) -> u32 {
         self.offered + self.running
+    }
+
+    /// Whether it has many slots, and the offer of this worker could go with a result.
+    fn keeps(&self, worker: &ServerId) -> bool {
+        self.slots() >= KEEPS_FROM && self.results.iter().skip(self.sent).any(|(ended, _)| ended.worker == *worker)
     }
 
     /// Sends the results that wait, and these offers. An offer goes with the result of its slot if it can.
@@ -272,7 +281,8 @@ impl Slots {
             u64::from(borrower.offered) < wanted && is_within_cap && self.is_within_grant(borrower)
         };
         let rank = |(id, borrower): &(&ServerId, &Borrower)| {
-            (borrower.slots(), Reverse(self.book.account.borrowed_from(id, now)), borrower.served)
+            let favours = self.book.account.borrowed_from(id, now);
+            (borrower.slots(), Reverse(favours), !borrower.keeps(spare.worker), borrower.served)
         };
         let borrowers = eligible.iter().map(|id| (id, &self.lending.borrowers[id]));
         borrowers.filter(can_use).min_by_key(rank).map(|(id, _)| id)
