@@ -282,7 +282,7 @@ impl Slots {
     /// Whether a job of this lane may run on an offered slot.
     pub fn fits(&self, offer: &Offer, lane: &Lane) -> bool {
         let bar = self.borrowing.bars.get(&(offer.lender.clone(), lane.clone()));
-        self.may_go_to(&offer.lender, lane) && bar.is_none_or(|bar| !bar.workers.contains(offer.worker()))
+        self.may_go_to(&offer.lender, lane) && bar.is_none_or(|bar| !bar.has(offer.worker()))
     }
 
     /// Uses the next offered slot for an attempt that the queue has started on its worker.

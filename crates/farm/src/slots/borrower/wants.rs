@@ -49,13 +49,30 @@ const MAX_BARS: usize = 4096;
 const CONFIRM_EVERY: u64 = 256;
 
 /// Workers of one lender that get no jobs of one lane.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Bar {
-    pub(super) workers: SortedSet<ServerId>,
+    /// Each has its own term, so that the failures of others do not keep it barred. Never empty.
+    workers: SortedMap<ServerId, Term>,
     /// Why the last of them was barred, as one sentence.
     pub(super) reason: String,
+}
+
+/// How long one worker is barred.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Term {
     until: Time,
     is_renewed: bool,
+}
+
+impl Bar {
+    pub(super) fn has(&self, worker: &ServerId) -> bool {
+        self.workers.contains_key(worker)
+    }
+
+    /// When the first term ends.
+    fn until(&self) -> Option<Time> {
+        self.workers.values().map(|term| term.until).min()
+    }
 }
 
 /// Whom this master asks during the current shortage.
@@ -167,7 +184,7 @@ impl Slots {
     pub(super) fn bar(&mut self, id: &ServerId, worker: (&ServerId, &str), lane: Lane, why: (Ending, &str), now: Time) {
         let bars = &mut self.borrowing.bars;
         if bars.len() >= MAX_BARS
-            && let Some(first) = bars.iter().min_by_key(|(_, bar)| bar.until).map(|(key, _)| key.clone())
+            && let Some(first) = bars.iter().min_by_key(|(_, bar)| bar.until()).map(|(key, _)| key.clone())
         {
             bars.remove(&first);
         }
@@ -175,13 +192,9 @@ impl Slots {
         let is_renewed = ending == Ending::Unfit && lane.queue.is_some();
         let reason = format!("{} gets no more such jobs: {}", worker.1, quote(detail, MAX_QUOTE));
         self.links.out.decision(worker.0, reason.clone());
-        let until = now + BARRED_FOR;
-        let new = Bar { workers: SortedSet::new(), reason: String::new(), until, is_renewed };
-        let bar = bars.entry((id.clone(), lane)).or_insert(new);
-        bar.workers.insert(worker.0.clone());
+        let bar = bars.entry((id.clone(), lane)).or_default();
+        bar.workers.insert(worker.0.clone(), Term { until: now + BARRED_FOR, is_renewed });
         bar.reason = reason;
-        bar.until = until;
-        bar.is_renewed |= is_renewed;
     }
 
     /// Gives a borrowed worker no more jobs of the lanes that it runs. Returns whether it runs any.
@@ -198,16 +211,19 @@ impl Slots {
 
     fn renew_bars(&mut self, now: Time) {
         for ((_, lane), bar) in &mut self.borrowing.bars {
-            if bar.is_renewed && self.shortage.has(lane) {
-                bar.until = now + BARRED_FOR;
+            for term in bar.workers.values_mut().filter(|term| term.is_renewed && self.shortage.has(lane)) {
+                term.until = now + BARRED_FOR;
             }
         }
     }
 
     pub(super) fn lift_bars(&mut self, now: Time) {
-        if self.borrowing.bars.values().any(|bar| bar.until <= now) {
+        if self.borrowing.bars.values().filter_map(Bar::until).any(|until| until <= now) {
             self.renew_bars(now);
-            self.borrowing.bars.retain(|_, bar| bar.until > now);
+            self.borrowing.bars.retain(|_, bar| {
+                bar.workers.retain(|_, term| term.until > now);
+                !bar.workers.is_empty()
+            });
             self.borrowing.asking.may_tell = true;
         }
     }
@@ -225,12 +241,12 @@ impl Slots {
         }
         let mut by_method: SortedMap<&Method, Want> = SortedMap::new();
         for (lane, count) in self.shortage.short().filter(|(lane, _)| self.may_go_to(&partner.id, lane)) {
-            let barred = self.borrowing.bars.get(&(partner.id.clone(), lane.clone())).map(|bar| &bar.workers);
-            let except = barred.into_iter().flatten().cloned().collect();
+            let barred = self.borrowing.bars.get(&(partner.id.clone(), lane.clone()));
+            let except = barred.into_iter().flat_map(|bar| bar.workers.keys()).cloned().collect();
             let want = by_method.entry(&lane.method).or_insert(Want { method: lane.method.clone(), count: 0, except });
             want.count += count;
             // A worker that may run one of the lanes is still wanted.
-            want.except.retain(|worker| barred.is_some_and(|barred| barred.contains(worker)));
+            want.except.retain(|worker| barred.is_some_and(|bar| bar.has(worker)));
         }
         let mut wants: Vec<Want> = by_method.into_values().collect();
         wants.sort_by_key(|want| std::cmp::Reverse(want.count));
@@ -316,7 +332,7 @@ impl Slots {
             };
             [lender.give_up_at, next]
         });
-        let bars = self.borrowing.bars.values().map(|bar| bar.until);
+        let bars = self.borrowing.bars.values().filter_map(Bar::until);
         lenders.flatten().chain(bars).chain(self.borrowing.asking.due).min()
     }
 }

@@ -176,6 +176,40 @@ fn borrowers_share_equally_whoever_came_first() {
 }
 
 #[test]
+fn a_slot_that_is_left_over_among_large_shares_costs_no_message() {
+    let mut world = World::new(&[&[], &[], &[17]]);
+    let finish_thirty = |world: &mut World| {
+        for _ in 0..30 {
+            world.finish(2, 0, 0, ok());
+            world.deliver_all();
+        }
+    };
+    world.submit(0, &sleep(), 100);
+    world.submit(1, &sleep(), 100);
+    world.run(MOMENT);
+    finish_thirty(&mut world);
+    let before = world.sent;
+    finish_thirty(&mut world);
+    assert_eq!(world.sent - before, 2 * 30, "one ENDED and one RUN for each job");
+    assert_eq!(running(&world, 0, 2).abs_diff(running(&world, 1, 2)), 1);
+}
+
+#[test]
+fn after_a_needless_offer_few_masters_are_asked_at_first_and_all_within_a_second() {
+    let mut farms: Vec<&[u32]> = vec![&[1]; 20];
+    farms[0] = &[];
+    let mut world = World::new(&farms);
+    world.submit(0, &sleep(), 1);
+    world.run(MOMENT);
+    (1..20).for_each(|master| world.submit(master, &Lane { is_local: true, ..sleep() }, 1));
+    world.submit(0, &sleep(), 1);
+    world.run(MOMENT);
+    assert_eq!(world.ends.len() / 2, 8);
+    world.run(SECOND / 2);
+    assert_eq!(world.ends.len() / 2, 19);
+}
+
+#[test]
 fn among_equals_the_master_that_has_lent_more_wins() {
     for helper in [0, 1] {
         let mut world = World::new(&[&[1], &[1], &[1]]);
@@ -206,6 +240,22 @@ fn a_worker_that_lacks_the_program_gets_no_more_of_that_batch() {
     world.submit(0, &lane("shell", Some("films")), 1);
     world.run(MOMENT);
     assert_eq!(world.masters[0].jobs[3].state, State::Running(id("m1-w0")));
+}
+
+#[test]
+fn a_worker_that_has_failed_is_tried_again_although_others_fail_later() {
+    let failure = || Outcome::Failed { detail: "no database".to_owned(), result: None, retry: true };
+    let mut world = World::new(&[&[], &[1, 1]]);
+    world.submit(0, &sleep(), 5);
+    world.run(MOMENT);
+    world.finish(1, 0, 0, failure());
+    world.run(40 * SECOND);
+    world.finish(1, 1, 0, failure());
+    world.run(SECOND);
+    assert_eq!(running(&world, 0, 1), 0);
+    world.run(20 * SECOND);
+    let workers = &world.masters[1].workers;
+    assert_eq!((workers[0].running.len(), workers[1].running.len()), (1, 0));
 }
 
 #[test]
