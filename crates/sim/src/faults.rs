@@ -86,16 +86,8 @@ impl World {
                     }
                 }
             }
-            11 => {
-                if let Process::Node { paused: paused @ None, .. } = &mut self.machines[host].process {
-                    *paused = Some(now);
-                    context.at(now + long, Step::Resume { host });
-                }
-            }
-            12 => {
-                self.machines[host].told_to_stop();
-                self.tell(host, Event::Told(Input::Command(Command::Stop).into()))?;
-            }
+            11 => self.pause(host, long),
+            12 => self.tell_to_stop(host)?,
             13 => self.machines[master].disk.failing_until = now + long,
             14 => self.machines[master].disk.slow = (now + long * 2, short),
             15 if context.plan.agreement.as_ref().is_some_and(|plan| plan.loses_state) => {
@@ -124,6 +116,19 @@ impl World {
         let wait = context.dice.duration(mean / 4, mean * 2);
         context.at(now + wait, Step::Fault);
         Ok(())
+    }
+
+    /// Pauses a node for this time, unless it is paused already.
+    pub(super) fn pause(&mut self, host: Host, length: Duration) {
+        if let Process::Node { paused: paused @ None, .. } = &mut self.machines[host].process {
+            *paused = Some(self.context.now);
+            self.context.at(self.context.now + length, Step::Resume { host });
+        }
+    }
+
+    pub(super) fn tell_to_stop(&mut self, host: Host) -> Check {
+        self.machines[host].told_to_stop();
+        self.tell(host, Event::Told(Input::Command(Command::Stop).into()))
     }
 
     /// Crashes a machine and deletes its data directory, if its group has a majority without it: the lost member

@@ -299,6 +299,9 @@ impl NativeHost {
         if !std::mem::replace(&mut wire.told, true) {
             let (local, remote) = (address(self.host), SocketAddr::new(address(from).ip(), 40_000));
             self.give(Input::LinkOpened { link, local, remote }, context);
+            if let Some(grant) = context.plan.slots.token_of(from) {
+                self.give(CoreInput::Neighbour(link, Box::new(grant)), context);
+            }
         }
         self.observations.push(Observation::Received { link, from, body: message.body.clone() });
         let turn = self.wires.get_mut(&link).and_then(|wire| wire.session.take_turn(&message));

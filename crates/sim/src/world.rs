@@ -43,6 +43,8 @@ pub(super) enum Step {
     Process { host: Host, life: u64, process: u64, news: Option<ProcessNews> },
     /// A random fault happens.
     Fault,
+    /// A fault hits one of two masters that exchange jobs, or the way between them.
+    Strike { host: Host, other: Host },
     /// All cuts end. The longest has lasted for `length`.
     Heal { length: Duration },
     /// A data directory is lost, after a time without faults.
@@ -133,6 +135,7 @@ impl World {
             Step::Ran { host, life, run } => self.ran(host, life, run),
             Step::Process { host, life, process, news } => self.process_step(host, (life, process), news),
             Step::Fault => self.fault(),
+            Step::Strike { host, other } => self.strike(host, other),
             Step::Heal { length } => {
                 self.heal(length);
                 Ok(())
@@ -208,6 +211,7 @@ impl World {
         let (mut oracles, see) = self.oracles();
         oracles.try_for_each(|oracle| oracle.acted(host, &observations, &see))?;
         drop(oracles);
+        self.aim(host, &observations);
         if let Some(watched) = &mut self.watched {
             watched.extend(observations.into_iter().map(|it| (host, it)));
         }

@@ -117,6 +117,7 @@ impl JobClient {
             "NOK" if meddle && dice.chance(10) => Some("BURY"),
             "NOK" if meddle && job.kicks < MAX_KICKS && dice.chance(20) => Some("KICK"),
             "NOK" => None,
+            "RUNNING" if meddle && job.burst.is_some() && dice.chance(20) => Some("CANCEL"),
             _ if meddle && dice.chance(4) => Some("CANCEL"),
             _ if meddle && dice.chance(4) => Some("BURY"),
             _ => None,

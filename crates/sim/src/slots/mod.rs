@@ -2,7 +2,8 @@
 //!
 //! Every fourth world of loans, from seed 1 on, is made for them. Its workers have several slots and different services.
 //! Its jobs are short or long, and come in bursts, of which some follow the faults. Most other worlds of jobs, copies and
-//! loans lend slots too. Some masters keep the threshold rule or are older than slots, and so are some workers.
+//! loans lend slots too. Some masters keep the threshold rule or are older than slots, and so are some workers. In some
+//! worlds, the last master is a neighbour from another cluster.
 //!
 //! | module | laws |
 //! |---|---|
@@ -10,8 +11,9 @@
 //! | `guests` | A local job stays at home, and a job that is handed back loses no attempt. |
 //! | `waits` | No job waits beside a free slot, or behind a guest for longer than the grace time. |
 //!
-//! That a worker never exceeds its slots is a law of `jobs`.
+//! That a worker never exceeds its slots is a law of `jobs`. `faults` adds faults at the worst moments.
 
+mod faults;
 mod guests;
 mod offers;
 mod waits;
@@ -20,16 +22,16 @@ use std::time::Duration;
 
 pub(super) use guests::Guests;
 use mutirao_farm::LoanConfig;
-use mutirao_farm::slots::{Policy, Rule, SlotConfig};
+use mutirao_farm::slots::{Grant, Neighbour, Policy, Rule, SlotConfig};
 use mutirao_machine::LoadConfig;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::slots::SlotMessage;
-use mutirao_wire::{Attempt, Body, JobOrder};
+use mutirao_wire::{Address, Attempt, Body, JobOrder};
 pub(super) use offers::Offers;
 pub(super) use waits::Waits;
 
 use super::dice::Dice;
-use super::host::Observation;
+use super::host::{Observation, address};
 use super::jobs::{self, JobPlan};
 use super::loans::{self, LoanPlan};
 use super::machine::worker_of;
@@ -51,6 +53,10 @@ pub(super) struct SlotPlan {
     pub(super) lendable: SortedSet<Host>,
     /// The services of the workers that do not have the usual ones.
     pub(super) services: SortedMap<Host, Vec<&'static str>>,
+    /// A master that belongs to another cluster, and calls all others as their neighbour.
+    pub(super) outsider: Option<Host>,
+    /// Whether further faults hit borrowers and lenders while a job or its result is on its way.
+    pub(super) aims_faults: bool,
     /// Deliberate fault: masters let guests run for an hour, whatever the grace time is.
     pub(super) ignores_grace: bool,
 }
@@ -82,13 +88,26 @@ impl SlotPlan {
 
     /// The settings of a master. `None` if it does not know slots.
     pub(super) fn config(&self, master: Host) -> Option<SlotConfig> {
-        Some(SlotConfig { rule: Some(*self.rules.get(&master)?), ..SlotConfig::default() })
+        let others = if self.outsider == Some(master) { 0..master } else { 0..0 };
+        let neighbours = others.map(|other| Neighbour { address: Address::of(address(other)), grant: grant(other) });
+        let rule = Some(*self.rules.get(&master)?);
+        Some(SlotConfig { rule, neighbours: neighbours.collect(), ..SlotConfig::default() })
+    }
+
+    /// What the token allows that this machine shows on the connections that it opens.
+    pub(super) fn token_of(&self, host: Host) -> Option<Grant> {
+        (self.outsider == Some(host)).then(|| grant(host))
     }
 
     /// Whether a master lends and borrows slots.
     pub(super) fn is_used_by(&self, master: Host) -> bool {
         self.rules.get(&master) == Some(&Rule::Slots)
     }
+}
+
+/// A grant without limits for this master.
+fn grant(master: Host) -> Grant {
+    Grant { name: format!("lab{master}"), slots: None, methods: Vec::new() }
 }
 
 /// Whether an owner lends every free slot under these settings.
@@ -117,21 +136,24 @@ pub(super) fn plan(seed: u64, dice: &mut Dice) -> Plan {
     let mut plan = jobs::farm(seed);
     let count = 2 + dice.pick(3);
     plan.delay_min = plan.delay_min.min(waits::SLOWEST_NETWORK);
-    if dice.chance(30) {
+    plan.safety = dice.duration(ms(15_000), ms(40_000));
+    let outsider = dice.chance(25).then_some(count - 1);
+    if outsider.is_none() && dice.chance(30) {
         loans::form_groups(vec![0; count], &mut plan, dice);
     }
-    let mut programs = masters(count, 0);
+    let mut programs = masters(outsider.unwrap_or(count), 0);
+    programs.resize(count, Program::Master { peers: Vec::new() });
     for _ in 0..count + dice.pick(count) {
         let home = dice.pick(count);
-        let known = if dice.chance(30) { count } else { 1 };
+        let known = if outsider.is_none() && dice.chance(30) { count } else { 1 };
         let masters = (0..known).map(|other| (home + other) % count).collect();
         programs.push(Program::Worker { home, masters, slots: dice.one_of(&[1, 2, 3, 6]), relief: false });
     }
     programs.extend((0..count).map(|home| Program::Worker { home, masters: vec![home], slots: 1, relief: true }));
     let last_relief = programs.len() - 1;
-    programs.extend((0..2 + dice.pick(3)).map(|nth| Program::JobClient { home: nth % count }));
+    programs.extend((0..2 + dice.pick(2)).map(|_| Program::JobClient { home: dice.pick(count) }));
 
-    let mut slots = SlotPlan::draw(&programs, dice);
+    let mut slots = SlotPlan { outsider, aims_faults: true, ..SlotPlan::draw(&programs, dice) };
     slots.rules.insert(count - 1, Rule::Slots);
     slots.lendable.insert(last_relief);
     for (host, program) in programs.iter().enumerate() {
@@ -156,14 +178,14 @@ pub(super) fn plan(seed: u64, dice: &mut Dice) -> Plan {
     let load = if dice.chance(50) { loans::draw_load(dice.between(1, 6), dice) } else { LoadConfig::default() };
     let forget_owner = plan.timeout + dice.duration(ms(1), ms(15_000));
 
-    let mut bursts: Vec<Duration> = (0..4).map(|_| dice.duration(ms(0), plan.safety)).collect();
-    bursts.extend([plan.safety + waits::settling_time(&plan); 2]);
-    let run_most = dice.duration(ms(500), ms(12_000));
+    let mut bursts: Vec<Duration> = (0..3).map(|_| dice.duration(plan.interval * 3, plan.safety)).collect();
+    bursts.push(plan.safety + waits::settling_time(&plan));
+    let run_most = dice.duration(ms(2000), ms(12_000));
     let usual = jobs::draw_jobs(plan.timeout, dice);
     let jobs = JobPlan {
-        count: 10 + dice.pick(30),
+        count: 15 + dice.pick(25),
         run_most,
-        short: dice.one_of(&[0, 50, 90]),
+        short: dice.one_of(&[0, 30, 70]),
         failing: dice.one_of(&[0, 0, 0, 20]),
         timeout: if dice.chance(20) { run_most * 3 / 4 } else { run_most * 2 },
         local: dice.one_of(&[0, 10, 40]),
@@ -174,7 +196,8 @@ pub(super) fn plan(seed: u64, dice: &mut Dice) -> Plan {
     Plan {
         programs,
         masters: count,
-        fault_every: dice.duration(ms(700), ms(6000)),
+        first_fault: plan.interval * 3,
+        fault_every: dice.duration(ms(700), ms(3000)),
         anew: dice.chance(40),
         jobs,
         loans: Some(LoanPlan { load, config, forget_owner, fairness: false }),
