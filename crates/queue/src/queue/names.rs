@@ -22,14 +22,18 @@ impl Pair {
     }
 }
 
+/// What tells the pairs of one service apart: the method, the queue, and whether the jobs are
+/// local.
+type Within = (ServiceName, Option<ServiceName>, bool);
+
 /// The names that jobs have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Names {
     /// The entries by pair. An entry without uses is free.
     entries: Vec<Entry>,
     free: Vec<Pair>,
-    /// The pairs by service and then by method, queue and whether they are local.
-    pairs: SortedMap<ServiceName, SortedMap<(ServiceName, Option<ServiceName>, bool), Pair>>,
+    /// The pairs of each service.
+    pairs: SortedMap<ServiceName, SortedMap<Within, Pair>>,
     /// The pair that was taken last.
     last: Pair,
 }

@@ -179,12 +179,12 @@ declare! {
         pub server_id: ServerId = "SERVER_ID",
         /// `NAME` of the speaker.
         pub name: String = "NAME" as Name,
-        /// `SIDE` of the speaker on this connection.
-        pub side: Side = "SIDE",
         /// `PORT` on which the speaker serves the files of its jobs.
         pub port: u32 = "PORT",
         /// `TIMEOUT_MS`: after this much silence the speaker closes a connection on which slots are in use.
         pub timeout: Duration = "TIMEOUT_MS",
+        /// `SIDE` of the speaker on this connection.
+        pub side: Side = "SIDE",
         /// `OPEN`: whether anybody on other machines can submit jobs to the speaker.
         pub open: bool = "OPEN" as Sparse,
     }
