@@ -13,7 +13,7 @@ struct Start {
     worker: Host,
     /// The start count of the worker.
     life: u64,
-    /// The start count of the job's master.
+    /// The start count of the job's master when it sent the attempt. A lender may pass it on much later.
     master: u64,
     /// Whether the worker was told to stop the attempt, and so has forgotten it.
     dropped: bool,
@@ -75,6 +75,7 @@ impl Attempts {
                 ));
             }
         }
+        let master = entry.order.map_or(master, |(life, _)| life);
         entry.starts.push(Start { worker, life, master, dropped: false });
         Ok(())
     }

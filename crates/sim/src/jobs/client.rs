@@ -57,7 +57,7 @@ impl JobClient {
         let (plan, dice) = (&context.plan, &mut context.dice);
         let foreigners = plan.programs.iter().any(|program| matches!(program, Program::ForeignWorker { .. }));
         // So the jobs of one master are often running when those of another come.
-        let lag = dice.duration(Duration::ZERO, plan.jobs.run_most / 2);
+        let lag = (!plan.jobs.bursts.is_empty()).then(|| dice.duration(Duration::ZERO, plan.jobs.run_most / 2));
         let jobs = (0..plan.jobs.count).map(|nth| {
             let key = format!("job-{host}-{nth}");
             let foreign = foreigners && dice.chance(50);
@@ -72,7 +72,7 @@ impl JobClient {
                 (submit["SERVICE"], submit["PARAMS"]) =
                     (json!(SUM_RANGE), json!({ "USER": &key, "start": start, "end": end }));
             }
-            let is_local = dice.chance(plan.jobs.local);
+            let is_local = plan.jobs.local > 0 && dice.chance(plan.jobs.local);
             if is_local {
                 submit["LOCAL"] = json!(true);
                 submit["PARAMS"]["STAYS"] = json!(true);
@@ -82,7 +82,7 @@ impl JobClient {
                 let drawn = Some(dice.one_of(&plan.jobs.services)).filter(|service| *service != RARE || may_borrow);
                 submit["SERVICE"] = json!(drawn.unwrap_or("work"));
             }
-            let burst = (!plan.jobs.bursts.is_empty()).then(|| Time::ZERO + dice.one_of(&plan.jobs.bursts) + lag);
+            let burst = lag.map(|lag| Time::ZERO + dice.one_of(&plan.jobs.bursts) + lag);
             Job { key, submit, burst, ..Job::default() }
         });
         JobClient { home, jobs: jobs.collect(), asked: 0, meddle: plan.jobs.meddle, calm: context.calm.is_some() }
