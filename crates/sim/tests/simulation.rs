@@ -4,6 +4,7 @@
 
 use std::time::{Duration, Instant};
 
+use mutirao_sim::scale::{self, Size, Workload};
 use mutirao_sim::{self as sim, Kind, Planted, PlantedInGroup, Tally};
 
 fn from_env(name: &str) -> Option<u64> {
@@ -97,6 +98,17 @@ fn loans_of_2026_2_keep_the_laws_when_messages_are_lost_and_repeated() {
         tally += sim::run(Kind::Loans, seed).unwrap_or_else(|failure| panic!("{failure}")).tally;
     }
     assert!(tally.loans > tally.runs && tally.crashes > tally.runs / 2, "{tally:?}");
+}
+
+#[test]
+fn twelve_masters_are_nearly_as_quick_as_one_pool() {
+    let size = Size { masters: 12, workers: 1, slots: 8 };
+    for workload in Workload::ALL {
+        let figures = scale::measure(size, workload, 0).unwrap();
+        assert!((1.0..=1.15).contains(&figures.last_ratio), "{workload:?}: {figures:?}");
+        assert!((1.0..=1.15).contains(&figures.mean_ratio), "{workload:?}: {figures:?}");
+        assert!(workload != Workload::OneMaster || figures.messages_per_job <= 2.0, "{figures:?}");
+    }
 }
 
 #[test]
