@@ -17,9 +17,20 @@ use super::table::{STATUSES, column};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Row {
     pub(super) jobs: [u64; STATUSES],
+    /// Those of them whose end is not stored yet.
+    unstored: [u64; STATUSES],
     first: Moment,
     /// The number of ended jobs whose duration is known, and the sum of these in milliseconds.
     timed: (u64, u64),
+}
+
+impl Row {
+    /// The jobs as they are listed: until its end is stored, a job is running.
+    fn listed(&self) -> JobCounts {
+        let mut counts = counts_by(|status| self.jobs[status as usize] - self.unstored[status as usize]);
+        counts.running += self.unstored.iter().sum::<u64>();
+        counts
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -40,9 +51,10 @@ impl Groups {
         add(&mut self.named[column], options.named_queue().is_some().into());
         for (rows, name) in [(&mut self.batches, options.batch.as_ref()), (&mut self.queues, options.named_queue())] {
             let Some(name) = name else { continue };
-            let row =
-                rows.entry(name.clone()).or_insert(Row { jobs: [0; STATUSES], first: job.accepted, timed: (0, 0) });
+            let empty = Row { jobs: [0; STATUSES], unstored: [0; STATUSES], first: job.accepted, timed: (0, 0) };
+            let row = rows.entry(name.clone()).or_insert(empty);
             add(&mut row.jobs[column], 1);
+            add(&mut row.unstored[column], job.has_unstored_end().into());
             if let Some(took) = job.took_ms() {
                 add(&mut row.timed.0, 1);
                 add(&mut row.timed.1, took);
@@ -50,6 +62,17 @@ impl Groups {
             if row.jobs == [0; STATUSES] {
                 rows.remove(name);
             }
+        }
+    }
+
+    /// Notes that the end of a job has been stored, or must be stored again.
+    pub(super) fn count_stored(&mut self, job: &Job) {
+        let Some(options) = job.options() else { return };
+        let step = if job.has_unstored_end() { 1 } else { -1 };
+        for (rows, name) in [(&mut self.batches, options.batch.as_ref()), (&mut self.queues, options.named_queue())] {
+            let Some(row) = name.and_then(|name| rows.get_mut(name)) else { continue };
+            let unstored = &mut row.unstored[column(job.status())];
+            *unstored = unstored.saturating_add_signed(step);
         }
     }
 }
@@ -77,7 +100,8 @@ impl Queue {
     pub fn batches(&self, query: &NamesQuery, now: Time) -> BatchesAnswer {
         let mut rows = self.table.groups.batches.iter().filter(|(name, _)| is_asked(query, name));
         let batches = rows.by_ref().take(JOBS_PAGE).map(|(name, row)| {
-            let (counts, (timed, work)) = (counts_by(|status| row.jobs[status as usize]), row.timed);
+            let counts = row.listed();
+            let (timed, work) = row.timed;
             // On average, a running job is half done.
             let halves = 2 * (counts.queued + counts.delayed) + counts.running;
             let remaining =

@@ -193,6 +193,11 @@ impl Job {
         self.writes == 0 && !self.postponed && !self.uncopied
     }
 
+    /// Whether it has ended, but a crash could still undo that.
+    pub(super) fn has_unstored_end(&self) -> bool {
+        matches!(self.state, State::Ended(_)) && !self.is_settled()
+    }
+
     /// Its size in bytes: [`JOB_BYTES`] and the length of each of its texts.
     #[inline]
     pub(super) fn cost(&self) -> u64 {

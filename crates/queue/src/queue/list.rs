@@ -119,5 +119,5 @@ impl Queue {
 /// The status with which a job is listed.
 fn shown(job: &Job) -> Option<JobStatus> {
     let status = job.status()?;
-    Some(if status.is_ended() && !job.is_settled() { JobStatus::Running } else { status })
+    Some(if job.has_unstored_end() { JobStatus::Running } else { status })
 }

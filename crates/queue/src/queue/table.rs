@@ -85,11 +85,6 @@ impl Table {
         self.books.get(&(at / BOOK))?.pages[(at % BOOK) as usize].as_deref()
     }
 
-    #[inline]
-    fn page_mut(&mut self, at: u64) -> Option<&mut Page> {
-        self.books.get_mut(&(at / BOOK))?.pages[(at % BOOK) as usize].as_deref_mut()
-    }
-
     /// The pages from this one on, in order.
     fn pages(&self, from: u64) -> impl DoubleEndedIterator<Item = (u64, &Page)> {
         let pages = self.books.starting_at(from / BOOK).flat_map(|(book, pages)| {
@@ -146,11 +141,18 @@ impl Table {
         Some(answer)
     }
 
-    /// Changes a job without updating the counts. Only for data that affect neither its status nor its size.
+    /// Changes data of a job that affect neither its status nor its size.
     #[inline]
     pub(super) fn change_writes<R>(&mut self, number: JobNumber, change: impl FnOnce(&mut Job) -> R) -> Option<R> {
         let (page, slot) = place(number);
-        self.page_mut(page)?.jobs[slot].as_deref_mut().map(change)
+        let page = self.books.get_mut(&(page / BOOK))?.pages[(page % BOOK) as usize].as_deref_mut()?;
+        let job = page.jobs[slot].as_deref_mut()?;
+        let was_unstored = job.has_unstored_end();
+        let answer = change(job);
+        if job.has_unstored_end() != was_unstored {
+            self.groups.count_stored(job);
+        }
+        Some(answer)
     }
 
     #[inline]

@@ -8,8 +8,8 @@ use mutirao_machine::{
 };
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JOBS_PAGE, JobId, JobOrder, JobRef, JobStatus, JobView,
-    JobsQuery, Json, ServerId, ServiceName, Submit,
+    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JOBS_PAGE, JobId, JobOptions, JobOrder, JobRef, JobStatus,
+    JobView, JobsQuery, Json, NamesQuery, ServerId, ServiceName, Submit, literal,
 };
 
 use super::{Finish, Notice, Queue, Submitted};
@@ -310,6 +310,25 @@ fn a_slow_disk_is_told_once_and_with_how_long_it_was_when_that_is_over() {
     let reason = listed[0].reason.as_deref().unwrap();
     assert_eq!(listed[0].status, JobStatus::Running);
     assert_eq!(reason, format!("its end is being written to the disk; {slow} 2.0 s"));
+}
+
+#[test]
+fn a_batch_counts_a_job_as_running_until_its_end_is_stored() {
+    let mut harness = Harness::durable();
+    let counts = |harness: &Harness| {
+        let counts = harness.queue.batches(&NamesQuery::default(), harness.now).batches[0].counts;
+        (counts.running, counts.ok)
+    };
+    let options = literal!(JobOptions { batch: Some(name("photos")), ..JobOptions::default() });
+    let submitted = harness.queue.submit_with(job("query"), Some(&options), harness.now);
+    let Ok(Submitted::New(number)) = submitted else { panic!("{submitted:?}") };
+    harness.collect();
+    harness.written();
+    let order = harness.start(number, "W1");
+    harness.finish(&order.attempt, "W1", done());
+    assert_eq!(counts(&harness), (1, 0));
+    harness.written();
+    assert_eq!(counts(&harness), (0, 1));
 }
 
 #[test]
