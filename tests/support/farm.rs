@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use super::files::entries;
 use super::ports::free_port;
 use super::process::{NodeProcess, Process, command};
-use super::wait::{DEADLINE, wait_until};
+use super::wait::{DEADLINE, wait_for, wait_until};
 
 /// A master with a state directory of its own.
 pub(crate) struct Master {
@@ -45,7 +45,9 @@ impl Master {
 
     /// A file or directory of its state.
     pub(crate) fn state(&self, name: &str) -> PathBuf {
-        entries(self.directory()).into_iter().find(|path| path.is_dir()).expect("it has created its state").join(name)
+        // A master listens before it creates its state.
+        wait_for("the state of a master", || entries(self.directory()).into_iter().find(|path| path.is_dir()))
+            .join(name)
     }
 
     /// `kill -9`, and a new process on the same state.
