@@ -52,7 +52,7 @@ pub(crate) struct TokenArgs {
     #[arg(long, value_name = "admin|client|worker|neighbour", required = true)]
     role: Option<Role>,
 
-    /// How long the token is valid, in seconds or as 15m, 12h, 90d; at most 3650d [default: 24h, for a neighbour 365d]
+    /// How long the token is valid, in seconds or as 15m, 12h, 90d; at most 3650d. A neighbour gets 365d [default: 24h]
     #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
     ttl: Option<Duration>,
 
