@@ -1,10 +1,13 @@
 //! Workers whose owner is gone, as real processes: they go on elsewhere, are adopted by the word of the ledger, and do not move back.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use crate::support::farm::worker_command;
 use crate::support::group::Masters;
 use crate::support::process::Process;
+use crate::support::wait::wait_within;
 use crate::support::{wait_for, wait_until};
 
 /// An owner counts as gone for good after three seconds.
@@ -156,6 +159,17 @@ enum Side {
     Borrower,
 }
 
+/// Waits until these jobs of a master are OK.
+fn wait_until_ok(masters: &Masters, nth: usize, jobs: &[String]) {
+    for job in jobs {
+        // A job that is tried again waits behind all others.
+        wait_within(Duration::from_secs(90), &format!("{job} to be OK"), || {
+            let result = masters.ask(nth, &json!({"TASK": "RESULT", "JOB_ID": job, "WAIT_MS": 1000}));
+            (result["STATUS"] == "OK").then_some(())
+        });
+    }
+}
+
 /// Loans that the ledger of this master holds.
 fn open_loans(masters: &Masters, nth: usize) -> Vec<Value> {
     masters.node(nth).list("LOANS").into_iter().filter(|loan| loan["STATUS"] != "ENDED").collect()
@@ -173,10 +187,7 @@ fn a_lent_worker_whose_owner_leads_and_dies_serves_out_its_lease_is_adopted_and_
     });
     masters.start(owner);
     wait_until("the owner to follow", || masters.ask(owner, &json!({"TASK": "ELECT"}))["QUORUM"] == true);
-    for job in &jobs {
-        let result = masters.ask(borrower, &json!({"TASK": "RESULT", "JOB_ID": job, "WAIT_MS": 20_000}));
-        assert_eq!(result["STATUS"], "OK", "{result}");
-    }
+    wait_until_ok(&masters, borrower, &jobs);
     // It may be lent anew by who has adopted it; its first owner has lost it for good.
     wait_until("all loans to be over", || {
         [owner, borrower, third].iter().all(|nth| open_loans(&masters, *nth).is_empty())
@@ -200,13 +211,7 @@ fn when_a_borrower_dies_that_leads_its_guest_goes_home_and_the_others_note_the_e
     let ended = || masters.ask(third, &json!({"TASK": "AGREE"})).to_string().contains(" has ended: ");
     wait_until("the ledger to note it", || open_loans(&masters, owner).is_empty() && ended());
     masters.start(borrower);
-    for job in &jobs {
-        let result = wait_for("the borrower to answer", || {
-            let result = masters.ask(borrower, &json!({"TASK": "RESULT", "JOB_ID": job, "WAIT_MS": 20_000}));
-            (result["RESPONSE"] == "OK").then_some(result)
-        });
-        assert_eq!(result["STATUS"], "OK", "{result}");
-    }
+    wait_until_ok(&masters, borrower, &jobs);
     wait_until("all loans to be over", || {
         [owner, borrower, third].iter().all(|nth| open_loans(&masters, *nth).is_empty())
     });

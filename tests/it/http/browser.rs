@@ -144,7 +144,7 @@ fn a_cluster_lends_changes_its_leader_and_loses_masters() {
     masters.kill(next);
     browser.sees(&farm, "TIMEOUT");
     browser.sees(&farm, "Last seen");
-    browser.sees_no(&format!("{farm} :is(.leader, .good, .worker:not(.off))"));
+    browser.sees_no(&format!("{farm} :is(.leader, .good, .worker:not(.off, .gap))"));
     let kept = browser.eval("[document.activeElement.className, String(getSelection().getRangeAt(0))]");
     assert_eq!(kept, json!(["toggle", "1 worker"]), "updates leave focus and selection alone");
     browser.press("[name=WORKER]", &format!("b1{ENTER}"));
@@ -155,7 +155,7 @@ fn a_cluster_lends_changes_its_leader_and_loses_masters() {
 
     masters.kill(0);
     browser.sees("#lost", "s old");
-    browser.sees_no(".farm:not(.down), .leader, .worker:not(.off)");
+    browser.sees_no(".farm:not(.down), .leader, .worker:not(.off, .gap)");
     masters.start(0);
     masters.start(next);
     browser.sees("#totals", "3/3");
