@@ -226,7 +226,8 @@ fn killing_the_master_or_the_worker_during_a_transfer_loses_nothing() {
     let _second = start();
     wait_for_half(master.directory());
     master.crash();
-    wait_until("the end of the job", || master.count("OK") == 1);
+    // JOBS counts an end before it is stored. RECORDS shows it only afterwards.
+    wait_until("the stored end of the job", || master.ask(&json!({"TASK": "RECORDS"}))["JOBS"][0]["STATUS"] == "OK");
     master.crash();
     site.ok(&format!("result --to {} --key k --save out", master.address()));
     assert!(read(&site, "out") == bytes && back.has_resumed(0));
