@@ -34,7 +34,8 @@ impl Pair {
     pub(crate) fn start(slots: u32, options: &[&str]) -> Pair {
         let beta = Master::start(&[&["--name", "beta"], options].concat());
         let alpha = Master::start(&[&["--peer", &beta.address()], options].concat());
-        let (place, slots) = (tempfile::tempdir().expect("a temporary directory can be made"), slots.to_string());
+        let place = tempfile::tempdir().expect("a temporary directory can be made");
+        let slots = slots.to_string();
         let worker = worker_in(&place, &beta, "b1", &slots);
         Pair { alpha, beta, worker, slots, place }
     }

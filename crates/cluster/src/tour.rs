@@ -118,7 +118,8 @@ impl Presenter for Tour {
                 painter.bold("0. At home. The masters see each other, and each worker is at its own master.")
             }
             Item::LocalJobsCome => {
-                let (jobs, ms) = (plan.jobs, plan.job.as_millis());
+                let jobs = plan.jobs;
+                let ms = plan.job.as_millis();
                 painter.line("")?;
                 painter.line(&format!(
                     "First without help: m1 gets {jobs} jobs of {ms} ms that only its own workers may run."

@@ -60,7 +60,8 @@ fn draw_chart((counted, sizes): (&str, &[usize]), chart: &Chart, svg: &mut Vec<S
     for (nth, ((name, values), (colour, dashes))) in chart.lines.iter().zip(STYLES).enumerate() {
         let points: String =
             sizes.iter().zip(values).map(|(size, value)| format!("{:.1},{:.1} ", x(size), y(*value))).collect();
-        let (left, top) = (nth % 2 * 120, 212 + nth / 2 * 18);
+        let left = nth % 2 * 120;
+        let top = 212 + nth / 2 * 18;
         let style = format!(r#"fill="none" stroke="{colour}" stroke-width="2" stroke-dasharray="{dashes}""#);
         svg.push(format!(
             r#"<path d="M{points}M{left},{top}h24" {style}/><text x="{left}" y="{top}" dx="29" dy="4">{name}</text>"#

@@ -21,11 +21,13 @@ fn a_single_job_runs_on_the_free_slot_of_a_busy_worker_next_door() {
     let pair = Pair::start(2, &[]);
     pair.gated(&pair.beta, "own");
     pair.wait_starts("own", 1);
-    let (first, second) = (pair.gated(&pair.alpha, "first"), pair.gated(&pair.alpha, "second"));
+    let first = pair.gated(&pair.alpha, "first");
+    let second = pair.gated(&pair.alpha, "second");
     pair.wait_starts("first", 1);
     wait_why(&pair.alpha, &second, "beta is asked, and has no free slot for it");
     assert!(why(&pair.alpha, &second).starts_with("waits: no worker"), "{}", why(&pair.alpha, &second));
-    let (borrowed, lent) = (pair.alpha.ask(&json!({"TASK": "LOANS"})), pair.beta.ask(&json!({"TASK": "LOANS"})));
+    let borrowed = pair.alpha.ask(&json!({"TASK": "LOANS"}));
+    let lent = pair.beta.ask(&json!({"TASK": "LOANS"}));
     assert_eq!((&borrowed["BORROWED"], &lent["LENT"]), (&json!(1), &json!(1)), "{borrowed} {lent}");
     assert_eq!(lent["LOANS"][0]["REASON"], "1 slot of b1 lent to alpha");
     for (name, job) in [("first", &first), ("second", &second)] {

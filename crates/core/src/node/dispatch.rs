@@ -65,7 +65,8 @@ impl Jobs<'_> {
                 self.comm.send(link, Message::plain(Body::Job(order)));
             }
         }
-        let (registry, loans) = (self.registry, &*self.loans);
+        let registry = self.registry;
+        let loans = &*self.loans;
         let is_elsewhere = |service: &ServiceName| {
             let is_lent = loans.iter().any(|loans| loans.borrowers_of(service).next().is_some());
             is_lent || !offering(registry, service).is_empty()

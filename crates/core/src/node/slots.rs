@@ -115,7 +115,8 @@ impl Sharing<'_> {
     #[inline]
     pub(super) fn trade_slots(&mut self, now: Time) {
         let Some(slots) = self.slots.as_deref().filter(|_| !self.own.stopped) else { return };
-        let (asks, lends) = (slots.wants_candidates(now), slots.wants_spares());
+        let asks = slots.wants_candidates(now);
+        let lends = slots.wants_spares();
         if asks {
             self.ask_for_slots(now);
         }

@@ -240,7 +240,8 @@ impl Node {
 
     /// Makes this master lend and borrow slots. Call it once, after [`Node::lend`].
     fn start_slots(&mut self, mut settings: SlotConfig, now: Time) {
-        let (config, default) = (&self.own.config, LoadConfig::default());
+        let config = &self.own.config;
+        let default = LoadConfig::default();
         let thresholds = |load: &LoadConfig| (load.capacity, load.release, load.hold);
         settings.sets_threshold |= thresholds(&config.load) != thresholds(&default);
         let own = Hello {

@@ -288,7 +288,9 @@ impl Slots {
     /// Uses the next offered slot for an attempt that the queue has started on its worker.
     pub fn run(&mut self, lane: Lane, order: JobOrder, now: Time) {
         let Some(offer) = self.borrowing.offers.front_mut() else { return };
-        let (id, worker, name) = (offer.lender.clone(), offer.slots.worker.clone(), offer.slots.name.clone());
+        let id = offer.lender.clone();
+        let worker = offer.slots.worker.clone();
+        let name = offer.slots.name.clone();
         offer.slots.count -= 1;
         if offer.slots.count == 0 {
             self.borrowing.offers.pop_front();
@@ -296,7 +298,8 @@ impl Slots {
         let session = self.borrowing.session(&id).expect("offers end with their link");
         super::lender::use_want(&mut session.told, &lane.method);
         session.confirmed = session.stored;
-        let (link, received) = (session.link, session.stored);
+        let link = session.link;
+        let received = session.stored;
         self.begin(order.attempt.clone(), Borrowed { lender: id, worker: worker.clone(), lane }, &name, now);
         self.links.send(link, SlotMessage::Run { worker, received, order }, now);
         self.shortage.warm(now);

@@ -182,7 +182,8 @@ impl Slots {
         is_member: &dyn Fn(&ServerId) -> bool,
         now: Time,
     ) -> Option<String> {
-        let (partner, keep) = (&borrower.partner, self.policy.keep);
+        let partner = &borrower.partner;
+        let keep = self.policy.keep;
         let is_in_group = || partner.is_recognised && is_member(&partner.id);
         match self.policy.lend {
             Lend::Nobody => Some("lends to nobody (lend=nobody)".to_owned()),

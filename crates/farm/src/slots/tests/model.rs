@@ -120,7 +120,8 @@ impl Model for Left {
                 world.masters.iter().flat_map(|master| &master.jobs).all(|job| job.counted <= lost)
             }),
             Property::always("no slot is idle while a job of the owner waits", |_, (world, _): &(World, Left)| {
-                let (owner, worker) = (&world.masters[OWNER], &world.masters[OWNER].workers[0]);
+                let owner = &world.masters[OWNER];
+                let worker = &world.masters[OWNER].workers[0];
                 let is_full = worker.running.len() + worker.reserved as usize >= worker.slots as usize;
                 is_full || owner.jobs.iter().all(|job| job.state != State::Waiting)
             }),

@@ -115,7 +115,8 @@ pub(super) fn policy() -> Policy {
 }
 
 pub(super) fn hello(master: usize) -> Hello {
-    let (name, port) = (format!("m{master}"), address(master).port.into());
+    let name = format!("m{master}");
+    let port = address(master).port.into();
     Hello { server_id: id(&name), name, side: Side::Borrower, port, timeout: TIMEOUT, open: false }
 }
 
@@ -155,7 +156,8 @@ impl World {
         for _ in 0..count {
             let jobs = &mut self.masters[master].jobs;
             let attempt = Attempt { job_id: JobId::new(format!("m{master}-{}", jobs.len())).unwrap(), attempt: 0 };
-            let (lane, reason) = (lane.clone(), String::new());
+            let lane = lane.clone();
+            let reason = String::new();
             jobs.push(Job { lane, state: State::Waiting, attempt, counted: 0, reason, since: self.now });
         }
         self.settle(master);
@@ -164,7 +166,8 @@ impl World {
     /// The worker with this number ends its `nth` attempt.
     pub(super) fn finish(&mut self, master: usize, worker: usize, nth: usize, outcome: Outcome) {
         let it = &mut self.masters[master];
-        let (attempt, worker) = (it.workers[worker].running.remove(nth), it.workers[worker].id.clone());
+        let attempt = it.workers[worker].running.remove(nth);
+        let worker = it.workers[worker].id.clone();
         match it.slots.is_guest(&worker, &attempt) {
             true => it.slots.guest_ended(&worker, attempt, outcome, self.now),
             false => it.end(&attempt, worker, &outcome),
@@ -225,7 +228,8 @@ impl World {
 
     pub(super) fn deliver(&mut self, end: usize) {
         let End { master, link, other, .. } = self.ends[end];
-        let (slots, now) = (&mut self.masters[master].slots, self.now);
+        let slots = &mut self.masters[master].slots;
+        let now = self.now;
         match self.ends[end].inbox.pop_front().unwrap() {
             Arrival::Opened => slots.opened(link, now),
             Arrival::Closed => {
@@ -459,7 +463,8 @@ impl Job {
         self.attempt.attempt += 1;
         self.state = State::Running(worker.clone());
         let Method { service, method } = self.lane.method.clone();
-        let (attempt, timeout) = (self.attempt.clone(), Duration::from_secs(600));
+        let attempt = self.attempt.clone();
+        let timeout = Duration::from_secs(600);
         JobOrder { attempt, call: false, service, method, params: Json::null(), timeout, output: Watch::No }
     }
 }
