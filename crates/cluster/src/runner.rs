@@ -522,7 +522,8 @@ impl<'a> Runner<'a> {
         self.submit_round()
     }
 
-    /// Time of the last round, if the log shows that this many jobs have ended. It is more exact than polling.
+    /// Reads from the log how long the last round took, which is more exact than polling. `None` until the log shows
+    /// that this many jobs have ended.
     fn logged_time(&self, jobs: u32) -> Option<Duration> {
         let (_, came_at) = self.came?;
         let (ended, last_at) = self.logged_ends;

@@ -185,7 +185,7 @@ impl Waits<'_> {
         clauses
     }
 
-    /// How many slots that a lane could use are lent.
+    /// Says for `why` how many of this master's slots could run these jobs, but are lent.
     fn why_guests(&self, lane: &Lane) -> Option<String> {
         let slots = self.slots.as_deref()?;
         let lent =

@@ -50,7 +50,7 @@ impl Farm {
         self.index.listing(&service, &method) < self.workers()
     }
 
-    /// How many own workers take jobs.
+    /// Counts the workers that belong to this master and accept jobs.
     pub fn healthy(&self) -> usize {
         self.workers.values().filter(|worker| worker.owner.is_none() && worker.takes_jobs()).count()
     }
@@ -81,7 +81,7 @@ impl Farm {
         self.pick(service, method).filter(is_own).or_else(|| self.index.idle(service, method).find(is_own))
     }
 
-    /// Keeps this many free slots of a worker from other jobs.
+    /// Reserves this many free slots of a worker for guest jobs, so that jobs of this master do not take them.
     pub fn reserve_slots(&mut self, worker: &ServerId, slots: u32, now: Time) {
         self.advance(now);
         let Some(key) = self.key_of(worker) else { return };

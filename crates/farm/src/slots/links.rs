@@ -42,7 +42,7 @@ pub struct Candidate {
     pub is_busy: bool,
 }
 
-/// What the node knows about the master that says HELLO on a link.
+/// What the node already knows about a master when that master's HELLO arrives.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Acquaintance {
     /// The host at the other end of the link.
@@ -152,7 +152,7 @@ impl Links {
         self.out.output(Output::Open { link, address: address.clone(), within: PATIENCE });
     }
 
-    /// When a borrower may call this address. `None`: there is a link.
+    /// The earliest time at which this master may connect to this address to borrow. `None` if it has a link already.
     pub(super) fn callable_at(&self, address: &Address) -> Option<Time> {
         match self.contacts.get(&(Side::Borrower, address.clone())) {
             Some(contact) => contact.link.is_none().then_some(contact.again),

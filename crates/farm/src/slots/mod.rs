@@ -27,9 +27,14 @@
 //!
 //! # What the node must do
 //!
-//! [`Slots`] knows neither the queue nor the farm. Each time the node has assigned its own jobs, it takes these steps
-//! and then carries out the effects: it answers each [`Slots::next_offer`], passes [`Slots::waiting`] and
-//! [`Slots::ask`] if they are wanted, calls [`Slots::make_room`] and [`Slots::lend`], and last [`Slots::settle`].
+//! [`Slots`] knows neither the queue nor the farm. The node therefore takes these steps each time it has assigned
+//! its own jobs, and then carries out the effects:
+//!
+//! 1. It starts a job on each slot from [`Slots::next_offer`], or declines the slot.
+//! 2. If [`Slots`] needs to know, it reports the waiting jobs with [`Slots::waiting`], and the masters that could help
+//!    with [`Slots::ask`].
+//! 3. It calls [`Slots::make_room`] to stop guests that delay its own jobs, and [`Slots::lend`] to offer free slots.
+//! 4. It calls [`Slots::settle`] last.
 
 mod account;
 mod book;

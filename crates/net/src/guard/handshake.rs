@@ -166,7 +166,7 @@ impl Reactor {
                 let (proof, secret) = (challenge.proof(Side::Caller, &answer.nonce), *secret);
                 access.handshake = Handshake::None;
                 self.send(link, &Message::plain(Body::Auth(Box::new(Auth::Prove { proof }))));
-                // A neighbour has proved only that it knows the token, and keeps the rights that it has.
+                // A neighbour knows only its token, not our secret, so its proof gives it no more rights.
                 if neighbour.is_none() {
                     self.grant(slot, Rights::All, secret);
                 }

@@ -180,7 +180,7 @@ impl Slots {
         self.policy.rule == Rule::Slots && session.is_some_and(|session| !session.has_whole_workers)
     }
 
-    /// Gives a worker no more jobs of a lane.
+    /// Stops sending jobs of this lane to a borrowed worker, for at least [`BARRED_FOR`].
     pub(super) fn bar(&mut self, id: &ServerId, worker: (&ServerId, &str), lane: Lane, why: (Ending, &str), now: Time) {
         let bars = &mut self.borrowing.bars;
         if bars.len() >= MAX_BARS

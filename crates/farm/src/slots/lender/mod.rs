@@ -89,7 +89,7 @@ pub(super) struct Lending {
     forget_at: Option<Time>,
     /// The offered slots of each worker, to all borrowers together.
     reserved: SortedMap<ServerId, u32>,
-    /// A slot may have become free, or a borrower may want more.
+    /// Set when a slot may have become free or a borrower may want more, so that new offers are considered.
     pub(super) may_lend: bool,
     /// Workers that an operator has released. They are not lent until this time, when their guests are stopped.
     pub(super) released: SortedMap<ServerId, Time>,
