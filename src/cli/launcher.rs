@@ -8,6 +8,7 @@
 //! | first argument | program |
 //! |---|---|
 //! | none, `--help`, `-h`, `-V`, a command or an option of `mutirao` | `mutirao` |
+//! | `backup`, `restore` | `mutirao`, unless there is a script of that name |
 //! | `--version`, `-v` | Node.js if installed |
 //! | an existing file or module, `-`, any other option | Node.js if installed |
 //! | anything else, such as a misspelt command | `mutirao`, which reports the error |
@@ -29,6 +30,9 @@ pub(super) const COMMANDS: &str = "\
     get help history jobs join keys kick lead lease leave listen load loans logs man manifest members nodes partner proxy ps publish queue read \
     recover release remove replay resolve result resume run scale secret send set simulate status stop submit supervisor token top \
     watch webserver why worker workers";
+
+/// Further commands, which a Node.js script of the same name overrides: `node backup` may have started `backup.js` before.
+pub(super) const LATER_COMMANDS: &str = "backup restore";
 
 /// The options of a master without their dashes. A test checks that the list is complete.
 pub(super) const OPTIONS: &str = "\
@@ -92,7 +96,12 @@ fn meant(first: Option<&OsStr>, exists: impl Fn(&Path) -> bool) -> Meant {
         return Meant::Mutirao;
     }
     // Node.js also accepts a module name without its extension.
-    let is_script = ["", ".js", ".mjs", ".cjs", ".json"].iter().any(|ending| {
+    let endings = match has(LATER_COMMANDS, &word) {
+        // A directory or a file that is merely called `backup` is no script.
+        true => [".js", ".mjs", ".cjs", "/index.js", "/package.json"],
+        false => ["", ".js", ".mjs", ".cjs", ".json"],
+    };
+    let is_script = endings.iter().any(|ending| {
         let mut path = first.to_owned();
         path.push(ending);
         exists(Path::new(&path))

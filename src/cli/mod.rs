@@ -1,7 +1,7 @@
 //! The command line. Each subcommand has a module with its arguments and its output; none of them contains logic of the node.
 //!
 //! ```text
-//!   node        node without a subcommand, worker; their options and their console
+//!   node        node without a subcommand, worker; their options and their console; backup, restore
 //!   job         submit, each, batch, queue, result, cancel, bury, kick, jobs, call
 //!   farm        workers, loans, drain, resume, release
 //!   group       members, leave, remove, lead, join, recover; set, get; publish, read, watch, keys; lease, elect;
@@ -53,7 +53,7 @@ use group::{elect, fleet, lease, members, settings, shared_values};
 use inspect::{doctor, history, nodes, send, status, top, why};
 use job::{batch, call, change, each, jobs, queue, result, submit};
 use mutirao_command::ProgramName;
-use node::{option_source, options, run, worker};
+use node::{backup, option_source, options, run, worker};
 use web::{backend, export, proxy};
 
 /// A node that monitors its peers, and tools to query nodes.
@@ -134,6 +134,10 @@ enum Command {
     Token(token::TokenArgs),
     /// Create a certificate authority and the TLS certificates of a cluster
     Cert(cert::CertArgs),
+    /// Save the state of a running master in a file
+    Backup(backup::BackupArgs),
+    /// Put a backup in place for a master that is stopped
+    Restore(backup::RestoreArgs),
     /// Check the address, UDP, clock and secret of a node and its peers
     Doctor(doctor::DoctorArgs),
     /// Show a guided tour with a cluster on this machine
@@ -239,6 +243,8 @@ fn run_command() -> u8 {
         Some(Command::Proxy(args)) => proxy::run(&args),
         Some(Command::Secret { file }) => token::secret(&file),
         Some(Command::Token(args)) => token::run(args),
+        Some(Command::Backup(args)) => backup::backup(&args),
+        Some(Command::Restore(args)) => backup::restore(&args),
         Some(Command::Doctor(args)) => doctor::run(&args),
         Some(Command::Cert(args)) => cert::run(&args),
         Some(Command::Top(node)) => top::run(&node.to()),
@@ -354,6 +360,7 @@ mod tests {
         let mut commands: Vec<&str> = definitions.get_subcommands().map(clap::Command::get_name).collect();
         let mut options: Vec<&str> = definitions.get_arguments().filter_map(clap::Arg::get_long).collect();
         options.retain(|option| !["help", "version"].contains(option));
+        commands.retain(|name| !launcher::LATER_COMMANDS.split(' ').any(|later| later == *name));
         commands.sort_unstable();
         options.sort_unstable();
         assert_eq!(launcher::COMMANDS, commands.join(" "));

@@ -286,6 +286,8 @@ impl Setup {
             Some(dir) => open_jobs(dir, config.queue.durability, &identity.server_id)?,
             None => (None, None),
         };
+        let storage = storage.lineage(jobs.as_ref().map(JobStore::lineage).unwrap_or_default());
+        let jobs = jobs.filter(|_| config.queue.durability != Durability::Memory);
         let (boot, stored) = recovered.map_or((1, Vec::new()), |found| (found.boot, found.jobs));
         let directory = dir.as_ref().map_or_else(|| ".".into(), |dir| dir.path().to_owned());
         let supervisor = config.supervisor.clone();
@@ -363,7 +365,7 @@ fn open_group(dir: Option<&StateDir>, master: &ServerId) -> Result<(GroupStore, 
     Ok((store, found))
 }
 
-/// Opens the stored jobs of a master and logs what was found. There is no store if jobs are kept in memory.
+/// Opens the stored jobs of a master and logs what was found.
 fn open_jobs(
     dir: &StateDir,
     durability: Durability,
@@ -373,9 +375,14 @@ fn open_jobs(
     for text in recovered.rolled_back.iter().chain(&recovered.left_alone) {
         log::warn!("jobs: {text}");
     }
+    if store.lineage().restored == recovered.boot {
+        log::warn!(
+            "state: this is a restored copy; job ids skip ahead, and newer copies of jobs come back from other masters"
+        );
+    }
     if durability == Durability::Memory {
         log::info!("jobs: kept in memory, lost when this process ends (--durability memory)");
-        return Ok((None, Some(recovered)));
+        return Ok((Some(store), Some(recovered)));
     }
     let Recovered { boot, jobs, bytes, segments, .. } = &recovered;
     let count = jobs.len();

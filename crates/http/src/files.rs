@@ -1,4 +1,4 @@
-//! The routes `/files` and `/results`. They check a request, and describe it as a [`Transfer`], which the event loop hands
+//! The routes `/files`, `/results` and `/backup`. They check a request, and describe it as a [`Transfer`], which the event loop hands
 //! to a thread together with the connection.
 
 use std::time::Duration;
@@ -26,6 +26,8 @@ pub struct Transfer {
 }
 
 pub enum Operation {
+    /// Send the whole state of the master. The names of the transfer are empty.
+    Backup,
     List,
     Delete,
     /// `range`: the two numbers of `Range: bytes=FIRST-LAST`.
@@ -100,6 +102,18 @@ pub(super) fn of_job(context: &mut Context<'_>) -> Handled {
         return Err(Response::error(ErrorCode::WrongState, format!("job {job_id} has not ended; wait for it first")));
     }
     transfer(context, set.as_str(), &folder_of(&job))
+}
+
+pub(super) fn backup(context: &mut Context<'_>) -> Handled {
+    if context.view.node.config().role != Role::Master {
+        return Err(Response::error(ErrorCode::NotAMaster, "a worker stores nothing to save; ask its master"));
+    }
+    if context.head.method == "HEAD" {
+        return Err(Response::refusal(405, "`/backup` allows only GET").with("Allow", "GET"));
+    }
+    let [set, folder, name] = Default::default();
+    let transfer = Transfer { set, folder, name, operation: Operation::Backup, delivery: Delivery::default() };
+    Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
 }
 
 fn transfer(context: &Context<'_>, set: &str, folder: &str) -> Handled {

@@ -77,6 +77,7 @@ routes! {
     POST "/local/call/{service}/{method}" Submit rpc::call_here, "Call a method on this node or its workers";
     GET "/debug/registry" Read rpc::methods, "List the methods of this node and its workers";
     POST "/admin/broadcast" Admin rpc::broadcast, "Call a method on every node";
+    GET "/backup" Admin files::backup, "Download a backup of this master";
     DELETE "/cache" Admin rpc::invalidate, "Drop cached results on every node";
     POST "/auth/token" AnyToken tokens::exchange, "Exchange a token for one with equal or fewer rights";
     POST "/auth/revoke" Admin tokens::revoke, "Revoke a token on every node";

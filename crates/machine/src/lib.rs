@@ -26,7 +26,8 @@ use mutirao_wire::{
     Stream, Turn, Watch, WorkerView,
 };
 pub use record::{
-    GroupWrite, JobEnd, JobNumber, JobSpec, JobWrite, LogTicket, Membership, StoredGroup, StoredJob, StoredState,
+    GroupWrite, JobEnd, JobNumber, JobSpec, JobWrite, Lineage, LogTicket, Membership, StoredGroup, StoredJob,
+    StoredState,
 };
 pub use worker_timing::lost_after;
 

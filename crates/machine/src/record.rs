@@ -44,6 +44,17 @@ impl JobNumber {
     }
 }
 
+/// What a master knows about parts of its own past that its stored state may lack.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Lineage {
+    /// The number of the last start that found a restored copy of the state; 0 if none has.
+    pub restored: u32,
+    /// The highest job number that the stored state mentions.
+    pub highest: Option<JobNumber>,
+    /// Whether the master has not caught up with its group since that restore.
+    pub is_catching_up: bool,
+}
+
 /// The description of a job. It never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct JobSpec {

@@ -4,6 +4,7 @@ use std::thread;
 
 use mutirao_farm::course;
 use mutirao_farm::slots::SlotConfig;
+use mutirao_machine::Lineage;
 use mutirao_store::Dir;
 use mutirao_wire::Address;
 
@@ -18,11 +19,18 @@ pub struct Storage {
     pub(crate) copies: u32,
     pub(crate) max_file_bytes: u64,
     pub(crate) is_sealed: bool,
+    pub(crate) lineage: Lineage,
 }
 
 impl Default for Storage {
     fn default() -> Storage {
-        Storage { dir: None, copies: 1, max_file_bytes: crate::files::DEFAULT_MAX_BYTES, is_sealed: false }
+        Storage {
+            dir: None,
+            copies: 1,
+            max_file_bytes: crate::files::DEFAULT_MAX_BYTES,
+            is_sealed: false,
+            lineage: Lineage::default(),
+        }
     }
 }
 
@@ -30,6 +38,11 @@ impl Storage {
     /// The state directory. `None`: nothing is stored.
     pub fn dir(self, dir: Option<Dir>) -> Storage {
         Storage { dir, ..self }
+    }
+
+    /// What the job store has found out about restores of the state directory.
+    pub fn lineage(self, lineage: Lineage) -> Storage {
+        Storage { lineage, ..self }
     }
 
     /// How many masters store a job that does not say so itself: 1 or 2. Default 1.

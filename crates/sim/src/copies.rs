@@ -1,5 +1,6 @@
 //! Copies: two or three masters with workers, and clients that submit jobs with `COPIES` 2 and ask any master about
-//! them. Disks are destroyed, and a master then comes back empty, with a new id.
+//! them. Disks are destroyed, and a master then comes back empty, with a new id; or, in half of the worlds, with an old
+//! copy of its disk.
 //!
 //! Laws of every world:
 //!
@@ -71,8 +72,12 @@ impl World {
     pub(super) fn destroy_disk(&mut self, host: Host, down: Duration) -> Check {
         self.context.tally.lost += 1;
         self.crash(host, down)?;
-        self.machines[host].disk.lose(&mut self.context.dice);
-        self.machines[host].losses += 1;
+        if self.context.plan.restores() {
+            self.restore(host);
+        } else {
+            self.machines[host].disk.lose(&mut self.context.dice);
+            self.machines[host].losses += 1;
+        }
         Ok(())
     }
 }
@@ -105,7 +110,7 @@ impl Copies {
         if task == JobTask::Submit && !self.jobs.contains_key(id) {
             let disks = stored(see).iter().filter(|disk| disk.contains(id.as_str())).count();
             // The other disk may have been destroyed since it has confirmed the job.
-            if disks + usize::from(see.machines.iter().any(|machine| machine.losses > 0)) < 2 {
+            if disks + usize::from(see.machines.iter().any(|machine| machine.disk.was_lost)) < 2 {
                 return Err(format!("{id} is accepted, but it is on {disks} disks"));
             }
             self.jobs.insert(id.clone(), None);

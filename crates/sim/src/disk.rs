@@ -80,10 +80,21 @@ struct Kept {
     changed: Time,
 }
 
+/// What was durable on a disk at one moment.
+#[derive(Clone, Debug)]
+pub(super) struct Backup {
+    jobs: SortedMap<JobNumber, Kept>,
+    highest: Option<JobNumber>,
+    group: StoredGroup,
+    values: Vec<(Duration, Entry)>,
+}
+
 /// The disk of a machine.
 #[derive(Clone, Debug)]
 pub(super) struct Disk {
     jobs: SortedMap<JobNumber, Kept>,
+    /// The highest number of a job that was ever stored.
+    highest: Option<JobNumber>,
     group: StoredGroup,
     values: Vec<(Duration, Entry)>,
     queues: [Queue; 3],
@@ -103,6 +114,7 @@ impl Disk {
     pub(super) fn new(loses_ends: bool, dice: &mut Dice) -> Disk {
         Disk {
             jobs: SortedMap::new(),
+            highest: None,
             group: fresh(dice),
             values: Vec::new(),
             queues: Default::default(),
@@ -199,9 +211,29 @@ impl Disk {
     /// Handles the loss of the data directory.
     pub(super) fn lose(&mut self, dice: &mut Dice) {
         self.jobs.clear();
+        self.highest = None;
         self.values.clear();
         self.was_lost = true;
         self.group = fresh(dice);
+    }
+
+    pub(super) fn back_up(&self) -> Backup {
+        Backup {
+            jobs: self.jobs.clone(),
+            highest: self.highest,
+            group: self.group.clone(),
+            values: self.values.clone(),
+        }
+    }
+
+    /// Replaces the data directory with an older copy.
+    pub(super) fn restore(&mut self, backup: Backup) {
+        Backup { jobs: self.jobs, highest: self.highest, group: self.group, values: self.values } = backup;
+        self.was_lost = true;
+    }
+
+    pub(super) fn highest_job(&self) -> Option<JobNumber> {
+        self.highest
     }
 
     /// The jobs that a master finds when it starts.
@@ -268,6 +300,7 @@ impl Disk {
                     return Err(format!("{number:?} is stored, but its number is not above all earlier ones"));
                 }
                 let state = StoredState::Open { attempt: 0, spared: 0 };
+                self.highest = Some(number);
                 self.jobs.insert(number, Kept { spec, put: now, state, changed: now });
             }
             JobWrite::State { number, state } => {

@@ -131,7 +131,7 @@ impl World {
         self.tell(host, Event::Told(Input::Command(Command::Stop).into()))
     }
 
-    /// Crashes a machine and deletes its data directory, if its group has a majority without it: the lost member
+    /// Crashes a machine and deletes or restores its data directory, if its group has a majority without it: the lost member
     /// never comes back.
     pub(super) fn lose_state(&mut self, host: Host, down: Duration) -> Check {
         if self.context.plan.kind == Kind::Copies {
@@ -142,8 +142,22 @@ impl World {
         }
         self.context.tally.lost += 1;
         self.crash(host, down)?;
-        self.machines[host].disk.lose(&mut self.context.dice);
+        if self.context.plan.restores() {
+            self.restore(host);
+        } else {
+            self.machines[host].disk.lose(&mut self.context.dice);
+        }
         Ok(())
+    }
+
+    /// Puts the oldest copy of its disk back into a machine that is down. Some copies are used again later.
+    pub(super) fn restore(&mut self, host: Host) {
+        let machine = &mut self.machines[host];
+        let Some(backup) = machine.backup.take() else { return };
+        machine.backup = machine.life.is_multiple_of(2).then(|| backup.clone());
+        machine.disk.restore(backup);
+        machine.lineage.restored = machine.life as u32 + 1;
+        machine.lineage.is_catching_up = true;
     }
 
     /// Whether the group can lose this member for good: all masters run, vote and agree on the members.
@@ -202,6 +216,9 @@ impl World {
         machine.executor.crash();
         machine.orphan_instances(context.now);
         machine.disk.crash(context.now, &mut context.dice)?;
+        if context.plan.restores() && machine.backup.is_none() {
+            machine.backup = Some(machine.disk.back_up());
+        }
         context.oracles.all().for_each(|oracle| oracle.ended(host, context.now));
         context.network.host_down(host, context.now);
         context.at(context.now + down, Step::Start { host });

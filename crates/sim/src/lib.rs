@@ -128,7 +128,7 @@ pub struct Tally {
     pub failed_writes: u64,
     /// Network cuts, in one or both directions.
     pub cuts: u64,
-    /// Lost data directories.
+    /// Data directories that were lost, or replaced by an older copy.
     pub lost: u64,
     /// Elected leaders.
     pub leaders: u64,

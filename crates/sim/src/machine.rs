@@ -6,7 +6,7 @@ use std::time::Duration;
 use mutirao_core::{Core, CoreInput, CoreView, Startup};
 use mutirao_farm::LoanConfig;
 use mutirao_farm::course::Book;
-use mutirao_machine::{Config, Identity, Input, QueueConfig, WorkerConfig};
+use mutirao_machine::{Config, Identity, Input, Lineage, QueueConfig, WorkerConfig};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::slots::FEATURES;
@@ -20,7 +20,7 @@ use super::client::Caller;
 use super::clock::Clock;
 use super::context::Context;
 use super::dice::Dice;
-use super::disk::Disk;
+use super::disk::{Backup, Disk};
 use super::drains::Drainer;
 use super::executor::Executor;
 use super::foreign::{ForeignMaster, ForeignWorker};
@@ -68,6 +68,9 @@ pub(super) struct Machine {
     /// The next scheduled wake-up.
     pub(super) armed: Time,
     pub(super) disk: Disk,
+    /// An older copy of the disk.
+    pub(super) backup: Option<Backup>,
+    pub(super) lineage: Lineage,
     /// The stored book of generation 2026/2, and the one that is being written.
     pub(super) book: Book,
     pub(super) next_book: Option<Book>,
@@ -92,6 +95,8 @@ impl Machine {
             losses: 0,
             armed: Time::FAR,
             disk: Disk::new(plan.planted == Planted::EndsLost, dice),
+            backup: None,
+            lineage: Lineage::default(),
             book: Book::default(),
             next_book: None,
             executor: Executor::default(),
@@ -202,6 +207,7 @@ impl Machine {
         let seed = dice.next();
         let mut startup = Startup::new(config, identity, boot, seed).map_err(|error| error.to_string())?;
         startup.jobs(self.disk.stored_jobs(*now));
+        startup.lineage(Lineage { highest: self.disk.highest_job(), ..self.lineage });
         startup.values(if plan.forgets_values { Vec::new() } else { self.disk.stored_values() });
         if plan.has_gossip {
             startup.gossip(seed.rotate_left(8), plan.has_udp);

@@ -114,6 +114,11 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Whether a lost data directory is replaced by an older copy of it, and not by an empty one.
+    pub(super) fn restores(&self) -> bool {
+        self.seed % 4 >= 2
+    }
+
     /// The parameters of this seed that all kinds of worlds share. There are no machines yet.
     pub fn draw(seed: u64) -> Plan {
         let mut dice = Dice::new(seed);

@@ -237,6 +237,10 @@ impl World {
                 context.at(done, Step::BookStored { host, life: machine.life });
                 Ok(())
             }
+            CoreOutput::CaughtUp => {
+                machine.lineage.is_catching_up = false;
+                Ok(())
+            }
             other => Err(format!("host {host} requests {other:?}, but simulated jobs have no files")),
         }
     }

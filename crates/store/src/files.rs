@@ -14,7 +14,7 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::files::{Listing, MAX_FILES};
 
-use super::disk::{create_dir, if_found, sync_dir};
+use super::disk::{create_dir, create_scratch_dir, if_found, sync_dir};
 use super::seal::content::Content;
 use super::state_dir::{io_error, unreadable};
 use super::{Dir, Seal, StateError};
@@ -139,9 +139,10 @@ impl FileStore {
         if uploads.contains_key(&path) {
             return Err(io::Error::new(ErrorKind::ResourceBusy, "another upload of this file is running"));
         }
-        create_dir(&self.dir)?;
+        // Upload::end syncs these directories.
+        create_scratch_dir(&self.dir)?;
         check_room(&self.dir, missing, uploads.values().sum())?;
-        create_dir(&dir)?;
+        create_scratch_dir(&dir)?;
         let file = Content::write(&path, &self.seal, &format!("{set}/{folder}/{name}"), from)?;
         uploads.insert(path.clone(), missing);
         Ok(Upload { store: self, path, file, bytes: from, total })

@@ -7,11 +7,13 @@
 //!       mark                                  rewritten every second, so that other machines see the node; see `mark`
 //!       identity.json                         the node's id; written once. With a key also the keyring; see `seal`
 //!       dialects.json                         the dialect of each peer; a cache, rewritten by `Writer`
-//!       boot.json                             how often this master was started; part of its job numbers
+//!       boot.json                             the number of the last start; part of the job numbers
+//!       start-N, catching-up                  empty; they show a restored copy; see `jobs::boot`
 //!       revoked.json                          tokens that are no longer accepted
 //!       favours.json                          slot time lent to and borrowed from each other master
 //!       reserve                               disk space kept for a start on a full disk
 //!       converting/                           the copy that a conversion makes; see `seal`
+//!       replaced-N/, former/                  what a restore has replaced; see `backup`
 //!       files/                                inputs and outputs of jobs; see `files`
 //!       work/                                 the files of the jobs that a worker is running
 //!       group/                                the master's group: log, votes and snapshot
@@ -25,8 +27,9 @@
 //! Every JSON file is written under a temporary name, synced and renamed, so a reader finds either the old or the new
 //! file, complete.
 //!
-//! A new kind of data is read and written through `Dir`, and is added to the lists in `seal::convert`.
+//! A new kind of data is read and written through `Dir`, and is added to the lists in `seal::convert`, which backups use too.
 
+pub mod backup;
 pub mod course;
 mod dialects;
 pub mod disk;

@@ -85,6 +85,12 @@ impl StateDir {
         }
     }
 
+    /// Like [`StateDir::find`], but a `base` that is an emptied or damaged state directory is taken itself.
+    #[doc(hidden)]
+    pub fn find_for_restore(base: &Path, owner: Owner<'_>) -> Result<StateDir, StateError> {
+        if base.join(LOCK).exists() { StateDir::lock(base, PATIENCE) } else { StateDir::find(base, owner) }
+    }
+
     /// Finds the directory of a master or of a worker with a name.
     fn find_only(base: &Path, owner: Owner<'_>, machine: &str) -> Result<StateDir, StateError> {
         let own = base.join(owner.directory(machine, 1));

@@ -281,7 +281,7 @@ pub(crate) fn copy_result(remote: &Remote, result: &Json, out: &mut dyn Write) -
     }
 }
 
-fn remote(to: &Address, patience: Duration, path: String) -> Remote {
+pub(crate) fn remote(to: &Address, patience: Duration, path: String) -> Remote {
     let own = credentials::current();
     let field =
         move || own.login.iter().map(|it| format!("Authorization: Bearer {}\r\n", it.token().expose())).collect();

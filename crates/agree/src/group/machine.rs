@@ -19,6 +19,7 @@ use super::fences::WallClock;
 use super::founding::Search;
 use super::pending::{Closed, PendingRequests};
 use super::proof::{Countered, Failed, Me};
+use super::restored::CatchUp;
 use super::secret::Entropy;
 use super::{AgreementConfig, Notice};
 use crate::election;
@@ -71,6 +72,10 @@ pub struct Group {
     pub(super) look_at: Time,
     pub(super) watched: SortedSet<Address>,
     pub(super) wall: WallClock,
+    /// Whether this process started from a restored copy of the state.
+    pub(super) was_restored: bool,
+    /// Set until such a process has caught up with its group.
+    pub(super) catch_up: Option<CatchUp>,
     /// A snapshot is taken after this many entries.
     pub snapshot_every: u64,
     pub(super) out: Outbox<Notice>,
@@ -125,6 +130,8 @@ impl Group {
             look_at: now,
             watched: SortedSet::new(),
             wall: WallClock::default(),
+            was_restored: false,
+            catch_up: None,
             snapshot_every: SNAPSHOT_EVERY,
             out: Outbox::default(),
         };
@@ -260,6 +267,7 @@ impl Group {
     pub fn look(&mut self, view: View, address: Address, now: Time) {
         self.look_at = now + LOOK;
         (self.view, self.own.address) = (view, address);
+        self.check_catch_up(now);
         match &self.active {
             Some(_) => self.look_at_members(now),
             None => self.search(now),
@@ -389,10 +397,15 @@ impl Group {
         if active.twin_until.is_some() || active.would_lower_fences(&peer_message) {
             return true;
         }
+        if !self.admits(&peer_message, now) {
+            return true;
+        }
+        let Some(active) = &mut self.active else { return false };
         if let Err(refused) = active.engine.step(peer_message, now) {
             self.out.log(LogLevel::Debug, format!("dropped a message of member {from}: {refused}"));
         }
         self.carry_out(now);
+        self.check_catch_up(now);
         true
     }
 
@@ -595,6 +608,9 @@ impl Group {
         let needed = voters / 2 + 1;
         let there = voters - missing.len().min(voters);
         let who: Vec<String> = missing.iter().map(|id| self.called(*id)).collect();
+        if let Some(text) = self.waits_after_restore(&who.join(", ")) {
+            return text;
+        }
         let two = if voters == 2 { "; two cannot decide alone: either may be the one that is cut off" } else { "" };
         let here = if self.own.address.is_wildcard() { String::new() } else { format!(" --to {}", self.own.address) };
         format!(

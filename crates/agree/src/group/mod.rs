@@ -24,6 +24,7 @@ mod pending;
 mod policy;
 mod proof;
 mod requests;
+mod restored;
 mod retire;
 mod secret;
 mod show;
@@ -112,6 +113,8 @@ pub enum Notice {
     Itself(LinkId),
     /// The part of the heartbeats about the group has changed: send one now.
     Hurry,
+    /// The state of a restored member is no longer outdated.
+    CaughtUp,
     /// The open loans in the ledger may have changed.
     LoansChanged,
     /// The group has services, and their records may have changed.

@@ -130,7 +130,10 @@ impl Group {
     pub(super) fn missing(&self, now: Time) -> Option<Vec<RaftId>> {
         // With a working majority, an election ends within two election timeouts.
         let patience = (self.settings.election * 4).max(Duration::from_millis(500));
-        self.active.as_ref()?.missing(patience, now)
+        let active = self.active.as_ref()?;
+        let is_leaderless = active.leaderless.is_some_and(|since| since + patience <= now);
+        let awaited = || Some(self.awaited(now)).filter(|voters| is_leaderless && !voters.is_empty());
+        active.missing(patience, now).or_else(awaited)
     }
 
     /// If this node leads, takes the next step towards the right set of voters.

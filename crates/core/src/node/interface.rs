@@ -77,6 +77,8 @@ pub enum CoreOutput {
     StoreBook(Box<Book>),
     /// Store the account of favours in the background. Nothing waits for it. Never used without [`Startup::favours`].
     StoreFavours(Vec<Favours>),
+    /// The restored master has caught up with its group. Its next start need not wait for the group again.
+    CaughtUp,
     /// Do this with the process that has this number.
     Process(u64, ProcessOrder),
     /// Copy the complete files of a set to another master, then pass [`CoreInput::FilesPushed`].
@@ -179,6 +181,9 @@ impl Core {
         }
         if let Some(totals) = self.node.bookkeeping.to_store.take() {
             self.more.push_back(CoreOutput::StoreFavours(totals));
+        }
+        if std::mem::take(&mut self.node.has_caught_up) {
+            self.more.push_back(CoreOutput::CaughtUp);
         }
         for (set, to) in self.node.files.take_file_pushes() {
             self.more.push_back(CoreOutput::PushFiles(Box::new(FilePush { set, to })));

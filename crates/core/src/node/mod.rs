@@ -172,6 +172,8 @@ machines::node! {
         adopting: bool,
         permits: commands::Permits,
         bookkeeping: favours::Bookkeeping,
+        /// Whether [`CoreOutput::CaughtUp`] is due.
+        has_caught_up: bool,
     }
 }
 

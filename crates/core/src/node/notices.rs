@@ -127,6 +127,7 @@ impl Node {
                 }
             }
             Notice::Itself(link) => self.registry.is_self(link, now),
+            Notice::CaughtUp => self.has_caught_up = true,
             Notice::Hurry => self.registry.hurry(now),
             Notice::Setting { name, value } => self.agreement().apply_setting(name, value),
             Notice::Adopted(adoptions) => self.ownership().adopted(adoptions, now),

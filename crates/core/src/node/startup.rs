@@ -9,7 +9,7 @@ use mutirao_farm::loans::Loans;
 use mutirao_farm::slots::{Account, SlotConfig, Slots};
 use mutirao_farm::{LoanConfig, course};
 use mutirao_machine::worker_timing::lost_after;
-use mutirao_machine::{Config, ConfigError, Identity, LoadConfig, StoredGroup, StoredJob};
+use mutirao_machine::{Config, ConfigError, Identity, Lineage, LoadConfig, StoredGroup, StoredJob};
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::values::Values;
 use mutirao_queue::history::History;
@@ -30,6 +30,7 @@ pub struct Startup {
     boot: u32,
     seed: u64,
     jobs: Vec<StoredJob>,
+    lineage: Lineage,
     history: Option<History>,
     values: Option<Vec<(Duration, Entry)>>,
     stop_grace: Duration,
@@ -58,6 +59,7 @@ impl Startup {
             boot,
             seed,
             jobs: Vec::new(),
+            lineage: Lineage::default(),
             history: None,
             values: None,
             stop_grace: Duration::ZERO,
@@ -77,6 +79,11 @@ impl Startup {
     /// Continues with the jobs of the last run, ordered by number.
     pub fn jobs(&mut self, jobs: Vec<StoredJob>) {
         self.jobs = jobs;
+    }
+
+    /// Says what the stored state may lack.
+    pub fn lineage(&mut self, lineage: Lineage) {
+        self.lineage = lineage;
     }
 
     /// Continues with the history of the last run.
@@ -154,6 +161,7 @@ impl Startup {
         let is_master = self.config.role == Role::Master;
         let mut node = Node::restored(self.config, self.identity, self.boot, self.jobs, self.seed, now)
             .map_err(|error| error.to_string())?;
+        node.queue.set_lineage(self.lineage);
         node.maintenance.grace = self.stop_grace;
         // Other programs read numbers exactly only up to 2^53.
         node.permits.instance_session = self.instance_session.map(|session| session >> 16);
@@ -168,6 +176,9 @@ impl Startup {
         if let Some((settings, stored, entropy, seed)) = self.group {
             node.agree(settings, stored, entropy, seed, now)?;
             node.wall_clock(wall, now);
+        }
+        if let Some(group) = node.group.as_mut().filter(|_| self.lineage.is_catching_up) {
+            group.restored(now);
         }
         if let (Some(group), Some(entries)) = (&mut node.group, self.snapshot_every) {
             group.snapshot_every = entries.max(1);

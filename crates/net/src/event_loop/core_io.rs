@@ -101,6 +101,7 @@ impl Reactor {
                 CoreOutput::DropWatcher(link) => self.drop_watcher(link),
                 CoreOutput::StoreBook(book) => self.store_book(book),
                 CoreOutput::StoreFavours(totals) => self.store_favours(totals),
+                CoreOutput::CaughtUp => self.note_caught_up(),
                 CoreOutput::Process(process, order) => self.order_process(process, order),
                 CoreOutput::PushFiles(push) => self.files.pushes.push_back(*push),
                 CoreOutput::ReleaseFiles(set) => self.files.released.push(set),

@@ -192,6 +192,7 @@ impl Reactor {
         let own = identity.server_id.clone();
         let mut startup = Startup::new(config, identity, boot, seed)?;
         startup.jobs(settings.stored);
+        startup.lineage(storage.lineage);
         startup.stop_grace(settings.stop_grace);
         startup.default_copies(storage.copies);
         startup.protected(guard.authority.is_protected());

@@ -147,6 +147,20 @@ impl Remote {
         })
     }
 
+    /// Writes a response of unknown length to `out`, and returns its size. It cannot be resumed.
+    pub fn stream(&self, what: &str, out: &mut dyn Write) -> io::Result<u64> {
+        let mut link = self.persist(what, || {
+            let mut link = self.request("GET", "", "")?;
+            match Head::read(&mut link)? {
+                Ok(Head { status: 200, length: None, .. }) => Ok(link),
+                Ok(Head { status: 404, .. }) => Err(Fault::Final(io::Error::other("it is of an older version"))),
+                Ok(Head { status, length: Some(Length::Fixed(length)), .. }) => Err(refusal(&mut link, status, length)),
+                _ => Err(strange()),
+            }
+        })?;
+        io::copy(&mut link, out)
+    }
+
     fn advance(&self, at: &mut u64, piece: &[u8]) -> Result<(), Fault> {
         *at += piece.len() as u64;
         self.reached.set(self.reached.get().max(*at));
@@ -201,17 +215,22 @@ impl Remote {
             return Err(strange());
         };
         self.is_known.set(true);
-        if status == expected {
-            return Ok(length);
-        }
-        let error: Value = serde_json::from_slice(&body(link, length)?).unwrap_or_default();
-        let detail = printable(error["detail"].as_str().ok_or_else(strange)?);
-        Err(match status {
-            503 => Fault::Busy,
-            408 => Fault::Cut(io::Error::other(detail)),
-            413 => Fault::Final(io::Error::new(ErrorKind::FileTooLarge, detail)),
-            _ => Fault::Final(io::Error::other(detail)),
-        })
+        if status == expected { Ok(length) } else { Err(refusal(link, status, length)) }
+    }
+}
+
+/// Reads the body of a response that reports an error.
+fn refusal(link: &mut Link, status: u16, length: u64) -> Fault {
+    let error: Value = match body(link, length) {
+        Ok(body) => serde_json::from_slice(&body).unwrap_or_default(),
+        Err(error) => return error.into(),
+    };
+    let Some(detail) = error["detail"].as_str().map(printable) else { return strange() };
+    match status {
+        503 => Fault::Busy,
+        408 => Fault::Cut(io::Error::other(detail)),
+        413 => Fault::Final(io::Error::new(ErrorKind::FileTooLarge, detail)),
+        _ => Fault::Final(io::Error::other(detail)),
     }
 }
 

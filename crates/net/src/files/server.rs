@@ -1,4 +1,4 @@
-//! Serves one request for stored files on a thread, and then closes its connection.
+//! Serves one request for stored files or a backup on a thread, and then closes its connection.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom};
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use serde_json::json;
 use socket2::SockRef;
 
 use super::client::{BUFFER, STALLED, pass_on};
+use crate::disk::backup::Source;
 use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
 use crate::limits::LINGER_BYTES;
@@ -33,6 +34,7 @@ impl Reactor {
         let taken = connection.out.flush(&mut earlier, &mut self.pool);
         let mut stream = connection.stream;
         let taken = taken.and(self.poll.registry().deregister(stream.socket()));
+        let backup = self.backup_source();
         let serve = move || {
             taken?;
             let socket = SockRef::from(&*stream.socket());
@@ -40,7 +42,7 @@ impl Reactor {
             socket.set_read_timeout(Some(STALLED))?;
             socket.set_write_timeout(Some(STALLED))?;
             stream.write_all(&earlier)?;
-            serve(&store, &transfer, &mut *stream, &input)
+            serve(&store, &backup, &transfer, &mut *stream, &input)
         };
         self.files.serving += 1;
         self.in_background(serve, |reactor, result| {
@@ -52,10 +54,20 @@ impl Reactor {
     }
 }
 
-fn serve(store: &FileStore, transfer: &Transfer, stream: &mut dyn Transport, input: &[u8]) -> io::Result<()> {
+fn serve(
+    store: &FileStore,
+    backup: &Source,
+    transfer: &Transfer,
+    stream: &mut dyn Transport,
+    input: &[u8],
+) -> io::Result<()> {
     let Transfer { set, folder, name, .. } = transfer;
     let mut content = None;
     let response = match transfer.operation {
+        Operation::Backup => match backup.send(&mut &mut *stream)? {
+            Some(refusal) => Ok(refusal),
+            None => return close(stream),
+        },
         Operation::List => {
             store.list(set).map(|mut all| Response::json(&json!(all.remove(folder).unwrap_or_default())))
         }
@@ -79,6 +91,10 @@ fn serve(store: &FileStore, transfer: &Transfer, stream: &mut dyn Transport, inp
     if let Some(content) = content {
         pass_on(content, |piece| stream.write_all(piece))??;
     }
+    close(stream)
+}
+
+fn close(stream: &mut dyn Transport) -> io::Result<()> {
     stream.flush()?;
     stream.end()?;
     // Closing with unread input resets the connection, and the client could lose the response.

@@ -11,7 +11,7 @@ use mutirao_auth::nonce;
 use mutirao_machine::{Input, Outcome, Run, RunId};
 use mutirao_service::{Failure, Workspace};
 use mutirao_sorted::SortedMap;
-use mutirao_store::create_dir;
+use mutirao_store::disk::create_scratch_dir;
 use mutirao_store::files::check_room;
 use mutirao_wire::files::{
     FILE_NAME, FileOrder, MAX_FILES, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, is_file_name, is_optional,
@@ -184,7 +184,7 @@ fn fetch(remote: &Remote, workspace: &Workspace) -> io::Result<(Inputs, Option<J
         return Err(refused("the master has no files in the set that FILES names; upload them before the job"));
     }
     let bytes = listing.files.values().copied().fold(0, u64::saturating_add);
-    let prepared = create_dir(&dir).and_then(|()| check_room(&dir, bytes, 0));
+    let prepared = create_scratch_dir(&dir).and_then(|()| check_room(&dir, bytes, 0));
     prepared.map_err(|error| io::Error::other(format!("the worker cannot store the inputs: {error}")))?;
     for name in listing.files.keys() {
         let mut file = File::create(dir.join(name))?;

@@ -26,8 +26,15 @@ pub(super) struct Incoming {
     jobs: Vec<JobNumber>,
     /// The states that are not merged yet.
     states: Vec<(JobNumber, JobCopy)>,
+    findings: Findings,
+}
+
+/// The fields `MISSING`, `INDIRECT` and `WANTED` of an answer.
+#[derive(Debug, Default)]
+struct Findings {
     missing: bool,
     indirect: Vec<JobId>,
+    wanted: Vec<JobId>,
 }
 
 impl Copies {
@@ -125,12 +132,16 @@ impl Copies {
             answer.iter().flat_map(|answer| &answer.indirect).filter_map(|job| queue.number(job)).collect();
         for number in &flight.jobs {
             partner.advance(*number, Stage::Flying, if is_stored { Stage::Synced } else { Stage::Dirty });
-            // A backup never sends descriptions: a job that its primary does not know is forgotten.
+            // A backup sends a description only when its primary asks for that.
             let is_backup = self.jobs.get(number).is_some_and(|job| job.backups.contains(id));
             partner.jobs.entry(*number).and_modify(|job| {
                 job.is_indirect = indirect.contains(number);
-                job.lacks_spec = is_backup && !is_stored && (job.lacks_spec || missing);
+                job.lacks_spec = !is_stored && (job.lacks_spec || is_backup && missing);
             });
+        }
+        for number in answer.iter().flat_map(|answer| &answer.wanted).filter_map(|job| queue.number(job)) {
+            partner.jobs.entry(number).and_modify(|job| job.lacks_spec = true);
+            partner.set(number, Stage::Dirty);
         }
         if !is_stored {
             let is_shared = |job: &JobId| queue.number(job).is_some_and(|number| partner.jobs.contains_key(&number));
@@ -202,29 +213,45 @@ impl Copies {
         }
         forget.iter().for_each(|job| self.forget(&master, job, queue));
         self.follow(queue);
-        let mut incoming =
-            Incoming { reply, jobs: Vec::new(), states: Vec::new(), missing: false, indirect: Vec::new() };
+        let mut incoming = Incoming { reply, jobs: Vec::new(), states: Vec::new(), findings: Findings::default() };
         for mut copy in jobs {
-            if let Some(spec) = copy.spec.take().filter(|_| !copy.from_backup && queue.number(&copy.job_id).is_none()) {
-                let (job_id, age) = (copy.job_id.clone(), spec.age);
-                let original = Original { master: master.clone(), address: address.clone(), job_id, age };
-                if let Err(why) = queue.add_copy(original, spec, now) {
-                    return self.answer(incoming.reply, &master, Err(&why));
+            let is_new = queue.number(&copy.job_id).is_none();
+            let is_lost = is_new && copy.from_backup && queue.may_have_lost(&copy.job_id);
+            if let Some(spec) = copy.spec.take().filter(|_| is_lost || is_new && !copy.from_backup) {
+                let origin = if is_lost { &self.own_id } else { &master };
+                let job_id = copy.job_id.clone();
+                let original = Original { master: origin.clone(), address: address.clone(), job_id, age: spec.age };
+                match queue.add_copy(original, spec, now) {
+                    Ok(number) if is_lost => self.take_back(number, &master, queue),
+                    Ok(_) => {}
+                    Err(why) => return self.answer(incoming.reply, &master, Err(&why)),
                 }
             }
             match queue.number(&copy.job_id).filter(|number| queue.has_copies(*number)) {
                 Some(number) => {
                     if !copy.from_backup && queue.original(number).is_some_and(|it| it.master != master) {
-                        incoming.indirect.push(copy.job_id.clone());
+                        incoming.findings.indirect.push(copy.job_id.clone());
                     }
                     incoming.jobs.push(number);
                     incoming.states.push((number, copy));
                 }
+                None if is_lost => incoming.findings.wanted.push(copy.job_id),
                 None if copy.from_backup => _ = self.partner(&master, &address).forget.insert(copy.job_id),
-                None => incoming.missing = true,
+                None => incoming.findings.missing = true,
             }
         }
         self.incoming.insert(master, incoming);
+    }
+
+    /// Tracks a job that a restore had lost. Its backup may be running it, so it stays parked until its state is merged.
+    fn take_back(&mut self, number: JobNumber, backup: &ServerId, queue: &Queue) {
+        self.track(number, false, queue);
+        self.jobs.entry(number).and_modify(|job| job.backups.push(backup.clone()));
+        let Some(partner) = self.partners.get_mut(backup) else { return };
+        partner.share(number, Stage::Dirty, false);
+        partner.jobs.entry(number).and_modify(|job| job.runs = true);
+        let text = format!("master {backup} returns jobs that are newer than the stored state of this master");
+        self.out.log_limited(LogLevel::Warn, "returned jobs", text);
     }
 
     /// Removes a copy on the word of its primary.
@@ -254,7 +281,7 @@ impl Copies {
             }
             match is_stored(&incoming.jobs, queue) {
                 Ok(false) => _ = self.incoming.insert(id, incoming),
-                Ok(true) => self.answer(incoming.reply, &id, Ok((incoming.missing, incoming.indirect))),
+                Ok(true) => self.answer(incoming.reply, &id, Ok(incoming.findings)),
                 Err(why) => self.answer(incoming.reply, &id, Err(&format!("its disk refuses to write: {why}"))),
             }
         }
@@ -294,12 +321,12 @@ impl Copies {
         self.review(number, queue);
     }
 
-    /// `outcome`: `MISSING` and `INDIRECT`, or why the request is refused.
-    fn answer(&mut self, reply: Reply, to: &ServerId, outcome: Result<(bool, Vec<JobId>), &str>) {
+    /// The error in `outcome` says why the request is refused.
+    fn answer(&mut self, reply: Reply, to: &ServerId, outcome: Result<Findings, &str>) {
         let session = self.partners.get(to).map_or(0, |partner| partner.session);
         let refused = outcome.as_ref().err().map(|why| (*why).to_owned());
-        let (missing, indirect) = outcome.unwrap_or_default();
-        let answer = literal!(CopyAnswer { master: self.own_id.clone(), session, missing, indirect, refused });
+        let Findings { missing, indirect, wanted } = outcome.unwrap_or_default();
+        let answer = literal!(CopyAnswer { master: self.own_id.clone(), session, missing, indirect, wanted, refused });
         self.out.answer(reply, Body::CopyAnswer(Box::new(answer)));
     }
 }

@@ -8,6 +8,7 @@
 //! - A job that may run here has one usable backup. A former backup keeps its copy until the new one has stored it.
 //! - A state is reported only when the other master has it too. If no other master can be used, it is reported all the
 //!   same, but no job is accepted.
+//! - A master that was restored from an older copy of its state takes the jobs that it lacks back from their backups.
 //! - After a restart, jobs wait until their backups have reported, or would have if they lived.
 //!
 //! Only the primary of a copy is stored. Everything else follows from who is heard, so two masters that are cut off from
@@ -190,7 +191,8 @@ impl Copies {
     }
 
     fn track(&mut self, number: JobNumber, is_restored: bool, queue: &Queue) {
-        let original = queue.original(number);
+        // A job that this master has taken back after a restore names this master as its origin.
+        let original = queue.original(number).filter(|original| original.master != self.own_id);
         if let Some(original) = original {
             let stage = if is_restored { Stage::Dirty } else { Stage::Synced };
             self.partner(&original.master, &original.address).share(number, stage, false);

@@ -6,11 +6,12 @@
 //! The states of a job are ordered by [`rank`], and merging keeps the higher one. So two masters end with the same
 //! state, in whatever order they tell each other.
 
-use mutirao_machine::{JobEnd, JobNumber, StoredState};
+use mutirao_machine::{JobEnd, JobNumber, Lineage, StoredState};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Attempt, CopiedSpec, JobCopy, JobOptions, JobStatus, Json, Original, ServerId, StoredOptions, Submit, literal,
+    Attempt, CopiedSpec, JobCopy, JobId, JobOptions, JobStatus, Json, Original, ServerId, StoredOptions, Submit,
+    literal,
 };
 
 use super::job::{Job, Rare, State};
@@ -27,6 +28,7 @@ pub(super) struct Copied {
     pub(super) parked: SortedMap<JobNumber, (Moment, Option<ServerId>)>,
     /// How many jobs another master has ended as OK, and as NOK or BURIED.
     pub(super) ended_elsewhere: (u64, u64),
+    pub(super) lineage: Lineage,
 }
 
 /// How the state of a job here compared with the one that was merged.
@@ -70,6 +72,21 @@ impl Queue {
     /// Whether any job with copies was restored. [`Queue::take_changed`] returns them.
     pub fn has_changed(&self) -> bool {
         !self.copied.changed.is_empty()
+    }
+
+    /// Says what the stored state may lack. Call it before the first input.
+    pub fn set_lineage(&mut self, lineage: Lineage) {
+        self.copied.lineage = lineage;
+    }
+
+    /// Whether this master may lack a job because its state is older than the job, and not because it was done with it.
+    pub(crate) fn may_have_lost(&self, id: &JobId) -> bool {
+        let Lineage { restored, highest, .. } = self.copied.lineage;
+        match self.ids.place(id) {
+            // A snapshot that was rolled back shows only in ids that the stored state has never given out.
+            Some(number) => number.boot() < restored || (number.boot() != self.boot() && Some(number) > highest),
+            None => restored > 0,
+        }
     }
 
     pub(crate) fn boot(&self) -> u32 {
@@ -208,7 +225,7 @@ impl Queue {
     }
 
     /// Begins to store a copy of a job that is not known here. The error says why it is refused.
-    pub(crate) fn add_copy(&mut self, original: Original, spec: CopiedSpec, now: Time) -> Result<(), String> {
+    pub(crate) fn add_copy(&mut self, original: Original, spec: CopiedSpec, now: Time) -> Result<JobNumber, String> {
         // A job of this master keeps its key.
         let key = spec.key.filter(|key| !key.contains('\n') && !self.keys.contains_key(key.as_str()));
         let submit = Submit {
@@ -228,7 +245,7 @@ impl Queue {
             self.enter_job(submit, Some(Rare::new(stored)), now).map_err(|error| error.detail)?;
         self.table.change(number, |job| job.accepted = job.accepted.before(age));
         self.ids.alias(number, id);
-        Ok(())
+        Ok(number)
     }
 
     /// Takes the state of another master if it is ahead. `wins_tie`: also if both have ended the job alike, but with

@@ -18,7 +18,7 @@ const VERSION: u32 = 1;
 const SEALED_VERSION: u32 = 2;
 
 /// Length of a segment's header.
-pub(super) const HEADER_BYTES: usize = 256;
+pub(crate) const HEADER_BYTES: usize = 256;
 
 /// Offset of the header's checksum.
 const HEADER_SUM: usize = HEADER_BYTES - 4;
@@ -158,7 +158,7 @@ pub(super) fn oldest(frame: &Frame<'_>) -> u32 {
 }
 
 /// The format of the job log.
-pub(super) struct Jobs;
+pub(crate) struct Jobs;
 
 impl Format for Jobs {
     const NAME: &'static str = JOBS;

@@ -33,7 +33,7 @@
 
 mod boot;
 mod compact;
-mod frame;
+pub(super) mod frame;
 mod index;
 mod log;
 mod record;
@@ -46,8 +46,9 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
-pub(super) use boot::BOOT;
-use mutirao_machine::{StoredJob, Ticket};
+pub use boot::caught_up;
+pub(super) use boot::{BOOT, remove_witnesses};
+use mutirao_machine::{Lineage, StoredJob, Ticket};
 use mutirao_wire::{Durability, ServerId};
 pub(super) use recover::convert;
 pub use writer::JobWriter;
@@ -100,6 +101,7 @@ pub enum StoreNote {
 pub struct JobStore {
     /// `None`: nothing is stored.
     log: Option<Log<FileDisk>>,
+    lineage: Lineage,
 }
 
 impl fmt::Debug for JobStore {
@@ -133,44 +135,47 @@ impl JobStore {
 
     fn open_once(dir: &Dir, durability: Durability, master: &ServerId) -> Result<(JobStore, Recovered), StateError> {
         let now = writer::now();
-        let before = boot::read(dir)?;
+        let last = boot::read(dir)?;
+        let count_start = |highest| -> Result<(u32, Lineage), StateError> {
+            let start = boot::advance(dir, last.as_ref(), now)?;
+            Ok((start.boot, Lineage { restored: start.restored, highest, is_catching_up: boot::is_catching_up(dir) }))
+        };
         if durability == Durability::Memory {
             let left_alone = left_alone(dir, master, now);
-            let boot = next_boot(dir, before)?;
+            let (boot, lineage) = count_start(None)?;
             let (jobs, bytes, segments) = (Vec::new(), 0, 0);
             let recovered = Recovered { boot, jobs, rolled_back: None, left_alone, bytes, segments };
-            return Ok((JobStore { log: None }, recovered));
+            return Ok((JobStore { log: None, lineage }, recovered));
         }
         let disk = FileDisk::new(dir, JOBS)?;
         let mut scan = recover::scan(&disk, master, now)?;
         let highest = scan.highest.map_or(0, |number| number.boot());
+        let before = last.as_ref().map(|start| start.boot);
         if highest > before.unwrap_or(0) {
             let counted =
                 before.map_or("no start is counted".to_owned(), |before| format!("{before} starts are counted"));
             let what = format!("{counted}, and {} has jobs of start {highest}", dir.join(JOBS).display());
             return Err(StateError::Damaged { file: dir.join(BOOT), what });
         }
-        let boot = next_boot(dir, before)?;
+        let (boot, lineage) = count_start(scan.highest)?;
         let jobs = std::mem::take(&mut scan.jobs);
         let rolled_back = scan.rolled_back.take();
         let log = recover::resume(disk, scan, master, durability == Durability::Fsync, log::SIZES, now)?;
         let (bytes, segments) = (log.bytes(), log.older.len() + 1);
         let recovered = Recovered { boot, jobs, rolled_back, left_alone: None, bytes, segments };
-        Ok((JobStore { log: Some(log) }, recovered))
+        Ok((JobStore { log: Some(log), lineage }, recovered))
+    }
+
+    /// What this start has found out about restores.
+    #[doc(hidden)]
+    pub fn lineage(&self) -> Lineage {
+        self.lineage
     }
 
     /// Starts the writing thread. It calls `tell` once per batch, in the order of the tickets.
     pub fn start(self, tell: impl Fn(StoreNote) + Send + 'static) -> io::Result<JobWriter> {
         writer::start(self.log, tell)
     }
-}
-
-fn next_boot(dir: &Dir, before: Option<u32>) -> Result<u32, StateError> {
-    let Some(boot) = before.unwrap_or(0).checked_add(1) else {
-        return Err(StateError::Damaged { file: dir.join(BOOT), what: "no number of a start is left".to_owned() });
-    };
-    boot::write(dir, boot)?;
-    Ok(boot)
 }
 
 /// Describes the content of a log that is not used in this run; `None` if it has no jobs.

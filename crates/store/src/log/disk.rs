@@ -92,8 +92,7 @@ impl FileDisk {
     pub(crate) fn new(dir: &Dir, kind: &'static str) -> Result<FileDisk, StateError> {
         let own = dir.join(kind);
         if !own.is_dir() {
-            let made = disk::create_dir(&own).and_then(|()| disk::sync_dir(&dir.path));
-            made.map_err(io_error("make the directory", &own))?;
+            disk::create_dir(&own).map_err(io_error("make the directory", &own))?;
         }
         Ok(FileDisk { dir: own, seal: dir.seal.clone(), kind, open: None })
     }
@@ -186,7 +185,7 @@ impl Disk for FileDisk {
 }
 
 /// The number of the segment with this name, or `None` if the name is not one of this kind.
-fn segment_of(name: &str, kind: &str) -> Option<u32> {
+pub(crate) fn segment_of(name: &str, kind: &str) -> Option<u32> {
     let digits = name.strip_prefix(kind)?.strip_prefix('-')?.strip_suffix(".log")?;
     let plain = digits.len() >= 8 && digits.bytes().all(|byte| byte.is_ascii_digit());
     plain.then(|| digits.parse().ok()).flatten().filter(|number| *number > 0)

@@ -15,7 +15,7 @@ use serde::de::IgnoredAny;
 
 use super::keyring::{Keyring, SealError, SealKey, Target};
 use super::{Dir, Seal};
-use crate::disk::if_found;
+use crate::disk::{if_found, remove};
 use crate::identity::IDENTITY;
 use crate::state_dir::{io_error, unreadable};
 use crate::{StateDir, StateError, course, dialects, disk, favours, files, group, history, jobs, revocations, values};
@@ -23,15 +23,17 @@ use crate::{StateDir, StateError, course, dialects, disk, favours, files, group,
 /// The directory of the converted copy.
 const STAGE: &str = "converting";
 
-const SMALL_FILES: [&str; 5] = [jobs::BOOT, dialects::DIALECTS, revocations::FILE, course::FILE, favours::FILE];
+pub(crate) const SMALL_FILES: [&str; 5] =
+    [jobs::BOOT, dialects::DIALECTS, revocations::FILE, course::FILE, favours::FILE];
 
-const DIRECTORIES: [&str; 5] = [group::GROUP, jobs::JOBS, values::VALUES, history::HISTORY, files::FILES];
+pub(crate) const DIRECTORIES: [&str; 5] = [group::GROUP, jobs::JOBS, values::VALUES, history::HISTORY, files::FILES];
 
 impl StateDir {
     /// Opens the keyring, if the directory is sealed, and completes a conversion that was interrupted. Call this before
     /// anything is read. If the state is to be discarded (`fresh`), a keyring that cannot be opened is no error.
     #[doc(hidden)]
     pub fn unlock(&mut self, key: Option<&SealKey>, fresh: bool) -> Result<(), SealError> {
+        crate::backup::check_complete(self.path(), fresh)?;
         match Keyring::open(self.path(), IDENTITY, key) {
             Ok(keyring) => self.keyring = keyring,
             Err(error @ SealError::State(StateError::Io { .. })) => return Err(error),
@@ -43,7 +45,9 @@ impl StateDir {
             }
             Err(error) => return Err(error),
         }
-        self.move_in().map_err(|error| self.failed(error))
+        self.move_in().map_err(|error| self.failed(error))?;
+        crate::backup::keep_revocations(&self.dir(), key);
+        Ok(())
     }
 
     /// Converts the data of `owner` if needed: to plain with `unseal` or without a key, otherwise to sealed. A sealed
@@ -187,11 +191,6 @@ fn check(dir: &Path) -> io::Result<u64> {
 fn size(path: &Path) -> io::Result<u64> {
     let metadata = fs::symlink_metadata(path)?;
     if metadata.is_dir() { fs::read_dir(path)?.map(|entry| size(&entry?.path())).sum() } else { Ok(metadata.len()) }
-}
-
-/// Removes a file or a directory, if it exists.
-fn remove(path: &Path) -> io::Result<()> {
-    if_found(if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }).map(drop)
 }
 
 #[cfg(test)]

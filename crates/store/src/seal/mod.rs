@@ -12,7 +12,7 @@
 //! used twice under one key. The piece's place is authenticated with it: it does not open anywhere else.
 
 pub(super) mod content;
-mod convert;
+pub(super) mod convert;
 pub(super) mod keyring;
 
 use std::borrow::Cow;

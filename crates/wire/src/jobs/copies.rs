@@ -102,6 +102,8 @@ declare! {
         pub missing: bool = "MISSING" as Sparse,
         /// `INDIRECT`: the jobs that it already had from another master.
         pub indirect: Vec<JobId> = "INDIRECT" as Sparse,
+        /// `WANTED`: jobs that it has lost in a restore. Their backup sends them again, with `SPEC`.
+        pub wanted: Vec<JobId> = "WANTED" as Sparse,
         /// `REFUSED`: why it cannot store the jobs.
         pub refused: Option<String> = "REFUSED" as Sentence<600>,
     }

@@ -1,0 +1,56 @@
+//! Sends the backup of a running master, and notes when a restored one has caught up.
+
+use std::io::{self, BufWriter, Write};
+use std::net::SocketAddr;
+
+use mutirao_http::Response;
+use mutirao_store::Dir;
+use mutirao_store::backup::Snapshot;
+use mutirao_wire::{Durability, ErrorCode};
+
+use crate::event_loop::clock::wall_clock;
+use crate::event_loop::reactor::Reactor;
+
+/// The size of a backup is not known in advance, so it ends with the connection. Its checksum shows that it is whole.
+const HEAD: &[u8] =
+    b"HTTP/1.1 200 OK\r\nContent-Type: application/x-tar\r\nCache-Control: no-store\r\nConnection: close\r\n\r\n";
+
+/// What the thread that sends a backup needs to know about the master.
+pub(crate) struct Source {
+    dir: Option<Dir>,
+    address: SocketAddr,
+    has_jobs: bool,
+}
+
+impl Source {
+    /// Sends the response with the backup. Returns the refusal instead if nothing was sent.
+    pub(crate) fn send(&self, to: &mut dyn Write) -> io::Result<Option<Response>> {
+        let Some(dir) = &self.dir else {
+            let detail = "this master stores nothing (--ephemeral), so there is nothing to save";
+            return Ok(Some(Response::error(ErrorCode::WrongState, detail)));
+        };
+        let snapshot = match Snapshot::take(dir, self.address, self.has_jobs, wall_clock()) {
+            Ok(snapshot) => snapshot,
+            Err(error) => return Ok(Some(Response::refusal(507, format!("the state cannot be read: {error}")))),
+        };
+        let mut to = BufWriter::new(to);
+        to.write_all(HEAD)?;
+        snapshot.write(&mut to).inspect_err(|error| log::warn!(target: crate::LOG, "a backup was cut: {error}"))?;
+        log::info!(target: crate::LOG, "a backup of this master was sent");
+        Ok(None)
+    }
+}
+
+impl Reactor {
+    pub(crate) fn backup_source(&self) -> Source {
+        let config = self.node.view().config();
+        let has_jobs = config.queue.durability != Durability::Memory;
+        Source { dir: self.state_dir.clone(), address: config.bind, has_jobs }
+    }
+
+    pub(crate) fn note_caught_up(&self) {
+        if let Some(Err(error)) = self.state_dir.as_ref().map(mutirao_store::jobs::caught_up) {
+            log::warn!(target: crate::LOG, "the next start will wait for the group as after a restore: {error}");
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Backups of a master: one tar file with its state directory as it is stored, so a sealed state stays sealed.
+//!
+//! ```text
+//!   mutirao-backup.json     first: the [`Label`]
+//!   jobs/, group/, ...      the state, without the lock, the mark and unfinished uploads
+//!   checksum                last: the CRC-32 of the names and contents before it, in hex
+//! ```
+//!
+//! [`Snapshot`] writes a backup while the master runs, [`verify`] reads one through, and [`restore`] puts one in place.
+//! A file that is no complete backup gives an error of the kind `InvalidData`.
+
+mod restore;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+
+use std::io::{self, ErrorKind, Read};
+use std::net::SocketAddr;
+use std::path::{Component, Path};
+
+use crc32fast::Hasher;
+pub use restore::{Restored, restore};
+pub(super) use restore::{check_complete, keep_revocations};
+use serde::{Deserialize, Serialize};
+pub use snapshot::Snapshot;
+
+use crate::identity::IDENTITY;
+use crate::seal::convert::{DIRECTORIES, SMALL_FILES};
+
+const LABEL: &str = "mutirao-backup.json";
+const CHECKSUM: &str = "checksum";
+const FORMAT: u64 = 1;
+
+/// The label and the checksum are shorter than this.
+const MAX_NOTE_BYTES: u64 = 4096;
+
+/// What a backup says about itself. It is readable without the key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Label {
+    format: u64,
+    /// Where the master listened.
+    pub address: SocketAddr,
+    /// When the backup was made, in seconds since 1970.
+    pub made: u64,
+    /// Whether the state is encrypted.
+    pub sealed: bool,
+    /// Whether the master kept its jobs on disk. If not, the backup lacks them.
+    pub has_jobs: bool,
+}
+
+/// Reads a whole backup and checks it.
+pub fn verify(from: impl Read) -> io::Result<Label> {
+    read(from, &mut |_, _| Ok(()))
+}
+
+/// Reads only the label of a backup.
+pub fn label(from: impl Read) -> io::Result<Label> {
+    read_label(&mut tar::Archive::new(from).entries()?)
+}
+
+fn read_label(entries: &mut tar::Entries<'_, impl Read>) -> io::Result<Label> {
+    let first = entries.next().and_then(Result::ok).filter(|entry| *entry.path_bytes() == *LABEL.as_bytes());
+    let note = first.and_then(|entry| serde_json::from_reader(entry.take(MAX_NOTE_BYTES)).ok());
+    let note: serde_json::Value = note.ok_or_else(|| invalid("it is not a backup that `node backup` has written"))?;
+    if note["format"] != FORMAT {
+        return Err(invalid(&format!("it has format {}; this version reads format {FORMAT}", note["format"])));
+    }
+    serde_json::from_value(note).map_err(|error| invalid(&format!("its label is damaged: {error}")))
+}
+
+/// Passes each file of the state to `each`. They count only if the result is `Ok`, because the checksum comes last.
+fn read(from: impl Read, each: &mut dyn FnMut(&Path, &mut dyn Read) -> io::Result<()>) -> io::Result<Label> {
+    let mut archive = tar::Archive::new(from);
+    let mut entries = archive.entries()?;
+    let label = read_label(&mut entries)?;
+    let mut sum = Hasher::new();
+    for entry in entries {
+        let entry = entry.map_err(|error| invalid(&format!("it is damaged or cut short: {error}")))?;
+        let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+        if name == CHECKSUM {
+            let stated = io::read_to_string(entry.take(MAX_NOTE_BYTES)).unwrap_or_default();
+            let is_right = stated == checksum(sum);
+            return if is_right { Ok(label) } else { Err(invalid("it is damaged: its checksum is wrong")) };
+        }
+        if !is_state(Path::new(&name)) {
+            return Err(invalid(&format!("it holds `{}`, which is no part of a state", name.escape_debug())));
+        }
+        sum.update(name.as_bytes());
+        let mut content = Summed { from: entry, sum: &mut sum };
+        each(Path::new(&name), &mut content)?;
+        io::copy(&mut content, &mut io::sink())?;
+    }
+    Err(invalid("it is cut short: its checksum is missing"))
+}
+
+/// Whether a backup may hold a file of this name. No such name leads out of the state directory.
+fn is_state(path: &Path) -> bool {
+    let mut parts = SMALL_FILES.into_iter().chain(DIRECTORIES).chain([IDENTITY]);
+    path.components().all(|part| matches!(part, Component::Normal(_))) && parts.any(|part| path.starts_with(part))
+}
+
+fn checksum(sum: Hasher) -> String {
+    format!("{:08x}\n", sum.finalize())
+}
+
+fn invalid(why: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, why)
+}
+
+/// Adds what is read to a checksum.
+struct Summed<'a, R> {
+    from: R,
+    sum: &'a mut Hasher,
+}
+
+impl<R: Read> Read for Summed<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.from.read(buffer)?;
+        self.sum.update(&buffer[..count]);
+        Ok(count)
+    }
+}

@@ -1,0 +1,138 @@
+//! Puts a backup into a locked state directory. It needs no key, and it deletes nothing.
+//!
+//! 1. The backup is unpacked into `unpacking/` and checked. After an error, the state is unchanged.
+//! 2. That directory is moved into `restoring/`. A node does not start while this one exists.
+//! 3. The former state is moved aside, and the new one takes its place.
+//! 4. The next start has the key, and takes over the revoked tokens of the former state from `former/`.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use super::{Label, read};
+use crate::disk::{create_dir, if_found, remove, sync_dir};
+use crate::identity::IDENTITY;
+use crate::seal::convert::{DIRECTORIES, SMALL_FILES};
+use crate::{Dir, Keyring, SealKey, StateDir, StateError, revocations};
+
+const UNPACKING: &str = "unpacking";
+const RESTORING: &str = "restoring";
+const FORMER: &str = "former";
+
+/// What [`restore`] has done.
+#[derive(Debug)]
+pub struct Restored {
+    /// The label of the backup.
+    pub label: Label,
+    /// Where the state is that the backup has replaced, if there was one.
+    pub replaced: Option<PathBuf>,
+}
+
+/// Replaces the state in `dir` with a backup. With a `key`, a sealed backup must open with it.
+///
+/// # Errors
+/// The backup is damaged, the key is wrong, or the system reports an error. Nothing is lost, and the call may be repeated.
+pub fn restore(dir: &StateDir, backup: impl Read, key: Option<&SealKey>) -> io::Result<Restored> {
+    let dir = dir.path();
+    let unpacking = dir.join(UNPACKING);
+    remove(&unpacking)?;
+    let label = unpack(backup, &unpacking, key).inspect_err(|_| drop(remove(&unpacking)))?;
+    let restoring = dir.join(RESTORING);
+    // It stays in place throughout, because an earlier restore may have left the state half replaced.
+    create_dir(&restoring)?;
+    let fresh = restoring.join(UNPACKING);
+    remove(&fresh)?;
+    fs::rename(&unpacking, &fresh)?;
+    let replaced = set_aside(dir)?;
+    crate::jobs::remove_witnesses(dir, None)?;
+    move_state(&fresh, dir)?;
+    remove(&restoring)?;
+    sync_dir(dir)?;
+    Ok(Restored { label, replaced })
+}
+
+fn unpack(backup: impl Read, to: &Path, key: Option<&SealKey>) -> io::Result<Label> {
+    let label = read(backup, &mut |name, content| {
+        let path = to.join(name);
+        let folder = path.parent().unwrap_or(to);
+        create_dir(folder)?;
+        let mut options = File::options();
+        // The log of the group holds its key.
+        #[cfg(unix)]
+        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+        let mut file = options.write(true).create_new(true).open(&path)?;
+        io::copy(content, &mut file)?;
+        file.sync_all()?;
+        sync_dir(folder)
+    })?;
+    if key.is_some() {
+        Keyring::open(to, IDENTITY, key).map_err(io::Error::other)?;
+    }
+    Ok(label)
+}
+
+/// Moves the state in `dir` to a new directory in it, and keeps what the next start needs to read its revoked tokens.
+fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
+    if !parts().any(|name| dir.join(name).exists()) {
+        return Ok(None);
+    }
+    let unused = |place: &Path, prefix: &str| {
+        let mut names = (1..).map(|number| place.join(format!("{prefix}{number}")));
+        names.find(|name| !name.exists()).expect("there is no end of numbers")
+    };
+    if dir.join(revocations::FILE).exists() {
+        let former = unused(&dir.join(FORMER), "");
+        create_dir(&former)?;
+        for name in [IDENTITY, revocations::FILE] {
+            let Some(bytes) = if_found(fs::read(dir.join(name)))? else { continue };
+            crate::disk::replace(&former, name, &bytes)?;
+        }
+    }
+    let aside = unused(dir, "replaced-");
+    create_dir(&aside)?;
+    move_state(dir, &aside)?;
+    Ok(Some(aside))
+}
+
+fn parts() -> impl Iterator<Item = &'static str> {
+    DIRECTORIES.into_iter().chain(SMALL_FILES).chain([IDENTITY])
+}
+
+fn move_state(from: &Path, to: &Path) -> io::Result<()> {
+    for name in parts() {
+        if_found(fs::rename(from.join(name), to.join(name)))?;
+    }
+    sync_dir(to)
+}
+
+/// Refuses a directory in which a restore was interrupted, unless its state is to be discarded.
+pub(crate) fn check_complete(dir: &Path, fresh: bool) -> Result<(), StateError> {
+    let file = dir.join(RESTORING);
+    if !file.exists() || (fresh && remove(&file).is_ok()) {
+        return Ok(());
+    }
+    Err(StateError::Damaged { file, what: "a restore was interrupted; run `node restore` again".to_owned() })
+}
+
+/// Adds the revoked tokens of the states that backups have replaced. What cannot be read is tried again at the next start.
+pub(crate) fn keep_revocations(dir: &Dir, key: Option<&SealKey>) {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let take_over = |path: &Path| -> io::Result<()> {
+        let keyring = Keyring::open(path, IDENTITY, key).map_err(io::Error::other)?;
+        let former = Dir { path: path.to_owned(), seal: keyring.as_ref().map(Keyring::seal).unwrap_or_default() };
+        let mut tokens = revocations::load(dir)?;
+        for (id, expires) in revocations::load(&former)?.iter() {
+            tokens.add(id, *expires, now).map_err(|error| io::Error::other(error.detail))?;
+        }
+        revocations::save(dir, tokens)?;
+        remove(path)
+    };
+    for entry in fs::read_dir(dir.join(FORMER)).into_iter().flatten().flatten() {
+        if let Err(error) = take_over(&entry.path()) {
+            log::warn!("state: tokens that were revoked after the backup may work again: {error}");
+        }
+    }
+    // This fails, as it should, while something is left in it.
+    let _: io::Result<()> = fs::remove_dir(dir.join(FORMER));
+}

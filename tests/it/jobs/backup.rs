@@ -1,0 +1,110 @@
+//! `node backup`, `node restore`, and plain copies of a state directory that are put back.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::support::farm::Master;
+use crate::support::group::Masters;
+use crate::support::keys::Keys;
+use crate::support::process::{EXIT_STATE_IN_USE, NodeProcess};
+use crate::support::site::Site;
+use crate::support::{wait_for, wait_until};
+
+const TIMES: [&str; 6] = ["--interval", "0.2", "--timeout", "3", "--expect", "3"];
+
+#[test]
+fn a_lone_master_is_restored_with_its_jobs_and_values_and_gives_out_new_ids() {
+    let site = Site::new();
+    let mut master = Master::start(&[]);
+    let to = master.address();
+    let place = master.directory().display().to_string();
+    let saved = master.submit("sleep", json!({}));
+    site.ok(&format!("publish --to {to} colour green"));
+    site.ok(&format!("backup --to {to} saved.tar"));
+    let mut ids = vec![saved.clone(), master.submit("sleep", json!({}))];
+    site.fails(&format!("restore saved.tar --data-dir {place}"), EXIT_STATE_IN_USE, "stop it first");
+    for _ in 0..2 {
+        master.node.process.kill();
+        assert!(site.ok(&format!("restore saved.tar --data-dir {place}")).contains("replaced-"));
+        master.crash();
+        assert_eq!(master.count("QUEUED"), 1);
+        assert_eq!(master.ask(&json!({"TASK": "RESULT", "JOB_ID": saved}))["STATUS"], "QUEUED");
+        assert!(site.ok(&format!("read --to {to} colour")).contains("green"));
+        let id = master.submit("sleep", json!({}));
+        assert!(!ids.contains(&id), "{id} is among {ids:?}");
+        ids.push(id);
+    }
+}
+
+#[test]
+fn a_backup_that_fails_leaves_the_earlier_one_and_a_restore_names_a_bad_file() {
+    let site = Site::new();
+    fs::write(site.path("saved.tar"), "earlier").unwrap();
+    let ephemeral = NodeProcess::start(&[]);
+    site.fails(&format!("backup --to {} saved.tar", ephemeral.address()), 1, "stores nothing");
+    let keys = Keys::new();
+    let protected = Master::start(&["--secret-file", &keys.path]);
+    let token = keys.file("token", &keys.token(mutirao::TokenRole::Client, &[]));
+    site.fails(&format!("backup --to {} --token-file {token} saved.tar", protected.address()), 1, "admin");
+    assert_eq!(fs::read_to_string(site.path("saved.tar")).unwrap(), "earlier");
+    site.fails("restore saved.tar --data-dir state", 1, "it is not a backup");
+    assert!(!site.path("state").exists());
+}
+
+fn submit_copied(masters: &Masters, key: &str) -> Value {
+    let request = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "KEY": key, "COPIES": 2});
+    wait_for("a second master", || Some(masters.ask(0, &request)["JOB_ID"].clone()).filter(Value::is_string))
+}
+
+#[test]
+fn a_master_that_is_restored_from_a_plain_copy_takes_its_newer_jobs_back() {
+    let mut masters = Masters::started(3, &TIMES);
+    masters.kill(0);
+    let copy = masters.copy(0);
+    masters.start(0);
+    let job = submit_copied(&masters, "invoice");
+    masters.kill(0);
+    masters.restore(0, &copy);
+    masters.start(0);
+    wait_until("the job to be back", || masters.ask(0, &json!({"TASK": "JOBS"}))["QUEUED"] == 1);
+    masters.kill(0);
+    masters.start(0);
+    assert_eq!(submit_copied(&masters, "invoice"), job);
+    let why = || masters.ask(0, &json!({"TASK": "WHY", "JOB_ID": job})).to_string();
+    wait_until("the job to have a copy", || why().contains("has a copy"));
+}
+
+#[test]
+fn a_restored_majority_waits_for_the_master_with_the_newest_ledger() {
+    let mut masters = Masters::started(3, &TIMES);
+    (0..3).for_each(|nth| masters.kill(nth));
+    let copies = [masters.copy(0), masters.copy(1)];
+    (0..3).for_each(|nth| masters.start(nth));
+    masters.wait_voters(3);
+    // With only two masters, the setting is confirmed only when it is on the disk of the last one.
+    masters.kill(0);
+    masters.wait_leader();
+    assert_eq!(masters.set(2, "capacity", 77)["RESPONSE"], "OK");
+    (0..3).for_each(|nth| masters.kill(nth));
+    for (nth, copy) in copies.iter().enumerate() {
+        masters.restore(nth, copy);
+        masters.start(nth);
+    }
+    let request = json!({"TASK": "SETTINGS", "NAME": "capacity"});
+    wait_until("the reason", || {
+        masters.ask(0, &request).to_string().contains("restored from a copy, and waits for m2")
+    });
+    masters.start(2);
+    assert_eq!(masters.wait_leader(), 2);
+    assert_eq!(masters.get(0, "capacity"), 77);
+
+    // The two have caught up, so they are a majority again, also after a restart.
+    let has_caught_up = |nth: usize| masters.node(nth).process.stderr.text().contains("takes part in elections again");
+    wait_until("both to catch up", || (0..2).all(has_caught_up));
+    masters.kill(2);
+    masters.wait_leader();
+    masters.kill(0);
+    masters.start(0);
+    masters.wait_leader();
+}
