@@ -186,19 +186,9 @@ pub fn main() -> ExitCode {
 }
 
 fn run_command() -> u8 {
-    #[cfg(unix)]
-    if let Some(code) = mutirao_elect::inner(env::args_os()) {
-        return code;
-    }
-    if let Some(code) = mutirao_cluster::web::guard(env::args_os()) {
-        return code;
-    }
+    mutirao_service::use_guards();
     let called = ProgramName::called();
-    let args = match mutirao_cluster::arguments(env::args_os()) {
-        Ok(args) => args,
-        Err(code) => return code,
-    };
-    let cli = match parse(called, args) {
+    let cli = match parse(called, env::args_os()) {
         Ok(cli) => cli,
         Err(error) => return print_parser_message(&error),
     };

@@ -20,6 +20,8 @@ mod library;
 #[cfg(unix)]
 mod mqtt;
 mod peers;
+#[cfg(target_os = "linux")]
+mod processes;
 mod protocol;
 mod proxy;
 mod security;

@@ -31,7 +31,7 @@ use crate::polling::{self, Counts, MasterState};
 const READY: Duration = Duration::from_secs(25);
 
 /// Time limit for nodes to end after they are told to.
-const END: Duration = Duration::from_secs(2);
+pub(super) const END: Duration = Duration::from_secs(3);
 
 /// If the first master dies, the cluster continues for this long to show the reaction of the other nodes.
 const AFTER_FIRST_MASTER: Duration = Duration::from_secs(10);

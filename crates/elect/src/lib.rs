@@ -1,5 +1,5 @@
-//! `node elect`: runs a command on one machine of a cluster at a time, under a named lease. Its guard process also
-//! runs the instances of services. The arguments belong to the command line.
+//! `node elect`: runs a command on one machine of a cluster at a time, under a named lease. It also starts the
+//! instances of services, which run under leases too. The arguments belong to the command line.
 //!
 //! It may use `command`, `api` and what is below that. Start reading at `unix/mod.rs`.
 
@@ -15,7 +15,7 @@ use mutirao_command::exit;
 use mutirao_command::values::Span;
 use mutirao_wire::Address;
 #[cfg(unix)]
-pub use unix::{die_with, inner, launch};
+pub use unix::launch;
 
 /// What to run, under which lease, and when.
 #[derive(Debug)]

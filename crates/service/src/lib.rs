@@ -18,10 +18,7 @@
 //! ```
 //!
 //! Every process that is started here leads its own process group and has the limit of open files that the node was
-//! started with. When the process ends, its whole process tree is ended.
-//!
-//! After a `kill -9` of the node, nobody can end the processes. Programs notice the end of their standard input, which tells
-//! them to exit. Commands of `shell` continue until they end, or until they write to the closed output.
+//! started with. [`tree`] ends it together with its descendants, also after a `kill -9` of the node.
 
 mod builtin;
 mod cache;
@@ -53,10 +50,11 @@ pub use interface::{Services, ServicesAtRest};
 #[cfg(doc)]
 use mutirao_machine::Run;
 use mutirao_machine::{Outcome, RunId};
-use mutirao_wire::{Json, MAX_JSON_BYTES, ServiceOffer, Stream, json_mistake};
+use mutirao_wire::{Json, MAX_JSON_BYTES, Progress, ServiceOffer, Stream, json_mistake};
 pub use program::manifest_help;
 pub use running::READER_GONE;
 use serde_json::Value;
+pub use tree::use_guards;
 
 /// A service written in Rust.
 pub trait Service: Send + Sync + 'static {
@@ -157,6 +155,10 @@ pub trait Report: Send + Sync + 'static {
     /// end of the run. `at`: position of `data` in the output. If the run is too far ahead, it pauses until
     /// [`Executor::taken`] is called. `None`: the output is not acknowledged.
     fn printed(&self, run: RunId, stream: Stream, data: Vec<u8>, at: Option<u64>);
+
+    /// The command of a job has printed this so far. The master keeps it in case the job gets no other result.
+    #[doc(hidden)]
+    fn progress(&self, _progress: Progress) {}
 
     /// The services that can be run, ordered by name. Called before [`Executor::start`] returns, and after each change.
     fn offers(&self, offers: Vec<ServiceOffer>);

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use mutirao_machine::{Outcome, Run};
 use mutirao_wire::time::spoken;
-use mutirao_wire::{MAX_OUTPUT_BYTES, Stream, Watch};
+use mutirao_wire::{Json, MAX_OUTPUT_BYTES, Progress, Stream, Watch};
+use serde_json::Value;
 
 use super::cache::{Cache, Ticket};
 use super::output::pieces;
@@ -109,9 +110,8 @@ struct State {
     replaces: bool,
     /// Whether output must never pause the thread, because it also serves other runs.
     hurries: bool,
-    /// Number of threads that wait for readers, and whether any did since the last check.
+    /// Number of threads that wait for readers.
     waiting: usize,
-    waited: bool,
     /// Called once when the run shall stop.
     on_stop: Option<Box<dyn FnOnce() + Send>>,
 }
@@ -212,10 +212,11 @@ impl Running {
         self.changed.notify_all();
     }
 
-    /// Whether a thread has waited for readers since the last call.
-    pub(super) fn has_waited(&self) -> bool {
-        let mut state = self.state();
-        std::mem::take(&mut state.waited) || state.waiting > 0
+    /// Reports the result that a job has if it ends without another one.
+    pub(super) fn progress(&self, result: &Value) {
+        if let Some(attempt) = self.run.attempt.clone() {
+            self.report.progress(Progress { attempt, result: Json::of(result) });
+        }
     }
 
     /// Reports output at the speed of its readers, unless the run [never waits](Running::never_waits).
@@ -240,7 +241,6 @@ impl Running {
             let (changed, time) = waited.expect("no holder of this lock panics");
             state = changed;
             state.waiting -= 1;
-            state.waited = true;
             if time.timed_out() {
                 why = "its readers took nothing for 5 min";
                 break;
@@ -348,11 +348,14 @@ impl Running {
         })
     }
 
-    /// Corrects the outcome of a run: if it failed because it was stopped, this becomes the reason.
+    /// Corrects the outcome of a run: if it failed because it was stopped, this becomes the reason. What it has
+    /// printed is kept.
     pub(super) fn judged(&self, outcome: Outcome) -> Outcome {
-        match (&outcome, self.why()) {
-            (Outcome::Failed { retry: true, .. }, Some(why)) => self.stopped(why).into(),
-            _ => outcome,
+        match (outcome, self.why()) {
+            (Outcome::Failed { retry: true, result, .. }, Some(why)) => {
+                Outcome::Failed { detail: self.stopped(why).detail, result, retry: true }
+            }
+            (outcome, _) => outcome,
         }
     }
 }

@@ -2,33 +2,31 @@
 
 use std::borrow::Cow;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io;
 use std::path::Path;
-use std::process::{Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex};
+use std::process::{Command, ExitStatus};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use crossbeam_channel::{Sender, bounded};
 use mutirao_wire::{MAX_JSON_BYTES, ServiceOffer, Stream};
 use serde_json::{Map, Value, json};
 
 use super::output::Joiner;
 use super::spill::Printed;
 use super::start_error::explain_start_error;
-use super::tree::{Stop, Tree, small_thread};
-use super::{Context, Failure, Service};
+use super::tree::{End, Handle, Rules, Tree};
+use super::{Context, Failure, STOP_GRACE, Service};
 
 /// How many bytes of each output are kept in the result of a job, which the master stores. This is enough for an error
 /// message with a stack trace, and both outputs usually fit into one line.
 const KEPT: usize = 16 * 1024;
 
-/// How long the outputs are read after all processes that wrote to them were killed.
-const LAST_WORDS: Duration = Duration::from_secs(1);
-
-/// How much longer they are read if they go to files.
-const SLOW_DISK: Duration = Duration::from_secs(30);
+/// The pause before the master is told what a job has printed so far. It grows with each byte of the last report, so
+/// that the reports of a job need at most 10 kB a second.
+const PROGRESS_PAUSE: Duration = Duration::from_millis(50);
+const PROGRESS_PAUSE_PER_BYTE: Duration = Duration::from_micros(100);
 
 /// `shell.run {"command":["prog","arg",..]}` or `{"line":"a line for the shell"}`. Optional fields: `env` (an object of
 /// strings, added to this node's environment), `dir` (working directory) and `stdin` (a string; default: empty input).
@@ -38,7 +36,10 @@ const SLOW_DISK: Duration = Duration::from_secs(30);
 /// result. `SIGNAL` replaces `EXIT` if a signal killed the command.
 ///
 /// `STDOUT_LEFT_OUT` and `STDERR_LEFT_OUT` are the numbers of omitted bytes, if any. Output that is not UTF-8 is also
-/// included unchanged in `STDOUT_BASE64` and `STDERR_BASE64`. Background processes of the command are ended with it.
+/// included unchanged in `STDOUT_BASE64` and `STDERR_BASE64`.
+///
+/// Processes that outlive the command are stopped, and named in `PROCESSES_STOPPED` and on standard error. A command
+/// that is stopped fails with what it has printed, without `EXIT` and `SIGNAL`.
 pub(super) struct Shell;
 
 impl Service for Shell {
@@ -57,7 +58,7 @@ impl Service for Shell {
                 command.current_dir(&files.dir);
             }
         }
-        run(command, input, context)
+        run(&command, input.as_deref(), context)
     }
 }
 
@@ -135,93 +136,133 @@ fn kind(value: &Value) -> &'static str {
     }
 }
 
-/// An event from the threads of a command.
-enum Note {
-    /// The command has ended.
-    Ended,
-    /// The run shall stop.
-    Stop,
-    /// An output was closed.
-    Closed,
+fn run(command: &Command, input: Option<&str>, context: &Context) -> Result<Value, Failure> {
+    let file = context.files().and_then(|files| files.input.as_ref()).filter(|_| input.is_none());
+    let file = file.map(File::open).transpose();
+    let file = file.map_err(|error| Failure::broken(format!("cannot read the input: {error}")))?;
+    let mut outputs = Outputs::new(context);
+    let end = execute(command, file, input, &mut outputs);
+    let end = end.map_err(|error| cannot_start(&command.get_program().to_string_lossy(), &error))?;
+    outputs.finish(&end.left_behind);
+    let status = end.status.filter(|_| !end.stopped);
+    let result = outputs.result(status, &end.left_behind);
+    let lost = outputs.keep_what_is_left_out(&result).filter(|_| context.files().is_some());
+    let failure = match (status, lost) {
+        (None, _) => {
+            // The master may have given up the attempt, and then takes no outcome.
+            context.0.progress(&result);
+            let without_status = || Failure::broken("the command was killed, and its exit status is unknown");
+            context.0.why().map_or_else(without_status, |why| context.0.stopped(why))
+        }
+        (Some(status), Some(error)) => {
+            let failure = Failure::refused(format!("cannot keep what the command printed: {error}"));
+            // Clients end with the exit code of the command, which must not be 0 now.
+            return Err(failure.with(outputs.result(Some(status).filter(|it| !it.success()), &end.left_behind)));
+        }
+        (Some(status), None) if status.success() => return Ok(result),
+        (Some(status), None) => Failure::refused(said(status)),
+    };
+    Err(failure.with(result))
 }
 
-fn run(mut command: Command, input: Option<String>, context: &Context) -> Result<Value, Failure> {
-    let stdin = match context.files().and_then(|files| files.input.as_ref()) {
-        _ if input.is_some() => Stdio::piped(),
-        Some(path) => {
-            File::open(path).map_err(|error| Failure::broken(format!("cannot read the input: {error}")))?.into()
+/// Runs the command to its end. Its standard input is `input`, or else `file`.
+fn execute(command: &Command, file: Option<File>, input: Option<&str>, outputs: &mut Outputs<'_>) -> io::Result<End> {
+    let (stdin, input) = match input {
+        Some(text) => {
+            io::pipe().map(|(reader, writer)| (Some(Handle::from(reader)), Some((writer, text.as_bytes()))))?
         }
-        None => Stdio::null(),
+        None => (file.map(Handle::from), None),
     };
-    command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let program = command.get_program().to_string_lossy().into_owned();
-    let mut tree = Tree::spawn(&mut command).map_err(|error| cannot_start(&program, &error))?;
-    let started =
-        |result: io::Result<()>| result.map_err(|error| Failure::broken(format!("cannot start a thread: {error}")));
-    // There is room for all events, so that sending one never blocks.
-    let (notes, told) = bounded(4);
-    let (stdin, stdout, stderr) = tree.pipes();
-    if let (Some(mut stdin), Some(input)) = (stdin, input) {
-        // A write error only means that the command did not read all input.
-        started(small_thread("shell-in", move || drop(stdin.write_all(input.as_bytes()))))?;
-    }
-    let kept = if context.attempt().is_some() { KEPT } else { MAX_JSON_BYTES };
-    let [out, err] = [Stream::Out, Stream::Err]
-        .map(|stream| Arc::new(Mutex::new(Printed::new(stream, kept, context.0.workspace.clone()))));
-    if let Some(stdout) = stdout {
-        started(follow(stdout, Stream::Out, Arc::clone(&out), context.clone(), notes.clone()))?;
-    }
-    if let Some(stderr) = stderr {
-        started(follow(stderr, Stream::Err, Arc::clone(&err), context.clone(), notes.clone()))?;
-    }
-    let ended = notes.clone();
-    started(tree.when_ended(move || drop(ended.send(Note::Ended))))?;
-    context.0.on_stop(move || drop(notes.send(Note::Stop)));
+    let (stdout, stdout_writer) = io::pipe()?;
+    let (stderr, stderr_writer) = io::pipe()?;
+    // When a worker dies, the next attempt may begin at once, and must not find this one still at work.
+    let rules = Rules { grace_without_owner: Duration::ZERO, ..Rules::with_grace(STOP_GRACE) };
+    let (tree, ending) = Tree::spawn(command, [stdin, Some(stdout_writer.into()), Some(stderr_writer.into())], rules)?;
+    let tree = Arc::new(tree);
+    let to_stop = Arc::clone(&tree);
+    let running = Arc::downgrade(&outputs.context.0);
+    outputs.context.0.on_stop(move || {
+        let kill_at = running.upgrade().and_then(|running| running.kill_at());
+        to_stop.stop(kill_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now())));
+    });
+    ending.follow(input, [stdout, stderr], |printed| outputs.take(printed))
+}
 
-    let mut open = 2;
-    let mut kill_at = None;
-    loop {
-        let note = kill_at.map_or_else(|| told.recv().ok(), |at| told.recv_deadline(at).ok());
-        match note {
-            None | Some(Note::Ended) => break,
-            Some(Note::Closed) => open -= 1,
-            Some(Note::Stop) => {
-                kill_at = context.0.kill_at();
-                tree.signal(Stop::Gracefully);
+/// What a command has printed on its two streams.
+struct Outputs<'a> {
+    context: &'a Context,
+    kept: usize,
+    streams: [(Printed, Joiner); 2],
+    /// Whether there is output that the master has not been told of.
+    has_news: bool,
+    /// The earliest time at which it is told again.
+    tell_at: Instant,
+}
+
+impl<'a> Outputs<'a> {
+    fn new(context: &'a Context) -> Outputs<'a> {
+        let kept = if context.attempt().is_some() { KEPT } else { MAX_JSON_BYTES };
+        let stream = |stream| (Printed::new(stream, kept, context.0.workspace.clone()), Joiner::default());
+        let streams = [Stream::Out, Stream::Err].map(stream);
+        Outputs { context, kept, streams, has_news: false, tell_at: Instant::now() + PROGRESS_PAUSE }
+    }
+
+    /// Takes new output, if any, and tells the master when that is due. Returns the time for the next call.
+    fn take(&mut self, printed: Option<(Stream, &[u8])>) -> Option<Instant> {
+        if let Some((stream, bytes)) = printed {
+            self.push(stream, bytes);
+            self.has_news = self.context.attempt().is_some();
+        }
+        let now = Instant::now();
+        if self.has_news && now >= self.tell_at {
+            self.context.0.progress(&self.result(None, &[]));
+            let bytes: u32 = self.streams.iter().map(|(printed, _)| printed.in_memory()).sum();
+            let next = now + PROGRESS_PAUSE + PROGRESS_PAUSE_PER_BYTE * bytes;
+            // The master waits only a moment beyond the time limit, so it must be up to date by then.
+            let deadline = self.context.deadline();
+            self.tell_at = if now < deadline { next.min(deadline) } else { next };
+            self.has_news = false;
+        }
+        self.has_news.then_some(self.tell_at)
+    }
+
+    fn push(&mut self, stream: Stream, bytes: &[u8]) {
+        let (printed, joiner) = &mut self.streams[usize::from(stream == Stream::Err)];
+        printed.push(bytes);
+        self.context.print_bytes(stream, &joiner.whole(bytes));
+    }
+
+    /// Ends the output, with a note about the processes that the command has left behind.
+    fn finish(&mut self, left_behind: &[String]) {
+        if !left_behind.is_empty() {
+            let names = left_behind.join(", ");
+            let note = format!("[the command ended before its background processes, which were stopped: {names}]\n");
+            self.push(Stream::Err, note.as_bytes());
+        }
+        for (stream, (_, joiner)) in [Stream::Out, Stream::Err].into_iter().zip(&mut self.streams) {
+            self.context.print_bytes(stream, &joiner.rest());
+        }
+    }
+
+    fn result(&self, status: Option<ExitStatus>, left_behind: &[String]) -> Value {
+        let [(out, _), (err, _)] = &self.streams;
+        fitting(self.kept, |most| {
+            let mut result = result_of(status, out.tail.end(most), err.tail.end(most));
+            if !left_behind.is_empty() {
+                result["PROCESSES_STOPPED"] = left_behind.into();
+            }
+            result
+        })
+    }
+
+    /// Writes the streams that are too long for `result` to files. Returns the error if that has failed.
+    fn keep_what_is_left_out(&mut self, result: &Value) -> Option<&io::Error> {
+        for ((printed, _), field) in self.streams.iter_mut().zip(["STDOUT_LEFT_OUT", "STDERR_LEFT_OUT"]) {
+            if result.get(field).is_some() {
+                printed.spill(&[]);
             }
         }
-    }
-    let status = tree.end();
-    // All processes that could write are gone, so the outputs end as soon as the readers have caught up. Do not wait
-    // for processes that escaped.
-    let mut until = Instant::now() + LAST_WORDS;
-    let mut may_wait_for_disk = context.0.workspace.as_ref();
-    while open > 0 {
-        match told.recv_deadline(until) {
-            Ok(Note::Closed) => open -= 1,
-            Ok(_) => {}
-            Err(_) if context.0.has_waited() => until = Instant::now() + LAST_WORDS,
-            Err(_) if may_wait_for_disk.take().is_some_and(|it| it.is_used()) => until += SLOW_DISK,
-            Err(_) => break,
-        }
-    }
-    if let (true, Some(why)) = (kill_at.is_some(), context.0.why()) {
-        return Err(context.0.stopped(why));
-    }
-    let [out, err] = [&out, &err].map(|printed| printed.lock().expect("no holder of this lock panics"));
-    let Some(status) = status else { return Err(Failure::broken("the command was killed but has not ended")) };
-    let result = fitting(kept, |most| result_of(status, out.tail.end(most), err.tail.end(most)));
-    for (mut printed, field) in [(out, "STDOUT_LEFT_OUT"), (err, "STDERR_LEFT_OUT")] {
-        if result.get(field).is_some() {
-            printed.spill(&[]);
-        }
-        if let Some(error) = printed.lost.as_ref().filter(|_| context.files().is_some()) {
-            return Err(Failure::refused(format!("cannot keep what the command printed: {error}")));
-        }
-    }
-    match status.success() {
-        true => Ok(result),
-        false => Err(Failure::refused(said(status)).with(result)),
+        self.streams.iter().find_map(|(printed, _)| printed.lost.as_ref())
     }
 }
 
@@ -235,35 +276,8 @@ fn cannot_start(program: &str, error: &io::Error) -> Failure {
     }
 }
 
-/// Reads an output to its end, reports it, and keeps its last bytes.
-fn follow(
-    mut from: impl Read + Send + 'static,
-    stream: Stream,
-    tail: Arc<Mutex<Printed>>,
-    context: Context,
-    notes: Sender<Note>,
-) -> io::Result<()> {
-    small_thread("shell-out", move || {
-        let mut joiner = Joiner::default();
-        let mut bytes = [0; 8 * 1024];
-        loop {
-            match from.read(&mut bytes) {
-                Ok(0) => break,
-                Ok(count) => {
-                    tail.lock().expect("no holder of this lock panics").push(&bytes[..count]);
-                    context.print_bytes(stream, &joiner.whole(&bytes[..count]));
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(_) => break,
-            }
-        }
-        context.print_bytes(stream, &joiner.rest());
-        let _ = notes.send(Note::Closed);
-    })
-}
-
 /// Builds the result from the exit status, and the end and number of omitted bytes of each output.
-fn result_of(status: ExitStatus, stdout: (Vec<u8>, u64), stderr: (Vec<u8>, u64)) -> Value {
+fn result_of(status: Option<ExitStatus>, stdout: (Vec<u8>, u64), stderr: (Vec<u8>, u64)) -> Value {
     let mut result = json!({});
     for (name, (kept, left_out)) in [("STDOUT", stdout), ("STDERR", stderr)] {
         let text = String::from_utf8_lossy(&kept);
@@ -275,7 +289,7 @@ fn result_of(status: ExitStatus, stdout: (Vec<u8>, u64), stderr: (Vec<u8>, u64))
             result[format!("{name}_LEFT_OUT")] = left_out.into();
         }
     }
-    match (status.code(), signal_of(status)) {
+    match (status.and_then(|status| status.code()), status.and_then(signal_of)) {
         (Some(code), _) => result["EXIT"] = code.into(),
         (None, Some(signal)) => result["SIGNAL"] = signal.into(),
         (None, None) => {}

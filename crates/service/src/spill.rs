@@ -27,6 +27,11 @@ impl Printed {
         Printed { tail: Tail::new(kept), kept, bytes: 0, stream, workspace, file: None, lost: None }
     }
 
+    /// How many bytes are kept in memory.
+    pub(super) fn in_memory(&self) -> u32 {
+        self.bytes.min(self.kept as u64) as u32
+    }
+
     pub(super) fn push(&mut self, bytes: &[u8]) {
         self.bytes += bytes.len() as u64;
         if self.bytes > self.kept as u64 {

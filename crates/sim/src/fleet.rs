@@ -16,7 +16,7 @@
 
 use std::time::Duration;
 
-use mutirao_agree::fleet::{Launch, ProcessNews, ProcessOrder};
+use mutirao_agree::fleet::{Launch, Limits, ProcessNews, ProcessOrder};
 use mutirao_core::CoreInput;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::Body;
@@ -91,6 +91,8 @@ pub(super) struct Instance {
     crashes_at: Time,
     term_at: Time,
     kill_at: Time,
+    /// The times of TERM and KILL after an order to stop. Its lease may end it earlier.
+    stop: Limits,
     /// How long it takes to end after TERM.
     lingers: Duration,
     /// Deliberate fault: its guard acts this much too late.
@@ -101,7 +103,8 @@ pub(super) struct Instance {
 
 impl Instance {
     fn ends_at(&self) -> Time {
-        self.crashes_at.min(self.kill_at.min(self.term_at + self.lingers) + self.late)
+        let kill_at = self.kill_at.min(self.stop.kill_at);
+        self.crashes_at.min(kill_at.min(self.term_at.min(self.stop.term_at) + self.lingers) + self.late)
     }
 }
 
@@ -140,11 +143,15 @@ impl World {
                 it.kill_at = it.kill_at.max(clock.reached(limits.kill_at));
             }
             (ProcessOrder::Stop(kill_at), Some(it)) => {
-                (it.term_at, it.kill_at) = (it.term_at.min(now), it.kill_at.min(clock.reached(kill_at)));
+                it.stop.term_at = it.stop.term_at.min(now);
+                it.stop.kill_at = it.stop.kill_at.min(clock.reached(kill_at));
             }
             (ProcessOrder::Check(..), Some(it)) => {
-                let result =
-                    if (it.healthy_at..it.term_at).contains(&now) { Ok(()) } else { Err("refused".to_owned()) };
+                let result = if (it.healthy_at..it.term_at.min(it.stop.term_at)).contains(&now) {
+                    Ok(())
+                } else {
+                    Err("refused".to_owned())
+                };
                 let at = context.soon(0, 30);
                 context.at(at, news(ProcessNews::Checked(result)));
                 return Ok(());
@@ -198,6 +205,7 @@ fn draw_instance(launch: &Launch, machine: &Machine, process: u64, context: &mut
         crashes_at: if crashes { context.soon(3000, 30_000) } else { Time::FAR },
         term_at: machine.clock.reached(launch.limits.term_at),
         kill_at: machine.clock.reached(launch.limits.kill_at),
+        stop: Limits { term_at: Time::FAR, kill_at: Time::FAR },
         late,
         lingers: Duration::from_millis(context.dice.one_of(&[0, 10, 300, 60_000])),
         leaves: machine.stops_in == machine.life,

@@ -122,6 +122,9 @@ pub enum Body {
     /// `RESULT` with `EVENT` `TAKEN`: the clients that watch a job have received its output up to some byte. Nobody
     /// answers.
     OutputTaken(Box<OutputTaken>),
+    /// `RESULT` with `EVENT` `PROGRESS`: what a job has printed so far. Nobody answers.
+    #[doc(hidden)]
+    Progress(Box<crate::Progress>),
     /// `JOBS`: the queue. The receiver answers [`Body::JobsAnswer`].
     Jobs(Box<JobsQuery>),
     /// `JOBS` / `OK`: the number of jobs of each status, and a page of jobs if one was asked for.

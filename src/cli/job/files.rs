@@ -15,7 +15,10 @@ use mutirao_auth::nonce;
 use mutirao_command::credentials;
 use mutirao_net::files::Remote;
 use mutirao_store::{create_dir, default_base};
-use mutirao_wire::files::{FILE_NAME, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, STDIN_FILE, is_file_name};
+use mutirao_wire::files::{
+    FILE_NAME, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, STDIN_FILE,
+    is_file_name,
+};
 use mutirao_wire::{Address, Body, JobId, JobStatus, JobView, Json, ServiceName, Stream};
 use uuid::Uuid;
 
@@ -169,6 +172,12 @@ impl Saving<'_> {
             return conclude(outcome, streamed);
         }
         let mut shown = conclude(outcome, true);
+        // With `--output` alone, the user has named all that is wanted.
+        match left_behind(&remote, &result) {
+            Some(text) if self.dir.is_some() => shown = shown.with_faults([text]),
+            Some(text) => shown.err += &format!("warning: {text}\n"),
+            None => {}
+        }
         let done = self.save(&remote, &job, &result).and_then(|took_result| {
             let prints = !took_result && !self.files.iter().any(|path| is_dash(path));
             if json {
@@ -201,7 +210,8 @@ impl Saving<'_> {
         if let Some(dir) = self.dir {
             files.keys().try_for_each(|name| fetch(name, &dir.join(name)))?;
         }
-        let is_own = |name: &&str| ![RESULT_FILE, Stream::Out.as_str(), Stream::Err.as_str()].contains(name);
+        let is_own =
+            |name: &&str| ![RESULT_FILE, LEFT_BEHIND_FILE, Stream::Out.as_str(), Stream::Err.as_str()].contains(name);
         let own: Vec<&str> = files.keys().map(String::as_str).filter(is_own).collect();
         let only = own.iter().find(|name| **name == OUTPUT_FILE || own.len() == 1).filter(|_| self.files.len() == 1);
         // What a failed job has written must not replace a good file.
@@ -220,6 +230,20 @@ impl Saving<'_> {
         }
         Ok(false)
     }
+}
+
+/// Says what a job has created that its worker cannot deliver, if there is anything.
+pub(crate) fn left_behind(remote: &Remote, result: &Json) -> Option<String> {
+    let mut names = Vec::new();
+    match result.value().get(LEFT_BEHIND_FIELD).and_then(|names| names.as_str()) {
+        Some(text) => names.extend(text.bytes()),
+        None if remote.list().ok()?.files.contains_key(LEFT_BEHIND_FILE) => {
+            remote.download(LEFT_BEHIND_FILE, 0, &mut names).ok()?;
+        }
+        None => return None,
+    }
+    let names = mutirao_wire::text::one_line(String::from_utf8_lossy(&names).trim_end());
+    Some(format!("only plain files are outputs, not directories or links, so these were left behind: {names}"))
 }
 
 /// Lets `write` fill a hidden file, which then gets the name `path`. If an earlier command has left fewer than `bytes` of

@@ -128,6 +128,8 @@ impl From<String> for CommandOutput {
 struct CommandResult {
     /// Exit code; for a signal 128 plus its number.
     code: u8,
+    /// Whether `code` is that of the command. Otherwise the job has failed for another reason.
+    is_own_code: bool,
     out: Vec<u8>,
     err: Vec<u8>,
     /// Bytes of earlier output that RESULT does not include.
@@ -150,11 +152,14 @@ impl CommandResult {
         let code = match (number("EXIT"), number("SIGNAL")) {
             (Some(code), _) => code,
             (None, Some(signal)) => signal + 128,
+            // A command that was stopped has only its output.
+            (None, None) if text("STDOUT").is_some() && text("STDERR").is_some() => exit::FAILURE.into(),
             (None, None) => return None,
         };
         // Like a shell, use only the lowest eight bits.
         Some(CommandResult {
             code: u8::try_from(code & 0xff).unwrap_or(exit::FAILURE),
+            is_own_code: number("EXIT").or(number("SIGNAL")).is_some(),
             out: bytes("STDOUT"),
             err: bytes("STDERR"),
             left_out: left_out("STDOUT_LEFT_OUT").saturating_add(left_out("STDERR_LEFT_OUT")),
@@ -229,7 +234,9 @@ fn ended(answer: &JobAnswer, line: &str, form: Form, shell: bool, streamed: bool
         (None, None) => {}
     }
     // A command that failed has printed its own error, and its exit code is passed on.
-    if job.status != JobStatus::Ok && !(ran.is_some_and(|ran| ran.code != 0) && job.status == JobStatus::Nok) {
+    if job.status != JobStatus::Ok
+        && !(ran.is_some_and(|ran| ran.is_own_code && ran.code != 0) && job.status == JobStatus::Nok)
+    {
         shown.err += &format!("error: {}\n", status_line(answer));
     }
     shown

@@ -292,7 +292,6 @@ fn what_cannot_be_is_refused_before_anything_is_started() {
     for (args, code, what) in [
         (&["cluster", "--kill", "m3@1"][..], 2, "expected m1 to m2 or w1 to w6"),
         (&["cluster", "--kill", "m1"], 2, "NAME@SECONDS"),
-        (&["__cluster-node"], 2, "not a command"),
         (&["loans", "127.0.0.1:1"], 1, "nobody listens"),
     ] {
         fails(args, code, what);
@@ -300,9 +299,6 @@ fn what_cannot_be_is_refused_before_anything_is_started() {
     let full = tempfile::tempdir().expect("a directory");
     fs::write(full.path().join("x"), "").expect("a file");
     exits(2, &mut command(["cluster", "--keep-dir", full.path().to_str().expect("plain letters")]));
-    // Not the child of who says that it has started it.
-    let done = run(["__cluster-node", "1", "--port", "0", "--ephemeral"]);
-    assert_eq!((done.status.code(), done.stdout.len()), (Some(1), 0));
     let taken = crate::support::NodeProcess::start(&[]);
     exits(3, &mut command(["cluster", "--port", &taken.port.to_string()]));
 }

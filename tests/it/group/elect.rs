@@ -161,8 +161,8 @@ fn wrong_command_lines_are_refused_with_what_was_expected() {
         (&["elect", "job", "--grace", "5", "--", "true"], "a quarter of --ttl"),
         (&["elect", "job", "--missed", "skip", "--", "true"], "--every"),
         (&["lease"], "ls"),
-        (&["__elect-guard"], "not a command"),
-        (&["__elect-exec", "1"], "not a command"),
+        (&["__guard"], "not a command"),
+        (&["__guard-exec", "1"], "not a command"),
     ] {
         fails(args, 2, expected);
     }

@@ -111,7 +111,8 @@ fn who_ignores_the_request_to_stop_is_killed() {
     wait_until("the trap", || bench.printed(run, Stream::Out) == "ready\n");
     let started = Instant::now();
     bench.executor().stop(run);
-    assert_eq!(failed(bench.end_of(run)), ("stopped before it had a result".to_owned(), None, true));
+    let printed = json!({"STDOUT": "ready\n", "STDERR": ""});
+    assert_eq!(failed(bench.end_of(run)), ("stopped before it had a result".to_owned(), Some(printed), true));
     let took = started.elapsed();
     assert!(took >= ms(1900) && took < ms(5000), "asked, and killed two seconds later: {took:?}");
 }

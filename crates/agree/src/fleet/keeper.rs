@@ -45,8 +45,8 @@ const UNCHECKED: Duration = Duration::from_secs(1);
 const PAUSES: time::Backoff = time::Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 const RECOVERED: Duration = Duration::from_secs(10);
 
-/// The time between TERM and KILL, if the lease lasts that long.
-const GRACE: Duration = Duration::from_secs(10);
+/// The time between TERM and KILL, unless the lease runs out before.
+pub const GRACE: Duration = Duration::from_secs(10);
 
 /// How long a worker that is told to stop waits for its instances to move.
 const HANDOVER: Duration = Duration::from_secs(30);
@@ -288,7 +288,7 @@ impl Keeper {
     fn enter(&mut self, fence: u64, state: InstanceState, why: &str, now: Time) {
         let Some(it) = self.instances.get_mut(&fence) else { return };
         if let (Backoff | Stopping, Some(process)) = (state, it.process) {
-            self.processes.push_back((process, ProcessOrder::Stop(it.limits.kill_at.min(now + GRACE))));
+            self.processes.push_back((process, ProcessOrder::Stop(now + GRACE)));
         }
         if state == Ready && it.report.reason.as_ref().is_some_and(|it| it.starts_with("health check")) {
             it.report.reason = None;

@@ -22,7 +22,7 @@ mod views;
 
 use std::net::SocketAddr;
 
-pub use keeper::{Keeper, is_report};
+pub use keeper::{GRACE, Keeper, is_report};
 use mutirao_wire::fleet::Spec;
 use mutirao_wire::time::Time;
 pub(super) use scheduler::Scheduler;
@@ -40,7 +40,7 @@ pub enum ProcessOrder {
     /// Start it with a free `PORT`. [`ProcessNews::Ended`] follows in any case.
     Start(Box<Launch>),
     Extend(Limits),
-    /// Send TERM now, and KILL at this time.
+    /// Send TERM now, and KILL at this time or at that of the limits, which can still be extended.
     Stop(Time),
     /// Request this path. [`ProcessNews::Checked`] follows.
     Check(SocketAddr, String),

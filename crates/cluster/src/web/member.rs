@@ -1,8 +1,8 @@
 //! Keeps one server or the proxy running: starts it, checks its health, and replaces it after a growing pause.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Read};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::process::{ChildStdin, Command, Stdio};
+use std::process::Command;
 use std::thread;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -11,12 +11,13 @@ use crossbeam_channel::{Receiver, bounded};
 use mutirao_net::Listener;
 use mutirao_net::blocking::{Stream, http, is_timeout};
 use mutirao_proxy::checker::is_healthy;
-use mutirao_service::tree::Tree;
+use mutirao_service::tree::{Rules, Tree};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::Backoff;
 
 use super::WebOptions;
 use super::output::{Label, Output};
+use crate::child::how;
 use crate::{merge::LogLine, seconds};
 
 /// Failed checks in a row after which a process is replaced.
@@ -30,7 +31,6 @@ pub(super) struct Member<'a> {
     options: &'a WebOptions,
     label: Label,
     pub(super) port: u16,
-    /// Starts the guard.
     command: Command,
     process: Option<Process>,
     /// When to start the next process.
@@ -42,24 +42,25 @@ pub(super) struct Member<'a> {
     pub(super) failure: Option<String>,
 }
 
-/// A guard with its program. Dropping it kills both.
+/// A program with its descendants. Dropping it kills them.
 struct Process {
-    _tree: Tree,
-    input: Option<ChildStdin>,
-    /// How it ended.
-    ended: Receiver<String>,
+    tree: Tree,
+    /// How it ended, and whether that took KILL.
+    ended: Receiver<(String, bool)>,
     checks: Receiver<io::Result<()>>,
     started: Instant,
     /// Failed checks since the last good one; `None` before the first good one.
     misses: Option<u32>,
-    /// When it was asked to end.
-    stopping: Option<Instant>,
+    /// Whether it was asked to end, and is not to be replaced.
+    is_stopping: bool,
+    /// Why it is being stopped in order to be replaced.
+    illness: Option<String>,
 }
 
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.input = None;
-        let _ = self.ended.recv_timeout(Duration::from_secs(2));
+impl Process {
+    fn fall_ill(&mut self, why: String, grace: Duration) {
+        self.illness = Some(why);
+        self.tree.stop(grace);
     }
 }
 
@@ -88,16 +89,16 @@ impl<'a> Member<'a> {
     /// Asks the process to end. It is killed after `--grace`.
     pub(super) fn stop(&mut self) {
         self.due = None;
-        if let Some(Process { input: Some(input), stopping: stopping @ None, .. }) = &mut self.process {
-            *stopping = Some(Instant::now());
-            let _ = input.write_all(b"\n");
+        if let Some(process) = &mut self.process {
+            process.is_stopping = true;
+            process.tree.stop(self.options.grace.0);
         }
     }
 
     pub(super) fn tick(&mut self, now: Instant, output: &Output) {
         let Err(why) = self.advance(now, output) else { return };
         let text = format!("{} {why}", self.name());
-        if self.process.take().is_some_and(|process| process.stopping.is_some()) {
+        if self.process.take().is_some_and(|process| process.is_stopping) {
             return output.say(text);
         }
         let pause = self.pauses.fail();
@@ -108,7 +109,7 @@ impl<'a> Member<'a> {
         self.failure = Some(text);
     }
 
-    /// The error says why the process is gone or has to go.
+    /// The error says why the process is gone.
     fn advance(&mut self, now: Instant, output: &Output) -> Result<(), String> {
         let Some(process) = &mut self.process else {
             if self.due.is_some_and(|due| due <= now) {
@@ -117,12 +118,12 @@ impl<'a> Member<'a> {
             return Ok(());
         };
         let (WebOptions { grace, start_timeout, .. }, age) = (self.options, now - process.started);
-        match (process.ended.try_recv(), process.stopping) {
-            (Ok(how), None) => return Err(how),
-            (Ok(_), Some(_)) => return Err("stopped".to_owned()),
-            (_, Some(since)) if now - since > grace.0 => return Err(format!("was killed after --grace {grace}")),
-            (_, Some(_)) => return Ok(()),
-            _ => {}
+        match process.ended.try_recv() {
+            Ok((how, _)) if !process.is_stopping => return Err(process.illness.take().unwrap_or(how)),
+            Ok((_, true)) => return Err(format!("was killed after --grace {grace}")),
+            Ok((_, false)) => return Err("stopped".to_owned()),
+            Err(_) if process.is_stopping || process.illness.is_some() => return Ok(()),
+            Err(_) => {}
         }
         match (process.checks.try_recv(), process.misses) {
             (Ok(Ok(())), before) => {
@@ -133,9 +134,9 @@ impl<'a> Member<'a> {
                 self.pauses = if age > PAUSES.longest { PAUSES } else { self.pauses };
             }
             (Ok(Err(_)), Some(misses)) if misses + 1 < MAX_MISSES => process.misses = Some(misses + 1),
-            (Ok(Err(why)), Some(_)) => return Err(format!("failed {MAX_MISSES} health checks: {why}")),
+            (Ok(Err(why)), Some(_)) => process.fall_ill(format!("failed {MAX_MISSES} health checks: {why}"), grace.0),
             (Ok(Err(why)), None) if age > start_timeout.0 => {
-                return Err(format!("is not healthy after --start-timeout {start_timeout}: {why}"));
+                process.fall_ill(format!("is not healthy after --start-timeout {start_timeout}: {why}"), grace.0);
             }
             _ => {}
         }
@@ -145,22 +146,34 @@ impl<'a> Member<'a> {
     fn spawn(&mut self, output: Output) -> io::Result<Process> {
         // Otherwise another program could pass the health checks in its place.
         Listener::bind((Ipv4Addr::LOCALHOST, self.port).into()).map_err(io::Error::other)?;
-        let mut tree = Tree::spawn(self.command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()))?;
-        let (input, lines, status) = tree.pipes();
-        let (lines, status) = lines.zip(status).expect("both are piped");
-        let ((end, ended), (report, checks), label) = (bounded(1), bounded(0), self.label.clone());
+        let (lines, writer) = io::pipe()?;
+        let streams = [None, Some(writer.try_clone()?.into()), Some(writer.into())];
+        let (tree, mut ending) = Tree::spawn(&self.command, streams, Rules::with_grace(self.options.grace.0))?;
+        if let Some(id) = ending.started() {
+            output.print(Some(self.label.clone()), format!("started as process {id}"));
+        }
+        let (end, ended) = bounded(1);
+        let (report, checks) = bounded(0);
+        let (tell_last, last_line) = bounded(1);
+        let label = self.label.clone();
         let is_proxy = self.port == self.options.proxy_port;
         thread::Builder::new().spawn(move || {
-            let (mut lines, mut line, mut last) = (BufReader::new(lines), Vec::new(), None);
+            let (mut lines, mut line, mut last) = (BufReader::new(lines), Vec::new(), String::new());
             while matches!(lines.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line), Ok(1..)) {
                 let text = one_line(String::from_utf8_lossy(&line).trim_end());
-                // The first line is that of the guard.
-                last = Some(last.map_or_else(String::new, |_| format!(" after printing \"{text}\"")));
+                last = format!(" after printing \"{text}\"");
                 output.print(Some(label.clone()), if is_proxy { LogLine::parse(&text).text } else { text });
                 line.clear();
             }
-            let how = io::read_to_string(status).ok().filter(|how| !how.is_empty());
-            end.send(format!("ended ({}){}", how.as_deref().unwrap_or("killed"), last.unwrap_or_default()))
+            tell_last.send(last)
+        })?;
+        thread::Builder::new().spawn(move || {
+            let ended = ending.wait();
+            let killed = ended.as_ref().is_ok_and(|end| end.killed);
+            let how = ended.map_or_else(|error| error.to_string(), |end| how(end.status));
+            // A process that has escaped may keep the output open.
+            let last = last_line.recv_timeout(Duration::from_secs(1)).unwrap_or_default();
+            end.send((format!("ended ({how}){last}"), killed))
         })?;
         let path = if is_proxy { "/proxy/status" } else { &self.options.health_path }.to_owned();
         let port = self.port;
@@ -172,7 +185,7 @@ impl<'a> Member<'a> {
                 sleep(pause);
             }
         })?;
-        Ok(Process { _tree: tree, input, ended, checks, started: Instant::now(), misses: None, stopping: None })
+        Ok(Process { tree, ended, checks, started: Instant::now(), misses: None, is_stopping: false, illness: None })
     }
 }
 

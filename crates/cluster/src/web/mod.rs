@@ -2,7 +2,6 @@
 //! describes it for users. This file turns the options into the commands of the members.
 
 mod demo_server;
-mod guard;
 mod member;
 mod output;
 mod supervision;
@@ -12,10 +11,10 @@ use std::ops::RangeInclusive;
 use std::process::Command;
 use std::{env, io};
 
+pub use demo_server::demo_server;
 use mutirao_command::exit;
 use mutirao_command::values::Span;
 use mutirao_net::{BindError, Listener};
-pub use {demo_server::demo_server, guard::guard};
 use {member::Member, output::Output, supervision::Halt};
 
 use super::child::{program, remove_node_variables};
@@ -91,7 +90,7 @@ impl WebOptions {
 
     fn proxy(&self) -> io::Result<Member<'_>> {
         let mut command = Command::new(program()?);
-        command.arg(guard::WORD).arg(program()?).arg("proxy").args(self.sticky_sessions.then_some("--sticky-sessions"));
+        command.arg("proxy").args(self.sticky_sessions.then_some("--sticky-sessions"));
         command.args(["--host", &self.host().to_string(), "--port", &self.proxy_port.to_string()]);
         command.args(["--backends", &Vec::from_iter(self.ports().map(url)).join(",")]);
         command.args(["--algorithm", &self.algorithm, "--health-path", &self.health_path]);
@@ -103,11 +102,12 @@ impl WebOptions {
     }
 
     fn server(&self, number: usize, port: u16) -> io::Result<Member<'_>> {
-        let (mut command, name) = (Command::new(program()?), format!("server-{number}"));
-        command.arg(guard::WORD);
+        let name = format!("server-{number}");
+        let (shell, option) = if cfg!(windows) { ("cmd", "/C") } else { ("sh", "-c") };
+        let mut command = if self.command.is_some() { Command::new(shell) } else { Command::new(program()?) };
         match &self.command {
-            Some(line) => command.args(if cfg!(windows) { ["cmd", "/C"] } else { ["sh", "-c"] }).arg(line),
-            None => command.arg(program()?).arg("webserver"),
+            Some(line) => command.args([option, line]),
+            None => command.arg("webserver"),
         };
         command.env("PORT", port.to_string()).env("SERVER_ID", &name).env("CLUSTER_MODE", "true");
         command.env("CLUSTER_NODES", serde_json::Value::from_iter(self.ports().map(url)).to_string());

@@ -50,6 +50,8 @@ pub(super) fn run(options: &WebOptions, output: &Output) -> Result<u8, Halt> {
         cluster.members.push(options.server(number, port)?);
     }
     if let Err(failed @ Halt::Failed(_)) = cluster.serve(&hangup) {
+        // A request to stop only cuts the grace time short.
+        let _: Result<(), Halt> = cluster.stop(0..cluster.members.len());
         return Err(failed);
     }
     output.say("stopping after the running requests; Ctrl-C stops at once");

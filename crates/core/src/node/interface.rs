@@ -50,6 +50,8 @@ pub enum CoreInput {
     Neighbour(LinkId, Box<Grant>),
     /// Something has happened to the process with this number.
     Process(u64, ProcessNews),
+    /// The command of a job has printed this so far.
+    Progress(Box<mutirao_wire::Progress>),
     /// The files of [`CoreOutput::PushFiles`] are durable on the other master, or the push has failed for this reason.
     FilesPushed(Box<FilePush>, Result<(), String>),
 }
@@ -217,6 +219,10 @@ impl Core {
             CoreInput::Forbidden(forbidden) => self.refuse(*forbidden),
             CoreInput::Neighbour(link, grant) => {
                 self.node.slots.iter_mut().for_each(|it| it.granted(link, (*grant).clone()))
+            }
+            CoreInput::Progress(progress) => {
+                self.node.worker.iter_mut().for_each(|worker| worker.progress(progress.clone()));
+                self.node.settle(now);
             }
             CoreInput::Process(process, news) => self.node.process_news(process, news, now),
             CoreInput::FilesPushed(push, result) => {

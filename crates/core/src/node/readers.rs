@@ -8,7 +8,8 @@
 use mutirao_machine::{JobNumber, LinkId};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::slots::SlotMessage;
-use mutirao_wire::{Attempt, Body, JobOutput, Message, OutputTaken, Stream, Watch};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, Body, JobOutput, Message, OutputTaken, Progress, Stream, Watch};
 
 use super::subjects::Jobs;
 
@@ -59,6 +60,14 @@ impl Jobs<'_> {
         }
     }
 
+    /// Keeps what a job has printed so far, if a worker of this master says so.
+    pub(super) fn progress(&mut self, link: LinkId, progress: Progress, now: Time) {
+        let Some(worker) = self.farm.worker_on(link) else { return };
+        if !self.slots.as_deref_mut().is_some_and(|slots| slots.guest_progressed(worker, &progress, now)) {
+            self.queue.progress(progress, now);
+        }
+    }
+
     /// Notes that a client that watches output has fallen behind or caught up.
     pub(super) fn reader(&mut self, link: LinkId, slow: bool) {
         if slow && self.comm.links.get(link).is_some() {
@@ -104,7 +113,6 @@ impl Jobs<'_> {
 #[cfg(test)]
 mod tests {
     use mutirao_machine::{Config, Identity, Input, Output, QueueConfig};
-    use mutirao_wire::time::Time;
     use mutirao_wire::{Durability, JobId, NativeWorker, ServerId, ServiceName, ServiceOffer, Submit, WorkerAlive};
 
     use super::*;

@@ -100,6 +100,7 @@ impl Node {
             Body::Version1(line) => self.classroom().version1_says(link, &line, now),
             Body::Piggyback(line) => self.classroom().piggyback_says(link, *line, now),
             Body::JobOutput(output) => self.farm.printed(link, *output, now),
+            Body::Progress(progress) => self.jobs().progress(link, *progress, now),
             Body::Pong { worker } => self.farm.pong(link, worker, now),
             Body::ReleaseAnswer(answer) => self.lending().release_told(link, id.as_ref(), &answer, now),
             Body::LoanAnswer(_) | Body::LoanDone(_) if link.is_outbound() => {

@@ -101,6 +101,7 @@ impl Jobs<'_> {
             Notice::Lost { attempt, reason, counts: true } => self.queue.lost(&attempt, &reason, now),
             Notice::Lost { attempt, reason, counts: false } => self.queue.taken_away(&attempt, &reason, now),
             Notice::Printed(link, output) => return self.printed(link, &output),
+            Notice::Progress(progress) => return self.queue.progress(progress, now),
             Notice::Named { worker, name } => {
                 let is_here = |id: &ServerId| self.farm.is_borrowed(id).is_some() || slots.has_loan(id);
                 self.history.learn_name(&worker, &name, is_here);

@@ -259,6 +259,7 @@ impl Node {
             server_id: self.own.identity.server_id.clone(),
             name: self.own.identity.name.clone(),
             side: Side::Borrower,
+            takes_progress: true,
             port: self.directory().own_address().port.into(),
             timeout: config.timeout,
             open: config.is_open() && !self.own.protected,

@@ -1,51 +1,48 @@
-//! Runs an instance of a service under the guard of `node elect`, so that it outlives neither its lease nor its worker.
+//! Runs an instance of a service under a guard, so that it outlives neither its lease nor its worker.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::net::UnixStream;
+use std::io::{self, BufRead, BufReader, PipeReader, Read};
 use std::path::Path;
-use std::process::Stdio;
+use std::process::Command;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::bounded;
-use mutirao_agree::fleet::{Launch, Limits, ProcessNews};
+use mutirao_agree::fleet::{GRACE, Launch, Limits, ProcessNews};
 use mutirao_net::instances::{Guarded, Tell};
-use mutirao_service::tree::Tree;
+use mutirao_service::tree::{Lease, Rules, Tree};
 use mutirao_wire::time::Time;
 
-use super::guard::{self, Order, Report};
-use super::{guard_process, program, runner};
+use super::{Exit, program};
 
 /// Longer lines of output are split.
 const LINE_BYTES: u64 = 2000;
 
-/// The socket to a guard.
-struct GuardSocket(UnixStream);
+struct Instance(Tree);
 
-impl GuardSocket {
-    fn order(&mut self, order: Order) {
-        // A guard that gets no orders stops its command by itself.
-        let _: io::Result<()> = self.0.write_all(&guard::line(&order));
-    }
-}
-
-impl Guarded for GuardSocket {
-    fn extend(&mut self, Limits { term_at, kill_at }: Limits) {
-        self.order(Order::Good { term_at, kill_at });
+impl Guarded for Instance {
+    fn extend(&mut self, limits: Limits) {
+        self.0.extend(lease_of(limits));
     }
 
     fn stop(&mut self, kill_at: Time) {
-        self.order(Order::Stop { kill_at });
+        self.0.stop_by(kill_at);
     }
+
+    fn wait(&self, time: Duration) {
+        self.0.wait(time);
+    }
+}
+
+fn lease_of(Limits { term_at, kill_at }: Limits) -> Lease {
+    Lease { term_at, kill_at }
 }
 
 /// Starts an instance with this port, under a guard. Unless it fails, it reports the output and the end from other threads.
 pub fn launch(launch: &Launch, port: u16, tell: Tell) -> io::Result<Box<dyn Guarded>> {
-    let (spec, mut command) = (&launch.spec, program::myself()?);
+    let spec = &launch.spec;
     let (dir, first) = (Path::new(spec.dir.as_deref().unwrap_or("")), spec.command.first().map_or("", String::as_str));
+    let mut command = Command::new(first);
     if spec.dir.is_some() {
         dir.read_dir().map_err(|error| io::Error::other(format!("{}: {error}", dir.display())))?;
         command.current_dir(dir);
@@ -54,44 +51,28 @@ pub fn launch(launch: &Launch, port: u16, tell: Tell) -> io::Result<Box<dyn Guar
         let path = if first.contains('/') { dir.join(first) } else { first.into() };
         program::check(path.as_os_str()).map_err(|(_, why)| io::Error::other(why))?;
     }
-    let ((socket, theirs), (output, writer)) = (UnixStream::pair()?, io::pipe()?);
-    // The event loop must not wait for a guard that hangs.
-    socket.set_write_timeout(Some(Duration::from_millis(1)))?;
-    command.args([guard_process::WORD, guard_process::OWN_GROUP]).args(&spec.command);
+    command.args(spec.command.iter().skip(1));
     command.envs(spec.env.pairs()).envs(launch.variables.iter().cloned()).env("PORT", port.to_string());
-    command.stdin(Stdio::from(OwnedFd::from(theirs))).stdout(writer.try_clone()?).stderr(writer);
-    let tree = Tree::spawn(&mut command)?;
-    // It holds the other ends of the socket and the pipe, which would hide the end of the guard.
-    drop(command);
-    runner::send_input(&socket, File::open("/dev/null")?.as_fd())?;
-    let (reports, print, (reading, read)) = (socket.try_clone()?, Arc::clone(&tell), bounded::<()>(0));
+    let (output, writer) = io::pipe()?;
+    let streams = [None, Some(writer.try_clone()?.into()), Some(writer.into())];
+    let rules = Rules { lease: Some(lease_of(launch.limits)), ..Rules::with_grace(GRACE) };
+    let (tree, ending) = Tree::spawn(&command, streams, rules)?;
+    let print = Arc::clone(&tell);
+    let (reading, read) = bounded::<()>(0);
     thread::Builder::new().name("instance-output".to_owned()).spawn(move || {
         pass_output(output, &print);
         drop(reading);
     })?;
     thread::Builder::new().name("instance".to_owned()).spawn(move || {
-        let how = await_end(reports);
-        tree.end();
+        let how = match ending.wait().map(|end| end.status) {
+            Ok(Some(status)) => Exit::of(status).to_string(),
+            Ok(None) => "its guard process was killed".to_owned(),
+            Err(error) => format!("it cannot be started: {error}"),
+        };
         let _ = read.recv_timeout(Duration::from_secs(1));
         tell(ProcessNews::Ended(how));
     })?;
-    let mut guarded = GuardSocket(socket);
-    guarded.extend(launch.limits);
-    Ok(Box::new(guarded))
-}
-
-/// Returns how the command has ended.
-fn await_end(socket: UnixStream) -> String {
-    let mut lines = BufReader::new(socket).lines().map_while(Result::ok);
-    let end = lines.find_map(|line| match guard::parse(&line)? {
-        Report::Ended { exit, .. } => Some(exit.to_string()),
-        Report::Failed(why) => Some(format!("it cannot be started: {why}")),
-        Report::Foreign(who) => {
-            log::warn!("processes of an instance run as another user and cannot be stopped: {who}");
-            None
-        }
-    });
-    end.unwrap_or_else(|| "its guard process was killed".to_owned())
+    Ok(Box::new(Instance(tree)))
 }
 
 /// Passes on the lines of a pipe until it is closed. Those that arrive together are passed together.

@@ -9,23 +9,19 @@
 //!       │                                                                     recorder   results for `lease ls`
 //!       │ socket: new deadline, pass this signal, stop
 //!       v
-//!   guard ── stops the process tree in time if it gets no new deadline       guard      decides; guard_process executes
+//!   guard ── stops the process tree in time if it gets no new deadline
 //!       │
 //!       v
-//!   command, started through `trampoline`, which makes it die with the guard
+//!   command, which dies with the guard
 //! ```
 //!
 //! Three processes make sure that the command never outlives its lease, even if one of them is killed, stopped or hung. If
 //! `node elect` fails, the guard stops the command. If the guard fails, `node elect` stops the command, and the system
 //! kills the first process of the command. If both fail, the system still kills that process.
 //!
-//! [`mutirao_service as service`] defines the process tree of the command. Processes that have left the tree (with their own session
-//! and no parent) are found by their environment. If they have cleared it, the guard finds them because it adopts orphans;
-//! they only escape if the guard itself is killed. Other Unix systems than Linux find fewer processes.
+//! The guard is that of [`mutirao_service::tree`], which also says which processes belong to the command.
 
 mod alarm;
-mod guard;
-mod guard_process;
 mod instance;
 mod limits;
 mod machine;
@@ -38,28 +34,18 @@ mod schedule;
 mod tests;
 mod timetable;
 
-use std::ffi::OsString;
 use std::fmt;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::time::Duration;
 
 pub use instance::launch;
 pub(super) use limits::{default_grace, longest_grace};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, Lease};
-pub use program::die_with;
 pub(super) use runner::run;
 
 use super::{Missed, Options};
-
-/// Runs the internal processes, guard and trampoline, if the arguments ask for one. They are not subcommands, so that
-/// help, completions and the man page do not list them.
-pub fn inner(mut args: impl Iterator<Item = OsString>) -> Option<u8> {
-    match args.nth(1)?.to_str()? {
-        guard_process::WORD => Some(guard_process::run(args)),
-        program::TRAMPOLINE => Some(program::trampoline(args)),
-        _ => None,
-    }
-}
 
 /// What a candidate shall do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -149,7 +135,7 @@ enum End {
 }
 
 /// How a process ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Exit {
     /// With this code.
     Code(u8),
@@ -158,6 +144,11 @@ enum Exit {
 }
 
 impl Exit {
+    fn of(status: ExitStatus) -> Exit {
+        let code = status.code().and_then(|code| u8::try_from(code & 0xff).ok());
+        status.signal().map_or(Exit::Code(code.unwrap_or(mutirao_command::exit::FAILURE)), Exit::Signal)
+    }
+
     /// Exit code as a shell reports it.
     fn code(self) -> u8 {
         match self {

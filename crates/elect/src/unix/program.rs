@@ -1,14 +1,11 @@
-//! Finds and starts programs: this one, for its internal processes, and the user's command, in the same way as a shell.
+//! Checks the user's command before it is started, and finds it in the same way as a shell.
 
 use std::env;
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
-use mutirao_command::{ProgramName, exit};
 use mutirao_service::start_error;
 use rustix::fs::{Access, access};
 
@@ -16,16 +13,6 @@ use rustix::fs::{Access, access};
 const NOT_FOUND: u8 = 127;
 /// Exit code of a shell for a file that cannot be executed.
 const NOT_EXECUTABLE: u8 = 126;
-
-/// This program, even if its file has been replaced or deleted since it started.
-pub(super) fn myself() -> io::Result<Command> {
-    let path = if cfg!(target_os = "linux") { PathBuf::from("/proc/self/exe") } else { env::current_exe()? };
-    let mut command = Command::new(path);
-    if let Some(name) = env::args_os().next() {
-        command.arg0(name);
-    }
-    Ok(command)
-}
 
 /// Checks before waiting for the lease that the program exists and is executable. The error is the exit code of a shell
 /// and a message.
@@ -73,7 +60,7 @@ pub(super) fn changes_user(command: &[OsString]) -> Option<&'static str> {
 }
 
 /// Whether this process may signal processes of all users: with the capability KILL on Linux, as root elsewhere.
-fn may_signal_all() -> bool {
+pub(super) fn may_signal_all() -> bool {
     const KILL: u64 = 1 << 5;
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
@@ -85,41 +72,6 @@ fn may_signal_all() -> bool {
 
 fn is_executable(path: &Path) -> bool {
     access(path, Access::EXEC_OK).is_ok()
-}
-
-/// Exit code of a shell for a program that could not be started.
-fn code(error: &io::Error) -> u8 {
-    if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE }
-}
-
-/// First argument that starts a trampoline.
-pub(super) const TRAMPOLINE: &str = "__elect-exec";
-
-/// Makes sure that this process dies with the guard, and then turns it into the command.
-///
-/// Arguments: `GUARD COMMAND ARG..`. GUARD is the process id of the guard.
-pub(super) fn trampoline(mut args: impl Iterator<Item = OsString>) -> u8 {
-    let guard = args.next().and_then(|guard| guard.into_string().ok()?.parse::<i32>().ok());
-    let (Some(guard), Some(command)) = (guard, args.next()) else {
-        return exit::error(exit::USAGE, "this is an internal part of node elect, not a command");
-    };
-    if !die_with(guard) {
-        // The guard is already gone.
-        return exit::FAILURE;
-    }
-    let error = Command::new(&command).args(args).exec();
-    eprintln!("{} elect: {}: {error}", ProgramName::called().as_str(), command.to_string_lossy());
-    code(&error)
-}
-
-/// Asks the system to kill this process when its parent dies, even after `exec`. Returns whether the parent is still
-/// alive. On systems without this feature, only `node elect` stops the command.
-pub fn die_with(guard: i32) -> bool {
-    #[cfg(any(target_os = "linux", target_os = "android", target_os = "freebsd"))]
-    if let Err(error) = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL)) {
-        log::debug!("cannot tie the command to its guard: {error}");
-    }
-    rustix::process::getppid().is_some_and(|parent| parent.as_raw_nonzero().get() == guard)
 }
 
 #[cfg(test)]

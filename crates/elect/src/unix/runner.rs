@@ -1,10 +1,8 @@
 //! Executes the actions that a candidate requests. Each thread waits for one kind of event.
 
-use std::io::{self, BufRead, BufReader, IoSlice, IsTerminal, Write};
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::net::UnixStream;
-use std::process::Stdio;
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -15,29 +13,25 @@ use mutirao_api::connection::{Connection, ConnectionError};
 use mutirao_command::values::Span;
 use mutirao_command::{ProgramName, credentials, exit};
 use mutirao_net as net;
-use mutirao_service::tree::{Stop, Tree};
+use mutirao_service::tree::{self, Lease, Rules, Tree};
 use mutirao_wire as wire;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, Body, Message};
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithOrigin;
 use signal_hook::low_level::siginfo::Cause;
 
 use super::alarm::{Alarm, now, process_start};
-use super::guard::{self, Order, Report};
+use super::limits::Limits;
 use super::machine::Candidate;
 use super::recorder::Recorder;
 use super::requests::Request;
 use super::schedule::Schedule;
-use super::{Answer, End, Input, Moment, Options, Output, Plan, guard_process, program};
+use super::{Answer, End, Exit, Input, Moment, Options, Output, Plan, program};
 
 /// Longest host name in a holder name, in bytes.
 const HOST_BYTES: usize = 64;
-
-/// Time limit for sending a line to the guard. A hung guard is killed when its time is over.
-const GUARD_PATIENCE: Duration = Duration::from_millis(100);
 
 /// Runs the command whenever the lease is held, until the command ends.
 pub(crate) fn run(options: &Options, grace: Duration) -> u8 {
@@ -106,9 +100,9 @@ fn holder() -> String {
 /// A running command.
 struct Running {
     run: u64,
-    /// The guard and all processes below it.
     tree: Tree,
-    socket: UnixStream,
+    /// The processes that are known to have changed their user.
+    unstoppable: Vec<String>,
     /// Whether this process killed the guard.
     killed: bool,
 }
@@ -116,6 +110,8 @@ struct Running {
 struct Runner<'a> {
     candidate: Candidate,
     options: &'a Options,
+    /// Time between TERM and KILL.
+    grace: Duration,
     /// Process group that the command shares with this process if standard input is a terminal, so that the command can
     /// read from it and gets Ctrl-C.
     group: Option<i32>,
@@ -143,9 +139,13 @@ impl<'a> Runner<'a> {
         let alarm = Alarm::new(move || drop(rings.send(Input::Wake)))?;
         let schedule = plan.timetable.as_ref().map(|(schedule, _)| schedule.text());
         let recorder = schedule.map(|text| Recorder::start(&plan.name, plan.ttl, text)).transpose()?;
+        let grace = plan.grace;
         let candidate = Candidate::new(plan, nodes, started);
         let group = shares.then(|| rustix::process::getpgrp().as_raw_nonzero().get());
-        Ok((Runner { candidate, options, group, events, alarm, idle: Arc::default(), running: None, recorder }, told))
+        Ok((
+            Runner { candidate, options, grace, group, events, alarm, idle: Arc::default(), running: None, recorder },
+            told,
+        ))
     }
 
     /// Runs until the candidate exits. Returns the exit code.
@@ -174,10 +174,9 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Stops all remaining processes of a run, whatever its guard has reported.
+    /// Forgets a run whose processes are gone.
     fn ended(&mut self, run: u64, end: End) -> Input {
         let Some(running) = self.running.take_if(|running| running.run == run) else { return Input::Wake };
-        running.tree.end();
         self.record_end(run, if running.killed { End::Stopped } else { end })
     }
 
@@ -192,8 +191,7 @@ impl<'a> Runner<'a> {
         match output {
             Output::Ask(question) => self.ask(question),
             Output::Start { run, fence, holder, tick, limits } => {
-                let order = Order::Good { term_at: limits.term_at, kill_at: limits.kill_at };
-                let outcome = self.start_command(run, fence, &holder, tick, order);
+                let outcome = self.start_command(run, fence, &holder, tick, limits);
                 if let (Some(recorder), Some(tick)) = (&mut self.recorder, tick) {
                     recorder.started(tick, fence, holder, self.candidate.nodes());
                 }
@@ -203,20 +201,19 @@ impl<'a> Runner<'a> {
                     self.candidate.handle(ended, now());
                 }
             }
-            Output::Extend(limits) => self.tell(Order::Good { term_at: limits.term_at, kill_at: limits.kill_at }),
-            Output::Pass(signal) => self.tell(Order::Pass(signal)),
-            Output::Stop { kill_at } => self.tell(Order::Stop { kill_at }),
+            Output::Extend(limits) => {
+                self.running.iter().for_each(|running| running.tree.extend(lease_of(limits)));
+                self.report_unstoppable(false);
+            }
+            Output::Pass(signal) => self.running.iter().for_each(|running| running.tree.pass(signal)),
+            Output::Stop { kill_at } => self.running.iter().for_each(|running| running.tree.stop_by(kill_at)),
             Output::Kill => {
-                if let Some(running) = &mut self.running {
-                    let unstoppable = running.tree.unstoppable();
-                    if let [(id, name), ..] = &unstoppable[..] {
-                        // Only the guard can see when these processes end. Without it, they would count as stopped.
-                        let (run, who) = (running.run, format!("{id} {name}"));
-                        self.candidate.handle(Input::Foreign { run, who }, now());
-                    } else {
-                        running.killed = true;
-                        running.tree.signal(Stop::Kill);
-                    }
+                // Only the guard can see when such processes end. Without it, they would count as stopped.
+                if !self.report_unstoppable(true)
+                    && let Some(running) = &mut self.running
+                {
+                    running.killed = true;
+                    running.tree.abandon_guard();
                 }
             }
             Output::Say(text) => say(&text),
@@ -249,67 +246,63 @@ impl<'a> Runner<'a> {
         }
     }
 
-    fn start_command(&mut self, run: u64, fence: u64, holder: &str, tick: Option<u64>, order: Order) -> io::Result<()> {
-        let (socket, theirs) = UnixStream::pair()?;
-        socket.set_write_timeout(Some(GUARD_PATIENCE))?;
-        let mut guard = program::myself()?;
-        guard.arg(guard_process::WORD);
-        guard.arg(self.group.map_or_else(|| guard_process::OWN_GROUP.to_owned(), |group| group.to_string()));
-        guard.args(&self.options.command).stdin(Stdio::from(OwnedFd::from(theirs)));
-        guard
+    fn start_command(
+        &mut self,
+        run: u64,
+        fence: u64,
+        holder: &str,
+        tick: Option<u64>,
+        limits: Limits,
+    ) -> io::Result<()> {
+        let (program, arguments) = self.options.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+        let mut command = Command::new(program);
+        command
+            .args(arguments)
             .env("MUTIRAO_LEASE", &self.options.name)
             .env("MUTIRAO_FENCE", fence.to_string())
             .env("MUTIRAO_HOLDER", holder);
         match tick {
-            Some(tick) => guard.env("MUTIRAO_TICK", tick.to_string()),
-            None => guard.env_remove("MUTIRAO_TICK"),
+            Some(tick) => command.env("MUTIRAO_TICK", tick.to_string()),
+            None => command.env_remove("MUTIRAO_TICK"),
         };
-        let tree = Tree::spawn(&mut guard)?;
-        // `guard` still holds the other end of the socket, which would hide the end of the guard process.
-        drop(guard);
-        let heard = socket.try_clone()?;
+        let streams = [
+            Some(io::stdin().as_fd().try_clone_to_owned()?),
+            Some(io::stdout().as_fd().try_clone_to_owned()?),
+            Some(io::stderr().as_fd().try_clone_to_owned()?),
+        ];
+        let rules = Rules { lease: Some(lease_of(limits)), group: self.group, ..Rules::with_grace(self.grace) };
+        let (tree, ending) = Tree::spawn(&command, streams, rules)?;
         let events = self.events.clone();
-        thread::Builder::new().name("guard".to_owned()).spawn(move || read_reports(run, heard, &events))?;
-        send_input(&socket, io::stdin().as_fd())?;
-        self.running = Some(Running { run, tree, socket, killed: false });
-        self.tell(order);
+        let wait = move || drop(events.send(Input::Ended { run, end: end_of(ending.wait()) }));
+        thread::Builder::new().name("guard".to_owned()).spawn(wait)?;
+        self.running = Some(Running { run, tree, unstoppable: Vec::new(), killed: false });
         Ok(())
     }
 
-    fn tell(&mut self, order: Order) {
-        if let Some(running) = &mut self.running {
-            // A guard that gets no orders stops the command by itself. If the guard is gone, the `guard` thread reports
-            // it.
-            let _: io::Result<()> = running.socket.write_all(&guard::line(&order));
+    /// Tells the candidate of processes that have changed their user, if they are new or `again` is set. Returns whether
+    /// there are any.
+    fn report_unstoppable(&mut self, again: bool) -> bool {
+        let Some(running) = self.running.as_mut().filter(|_| !program::may_signal_all()) else { return false };
+        let found = running.tree.unstoppable();
+        if !found.is_empty() && (again || found != running.unstoppable) {
+            self.candidate.handle(Input::Foreign { run: running.run, who: found.join(", ") }, now());
         }
+        running.unstoppable = found;
+        !running.unstoppable.is_empty()
     }
 }
 
-/// Passes the standard input of the command to the guard.
-pub(super) fn send_input(socket: &UnixStream, input: BorrowedFd<'_>) -> io::Result<()> {
-    let descriptors = [input];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut extra = SendAncillaryBuffer::new(&mut space);
-    if !extra.push(SendAncillaryMessage::ScmRights(&descriptors)) {
-        return Err(io::Error::other("the file descriptor does not fit into a message"));
-    }
-    sendmsg(socket, &[IoSlice::new(b"0")], &mut extra, SendFlags::empty())?;
-    Ok(())
+fn lease_of(limits: Limits) -> Lease {
+    Lease { term_at: limits.term_at, kill_at: limits.kill_at }
 }
 
-/// Reads reports from the guard until the final one, or until it is gone without one.
-fn read_reports(run: u64, socket: UnixStream, events: &Sender<Input>) {
-    let mut reports = BufReader::new(socket).lines().map_while(Result::ok).map(|line| guard::parse(&line));
-    let end = loop {
-        match reports.next().flatten() {
-            Some(Report::Foreign(who)) => drop(events.send(Input::Foreign { run, who })),
-            Some(Report::Ended { stopped: true, .. }) => break End::Stopped,
-            Some(Report::Ended { exit, .. }) => break End::Itself(exit),
-            Some(Report::Failed(why)) => break End::NotStarted(why),
-            None => break End::GuardLost,
-        }
-    };
-    let _ = events.send(Input::Ended { run, end });
+fn end_of(end: io::Result<tree::End>) -> End {
+    match end {
+        Ok(tree::End { stopped: true, .. }) => End::Stopped,
+        Ok(tree::End { status: Some(status), .. }) => End::Itself(Exit::of(status)),
+        Ok(_) => End::GuardLost,
+        Err(error) => End::NotStarted(error.to_string()),
+    }
 }
 
 /// Receives signals from now on. Signals that were ignored at the start stay ignored. `shares`: the command gets the signals

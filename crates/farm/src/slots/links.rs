@@ -65,6 +65,8 @@ pub(super) struct Partner {
     pub(super) is_recognised: bool,
     /// Anybody on other machines can give it jobs.
     pub(super) is_open: bool,
+    /// It wants to know what its jobs have printed so far.
+    pub(super) takes_progress: bool,
     pub(super) timeout: Duration,
     /// `Some` for a neighbour.
     pub(super) grant: Option<Grant>,
@@ -215,6 +217,7 @@ impl Links {
             name: hello.name,
             is_recognised: known_address.is_some(),
             address: entry.called.clone().or(known_address).unwrap_or(Address { host: known.host, port }),
+            takes_progress: hello.takes_progress,
             is_open: hello.open || (known.is_unchecked && grant.is_none()),
             timeout,
             grant,

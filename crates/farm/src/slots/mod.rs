@@ -99,6 +99,8 @@ pub enum Notice {
     Lost { attempt: Attempt, reason: String, counts: bool },
     /// An attempt on a borrowed slot has printed something. Confirm it with TAKEN on this link.
     Printed(LinkId, JobOutput),
+    /// An attempt on a borrowed slot has printed this so far.
+    Progress(mutirao_wire::Progress),
     /// A worker of another master has this name.
     Named { worker: ServerId, name: String },
 }

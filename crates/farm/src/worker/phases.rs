@@ -334,6 +334,13 @@ impl Worker {
         }
     }
 
+    /// Tells the master what a job has printed so far, also if the job has been stopped meanwhile.
+    pub fn progress(&mut self, progress: Box<mutirao_wire::Progress>) {
+        if let Some(link) = self.native_link() {
+            self.send(link, Body::Progress(progress));
+        }
+    }
+
     /// Sets the services that can run here. A native master is told at once.
     pub fn offers(&mut self, services: Vec<ServiceOffer>, now: Time) {
         if self.services != services {

@@ -331,13 +331,14 @@ impl Reactor {
             saver.save(self.node.view().history());
         }
         self.store_last_favours();
-        let Reactor { mailbox, services, jobs, group, history, values, favours, files, writer, .. } = self;
+        let Reactor { mailbox, services, jobs, group, history, values, favours, files, writer, processes, .. } = self;
         // Drop the mailbox first, so that no thread waits for the loop to receive something.
         drop(mailbox);
+        let is_graceful = matches!(ended, Ok(Stop::Graceful));
         if let Some(services) = services {
-            let grace = if matches!(ended, Ok(Stop::Graceful)) { SERVICES_DEADLINE } else { Duration::ZERO };
-            services.finish(grace);
+            services.finish(if is_graceful { SERVICES_DEADLINE } else { Duration::ZERO });
         }
+        crate::instances::stop_all(processes, is_graceful);
         drop((group, jobs, history, values, favours, files, writer));
         ended
     }

@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -14,10 +15,12 @@ use mutirao_sorted::SortedMap;
 use mutirao_store::disk::create_scratch_dir;
 use mutirao_store::files::check_room;
 use mutirao_wire::files::{
-    FILE_NAME, FileOrder, MAX_FILES, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, is_file_name, is_optional,
+    FILE_NAME, FileOrder, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, MAX_FILES, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE,
+    is_file_name, is_optional,
 };
 use mutirao_wire::slots::FILES_OUT_OF_REACH;
 use mutirao_wire::{Address, Json, MAX_JSON_BYTES, ServiceName};
+use serde_json::Value;
 
 use super::Remote;
 use crate::event_loop::reactor::Reactor;
@@ -127,8 +130,8 @@ impl Reactor {
                 // A command that only printed too much is not repeated. Its result says what was left out.
                 if is_guest && is_passing(&error) {
                     outcome = failure_of(&error, true);
-                } else if workspace.files().is_some() && matches!(outcome, Outcome::Ok(_)) {
-                    outcome = failure(&error);
+                } else if workspace.files().is_some() {
+                    outcome = with_lost_outputs(outcome, &error);
                 }
             }
             // What remains is deleted when the node ends.
@@ -159,6 +162,22 @@ fn is_passing(error: &io::Error) -> bool {
 
 fn failure(error: &io::Error) -> Outcome {
     Outcome::Failed { detail: error.to_string(), result: None, retry: is_passing(error) }
+}
+
+/// The outcome of a run of which some outputs are lost. It keeps what the run has printed.
+fn with_lost_outputs(outcome: Outcome, error: &io::Error) -> Outcome {
+    match outcome {
+        Outcome::Ok(result) => {
+            // Clients end with the exit code of a command, which must not be 0 now.
+            let mut result = result.value();
+            let is_of_command = result.as_object_mut().and_then(|fields| fields.remove("EXIT")).is_some();
+            let result = is_of_command.then(|| Json::of(&result));
+            Outcome::Failed { detail: error.to_string(), result, retry: is_passing(error) }
+        }
+        Outcome::Failed { detail, result, retry } => {
+            Outcome::Failed { detail: format!("{detail}; {error}"), result, retry }
+        }
+    }
 }
 
 /// Like [`failure`]. A guest job goes back to its master, whose own workers may be able to run it.
@@ -204,7 +223,8 @@ fn fetch(remote: &Remote, workspace: &Workspace) -> io::Result<(Inputs, Option<J
     Ok((inputs, params))
 }
 
-/// Uploads the files that are new or changed, and what is too long for the result.
+/// Uploads the files that are new or changed, and what is too long for the result. A file that is refused
+/// does not keep the others back; the error names it.
 fn deliver(remote: &Remote, workspace: &Workspace, inputs: &Inputs, outcome: &mut Outcome) -> io::Result<()> {
     if let Outcome::Ok(result) = outcome
         && result.as_str().len() > MAX_JSON_BYTES
@@ -212,21 +232,83 @@ fn deliver(remote: &Remote, workspace: &Workspace, inputs: &Inputs, outcome: &mu
         fs::write(workspace.root.join(RESULT_FILE), format!("{result}\n"))?;
         *result = Json::trusted(RESULT_IN_FILE);
     }
-    let mut outputs = SortedMap::new();
-    for dir in [workspace.dir(), workspace.root.clone()].iter().filter(|dir| dir.exists()) {
-        for entry in fs::read_dir(dir)? {
-            let entry = entry?;
-            let (name, metadata) = (entry.file_name().to_string_lossy().into_owned(), entry.metadata()?);
-            if metadata.is_file() && inputs.get(&name) != Some(&metadata.modified()?) {
-                outputs.insert(name, entry.path());
-            }
-        }
-    }
-    if let Some(name) = outputs.keys().find(|name| !is_file_name(name)) {
-        return Err(refused(format!("the job wrote {name:?}; expected {FILE_NAME}")));
+    let (mut outputs, left_behind) = outputs_of(workspace, inputs)?;
+    if !left_behind.is_empty() {
+        name_left_behind(&left_behind, workspace, &mut outputs, outcome)?;
     }
     if outputs.len() > MAX_FILES {
         return Err(refused(format!("the job wrote {} files; expected at most {MAX_FILES}", outputs.len())));
     }
-    outputs.iter().try_for_each(|(name, path)| remote.upload(name, &mut File::open(path)?, false))
+    let mut refusals = Vec::new();
+    for (name, path) in &outputs {
+        if !is_file_name(name) {
+            refusals.push(format!("the job wrote {name:?}; expected {FILE_NAME}"));
+            continue;
+        }
+        let file = File::open(path).map_err(|error| refused(error.to_string()));
+        match file.and_then(|mut file| remote.upload(name, &mut file, false)) {
+            Err(error) if is_passing(&error) => return Err(error),
+            Err(error) => refusals.push(format!("the output {name:?} is lost: {error}")),
+            Ok(()) => {}
+        }
+    }
+    if refusals.is_empty() { Ok(()) } else { Err(refused(some_of(&refusals, "; "))) }
+}
+
+/// The new and changed files by their names, and the names of what cannot be an output: links, special files, and
+/// directories that are not empty.
+fn outputs_of(workspace: &Workspace, inputs: &Inputs) -> io::Result<(SortedMap<String, PathBuf>, Vec<String>)> {
+    let mut outputs = SortedMap::new();
+    let mut left_behind = Vec::new();
+    for dir in [workspace.dir(), workspace.root.clone()].iter().filter(|dir| dir.exists()) {
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let metadata = entry.metadata()?;
+            if metadata.is_file() {
+                if inputs.get(&name) != Some(&metadata.modified()?) {
+                    outputs.insert(name, entry.path());
+                }
+            } else if !metadata.is_dir() {
+                left_behind.push(name);
+            } else if entry.path() != workspace.dir() && !fs::read_dir(entry.path()).is_ok_and(|it| it.count() == 0) {
+                left_behind.push(name + "/");
+            }
+        }
+    }
+    left_behind.sort();
+    Ok((outputs, left_behind))
+}
+
+/// Names what is left behind in the result of a command. The result of another service is not ours to change, and that
+/// of a command may be full, so then the names go into a file.
+fn name_left_behind(
+    names: &[String],
+    workspace: &Workspace,
+    outputs: &mut SortedMap<String, PathBuf>,
+    outcome: &mut Outcome,
+) -> io::Result<()> {
+    let names = some_of(&Vec::from_iter(names.iter().map(|name| format!("{name:?}"))), ", ");
+    if let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = outcome
+        && let Value::Object(mut fields) = result.value()
+        && fields.contains_key("STDOUT")
+    {
+        fields.insert(LEFT_BEHIND_FIELD.to_owned(), names.as_str().into());
+        let longer = Json::of(&Value::Object(fields));
+        if longer.as_str().len() <= MAX_JSON_BYTES {
+            *result = longer;
+            return Ok(());
+        }
+    }
+    let path = workspace.root.join(LEFT_BEHIND_FILE);
+    fs::write(&path, names + "\n")?;
+    outputs.insert(LEFT_BEHIND_FILE.to_owned(), path);
+    Ok(())
+}
+
+/// Joins the first ten texts, and counts the others.
+fn some_of(texts: &[String], separator: &str) -> String {
+    let (first, others) = texts.split_at(texts.len().min(10));
+    let first = first.join(separator);
+    if others.is_empty() { first } else { format!("{first} and {} more", others.len()) }
 }

@@ -4,9 +4,8 @@ use std::io;
 
 use mio::{Registry, Token};
 pub use mutirao_service::tree::raise_descriptor_limit;
-use mutirao_wire::time::Time;
+pub(crate) use mutirao_service::tree::{is_ignored, now};
 use rustix::io::Errno;
-use rustix::time::{ClockId, clock_gettime};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use socket2::{Socket, TcpKeepalive};
 
@@ -22,19 +21,6 @@ pub(crate) const ACCEPTED_INHERIT: bool = cfg!(target_os = "linux");
 /// On Unix, this lets a node restart on its port while old connections are in TIME_WAIT. It never takes a port from
 /// another process.
 pub(crate) const REUSE_ADDRESS: bool = true;
-
-#[cfg(any(target_os = "linux", target_os = "android"))]
-const CLOCK: ClockId = ClockId::Boottime;
-#[cfg(not(any(target_os = "linux", target_os = "android")))]
-const CLOCK: ClockId = ClockId::Monotonic;
-
-/// Time since the machine started, including suspension if the system counts it.
-pub(crate) fn now() -> Time {
-    let time = clock_gettime(CLOCK);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
-    let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
-    Time::from_micros(seconds.saturating_mul(1_000_000).saturating_add(nanos / 1_000))
-}
 
 /// Allows several programs to use a UDP port. The BSDs need the second option for multicast. Linux needs it for
 /// sharing with programs that set only that one.
@@ -83,18 +69,6 @@ impl Signals {
         }
         request
     }
-}
-
-/// Whether a signal was ignored when this process started. Without unsafe code, only Linux tells. On other systems
-/// SIGHUP counts as ignored, so its default action stays in effect.
-pub(crate) fn is_ignored(signal: i32) -> bool {
-    if !cfg!(target_os = "linux") {
-        return signal == SIGHUP;
-    }
-    let Ok(status) = std::fs::read_to_string("/proc/self/status") else { return false };
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-    mask & (1 << (signal - 1)) != 0
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::bounded;
-use mutirao_agree::fleet::{Launch, Limits, ProcessNews, ProcessOrder};
+use mutirao_agree::fleet::{GRACE, Launch, Limits, ProcessNews, ProcessOrder};
 use mutirao_core::CoreInput;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
@@ -19,10 +19,12 @@ use crate::event_loop::reactor::Reactor;
 /// The time for the connection of a health check, and again for its answer.
 const CHECK_WITHIN: Duration = Duration::from_secs(2);
 
-/// A process under a guard. The guard ends it if this process ends.
+/// A process under a guard. The guard ends it if this process ends, and dropping it kills it.
 pub trait Guarded: Send {
     fn extend(&mut self, limits: Limits);
     fn stop(&mut self, kill_at: Time);
+    /// Waits for the end, but at most for `time`.
+    fn wait(&self, time: Duration);
 }
 
 /// Passes news of a process to the event loop, and blocks until that has taken them.
@@ -33,6 +35,14 @@ pub type Launcher = fn(&Launch, u16, Tell) -> io::Result<Box<dyn Guarded>>;
 
 /// The running processes, by their numbers.
 pub(crate) type Processes = SortedMap<u64, Box<dyn Guarded>>;
+
+/// Stops the instances that no other worker has taken over, and waits for their end. Unless `is_graceful`, they get
+/// as little time as after the death of their worker.
+pub(crate) fn stop_all(mut processes: Processes, is_graceful: bool) {
+    let kill_at = crate::now() + if is_graceful { GRACE } else { Duration::from_secs(1) };
+    processes.values_mut().for_each(|guarded| guarded.stop(kill_at));
+    processes.values().for_each(|guarded| guarded.wait(kill_at.since(crate::now())));
+}
 
 impl Reactor {
     pub(crate) fn order_process(&mut self, process: u64, order: ProcessOrder) {

@@ -79,11 +79,13 @@ pub(super) struct Rare {
     pub(super) stored: StoredOptions,
     /// Of an ended job: why the attempt before the last one failed.
     earlier: Option<Box<str>>,
+    /// Of an open job: what it has printed so far, as a result. It is not stored.
+    pub(super) progress: Option<Json>,
 }
 
 impl Rare {
     pub(super) fn new(stored: StoredOptions) -> Box<Rare> {
-        Box::new(Rare { stored, earlier: None })
+        Box::new(Rare { stored, earlier: None, progress: None })
     }
 }
 
@@ -209,7 +211,8 @@ impl Job {
             }
             _ => 0,
         };
-        let rare = self.rare.as_ref().map_or(0, |rare| size_of::<Rare>() + text(&rare.earlier));
+        let progress = |rare: &Rare| rare.progress.as_ref().map_or(0, |result| result.as_str().len());
+        let rare = self.rare.as_ref().map_or(0, |rare| size_of::<Rare>() + text(&rare.earlier) + progress(rare));
         let key = self.key.as_ref().map_or(0, |key| key.len());
         let params = self.params.as_ref().map_or("null", Json::as_str).len();
         cost_of(self.names, params, key) + (text(&self.why) + state + rare) as u64
@@ -330,6 +333,13 @@ impl Job {
     pub(super) fn end(&mut self, mut end: End, attempt: u32, why: Option<Box<str>>, now: Moment) {
         if matches!(end.status, JobStatus::Ok | JobStatus::Cancelled) {
             self.params.take_if(|params| params.as_str().len() > KEPT_PARAMS);
+        }
+        let progress = self.rare.as_mut().and_then(|rare| rare.progress.take());
+        if progress.is_some() {
+            self.rare.take_if(|rare| **rare == Rare::default());
+        }
+        if matches!(end.status, JobStatus::Cancelled | JobStatus::Buried) {
+            end.result = end.result.or(progress);
         }
         if let State::Running(run) = &self.state {
             end.took_ms = u32::try_from(now.since(run.begun).as_millis()).unwrap_or(UNTIMED);

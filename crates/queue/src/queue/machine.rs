@@ -282,7 +282,7 @@ impl Queue {
             Outcome::Failed { detail, result, retry: false } if !tries_again => {
                 (JobStatus::Nok, result, Some(clipped(detail)))
             }
-            Outcome::Failed { detail, .. } => {
+            Outcome::Failed { detail, result, .. } => {
                 let counts = match &job.state {
                     State::Running(_) => job.is_run_by(nth, worker),
                     // A restart may have forgotten that the attempt was begun.
@@ -292,6 +292,7 @@ impl Queue {
                     return Finish::Late;
                 }
                 let is_spared = job.has_copies() && detail == GIVEN_UP;
+                self.keep_progress(number, result);
                 self.fail(
                     number,
                     nth,

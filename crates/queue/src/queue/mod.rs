@@ -39,6 +39,7 @@ mod model;
 mod moment;
 mod names;
 mod past;
+mod progress;
 mod retention;
 mod shares;
 mod table;

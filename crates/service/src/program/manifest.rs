@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use base64::Engine;
@@ -138,7 +138,6 @@ impl Manifest {
     pub(super) fn command(&self) -> Command {
         let mut command = child_command(self.program());
         command.args(&self.command[1..]).current_dir(&self.dir).envs(&self.env);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
 

@@ -1,16 +1,17 @@
 //! A process of a program, with the threads for its pipes.
 
 use std::io::{self, Read, Write};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use mutirao_wire::Stream;
 
 use super::lines::{Line, read_lines};
 use super::manifest::Manifest;
+use crate::STOP_GRACE;
 use crate::output::{Tail, head};
 use crate::shell::said;
-use crate::tree::{Tree, small_thread};
+use crate::tree::{End, Rules, Tree, small_thread};
 
 /// Maximum number of lines that have been read but not processed. Beyond it, the program blocks when it writes to its pipe.
 const UNREAD: usize = 64;
@@ -28,12 +29,17 @@ pub(super) enum Note {
     /// An output was closed.
     Closed(Stream),
     /// The first process has ended.
+    FirstEnded,
+    /// All processes have ended.
     Ended,
 }
 
 /// A running process.
 pub(super) struct Process {
     pub(super) tree: Tree,
+    /// The id of the first process.
+    pub(super) id: u32,
+    end: Receiver<io::Result<End>>,
     /// Dropped to close the standard input of the process.
     requests: Option<Sender<Vec<u8>>>,
     /// Messages from the threads. Dropping the receiver ends them.
@@ -48,31 +54,37 @@ pub(super) struct Process {
 impl Process {
     /// Starts the program.
     pub(super) fn start(manifest: &Manifest) -> io::Result<Process> {
-        let mut tree = Tree::spawn(&mut manifest.command())?;
-        if let Some(bytes) = manifest.memory
-            && let Err(error) = tree.limit_memory(bytes)
-        {
-            log::warn!("service {}: cannot limit its memory: {error}", manifest.offer.name);
+        if manifest.memory.is_some() && !cfg!(target_os = "linux") {
+            log::warn!("service {}: memory limits are only supported on Linux", manifest.offer.name);
         }
-        let (stdin, stdout, stderr) = tree.pipes();
+        let (input, mut stdin) = io::pipe()?;
+        let (stdout, output) = io::pipe()?;
+        let (stderr, errors) = io::pipe()?;
+        let streams = [Some(input.into()), Some(output.into()), Some(errors.into())];
+        let rules = Rules { memory: manifest.memory, ..Rules::with_grace(STOP_GRACE) };
+        let (tree, mut ending) = Tree::spawn(&manifest.command(), streams, rules)?;
+        let Some(id) = ending.started() else {
+            return Err(ending.wait().err().unwrap_or_else(|| io::Error::other("its guard process was killed")));
+        };
         let (tell, notes) = bounded(UNREAD);
         let (requests, to_write) = unbounded::<Vec<u8>>();
-        if let Some(mut stdin) = stdin {
-            small_thread("program-in", move || {
-                // A write error means that the process no longer reads. Its end will be reported.
-                to_write.iter().try_for_each(|line| stdin.write_all(&line)).unwrap_or_default();
-            })?;
-        }
-        if let Some(stdout) = stdout {
-            follow(stdout, Stream::Out, manifest.output, tell.clone())?;
-        }
-        if let Some(stderr) = stderr {
-            follow(stderr, Stream::Err, STDERR_LINE, tell.clone())?;
-        }
-        tree.when_ended(move || drop(tell.send(Note::Ended)))?;
+        small_thread("program-in", move || {
+            // A write error means that the process no longer reads. Its end will be reported.
+            to_write.iter().try_for_each(|line| stdin.write_all(&line)).unwrap_or_default();
+        })?;
+        follow(stdout, Stream::Out, manifest.output, tell.clone())?;
+        follow(stderr, Stream::Err, STDERR_LINE, tell.clone())?;
+        let (tell_end, end) = bounded(1);
+        small_thread("program-end", move || {
+            // Sending fails only if the process has been given up.
+            ending.wait_for_first();
+            let _ = tell.send(Note::FirstEnded);
+            let _ = tell_end.send(ending.wait());
+            let _ = tell.send(Note::Ended);
+        })?;
         let stderr = Tail::new(STDERR_KEPT);
         let started = Instant::now();
-        Ok(Process { tree, requests: Some(requests), notes, started, has_answered: false, stderr })
+        Ok(Process { tree, id, end, requests: Some(requests), notes, started, has_answered: false, stderr })
     }
 
     /// Queues a line for the standard input.
@@ -96,7 +108,11 @@ impl Process {
 
     /// Kills the remaining processes, and describes how the first one ended.
     pub(super) fn end(self) -> String {
-        let status = self.tree.end().map_or("it was killed but has not ended".to_owned(), said);
+        drop(self.notes);
+        drop(self.tree);
+        let end = self.end.recv_timeout(Duration::from_secs(1)).ok().and_then(Result::ok);
+        let status =
+            end.and_then(|end| end.status).map_or("it was killed, and its exit status is unknown".to_owned(), said);
         let last = self.stderr.text();
         if last.trim().is_empty() {
             status

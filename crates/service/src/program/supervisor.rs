@@ -32,7 +32,6 @@ use crate::output::head;
 use crate::running::{Running, Why};
 use crate::runs::Runs;
 use crate::start_error::{cause, explain_start_error};
-use crate::tree::Stop;
 use crate::{Failure, STOP_GRACE};
 
 /// The pauses before a crashed program is restarted.
@@ -232,7 +231,7 @@ impl Supervisor {
             Phase::Serving => self.serve(now),
             Phase::Ending { kill_at, .. } if kill_at <= now => self.kill(),
             Phase::Ending { ask_at: Some(ask_at), kill_at } if ask_at <= now => {
-                process.tree.signal(Stop::Gracefully);
+                process.tree.stop(kill_at - now);
                 self.phase = Phase::Ending { ask_at: None, kill_at };
             }
             Phase::Over { until } if self.open == 0 || now >= until => self.settle(now),
@@ -259,7 +258,7 @@ impl Supervisor {
     fn start(&mut self, now: Instant) {
         match Process::start(&self.manifest) {
             Ok(process) => {
-                log::info!("service {}: process {} started", self.manifest.offer.name, process.tree.id());
+                log::info!("service {}: process {} started", self.manifest.offer.name, process.id);
                 self.process = Some(process);
                 self.phase = Phase::Serving;
                 self.open = 2;
@@ -394,7 +393,7 @@ impl Supervisor {
     /// Ends the process tree: TERM immediately, KILL soon.
     fn end_process(&mut self, reason: String, next: Next, now: Instant) {
         if let (Phase::Serving, Some(process)) = (&self.phase, &self.process) {
-            process.tree.signal(Stop::Gracefully);
+            process.tree.stop(STOP_GRACE);
             self.ending = Some((reason, next));
             self.phase = Phase::Ending { ask_at: None, kill_at: now + STOP_GRACE };
         }
@@ -405,7 +404,8 @@ impl Supervisor {
         let (Phase::Serving, Some(process)) = (&self.phase, &mut self.process) else { return };
         process.close_input();
         let kill_at = self.end_by.map_or(now + KILL_AFTER, |by| by.clamp(now, now + KILL_AFTER));
-        let ask_at = (now + ASK_AFTER).min(now + (kill_at - now) / 2);
+        let left = kill_at - now;
+        let ask_at = now + left.checked_sub(STOP_GRACE).unwrap_or(left / 2).min(ASK_AFTER);
         self.ending = Some(("the program was stopped".to_owned(), Next::AtOnce));
         self.phase = Phase::Ending { ask_at: Some(ask_at), kill_at };
     }
@@ -473,6 +473,11 @@ impl Supervisor {
                     self.is_mute_since = Some(Instant::now());
                 }
             }
+            // The guard stops the other processes.
+            Note::FirstEnded if matches!(self.phase, Phase::Serving) => {
+                self.phase = Phase::Ending { ask_at: None, kill_at: Instant::now() + KILL_AFTER };
+            }
+            Note::FirstEnded => {}
             Note::Ended => self.kill(),
         }
     }
@@ -480,7 +485,7 @@ impl Supervisor {
     /// Kills the remaining processes, which also closes the outputs. What they have printed is still read.
     fn kill(&mut self) {
         if let Some(process) = &self.process {
-            process.tree.signal(Stop::Kill);
+            process.tree.stop(Duration::ZERO);
         }
         self.phase = Phase::Over { until: Instant::now() + LAST_WORDS };
     }

@@ -126,14 +126,14 @@ impl Children {
 /// Reaps ended children of this process that nobody waits for. Only use this in programs that start all processes with
 /// [`super::Tree`]; others would lose the exit status of their children.
 #[cfg(target_os = "linux")]
-pub fn reap_orphans() {
+fn reap_orphans() {
     use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
-    let zombies = super::linux::zombies_of(std::process::id());
+    let all = super::members::children_of(std::process::id().cast_signed());
     let _starts = STARTS.write().unwrap_or_else(PoisonError::into_inner);
     let children = children();
-    for id in zombies.into_iter().filter(|id| !children.awaited.contains(&id.unsigned_abs())) {
+    for id in all.into_iter().filter(|id| !children.awaited.contains(&id.unsigned_abs())) {
         if let Some(pid) = Pid::from_raw(id) {
-            // This fails if the child was already reaped.
+            // This does nothing if the child still runs, and fails if it was already reaped.
             let _ = waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOHANG);
         }
     }
@@ -148,7 +148,7 @@ pub fn adopt_orphans() {
     let reap = |mut signals: signal_hook::iterator::Signals| {
         for _ in signals.forever() {
             reap_orphans();
-            // Limit the rate: reading all processes takes a millisecond, and thousands of children may end in a second.
+            // Limit the rate, because thousands of children may end in a second.
             std::thread::sleep(std::time::Duration::from_millis(50));
         }
     };

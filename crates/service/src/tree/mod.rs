@@ -1,25 +1,49 @@
-//! Process trees: a started process with all its descendants, which are ended together.
+//! Starts, watches and stops process trees: those of jobs, service programs, instances, `elect` and `cluster`.
 //!
-//! Which processes are found depends on the system:
+//! ```text
+//!   owner ── start, new lease, signal, stop ──> guard ──> first process ──> its descendants
+//!         <── started, ended ──────────────────       └─> orphans, which the guard adopts
+//! ```
 //!
-//! - **Linux**: the process group of the first process, all its descendants, and all processes whose environment contains
-//!   the tree's mark ([`MARK`]). Children inherit the mark, so this also finds daemons that have left their group, session
-//!   and parent. A process that has cleared its environment and lost its parent escapes, unless this process adopts it
-//!   ([`Placement::adopts`]).
+//! A tree is stopped when its owner says so, when its lease runs out, when its first process ends, and when its owner
+//! dies. Every process then gets TERM, and those that are left after the grace time get KILL. Only the end of a lease or
+//! the death of the owner shortens that time. The tree has ended when its last process has.
+//!
+//! The guard is a copy of this program that keeps one tree at a time. It sleeps until a child ends, an order arrives or
+//! a deadline is due. A thread that runs one command after another reuses its guard. Which processes it finds depends
+//! on the system:
+//!
+//! - **Linux**: all, because the guard adopts those that lose their parent. If the guard itself is killed, the owner
+//!   finds them by their process group and by a mark in their environment.
 //! - **Other Unix systems**: the process group. Processes that create their own group escape.
-//! - **Other systems**: only the first process.
+//! - **Windows**: the members of a job object, which takes the place of the guard. There is no TERM.
+//!
+//! In a program that has not called [`use_guards`], the guard is a thread. It cannot adopt orphans, so it relies on the
+//! group and the mark, and it cannot stop anything after the program was killed.
 
 #[cfg(unix)]
 mod children;
-#[cfg(target_os = "linux")]
-mod linux;
-#[cfg(not(unix))]
-mod other;
+#[cfg(unix)]
+mod deadlines;
+#[cfg(unix)]
+mod guard;
+#[cfg(unix)]
+mod link;
+#[cfg(unix)]
+mod members;
+#[cfg(unix)]
+mod this_process;
 #[cfg(unix)]
 mod unix;
+#[cfg(windows)]
+mod windows;
 
 use std::io;
-use std::process::{Child, Command, ExitStatus};
+#[cfg(unix)]
+pub use std::os::fd::OwnedFd as Handle;
+#[cfg(windows)]
+pub use std::os::windows::io::OwnedHandle as Handle;
+use std::process::ExitStatus;
 use std::thread;
 use std::time::Duration;
 
@@ -27,67 +51,84 @@ use std::time::Duration;
 pub use children::adopt_orphans;
 #[cfg(unix)]
 pub use children::raise_descriptor_limit;
-#[cfg(target_os = "linux")]
-pub use children::reap_orphans;
-pub use os::Tree;
-#[cfg(not(unix))]
-use other as os;
+use mutirao_wire::time::Time;
+use serde::{Deserialize, Serialize};
 #[cfg(unix)]
-use unix as os;
+pub use this_process::{is_ignored, now};
+#[cfg(unix)]
+pub use unix::{Ending, Tree};
+#[cfg(windows)]
+pub use windows::{Ending, Tree};
 
-/// Environment variable that marks the processes of a tree. It contains random words separated by colons, starting with
-/// the outermost tree.
-pub(super) const MARK: &str = "MUTIRAO_RUN";
-
-/// How to end a tree.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stop {
-    /// SIGTERM: processes may finish their work. Has no effect on systems without signals.
-    Gracefully,
-    /// SIGKILL: processes end immediately.
-    Kill,
+/// Lets commands and service programs be ended even if this program is killed. Call it first in `main`.
+///
+/// The executor then starts copies of this program as guard processes. In such a copy, this function does the work of
+/// the guard and never returns. It has no effect on Windows, which needs no guards.
+pub fn use_guards() {
+    #[cfg(unix)]
+    this_process::use_guards();
 }
 
-/// Process group and adoption of a new tree.
-#[cfg(unix)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Placement {
-    /// `None`: the first process leads its own group. Otherwise it joins this group. Since the group may contain other
-    /// processes, the members of the tree are then signalled one by one, which needs Linux.
+/// Standard input, output and error of a new tree. `None` is the null device.
+pub type Streams = [Option<Handle>; 3];
+
+/// How a tree is kept.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Rules {
+    /// Time between TERM and KILL for the processes that are left when the first one has ended.
+    pub grace: Duration,
+    /// Time between TERM and KILL when the owner has died.
+    pub grace_without_owner: Duration,
+    /// The tree is stopped when this lease runs out. Needs Unix.
+    pub lease: Option<Lease>,
+    /// The process group that the first process joins. `None`: it leads its own. Needs Linux.
     pub group: Option<i32>,
-    /// Whether this process adopts orphans of the tree (as a "subreaper") and starts no other trees. All its
-    /// descendants then belong to the tree. Needs Linux.
-    pub adopts: bool,
+    /// The limit for the address space of each process, in bytes. Needs Linux.
+    pub memory: Option<u64>,
 }
 
-/// Adds a new mark to the environment of `command`, after the marks of this process. Returns the new word.
-fn mark(command: &mut Command) -> String {
-    let word = uuid::Uuid::new_v4().simple().to_string();
-    let outer = std::env::var(MARK).unwrap_or_default();
-    // This limit is only reached by many nested nodes.
-    let outer = if outer.len() < 1024 { outer } else { String::new() };
-    command.env(MARK, if outer.is_empty() { word.clone() } else { format!("{outer}:{word}") });
-    word
-}
-
-/// Waits for the end of a killed process. If the system does not release it soon (for example because of a hanging
-/// disk), a thread continues to wait. `known` is called when the exit status is known.
-fn reap(mut child: Child, known: impl FnOnce() + Send + 'static) -> Option<ExitStatus> {
-    for _ in 0..500 {
-        match child.try_wait() {
-            Ok(Some(status)) => {
-                known();
-                return Some(status);
-            }
-            Ok(None) => std::thread::sleep(Duration::from_millis(2)),
-            Err(_) => return None,
-        }
+impl Rules {
+    /// The rules for a tree without a lease and without limits. It outlives its owner by a second at most.
+    pub fn with_grace(grace: Duration) -> Rules {
+        Rules { grace, grace_without_owner: Duration::from_secs(1), lease: None, group: None, memory: None }
     }
-    let _ = small_thread("reaper", move || {
-        let _ = child.wait();
-        known();
-    });
-    None
+}
+
+/// When a tree gets TERM and KILL, unless it gets later times. They are absolute times of the system's clock that
+/// includes suspended time, so a delayed order never extends a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
+    #[serde(with = "micros")]
+    pub term_at: Time,
+    #[serde(with = "micros")]
+    pub kill_at: Time,
+}
+
+/// How a tree has ended.
+#[derive(Clone, Debug, Default)]
+pub struct End {
+    /// The exit status of the first process. `None`: the guard was lost, or the process could not be ended.
+    pub status: Option<ExitStatus>,
+    /// Whether the tree was told to stop before its first process had ended.
+    pub stopped: bool,
+    /// Whether KILL was needed.
+    pub killed: bool,
+    /// The id and name of some processes that had to be stopped after the first one had ended by itself.
+    pub left_behind: Vec<String>,
+}
+
+mod micros {
+    use serde::{Deserializer, Serializer};
+
+    use super::{Deserialize, Time};
+
+    pub(super) fn serialize<S: Serializer>(time: &Time, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_u64(time.as_micros())
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Time, D::Error> {
+        u64::deserialize(deserializer).map(Time::from_micros)
+    }
 }
 
 /// Starts a thread with a small stack.

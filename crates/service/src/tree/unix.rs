@@ -1,130 +1,348 @@
-//! Process trees on Unix: a process group, and on Linux also related processes outside of the group.
+//! The owner's side of a tree on Unix: starts a guard, gives it orders, and takes its place if it is lost.
 
-use std::io;
-use std::os::unix::process::CommandExt;
-use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, ExitStatus};
+use std::cell::RefCell;
+use std::fs::File;
+use std::io::{self, PipeReader, PipeWriter, Read, Write};
+use std::net::Shutdown;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
 
-use rustix::io::Errno;
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, waitid};
+use mutirao_wire::Stream;
+use mutirao_wire::time::Time;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::net::SendFlags;
+use rustix::process::{Pid, Signal};
 
-use super::{Placement, Stop, children, mark, reap, small_thread};
+use super::link::{Link, Order, Report, Start, line};
+use super::members::Members;
+use super::this_process::{GUARD, myself, now};
+use super::{End, Lease, Rules, Streams, children, guard};
 
-/// A process with its descendants. Dropping it kills them.
+/// How long a dropped tree is waited for.
+const DROP_TAKES: Duration = Duration::from_secs(1);
+
+/// How much is read from the outputs of a tree that has ended, in bytes. Its two pipes cannot hold more, so the rest
+/// comes from a process that has escaped.
+const LAST_BYTES: usize = 2 << 20;
+
+thread_local! {
+    /// A guard without a tree, which this thread uses for its next one. It ends with the thread.
+    static SPARE: RefCell<Option<Guard>> = const { RefCell::new(None) };
+}
+
+/// A guard, as its owner sees it. Dropping it kills it.
+struct Guard {
+    link: Link,
+    /// `None` if it is a thread.
+    process: Option<Child>,
+}
+
+impl Guard {
+    fn start() -> io::Result<Guard> {
+        let (ours, theirs) = UnixStream::pair()?;
+        let link = Link::new(ours);
+        let Some(mut command) = myself(GUARD) else {
+            thread::Builder::new().name("guard".to_owned()).spawn(move || guard::serve(theirs, None))?;
+            return Ok(Guard { link, process: None });
+        };
+        // In its own group, the guard gets neither Ctrl-C nor a KILL that is meant for the group of its owner.
+        command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).process_group(0);
+        let started = children::start(&mut command);
+        let process = started.map_err(|error| io::Error::other(format!("cannot start a guard process: {error}")))?;
+        Ok(Guard { link, process: Some(process) })
+    }
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        if let Some(process) = &mut self.process {
+            // Both fail only if the process has been reaped.
+            let _ = process.kill().and_then(|()| process.wait());
+            children::forget(process.id());
+        }
+    }
+}
+
+/// What the two handles of a tree share.
+struct Shared {
+    state: Mutex<State>,
+    ended: Condvar,
+}
+
+struct State {
+    /// `None` after the end, when the guard may have another tree.
+    socket: Option<Arc<UnixStream>>,
+    members: Members,
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        // The data is consistent even after a panic.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Gives orders for a tree. They never wait, and have no effect after its end. Dropping it kills the tree.
 pub struct Tree {
-    /// Reaped only after the process group was killed, so that the id of the group is not reused before.
-    child: Option<Child>,
-    leader: Pid,
-    #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux shows the parents of processes"))]
-    place: Placement,
-    #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux shows the environment of others"))]
-    mark: String,
+    shared: Arc<Shared>,
+    /// The pipe on which the lease is extended.
+    extensions: Option<PipeWriter>,
 }
 
 impl Tree {
-    /// Starts the command as the first process of a tree.
-    pub fn spawn(command: &mut Command) -> io::Result<Tree> {
-        Tree::spawn_at(command, Placement::default())
+    /// Has a guard start the program with the arguments, variables and directory of `command`. This does not wait for
+    /// the start, so the [`Ending`] tells if the program cannot be started. Some thread must wait for that.
+    pub fn spawn(command: &Command, streams: Streams, rules: Rules) -> io::Result<(Tree, Ending)> {
+        let start = Start::of(command, rules)?;
+        let mark = start.mark.clone();
+        let order = Order::Start(Box::new(start));
+        let null = || File::options().read(true).write(true).open("/dev/null").map(OwnedFd::from);
+        let mut streams: Vec<OwnedFd> =
+            streams.into_iter().map(|it| it.map_or_else(null, Ok)).collect::<Result<_, _>>()?;
+        let mut extensions = None;
+        if rules.lease.is_some() {
+            let (reader, writer) = io::pipe()?;
+            rustix::io::ioctl_fionbio(&reader, true)?;
+            rustix::io::ioctl_fionbio(&writer, true)?;
+            streams.push(reader.into());
+            extensions = Some(writer);
+        }
+        let streams: Vec<BorrowedFd<'_>> = streams.iter().map(AsFd::as_fd).collect();
+        let guard = match SPARE.take().filter(|spare| spare.link.send(&order, &streams).is_ok()) {
+            Some(spare) => spare,
+            None => Guard::start().and_then(|guard| guard.link.send(&order, &streams).map(|()| guard))?,
+        };
+        let id = guard.process.as_ref().map(|process| process.id().cast_signed());
+        let members = Members { guard: id, first: None, group: None, mark };
+        let state = Mutex::new(State { socket: Some(Arc::clone(&guard.link.socket)), members });
+        let shared = Arc::new(Shared { state, ended: Condvar::new() });
+        let leads_group = rules.group.is_none();
+        let ending = Ending {
+            shared: Arc::clone(&shared),
+            guard: Some(guard),
+            leads_group,
+            id: None,
+            has_first: true,
+            end: None,
+        };
+        Ok((Tree { shared, extensions }, ending))
     }
 
-    /// Like [`Tree::spawn`], with a different process group or with adoption of orphans.
-    pub fn spawn_at(command: &mut Command, place: Placement) -> io::Result<Tree> {
-        let mark = mark(command);
-        let child = children::start(command.process_group(place.group.unwrap_or(0)))?;
-        let leader = Pid::from_child(&child);
-        Ok(Tree { child: Some(child), leader, place, mark })
+    /// Sends TERM to every process, and KILL after `grace`. Without a grace time, only KILL is sent.
+    pub fn stop(&self, grace: Duration) {
+        self.stop_by(now() + grace);
     }
 
-    /// Sends a signal to the first process only. Unknown signals are ignored.
+    /// Like [`Tree::stop`], with the time of KILL. The earliest of several times applies.
+    pub fn stop_by(&self, kill_at: Time) {
+        self.order(&Order::Stop(kill_at));
+    }
+
+    /// Extends the lease, unless it has run out.
+    pub fn extend(&self, lease: Lease) {
+        if let Some(mut pipe) = self.extensions.as_ref() {
+            // This fails if the tree has ended. If the pipe is full, it holds a lease at whose end the guard empties it.
+            let _: io::Result<usize> = pipe.write(&line(&lease));
+        }
+    }
+
+    /// Passes a signal on: TERM to every process, and any other to the first one. No KILL is planned.
     pub fn pass(&self, signal: i32) {
-        if let Some(signal) = Signal::from_named_raw(signal) {
-            // The process has not been reaped, so its id is still valid. This fails if it has ended or has changed its
-            // user.
-            let _ = kill_process(self.leader, signal);
+        self.order(&Order::Pass(signal));
+    }
+
+    /// Gives up a guard that hangs. The thread that waits for the end then kills the tree and the guard.
+    pub fn abandon_guard(&self) {
+        if let Some(socket) = &self.shared.state().socket {
+            // This fails if the guard is gone, which has the same effect.
+            let _: io::Result<()> = socket.shutdown(Shutdown::Both);
         }
     }
 
-    /// Takes this process's ends of the requested pipes. They can be taken only once.
-    pub fn pipes(&mut self) -> (Option<ChildStdin>, Option<ChildStdout>, Option<ChildStderr>) {
-        let child = self.child.as_mut();
-        child.map_or((None, None, None), |child| (child.stdin.take(), child.stdout.take(), child.stderr.take()))
+    /// The id and name of processes that cannot be stopped, because they have changed their user.
+    pub fn unstoppable(&self) -> Vec<String> {
+        let state = self.shared.state();
+        if state.socket.is_some() { state.members.unstoppable() } else { Vec::new() }
     }
 
-    /// Process id of the first process.
-    pub fn id(&self) -> u32 {
-        self.leader.as_raw_nonzero().get().unsigned_abs()
+    /// Waits until every process has ended, but at most for `time`.
+    pub fn wait(&self, time: Duration) {
+        drop(self.shared.ended.wait_timeout_while(self.shared.state(), time, |state| state.socket.is_some()));
     }
 
-    /// Calls `tell` on a separate thread when the first process has ended.
-    pub fn when_ended(&self, tell: impl FnOnce() + Send + 'static) -> io::Result<()> {
-        let leader = self.leader;
-        small_thread("process-wait", move || {
-            // NOWAIT leaves the process to be reaped when the tree is ended.
-            let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-            while matches!(waitid(WaitId::Pid(leader), options), Err(Errno::INTR)) {}
-            tell();
-        })
-    }
-
-    /// Limits the memory of the first process, and of all processes that are started later. Fails on other systems than
-    /// Linux.
-    pub(crate) fn limit_memory(&self, bytes: u64) -> io::Result<()> {
-        #[cfg(target_os = "linux")]
-        return super::linux::limit_memory(self.leader, bytes);
-        #[cfg(not(target_os = "linux"))]
-        return Err(io::Error::new(
-            io::ErrorKind::Unsupported,
-            format!("{bytes} bytes: memory limits are only supported on Linux"),
-        ));
-    }
-
-    /// Signals the whole tree.
-    pub fn signal(&self, how: Stop) {
-        let signal = match how {
-            Stop::Gracefully => Signal::TERM,
-            Stop::Kill => Signal::KILL,
-        };
-        #[cfg(target_os = "linux")]
-        // Find the members before the first signal: when a parent ends, its children can no longer be recognised.
-        let kin = super::linux::TreeMembers { leader: self.leader, place: self.place, mark: &self.mark };
-        #[cfg(target_os = "linux")]
-        let outside = kin.members();
-        // This fails if no process is left, or if all have changed their user.
-        let _ = match self.place.group {
-            None => kill_process_group(self.leader, signal),
-            Some(_) => kill_process(self.leader, signal),
-        };
-        #[cfg(target_os = "linux")]
-        kin.signal(outside, signal);
-    }
-
-    /// Running processes of the tree that this process cannot signal because they have changed their user. Returns
-    /// process ids and names. On other systems than Linux, only the first process is checked.
-    pub fn unstoppable(&self) -> Vec<(i32, String)> {
-        #[cfg(target_os = "linux")]
-        return super::linux::TreeMembers { leader: self.leader, place: self.place, mark: &self.mark }.unstoppable();
-        #[cfg(not(target_os = "linux"))]
-        match rustix::process::test_kill_process(self.leader) {
-            Err(Errno::PERM) => vec![(self.leader.as_raw_nonzero().get(), String::new())],
-            _ => Vec::new(),
+    fn order(&self, order: &Order) {
+        if let Some(socket) = &self.shared.state().socket {
+            // This fails if the guard hangs or is gone. Its lease, or the thread that waits, then ends the tree.
+            let _ = rustix::net::send(socket, &line(order), SendFlags::DONTWAIT);
         }
-    }
-
-    /// Kills the remaining processes and returns the exit status of the first one. `None` if the system does not
-    /// release it.
-    pub fn end(mut self) -> Option<ExitStatus> {
-        self.kill_and_reap()
-    }
-
-    fn kill_and_reap(&mut self) -> Option<ExitStatus> {
-        let child = self.child.take()?;
-        self.signal(Stop::Kill);
-        let id = child.id();
-        reap(child, move || children::forget(id))
     }
 }
 
 impl Drop for Tree {
     fn drop(&mut self) {
-        self.kill_and_reap();
+        if self.shared.state().socket.is_some() {
+            self.stop(Duration::ZERO);
+            self.wait(DROP_TAKES);
+            self.abandon_guard();
+        }
+    }
+}
+
+/// Waits for the end of a tree. Dropping it kills the tree.
+pub struct Ending {
+    shared: Arc<Shared>,
+    /// `None` if the guard is lost.
+    guard: Option<Guard>,
+    leads_group: bool,
+    id: Option<u32>,
+    /// Whether the first process has not ended.
+    has_first: bool,
+    end: Option<io::Result<End>>,
+}
+
+impl Ending {
+    /// Waits for the start, and returns the id of the first process. `None`: [`Ending::wait`] tells why there is none.
+    pub fn started(&mut self) -> Option<u32> {
+        while self.id.is_none() && self.end.is_none() {
+            self.listen();
+        }
+        self.id
+    }
+
+    /// Waits until the first process has ended. Others may still be using their grace time.
+    pub(crate) fn wait_for_first(&mut self) {
+        while self.has_first && self.end.is_none() {
+            self.listen();
+        }
+    }
+
+    /// Waits until every process has ended. Fails if the program could not be started.
+    pub fn wait(mut self) -> io::Result<End> {
+        loop {
+            if let Some(end) = self.end.take() {
+                return end;
+            }
+            self.listen();
+        }
+    }
+
+    /// Like [`Ending::wait`], but meanwhile writes `input`, and passes what arrives on the two `outputs` to `take`.
+    /// That returns the time at which it wants to be called without output. The guard is kept for the next tree.
+    pub(crate) fn follow(
+        mut self,
+        mut input: Option<(PipeWriter, &[u8])>,
+        outputs: [PipeReader; 2],
+        mut take: impl FnMut(Option<(Stream, &[u8])>) -> Option<Instant>,
+    ) -> io::Result<End> {
+        if let Some((pipe, _)) = &input {
+            rustix::io::ioctl_fionbio(pipe, true)?;
+        }
+        let mut outputs = Vec::from_iter([Stream::Out, Stream::Err].into_iter().zip(outputs));
+        let mut bytes = [0; 8 * 1024];
+        let mut wake_at: Option<Instant> = None;
+        let mut last_bytes = 0;
+        while self.end.is_none() || (!outputs.is_empty() && last_bytes < LAST_BYTES) {
+            let has_ended = self.end.is_some();
+            let guard = self.guard.as_ref().filter(|_| !has_ended);
+            let mut sources = Vec::from_iter(outputs.iter().map(|(_, pipe)| PollFd::new(pipe, PollFlags::IN)));
+            sources.extend(guard.map(|guard| PollFd::new(&guard.link.socket, PollFlags::IN)));
+            sources.extend(input.as_ref().map(|(pipe, _)| PollFd::new(pipe, PollFlags::OUT)));
+            let left = wake_at.map(|at| at.saturating_duration_since(Instant::now()));
+            let timeout = if has_ended { Some(Duration::ZERO) } else { left };
+            match poll(&mut sources, timeout.and_then(|timeout| timeout.try_into().ok()).as_ref()) {
+                Ok(0) if has_ended => break,
+                Ok(0) => wake_at = take(None),
+                Ok(_) | Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+            let ready: Vec<bool> = sources.iter().map(|source| !source.revents().is_empty()).collect();
+            let mut ready = ready.into_iter();
+            outputs.retain_mut(|(stream, pipe)| {
+                if ready.next() != Some(true) {
+                    return true;
+                }
+                let Ok(count @ 1..) = pipe.read(&mut bytes) else { return false };
+                last_bytes += if has_ended { count } else { 0 };
+                wake_at = take(Some((*stream, &bytes[..count])));
+                true
+            });
+            if !has_ended && ready.next() == Some(true) {
+                self.listen();
+            }
+            input = input.filter(|_| self.end.is_none()).and_then(write_some);
+        }
+        SPARE.set(self.guard.take());
+        self.wait()
+    }
+
+    /// Waits for the next reports of the guard.
+    fn listen(&mut self) {
+        let Some(guard) = self.guard.as_mut().and_then(|guard| guard.link.receive().then_some(guard)) else {
+            return self.kill_with_guard();
+        };
+        for report in Vec::from_iter(std::iter::from_fn(|| guard.link.take())) {
+            match report {
+                Report::Started(id) => {
+                    self.id = Some(id.unsigned_abs());
+                    self.shared.state().members.group = Pid::from_raw(id).filter(|_| self.leads_group);
+                }
+                Report::FirstEnded => self.has_first = false,
+                Report::Failed { code: Some(code), .. } => self.conclude(Err(io::Error::from_raw_os_error(code))),
+                Report::Failed { text, .. } => self.conclude(Err(io::Error::new(io::ErrorKind::InvalidInput, text))),
+                Report::Ended { status, stopped, killed, left_behind, survivors } => {
+                    if !survivors.is_empty() {
+                        log::warn!("these processes cannot be stopped and go on: {}", survivors.join(", "));
+                    }
+                    self.conclude(Ok(End { status: status.map(ExitStatus::from_raw), stopped, killed, left_behind }));
+                }
+            }
+        }
+    }
+
+    /// Kills the tree without the help of its guard, and the guard too.
+    fn kill_with_guard(&mut self) {
+        let mut members = self.shared.state().members.clone();
+        let kill = |members: &Members| {
+            for _ in 0..200 {
+                members.signal(&[Signal::KILL]);
+                if members.running().is_empty() {
+                    break;
+                }
+                thread::sleep(Duration::from_millis(2));
+            }
+        };
+        kill(&members);
+        self.guard = None;
+        // The children of a dead guard have been adopted by another process.
+        members.guard = None;
+        kill(&members);
+        self.conclude(Ok(End { killed: true, ..End::default() }));
+    }
+
+    fn conclude(&mut self, end: io::Result<End>) {
+        self.end = Some(end);
+        self.shared.state().socket = None;
+        self.shared.ended.notify_all();
+    }
+}
+
+impl Drop for Ending {
+    fn drop(&mut self) {
+        if self.shared.state().socket.is_some() {
+            self.kill_with_guard();
+        }
+    }
+}
+
+/// Writes what fits into the pipe. Returns the rest, or `None` if all is written or the command does not read it.
+fn write_some((mut pipe, bytes): (PipeWriter, &[u8])) -> Option<(PipeWriter, &[u8])> {
+    match pipe.write(bytes) {
+        Ok(count) => (count < bytes.len()).then(|| (pipe, &bytes[count..])),
+        Err(error) => (error.kind() == io::ErrorKind::WouldBlock).then_some((pipe, bytes)),
     }
 }

@@ -57,6 +57,7 @@ impl Body {
             Body::WorkerAlive(_)
             | Body::WorkerStatus(_)
             | Body::JobOutput(_)
+            | Body::Progress(_)
             | Body::TaskRequest { .. }
             | Body::Pong { .. }
             | Body::ElectionAck { .. }

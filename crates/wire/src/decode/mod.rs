@@ -207,6 +207,7 @@ fn event(fields: &Fields) -> Option<Body> {
     Some(match (fields.text("TASK")?, fields.text("EVENT")?) {
         ("EVENTS", _) => Body::Event(Declared::read(parts).ok()?),
         (_, "OUTPUT") => Body::JobOutput(Declared::read(parts).ok()?),
+        (_, "PROGRESS") => Body::Progress(Declared::read(parts).ok()?),
         (_, "TAKEN") => Body::OutputTaken(Declared::read(parts).ok()?),
         _ => return None,
     })

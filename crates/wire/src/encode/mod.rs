@@ -46,6 +46,7 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
             line.constant("RESPONSE", "OK").id(id).all(&**answer).end();
         }
         Body::JobOutput(output) => request("RESULT", id, out).text("EVENT", "OUTPUT").all(output).end(),
+        Body::Progress(progress) => request("RESULT", id, out).text("EVENT", "PROGRESS").all(progress).end(),
         Body::OutputTaken(taken) => request("RESULT", id, out).text("EVENT", "TAKEN").all(taken).end(),
         Body::Redirect(redirect) => response(&redirect.task, "REDIRECT", id, out).all(redirect).end(),
 

@@ -21,6 +21,10 @@ pub const OUTPUT_FILE: &str = "output";
 pub const RESULT_FILE: &str = "result.json";
 /// The `RESULT` of such a job.
 pub const RESULT_IN_FILE: &str = r#"{"RESULT_FILE":"result.json"}"#;
+/// The field in the result of a command that names the directories, links and special files which it has created.
+pub const LEFT_BEHIND_FIELD: &str = "FILES_LEFT_BEHIND";
+/// The output with the same text, for a result that cannot have the field.
+pub const LEFT_BEHIND_FILE: &str = "left-behind.txt";
 /// Most files in one folder. Each takes a request and a sync; an archive is better for more.
 pub const MAX_FILES: usize = 1000;
 /// What [`is_file_name`] accepts, for error messages.

@@ -338,6 +338,18 @@ declare! {
 }
 
 declare! {
+    /// `{"TASK":"RESULT","EVENT":"PROGRESS",...}`: a worker tells its master what the command of a job has printed so
+    /// far. This becomes the result if the job is cancelled or buried. Nobody answers, and older masters ignore it.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct Progress {
+        /// `JOB_ID` and `ATTEMPT`.
+        pub attempt: Attempt = "" as Flat,
+        /// `RESULT`: as that of `shell.run`, without `EXIT` and `SIGNAL`.
+        pub result: Json = "RESULT",
+    }
+}
+
+declare! {
     /// `JOBS`: asks for the state of the queue.
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
     pub struct JobsQuery {

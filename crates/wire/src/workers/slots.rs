@@ -166,6 +166,8 @@ declare! {
         } = "HOLD",
         /// The lender passes on what a job has printed.
         Output(output: JobOutput) = "OUTPUT",
+        /// The lender passes on what a job has printed so far, if the borrower has asked for that in its `HELLO`.
+        Progress(progress: crate::Progress) = "PROGRESS",
         /// The lender reports the end of an attempt.
         Ended(ended: Ended) = "ENDED",
     }
@@ -187,6 +189,8 @@ declare! {
         pub side: Side = "SIDE",
         /// `OPEN`: whether anybody on other machines can submit jobs to the speaker.
         pub open: bool = "OPEN" as Sparse,
+        /// `PROGRESS`: whether the speaker understands the message of that name.
+        pub takes_progress: bool = "PROGRESS" as Sparse,
     }
 
     /// The jobs of one method that wait at the borrower.

@@ -162,6 +162,11 @@ impl Slots {
                 workers.into_iter().for_each(|slots| self.offered(id, slots));
             }
             SlotMessage::Ended(ended) => self.ended(id, ended, now),
+            SlotMessage::Progress(progress) => {
+                if self.borrowing.running.get(&progress.attempt).is_some_and(|it| it.lender == *id) {
+                    self.links.out.notice(Notice::Progress(progress));
+                }
+            }
             SlotMessage::Output(output) => {
                 let attempt = Attempt { job_id: output.job_id.clone(), attempt: output.attempt };
                 if self.borrowing.running.get(&attempt).is_some_and(|it| it.lender == *id) {

@@ -323,6 +323,16 @@ impl Slots {
         true
     }
 
+    /// An own worker has said what a job has printed so far. Returns whether that job is a guest.
+    pub fn guest_progressed(&mut self, worker: &ServerId, progress: &mutirao_wire::Progress, now: Time) -> bool {
+        let Some(guest) = self.lending.guests.get(&(progress.attempt.clone(), worker.clone())) else { return false };
+        let borrower = self.lending.borrowers.get(&guest.borrower).filter(|it| it.partner.takes_progress);
+        if let Some(link) = borrower.and_then(|borrower| borrower.link) {
+            self.links.send(link, SlotMessage::Progress(progress.clone()), now);
+        }
+        true
+    }
+
     /// Stops the youngest guest that keeps a job of this master waiting for longer than the grace time. Call it after
     /// [`Slots::waiting`]. `could_run`: whether a worker would take a job of this method if it had a free slot.
     pub fn make_room(&mut self, could_run: &dyn Fn(&ServerId, &Method) -> bool, now: Time) {

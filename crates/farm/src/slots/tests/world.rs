@@ -117,7 +117,15 @@ pub(super) fn policy() -> Policy {
 pub(super) fn hello(master: usize) -> Hello {
     let name = format!("m{master}");
     let port = address(master).port.into();
-    Hello { server_id: id(&name), name, side: Side::Borrower, port, timeout: TIMEOUT, open: false }
+    Hello {
+        server_id: id(&name),
+        name,
+        side: Side::Borrower,
+        port,
+        timeout: TIMEOUT,
+        open: false,
+        takes_progress: true,
+    }
 }
 
 impl World {

@@ -1,0 +1,71 @@
+//! Keeps what a job has printed before it was cut short. That becomes its result if it is cancelled or buried.
+
+use mutirao_machine::JobNumber;
+use mutirao_wire::time::Time;
+use mutirao_wire::{JobStatus, Json, MAX_JSON_BYTES, Progress};
+
+use super::job::State;
+use super::machine::Queue;
+
+impl Queue {
+    /// Takes what the latest attempt has printed. The last report of a stopped attempt arrives after the job has ended,
+    /// and replaces its result.
+    pub fn progress(&mut self, Progress { attempt, result }: Progress, now: Time) {
+        let Some(number) = self.number(&attempt.job_id) else { return };
+        let is_meant = |job: &&super::job::Job| job.attempt == attempt.attempt && job.attempt > 0;
+        let Some(job) = self.table.get(number).filter(is_meant) else { return };
+        match &job.state {
+            _ if result.as_str().len() > MAX_JSON_BYTES => {}
+            State::Ended(end) => {
+                let is_cut_short = matches!(end.status, JobStatus::Cancelled | JobStatus::Buried);
+                if is_cut_short && end.result.as_ref() != Some(&result) {
+                    self.table.change(number, |job| {
+                        if let State::Ended(end) = &mut job.state {
+                            end.result = Some(result);
+                        }
+                    });
+                    self.save(number, now);
+                }
+            }
+            _ => self.keep_progress(number, Some(result)),
+        }
+    }
+
+    /// Remembers the result, if any, of an attempt that has not ended the job.
+    pub(super) fn keep_progress(&mut self, number: JobNumber, result: Option<Json>) {
+        if result.is_some() {
+            self.table.change(number, |job| job.rare.get_or_insert_default().progress = result);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mutirao_machine::{Machine, QueueConfig};
+    use mutirao_wire::{Attempt, Durability, ServerId, ServiceName, Submit};
+
+    use super::*;
+
+    #[test]
+    fn a_job_that_is_buried_with_its_worker_keeps_what_its_latest_attempt_printed() {
+        let now = Time::ZERO;
+        let worker = ServerId::new("worker").unwrap();
+        let config = QueueConfig { durability: Durability::Memory, ..QueueConfig::default() };
+        let mut queue = Queue::new(config, &ServerId::new("master").unwrap(), 1);
+        let mut submit = Submit::new(ServiceName::new("shell").unwrap(), ServiceName::run(), Json::null());
+        submit.attempts = Some(1);
+        queue.submit(submit, now).unwrap();
+        let (_, _, number) = queue.waiting().next().unwrap();
+        let attempt = queue.start(number, &worker, now).unwrap().attempt;
+        let printed = |attempt: &Attempt, text| Progress { attempt: attempt.clone(), result: Json::string(text) };
+        let result = |queue: &Queue| queue.view(number, now, false).unwrap().result;
+        queue.progress(printed(&attempt, "first"), now);
+        queue.progress(printed(&Attempt { attempt: 2, ..attempt.clone() }, "of another attempt"), now);
+        assert_eq!(result(&queue), None, "a running job has no result");
+        queue.lost(&attempt, "its worker is gone", now);
+        assert_eq!(result(&queue), Some(Json::string("first")));
+        queue.progress(printed(&attempt, "first and last"), now);
+        assert_eq!(result(&queue), Some(Json::string("first and last")));
+        queue.check_invariants();
+    }
+}

@@ -1,0 +1,333 @@
+//! The guard: starts the trees that its owner orders, one at a time, and sees each to its end.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::time::Duration;
+
+use mutirao_wire::time::Time;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait, waitpid};
+
+use super::deadlines::{Deadlines, Step};
+use super::link::{Link, Order, Report, Start};
+use super::members::{self, Members};
+use super::this_process::{TIED, myself, now};
+use super::{Rules, children};
+
+/// How long processes may outlive the first one before they count as left behind. The reader of a pipe needs a moment.
+const LINGER: Duration = Duration::from_millis(100);
+
+/// The time between two looks at processes whose end the system does not announce, and between two KILLs.
+const LOOK_AGAIN: Duration = Duration::from_millis(20);
+
+/// How long a tree without a lease is waited for after KILL. One with a lease is waited for until it has ended, so that
+/// the lease stays held.
+const KILL_TAKES: Duration = Duration::from_millis(500);
+
+/// Serves an owner until it is gone. `children` becomes readable when a child ends; it is `None` if the guard is a thread.
+pub(super) fn serve(socket: UnixStream, children: Option<UnixStream>) -> io::Result<()> {
+    let mut guard = Guard { link: Link::new(socket), has_owner: true, children, alarm: Alarm::new()? };
+    while guard.has_owner {
+        match guard.link.take() {
+            Some(Order::Start(start)) => guard.keep(*start),
+            Some(_) => {}
+            None => guard.has_owner = guard.link.receive(),
+        }
+    }
+    Ok(())
+}
+
+struct Guard {
+    link: Link,
+    has_owner: bool,
+    children: Option<UnixStream>,
+    alarm: Alarm,
+}
+
+/// A tree that has not ended.
+struct Kept {
+    rules: Rules,
+    members: Members,
+    deadlines: Deadlines,
+    /// The pipe on which its lease is extended.
+    extensions: Option<File>,
+    /// Becomes readable when the first process ends. Only a guard that is a thread needs it.
+    first_ends: Option<OwnedFd>,
+    /// The raw exit status of the first process.
+    status: Option<i32>,
+    stopped: bool,
+    /// When the owner last passed TERM on.
+    passed_term_at: Option<Time>,
+    killed_at: Option<Time>,
+    left_behind: Vec<String>,
+}
+
+impl Guard {
+    fn report(&self, report: &Report) {
+        // The owner may be gone, which the next read shows.
+        let _: io::Result<()> = self.link.send(report, &[]);
+    }
+
+    /// Starts a tree, and returns when it has ended.
+    fn keep(&mut self, start: Start) {
+        let mut tree = match self.start(start) {
+            Ok(tree) => tree,
+            Err(error) => return self.report(&Report::Failed { code: error.raw_os_error(), text: error.to_string() }),
+        };
+        let mut survivors = Vec::new();
+        loop {
+            // The time is read first, so that no extension is missed that was written before it.
+            let woken_at = now();
+            self.obey(&mut tree, woken_at);
+            tree.signal_if_due(woken_at);
+            self.sleep(&mut tree);
+            let had_first = tree.members.first.is_some();
+            if tree.reap() {
+                break;
+            }
+            if had_first && tree.members.first.is_none() {
+                self.report(&Report::FirstEnded);
+                tree.stop_the_rest(now());
+            }
+            let is_needed = tree.rules.lease.is_some() && self.has_owner;
+            if !is_needed && tree.killed_at.is_some_and(|at| now() >= at + KILL_TAKES) {
+                survivors = tree.members.running();
+                // They would pass for members of the next tree.
+                self.has_owner = false;
+                // The owner then sees at once that this guard takes no further orders.
+                let _: io::Result<()> = self.link.socket.shutdown(std::net::Shutdown::Read);
+                break;
+            }
+        }
+        let Kept { status, stopped, left_behind, killed_at, .. } = tree;
+        self.report(&Report::Ended { status, stopped, killed: killed_at.is_some(), left_behind, survivors });
+    }
+
+    fn start(&mut self, start: Start) -> io::Result<Kept> {
+        let has_lease = start.rules.lease.is_some();
+        let extensions = self.link.descriptors.pop_if(|_| has_lease).map(File::from);
+        let streams = <[OwnedFd; 3]>::try_from(std::mem::take(&mut self.link.descriptors));
+        let [input, output, errors] = streams.map_err(|_| io::Error::from(Errno::MFILE))?;
+        let rules = start.rules;
+        if rules.lease.is_some_and(|lease| now() >= lease.term_at) {
+            return Err(io::Error::other("the lease was about to expire"));
+        }
+        let is_process = self.children.is_some();
+        let mut command = command_of(&start, is_process);
+        command.stdin(input).stdout(output).stderr(errors);
+        let first = Pid::from_child(&children::start(&mut command)?);
+        #[cfg(target_os = "linux")]
+        if rules.memory.is_some() {
+            let limit = rustix::process::Rlimit { current: rules.memory, maximum: rules.memory };
+            // This fails if the process has ended or has changed its user, or if its limit is lower already.
+            let _ = rustix::process::prlimit(Some(first), rustix::process::Resource::As, limit);
+        }
+        #[cfg(target_os = "linux")]
+        let first_ends = match is_process {
+            true => None,
+            false => rustix::process::pidfd_open(first, rustix::process::PidfdFlags::empty()).ok(),
+        };
+        #[cfg(not(target_os = "linux"))]
+        let first_ends = None;
+        self.report(&Report::Started(first.as_raw_nonzero().get()));
+        let guard = (is_process && cfg!(target_os = "linux")).then(|| std::process::id().cast_signed());
+        let group = rules.group.is_none().then_some(first);
+        Ok(Kept {
+            rules,
+            members: Members { guard, first: Some(first), group, mark: start.mark },
+            deadlines: Deadlines::new(rules.lease),
+            extensions,
+            first_ends,
+            status: None,
+            stopped: false,
+            passed_term_at: None,
+            killed_at: None,
+            left_behind: Vec::new(),
+        })
+    }
+
+    /// Carries out the orders that have arrived.
+    fn obey(&mut self, tree: &mut Kept, now: Time) {
+        tree.read_extensions();
+        while let Some(order) = self.link.take() {
+            match order {
+                Order::Stop(kill_at) => tree.deadlines.stop(now, kill_at),
+                Order::Pass(signal) => tree.pass(signal),
+                Order::Start(_) => {}
+            }
+        }
+    }
+
+    /// Waits until an order arrives, a child ends or a signal is due.
+    fn sleep(&mut self, tree: &mut Kept) {
+        let hears_first = self.children.is_some() || tree.first_ends.is_some();
+        let hears_end = if tree.members.first.is_some() { hears_first } else { tree.members.guard.is_some() };
+        let mut until = tree.deadlines.next();
+        if !hears_end || tree.killed_at.is_some() {
+            until = until.min(now() + LOOK_AGAIN);
+        }
+        let timeout = self.alarm.set(until).and_then(|timeout| timeout.try_into().ok());
+        let owner = self.has_owner.then(|| self.link.socket.as_fd());
+        let children = self.children.as_ref().map(AsFd::as_fd).or(tree.first_ends.as_ref().map(AsFd::as_fd));
+        let sources = [owner, children, self.alarm.timer.as_ref().map(AsFd::as_fd)].into_iter().flatten();
+        let mut sources: Vec<PollFd<'_>> = sources.map(|it| PollFd::from_borrowed_fd(it, PollFlags::IN)).collect();
+        // An interrupted wait only causes an extra turn.
+        let _ = poll(&mut sources, timeout.as_ref());
+        if self.has_owner && !sources[0].revents().is_empty() && !self.link.receive() {
+            self.has_owner = false;
+            tree.deadlines.stop(now(), now() + tree.rules.grace_without_owner);
+        }
+        if let Some(children) = &mut self.children {
+            // The bytes say nothing, and there may be none.
+            let _: io::Result<usize> = children.read(&mut [0; 256]);
+        }
+    }
+}
+
+fn command_of(start: &Start, is_process: bool) -> Command {
+    // What runs under a lease must end even if both its owner and its guard are killed.
+    let tied = if is_process && start.rules.lease.is_some() { myself(TIED) } else { None };
+    let mut words = start.words.iter();
+    let mut command = match tied {
+        Some(mut tied) => {
+            tied.arg(std::process::id().to_string());
+            tied
+        }
+        None => Command::new(words.next().cloned().unwrap_or_default()),
+    };
+    command.args(words).process_group(start.rules.group.unwrap_or(0));
+    for (name, value) in &start.variables {
+        match value {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
+    }
+    if let Some(dir) = &start.dir {
+        command.current_dir(dir);
+    }
+    members::mark(&mut command, &start.mark);
+    command
+}
+
+impl Kept {
+    fn read_extensions(&mut self) {
+        let Some(pipe) = &mut self.extensions else { return };
+        let mut lines = Vec::new();
+        // This ends with an error when the pipe is empty, which is never in the middle of a line.
+        let _: io::Result<usize> = pipe.read_to_end(&mut lines);
+        let last = lines.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
+        if let Some(lease) = last.and_then(|line| serde_json::from_slice(line).ok()) {
+            self.deadlines.extend(lease);
+        }
+    }
+
+    /// Collects the processes that have ended. Returns whether none is left.
+    fn reap(&mut self) -> bool {
+        loop {
+            let ended = match (self.members.guard, self.members.first) {
+                (Some(_), _) => wait(WaitOptions::NOHANG),
+                (None, Some(first)) => waitpid(Some(first), WaitOptions::NOHANG),
+                (None, None) => return self.members.running().is_empty(),
+            };
+            match ended {
+                Ok(Some((pid, status))) if Some(pid) == self.members.first => self.first_ended(Some(status.as_raw())),
+                Ok(Some(_)) | Err(Errno::INTR) => {}
+                Ok(None) => return false,
+                Err(_) if self.members.guard.is_some() => return true,
+                // Another part of the program has taken the status.
+                Err(_) => self.first_ended(None),
+            }
+        }
+    }
+
+    fn first_ended(&mut self, status: Option<i32>) {
+        self.status = status;
+        self.first_ends = None;
+        if let Some(first) = self.members.first.take() {
+            children::forget(first.as_raw_nonzero().get().unsigned_abs());
+        }
+    }
+
+    /// Plans the stop of the processes that have outlived the first one, unless the tree is being stopped already.
+    fn stop_the_rest(&mut self, now: Time) {
+        if self.deadlines.taken.is_some() {
+            return;
+        }
+        // Many programs give up their orderly end when they get a second TERM.
+        if self.passed_term_at.is_some_and(|at| now < at + self.rules.grace) {
+            self.deadlines.taken = Some(Step::Term);
+        }
+        self.deadlines.stop(now + LINGER, now + LINGER + self.rules.grace);
+    }
+
+    fn pass(&mut self, signal: i32) {
+        match (Signal::from_named_raw(signal), self.members.first) {
+            (Some(Signal::TERM), _) => {
+                self.passed_term_at = Some(now());
+                self.members.signal(&[Signal::TERM]);
+            }
+            // This fails if the process has changed its user.
+            (Some(signal), Some(first)) => _ = kill_process(first, signal),
+            _ => {}
+        }
+    }
+
+    fn signal_if_due(&mut self, now: Time) {
+        let is_first_signal = self.deadlines.taken.is_none();
+        let step = self.deadlines.take(now);
+        if step.is_some() && is_first_signal {
+            self.stopped = self.members.first.is_some();
+            if !self.stopped {
+                self.left_behind = self.members.running();
+            }
+        }
+        if step == Some(Step::Term) {
+            // A suspended process could not use its grace time.
+            self.members.signal(&[Signal::TERM, Signal::CONT]);
+        } else if self.deadlines.taken == Some(Step::Kill) {
+            // KILL is repeated, for the processes that were started while it was sent.
+            self.killed_at.get_or_insert(now);
+            self.members.signal(&[Signal::KILL]);
+        }
+    }
+}
+
+/// Ends a wait on time, even if the machine was suspended in between.
+struct Alarm {
+    /// Becomes readable at the time. Only Linux has it.
+    timer: Option<OwnedFd>,
+}
+
+impl Alarm {
+    #[cfg(target_os = "linux")]
+    fn new() -> io::Result<Alarm> {
+        use rustix::time::{TimerfdClockId, TimerfdFlags, timerfd_create};
+        Ok(Alarm { timer: Some(timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?) })
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn new() -> io::Result<Alarm> {
+        Ok(Alarm { timer: None })
+    }
+
+    /// Sets the time. Returns the timeout that a wait needs besides the timer.
+    fn set(&self, at: Time) -> Option<Duration> {
+        #[cfg(target_os = "linux")]
+        if let Some(timer) = &self.timer
+            && let Ok(it_value) = Duration::from_micros(at.as_micros().max(1)).try_into()
+        {
+            use rustix::time::{Itimerspec, TimerfdTimerFlags, timerfd_settime};
+            let once = Itimerspec { it_interval: Default::default(), it_value };
+            if timerfd_settime(timer, TimerfdTimerFlags::ABSTIME, &once).is_ok() {
+                return None;
+            }
+        }
+        // A timeout may stand still while the machine is suspended.
+        (at != Time::FAR).then(|| at.since(now()).min(LOOK_AGAIN * 10))
+    }
+}

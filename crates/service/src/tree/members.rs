@@ -1,0 +1,223 @@
+//! Finds and signals the processes of a tree. It follows the lists of children in `/proc`, and never reads the other
+//! processes of the machine while the guard is a process and lives. Without `/proc`, only the process group is known.
+//!
+//! A process id may be reused at any time. On Linux, a single process is therefore signalled through a descriptor
+//! (pidfd), which is opened before the start time of the process is checked.
+
+use std::fs;
+use std::process::Command;
+
+use mutirao_sorted::SortedMap;
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group};
+
+/// Environment variable that marks the processes of a tree. It contains random words separated by colons, starting with
+/// the outermost tree.
+const MARK: &str = "MUTIRAO_RUN";
+
+/// The most processes that a report names.
+const NAMED: usize = 10;
+
+/// A process according to `/proc`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Entry {
+    name: String,
+    parent: i32,
+    group: i32,
+    /// Start time in ticks since boot. Together with the process id, this identifies a process.
+    started: u64,
+    /// Whether the process has ended but has not been reaped.
+    is_zombie: bool,
+}
+
+/// What identifies the processes of a tree.
+#[derive(Clone, Debug)]
+pub(super) struct Members {
+    /// The guard, if it is a process that adopts the orphans of the tree.
+    pub(super) guard: Option<i32>,
+    /// The first process, until it is reaped.
+    pub(super) first: Option<Pid>,
+    /// The process group, if no other tree or program has processes in it.
+    pub(super) group: Option<Pid>,
+    pub(super) mark: String,
+}
+
+impl Members {
+    /// Signals every process once.
+    pub(super) fn signal(&self, signals: &[Signal]) {
+        // Look before the first signal, because processes change their parents when one of them ends.
+        let found = self.find();
+        let is_in_group = |entry: &Entry| self.group.is_some_and(|group| number(group) == entry.group);
+        // The id of an empty group may be reused.
+        let group = self.group.filter(|_| !has_proc() || found.values().any(is_in_group));
+        for signal in signals {
+            // This fails if no process is left, or if all have changed their user.
+            let _ = match (group, self.first) {
+                (Some(group), _) => kill_process_group(group, *signal),
+                (None, Some(first)) if !has_proc() => kill_process(first, *signal),
+                _ => Ok(()),
+            };
+            for (id, entry) in found.iter().filter(|(_, entry)| !is_in_group(entry)) {
+                signal_one(*id, entry.started, *signal);
+            }
+        }
+    }
+
+    /// The id and name of some processes that are running. Empty if there are none.
+    pub(super) fn running(&self) -> Vec<String> {
+        self.named(|answer| answer != Err(Errno::SRCH))
+    }
+
+    /// Like [`Members::running`], for those that cannot be signalled because they have changed their user.
+    pub(super) fn unstoppable(&self) -> Vec<String> {
+        self.named(|answer| answer == Err(Errno::PERM))
+    }
+
+    /// `counts` gets the system's answer to the question whether a signal could be sent.
+    fn named(&self, counts: impl Fn(Result<(), Errno>) -> bool) -> Vec<String> {
+        if !has_proc() {
+            let group = self.group.filter(|group| counts(test_kill_process_group(*group)));
+            return Vec::from_iter(group.map(|group| format!("{} (a process group)", number(group))));
+        }
+        let is_meant = |id: i32| Pid::from_raw(id).is_some_and(|pid| counts(test_kill_process(pid)));
+        let meant = self.find().into_iter().filter(|(id, entry)| !entry.is_zombie && is_meant(*id));
+        meant.take(NAMED).map(|(id, entry)| format!("{id} {}", entry.name)).collect()
+    }
+
+    fn find(&self) -> SortedMap<i32, Entry> {
+        let mut found = SortedMap::new();
+        // A process whose parent ends during the first search has become a root by the second one.
+        for _ in 0..2 {
+            let mut next = self.guard.map_or_else(|| self.roots_without_guard(), children_of);
+            while let Some(id) = next.pop() {
+                if !found.contains_key(&id)
+                    && let Some(entry) = read(id)
+                {
+                    found.insert(id, entry);
+                    next.extend(children_of(id));
+                }
+            }
+            if found.is_empty() {
+                break;
+            }
+        }
+        found
+    }
+
+    /// The first process and the orphans of the tree. Only this process or one of its ancestors can have adopted them.
+    fn roots_without_guard(&self) -> Vec<i32> {
+        let own = std::process::id().cast_signed();
+        let parent = |id: &i32| read(*id).map(|entry| entry.parent).filter(|parent| *parent > 0);
+        let mut adopters: Vec<i32> = std::iter::successors(Some(own), parent).take(64).collect();
+        if !adopters.contains(&1) {
+            adopters.push(1);
+        }
+        let is_in_group = |id: i32| self.group.zip(read(id)).is_some_and(|(group, it)| number(group) == it.group);
+        let orphans =
+            adopters.into_iter().flat_map(children_of).filter(|id| is_in_group(*id) || bears(*id, &self.mark));
+        orphans.chain(self.first.map(number)).collect()
+    }
+}
+
+/// Adds a mark to the environment of `command`, after the marks of this process.
+pub(super) fn mark(command: &mut Command, word: &str) {
+    // This limit is only reached by many nested nodes.
+    let outer = std::env::var(MARK).ok().filter(|outer| (1..1024).contains(&outer.len()));
+    command.env(MARK, outer.map_or_else(|| word.to_owned(), |outer| format!("{outer}:{word}")));
+}
+
+fn number(pid: Pid) -> i32 {
+    pid.as_raw_nonzero().get()
+}
+
+fn has_proc() -> bool {
+    cfg!(target_os = "linux") && fs::exists("/proc/self/stat").unwrap_or(false)
+}
+
+/// Signals the process `id`, if its start time matches.
+fn signal_one(id: i32, started: u64, signal: Signal) {
+    let Some(pid) = Pid::from_raw(id) else { return };
+    #[cfg(target_os = "linux")]
+    let descriptor = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty());
+    if read(id).is_none_or(|entry| entry.started != started) {
+        return;
+    }
+    // Signalling fails if the process has ended or has changed its user.
+    #[cfg(target_os = "linux")]
+    if let Ok(descriptor) = descriptor {
+        let _ = rustix::process::pidfd_send_signal(&descriptor, signal);
+        return;
+    }
+    let _ = kill_process(pid, signal);
+}
+
+/// The children of a process, including those that have ended but have not been reaped.
+pub(super) fn children_of(id: i32) -> Vec<i32> {
+    let list = |dir: &str| fs::read_dir(dir).into_iter().flatten().flatten();
+    if !fs::exists("/proc/thread-self/children").unwrap_or(false) {
+        // A few kernels are built without these lists.
+        let all = list("/proc").filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        return all.filter(|other| read(*other).is_some_and(|entry| entry.parent == id)).collect();
+    }
+    let threads = list(&format!("/proc/{id}/task"));
+    let text: String = threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok()).collect();
+    text.split_ascii_whitespace().filter_map(|child| child.parse().ok()).collect()
+}
+
+/// Reads one process; `None` if it has ended.
+fn read(id: i32) -> Option<Entry> {
+    parse(&fs::read(format!("/proc/{id}/stat")).ok()?)
+}
+
+/// Parses the content of `/proc/ID/stat`. The process name may contain any characters, including parentheses and
+/// spaces.
+fn parse(stat: &[u8]) -> Option<Entry> {
+    let text = String::from_utf8_lossy(stat);
+    let (name, fields) = text.split_once('(')?.1.rsplit_once(')')?;
+    let fields: Vec<&str> = fields.split_ascii_whitespace().collect();
+    Some(Entry {
+        name: name.replace(char::is_control, "?"),
+        is_zombie: matches!(*fields.first()?, "Z" | "X"),
+        parent: fields.get(1)?.parse().ok()?,
+        group: fields.get(2)?.parse().ok()?,
+        started: fields.get(19)?.parse().ok()?,
+    })
+}
+
+/// Whether the initial environment of a process contains the mark.
+fn bears(id: i32, mark: &str) -> bool {
+    let Ok(environment) = fs::read(format!("/proc/{id}/environ")) else { return false };
+    let value = |variable: &[u8]| variable.strip_prefix(MARK.as_bytes())?.strip_prefix(b"=").map(<[u8]>::to_vec);
+    let marks = environment.split(|byte| *byte == 0).find_map(value);
+    marks.is_some_and(|marks| marks.split(|byte| *byte == b':').any(|word| word == mark.as_bytes()))
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_is_read_whatever_its_name_is() {
+        let tail = "S 7 8 9 0 -1 4194304 1 2 3 4 5 6 7 8 20 0 1 0 12345 1000 20";
+        let expected = |name: &str| Entry { name: name.into(), parent: 7, group: 8, started: 12345, is_zombie: false };
+        for name in ["sh", "a) Z 1 1", "((", "x y"] {
+            assert_eq!(parse(format!("42 ({name}) {tail}").as_bytes()), Some(expected(name)));
+        }
+        assert_eq!(parse(&[b"42 (\xff\n) ", tail.as_bytes()].concat()), Some(expected("\u{fffd}?")));
+        for torn in ["", "42 (sh", "42 (sh)", "42 (sh) S 7 8"] {
+            assert_eq!(parse(torn.as_bytes()), None);
+        }
+    }
+
+    #[test]
+    fn a_child_is_found_and_a_number_that_was_used_again_is_not_hit() {
+        let mut child = Command::new("sleep").arg("1000").spawn().unwrap();
+        let id = child.id().cast_signed();
+        assert!(children_of(std::process::id().cast_signed()).contains(&id));
+        assert!(!bears(id, "a word that nobody bears"));
+        let started = read(id).unwrap().started;
+        signal_one(id, started + 1, Signal::KILL);
+        signal_one(id, started, Signal::TERM);
+        assert_eq!(std::os::unix::process::ExitStatusExt::signal(&child.wait().unwrap()), Some(15));
+    }
+}

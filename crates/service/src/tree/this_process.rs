@@ -1,0 +1,116 @@
+//! What a guard needs of its own process: how the program becomes one, its clock, and its signals.
+
+use std::ffi::OsString;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{self, Command};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{env, io};
+
+use mutirao_wire::time::Time;
+use rustix::time::{ClockId, clock_gettime};
+use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+
+use super::guard;
+
+/// The argument that makes this program a guard. Its standard input is the socket to the owner.
+pub(super) const GUARD: &str = "__guard";
+
+/// The first argument that makes this program become a command which dies with its guard. The guard's process id and
+/// the command follow.
+pub(super) const TIED: &str = "__guard-exec";
+
+/// Whether this program understands those arguments.
+static USES_GUARDS: AtomicBool = AtomicBool::new(false);
+
+#[cfg(any(target_os = "linux", target_os = "android"))]
+const CLOCK: ClockId = ClockId::Boottime;
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+const CLOCK: ClockId = ClockId::Monotonic;
+
+/// Time since the machine started, including suspension if the system counts it.
+pub fn now() -> Time {
+    let time = clock_gettime(CLOCK);
+    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
+    let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
+    Time::from_micros(seconds.saturating_mul(1_000_000).saturating_add(nanos / 1_000))
+}
+
+/// Whether a signal was ignored when this process started. Without unsafe code, only Linux tells. On other systems
+/// SIGHUP counts as ignored, so its default action stays in effect.
+pub fn is_ignored(signal: i32) -> bool {
+    if !cfg!(target_os = "linux") {
+        return signal == SIGHUP;
+    }
+    let Ok(status) = std::fs::read_to_string("/proc/self/status") else { return false };
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
+    mask & (1 << (signal - 1)) != 0
+}
+
+pub(super) fn use_guards() {
+    USES_GUARDS.store(true, Ordering::Relaxed);
+    let mut args = env::args_os().skip(1);
+    let code = match args.next() {
+        Some(word) if word == GUARD => be_guard(),
+        Some(word) if word == TIED => become_command(args),
+        _ => return,
+    };
+    process::exit(code.unwrap_or_else(|| {
+        eprintln!("error: this is an internal part of the program, not a command");
+        2
+    }));
+}
+
+/// This program with one of the internal arguments, even if its file has been replaced since it started. `None` if it
+/// does not understand them, or cannot find itself.
+pub(super) fn myself(word: &str) -> Option<Command> {
+    let path = if cfg!(target_os = "linux") { PathBuf::from("/proc/self/exe") } else { env::current_exe().ok()? };
+    let mut command = Command::new(&path);
+    // With another name, the guard survives when all processes of this program are killed by their name.
+    command.arg0("process-guard").arg(word);
+    (USES_GUARDS.load(Ordering::Relaxed) && path.exists()).then_some(command)
+}
+
+/// Returns the exit code, or `None` if no owner has started this process.
+fn be_guard() -> Option<i32> {
+    let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned().ok()?);
+    socket.local_addr().ok()?;
+    let served = prepare().and_then(|children| guard::serve(socket, Some(children)));
+    Some(i32::from(served.inspect_err(|error| eprintln!("error: the guard of a process has failed: {error}")).is_err()))
+}
+
+/// Makes this process fit to be a guard. Returns a socket that becomes readable whenever a child ends.
+fn prepare() -> io::Result<UnixStream> {
+    // The guard must outlive its tree. It handles these signals, because its children would inherit ignored ones.
+    let unused = Arc::<AtomicBool>::default();
+    for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2] {
+        if !is_ignored(signal) {
+            signal_hook::flag::register(signal, Arc::clone(&unused))?;
+        }
+    }
+    #[cfg(target_os = "linux")]
+    rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
+    let (children, writer) = UnixStream::pair()?;
+    children.set_nonblocking(true)?;
+    signal_hook::low_level::pipe::register(SIGCHLD, writer)?;
+    Ok(children)
+}
+
+/// Returns only if that fails: with the exit code that a shell would have, or `None` if the arguments are wrong.
+fn become_command(mut args: impl Iterator<Item = OsString>) -> Option<i32> {
+    let guard: i32 = args.next()?.to_str()?.parse().ok()?;
+    let program = args.next()?;
+    // If the system refuses, the owner still stops the command when the guard dies.
+    #[cfg(any(target_os = "linux", target_os = "android", target_os = "freebsd"))]
+    let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL));
+    if rustix::process::getppid().is_none_or(|parent| parent.as_raw_nonzero().get() != guard) {
+        return Some(1);
+    }
+    let error = Command::new(&program).args(args).exec();
+    eprintln!("error: {}: {error}", program.to_string_lossy());
+    Some(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
+}

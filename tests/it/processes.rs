@@ -1,0 +1,159 @@
+//! Process trees wherever the program starts them, and what is kept of a job that is cut short.
+
+use std::fs;
+use std::process::Command;
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+use crate::support::farm::{Master, worker};
+use crate::support::process::{Process, exits, succeeds};
+use crate::support::site::Site;
+use crate::support::{wait_for, wait_until};
+
+/// Has no parent, group, session or environment of its starter. After TERM it needs `$1` seconds to save its state.
+const SAVER: &str = r#"trap 'sleep $1; echo saved > saved; exit' TERM
+echo $$ > saver
+while :; do sleep 0.05; done"#;
+
+/// A master, a worker that runs commands, and a directory for them.
+struct Farm {
+    master: Master,
+    worker: Process,
+    site: Site,
+}
+
+impl Farm {
+    fn start() -> Farm {
+        let master = Master::start(&["--retry-pause", "0"]);
+        let worker = worker(&master, "w", &["--allow-exec", "--slots", "1"]);
+        let site = Site::new();
+        fs::write(site.path("saver.sh"), SAVER).unwrap();
+        Farm { master, worker, site }
+    }
+
+    /// A line for the shell that starts the saver, waits until it is ready, and goes on with `rest`.
+    fn wrapper(&self, seconds: &str, rest: &str) -> String {
+        let start = format!("(setsid env -i PATH=\"$PATH\" sh saver.sh {seconds} 2>/dev/null &)");
+        format!("cd {}; {start}; until [ -s saver ]; do sleep 0.01; done; {rest}", self.site.path("").display())
+    }
+
+    /// A command of the program that is sent to the master and ends with `-- sh -c LINE`.
+    fn command(&self, words: &str, line: &str) -> Command {
+        let mut command = self.master.node.command(words);
+        command.args(["--", "sh", "-c", line]).current_dir(self.site.path(""));
+        command
+    }
+
+    fn submit(&self, line: &str) -> String {
+        self.master.submit("shell", json!({ "line": line }))
+    }
+
+    /// Waits for a file with one line.
+    fn line_of(&self, name: &str) -> String {
+        wait_for(name, || fs::read_to_string(self.site.path(name)).ok()?.strip_suffix('\n').map(str::to_owned))
+    }
+
+    fn stdout_of(&self, job: &str) -> Value {
+        self.master.result(job)["RESULT"]["STDOUT"].clone()
+    }
+}
+
+fn wait_gone(id: &str) {
+    let lives = || fs::read_to_string(format!("/proc/{id}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
+    wait_until("the process to end", || !lives());
+}
+
+fn kill(id: &str) {
+    kill_process(Pid::from_raw(id.parse().unwrap()).unwrap(), Signal::KILL).unwrap();
+}
+
+#[test]
+fn what_a_job_leaves_behind_gets_its_grace_time_and_is_named() {
+    let farm = Farm::start();
+    let answer = farm.master.result(&farm.submit(&farm.wrapper("0.2", "true")));
+    assert_eq!(fs::read_to_string(farm.site.path("saved")).unwrap(), "saved\n");
+    let name = format!("{} sh", farm.line_of("saver"));
+    assert_eq!(answer["STATUS"], "OK", "{answer}");
+    assert!(answer["RESULT"]["PROCESSES_STOPPED"].as_array().unwrap().contains(&json!(name)), "{answer}");
+    assert!(answer["RESULT"]["STDERR"].as_str().unwrap().contains(&name), "{answer}");
+}
+
+#[test]
+fn a_cancelled_job_has_its_grace_time_and_keeps_what_it_printed() {
+    let farm = Farm::start();
+    let job = farm.submit(&farm.wrapper("0.2", "echo before; echo ready > ready; exec sleep 1000"));
+    farm.line_of("ready");
+    farm.master.node.ok(&format!("cancel {job}"));
+    farm.line_of("saved");
+    wait_until("the output", || farm.stdout_of(&job) == "before\n");
+    assert!(exits(1, &mut farm.master.node.command(&format!("result {job}"))).0.contains("before"));
+}
+
+#[test]
+fn a_job_whose_time_is_over_keeps_what_it_printed_even_if_it_ignores_term() {
+    let farm = Farm::start();
+    for line in ["echo before; sleep 1000", "trap '' TERM; echo before; sleep 1000"] {
+        let id = succeeds(&mut farm.command("submit shell.run --timeout 2 --attempts 1", line));
+        let job = id.split_whitespace().next().unwrap();
+        assert_eq!(farm.master.result(job)["STATUS"], "BURIED");
+        wait_until("the output", || farm.stdout_of(job) == "before\n");
+    }
+}
+
+#[test]
+fn nothing_of_a_job_outlives_its_killed_worker() {
+    let mut farm = Farm::start();
+    farm.submit(&farm.wrapper("1000", "trap '' TERM; echo $$ > first; sleep 1000"));
+    let processes = [farm.line_of("first"), farm.line_of("saver")];
+    farm.worker.kill();
+    processes.iter().for_each(|id| wait_gone(id));
+}
+
+#[test]
+fn commands_share_a_guard_and_its_death_ends_only_its_command() {
+    let farm = Farm::start();
+    let guard = || farm.stdout_of(&farm.submit("printf $PPID")).as_str().unwrap().to_owned();
+    let idle = wait_for("two commands with one guard", || Some(guard()).filter(|first| *first == guard()));
+    kill(&idle);
+    wait_gone(&idle);
+    let dir = farm.site.path("");
+    let line = "[ $ATTEMPT = 2 ] && exit; setsid sleep 1000 & echo $! > child; echo $PPID > guard; wait";
+    let job = farm.submit(&format!("cd {}; {line}", dir.display()));
+    kill(&farm.line_of("guard"));
+    wait_gone(&farm.line_of("child"));
+    let answer = farm.master.result(&job);
+    assert_eq!((&answer["STATUS"], &answer["ATTEMPT"]), (&json!("OK"), &json!(2)), "{answer}");
+}
+
+#[test]
+fn an_instance_has_its_grace_time_even_if_that_is_longer_than_its_lease() {
+    let farm = Farm::start();
+    succeeds(&mut farm.command("run app --lease 5", &farm.wrapper("5", "sleep 1000")));
+    farm.line_of("saver");
+    farm.master.node.ok("stop app");
+    assert_eq!(farm.line_of("saved"), "saved");
+}
+
+#[test]
+fn term_for_elect_reaches_everything_below_a_script_and_the_lease_is_held_until_all_has_ended() {
+    let farm = Farm::start();
+    let mut elect = Process::spawn(&mut farm.command("elect job --ttl 60s", &farm.wrapper("0.5", "sleep 1000")));
+    farm.line_of("saver");
+    elect.signal(Signal::TERM);
+    assert_eq!(elect.wait().0.code(), Some(143));
+    assert!(farm.site.path("saved").exists());
+}
+
+#[test]
+fn outputs_that_cannot_be_delivered_are_named_and_keep_no_others_back() {
+    let farm = Farm::start();
+    let line = "mkdir build empty; echo a > build/a; echo b > b; ln -s b link";
+    let (_, errors) = exits(1, &mut farm.command("submit shell.run --output-dir out", line));
+    assert!(errors.contains(r#"left behind: "build/", "link""#), "{errors}");
+    assert_eq!(farm.line_of("out/b"), "b");
+    let line = r#"echo printed; echo a > "$(printf 'a\tb')"; echo z > z"#;
+    let (printed, errors) = exits(1, &mut farm.command("submit shell.run --output-dir other", line));
+    assert!(errors.contains("expected a file name") && printed == "printed\n", "{printed} {errors}");
+    assert_eq!(farm.line_of("other/z"), "z");
+}
