@@ -440,7 +440,7 @@ impl Master {
             }
             Notice::Finished { worker, attempt, outcome } => self.end(&attempt, worker, &outcome),
             Notice::Lost { attempt, reason, counts } => self.queue_again(&attempt, reason, counts),
-            Notice::Taken { .. } | Notice::Printed(..) | Notice::Named { .. } => {}
+            Notice::Taken { .. } | Notice::Printed(..) | Notice::Progress(_) | Notice::Named { .. } => {}
         }
         true
     }
