@@ -119,6 +119,8 @@ struct Held {
     /// Number of the current run.
     run: Option<u64>,
     table: Option<Timetable>,
+    /// Whether the user was told that the timetable waits for the clock.
+    waits_for_clock: bool,
     /// The tick that is being claimed or run.
     tick: Option<u64>,
     /// Processes of the run that cannot be stopped because they have changed their user.
@@ -286,7 +288,21 @@ impl Candidate {
         let (holder, hedge) = (self.holder(), self.hedge());
         let Phase::Holding(held) = &mut self.phase else { return };
         let (Some(table), None, None, None) = (&mut held.table, held.tick, held.run, self.ending) else { return };
-        let Some(tick) = table.due(now.unix.as_secs()) else { return };
+        let name = &self.plan.name;
+        let Some(tick) = table.due(now.unix.as_secs()) else {
+            if let Some(ahead) = table.ahead(now.unix.as_secs()).filter(|_| !held.waits_for_clock) {
+                held.waits_for_clock = true;
+                self.outputs.push_back(Output::Say(format!(
+                    "the last tick was claimed by a clock that is {ahead} s ahead of this one; waiting until then, so that \
+                     nothing runs twice. This clock was set back, or that of an earlier holder was wrong. To go on at \
+                     once, run `node lease reset {name}`"
+                )));
+            }
+            return;
+        };
+        if std::mem::take(&mut held.waits_for_clock) {
+            self.outputs.push_back(Output::Say(format!("the timetable of `{name}` goes on")));
+        }
         held.tick = Some(tick);
         let action = LeaseAction::Tick { holder, fence: held.fence, tick, back: false };
         self.asks.pursue(Goal::Tick(tick), request(&self.plan.name, action), hedge, hedge * 5, now.at);
@@ -475,14 +491,16 @@ impl Candidate {
         self.limit = None;
         let timetable = self.plan.timetable.clone();
         let table = timetable.map(|(schedule, missed)| Timetable::new(schedule, missed, lease.tick, unix));
-        if let Some(ahead) = table.as_ref().and_then(|table| table.ahead(unix)) {
-            self.say(format!(
-                "the last tick was claimed by a clock that is {ahead} s ahead of this one; waiting until then"
-            ));
-        }
         let is_table = table.is_some();
-        self.phase =
-            Phase::Holding(Held { fence: lease.fence, lease: held, run: None, table, tick: None, foreign: None });
+        self.phase = Phase::Holding(Held {
+            fence: lease.fence,
+            lease: held,
+            run: None,
+            table,
+            waits_for_clock: false,
+            tick: None,
+            foreign: None,
+        });
         if !is_table {
             self.start(None, now);
         }

@@ -22,6 +22,7 @@
 //! The guard is that of [`mutirao_service::tree`], which also says which processes belong to the command.
 
 mod alarm;
+mod fellows;
 mod instance;
 mod limits;
 mod machine;

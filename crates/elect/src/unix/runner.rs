@@ -23,11 +23,12 @@ use signal_hook::iterator::exfiltrator::WithOrigin;
 use signal_hook::low_level::siginfo::Cause;
 
 use super::alarm::{Alarm, now, process_start};
+use super::fellows::Fellows;
 use super::limits::Limits;
 use super::machine::Candidate;
 use super::recorder::Recorder;
 use super::requests::Request;
-use super::schedule::Schedule;
+use super::schedule::{Schedule, vixie_warning};
 use super::{Answer, End, Exit, Input, Moment, Options, Output, Plan, program};
 
 /// Longest host name in a holder name, in bytes.
@@ -44,6 +45,9 @@ pub(crate) fn run(options: &Options, grace: Duration) -> u8 {
             Err(error) => return exit::error(exit::USAGE, error),
         }
     };
+    for warning in options.cron.iter().filter_map(|text| vixie_warning(text, started.unix.as_secs())) {
+        say(&warning);
+    }
     let Some(command) = options.command.first() else { return exit::USAGE };
     if let Err((code, why)) = program::check(command) {
         say(&why);
@@ -119,6 +123,7 @@ struct Runner<'a> {
     alarm: Alarm,
     /// Open connections that are not in use.
     idle: Arc<Mutex<Vec<Connection>>>,
+    fellows: Arc<Mutex<Fellows>>,
     running: Option<Running>,
     /// Only for a timetable.
     recorder: Option<Recorder>,
@@ -139,11 +144,23 @@ impl<'a> Runner<'a> {
         let alarm = Alarm::new(move || drop(rings.send(Input::Wake)))?;
         let schedule = plan.timetable.as_ref().map(|(schedule, _)| schedule.text());
         let recorder = schedule.map(|text| Recorder::start(&plan.name, plan.ttl, text)).transpose()?;
+        let fellows = Arc::new(Mutex::new(Fellows::new(nodes.clone())));
         let grace = plan.grace;
         let candidate = Candidate::new(plan, nodes, started);
         let group = shares.then(|| rustix::process::getpgrp().as_raw_nonzero().get());
         Ok((
-            Runner { candidate, options, grace, group, events, alarm, idle: Arc::default(), running: None, recorder },
+            Runner {
+                candidate,
+                options,
+                grace,
+                group,
+                events,
+                alarm,
+                idle: Arc::default(),
+                fellows,
+                running: None,
+                recorder,
+            },
             told,
         ))
     }
@@ -232,8 +249,9 @@ impl<'a> Runner<'a> {
         let client = known.map(|known| unused().swap_remove(known));
         let client =
             client.unwrap_or_else(|| Connection::abrupt(node, self.options.patience).showing(credentials::current()));
+        let fellows = Arc::clone(&self.fellows);
         let work = move || {
-            let (answer, client) = put(client, body, connecting, patience);
+            let (answer, client) = put_to_fellow(client, body, connecting, patience, &fellows);
             let mut idle = idle.lock().expect("no holder of this lock panics");
             let known = |client: &Connection| idle.iter().any(|other| other.address() == client.address());
             let client = client.filter(|client| !known(client));
@@ -322,9 +340,36 @@ fn watch_signals(events: Sender<Input>, shares: bool) -> io::Result<()> {
     thread::Builder::new().name("signals".to_owned()).spawn(wait).map(drop)
 }
 
-/// Sends a request once. Repeating it is up to the candidate. Returns the connection if it can be reused.
-fn put(mut client: Connection, body: Body, connecting: Duration, patience: Duration) -> (Answer, Option<Connection>) {
+/// Like [`put`], but a node that the user has not named must first show that it is still of the group.
+fn put_to_fellow(
+    mut client: Connection,
+    body: Body,
+    connecting: Duration,
+    patience: Duration,
+    fellows: &Mutex<Fellows>,
+) -> (Answer, Option<Connection>) {
     let deadline = Instant::now() + patience;
+    let must_check = fellows.lock().expect("no holder of this lock panics").must_check(client.address());
+    if must_check && !matches!(body, Body::MembersQuestion) {
+        client = match put(client, Body::MembersQuestion, connecting, deadline, fellows) {
+            (Answer::Members(_), Some(client)) => client,
+            // The refusal of a node that may be a stranger must not end this process.
+            (Answer::Refused(_, why), client) => return (Answer::Nothing(why), client),
+            failure => return failure,
+        };
+    }
+    put(client, body, connecting, deadline, fellows)
+}
+
+/// Sends a request once. Repeating it is up to the candidate. Returns the connection if it can be reused.
+fn put(
+    mut client: Connection,
+    body: Body,
+    connecting: Duration,
+    deadline: Instant,
+    fellows: &Mutex<Fellows>,
+) -> (Answer, Option<Connection>) {
+    let patience = deadline.saturating_duration_since(Instant::now());
     let line = match line(&Message::plain(body)) {
         Ok(line) => line,
         Err(error) => return (Answer::Nothing(error.to_string()), Some(client)),
@@ -335,7 +380,7 @@ fn put(mut client: Connection, body: Body, connecting: Duration, patience: Durat
         client.next_line(Some(deadline))
     });
     match heard {
-        Ok(Some(text)) => (read(client.address(), &text), Some(client)),
+        Ok(Some(text)) => (read(client.address(), &text, fellows), Some(client)),
         Ok(None) => (Answer::Nothing(format!("{} closed the connection without an answer", client.address())), None),
         Err(ConnectionError::Login(node, error)) => (Answer::Refused(error.code.clone(), refusal(&node, &error)), None),
         Err(error) => (Answer::Nothing(error.to_string()), None),
@@ -343,10 +388,15 @@ fn put(mut client: Connection, body: Body, connecting: Duration, patience: Durat
 }
 
 /// Converts an answer for the candidate.
-fn read(node: &Address, text: &str) -> Answer {
+fn read(node: &Address, text: &str, fellows: &Mutex<Fellows>) -> Answer {
     match wire::decode(text.as_bytes()).map(|message| message.body) {
         Ok(Body::LeaseAnswer(lease)) => Answer::Lease(*lease),
         Ok(Body::MembersAnswer(answer)) => {
+            if !fellows.lock().expect("no holder of this lock panics").accept(node, &answer) {
+                return Answer::Nothing(format!(
+                    "{node} was a member, but a master of another group answers there now"
+                ));
+            }
             Answer::Members(answer.members.into_iter().map(|(member, _)| member.address).collect())
         }
         Ok(Body::Error(error)) if error.code == wire::ErrorCode::Held => Answer::Refused(error.code, error.detail),

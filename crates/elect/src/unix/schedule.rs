@@ -11,8 +11,11 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use mutirao_wire::text::printable;
 
-/// By how many seconds the clocks of holders may differ under a calendar before one of them counts as wrong.
+/// By how many seconds the clocks of holders may differ at most before one of them counts as wrong.
 const CLOCK_TOLERANCE: u64 = 60;
+
+/// How many days with runs are compared with those of Vixie cron. Two meanings that differ do so within a year.
+const COMPARED_DAYS: usize = 366;
 
 /// When runs are due. All times are seconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +81,7 @@ impl Schedule {
 
     /// How many seconds a claimed tick may be ahead of this clock before one of the clocks counts as wrong.
     pub(super) fn tolerance(&self) -> u64 {
-        if let Schedule::Every(every) = self { *every } else { CLOCK_TOLERANCE }
+        if let Schedule::Every(every) = self { CLOCK_TOLERANCE.min(*every) } else { CLOCK_TOLERANCE }
     }
 
     /// The schedule as `node lease ls` shows it.
@@ -90,6 +93,32 @@ impl Schedule {
             Schedule::Calendar { zone, text, .. } => format!("{text} {}", zone.iana_name().unwrap_or("local time")),
         }
     }
+}
+
+/// A warning if Vixie cron would run this expression on other days after the time `unix`.
+///
+/// There, both the day and the weekday must match if either begins with `*`, even if that is a step such as `*/2`. Here
+/// either is enough, unless the weekday begins with `+`.
+pub(super) fn vixie_warning(text: &str, unix: u64) -> Option<String> {
+    let fields: Vec<&str> = text.split_whitespace().collect();
+    let [time @ .., day, month, weekday] = &fields[..] else { return None };
+    if !day.starts_with('*') && !weekday.starts_with('*') {
+        return None;
+    }
+    let days = |prefix: &str| {
+        let midnights = expression(&format!("0 0 {day} {month} {prefix}{weekday}")).ok()?;
+        let after = |tick: &u64| next(&midnights, &TimeZone::UTC, *tick);
+        Some(std::iter::successors(Some(unix), after).take(COMPARED_DAYS).collect::<Vec<u64>>())
+    };
+    if days("")? == days("+")? {
+        return None;
+    }
+    let time = time.join(" ");
+    Some(printable(&format!(
+        "warning: --cron '{text}' runs when the day `{day}` OR the weekday `{weekday}` matches. Vixie cron, the usual crontab, \
+         runs it only when both match; for that, write '{time} {day} {month} +{weekday}'. To keep this meaning without the \
+         warning, write a range in place of the *"
+    )))
 }
 
 /// The named zone, or the local one. A machine without time zone files uses the copy in this program.
@@ -230,6 +259,28 @@ mod tests {
         assert_eq!(table(Missed::Run).due(now), Some(unix("2025-03-30T03:00+02:00")));
         assert_eq!(table(Missed::Skip).due(now), None);
         assert_eq!(table(Missed::Skip).next(), unix("2025-03-31T02:30+02:00"));
+    }
+
+    #[test]
+    fn an_expression_that_vixie_cron_reads_differently_gets_a_warning_with_the_other_form() {
+        let from = unix("2025-01-01T00:00Z");
+        for (text, other) in [
+            ("0 0 1-7 * */7", "0 0 1-7 * +*/7"),
+            ("0 9 */2 * mon", "0 9 */2 * +mon"),
+            ("0 9 */1 * mon-fri", "0 9 */1 * +mon-fri"),
+            ("5 0 9 */10 jan */2", "5 0 9 */10 jan +*/2"),
+        ] {
+            assert!(vixie_warning(text, from).unwrap().contains(&format!("write '{other}'")), "{text}");
+            assert_eq!(vixie_warning(other, from), None);
+        }
+        let first = |text| schedule(text, "UTC").unwrap().after(from);
+        assert_eq!(first("0 0 1-7 * */7"), unix("2025-01-02T00:00Z"), "our meaning stays");
+        assert_eq!(first("0 0 1-7 * +*/7"), unix("2025-01-05T00:00Z"), "the first Sunday");
+        for alike in
+            ["@daily", "* * * * *", "0 0 */2 * *", "0 0 * * */2", "0 9 13 * fri", "0 0 1-7 * 0-7/7", "0 0 *,1 * mon"]
+        {
+            assert_eq!(vixie_warning(alike, from), None, "{alike}");
+        }
     }
 
     #[test]

@@ -353,6 +353,25 @@ fn a_tick_is_claimed_before_it_is_run_and_a_claim_whose_answer_was_lost_is_ours(
 }
 
 #[test]
+fn a_holder_whose_clock_is_set_back_says_once_why_it_waits_and_goes_on_after_a_reset() {
+    let mut bench = Bench::new(Some(2), &["a:1"]);
+    let (ask, _) = bench.asked_one();
+    bench.answer(ask, lease("me-0", 7, 1_000_000), 1);
+    assert!(bench.said().is_empty());
+    let mut tell = |input: Input, ms: u64| {
+        bench.candidate.handle(input, Moment { unix: at(ms).unix - Duration::from_secs(3600), ..at(ms) });
+        std::iter::from_fn(|| bench.candidate.poll_output()).collect::<Vec<_>>()
+    };
+    let [Output::Say(why)] = &tell(Input::Wake, 1000)[..] else { panic!("it does not say why it waits") };
+    assert!(why.contains("3599 s ahead") && why.contains("`node lease reset job`"), "{why}");
+    let [Output::Ask(renewal)] = &tell(Input::Wake, 4000)[..] else { panic!("it only renews") };
+    tell(Input::Answered { ask: renewal.ask, answer: lease("me-0", 7, 996_404) }, 4010);
+    let [Output::Say(news), Output::Ask(claim)] = &tell(Input::Wake, 6000)[..] else { panic!("it does not go on") };
+    assert!(news.contains("goes on"), "{news}");
+    assert!(matches!(&claim.body, Body::Lease(it) if matches!(it.action, LeaseAction::Tick { tick: 996_406, .. })));
+}
+
+#[test]
 fn of_two_answers_about_a_tick_the_second_changes_nothing() {
     let mut bench = Bench::new(Some(5), &["a:1", "b:2"]);
     let (ask, _) = bench.asked_one();

@@ -18,19 +18,25 @@ pub(super) struct Timetable {
     last: u64,
     /// Next tick.
     next: u64,
+    /// The time at which `next` was chosen.
+    planned_at: u64,
 }
 
 impl Timetable {
     /// Creates a timetable. `last`: last claimed tick, or 0 for a new timetable, which has no missed ticks. `unix`:
     /// current time in seconds since 1970.
     pub(super) fn new(schedule: Schedule, missed: Missed, last: u64, unix: u64) -> Timetable {
-        let mut table = Timetable { schedule, missed, last, next: 0 };
+        let mut table = Timetable { schedule, missed, last, next: 0, planned_at: unix };
         table.look(unix);
         table
     }
 
     /// The tick to claim and run at this moment, if any. Must not be called while a tick is running.
     pub(super) fn due(&mut self, unix: u64) -> Option<u64> {
+        if unix < self.planned_at {
+            // The clock was set back, so earlier ticks may be free.
+            self.look(unix);
+        }
         if unix < self.next {
             return None;
         }
@@ -38,9 +44,13 @@ impl Timetable {
         if current > self.next {
             // This process was suspended during some ticks.
             match self.missed {
-                Missed::Run => self.next = current,
+                Missed::Run => {
+                    self.next = current;
+                    self.planned_at = unix;
+                }
                 Missed::Skip => {
                     self.next = self.schedule.after(current);
+                    self.planned_at = unix;
                     return None;
                 }
             }
@@ -66,9 +76,9 @@ impl Timetable {
     }
 
     /// Processes the last claimed tick from a renewal. A lower value than before means that a claim far in the future
-    /// was dropped.
+    /// was dropped, and a higher one that it counts again.
     pub(super) fn renewed(&mut self, last: u64, unix: u64) {
-        if last < self.last && self.ahead(unix).is_some() {
+        if last > self.last || (last < self.last && self.ahead(unix).is_some()) {
             self.last = last;
             self.look(unix);
         }
@@ -76,6 +86,7 @@ impl Timetable {
 
     fn look(&mut self, unix: u64) {
         let current = self.schedule.begun(unix);
+        self.planned_at = unix;
         self.next = match self.missed {
             Missed::Run if self.last > 0 && self.last < current => current,
             _ => self.schedule.after(current.max(self.last)),
@@ -136,6 +147,16 @@ mod tests {
         assert_eq!((table.due(1000), table.next()), (None, 1020), "it was found to be of a wrong clock");
         let mut table = Timetable::new(Schedule::Every(7), Missed::Run, 960, 1000);
         assert_eq!(table.due(1000), Some(994));
+    }
+
+    #[test]
+    fn a_clock_that_is_set_back_delays_nothing_that_was_not_claimed() {
+        for missed in [Missed::Run, Missed::Skip] {
+            for last in [0, 960] {
+                let mut table = Timetable::new(Schedule::Every(60), missed, last, 90_000);
+                assert_eq!((table.due(1000), table.next(), table.due(1020)), (None, 1020, Some(1020)));
+            }
+        }
     }
 
     proptest! {
