@@ -111,7 +111,8 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
 
 /// Opens the state and announces the node, which clients can reach since it listens. `open`: other machines can, too.
 fn open_state(setup: Setup, open: bool, listener: Listener, console: &Console) -> Result<Launch, Failure> {
-    let mut dir = setup.find_state(&listener).map_err(explain)?;
+    let worker_name = setup.name.as_deref().filter(|_| setup.config.worker.is_some());
+    let mut dir = setup.find_state(&listener).map_err(|error| explain(error, worker_name))?;
     if let Some(dir) = &mut dir {
         mind(dir, setup.fresh)?;
     }
@@ -185,7 +186,16 @@ fn tell_unused(dir: &StateDir) {
 }
 
 /// Adds commands to the error that solve the problem.
-fn explain(error: StateError) -> Failure {
+fn explain(error: StateError, worker_name: Option<&str>) -> Failure {
+    if let (StateError::InUse { dir, pid }, Some(name)) = (&error, worker_name) {
+        let process = pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default();
+        let text = format!(
+            "state in use by another process{process}: {}; a worker named `{name}` is already running: stop it, or give \
+             this one another --name",
+            dir.display()
+        );
+        return Failure::Place { text, code: exit::STATE_IN_USE };
+    }
     match error {
         StateError::Several { dirs } => {
             let count = dirs.len();
