@@ -46,6 +46,8 @@ fn a_full_disk_refuses_with_retry_and_loses_nothing() {
     assert_eq!((&refused["ERROR"], &refused["RETRY"]), (&json!("STORE_FAILED"), &json!(true)), "{refused}");
     assert!(accepted.len() > 20, "only {} fitted", accepted.len());
     node.assert_healthy();
+    let doctor = crate::support::process::command(["doctor", &node.address()]).output().unwrap();
+    assert!(String::from_utf8_lossy(&doctor.stdout).contains("PROBLEM  disk"), "{doctor:?}");
     node.process.kill();
     let node = start();
     for key in &accepted {

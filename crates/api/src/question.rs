@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedSet;
-use mutirao_wire::doctor::DoctorAnswer;
+use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer};
 use mutirao_wire::fleet::{FleetAnswer, FleetChanged, FleetLines};
 use mutirao_wire::shared::{Entry, KeyPage, Published};
 use mutirao_wire::{
@@ -31,6 +31,7 @@ macro_rules! answers {
     )*};
 }
 answers! {
+    DiskAnswer: DiskAnswer,
     DoctorAnswer: DoctorAnswer, FleetAnswer: FleetAnswer, FleetChanged: FleetChanged, FleetLines: FleetLines,
     Published: PublishAnswer, Entry: ReadAnswer, KeyPage: KeysAnswer,
     CallAnswer: CallAnswer, ElectAnswer: ElectAnswer, JobAnswer: JobAnswer, JobsAnswer: JobsAnswer, Lease: LeaseAnswer,

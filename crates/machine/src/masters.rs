@@ -1,6 +1,6 @@
 //! What the registry knows about other masters, in the forms that the group and the loans read.
 
-use mutirao_wire::{Address, GroupPresence, ServerId, ServiceName};
+use mutirao_wire::{Address, GroupPresence, Presence, ServerId, ServiceName};
 
 use super::LinkId;
 
@@ -20,6 +20,22 @@ pub struct Sight {
     pub presence: GroupPresence,
     /// Its waiting jobs and its workers, from its last heartbeat.
     pub load: (u64, u64),
+}
+
+/// The master that belongs at an address.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Occupant {
+    /// `None` for a member of the own group that has not answered yet. The ledger has its id.
+    pub server_id: Option<ServerId>,
+    /// The name of its group.
+    pub group: String,
+}
+
+impl Occupant {
+    /// The master that describes itself like this.
+    pub fn of(presence: &Presence) -> Occupant {
+        Occupant { server_id: Some(presence.server_id.clone()), group: presence.group.clone() }
+    }
 }
 
 /// The state of the registry at a check.

@@ -10,6 +10,8 @@
 
 use std::time::Duration;
 
+use mutirao_machine::LinkId;
+use mutirao_machine::masters::Occupant;
 use mutirao_wire::time::{Seconds, Time, micros};
 use mutirao_wire::{Address, Learnt, LoadReport, NodeEntry, Presence, Score, ServerId, Status};
 
@@ -31,6 +33,14 @@ pub struct Peer {
     /// The address at which this node calls it.
     pub address: Address,
     pub(crate) learnt: Learnt,
+    /// Whether the operator has named the address, with `--peer` or `node join`.
+    pub is_named: bool,
+    /// The master that belongs at the address. `None`: whoever answers is accepted.
+    pub occupant: Option<Occupant>,
+    /// Whether the heartbeats on the current connection hide that this node is a master.
+    pub is_masked: bool,
+    /// The master of another cluster that answers at the address, and the reason for people.
+    pub(crate) refusal: Option<(ServerId, String)>,
     /// The id in its last answer.
     pub server_id: Option<ServerId>,
     /// What a native peer says about itself.
@@ -65,6 +75,10 @@ impl Peer {
         Peer {
             address,
             learnt,
+            is_named: false,
+            occupant: None,
+            is_masked: false,
+            refusal: None,
             server_id: None,
             presence: None,
             status: Status::Unknown,
@@ -104,6 +118,11 @@ impl Peer {
         if let (Some(hearsay), Some(presence)) = (agreed, &mut self.presence) {
             presence.load = hearsay.load;
         }
+    }
+
+    /// The open connection, unless it may lead to a master of another cluster.
+    pub(crate) fn link(&self) -> Option<LinkId> {
+        self.beat.open_link().filter(|_| !self.is_masked)
     }
 
     /// Whether it has not identified itself as a native node.
@@ -158,8 +177,8 @@ impl Peer {
             role: presence.map(|presence| presence.role),
             group: presence.map(|presence| presence.group.clone()),
             group_id: presence.and_then(|presence| presence.group_presence.group_id.clone()),
-            leads: presence
-                .is_some_and(|presence| presence.group_presence.leader.as_ref() == Some(&presence.server_id)),
+            leads: self.status == Status::Alive
+                && presence.is_some_and(|it| it.group_presence.leader.as_ref() == Some(&it.server_id)),
             status: self.status,
             last_seen: self.seen.map(|seen| now.since(seen)),
             rtt,
@@ -172,6 +191,9 @@ impl Peer {
 
     /// Explains its status in one sentence.
     fn reason(&self, timeout: Duration, now: Time) -> String {
+        if let Some((_, reason)) = &self.refusal {
+            return reason.clone();
+        }
         let since = self.seen.map(|seen| Seconds(now.since(seen)));
         let trouble = match (&self.trouble, self.beat.link()) {
             (Some(trouble), _) => trouble.as_str(),
@@ -239,6 +261,28 @@ mod tests {
         assert_eq!(peer.reason(timeout, second(8)), expected);
         peer.lost(Status::Left, second(9));
         assert_eq!(peer.reason(timeout, second(12)), "said goodbye 3.0 s ago");
+    }
+
+    #[test]
+    fn a_peer_that_is_gone_does_not_lead() {
+        let server_id = ServerId::new("leader").unwrap();
+        let mut peer = peer();
+        peer.presence = Some(Box::new(Presence {
+            server_id: server_id.clone(),
+            name: "leader".to_owned(),
+            address: peer.address.clone(),
+            role: mutirao_wire::Role::Master,
+            group: "default".to_owned(),
+            group_presence: mutirao_wire::GroupPresence { leader: Some(server_id), ..Default::default() },
+            load: LoadReport::default(),
+            services: Vec::new(),
+        }));
+        peer.answered(Duration::ZERO, second(1));
+        assert!(peer.view(Duration::ZERO, second(1)).leads);
+        for status in [Status::Timeout, Status::Left] {
+            peer.lost(status, second(7));
+            assert!(!peer.view(Duration::ZERO, second(7)).leads);
+        }
     }
 
     #[test]

@@ -1,16 +1,18 @@
 //! The registry: the table of peers.
 //!
 //! Peers are configured, or discovered by their own heartbeats. A row stands for an address that this node calls. Its answers
-//! show which node is there. If another id answers at an address, it replaces the old one. If a discovered node turns out to
-//! be at a configured address, only the configured row remains. So the table contains no outdated rows.
+//! show which node is there. If another id answers at an address, it replaces the old one, unless it belongs to another
+//! cluster (`occupants`). If a discovered node turns out to be at a configured address, only the configured row remains. So
+//! the table contains no outdated rows.
 
+mod occupants;
 mod sparing;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_machine::links::LinkOwner;
-use mutirao_machine::masters::{Sight, View};
+use mutirao_machine::masters::{Occupant, Sight, View};
 use mutirao_machine::rng::Rng;
 use mutirao_machine::{Config, LinkId, LogLevel, Machine, Outbox, Output, masters};
 use mutirao_sorted::{SortedMap, SortedSet};
@@ -103,6 +105,9 @@ pub struct Registry {
     out: Outbox<Notice>,
     /// Whether the group checks if a node that answers with this node's own id is this node itself.
     asks_doubles: bool,
+    /// Only a master remembers occupants. A worker serves the master at the address that it is given.
+    is_master: bool,
+    has_unstored_occupants: bool,
 }
 
 impl Registry {
@@ -123,10 +128,13 @@ impl Registry {
             rng: Rng::new(seed),
             out: Outbox::default(),
             asks_doubles: false,
+            is_master: config.role == Role::Master,
+            has_unstored_occupants: false,
         };
         let once: SortedSet<&Address> = config.peers.iter().collect();
         for address in once {
-            registry.insert(address.clone(), Learnt::Configured, now);
+            let key = registry.insert(address.clone(), Learnt::Configured, now);
+            registry.on_row(key, |peer, _| peer.is_named = true);
         }
         registry
     }
@@ -166,6 +174,7 @@ impl Registry {
                     let link = LinkOwner::Registry.link(self.next_link);
                     self.next_link += 1;
                     peer.beat.dialling(link);
+                    peer.is_masked = peer.occupant.is_some();
                     self.by_link.insert(link, key);
                     self.out.output(Output::Open { link, address: peer.address.clone(), within });
                 }
@@ -184,6 +193,7 @@ impl Registry {
         self.on_link(link, |peer, rng| {
             peer.beat.refused(now, rng);
             (peer.mute, peer.trouble) = (false, Some(reason));
+            peer.refusal = None;
         });
         self.by_link.remove(&link);
     }
@@ -277,11 +287,12 @@ impl Registry {
         let Some(peer) = self.peers.get_mut(&key) else { return };
         let known = named.or_else(|| peer.server_id.take()).or_else(|| ServerId::new(peer.address.to_string()));
         let Some(server_id) = known else { return };
-        (peer.is_self, peer.server_id) = (false, Some(server_id));
+        (peer.is_self, peer.server_id) = (false, Some(server_id.clone()));
         if peer.answered(rtt, now) {
             let detail = "answered the heartbeat, but not with ALIVE".to_owned();
             self.out.notice(Notice::changed(peer, EventKind::PeerAlive, detail));
         }
+        self.identify(key, &server_id, None, now);
         self.rearm(key);
     }
 
@@ -315,6 +326,8 @@ impl Registry {
             );
             return self.out.log(LogLevel::Warn, text);
         }
+        self.identify(key, &server_id, presence.as_deref(), now);
+        let Some(peer) = self.peers.get_mut(&key) else { return };
         peer.is_self = false;
         // An id that is just the address was only a substitute, so no real node was replaced.
         let unnamed = |old: &ServerId| old.as_str() == address.to_string();
@@ -374,6 +387,7 @@ impl Registry {
             }
             peer.beat.nudge(now);
         }
+        self.set_occupant(key, Some(Occupant::of(presence)));
         self.rearm(key);
         self.tick(now);
     }
@@ -420,18 +434,23 @@ impl Registry {
 
     /// Open links to native peers.
     pub fn native_links(&self) -> impl Iterator<Item = LinkId> + '_ {
-        self.peers.values().filter(|peer| peer.presence.is_some()).filter_map(|peer| peer.beat.open_link())
+        self.peers.values().filter(|peer| peer.presence.is_some()).filter_map(Peer::link)
     }
 
     /// Keeps calling this address like a configured peer. A worker watches its master in this way.
     pub fn watch(&mut self, address: &Address, now: Time) {
+        self.keep_calling(address, now);
+        self.tick(now);
+    }
+
+    fn keep_calling(&mut self, address: &Address, now: Time) -> Key {
         let known = self.find(|peer| peer.address == *address);
         let key = known.unwrap_or_else(|| self.insert(address.clone(), Learnt::Configured, now));
         self.on_row(key, |peer, _| {
             peer.learnt = Learnt::Configured;
             peer.beat.nudge(now);
         });
-        self.tick(now);
+        key
     }
 
     /// Stops calling this address.
@@ -446,7 +465,7 @@ impl Registry {
         let found = self.peers.values().filter_map(|peer| {
             let presence = peer.presence.as_deref()?;
             let fits = peer.status == Status::Alive && !peer.is_self && presence.role == Role::Master;
-            let link = peer.beat.open_link().filter(|_| fits)?;
+            let link = peer.link().filter(|_| fits)?;
             let score = Score::of(presence.load.cpu, Duration::from_micros(peer.rtt_us?));
             Some(Neighbour { link, score, address: &peer.address, presence })
         });
@@ -468,7 +487,7 @@ impl Registry {
                 server_id: server_id.clone(),
                 name: presence.name.clone(),
                 address: peer.address.clone(),
-                link: peer.beat.open_link().filter(|_| peer.status == Status::Alive),
+                link: peer.link().filter(|_| peer.status == Status::Alive),
                 alive: peer.status == Status::Alive,
                 group: presence.group.clone(),
                 presence: presence.group_presence.clone(),
@@ -508,13 +527,13 @@ impl Registry {
     pub fn native_link_to(&self, server_id: &ServerId) -> Option<LinkId> {
         let its =
             self.peers.values().filter(|peer| peer.presence.is_some() && peer.server_id.as_ref() == Some(server_id));
-        its.filter(|peer| peer.status == Status::Alive).find_map(|peer| peer.beat.open_link())
+        its.filter(|peer| peer.status == Status::Alive).find_map(Peer::link)
     }
 
     /// The registry's open link to this peer, if any.
     pub fn link_to(&self, server_id: &ServerId) -> Option<LinkId> {
         let its = self.peers.values().filter(|peer| peer.server_id.as_ref() == Some(server_id));
-        its.into_iter().find_map(|peer| peer.beat.open_link())
+        its.into_iter().find_map(Peer::link)
     }
 
     /// The other known masters, native and foreign, each id once. Their field `member` tells whether they have named a
@@ -538,7 +557,7 @@ impl Registry {
                 peer: server_id.clone(),
                 name: presence.map_or_else(|| server_id.as_str().to_owned(), |presence| presence.name.clone()),
                 address: peer.address.clone(),
-                link: presence.and_then(|_| peer.beat.open_link()),
+                link: presence.and_then(|_| peer.link()),
                 native: presence.is_some(),
                 alive: peer.status == Status::Alive || peer.answers_no_heartbeat(),
                 saturated: presence.is_some_and(|presence| presence.load.saturated),
@@ -593,6 +612,8 @@ impl Registry {
             self.out.notice(Notice::changed(peer, EventKind::PeerLearnt, detail));
         }
         self.tick(now);
+        // The node has just called from there, so only later connections are masked.
+        self.set_occupant(key, Some(Occupant::of(presence)));
     }
 
     /// Where a node may be called that connects from `remote` and names the address `said`.

@@ -12,6 +12,11 @@
 //! have one fault at a time, and lose many disks. There this holds too:
 //!
 //! 4. Once a client was told that a job has ended, no master starts it, and no master reports another end.
+//!
+//! In every eighth world three masters form a group, and the only fault is that the first one is cut off from the others,
+//! while its workers and clients still reach it. Law 4 then holds for the ends that the majority reports, and this too:
+//!
+//! 5. A master that is cut off from the majority starts no job, once it has had the time to notice.
 
 use std::time::Duration;
 
@@ -19,20 +24,53 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{Body, JobId, JobStatus, JobTask, JobView, Json, StoredOptions};
 use serde_json::{Value, json};
 
-use super::Tally;
 use super::client::{Asked, Client, Next, Request};
 use super::context::{Check, Context};
 use super::dice::Dice;
 use super::host::Observation;
-use super::jobs::draw_jobs;
+use super::jobs::{JobPlan, draw_jobs};
 use super::network::Host;
 use super::oracle::{Oracle, View};
 use super::plan::{FaultPlan, Plan, Program, masters};
 use super::slots::Relays;
 use super::world::{Step, World};
+use super::{Kind, Tally};
+
+/// Two of the longest election timeouts, and room for slow clocks.
+const NOTICED_WITHIN: Duration = Duration::from_secs(2);
 
 /// Draws a world.
 pub(super) fn plan(seed: u64) -> Plan {
+    if seed % 8 == 4 { partitions(seed) } else { lost_disks(seed) }
+}
+
+/// Draws a group of three in which jobs wait while the first master is cut off.
+pub(super) fn partitions(seed: u64) -> Plan {
+    let mut dice = Dice::new(seed ^ 0x9a27_9a27_9a27_9a27);
+    let second = Duration::from_secs(1);
+    let mut programs = masters(3, 0);
+    programs.extend((0..3).map(|home| Program::Worker { home, masters: vec![home], slots: 1, relief: false }));
+    programs.extend((0..2).map(|home| Program::JobClient { home }));
+    let jobs =
+        JobPlan { count: 20, run_least: second * 2, run_most: second * 5, timeout: second * 20, ..JobPlan::default() };
+    let mut plan = Plan {
+        kind: Kind::Copies,
+        programs,
+        masters: 3,
+        interval: second,
+        timeout: second * 4,
+        faults: FaultPlan::OneAtATime { repair: second * 20 },
+        first_fault: second * 20,
+        safety: second * 50,
+        recovery: second * 600,
+        jobs,
+        ..Plan::draw(seed)
+    };
+    super::loans::form_groups(vec![0; 3], &mut plan, &mut dice);
+    plan
+}
+
+fn lost_disks(seed: u64) -> Plan {
     let (plan, mut dice) = (Plan::draw(seed), Dice::new(seed ^ 0xc091_e5c0_91e5_c091));
     let count = 2 + dice.pick(2);
     let mut programs = masters(count, 0);
@@ -48,13 +86,17 @@ pub(super) fn plan(seed: u64) -> Plan {
         _ => (FaultPlan::Everything, plan.safety.clamp(Duration::from_secs(30), Duration::from_secs(120))),
     };
     let (jobs, fault_every) = (draw_jobs(plan.timeout, &mut dice), plan.fault_every.max(Duration::from_millis(700)));
-    let jobs = super::jobs::JobPlan { count: 10 + dice.pick(20), ..jobs };
+    let jobs = JobPlan { count: 10 + dice.pick(20), ..jobs };
     Plan { programs, masters: count, faults, safety, fault_every, anew: true, jobs, recovery: repair * 40, ..plan }
 }
 
 impl World {
     /// Crashes a master, destroys its disk, or breaks its connections. The next fault comes after the `repair`.
     pub(super) fn single_fault(&mut self, repair: Duration) -> Check {
+        if has_partitions(&self.context.plan) {
+            self.cut_off_first_master(repair);
+            return Ok(());
+        }
         let Context { plan, dice, now, network, .. } = &mut self.context;
         let (master, down) = (dice.pick(plan.masters), dice.duration(Duration::from_millis(1), plan.timeout * 3));
         let (kind, next) = (dice.pick(5), *now + down + repair);
@@ -67,6 +109,15 @@ impl World {
             1 | 2 => self.crash(master, down),
             _ => self.destroy_disk(master, down),
         }
+    }
+
+    fn cut_off_first_master(&mut self, repair: Duration) {
+        let Context { plan, dice, now, .. } = &mut self.context;
+        let until = *now + dice.duration(plan.timeout / 2, plan.timeout * 5);
+        self.machines[0].cut_off = Some(*now..until);
+        (1..plan.masters).for_each(|other| self.cut_between(0, other, true));
+        self.context.at(until, Step::Heal { length: Duration::ZERO });
+        self.context.at(until + repair, Step::Fault);
     }
 
     pub(super) fn destroy_disk(&mut self, host: Host, down: Duration) -> Check {
@@ -82,7 +133,7 @@ impl World {
     }
 }
 
-/// Checks the laws 1, 2 and 4.
+/// Checks the laws 1, 2, 4 and 5.
 #[derive(Default)]
 pub(super) struct Copies {
     /// The accepted jobs, each with the first end that was reported.
@@ -105,7 +156,7 @@ fn stored(see: &View<'_>) -> Vec<SortedSet<String>> {
 }
 
 impl Copies {
-    fn reported(&mut self, task: JobTask, job: &JobView, see: &View<'_>) -> Check {
+    fn reported(&mut self, host: Host, task: JobTask, job: &JobView, see: &View<'_>) -> Check {
         let id = &job.job_id;
         if task == JobTask::Submit && !self.jobs.contains_key(id) {
             let disks = stored(see).iter().filter(|disk| disk.contains(id.as_str())).count();
@@ -115,15 +166,21 @@ impl Copies {
             }
             self.jobs.insert(id.clone(), None);
         }
-        let Some(first) = self.jobs.get_mut(id).filter(|_| job.status.is_ended()) else { return Ok(()) };
+        // An attempt that runs when its master is cut off ends there, and is repeated by the majority.
+        let counts = job.status.is_ended() && see.machines[host].cut_off.is_none();
+        let Some(first) = self.jobs.get_mut(id).filter(|_| counts) else { return Ok(()) };
         let end = (job.status, job.result.clone());
         match first.get_or_insert_with(|| end.clone()) {
-            first if *first != end && is_orderly(see.plan) => {
+            first if *first != end && is_orderly(see.plan) && !has_partitions(see.plan) => {
                 Err(format!("{id} has ended as {first:?} and as {end:?}"))
             }
             _ => Ok(()),
         }
     }
+}
+
+fn has_partitions(plan: &Plan) -> bool {
+    plan.agreement.is_some()
 }
 
 fn is_orderly(plan: &Plan) -> bool {
@@ -134,10 +191,17 @@ impl Oracle for Copies {
     fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
         for observation in observations {
             if let Observation::Sent { body: Body::JobAnswer(answer), .. } = observation {
-                self.reported(answer.task, &answer.job, see)?;
+                self.reported(host, answer.task, &answer.job, see)?;
             }
             let Some((order, _)) = self.relays.order(host, observation) else { continue };
             self.attempts += 1;
+            let cut = see.machines[host].cut_off.as_ref().filter(|_| see.calm.is_none());
+            if cut.is_some_and(|cut| (cut.start + NOTICED_WITHIN..cut.end).contains(&see.now)) {
+                return Err(format!(
+                    "master {host} starts {:?}, although it is cut off from the majority",
+                    order.attempt
+                ));
+            }
             if let Some(Some(end)) = self.jobs.get(&order.attempt.job_id).filter(|_| is_orderly(see.plan)) {
                 return Err(format!("master {host} starts {:?}, which was reported as {end:?}", order.attempt));
             }

@@ -65,6 +65,8 @@ pub(super) struct Machine {
     pub(super) life: u64,
     /// How often its disk was destroyed, so that it got a new id.
     pub(super) losses: u64,
+    /// The latest time in which it is cut off from the other masters on purpose.
+    pub(super) cut_off: Option<std::ops::Range<Time>>,
     /// The next scheduled wake-up.
     pub(super) armed: Time,
     pub(super) disk: Disk,
@@ -93,6 +95,7 @@ impl Machine {
             wall_at_zero: BEGIN,
             life: 0,
             losses: 0,
+            cut_off: None,
             armed: Time::FAR,
             disk: Disk::new(plan.planted == Planted::EndsLost, dice),
             backup: None,

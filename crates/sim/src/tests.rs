@@ -111,6 +111,24 @@ fn without_a_planted_fault_the_small_worlds_keep_all_laws() {
 }
 
 #[test]
+fn a_master_that_is_cut_off_from_the_majority_starts_no_job_with_copies() {
+    for seed in 0..2 {
+        let world = World::new(super::copies::partitions(seed));
+        world.run().unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.what));
+    }
+}
+
+#[test]
+fn a_cut_off_master_that_knows_of_no_majority_is_noticed() {
+    assert_noticed("cut off from the majority", |seed| {
+        let mut plan = super::copies::partitions(seed);
+        // Without the request to join, no group of three is formed.
+        plan.tamper = Some(|line| lose(line, "\"ADMIT\""));
+        plan
+    });
+}
+
+#[test]
 fn masters_that_never_meet_are_noticed() {
     assert_noticed("live members, but its cluster is", |seed| Plan {
         tamper: Some(|line| lose(line, "\"GOSSIP\"")),

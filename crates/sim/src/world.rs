@@ -241,6 +241,8 @@ impl World {
                 machine.lineage.is_catching_up = false;
                 Ok(())
             }
+            // Simulated addresses never pass to another cluster.
+            CoreOutput::StoreOccupants(_) => Ok(()),
             other => Err(format!("host {host} requests {other:?}, but simulated jobs have no files")),
         }
     }

@@ -46,7 +46,7 @@ fn farms_keep_the_laws_of_jobs_under_faults() {
 #[test]
 fn jobs_with_two_copies_survive_lost_disks() {
     let Some(tally) = simulate(Kind::Copies) else { return };
-    assert!(tally.lost >= tally.runs && tally.cuts > 0 && tally.jobs > 10 * tally.runs, "{tally:?}");
+    assert!(tally.lost >= tally.runs * 7 / 8 && tally.cuts > 0 && tally.jobs > 10 * tally.runs, "{tally:?}");
 }
 
 #[test]

@@ -10,6 +10,7 @@
 //!       boot.json                             the number of the last start; part of the job numbers
 //!       start-N, catching-up                  empty; they show a restored copy; see `jobs::boot`
 //!       revoked.json                          tokens that are no longer accepted
+//!       peers.json                            which master has answered at each address of `--peer`
 //!       favours.json                          slot time lent to and borrowed from each other master
 //!       reserve                               disk space kept for a start on a full disk
 //!       converting/                           the copy that a conversion makes; see `seal`
@@ -42,6 +43,7 @@ mod identity;
 pub mod jobs;
 mod log;
 mod mark;
+pub mod peers;
 mod place;
 mod reserve;
 pub mod revocations;

@@ -340,6 +340,12 @@ pub enum Body {
     Doctor,
     /// `DOCTOR` / `OK`: what `node doctor` compares between nodes. Nobody answers.
     DoctorAnswer(Box<crate::cluster::doctor::DoctorAnswer>),
+    /// `DOCTOR` with `DISK`: does your disk work? The receiver answers [`Body::DiskAnswer`].
+    #[doc(hidden)]
+    Disk(Box<crate::cluster::doctor::DiskQuery>),
+    /// `DOCTOR` / `OK`: the state of the disk. Nobody answers.
+    #[doc(hidden)]
+    DiskAnswer(Box<crate::cluster::doctor::DiskAnswer>),
     /// `HISTORY`: search the ended jobs and past events of all masters. A master answers [`Body::HistoryAnswer`].
     History(Box<HistoryQuery>),
     /// `HISTORY` / `OK`: a page of the entries that were found. Nobody answers.
@@ -545,7 +551,9 @@ tasks! {
         tell WhyAnswer(answer);
     }
     "DOCTOR" Typed {
+        ask Disk(query if "DISK") needs Public;
         ask Doctor {} needs Public;
+        tell DiskAnswer(answer) if "WRITES";
         tell DoctorAnswer(answer);
     }
     "HISTORY" Typed {

@@ -1,6 +1,8 @@
 //! Nodes that watch each other: heartbeats, gossip and shared values.
 
 #[cfg(unix)]
+mod apart;
+#[cfg(unix)]
 mod gossip;
 #[cfg(unix)]
 mod liveness;

@@ -142,20 +142,37 @@ impl ActiveMember {
         self.voters().into_iter().filter(|id| *id != own && !heard(id)).collect()
     }
 
-    /// The silent voters, if no leader is known and too few voters for a majority are heard.
+    /// The silent voters, if no leader is heard and too few voters for a majority are heard.
     pub(super) fn missing(&self, patience: Duration, now: Time) -> Option<Vec<RaftId>> {
-        let since = self.leaderless?;
-        if self.standing.leader.is_some() || since + patience > now {
-            return None;
-        }
-        let silent = self.silent(patience, now);
+        let is_leaderless = match self.standing.leader {
+            None => self.leaderless.is_some_and(|since| since + patience <= now),
+            // A learner never stands for election, so it would believe in a silent leader for ever.
+            Some(_) => self.standing.role == GroupRole::Learner && !self.hears_leader(patience * 2, now),
+        };
+        let silent = is_leaderless.then(|| self.silent(patience, now))?;
+        self.lacks_majority(&silent).then_some(silent)
+    }
+
+    /// Whether the leader or a majority of the voters has been heard within this time.
+    pub(super) fn hears_majority(&self, within: Duration, now: Time) -> bool {
+        self.hears_leader(within, now) || !self.lacks_majority(&self.silent(within, now))
+    }
+
+    /// Whether another member leads and has been heard within this time. Learners of a large group get more time.
+    fn hears_leader(&self, within: Duration, now: Time) -> bool {
+        let round = self.engine.round_of(self.membership.raft_id).unwrap_or_default();
+        let heard = self.standing.leader.and_then(|leader| self.heard.get(&leader));
+        heard.is_some_and(|at| *at + round * 2 + within > now)
+    }
+
+    fn lacks_majority(&self, silent: &[RaftId]) -> bool {
         // A joint configuration change needs a majority of the old voters and one of the new voters.
         let VoterSets { voters, voters_outgoing, .. } = self.engine.view().members;
         let lacks = |set: &Vec<RaftId>| {
             let there = set.iter().filter(|id| !silent.contains(id)).count();
             there * 2 <= set.len() && !set.is_empty()
         };
-        (lacks(&voters) || lacks(&voters_outgoing)).then_some(silent)
+        lacks(&voters) || lacks(&voters_outgoing)
     }
 
     /// The members, in the form that the leader's policy needs.

@@ -217,6 +217,11 @@ impl Group {
         self.trouble = reason;
     }
 
+    /// Whether the disk refuses to write the ledger.
+    pub fn is_disk_failing(&self) -> bool {
+        self.trouble.is_some()
+    }
+
     /// The disk problem that delays requests, if any: on this node, or on members that answer but do not store entries.
     pub fn disk_trouble(&self, now: Time) -> Option<String> {
         if let Some(reason) = &self.trouble {

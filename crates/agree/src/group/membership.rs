@@ -157,6 +157,9 @@ impl Group {
         self.give_up("the operator has told this node to join another group", now);
         self.stays_out = false;
         self.watch(target.clone());
+        if self.watched.contains(target) {
+            self.out.notice(Notice::Invite(target.clone()));
+        }
     }
 
     /// Continues alone with the current ledger under a new group id. This is the last resort.

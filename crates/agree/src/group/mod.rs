@@ -107,6 +107,8 @@ pub enum Notice {
     Answered { mark: u64, body: Body },
     /// A member listens at this address: keep calling it.
     Watch(Address),
+    /// The operator has told this node to join the master at this address: call it, whatever its cluster.
+    Invite(Address),
     /// No member listens at this address any more. Configured peers are still called.
     Unwatch(Address),
     /// This link leads back to this node.

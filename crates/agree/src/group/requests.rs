@@ -330,6 +330,10 @@ impl Group {
                     return self.refuse(&pending, ErrorCode::BadField, &detail);
                 }
                 if self.missing(now).is_none() {
+                    if !active.hears_majority(self.quorum_patience(), now) {
+                        // In a moment a leader is known, or the majority counts as lost. Both repeat the request.
+                        return self.requests.hold(pending);
+                    }
                     let detail = "a majority is reachable, or was a moment ago: there is nothing to recover";
                     return self.refuse(&pending, ErrorCode::WrongState, detail);
                 }

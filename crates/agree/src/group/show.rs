@@ -57,16 +57,20 @@ impl Group {
         let members = self.members();
         let all = |wanted| members.iter().filter(|(_, votes)| *votes == wanted).map(|(it, _)| it.clone()).collect();
         let (voters, learners): (Vec<Member>, Vec<Member>) = (all(Votes::Voter), all(Votes::Learner));
-        let leader = active.and_then(|active| active.standing.leader);
+        let leader = active.and_then(|active| active.standing.leader).filter(|_| missing.is_none());
         // A joint configuration change needs a majority of both voter sets.
         let sets = active.map(|active| active.engine.view().members).unwrap_or_default();
         let is_alive =
             |id: &&RaftId| voters.iter().any(|member| member.raft_id == **id && member.status == Status::Alive);
         let spare = |set: &Vec<RaftId>| set.iter().filter(is_alive).count().saturating_sub(set.len() / 2 + 1) as u64;
         let sets = [&sets.voters, &sets.voters_outgoing].into_iter().filter(|set| !set.is_empty());
-        let spare = sets.map(spare).min().unwrap_or(0);
-        let quorum =
-            active.is_some_and(|active| active.twin_until.is_none()) && missing.is_none() && !voters.is_empty();
+        // It takes a while to be sure that a majority is missing. Until then, none is claimed either.
+        let is_heard = active.is_some_and(|active| active.hears_majority(self.quorum_patience(), now));
+        let spare = sets.map(spare).min().filter(|_| is_heard).unwrap_or(0);
+        let quorum = is_heard
+            && missing.is_none()
+            && active.is_some_and(|active| active.twin_until.is_none())
+            && !voters.is_empty();
         let reason = match (active, &missing) {
             (None, _) => Some(format!("no group yet: {}", self.waits_for)),
             (Some(active), _) if active.twin_until.is_some() => Some(self.twin_text()),
@@ -74,6 +78,7 @@ impl Group {
             (Some(_), None) if leader.is_none() && voters.is_empty() => {
                 Some("waits for the leader to send the ledger".to_owned())
             }
+            (Some(_), None) if !is_heard => Some("this node hears no majority of the voters at the moment".to_owned()),
             (Some(_), None) if leader.is_none() => Some("an election is under way".to_owned()),
             (Some(_), None) => None,
         };

@@ -128,12 +128,23 @@ impl Group {
 
     /// The silent voters, if there is no majority.
     pub(super) fn missing(&self, now: Time) -> Option<Vec<RaftId>> {
-        // With a working majority, an election ends within two election timeouts.
-        let patience = (self.settings.election * 4).max(Duration::from_millis(500));
+        let patience = self.quorum_patience();
         let active = self.active.as_ref()?;
         let is_leaderless = active.leaderless.is_some_and(|since| since + patience <= now);
         let awaited = || Some(self.awaited(now)).filter(|voters| is_leaderless && !voters.is_empty());
         active.missing(patience, now).or_else(awaited)
+    }
+
+    /// With a working majority, an election ends within two election timeouts.
+    pub(super) fn quorum_patience(&self) -> Duration {
+        (self.settings.election * 4).max(Duration::from_millis(500))
+    }
+
+    /// Whether this member has just heard the leader or a majority of the voters. `None` unless the group has at least
+    /// three members, because in a smaller one no part can go on without the other.
+    pub fn hears_majority(&self, now: Time) -> Option<bool> {
+        let active = self.active.as_ref().filter(|active| active.ledger.members().nth(2).is_some())?;
+        Some(active.hears_majority(self.settings.election * 2, now))
     }
 
     /// If this node leads, takes the next step towards the right set of voters.

@@ -48,6 +48,7 @@ impl Copier<'_> {
     pub(super) fn step_copies(&mut self, now: Time) {
         if let Some(copies) = &mut self.copies {
             let parked = self.queue.parked();
+            copies.set_majority(self.group.as_ref().and_then(|group| group.hears_majority(now)), self.queue, now);
             copies.step(self.queue, now);
             self.assignments.may_assign |= self.queue.parked() != parked;
         }

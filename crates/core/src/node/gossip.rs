@@ -16,6 +16,7 @@ pub(super) enum Purpose {
     Gossip(Address, gossip::Purpose),
     Values(Address),
     Copies(mutirao_wire::ServerId),
+    Newcomer(Box<super::strangers::Newcomer>),
 }
 
 impl Peers<'_> {

@@ -42,6 +42,9 @@ impl Peers<'_> {
         answer: HeartbeatAnswer,
         now: Time,
     ) {
+        if answer.presence.as_ref().is_some_and(|presence| self.checks_newcomer(link, presence, now)) {
+            return;
+        }
         if let Some(loans) = &mut self.loans {
             loans.peer_alive(&answer.server_id, now);
         }
@@ -68,7 +71,11 @@ impl Peers<'_> {
     }
 
     pub(super) fn send_heartbeat(&mut self, link: LinkId, sequence: u64) {
-        let presence = Some(Box::new(self.description().presence(link)));
+        let mut presence = self.description().presence(link);
+        if self.registry.row_on(link).is_some_and(|row| row.is_masked) {
+            presence.role = Role::Worker;
+        }
+        let presence = Some(Box::new(presence));
         let sender = Some(self.own.identity.server_id.clone());
         let body = Body::Heartbeat(Heartbeat { sender, presence, listens: None });
         self.comm.send(link, Message { id: RequestId::new(sequence.to_string()), body });

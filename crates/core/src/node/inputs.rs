@@ -32,7 +32,7 @@ impl Node {
     /// Like [`Node::handle`]: calls this address from now on, as if it had been configured.
     pub(super) fn add_peer(&mut self, address: &Address, now: Time) {
         let now = self.begin_input(now);
-        self.registry.watch(address, now);
+        self.registry.invite(address, now);
         self.settle(now);
     }
 

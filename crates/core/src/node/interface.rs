@@ -10,6 +10,7 @@ use std::time::Duration;
 use mutirao_agree::fleet::{ProcessNews, ProcessOrder};
 use mutirao_farm::course::Book;
 use mutirao_farm::slots::Grant;
+use mutirao_machine::masters::Occupant;
 use mutirao_machine::{Input, LinkId, Output};
 use mutirao_peers::values::Batch;
 use mutirao_wire::course::Envelope;
@@ -81,6 +82,8 @@ pub enum CoreOutput {
     StoreFavours(Vec<Favours>),
     /// The restored master has caught up with its group. Its next start need not wait for the group again.
     CaughtUp,
+    /// Store in the background which masters have answered at the configured addresses, for [`Startup::occupants`].
+    StoreOccupants(Vec<(Address, Occupant)>),
     /// Do this with the process that has this number.
     Process(u64, ProcessOrder),
     /// Copy the complete files of a set to another master, then pass [`CoreInput::FilesPushed`].
@@ -186,6 +189,9 @@ impl Core {
         }
         if std::mem::take(&mut self.node.has_caught_up) {
             self.more.push_back(CoreOutput::CaughtUp);
+        }
+        if let Some(occupants) = self.node.registry.poll_occupants() {
+            self.more.push_back(CoreOutput::StoreOccupants(occupants));
         }
         for (set, to) in self.node.files.take_file_pushes() {
             self.more.push_back(CoreOutput::PushFiles(Box::new(FilePush { set, to })));

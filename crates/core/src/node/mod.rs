@@ -52,6 +52,7 @@ mod settings;
 mod slots;
 mod startup;
 mod statistics;
+mod strangers;
 mod subjects;
 mod values;
 mod variants;

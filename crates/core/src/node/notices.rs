@@ -120,7 +120,8 @@ impl Node {
     pub(super) fn on_group(&mut self, notice: group::Notice, now: Time) {
         use group::Notice;
         match notice {
-            Notice::Watch(address) => self.registry.watch(&address, now),
+            Notice::Watch(address) => self.registry.watch_member(&address, &self.own.config.group, now),
+            Notice::Invite(address) => self.registry.invite(&address, now),
             Notice::Unwatch(address) => {
                 if !self.own.config.peers.contains(&address) {
                     self.registry.unwatch(&address);
@@ -227,6 +228,16 @@ impl Node {
             Notice::Ask { to, request, purpose } => {
                 self.requests.ask(to.clone(), Body::Gossip(Box::new(request)), Purpose::Gossip(to, purpose), now);
             }
+            Notice::Stranger { at, stranger, member } if self.registry.rows().all(|row| row.address != at) => {
+                let text = format!(
+                    "refused {} at {at}: the member {member} had that address, but this node is not of this cluster. It joins \
+                     only through a --peer",
+                    stranger.tag()
+                );
+                self.comm.log(LogLevel::Warn, text);
+            }
+            // The registry checks the addresses that it calls.
+            Notice::Stranger { .. } => {}
             Notice::Describe => {
                 self.peers().describe(None, now);
                 self.peers().call_spared(now);
@@ -260,9 +271,15 @@ impl Node {
         match request.purpose {
             _ if self.own.stopped => {}
             Purpose::Copies(partner) => self.copier().copy_answered(&partner, answer.ok(), now),
+            Purpose::Newcomer(newcomer) => {
+                if let Ok(answer) = answer {
+                    self.peers().newcomer_answered(newcomer, answer, now);
+                }
+            }
             Purpose::Values(to) => {
+                let answer = answer.ok().filter(|_| !self.registry.is_refused(&to));
                 if let Some(values) = &mut self.values {
-                    values.answered(to, answer.ok(), now);
+                    values.answered(to, answer, now);
                 }
             }
             Purpose::Gossip(to, purpose) => {

@@ -164,8 +164,15 @@ impl Lending<'_> {
         let address =
             to.address.clone().or_else(|| self.directory().standing_of(&to.peer).map(|(.., address)| address));
         let purpose = token.map_or(AnswerTo::Nobody, AnswerTo::Loans);
-        let sent =
-            address.ok_or("its address is unknown").and_then(|address| self.dial(purpose, address, message, now));
+        let sent = match address {
+            None => Err("its address is unknown"),
+            Some(address) if self.registry.is_refused(&address) => Err("a master of another cluster has its address"),
+            // A request for workers does not name its receiver, so any master would grant it.
+            Some(address) if matches!(message.body, Body::LoanRequest(_)) && self.registry.is_unconfirmed(&address) => {
+                Err("the connection to it is lost")
+            }
+            Some(address) => self.dial(purpose, address, message, now),
+        };
         if let (Err(why), Some(token), Some(loans)) = (sent, token, &mut self.loans) {
             loans.failed(token, why, now);
         }

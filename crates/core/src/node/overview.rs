@@ -57,7 +57,7 @@ impl Node {
         let group_id = all[0].group_id.clone();
         let leader = self.directory().group_presence().leader;
         for member in all.iter_mut().filter(|entry| group_id.is_some() && entry.group_id == group_id) {
-            member.leads = member.server_id == leader;
+            member.leads = member.server_id == leader && member.status == mutirao_wire::Status::Alive;
         }
         all
     }

@@ -162,6 +162,7 @@ impl Sharing<'_> {
             SlotMessage::Hello(hello) => self.acquaintance(link, &hello.server_id),
             _ => None,
         };
+        let is_stranger = matches!(&message, SlotMessage::Hello(hello) if !self.members().is_known(&hello.server_id));
         let Some(slots) = self.slots.as_deref_mut().filter(|_| !self.own.stopped) else {
             if self.own.stopped || link.is_outbound() {
                 return self.comm.unanswered(reply);
@@ -171,6 +172,9 @@ impl Sharing<'_> {
         };
         self.comm.unanswered(reply);
         match (message, known) {
+            _ if is_stranger && slots.has_called_member(link) => {
+                slots.refused(link, "a master of another cluster has its address".to_owned(), now)
+            }
             (SlotMessage::Hello(hello), Some(known)) => slots.hello(link, hello, known, now),
             (message, _) => slots.message(link, message, now),
         }

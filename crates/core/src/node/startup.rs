@@ -8,6 +8,7 @@ use mutirao_farm::course::{Book, Course, Settings};
 use mutirao_farm::loans::Loans;
 use mutirao_farm::slots::{Account, SlotConfig, Slots};
 use mutirao_farm::{LoanConfig, course};
+use mutirao_machine::masters::Occupant;
 use mutirao_machine::worker_timing::lost_after;
 use mutirao_machine::{Config, ConfigError, Identity, Lineage, LoadConfig, StoredGroup, StoredJob};
 use mutirao_peers::gossip::Gossip;
@@ -18,7 +19,7 @@ use mutirao_wire::gossip::{Bits, Profile};
 use mutirao_wire::shared::Entry;
 use mutirao_wire::slots::{Hello, Side};
 use mutirao_wire::time::Time;
-use mutirao_wire::{MAX_NAME_BYTES, Role};
+use mutirao_wire::{Address, MAX_NAME_BYTES, Role};
 
 use super::Node;
 
@@ -43,6 +44,7 @@ pub struct Startup {
     loans: Option<(LoanConfig, u32, u64)>,
     slots: Option<SlotConfig>,
     favours: Option<Vec<Favours>>,
+    occupants: Vec<(Address, Occupant)>,
     course: Option<(course::Settings, Option<Book>, u64)>,
 }
 
@@ -72,6 +74,7 @@ impl Startup {
             loans: None,
             slots: None,
             favours: None,
+            occupants: Vec::new(),
             course: None,
         })
     }
@@ -151,6 +154,11 @@ impl Startup {
         self.favours = Some(stored);
     }
 
+    /// Continues with the masters that have answered at the configured addresses in earlier runs.
+    pub fn occupants(&mut self, stored: Vec<(Address, Occupant)>) {
+        self.occupants = stored;
+    }
+
     /// Says who is who in generation 2026/2, and continues with a stored book. Without one, no book is stored.
     pub fn course(&mut self, settings: course::Settings, book: Option<Book>, seed: u64) {
         self.course = Some((settings, book, seed));
@@ -162,6 +170,7 @@ impl Startup {
         let mut node = Node::restored(self.config, self.identity, self.boot, self.jobs, self.seed, now)
             .map_err(|error| error.to_string())?;
         node.queue.set_lineage(self.lineage);
+        node.registry.restore_occupants(self.occupants);
         node.maintenance.grace = self.stop_grace;
         // Other programs read numbers exactly only up to 2^53.
         node.permits.instance_session = self.instance_session.map(|session| session >> 16);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
 use mutirao_queue::queue::{Queue, ServiceCounts};
-use mutirao_wire::doctor::{DoctorAnswer, UdpState};
+use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, UdpState};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, Dialect, ElectAnswer, HelloAnswer, JobStatus, LedgerAnswer, MAX_LINE_BYTES, ServerId, ServiceStats,
@@ -92,6 +92,13 @@ impl Figures<'_> {
             secrets: Vec::new(),
         };
         self.comm.reply(reply, Body::DoctorAnswer(Box::new(answer)));
+    }
+
+    /// The event loop adds the free space.
+    pub(super) fn disk(&mut self, reply: &Reply, now: Time) {
+        let ledger_fails = self.group.as_ref().is_some_and(|group| group.is_disk_failing());
+        let writes = !ledger_fails && self.queue.disk_trouble(now).is_none();
+        self.comm.reply(reply, Body::DiskAnswer(Box::new(DiskAnswer { writes, free: None })));
     }
 
     pub(super) fn hello(&self, link: LinkId, now: Time) -> HelloAnswer {

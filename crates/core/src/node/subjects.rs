@@ -189,7 +189,7 @@ subjects! {
         /// Exchanges heartbeats and gossip, and tells the registry and gossip what the other has learned.
         Peers as peers {
             reads: own, load, worker, marks;
-            changes: comm, registry, farm, group, loans, gossip, cluster;
+            changes: comm, registry, farm, group, loans, gossip, cluster, requests;
             uses: description, directory, members;
         }
         /// Connects the slots with other masters, and offers them the free slots of the farm.

@@ -167,6 +167,12 @@ impl Links {
         self.table.get(&link)?.called.as_ref()
     }
 
+    /// Whether this master has opened the link, and not to a neighbour.
+    pub(super) fn has_called_member(&self, link: LinkId) -> bool {
+        let key = self.table.get(&link).and_then(|it| Some((it.side, it.called.clone()?)));
+        key.is_some_and(|key| self.contacts.get(&key).is_none_or(|contact| contact.grant.is_none()))
+    }
+
     pub(super) fn opened(&mut self, link: LinkId, now: Time) {
         if let Some(side) = self.table.get(&link).map(|it| it.side) {
             self.send(link, SlotMessage::Hello(Hello { side, ..self.own.clone() }), now);

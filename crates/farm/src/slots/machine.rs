@@ -90,6 +90,11 @@ impl Slots {
         self.unlink(link, ended, now);
     }
 
+    /// Whether this master has opened the link to reach a master of its own cluster.
+    pub fn has_called_member(&self, link: LinkId) -> bool {
+        self.links.has_called_member(link)
+    }
+
     /// Heartbeats or gossip say that this master is gone.
     pub fn peer_timeout(&mut self, peer: &ServerId, now: Time) {
         for link in [self.borrowing.link_of(peer), self.lending.link_of(peer)].into_iter().flatten() {

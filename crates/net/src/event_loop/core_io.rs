@@ -102,6 +102,11 @@ impl Reactor {
                 CoreOutput::StoreBook(book) => self.store_book(book),
                 CoreOutput::StoreFavours(totals) => self.store_favours(totals),
                 CoreOutput::CaughtUp => self.note_caught_up(),
+                CoreOutput::StoreOccupants(occupants) => {
+                    if let Some(store) = &mut self.peers {
+                        store.save(occupants);
+                    }
+                }
                 CoreOutput::Process(process, order) => self.order_process(process, order),
                 CoreOutput::PushFiles(push) => self.files.pushes.push_back(*push),
                 CoreOutput::ReleaseFiles(set) => self.files.released.push(set),
@@ -113,10 +118,14 @@ impl Reactor {
 
     /// Carries out one output.
     pub(crate) fn perform(&mut self, mut output: Output) {
-        if let Output::Send { message, .. } | Output::Answer { message: Some(message), .. } = &mut output
-            && let Body::DoctorAnswer(answer) = &mut message.body
-        {
-            self.complete_diagnosis(answer);
+        if let Output::Send { message, .. } | Output::Answer { message: Some(message), .. } = &mut output {
+            match &mut message.body {
+                Body::DoctorAnswer(answer) => self.complete_diagnosis(answer),
+                Body::DiskAnswer(answer) => {
+                    answer.free = self.state_dir.as_ref().and_then(|dir| crate::os::free_bytes(&dir.join(".")));
+                }
+                _ => {}
+            }
         }
         match output {
             Output::Send { link: OWN_LINK, message } => _ = self.questions.take_answer(OWN_LINK, &message, self.now),
@@ -125,6 +134,7 @@ impl Reactor {
                 self.add_files(&mut message.body);
                 if self.guard.is_active {
                     self.expel_if_invalid(link);
+                    self.trust_if_member(link, &message.body);
                 }
                 self.send(link, &message);
             }

@@ -8,6 +8,7 @@ use mio::{Events, Poll};
 use mutirao_core::{Core, CoreInput, Startup};
 use mutirao_machine::Input;
 use mutirao_service::Services;
+use mutirao_store::peers::PeersStore;
 use mutirao_wire::doctor::UdpState;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, DialectMemory, ErrorAnswer, ErrorCode, Event, Message, Prepared, Role, encode};
@@ -120,6 +121,7 @@ pub(crate) struct Reactor {
     history: Option<HistorySaver>,
     pub(crate) values: ValueSaver,
     pub(crate) favours: Option<mutirao_store::favours::FavoursStore>,
+    pub(crate) peers: Option<PeersStore>,
     writer: Option<mutirao_store::Writer>,
     pub(crate) jobs: Option<Box<dyn Jobs>>,
     pub(crate) group: Option<Box<dyn GroupLog>>,
@@ -212,6 +214,8 @@ impl Reactor {
         startup.course(course, state_dir.as_ref().map(mutirao_store::course::load).transpose()?, random());
         let values = ValueSaver::open(master_dir, &mut startup)?;
         let favours = master_dir.and_then(|dir| crate::disk::favours::open(dir, &mut startup));
+        let (peers, occupants) = master_dir.map(PeersStore::open).unzip();
+        startup.occupants(occupants.unwrap_or_default());
         let gossip =
             GossipSocket::open(role, listener.local_addr(), &security, no_udp, discovery.as_ref(), poll.registry());
         startup.gossip(random(), gossip.is_ok());
@@ -287,6 +291,7 @@ impl Reactor {
             history,
             values,
             favours,
+            peers,
             writer: settings.writer,
             jobs,
             group,
@@ -331,7 +336,9 @@ impl Reactor {
             saver.save(self.node.view().history());
         }
         self.store_last_favours();
-        let Reactor { mailbox, services, jobs, group, history, values, favours, files, writer, processes, .. } = self;
+        let Reactor {
+            mailbox, services, jobs, group, history, values, favours, peers, files, writer, processes, ..
+        } = self;
         // Drop the mailbox first, so that no thread waits for the loop to receive something.
         drop(mailbox);
         let is_graceful = matches!(ended, Ok(Stop::Graceful));
@@ -339,7 +346,7 @@ impl Reactor {
             services.finish(if is_graceful { SERVICES_DEADLINE } else { Duration::ZERO });
         }
         crate::instances::stop_all(processes, is_graceful);
-        drop((group, jobs, history, values, favours, files, writer));
+        drop((group, jobs, history, values, favours, peers, files, writer));
         ended
     }
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 pub(super) use handshake::Handshake;
 use ipnet::IpNet;
-use mutirao_auth::{Authority, Key, Rights, unauthorized};
+use mutirao_auth::{Authority, Key, Revocations, Rights, unauthorized};
 use mutirao_core::{CoreInput, CoreView, Forbidden};
 use mutirao_machine::{LinkId, Output};
 use mutirao_store::{Dir, revocations};
@@ -22,7 +22,7 @@ use mutirao_wire::course::{Payload, SUM_RANGE};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::{
-    Auth, AuthAnswer, Body, ErrorAnswer, JobRef, JobView, Message, Permission, RequestId, ServiceName, Turn,
+    Auth, AuthAnswer, Body, ErrorAnswer, JobRef, JobView, Message, Permission, RequestId, Role, ServiceName, Turn,
 };
 
 pub use self::neighbours::NeighbourLogin;
@@ -49,6 +49,8 @@ pub(super) struct Access {
     /// The fingerprint of the secret that the other side has proved.
     proved: Option<Bits>,
     pub(super) handshake: Handshake,
+    /// `Some` while a master does not know whether it has called its own cluster, with the revocations that have come.
+    withheld: Option<Revocations>,
 }
 
 /// Where the answer to a request goes.
@@ -96,10 +98,16 @@ impl Reactor {
     /// The security state of a line connection, which is made when it is first needed.
     fn access(&mut self, slot: usize) -> Option<&mut Access> {
         let connection = self.connections.get(slot)?;
+        let is_unsure = connection.link.is_outbound() && self.node.view().config().role == Role::Master;
         Some(connection.access.get_or_insert_with(|| {
             let (encrypted, remote) = (connection.stream.is_encrypted(), connection.stream.socket().peer_addr());
             let rights = remote.map_or(Rights::Unencrypted, |remote| self.guard.basic_rights(remote.ip(), encrypted));
-            Box::new(Access { rights, proved: None, handshake: Handshake::None })
+            Box::new(Access {
+                rights,
+                proved: None,
+                handshake: Handshake::None,
+                withheld: is_unsure.then(Default::default),
+            })
         }))
     }
 
@@ -144,7 +152,7 @@ impl Reactor {
             (Ok(()), Body::Auth(auth)) if is_protected => match &**auth {
                 Auth::Challenge { nonce, claims, to } => self.challenged(slot, nonce, claims.as_deref(), to),
                 Auth::Prove { proof } => self.proved(slot, proof),
-                Auth::Revoked { token_id, expires } => self.revoke(link, token_id, *expires).map(|()| None),
+                Auth::Revoked { token_id, expires } => self.take_revocation(link, token_id, *expires).map(|()| None),
                 Auth::Revoke { token_id, expires } => match self.revoke(link, token_id, *expires) {
                     Ok(()) => {
                         self.save_revocations(Some((asker, describe(&rights))));
@@ -182,7 +190,7 @@ impl Reactor {
     fn grant(&mut self, slot: usize, rights: Rights, proved: Option<Bits>) -> bool {
         let (Some(access), is_node) = (self.access(slot), rights == Rights::All) else { return false };
         (access.rights, access.proved) = (rights, proved);
-        if is_node {
+        if is_node && access.withheld.is_none() {
             self.share_revocations(slot);
         }
         true
@@ -227,7 +235,7 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
     let method = |service: &ServiceName, name: &ServiceName| rights.require_method(service.as_str(), name.as_str());
     let job = |job: &JobRef| node.method_of(job).map_or(Ok(()), |(service, name)| method(service, name));
     match body {
-        Body::Login(_) | Body::Auth(_) | Body::Doctor if *rights == Rights::Unencrypted => {
+        Body::Login(_) | Body::Auth(_) | Body::Doctor | Body::Disk(_) if *rights == Rights::Unencrypted => {
             rights.require(Permission::Read)
         }
         Body::Auth(_) if *rights == Rights::Open && body.permission() != Permission::Public => {

@@ -2,13 +2,17 @@
 //!
 //! Nodes exchange their whole lists when they connect, so one that was away catches up. The asker gets its answer when the
 //! list is on the disk of this node.
+//!
+//! Two clusters may have the same secret. So a master that has opened a connection neither sends nor applies revocations on
+//! it until its core treats the other side as one of the cluster.
 
 use std::mem::{replace, take};
 
 use mutirao_auth::Rights;
 use mutirao_machine::LinkId;
 use mutirao_store::{Dir, revocations};
-use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Message};
+use mutirao_wire::gossip::Request;
+use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Message, Role};
 
 use super::Asker;
 use crate::LOG;
@@ -36,6 +40,36 @@ fn revoked(id: &str, expires: Option<u64>) -> Message {
 }
 
 impl Reactor {
+    /// Takes a revocation that another node has passed on.
+    pub(super) fn take_revocation(&mut self, from: LinkId, id: &str, expires: Option<u64>) -> Result<(), ErrorAnswer> {
+        let access = self.connections.find(from).and_then(|slot| self.access(slot));
+        match access.and_then(|access| access.withheld.as_mut()) {
+            Some(withheld) => withheld.add(id, expires, wall_clock().as_secs()).map(drop),
+            None => self.revoke(from, id, expires),
+        }
+    }
+
+    /// Begins to exchange revocations on a link if the core sends such a message only within its cluster.
+    pub(crate) fn trust_if_member(&mut self, link: LinkId, sent: &Body) {
+        let is_for_member = match sent {
+            Body::Heartbeat(heartbeat) => heartbeat.presence.as_ref().is_some_and(|it| it.role == Role::Master),
+            Body::Gossip(request) => matches!(**request, Request::Pull(_)),
+            Body::Replicate(_) => true,
+            _ => false,
+        };
+        let Some(slot) = is_for_member.then(|| self.connections.find(link)).flatten() else { return };
+        let Some(access) = self.access(slot) else { return };
+        let Some(withheld) = access.withheld.take() else { return };
+        if access.rights == Rights::All {
+            self.share_revocations(slot);
+        }
+        for (id, expires) in withheld.iter() {
+            if let Err(error) = self.revoke(link, id, *expires) {
+                log::warn!(target: LOG, "{}", error.detail);
+            }
+        }
+    }
+
     /// Revokes a token, ends its connections, and tells the other nodes. `from`: where the revocation came from.
     pub(super) fn revoke(&mut self, from: LinkId, id: &str, expires: Option<u64>) -> Result<(), ErrorAnswer> {
         if !self.guard.authority.revoked.add(id, expires, wall_clock().as_secs())? {
@@ -43,7 +77,8 @@ impl Reactor {
         }
         log::info!(target: LOG, "the token with the id {} is revoked", mutirao_wire::quote(id, 36));
         let others = self.connections.iter().filter(|(_, connection)| connection.link != from);
-        let others = others.filter_map(|(_, it)| Some((it.link, it.access.as_ref()?.rights == Rights::All)));
+        let others = others.filter_map(|(_, it)| Some((it.link, it.access.as_ref()?)));
+        let others = others.map(|(link, access)| (link, access.rights == Rights::All && access.withheld.is_none()));
         for (link, is_node) in others.collect::<Vec<_>>() {
             if is_node { self.send(link, &revoked(id, expires)) } else { self.expel_if_invalid(link) }
         }

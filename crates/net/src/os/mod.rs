@@ -5,6 +5,7 @@
 //! | `now` | a clock that counts suspension, if there is one |
 //! | `raise_descriptor_limit` | lets the process open as many sockets as allowed; returns how many |
 //! | `out_of_descriptors` | whether accepting failed because descriptors or buffers have run out |
+//! | `free_bytes` | the free space on the disk of a directory, if the system tells it |
 //! | `keepalive` | the TCP keepalive settings that the system supports |
 //! | `SHORT_READ_DRAINS` | whether a read that does not fill the buffer has emptied the socket |
 //! | `ACCEPTED_INHERIT` | whether accepted sockets inherit the options of their listener |

@@ -11,6 +11,10 @@ use socket2::{Socket, TcpKeepalive};
 use super::super::limits::{CONNECTIONS, KEEPALIVE_IDLE};
 use crate::event_loop::mailbox::Stopper;
 
+pub(crate) fn free_bytes(_directory: &std::path::Path) -> Option<u64> {
+    None
+}
+
 /// Here, mio rearms a socket only after it has returned `WouldBlock`.
 pub(crate) const SHORT_READ_DRAINS: bool = false;
 

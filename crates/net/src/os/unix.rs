@@ -12,6 +12,13 @@ use socket2::{Socket, TcpKeepalive};
 use super::super::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
 use crate::event_loop::mailbox::Stopper;
 
+pub(crate) fn free_bytes(directory: &std::path::Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
+    // Without a free inode, no file can be replaced. Some file systems do not count them.
+    let lacks_inodes = disk.f_files > 0 && disk.f_favail == 0;
+    Some(if lacks_inodes { 0 } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
+}
+
 /// Edge-triggered epoll and kqueue report bytes that arrive after a short read.
 pub(crate) const SHORT_READ_DRAINS: bool = true;
 

@@ -40,6 +40,9 @@ pub(crate) use packets::Contact;
 /// The shortest time between two probes, however short the heartbeat interval is.
 const MIN_PERIOD: Duration = Duration::from_millis(50);
 
+/// The most strangers that are remembered, so that each is reported once.
+const MAX_STRANGERS: usize = 64;
+
 /// What [`Gossip`] asks of the node, or tells it.
 #[derive(Debug)]
 pub enum Notice {
@@ -55,6 +58,8 @@ pub enum Notice {
     Values { at: Address, notes: Vec<ValueNote> },
     /// The shared values of the member at this address have this digest.
     ValuesDigest { at: Address, digest: Bits },
+    /// A node that is no member answers at the address of the member with this name, which is gone.
+    Stranger { at: Address, stranger: ServerId, member: String },
     /// Call [`Gossip::describe`].
     Describe,
 }
@@ -82,6 +87,8 @@ pub struct Gossip {
     agenda: SortedMap<(Time, ServerId), merge::Step>,
     /// Some forgotten members. They are still called, so that a partition of any length heals.
     lost: VecDeque<Arc<Member>>,
+    /// The latest nodes that [`Notice::Stranger`] has named.
+    strangers: VecDeque<ServerId>,
     probes: probes::Probes,
     rumors: rumors::Rumors,
     pulls: pulls::Pulls,
@@ -130,6 +137,7 @@ impl Gossip {
             contacts: SortedMap::new(),
             agenda: SortedMap::new(),
             lost: VecDeque::new(),
+            strangers: VecDeque::new(),
             probes: probes::Probes::default(),
             rumors: rumors::Rumors::default(),
             pulls: pulls::Pulls::default(),
@@ -184,8 +192,19 @@ impl Gossip {
             (Purpose::Probe(number), Ok(Body::GossipAck(ack))) => self.acked_over_tcp(number, *ack),
             (Purpose::Probe(number), Err(Unanswered::Refused)) => self.fail_probe(number, State::Refused),
             (Purpose::Reconnect(id), Ok(Body::GossipAck(ack))) if ack.from == id => self.pull(to.clone()),
+            (Purpose::Reconnect(id), Ok(Body::GossipAck(ack))) => self.report_stranger(to, &id, ack.from),
             _ => {}
         }
+    }
+
+    fn report_stranger(&mut self, at: &Address, gone: &ServerId, stranger: ServerId) {
+        if self.members.get(&stranger).is_some() || self.strangers.contains(&stranger) {
+            return;
+        }
+        self.strangers.push_front(stranger.clone());
+        self.strangers.truncate(MAX_STRANGERS);
+        let member = self.members.get(gone).map_or(gone.tag(), |it| it.profile.name.as_str()).to_owned();
+        self.out.notice(Notice::Stranger { at: at.clone(), stranger, member });
     }
 
     /// The next notice, for a driver other than the node.

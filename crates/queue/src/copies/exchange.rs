@@ -54,6 +54,9 @@ impl Copies {
         let unsent: Vec<JobNumber> =
             partner.unsent.iter().copied().take(if had_news { COPY_JOBS } else { 0 }).collect();
         let mut started = SortedSet::new();
+        // Files do not name their receiver. So they wait for an answer that shows who is at the address.
+        let is_confirmed = partner.their_session.is_some() && partner.failing.is_none();
+        let mut must_confirm = false;
         for number in unsent {
             // A job that is given back must be parked before its primary is told that it waits.
             if self.unreviewed.contains(&number) {
@@ -67,6 +70,10 @@ impl Copies {
                 |set: &&ServiceName| copy.status.is_ended() || shared.lacks_spec && !is_optional(set.as_str());
             let files = queue.options_of(number).and_then(|options| options.files.as_ref()).filter(has_files);
             if let Some(set) = files.filter(|_| shared.stage != Stage::Pushed) {
+                if !is_confirmed {
+                    must_confirm = true;
+                    continue;
+                }
                 partner.set(number, Stage::Pushing);
                 match partner.pushes.get_mut(set) {
                     Some(push) if !started.contains(set) => push.later.insert(number),
@@ -90,7 +97,7 @@ impl Copies {
             jobs.push(copy);
         }
         let Some(partner) = self.partners.get_mut(id) else { return };
-        if had_news && jobs.is_empty() && flight.forget.is_empty() && partner.failing.is_none() {
+        if had_news && jobs.is_empty() && flight.forget.is_empty() && partner.failing.is_none() && !must_confirm {
             return;
         }
         self.seq += 1;
@@ -277,7 +284,10 @@ impl Copies {
         };
         for (id, mut incoming) in std::mem::take(&mut self.incoming) {
             if is_stored(&incoming.jobs, queue) == Ok(true) {
-                incoming.states.drain(..).for_each(|(number, copy)| self.merge(&id, number, copy, queue));
+                for (number, copy) in incoming.states.drain(..) {
+                    self.merge(&id, number, copy, queue);
+                    self.reported(number, &id, queue);
+                }
             }
             match is_stored(&incoming.jobs, queue) {
                 Ok(false) => _ = self.incoming.insert(id, incoming),

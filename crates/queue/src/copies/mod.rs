@@ -10,13 +10,15 @@
 //!   same, but no job is accepted.
 //! - A master that was restored from an older copy of its state takes the jobs that it lacks back from their backups.
 //! - After a restart, jobs wait until their backups have reported, or would have if they lived.
+//! - In a group of three or more, no job starts while this master hears no `majority`.
 //!
-//! Only the primary of a copy is stored. Everything else follows from who is heard, so two masters that are cut off from
-//! each other both run a job.
+//! Only the primary of a copy is stored. Everything else follows from who is heard, so in a group of two, masters that are
+//! cut off from each other both run a job.
 //!
 //! Inputs are the changes of the queue, requests, answers and ticks. [`Copies::step`] must follow each of them.
 
 mod exchange;
+mod majority;
 mod partner;
 
 use std::time::Duration;
@@ -55,6 +57,8 @@ struct Holders {
     also_from: Vec<ServerId>,
     /// It was restored from the disk, and no backup has reported it or stored it since.
     is_unclaimed: bool,
+    /// The other master has not reported it since this one was cut off from the majority.
+    awaits_report: bool,
 }
 
 /// See the documentation of the module.
@@ -76,6 +80,7 @@ pub struct Copies {
     starting: Option<Time>,
     /// When to look for a backup again, while a job has none.
     lacking: Option<Time>,
+    majority: majority::Majority,
     unreviewed: SortedSet<JobNumber>,
     /// The time of the last step or tick.
     now: Time,
@@ -97,6 +102,7 @@ impl Copies {
             candidates: Vec::new(),
             starting: None,
             lacking: None,
+            majority: majority::Majority::default(),
             unreviewed: SortedSet::new(),
             now,
             out: Outbox::default(),
@@ -133,6 +139,10 @@ impl Copies {
     /// Where else a job is stored, as a clause for people. `None` if it has no copies.
     pub fn describe(&self, number: JobNumber) -> Option<String> {
         let job = self.jobs.get(&number)?;
+        let other = job.primary.as_ref().or(job.backups.last());
+        if let Some(id) = other.filter(|id| self.is_held(number) && self.partners[*id].is_lost) {
+            return Some(format!("master {id} has it too, but does not answer"));
+        }
         let taken = job.primary.as_ref().map(|id| format!("it was taken over from master {id}; ")).unwrap_or_default();
         Some(match (self.living_primary(job), self.usable_backup(job)) {
             (Some(id), _) => format!("it is a copy of a job of master {id}"),
@@ -200,7 +210,14 @@ impl Copies {
         let (id, primary) = (queue.id(number), original.map(|original| original.master.clone()));
         self.jobs.insert(
             number,
-            Holders { id, primary, backups: Vec::new(), also_from: Vec::new(), is_unclaimed: is_restored },
+            Holders {
+                id,
+                primary,
+                backups: Vec::new(),
+                also_from: Vec::new(),
+                is_unclaimed: is_restored,
+                awaits_report: false,
+            },
         );
     }
 
@@ -271,7 +288,10 @@ impl Copies {
         let Some(job) = self.jobs.get(&number) else { return };
         let primary = self.living_primary(job).cloned();
         let waits = primary.is_none() && job.is_unclaimed && self.starting.is_some();
-        if primary.is_none() && !waits && self.usable_backup(job).is_none() {
+        let is_held = self.is_held(number);
+        // A job that no other master has yet can be copied without harm.
+        let may_move = !is_held || (job.primary.is_none() && job.backups.is_empty() && !job.is_unclaimed);
+        if primary.is_none() && !waits && may_move && self.usable_backup(job).is_none() {
             self.find_backup(number);
         }
         let other = match &primary {
@@ -291,7 +311,7 @@ impl Copies {
         queue.set_uncopied(number, waits || !is_synced.unwrap_or(!is_new), self.now);
         let runs = |id: &&ServerId| !self.partners[*id].is_lost && self.partners[*id].jobs[&number].runs;
         match primary.as_ref().or(job.backups.iter().find(runs)) {
-            None if !waits => queue.unpark(number, self.now),
+            None if !waits && !is_held => queue.unpark(number, self.now),
             responsible => queue.park(number, responsible),
         }
     }
@@ -306,7 +326,7 @@ impl Machine for Copies {
             [lost, partner.refusal.as_ref().map(|(_, until)| *until), partner.next_request(self.interval)]
         });
         let reviews = (!self.unreviewed.is_empty()).then_some(Time::ZERO);
-        let first = partners.chain([self.starting, self.lacking, reviews]).flatten().min()?;
+        let first = partners.chain([self.starting, self.majority.rejoining, self.lacking, reviews]).flatten().min()?;
         Some(first.max(self.now + Duration::from_millis(1)))
     }
 
@@ -318,6 +338,9 @@ impl Machine for Copies {
         if self.starting.take_if(|until| *until <= now).is_some() {
             self.unreviewed.extend(self.jobs.keys());
         }
+        if self.majority.rejoining.take_if(|until| *until <= now).is_some() {
+            self.unreviewed.extend(self.jobs.keys());
+        }
         for (id, partner) in &mut self.partners {
             let is_lost = !partner.is_lost && partner.heard + self.timeout <= now;
             partner.is_lost |= is_lost;
@@ -325,10 +348,14 @@ impl Machine for Copies {
                 let taken =
                     partner.jobs.keys().filter(|number| self.jobs[*number].primary.as_ref() == Some(id)).count();
                 let (silence, own) = (Seconds(self.timeout), partner.jobs.len() - taken);
-                let text = format!(
-                    "master {id} has been silent for {silence} s: this master continues with {taken} of its jobs, and \
-                     looks for another backup for {own} jobs"
-                );
+                let consequence = if self.majority.is_missing {
+                    format!("{} jobs with copies wait, because this master hears no majority", taken + own)
+                } else {
+                    format!(
+                        "this master continues with {taken} of its jobs, and looks for another backup for {own} jobs"
+                    )
+                };
+                let text = format!("master {id} has been silent for {silence} s: {consequence}");
                 self.out.log(LogLevel::Warn, text);
             }
             if is_lost | partner.refusal.take_if(|(_, until)| *until <= now).is_some() {
@@ -346,6 +373,7 @@ impl Machine for Copies {
     fn excuse(&mut self, lost: Duration, now: Time) {
         self.partners.values_mut().for_each(|partner| partner.heard = (partner.heard + lost).min(now));
         self.starting = self.starting.map(|until| until + lost);
+        self.majority.rejoining = self.majority.rejoining.map(|until| until + lost);
     }
 
     fn outbox(&mut self) -> Option<&mut Outbox<Notice>> {

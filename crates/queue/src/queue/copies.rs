@@ -29,6 +29,8 @@ pub(super) struct Copied {
     /// How many jobs another master has ended as OK, and as NOK or BURIED.
     pub(super) ended_elsewhere: (u64, u64),
     pub(super) lineage: Lineage,
+    /// Whether jobs are parked because this master hears no majority of its group.
+    is_cut_off: bool,
 }
 
 /// How the state of a job here compared with the one that was merged.
@@ -178,12 +180,24 @@ impl Queue {
         }
     }
 
+    /// Sets whether this master hears no majority of its group, for the explanation of parked jobs.
+    pub(crate) fn set_cut_off(&mut self, is_cut_off: bool) {
+        self.copied.is_cut_off = is_cut_off;
+    }
+
     /// Why a job is parked.
     pub(super) fn why_parked(&self, number: JobNumber) -> Option<String> {
         Some(match &self.copied.parked.get(&number)?.1 {
             Some(master) => format!("waits: master {master} runs it; this master has a copy, in case that one is lost"),
+            None if self.copied.is_cut_off => {
+                "waits: this master is cut off from the majority of its group, which may be \
+                 running it; it goes on when the majority is back, or after `node recover`"
+                    .into()
+            }
             None => {
-                "waits: the master with its copy may have run it during the restart, and has not reported yet".into()
+                "waits: the master with its copy may have run it while this one was restarted or cut off, and has not \
+                 reported yet"
+                    .into()
             }
         })
     }

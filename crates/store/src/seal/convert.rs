@@ -18,13 +18,15 @@ use super::{Dir, Seal};
 use crate::disk::{if_found, remove};
 use crate::identity::IDENTITY;
 use crate::state_dir::{io_error, unreadable};
-use crate::{StateDir, StateError, course, dialects, disk, favours, files, group, history, jobs, revocations, values};
+use crate::{
+    StateDir, StateError, course, dialects, disk, favours, files, group, history, jobs, peers, revocations, values,
+};
 
 /// The directory of the converted copy.
 const STAGE: &str = "converting";
 
-pub(crate) const SMALL_FILES: [&str; 5] =
-    [jobs::BOOT, dialects::DIALECTS, revocations::FILE, course::FILE, favours::FILE];
+pub(crate) const SMALL_FILES: [&str; 6] =
+    [jobs::BOOT, dialects::DIALECTS, revocations::FILE, course::FILE, favours::FILE, peers::FILE];
 
 pub(crate) const DIRECTORIES: [&str; 5] = [group::GROUP, jobs::JOBS, values::VALUES, history::HISTORY, files::FILES];
 
@@ -81,9 +83,10 @@ impl StateDir {
 
     /// Makes the converted copy. After an error it is gone.
     fn stage(&self, seal: Seal, owner: &ServerId) -> Result<(), SealError> {
-        // Reading sets these two aside if they are damaged, which must not stop the conversion.
+        // Reading sets these three aside if they are damaged, which must not stop the conversion.
         self.dialects();
         drop(favours::load(&self.dir()));
+        drop(peers::PeersStore::open(&self.dir()));
         let (from, to) = (self.dir(), Dir { path: self.path().join(STAGE), seal });
         let bytes = check(&from.path).map_err(|error| self.failed(error))?;
         if bytes > 0 {

@@ -61,6 +61,22 @@ declare! {
         pub secrets: Vec<Bits> = "SECRETS" as Sparse,
     }
 
+    /// `DOCTOR` with `DISK`. Older nodes ignore the field, and give their usual answer.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct DiskQuery {
+        /// `DISK`: true asks about the disk. False asks for the usual answer.
+        pub disk: bool = "DISK",
+    }
+
+    /// The answer to `DOCTOR` with `DISK`.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct DiskAnswer {
+        /// `WRITES`: false while writes of jobs or of the ledger fail, or one of jobs takes seconds.
+        pub writes: bool = "WRITES",
+        /// `FREE_BYTES` on the disk of its state. Left out if it stores nothing, or the system does not tell.
+        pub free: Option<u64> = "FREE_BYTES",
+    }
+
     /// A datagram that tests UDP. A request is padded with spaces.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Echo {

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use mutirao_api::ask::AskError;
-use mutirao_wire::doctor::{DoctorAnswer, MAX_DATAGRAM_BYTES, UdpState};
+use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::{Address, ErrorCode, NodeEntry, ServerId, Status};
 use serde::Serialize;
@@ -12,6 +12,12 @@ use super::Visit;
 
 /// Seconds by which two clocks may differ. Clocks that follow NTP are far closer.
 const MAX_SKEW: f64 = 1.0;
+
+/// With fewer free bytes a disk counts as full. The logs may still have room that they have reserved earlier.
+const FULL_BELOW: u64 = 1 << 20;
+
+/// With fewer free bytes a disk gets a warning.
+const LOW_BELOW: u64 = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "UPPERCASE")]
@@ -147,6 +153,21 @@ pub(super) fn clock(ahead: f64, error: f64, other: impl Display) -> Finding {
     problem(detail, "synchronise both clocks with NTP; tokens, timetables and shared values depend on them")
 }
 
+/// `None` if there is nothing to judge.
+pub(super) fn disk(disk: &DiskAnswer) -> Option<Finding> {
+    let make_room = "free space on the disk of its state directory; the node goes on by itself";
+    Some(match disk.free {
+        Some(free) if free < FULL_BELOW => problem(format!("the disk is full: {} KiB are free", free >> 10), make_room),
+        _ if !disk.writes => problem(
+            "the disk refuses to write, or is very slow",
+            "see `node jobs` and its log for the error, then free space or repair the disk",
+        ),
+        Some(free) if free < LOW_BELOW => warning(format!("only {} MiB are free", free >> 20), make_room),
+        Some(_) => ok("it has room, and no write fails"),
+        None => return None,
+    })
+}
+
 pub(super) fn own_secrets(secrets: &[Bits]) -> Finding {
     match &secrets.iter().map(|it| format!("{:016x}", it.0)).collect::<Vec<_>>()[..] {
         [] => ok("has no secret"),
@@ -207,6 +228,15 @@ mod tests {
         let doctor = super::super::Doctor { wait: Default::default(), found };
         doctor.check_peer(&read::<mutirao_wire::NodesAnswer>("NODES").nodes[0], &node);
         assert_eq!(told.try_iter().map(|it| it.solution).collect::<Vec<_>>(), [out_of_reach().solution]);
+    }
+
+    #[test]
+    fn a_disk_is_a_problem_when_it_is_full_or_refuses_to_write() {
+        let level = |writes, free| disk(&DiskAnswer { writes, free }).map(|finding| finding.level);
+        let broken = [level(true, Some(0)), level(false, Some(1 << 40)), level(false, None)];
+        assert_eq!(broken, [Some(Level::Problem); 3]);
+        assert_eq!([level(true, Some(5 << 20)), level(true, Some(1 << 40))], [Some(Level::Warning), Some(Level::Ok)]);
+        assert_eq!(level(true, None), None);
     }
 
     #[test]

@@ -19,7 +19,7 @@ use mutirao_api::credentials::Credentials;
 use mutirao_api::question::all_pages;
 use mutirao_command::credentials;
 use mutirao_net::wall_clock;
-use mutirao_wire::doctor::{DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
+use mutirao_wire::doctor::{DiskAnswer, DiskQuery, DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::{Address, Body, NodeEntry, NodesAnswer, NodesQuery, Role, Status, quote};
 use serde_json::json;
@@ -119,9 +119,23 @@ impl Doctor {
             self.found.send(Finding { node: at.to_string(), check, detail: quote(&finding.detail, 500), ..finding });
     }
 
+    fn connect_without_token(&self, at: &Address) -> Connection {
+        Connection::new(at.clone(), self.wait).showing(Credentials { login: None, ..credentials::current() })
+    }
+
+    /// Reports nothing about a node that stores nothing, or is too old to tell.
+    fn check_disk(&self, at: &Address) {
+        let question = Body::Disk(Box::new(DiskQuery { disk: true }));
+        let answer = ask::ask(&mut self.connect_without_token(at), question, Duration::ZERO);
+        if let Ok((_, disk)) = answer.and_then(|answer| answer.read::<DiskAnswer>(at))
+            && let Some(finding) = findings::disk(&disk)
+        {
+            self.report(at, "disk", finding);
+        }
+    }
+
     fn visit(&self, at: &Address) -> Result<Visit, AskError> {
-        let mut talk =
-            Connection::new(at.clone(), self.wait).showing(Credentials { login: None, ..credentials::current() });
+        let mut talk = self.connect_without_token(at);
         let before = wall_clock().as_secs_f64();
         let (_, answer) = ask::ask(&mut talk, Body::Doctor, Duration::ZERO)?.read::<DoctorAnswer>(at)?;
         let error = (wall_clock().as_secs_f64() - before) / 2.0;
@@ -147,6 +161,7 @@ impl Doctor {
             let node = node.clone();
             self.spawn(move |doctor| doctor.check_peer(&peer, &node));
         }
+        self.check_disk(at);
         self.check_network(&node, has_remote_peers);
     }
 
@@ -176,6 +191,7 @@ impl Doctor {
         }
         self.report(at, "secret", secrets);
         self.report(at, "clock", findings::clock(peer.ahead - node.ahead, peer.error + node.error, &node.at));
+        self.check_disk(at);
         self.check_network(&peer, false);
     }
 

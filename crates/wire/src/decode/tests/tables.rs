@@ -74,7 +74,8 @@ const OF_BATCHES: &[Table] = &[
     ("## RECORDS", 1, &[of::<JobRecord>(), of::<JobOptions>()], &["RESULT", "FILES"]),
     ("## BATCHES and QUEUES", 0, &[of::<NamesQuery>()], &[]),
 ];
-const OF_DOCTOR: &[Table] = &[("## Messages", 0, &[of::<doctor::DoctorAnswer>()], &[])];
+const OF_DOCTOR: &[Table] =
+    &[("## Messages", 0, &[of::<doctor::DoctorAnswer>()], &[]), ("## Messages", 1, &[of::<doctor::DiskAnswer>()], &[])];
 const OF_GOSSIP: &[Table] = &[
     ("## Rumors", 0, &[of::<gossip::Rumor>()], &[]),
     ("## Rumors", 1, &[of::<gossip::Profile>(), of::<LoadReport>()], &[]),
