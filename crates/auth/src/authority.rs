@@ -32,6 +32,7 @@ impl Authority {
         let rights = match claims {
             AnyClaims::Own(claims) => Rights::Token(Arc::new(claims)),
             AnyClaims::Neighbour(claims) => Rights::Neighbour(Some(Arc::new(claims))),
+            AnyClaims::User(user) => Rights::User(Arc::new(user)),
         };
         self.recheck(&rights, now).map(|()| rights)
     }
@@ -39,7 +40,10 @@ impl Authority {
     /// Checks that rights which were given earlier still hold.
     pub fn recheck(&self, rights: &Rights, now: u64) -> Result<(), ErrorAnswer> {
         let is_retired = |signer| self.secret.as_ref().is_some_and(|secret| !secret.accepts(signer));
-        let claims = if let Rights::Neighbour(Some(claims)) = rights { Some(claims.common()) } else { rights.claims() };
+        let claims = match rights {
+            Rights::Neighbour(Some(claims)) => Some(claims.common()),
+            _ => rights.client_claims(),
+        };
         match claims {
             Some(claims) if claims.expires <= now => Err(unauthorized(expired(claims.expires))),
             Some(claims) if self.revoked.contains(claims) => Err(unauthorized("the token was revoked")),

@@ -8,6 +8,7 @@
 //!   seal         encrypts datagrams
 //!   token        issues and verifies tokens;  hs256: their signatures
 //!   neighbour    tokens for masters of other clusters
+//!   user         tokens for one user among several, and the names that belong to it
 //!   ticket       lets a node transfer the files of one job
 //!   authority    whether a token is accepted at this moment
 //!   rights       what a caller may do
@@ -26,6 +27,7 @@ mod seal;
 mod secret;
 mod ticket;
 mod token;
+mod user;
 
 pub use authority::Authority;
 pub use challenge::{Challenge, Side};
@@ -38,6 +40,7 @@ pub use rotation::read_keys;
 pub use seal::SEAL_BYTES;
 pub use secret::{Key, Secret, SecretError};
 pub use token::{Claims, TokenError, TokenRequest, TokenRole, inspect};
+pub use user::{UserClaims, is_common_queue, shown_key};
 
 /// The refusal of a caller that has not shown who it is.
 pub fn unauthorized(detail: impl Into<String>) -> ErrorAnswer {

@@ -7,7 +7,7 @@ use mutirao_wire::{Token, is_valid_name};
 use serde_json::Value;
 
 use super::token::{malformed, read_unverified};
-use super::{Claims, Secret, TokenError, TokenRequest, TokenRole};
+use super::{Claims, Secret, TokenError, TokenRequest, TokenRole, UserClaims, user};
 
 const ROLE: &str = "neighbour";
 
@@ -43,6 +43,8 @@ pub enum AnyClaims {
     Own(Claims),
     /// It belongs to a master of another cluster.
     Neighbour(NeighbourClaims),
+    /// It belongs to one user among several.
+    User(UserClaims),
 }
 
 impl AnyClaims {
@@ -64,6 +66,12 @@ impl AnyClaims {
     /// Reads the JSON of a token. `complete` adds what is not written there.
     pub(super) fn read(mut json: Value, complete: impl FnOnce(Claims) -> Claims) -> Result<AnyClaims, TokenError> {
         let common = |json| serde_json::from_value(json).map(complete).map_err(|_| malformed());
+        if json["role"] == user::ROLE {
+            let prefixes: Option<Vec<String>> = serde_json::from_value(json["prefixes"].take())
+                .map_err(|_| TokenError("the claim `prefixes` is invalid; expected a list of strings".into()))?;
+            json["role"] = serde_json::json!(TokenRole::Client);
+            return UserClaims::new(common(json)?, prefixes.unwrap_or_default()).map(AnyClaims::User);
+        }
         if json["role"] != ROLE {
             return common(json).map(AnyClaims::Own);
         }
@@ -83,6 +91,7 @@ impl AnyClaims {
         match self {
             AnyClaims::Own(claims) => claims,
             AnyClaims::Neighbour(claims) => &claims.common,
+            AnyClaims::User(user) => &user.common,
         }
     }
 }

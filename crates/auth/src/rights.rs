@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use mutirao_wire::{ErrorAnswer, Permission};
+use mutirao_wire::{ErrorAnswer, Permission, is_valid_name};
 
-use super::{Claims, NeighbourClaims, TokenRole, forbidden, unauthorized};
+use super::{Claims, NeighbourClaims, TokenRole, UserClaims, forbidden, unauthorized};
 
 /// The rights of a connection or an HTTP request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +17,8 @@ pub enum Rights {
     Open,
     /// The caller has shown a token.
     Token(Arc<Claims>),
+    /// The caller is one user among several. It has no permission, but may send some requests about what it owns.
+    User(Arc<UserClaims>),
     /// The other side is a master of another cluster. It has no permission, but may exchange heartbeats and `SLOTS`.
     /// `None`: this node has called it, with a token from there.
     Neighbour(Option<Arc<NeighbourClaims>>),
@@ -25,15 +27,30 @@ pub enum Rights {
 }
 
 impl Rights {
-    /// The claims of the caller's token. A neighbour has none here, so it cannot exchange its token for another.
+    /// The claims of the caller's token. Neighbours and users have none here, so they cannot exchange their tokens.
     pub fn claims(&self) -> Option<&Claims> {
         if let Rights::Token(claims) = self { Some(claims) } else { None }
+    }
+
+    /// Like [`Rights::claims`], and also those of a user.
+    pub(super) fn client_claims(&self) -> Option<&Claims> {
+        self.user().map(|user| &user.common).or(self.claims())
+    }
+
+    /// The caller, if it is one user among several.
+    pub fn user(&self) -> Option<&UserClaims> {
+        if let Rights::User(user) = self { Some(user) } else { None }
+    }
+
+    /// The owner of what the caller makes: the subject of its token, if that has 1 to 64 bytes of plain text.
+    pub fn owner(&self) -> Option<&str> {
+        self.client_claims()?.subject.as_deref().filter(|subject| is_valid_name(subject))
     }
 
     pub fn has(&self, permission: Permission) -> bool {
         match self {
             _ if permission == Permission::Public => true,
-            Rights::Anonymous | Rights::Unencrypted | Rights::Neighbour(_) => false,
+            Rights::Anonymous | Rights::Unencrypted | Rights::Neighbour(_) | Rights::User(_) => false,
             Rights::Open | Rights::All => true,
             Rights::Token(claims) => match claims.role {
                 TokenRole::Admin => permission != Permission::Node,
@@ -57,6 +74,9 @@ impl Rights {
             (Rights::Neighbour(_), _) => {
                 forbidden("a neighbour may only exchange heartbeats, and borrow and lend slots")
             }
+            (Rights::User(_), _) => {
+                forbidden("a token with the role user allows only its own jobs, files, values, leases and schedules")
+            }
             (_, Permission::Node) => forbidden("only nodes that have the secret may send this"),
             (_, Permission::Admin) => forbidden("this needs a token with the role admin"),
             (_, Permission::Work) => forbidden("this needs a token with the role worker or admin"),
@@ -74,10 +94,12 @@ impl Rights {
         if (service, method) == ("system", "invalidate") {
             self.require(Permission::Admin)?;
         }
-        match self {
-            Rights::Neighbour(_) => self.require(Permission::Submit),
-            Rights::Open if service == "shell" => Err(unauthorized("commands need a token, even with --allow-open")),
-            Rights::Token(claims) if service == "shell" || !claims.methods.is_empty() => {
+        match (self, self.client_claims()) {
+            (Rights::Neighbour(_), _) => self.require(Permission::Submit),
+            (Rights::Open, _) if service == "shell" => {
+                Err(unauthorized("commands need a token, even with --allow-open"))
+            }
+            (_, Some(claims)) if service == "shell" || !claims.methods.is_empty() => {
                 let name = format!("{service}.{method}");
                 let refusal = || forbidden(format!("this token does not allow `{name}`; get one with --method {name}"));
                 covers(claims, &name).then_some(()).ok_or_else(refusal)

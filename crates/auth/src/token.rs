@@ -197,14 +197,15 @@ pub(super) fn read_unverified(token: &Token) -> Result<Value, TokenError> {
     jsonwebtoken::dangerous::insecure_decode_claims(token.expose()).map_err(explain)
 }
 
-/// Reads the claims of a token without verifying it. Fails if it is not a token for nodes, or is one for a master of another
-/// cluster.
+/// Reads the claims of a token without verifying it. Fails if it is not a token for nodes, or has the role `neighbour` or
+/// `user`.
 pub fn inspect(token: &Token) -> Result<Claims, TokenError> {
     match AnyClaims::inspect(token)? {
         AnyClaims::Own(claims) => Ok(claims),
         AnyClaims::Neighbour(_) => Err(TokenError(
             "the token has the role neighbour, which is only for the option --neighbour of a master".into(),
         )),
+        AnyClaims::User(_) => Err(TokenError("the token has the role user, which is only for clients".into())),
     }
 }
 

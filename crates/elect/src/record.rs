@@ -3,13 +3,8 @@
 //! They only inform. The ledger alone decides what runs, so a record that is late, lost or wrong never changes a run.
 //! Times are seconds since 1970.
 
+pub use mutirao_wire::shared::{RUN_PREFIX, SCHEDULE_PREFIX};
 use serde::{Deserialize, Serialize};
-
-/// Followed by the name of the lease, the key of a [`ScheduleRecord`].
-pub const SCHEDULE_PREFIX: &str = "mutirao.schedule:";
-
-/// Followed by the name of the lease, the key of a [`RunRecord`].
-pub const RUN_PREFIX: &str = "mutirao.run:";
 
 /// The schedule of the latest holder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

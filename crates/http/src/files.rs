@@ -22,6 +22,8 @@ pub struct Transfer {
     /// Empty if the request is about no single file.
     pub name: String,
     pub operation: Operation,
+    /// Who makes the set, if this is the upload of an input and the caller's token has a subject.
+    pub owner: Option<String>,
     pub(super) delivery: Delivery,
 }
 
@@ -76,6 +78,7 @@ pub(super) fn has_ticket(head: &Head<'_>, set: &str, caller: &Caller, view: View
 pub(super) fn of_set(context: &mut Context<'_>) -> Handled {
     let Context { head, caller, view, arguments: [set, _], .. } = *context;
     let id = ServiceName::new(set).ok_or_else(|| invalid("set", set, ID))?;
+    let id = caller.rights.user().map_or(Ok(id), |user| user.stored_set(set))?;
     if folder(head).is_some() && !caller.rights.has_all_methods() && !has_ticket(head, set, caller, view) {
         return Err(forbidden("File-Folder is for nodes; the outputs of a job are under /results").into());
     }
@@ -88,13 +91,17 @@ pub(super) fn of_set(context: &mut Context<'_>) -> Handled {
             return Err(Response::error(ErrorCode::WrongState, detail));
         }
     }
-    transfer(context, set, folder(head).unwrap_or(INPUTS))
+    transfer(context, id.as_str(), folder(head).unwrap_or(INPUTS))
 }
 
 pub(super) fn of_job(context: &mut Context<'_>) -> Handled {
     let node = context.view.node;
     let unknown = || Response::error(ErrorCode::NotFound, "this master has no such job, or the job has no FILES");
     let job_id = JobId::new(&*context.argument(0)).ok_or_else(unknown)?;
+    if context.caller.rights.user().is_some_and(|user| node.owner_of(&JobRef::Id(job_id.clone())) != Some(user.name()))
+    {
+        return Err(unknown());
+    }
     let (service, method) = node.method_of(&JobRef::Id(job_id.clone())).ok_or_else(unknown)?;
     context.caller.rights.require_method(service.as_str(), method.as_str())?;
     let (set, job) = node.files_of(&job_id, context.view.now).ok_or_else(unknown)?;
@@ -112,7 +119,8 @@ pub(super) fn backup(context: &mut Context<'_>) -> Handled {
         return Err(Response::refusal(405, "`/backup` allows only GET").with("Allow", "GET"));
     }
     let [set, folder, name] = Default::default();
-    let transfer = Transfer { set, folder, name, operation: Operation::Backup, delivery: Delivery::default() };
+    let transfer =
+        Transfer { set, folder, name, operation: Operation::Backup, owner: None, delivery: Delivery::default() };
     Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
 }
 
@@ -129,7 +137,9 @@ fn transfer(context: &Context<'_>, set: &str, folder: &str) -> Handled {
         "PUT" => put(head)?,
         method => Operation::Get { range: range(head).unwrap_or_default(), head_only: method == "HEAD" },
     };
-    let transfer = Transfer { set: set.into(), folder: folder.into(), name, operation, delivery: Delivery::default() };
+    let owner = context.caller.rights.owner().filter(|_| head.method == "PUT" && folder == INPUTS).map(str::to_owned);
+    let transfer =
+        Transfer { set: set.into(), folder: folder.into(), name, operation, owner, delivery: Delivery::default() };
     Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
 }
 

@@ -87,7 +87,33 @@ routes! {
     GET "/assets/{file}" Read documents::serve, "Styles and scripts of the pages";
 }
 
+/// The routes that a token with the role `user` may use. They show no state, or send a task that is checked like a line,
+/// or check the owner of files themselves.
+const FOR_USERS: [&str; 17] = [
+    "/rpc/{service}/{method}",
+    "/local/call/{service}/{method}",
+    "/jobs",
+    "/jobs/{id}",
+    "/events",
+    "/values",
+    "/values/{key}",
+    "/watch",
+    "/files/{set}",
+    "/files/{set}/{name}",
+    "/results/{id}",
+    "/results/{id}/{name}",
+    "/tasks/{task}",
+    "/openapi.json",
+    "/docs",
+    "/redoc",
+    "/assets/{file}",
+];
+
 impl Route {
+    pub(super) fn is_for_users(&self) -> bool {
+        FOR_USERS.contains(&self.path)
+    }
+
     /// The segments of `path` that stand in the places of braces. `None` if the path is another one.
     fn arguments<'p>(&self, path: &'p str) -> Option<[&'p str; 2]> {
         let Some((fixed, open)) = self.path.split_once('{') else { return (self.path == path).then_some(["", ""]) };

@@ -297,7 +297,8 @@ impl Exchange {
             return Err(routes::without_route(head, self.delivery.origin.is_some()));
         };
         let route = &ROUTES[number];
-        if !files::has_ticket(head, arguments[0], caller, view) {
+        let admits_user = caller.rights.user().is_some() && route.is_for_users();
+        if !admits_user && !files::has_ticket(head, arguments[0], caller, view) {
             tokens::authorize(caller, head, route.permission)?;
         }
         self.check_conditions(head)?;

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use mutirao_auth::forbidden;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::parse_duration;
 use mutirao_wire::{
@@ -28,7 +29,8 @@ pub(super) fn any(context: &mut Context<'_>) -> Handled {
     let unknown = || format!("there is no task `{}` here; /docs lists them", quote(&name, MAX_QUOTE));
     let task = http_task(&name).ok_or_else(|| Response::error(ErrorCode::UnknownTask, unknown()))?;
     // A caller without a token hears that first, not what is wrong with its fields.
-    if !read(task, SortedMap::new()).is_ok_and(|bare| bare.permission() == Permission::Public) {
+    let is_public = read(task, SortedMap::new()).is_ok_and(|bare| bare.permission() == Permission::Public);
+    if !is_public && context.caller.rights.user().is_none() {
         tokens::authorize(context.caller, context.head, None)?;
     }
     send(context, task, None)
@@ -105,6 +107,10 @@ fn receiver(context: &Context<'_>, task: &str, request: Body) -> Result<Need, Re
     let Some(master) = at.filter(|id| *id != context.view.node.identity().server_id) else {
         return Ok(Need::Core(request));
     };
+    if context.caller.rights.user().is_some() {
+        // The other master would take the request for one of this node.
+        return Err(forbidden("a token with the role user cannot use `at`; ask that master directly").into());
+    }
     let wait = match &request {
         Body::Submit(submit) => submit.wait,
         Body::SubmitWith(with) => with.submit.wait,

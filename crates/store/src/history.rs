@@ -23,7 +23,7 @@ use super::{Dir, Seal};
 /// The name of the directory.
 pub(super) const HISTORY: &str = "history";
 
-/// Number, milliseconds since 1970, state, id and name of the node, text, loan, and job.
+/// Number, milliseconds since 1970, state, id and name of the node, text, the loan of an event or the owner of a job, and job.
 type Line<S> = (u64, i64, S, Option<S>, Option<S>, S, Option<S>, Option<(u64, S, S, u32, u64)>);
 
 /// Writes the history on its own thread. Dropping it writes what is queued, waiting at most half a second.
@@ -147,7 +147,7 @@ impl Log {
             Some((number, service, method, attempt, took_ms)) => {
                 let (number, status) = (JobNumber(number), JobStatus::parse(&state)?);
                 let (service, method) = (ServiceName::new(service)?, ServiceName::new(method)?);
-                What::Job { number, status, service, method, attempt, took_ms }
+                What::Job { number, status, service, method, attempt, took_ms, owner: loan.map(Box::from) }
             }
             None => What::Event { kind: EventKind::parse(&state)?, loan: loan.and_then(LoanId::new) },
         };
@@ -158,9 +158,11 @@ impl Log {
     fn queue(&mut self, records: &[(Record, Option<Arc<str>>)], epoch: i64) {
         for (Record { seq, at, node, what, text }, name) in records {
             let (state, loan, job) = match what {
-                What::Job { number, status, service, method, attempt, took_ms } => {
-                    (status.as_str(), None, Some((number.0, service.as_str(), method.as_str(), *attempt, *took_ms)))
-                }
+                What::Job { number, status, service, method, attempt, took_ms, owner } => (
+                    status.as_str(),
+                    owner.as_deref(),
+                    Some((number.0, service.as_str(), method.as_str(), *attempt, *took_ms)),
+                ),
                 What::Event { kind, loan } => (kind.as_str(), loan.as_ref().map(LoanId::as_str), None),
             };
             let node = node.as_ref().map(ServerId::as_str);

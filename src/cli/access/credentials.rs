@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use mutirao_api::credentials::{Credentials, Login};
-use mutirao_auth::{AnyClaims, Claims, Secret, SecretError, TokenRequest, TokenRole, inspect};
+use mutirao_auth::{AnyClaims, Claims, Secret, SecretError, TokenError, TokenRequest, TokenRole, inspect};
 use mutirao_command::options::{OptionError, check, read_text};
 use mutirao_net::{CertificateFiles, Certificates};
 use mutirao_store::SealKey;
@@ -100,15 +100,15 @@ impl CredentialArgs {
     fn login(&self) -> Result<Option<Login>, OptionError> {
         let [_, prefers_secret] = self.typed;
         if let Some(path) = self.token_file.clone().filter(|_| !prefers_secret) {
-            let (first, _) = read_token("--token-file", &path)?;
+            let first = read_client_token("--token-file", &path)?;
             // A pipe can be read only once.
-            let again = move || path.is_file().then(|| read_token("", &path).ok()).flatten();
-            return Ok(Some(Login::Renewed(Arc::new(move || again().map_or_else(|| first.clone(), |read| read.0)))));
+            let again = move || path.is_file().then(|| read_client_token("", &path).ok()).flatten();
+            return Ok(Some(Login::Renewed(Arc::new(move || again().unwrap_or_else(|| first.clone())))));
         }
         if let Some(token) = env::var("NODE_TOKEN").ok().filter(|text| !text.is_empty() && !prefers_secret) {
             let token = Token::new(token);
-            match inspect(&token) {
-                Ok(_) => return Ok(Some(Login::Fixed(token))),
+            match check_for_client(&token) {
+                Ok(()) => return Ok(Some(Login::Fixed(token))),
                 // It may be the password of another program, which no node should see.
                 Err(error) => eprintln!("warning: ignoring NODE_TOKEN: {error}"),
             }
@@ -151,7 +151,21 @@ fn unusable(option: &str, path: &Path, error: &SecretError) -> OptionError {
     }
 }
 
-/// Like [`read_any_token`], and also refuses the token of a neighbour.
+/// Refuses what is no token, and the token of a neighbour.
+fn check_for_client(token: &Token) -> Result<(), TokenError> {
+    match AnyClaims::inspect(token)? {
+        AnyClaims::User(_) => Ok(()),
+        _ => inspect(token).map(drop),
+    }
+}
+
+fn read_client_token(option: &str, path: &Path) -> Result<Token, OptionError> {
+    let (token, _) = read_any_token(option, path)?;
+    check_for_client(&token).map_err(|error| OptionError(format!("{option} {}: {error}", path.display())))?;
+    Ok(token)
+}
+
+/// Like [`read_any_token`], and also refuses the token of a neighbour or a user.
 pub(crate) fn read_token(option: &str, path: &Path) -> Result<(Token, Claims), OptionError> {
     let (token, _) = read_any_token(option, path)?;
     let claims = inspect(&token).map_err(|error| OptionError(format!("{option} {}: {error}", path.display())))?;

@@ -26,6 +26,7 @@ const NEIGHBOUR_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 enum Role {
     Own(TokenRole),
     Neighbour,
+    User,
 }
 
 impl FromStr for Role {
@@ -34,7 +35,8 @@ impl FromStr for Role {
     fn from_str(text: &str) -> Result<Role, &'static str> {
         match text {
             "neighbour" => Ok(Role::Neighbour),
-            _ => text.parse().map(Role::Own).map_err(|_| "expected the role admin, client, worker or neighbour"),
+            "user" => Ok(Role::User),
+            _ => text.parse().map(Role::Own).map_err(|_| "expected the role admin, client, user, worker or neighbour"),
         }
     }
 }
@@ -48,8 +50,9 @@ pub(crate) struct TokenArgs {
     secret_file: Option<PathBuf>,
 
     /// client reads, submits jobs, calls services and holds leases; admin also changes the cluster; worker runs jobs;
-    /// neighbour lets a master of another cluster borrow and lend slots
-    #[arg(long, value_name = "admin|client|worker|neighbour", required = true)]
+    /// neighbour lets a master of another cluster borrow and lend slots; user is a client that sees and changes only its
+    /// own, and needs --subject
+    #[arg(long, value_name = "admin|client|user|worker|neighbour", required = true)]
     role: Option<Role>,
 
     /// How long the token is valid, in seconds or as 15m, 12h, 90d; at most 3650d. A neighbour gets 365d [default: 24h]
@@ -64,7 +67,11 @@ pub(crate) struct TokenArgs {
     #[arg(long, value_name = "PATTERN")]
     method: Vec<String>,
 
-    /// Who gets the token
+    /// Beginning of the value keys and lock names that a user may use; can be repeated [default: SUBJECT/]
+    #[arg(long, value_name = "TEXT")]
+    prefix: Vec<String>,
+
+    /// Who gets the token; jobs, files and schedules record it as their owner
     #[arg(long, value_name = "NAME")]
     subject: Option<String>,
 
@@ -106,8 +113,13 @@ pub(crate) fn run(args: TokenArgs) -> u8 {
 fn issue(args: TokenArgs) -> Outcome {
     let (path, role) = args.secret_file.zip(args.role).expect("the parser demands both");
     let default = match role {
-        Role::Own(_) if args.slots.is_some() => return Err("--slots is only for --role neighbour".into()),
+        Role::Own(_) | Role::Neighbour if !args.prefix.is_empty() => {
+            return Err("--prefix is only for --role user".into());
+        }
+        Role::User if args.subject.is_none() => return Err("--role user needs --subject NAME".into()),
+        Role::Own(_) | Role::User if args.slots.is_some() => return Err("--slots is only for --role neighbour".into()),
         Role::Own(role) => TokenRequest::new(role),
+        Role::User => TokenRequest::new(TokenRole::Client),
         Role::Neighbour => literal!(TokenRequest { ttl: NEIGHBOUR_TTL, ..TokenRequest::new(TokenRole::Client) }),
     };
     let ttl = args.ttl.unwrap_or(default.ttl);
@@ -115,6 +127,7 @@ fn issue(args: TokenArgs) -> Outcome {
     let secret = read_secret(&path)?;
     let token = match role {
         Role::Own(_) => secret.issue(&request)?,
+        Role::User => secret.issue_to_user(&request, args.prefix)?,
         Role::Neighbour => secret.issue_to_neighbour(&request, args.slots)?,
     };
     let claims = AnyClaims::inspect(&token)?;

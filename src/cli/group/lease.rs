@@ -156,14 +156,21 @@ const TIMETABLES: Columns = Columns {
     ..LEASES
 };
 
+const OWNED: Columns = Columns {
+    titles: &["NAME", "HOLDER", "FENCE", "TTL", "TICK", "SCHEDULE", "NEXT RUN", "LAST RUN", "RESULT", "OWNER"],
+    ..TIMETABLES
+};
+
 fn listing(leases: &[Lease], timetables: &Timetables, form: Form) -> String {
     if leases.is_empty() {
         return "no leases: node elect NAME -- COMMAND takes one".to_owned();
     }
     let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
     let cells = |lease: &Lease| timetables.get(&lease.name).map(|it| it.cells(&zone)).unwrap_or_default();
-    let rows: Vec<_> = leases.iter().map(|lease| [&row(lease)[..], &cells(lease)].concat()).collect();
-    table::grid(if timetables.is_empty() { &LEASES } else { &TIMETABLES }, &rows, form.room()).join("\n")
+    let owner = |lease: &Lease| timetables.get(&lease.name).and_then(|it| it.owner.clone()).unwrap_or_default();
+    let rows: Vec<_> = leases.iter().map(|lease| [&row(lease)[..], &cells(lease), &[owner(lease)]].concat()).collect();
+    let columns = if timetables.values().any(|it| it.owner.is_some()) { &OWNED } else { &TIMETABLES };
+    table::grid(if timetables.is_empty() { &LEASES } else { columns }, &rows, form.room()).join("\n")
 }
 
 fn row(lease: &Lease) -> [String; 5] {

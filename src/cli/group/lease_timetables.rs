@@ -20,6 +20,9 @@ pub(crate) struct Timetable {
     /// `None` while no process follows the schedule.
     next_run: Option<u64>,
     last_run: Option<RunRecord>,
+    /// The subject of the token with which the schedule was last published. The master adds it to the record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) owner: Option<String>,
 }
 
 /// Timetables by the names of their leases.
@@ -37,7 +40,7 @@ impl Timetable {
             run.result.get_or_insert_with(|| state.to_owned());
         }
         let next_run = is_in_force(Some(schedule.fence)).then_some(schedule.next_run);
-        Timetable { schedule: schedule.schedule, next_run, last_run }
+        Timetable { schedule: schedule.schedule, next_run, last_run, owner: None }
     }
 
     /// Schedule, next run, last run and result, with times in this zone.
@@ -60,10 +63,13 @@ pub(crate) fn read(client: &mut Client, leases: &[Lease]) -> Result<Timetables, 
         let Some(lease) = leases.iter().find(|lease| key.strip_prefix(SCHEDULE_PREFIX) == Some(&lease.name)) else {
             continue;
         };
-        let Some(schedule) = client.read(key)?.and_then(|value| serde_json::from_slice(&value).ok()) else { continue };
+        let record = client.read(key)?.and_then(|value| serde_json::from_slice(&value).ok());
+        let record: serde_json::Value = record.unwrap_or_default();
+        let owner = record["OWNER"].as_str().map(str::to_owned);
+        let Ok(schedule) = serde_json::from_value(record) else { continue };
         let run = client.read(&format!("{RUN_PREFIX}{}", lease.name))?;
         let run = run.and_then(|value| serde_json::from_slice(&value).ok());
-        timetables.insert(lease.name.clone(), Timetable::new(lease, schedule, run));
+        timetables.insert(lease.name.clone(), Timetable { owner, ..Timetable::new(lease, schedule, run) });
     }
     Ok(timetables)
 }

@@ -108,6 +108,8 @@ fn each(talk: &mut dyn Conversation, all: Vec<Match>) -> Result<Vec<Explanation>
                     break;
                 }
                 Err(AskError::Refused(_, error)) if error.code == ErrorCode::NotFound => {}
+                // The token of a user may ask only about jobs.
+                Err(AskError::Refused(_, error)) if error.code == ErrorCode::Forbidden && kind != "job" => {}
                 Err(error) => return Err(error),
             }
         }

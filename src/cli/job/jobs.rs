@@ -106,10 +106,13 @@ fn show(args: &JobsArgs, talk: &mut dyn Conversation, form: Form, out: &mut dyn 
     let counts =
         args.json.then(|| question::<JobsAnswer>(talk, Body::Jobs(Box::default()), Duration::ZERO)).transpose()?;
     let (width, mut titles) = (form.room().width, Some(TITLES.map(str::to_owned)));
+    let mut has_owners = None;
     let mut print = |line: String, jobs: &mut dyn Iterator<Item = Cells>| {
+        let jobs: Vec<Cells> = jobs.collect();
+        let has_owners = *has_owners.get_or_insert_with(|| jobs.iter().any(|cells| !cells[OWNER].is_empty()));
         let text: String = match args.json {
             true => form.value(&line) + "\n",
-            false => titles.take().into_iter().chain(jobs).map(|cells| row(&cells, width) + "\n").collect(),
+            false => titles.take().into_iter().chain(jobs).map(|cells| row(&cells, width, has_owners) + "\n").collect(),
         };
         Ok(out.write_all(text.as_bytes())?)
     };
@@ -204,9 +207,9 @@ fn summary(answer: &JobsAnswer) -> String {
     lines.join("\n")
 }
 
-type Cells = [String; 11];
+type Cells = [String; 12];
 
-const TITLES: [&str; 11] = [
+const TITLES: [&str; 12] = [
     "JOB_ID",
     "STATUS",
     "SERVICE.METHOD",
@@ -216,13 +219,17 @@ const TITLES: [&str; 11] = [
     "STARTED",
     "DURATION",
     "EXIT",
+    "OWNER",
     "COMMAND",
     "REASON",
 ];
 
 /// Widths of all columns but the last. They are fixed because each page is printed as it arrives. A longer cell shifts
 /// the rest of its line.
-const WIDTHS: [usize; 10] = [16, 9, 14, 7, 6, 8, 10, 8, 4, 24];
+const WIDTHS: [usize; 11] = [16, 9, 14, 7, 6, 8, 10, 8, 4, 8, 24];
+
+/// This column is shown only if a job of the first page has an owner.
+const OWNER: usize = 9;
 
 /// The columns that a narrow terminal omits, in this order, to leave room for the command.
 const DISPENSABLE: [usize; 4] = [4, 3, 2, 6];
@@ -247,13 +254,15 @@ fn cells(job: &JobView, record: Option<&JobRecord>) -> Cells {
         record.and_then(|it| it.started).map(|ago| age_text(ago) + " ago").unwrap_or_default(),
         record.and_then(|it| it.duration).map(age_text).unwrap_or_default(),
         record.and_then(|it| it.exit).map(|code| code.to_string()).unwrap_or_default(),
+        record.and_then(|it| it.options.owner.clone()).unwrap_or_default(),
         record.map(|it| quote(&work_text(it), 200)).unwrap_or_default(),
         job.reason.clone().unwrap_or_default(),
     ]
 }
 
-fn row(cells: &Cells, width: u16) -> String {
+fn row(cells: &Cells, width: u16, has_owners: bool) -> String {
     let mut shown: Vec<(usize, usize)> = WIDTHS.into_iter().enumerate().collect();
+    shown.retain(|(at, _)| has_owners || *at != OWNER);
     for column in DISPENSABLE {
         if shown.iter().map(|(_, width)| width + 2).sum::<usize>() > width.into() {
             shown.retain(|(at, _)| *at != column);

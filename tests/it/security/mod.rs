@@ -7,3 +7,4 @@ mod permissions;
 mod sealed;
 mod tls;
 mod tokens;
+mod users;

@@ -26,6 +26,7 @@ mod proof;
 mod requests;
 mod restored;
 mod retire;
+mod room;
 mod secret;
 mod show;
 #[cfg(test)]

@@ -118,6 +118,13 @@ impl PendingRequests {
         self.waiting.len()
     }
 
+    /// The number of requests for leases whose entries are proposed and not applied yet.
+    pub(super) fn proposed_grants(&self) -> usize {
+        let first = WaitingFor::Agreement { index: 0, term: 0 };
+        let last = WaitingFor::Agreement { index: u64::MAX, term: u64::MAX };
+        self.waiting.range(keys(first, last)).filter(|(_, pending)| pending.acquires()).count()
+    }
+
     fn insert(&mut self, key: Key, pending: PendingRequest) {
         self.earliest = Some(self.earliest.map_or(pending.until, |earliest| earliest.min(pending.until)));
         self.waiting.insert(key, pending);

@@ -14,6 +14,7 @@ use mutirao_wire::{
 use super::fences::Claim;
 use super::machine::Group;
 use super::pending::{MAX_WAITING, PATIENCE, PendingRequest, WaitingFor, is_forwarded};
+use super::room::{MAX_CLIENT_LEASES, most_waiting};
 use crate::election::Refused;
 use crate::ledger::{Refusal, is_reserved};
 
@@ -47,7 +48,7 @@ impl Group {
                 "NAME is reserved for services; the task FLEET changes them",
             );
         }
-        if self.requests.len() >= MAX_WAITING {
+        if self.requests.len() >= most_waiting(&pending) {
             let detail = format!("{MAX_WAITING} requests wait for the group; try again later");
             return self.refuse(&pending, ErrorCode::Busy, &detail);
         }
@@ -147,6 +148,13 @@ impl Group {
     /// A refusal that depends on the ledger needs this. Otherwise another node may already lead, or earlier entries may not be
     /// applied yet, and a client that is told OVER would stop work that it may rightly do.
     pub(super) fn lead(&mut self, pending: PendingRequest, confirmed: bool, now: Time) {
+        if let Some((name, LeaseAction::Acquire { .. })) = pending.lease()
+            && !pending.may_be_done
+            && self.lacks_room_for(name)
+        {
+            let detail = format!("clients hold {MAX_CLIENT_LEASES} leases, which is the limit; try again later");
+            return self.refuse(&pending, ErrorCode::Busy, &detail);
+        }
         let Some(active) = &mut self.active else { return };
         let command = match &pending.body {
             Body::Settings(query) => match (&query.name, &query.value) {

@@ -153,14 +153,19 @@ impl Group {
     }
 
     pub(super) fn show_leases(&mut self, reply: Reply, after: Option<&str>, local: bool) {
+        let answer = LeasesAnswer { local, ..self.local_leases(after, &|_| true) };
+        self.answer(reply, Body::LeasesAnswer(Box::new(answer)));
+    }
+
+    /// A page of the leases in this member's ledger whose names are `wanted`.
+    pub fn local_leases(&self, after: Option<&str>, wanted: &dyn Fn(&str) -> bool) -> LeasesAnswer {
         let ledger = self.ledger();
-        let behind = |lease: &Lease| after.is_none_or(|after| lease.name.as_str() > after);
+        let behind = |lease: &Lease| after.is_none_or(|after| lease.name.as_str() > after) && wanted(&lease.name);
         let mut leases: Vec<Lease> = ledger.leases().filter(behind).take(LEASES_PAGE + 1).collect();
         let more = leases.len() > LEASES_PAGE;
         leases.truncate(LEASES_PAGE);
         let leases = leases.into_iter().map(|lease| self.shown(lease)).collect();
-        let answer = LeasesAnswer { index: ledger.index(), local, leases, more };
-        self.answer(reply, Body::LeasesAnswer(Box::new(answer)));
+        LeasesAnswer { index: ledger.index(), local: true, leases, more }
     }
 
     /// A short description of the group, for `node status` and the printed registry.

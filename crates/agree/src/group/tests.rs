@@ -477,3 +477,28 @@ fn people_have_a_tick_of_the_next_hour_forgotten_unless_a_member_cannot_read_tha
     versions(&mut group, mutirao_wire::LEDGER_VERSION);
     assert_eq!(granted(answer(&mut group, tick(true), now)).tick, unix);
 }
+
+#[test]
+fn clients_cannot_take_the_leases_of_services_or_keep_an_admin_from_the_group() {
+    let (mut group, now) = leader(stored(1));
+    let acquire = |holder: &str| LeaseAction::Acquire {
+        holder: holder.to_owned(),
+        ttl: Duration::from_secs(60),
+        wait: Duration::from_secs(9),
+    };
+    let fence = granted(answer(&mut group, acquire("first"), now)).fence;
+    let ledger = &mut group.active.as_mut().unwrap().ledger;
+    ledger.hold_leases(room::MAX_CLIENT_LEASES - 1);
+    assert!(group.lacks_room_for("new") && !group.lacks_room_for("x"));
+    assert!(group.is_share_used("0-new", |name| name != "x") && !group.is_share_used("y", |name| name == "y"));
+    let mut ask = |body: Body| {
+        group.asked(LinkId(4), Reply { link: LinkId(4), id: None, turn: None }, body, now);
+        let is_busy = |body: &Body| matches!(body, Body::Error(error) if error.code == ErrorCode::Busy);
+        !drain(&mut group).iter().any(|effect| matches!(effect, Effect::Answer { body, .. } if is_busy(body)))
+    };
+    assert!(!ask(Body::Lease(Box::new(LeaseRequest { name: "new".to_owned(), action: acquire("h") }))));
+    assert!((0..=pending::MAX_WAITING).any(|_| !ask(lease(acquire("second")))));
+    assert!(ask(lease(LeaseAction::Renew { holder: "first".to_owned(), fence })));
+    let setting = SettingsQuery { name: Some("capacity".to_owned()), value: Json::new("5"), local: false };
+    assert!(ask(Body::Settings(Box::new(setting))));
+}

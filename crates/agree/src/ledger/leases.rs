@@ -57,6 +57,10 @@ impl Leases {
         self.0.iter().map(|(name, state)| state.shown(name))
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.0.len()
+    }
+
     pub(super) fn beginning_with(&self, prefix: &'static str) -> impl Iterator<Item = Lease> {
         let from = self.0.range(prefix.to_owned()..);
         from.take_while(move |(name, _)| name.starts_with(prefix)).map(|(name, state)| state.shown(name))

@@ -121,6 +121,23 @@ impl Ledger {
         self.leases.all()
     }
 
+    /// The number of [`Ledger::leases`].
+    pub(crate) fn lease_count(&self) -> usize {
+        self.leases.count()
+    }
+
+    /// Grants this many leases without entries.
+    #[cfg(test)]
+    pub(crate) fn hold_leases(&mut self, count: usize) {
+        for nth in 0..count {
+            self.leases.acquire(&nth.to_string(), "holder", std::time::Duration::from_secs(60), (self.index, 0));
+        }
+    }
+
+    pub(crate) fn held_lease_names(&self) -> impl Iterator<Item = &String> {
+        self.leases.held().map(|(name, _)| name)
+    }
+
     /// A lease. `None` if it is free and has no claimed tick.
     pub(crate) fn lease(&self, name: &str) -> Option<Lease> {
         self.leases.get(name)

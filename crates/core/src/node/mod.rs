@@ -41,6 +41,7 @@ mod notices;
 mod outgoing;
 mod overview;
 mod own;
+mod owners;
 mod ownership;
 mod progress;
 mod readers;

@@ -2,6 +2,7 @@
 
 use std::ops::Bound;
 
+use mutirao_machine::QueueConfig;
 use mutirao_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -9,7 +10,7 @@ use mutirao_wire::{
     ServiceName, Share, quote,
 };
 
-use super::subjects::Jobs;
+use super::subjects::{Jobs, Waits};
 
 impl Jobs<'_> {
     pub(super) fn records_request(&mut self, reply: &Reply, request: &Body, now: Time) {
@@ -49,29 +50,7 @@ impl Jobs<'_> {
         if let Some(error) = self.cannot_list("JOBS", query.after.as_ref()) {
             return self.comm.reply_error(reply, error);
         }
-        let config = &self.own.config.queue;
-        let (jobs, more) = if query.list {
-            let (mut jobs, more) = self.queue.list(query, now);
-            for job in &mut jobs {
-                if let Some(why) = self.queue.number(&job.job_id).and_then(|number| self.waits().why_queued(number)) {
-                    job.reason = Some(why);
-                }
-            }
-            (Some(jobs), more)
-        } else {
-            (None, false)
-        };
-        let answer = JobsAnswer {
-            counts: self.queue.counts(),
-            bytes: self.queue.bytes(),
-            oldest: self.queue.oldest_queued(now),
-            max_jobs: config.max_jobs,
-            max_bytes: config.max_bytes,
-            durability: config.durability,
-            disk: self.queue.disk_trouble(now),
-            jobs,
-            more,
-        };
+        let answer = listing(&self.waits(), &self.own.config.queue, None, query, now);
         self.comm.reply(reply, Body::JobsAnswer(Box::new(answer)));
     }
 
@@ -85,6 +64,39 @@ impl Jobs<'_> {
             .filter_map(|(name, record)| Some((ServiceName::new(name)?, Share::parse(record.value.as_ref()?)?)));
         self.queue.set_shares(shares);
         self.assignments.may_assign = true;
+    }
+}
+
+/// The answer to JOBS. Its list has only the jobs of the owner, if one is given.
+pub(super) fn listing(
+    waits: &Waits<'_>,
+    config: &QueueConfig,
+    owner: Option<&str>,
+    query: &JobsQuery,
+    now: Time,
+) -> JobsAnswer {
+    let queue = waits.queue;
+    let (jobs, more) = if query.list {
+        let (mut jobs, more) = queue.list_of(owner, query, now);
+        for job in &mut jobs {
+            if let Some(why) = queue.number(&job.job_id).and_then(|number| waits.why_queued(number)) {
+                job.reason = Some(why);
+            }
+        }
+        (Some(jobs), more)
+    } else {
+        (None, false)
+    };
+    JobsAnswer {
+        counts: queue.counts(),
+        bytes: queue.bytes(),
+        oldest: queue.oldest_queued(now),
+        max_jobs: config.max_jobs,
+        max_bytes: config.max_bytes,
+        durability: config.durability,
+        disk: queue.disk_trouble(now),
+        jobs,
+        more,
     }
 }
 

@@ -205,7 +205,7 @@ subjects! {
         }
         /// Serves the clients of the shared values.
         ValueRequests as value_requests {
-            reads: own, registry, gossip;
+            reads: own, registry, gossip, group;
             changes: comm, values, value_clients;
         }
         /// A worker's side: passes the orders of its master to the worker and the keeper, and refuses commands of others.

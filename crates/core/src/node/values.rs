@@ -69,8 +69,9 @@ impl ValueRequests<'_> {
         if self.own.stopped {
             return self.comm.reply_error(&reply, stopping(task));
         }
+        let is_lease = |name: &str| self.group.as_ref().is_some_and(|group| group.has_lease(name));
         let result = match &mut self.values {
-            Some(values) => self.value_clients.serve(values, &reply, request, now),
+            Some(values) => self.value_clients.serve(values, &is_lease, &reply, request, now),
             None => Err((ErrorCode::NotAMaster, "this node keeps no shared values; ask a master".to_owned())),
         };
         match result {
@@ -143,7 +144,14 @@ impl Clients {
     }
 
     /// `None`: the answer comes later.
-    fn serve(&mut self, values: &mut Values, reply: &Reply, request: Body, now: Time) -> Result<Option<Body>, Refusal> {
+    fn serve(
+        &mut self,
+        values: &mut Values,
+        is_lease: &dyn Fn(&str) -> bool,
+        reply: &Reply,
+        request: Body,
+        now: Time,
+    ) -> Result<Option<Body>, Refusal> {
         if let Some((_, held)) = self.writing.get_mut(&reply.link)
             && !(held.is_empty() && matches!(request, Body::Publish(_)))
         {
@@ -154,7 +162,7 @@ impl Clients {
         }
         values.expire(now);
         Ok(Some(match request {
-            Body::Publish(publish) => return self.publish(values, reply, *publish, now),
+            Body::Publish(publish) => return self.publish(values, is_lease, reply, *publish, now),
             Body::Read(read) => {
                 let entry = match read.whole {
                     true => values.table().live().get(read.key.as_str()).map(|record| record.entry(now)),
@@ -165,7 +173,7 @@ impl Clients {
                     || (ErrorCode::NotFound, format!("there is no value `{}`{hint}", quote(&read.key, MAX_QUOTE)));
                 Body::ReadAnswer(Box::new(entry.ok_or_else(missing)?))
             }
-            Body::Keys(query) => Body::KeysAnswer(Box::new(page(values.table(), &query, now))),
+            Body::Keys(query) => Body::KeysAnswer(Box::new(page(values.table(), &query, &|_| true, now))),
             Body::Watch { prefix } => {
                 if self.watchers.contains_key(&reply.link) {
                     return Err((ErrorCode::WrongState, "this connection watches already; open another".to_owned()));
@@ -183,6 +191,7 @@ impl Clients {
     fn publish(
         &mut self,
         values: &mut Values,
+        is_lease: &dyn Fn(&str) -> bool,
         reply: &Reply,
         publish: Publish,
         now: Time,
@@ -214,7 +223,7 @@ impl Clients {
             }
             value = Some(bytes.into());
         }
-        values.publish(&key, value, ttl, now)?;
+        values.publish_among(is_lease, &key, value, ttl, now)?;
         self.await_write(reply, None);
         Ok(None)
     }
@@ -241,12 +250,13 @@ fn below(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
     if count < limit { Ok(()) } else { Err((ErrorCode::Busy, format!("{limit} {what}; try again later"))) }
 }
 
-fn page(table: &Table, Keys { prefix, after }: &Keys, now: Time) -> KeyPage {
+/// A page of the keys that match the query and are `wanted`.
+pub(super) fn page(table: &Table, Keys { prefix, after }: &Keys, wanted: &dyn Fn(&str) -> bool, now: Time) -> KeyPage {
     let after = after.as_deref().filter(|after| *after >= prefix.as_str());
     let rest = table
         .live()
         .range::<str, _>((after.map_or(Bound::Included(prefix.as_str()), Bound::Excluded), Bound::Unbounded));
-    let mut rest = rest.take_while(|(key, _)| key.starts_with(prefix));
+    let mut rest = rest.take_while(|(key, _)| key.starts_with(prefix)).filter(|(key, _)| wanted(key));
     let keys = rest.by_ref().take(KEYS_PAGE).map(|(_, record)| Entry { value: None, ..record.entry(now) }).collect();
     KeyPage { keys, more: rest.next().is_some() }
 }

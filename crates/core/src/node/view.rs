@@ -37,7 +37,7 @@ impl<'a> CoreView<'a> {
     }
 
     #[inline]
-    fn node(self) -> &'a Node {
+    pub(super) fn node(self) -> &'a Node {
         &self.core.node
     }
 

@@ -11,7 +11,7 @@ use mutirao_machine::links::LinkOwner;
 use mutirao_machine::requests::{Outcome, Policy, Request, Requests, Unanswered};
 use mutirao_machine::{Effect, Input, LinkId, Machine};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, ServerId};
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, JobOptions, Message, RequestId, ServerId, Submit, literal};
 
 use crate::event_loop::reactor::Reactor;
 use crate::guard::hide_results;
@@ -126,9 +126,13 @@ impl Reactor {
             || ErrorAnswer::new("", ErrorCode::NotFound, format!("this node is not connected to a master `{master}`"));
         let link = self.node.view().link_to(master).ok_or_else(unknown)?;
         // The other master trusts this node, which cannot see whether a job there is a command.
+        let may_be_command = |submit: &Submit| submit.key.is_some() || submit.service.as_str() == "shell";
         let may_touch_commands = match request {
-            Body::SubmitWith(_) => true,
-            Body::Submit(submit) => submit.key.is_some() || submit.service.as_str() == "shell",
+            Body::SubmitWith(with) => {
+                let asked = literal!(JobOptions { owner: None, ..with.options.clone() });
+                asked != JobOptions::default() || may_be_command(&with.submit)
+            }
+            Body::Submit(submit) => may_be_command(submit),
             other => matches!(other, Body::Result(_) | Body::Kick(_) | Body::Cancel(_) | Body::Bury(_)),
         };
         if may_touch_commands && (!self.rights(slot).has_all_methods() || self.node.view().would_expose(link)) {

@@ -135,11 +135,17 @@ impl Reactor {
                 if self.guard.is_active {
                     self.expel_if_invalid(link);
                     self.trust_if_member(link, &message.body);
+                    if self.is_withheld(link, &message.body) {
+                        return;
+                    }
                 }
                 self.send(link, &message);
             }
             Output::Answer { link, turn, mut message } => {
-                if let Some(Message { body: page @ (Body::JobsAnswer(_) | Body::RecordsAnswer(_)), .. }) = &mut message
+                if let Some(Message {
+                    body: page @ (Body::JobsAnswer(_) | Body::RecordsAnswer(_) | Body::BatchesAnswer(_)),
+                    ..
+                }) = &mut message
                 {
                     self.hide_results_from(link, page);
                 }

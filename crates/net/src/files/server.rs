@@ -8,7 +8,8 @@ use mutirao_http::framing::{BodyDecoder, Length};
 use mutirao_http::{Operation, Response, Transfer};
 use mutirao_machine::LinkId;
 use mutirao_store::files::{FileStore, Upload};
-use mutirao_wire::ErrorCode;
+use mutirao_wire::files::OWNER;
+use mutirao_wire::{ErrorCode, MAX_NAME_BYTES};
 use serde_json::json;
 use socket2::SockRef;
 
@@ -68,9 +69,15 @@ fn serve(
             Some(refusal) => Ok(refusal),
             None => return close(stream),
         },
-        Operation::List => {
-            store.list(set).map(|mut all| Response::json(&json!(all.remove(folder).unwrap_or_default())))
-        }
+        Operation::List => store.list(set).map(|mut all| {
+            let mut listing = json!(all.remove(folder).unwrap_or_default());
+            if let Ok(owner) =
+                store.read(set, OWNER, OWNER).and_then(|file| io::read_to_string(file.take(MAX_NAME_BYTES as u64)))
+            {
+                listing["owner"] = owner.into();
+            }
+            Response::json(&listing)
+        }),
         Operation::Delete => store.remove(set).map(|()| Response::json(&json!({"deleted": set}))),
         Operation::Get { range, head_only } => store.read(set, folder, name).and_then(|mut file| {
             let (response, from, bytes) = select(range, file.seek(SeekFrom::End(0))?);
@@ -80,6 +87,7 @@ fn serve(
         }),
         Operation::Put { body, from, total, expects_continue } => {
             store.write(set, folder, name, from, total).and_then(|upload| {
+                transfer.owner.as_ref().map_or(Ok(()), |owner| record_owner(store, set, owner))?;
                 if expects_continue {
                     stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").and_then(|()| stream.flush())?;
                 }
@@ -101,6 +109,19 @@ fn close(stream: &mut dyn Transport) -> io::Result<()> {
     SockRef::from(&*stream.socket()).set_read_timeout(Some(Duration::from_secs(1)))?;
     let _ = io::copy(&mut stream.take(LINGER_BYTES.into()), &mut io::sink());
     Ok(())
+}
+
+/// Stores who has made a set, unless an earlier or a concurrent upload does.
+fn record_owner(store: &FileStore, set: &str, owner: &str) -> io::Result<()> {
+    if store.read(set, OWNER, OWNER).is_ok() {
+        return Ok(());
+    }
+    let mut file = match store.write(set, OWNER, OWNER, 0, None) {
+        Err(error) if error.kind() == ErrorKind::ResourceBusy => return Ok(()),
+        file => file?,
+    };
+    file.append(owner.as_bytes())?;
+    file.end().map(drop)
 }
 
 /// The response for a range of a file with this size, and the start and length of its content.

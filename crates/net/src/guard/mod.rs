@@ -2,11 +2,12 @@
 //! send, over lines and over HTTP alike. Others are answered `UNAUTHORIZED` or `FORBIDDEN` and change nothing.
 //!
 //! `handshake` authenticates connections between nodes, `neighbours` those with other clusters, and `revoke` stores and
-//! spreads revocations.
+//! spreads revocations. `users` keeps users apart.
 
 mod handshake;
 mod neighbours;
 mod revoke;
+mod users;
 
 use std::io;
 use std::net::IpAddr;
@@ -131,7 +132,18 @@ impl Reactor {
             return false;
         }
         let is_protected = self.guard.authority.is_protected();
-        let answer = match (permits(&rights, &message.body, self.node.view()), &mut message.body) {
+        users::sign(&rights, &mut message.body);
+        let confine = |user| users::confine(&rights, user, &mut message.body, self.node.view(), self.now);
+        let checked = match rights.user().map_or(Ok(None), confine) {
+            Ok(Some(mut listing)) => {
+                hide_results(&mut listing, &rights);
+                self.reply(&asker, Ok(Some(listing)));
+                return false;
+            }
+            Ok(None) => permits(&rights, &message.body, self.node.view()),
+            Err(error) => Err(error),
+        };
+        let answer = match (checked, &mut message.body) {
             // Everybody gets an answer, but the core must not take a stranger for a peer.
             (Err(_), Body::Heartbeat(heartbeat)) => Ok(Some(self.node.view().heartbeat_answer(link, heartbeat))),
             (Err(_), Body::Piggyback(line)) if matches!(**line, mutirao_wire::Piggyback::Heartbeat(_)) => {
@@ -206,11 +218,20 @@ impl Reactor {
         }
     }
 
-    /// Removes the results from a list of jobs that the client on this link could not ask for.
+    /// Removes from a list of jobs or batches what the client on this link could not ask for.
     pub(super) fn hide_results_from(&mut self, link: LinkId, page: &mut Body) {
         if let Some(slot) = self.connections.find(link).filter(|_| self.guard.is_active) {
-            hide_results(page, &self.rights(slot));
+            let rights = self.rights(slot);
+            hide_results(page, &rights);
+            users::show(page, rights.user());
         }
+    }
+
+    /// Whether the client on this link must not get this message, which answers no request.
+    pub(super) fn is_withheld(&mut self, link: LinkId, body: &Body) -> bool {
+        let Body::Event(event) = body else { return false };
+        let rights = self.connections.find(link).map(|slot| self.rights(slot));
+        rights.as_ref().and_then(Rights::user).is_some_and(|user| !users::may_hear(user, event, self.node.view()))
     }
 
     /// Ends a line connection whose token has expired or was revoked, so that it gets no more events or jobs.
@@ -229,9 +250,10 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
     match rights {
         Rights::All => return Ok(()),
         Rights::Neighbour(_) => return neighbours::permits(body),
-        _ => {}
+        // `users::confine` has checked the task.
+        Rights::User(_) => {}
+        _ => rights.require(body.permission())?,
     }
-    rights.require(body.permission())?;
     let method = |service: &ServiceName, name: &ServiceName| rights.require_method(service.as_str(), name.as_str());
     let job = |job: &JobRef| node.method_of(job).map_or(Ok(()), |(service, name)| method(service, name));
     match body {
@@ -282,6 +304,7 @@ fn describe(rights: &Rights) -> Body {
     let permissions = Permission::ALL.into_iter().filter(|permission| rights.has(*permission)).collect();
     let subject = match rights {
         Rights::Neighbour(Some(claims)) => Some(claims.name().to_owned()),
+        Rights::User(user) => Some(user.name().to_owned()),
         _ => rights.claims().and_then(|claims| claims.subject.clone()),
     };
     Body::AuthAnswer(Box::new(AuthAnswer { permissions, subject }))

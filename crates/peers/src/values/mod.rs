@@ -11,20 +11,28 @@ mod table;
 mod tests;
 
 use std::collections::VecDeque;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_machine::{LinkId, Machine, Outbox};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::gossip::ValueNote;
-use mutirao_wire::shared::{Entry, Replicate, Version, piece};
+use mutirao_wire::shared::{Entry, RUN_PREFIX, Replicate, SCHEDULE_PREFIX, Version, lease_of, piece};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, ErrorCode, ServerId};
+use mutirao_wire::{Address, DRAIN_PREFIX, ErrorCode, SHARE_PREFIX, ServerId};
 pub use table::{Record, Table};
 
 /// Clients cannot add keys or bytes beyond these.
 const MAX_KEYS: usize = 50_000;
 const MAX_BYTES: usize = 64 << 20;
+
+/// Beyond them, there is room for this many records of each kind of the cluster's own, of this size each.
+const MAX_RECORDS: usize = 20_000;
+const MAX_RECORD_BYTES: usize = 2048;
+
+/// A user with fewer values than this may use the room of schedules, however full the rest is.
+const MAX_USER_RECORDS: usize = 1000;
 
 /// Writes of clients that may wait for the disk.
 const MAX_WRITES: usize = 16_384;
@@ -120,9 +128,56 @@ impl Values {
         self.wall = (wall, now);
     }
 
-    /// Accepts the write of a client. [`Values::stored`] returns it later.
+    /// Whether a record of the cluster fits into the room that is kept for its kind. `is_lease`: whether a lease exists.
+    fn has_own_room(&self, key: &str, size: usize, is_lease: &dyn Fn(&str) -> bool) -> bool {
+        let (prefixes, most) = match lease_of(key) {
+            // Clients can fill their own room with such keys.
+            Some(lease) if is_lease(lease) => ([SCHEDULE_PREFIX, RUN_PREFIX], MAX_KEYS + MAX_RECORDS),
+            _ if is_of_operator(key) => ([SHARE_PREFIX, DRAIN_PREFIX], MAX_RECORDS),
+            _ => return false,
+        };
+        let count = |prefix: &str| {
+            let from = self.table.live().range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+            from.take_while(|(key, _)| key.starts_with(prefix)).count()
+        };
+        size <= MAX_RECORD_BYTES
+            && (self.table.live().contains_key(key) || prefixes.into_iter().map(count).sum::<usize>() < most)
+    }
+
+    /// Whether a user would add to values that take as many keys or bytes as are still free. `size`: of the new value.
+    pub fn is_share_used(&self, key: &str, size: usize, is_own: impl Fn(&str) -> bool) -> bool {
+        let old = self.table.live().get(key);
+        // Whose the unstored writes are is not known, so they count as this user's.
+        let unstored_keys = self.waiting.new_keys + self.storing.new_keys;
+        let unstored_bytes = self.waiting.new_bytes + self.storing.new_bytes;
+        let is_too_much = |keys: usize, bytes: usize| {
+            let has_keys = keys + 2 * unstored_keys + self.table.live().len() >= MAX_KEYS;
+            let has_bytes = bytes + 2 * unstored_bytes + self.table.bytes >= MAX_BYTES;
+            (has_keys && old.is_none()) || (has_bytes && size > old.map_or(0, |old| old.size()))
+        };
+        let own = || self.table.live().values().filter(|record| is_own(&record.key));
+        let is_record = lease_of(key).is_some() && size <= MAX_RECORD_BYTES;
+        // The first test spares the search while less than half of the room is used.
+        is_too_much(self.table.live().len(), self.table.bytes)
+            && is_too_much(own().count(), own().map(|it| it.size()).sum())
+            && !(is_record && own().count() < MAX_USER_RECORDS)
+    }
+
+    /// Accepts a write that is no record of a schedule. [`Values::stored`] returns it later.
     pub fn publish(
         &mut self,
+        key: &str,
+        value: Option<Arc<[u8]>>,
+        ttl: Option<Duration>,
+        now: Time,
+    ) -> Result<(), Refusal> {
+        self.publish_among(&|_| false, key, value, ttl, now)
+    }
+
+    /// Accepts any write. `is_lease` says whether a lease exists, so that the records of its schedule may use their room.
+    pub fn publish_among(
+        &mut self,
+        is_lease: &dyn Fn(&str) -> bool,
         key: &str,
         value: Option<Arc<[u8]>>,
         ttl: Option<Duration>,
@@ -131,15 +186,17 @@ impl Values {
         let (old, size) = (self.table.live().get(key), value.as_ref().map_or(0, |value| value.len()));
         let (is_new, growth) = (old.is_none() && value.is_some(), size.saturating_sub(old.map_or(0, |old| old.size())));
         let unstored = |count: fn(&Unstored) -> usize| count(&self.waiting) + count(&self.storing);
+        let has_own_room = || self.has_own_room(key, size, is_lease);
         let full =
             |limit| Err((ErrorCode::QueueFull, format!("shared values are limited to {limit}; delete some first")));
-        if is_new && self.table.live().len() + unstored(|it| it.new_keys) >= MAX_KEYS {
+        if is_new && self.table.live().len() + unstored(|it| it.new_keys) >= MAX_KEYS && !has_own_room() {
             return full(format!("{MAX_KEYS} keys"));
         }
-        if growth > 0 && self.table.bytes + unstored(|it| it.new_bytes) + growth > MAX_BYTES {
+        if growth > 0 && self.table.bytes + unstored(|it| it.new_bytes) + growth > MAX_BYTES && !has_own_room() {
             return full(format!("{} MiB in total", MAX_BYTES >> 20));
         }
-        if self.waiting.writes.len() >= MAX_WRITES || self.waiting.bytes >= MAX_BYTES {
+        let times = if is_of_operator(key) { 2 } else { 1 };
+        if self.waiting.writes.len() >= times * MAX_WRITES || self.waiting.bytes >= times * MAX_BYTES {
             return Err((ErrorCode::Busy, "too many values wait for the disk; try again later".to_owned()));
         }
         let exhausted = || (ErrorCode::WrongState, "a master has sent the highest possible version".to_owned());
@@ -233,6 +290,11 @@ impl Values {
     pub fn unpin(&mut self, link: LinkId) -> Option<Arc<Record>> {
         Some(self.pinned.remove(self.pinned.iter().position(|(reader, _)| *reader == link)?)?.1)
     }
+}
+
+/// Whether this is the key of a pause, a share or a drain, which only admins may write.
+fn is_of_operator(key: &str) -> bool {
+    key.starts_with(SHARE_PREFIX) || key.starts_with(DRAIN_PREFIX)
 }
 
 impl Machine for Values {

@@ -223,7 +223,9 @@ impl Values {
         let keys = self.table.live().len() + usize::from(old.is_none());
         let bytes = self.table.bytes + record.size() - old.map_or(0, |old| old.size());
         let is_new = record.value.is_some() && old.is_none_or(|old| old.version < record.version);
-        if is_new && (keys > EXCESS * MAX_KEYS || bytes > EXCESS * MAX_BYTES) {
+        let is_full = keys > EXCESS * MAX_KEYS || bytes > EXCESS * MAX_BYTES;
+        // The master that took the record of a schedule has looked for its lease.
+        if is_new && is_full && !self.has_own_room(&record.key, record.size(), &|_| true) {
             let text =
                 format!("shared values are at {EXCESS} times their limit; `{}` is not copied; delete some", record.key);
             self.out.log_limited(LogLevel::Warn, "shared values", text);

@@ -157,3 +157,31 @@ fn damaged_comparisons_and_wrong_pieces_change_nothing() {
     }
     assert!(values.table.digest == digest && (100..1900).contains(&refused), "{refused}");
 }
+
+#[test]
+fn clients_that_have_used_all_keys_or_all_bytes_leave_room_for_the_records_of_the_cluster() {
+    for size in [0, MAX_VALUE_BYTES] {
+        let mut values = node("a");
+        let value: Option<Arc<[u8]>> = Some(vec![0; size].into());
+        let fits = |nth: &usize| write(&mut values, &format!("{SCHEDULE_PREFIX}{nth}"), value.clone()).is_ok();
+        assert!((0..=MAX_KEYS).take_while(fits).count() <= MAX_KEYS);
+        let mut publish = |key: &str| values.publish_among(&|name| name == "report", key, text("{}"), None, START);
+        for key in ["mutirao.queue:q", "mutirao.drain:w", "mutirao.schedule:report", "mutirao.run:report"] {
+            assert_eq!(publish(key), Ok(()), "{key}");
+        }
+        for key in ["other", "mutirao.other", "mutirao.run:other"] {
+            assert_eq!(publish(key).unwrap_err().0, ErrorCode::QueueFull, "{key}");
+        }
+    }
+}
+
+#[test]
+fn one_user_gets_half_of_the_bytes_and_may_still_replace_its_values() {
+    let mut values = node("a");
+    let is_refused = |values: &Values, key: &str| values.is_share_used(key, MAX_VALUE_BYTES, |it| it[..1] == key[..1]);
+    for nth in 0..32 {
+        assert!(!is_refused(&values, &format!("a{nth}")));
+        write(&mut values, &format!("a{nth}"), Some(vec![0; MAX_VALUE_BYTES].into())).unwrap();
+    }
+    assert!(is_refused(&values, "a32") && !is_refused(&values, "a0") && !is_refused(&values, "b0"));
+}

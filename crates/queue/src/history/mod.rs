@@ -43,8 +43,19 @@ pub struct Record {
 /// What has happened.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum What {
-    Job { number: JobNumber, status: JobStatus, service: ServiceName, method: ServiceName, attempt: u32, took_ms: u64 },
-    Event { kind: EventKind, loan: Option<LoanId> },
+    Job {
+        number: JobNumber,
+        status: JobStatus,
+        service: ServiceName,
+        method: ServiceName,
+        attempt: u32,
+        took_ms: u64,
+        owner: Option<Box<str>>,
+    },
+    Event {
+        kind: EventKind,
+        loan: Option<LoanId>,
+    },
 }
 
 /// The records of each ring, oldest first, each with the name of its node.

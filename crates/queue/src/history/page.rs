@@ -5,7 +5,7 @@ use std::time::Duration;
 use mutirao_machine::{Identity, JobNumber};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
-    EventKind, HISTORY_PAGE, HistoryAnswer, HistoryEntry, HistoryKind, HistoryQuery, JobId, MAX_LINE_BYTES,
+    ABOUT_OWNER, EventKind, HISTORY_PAGE, HistoryAnswer, HistoryEntry, HistoryKind, HistoryQuery, JobId, MAX_LINE_BYTES,
 };
 
 use super::{History, Record, What, classify, millis};
@@ -88,11 +88,19 @@ impl History {
             What::Job { number, .. } => begins(job_id(*number).as_str(), text),
             What::Event { loan, .. } => loan.as_ref().is_some_and(|loan| begins(loan.as_str(), text)),
         };
+        let is_about = |text: &str| is_node(text) || has_id(text);
+        let is_owned = |text: &str| {
+            let What::Job { owner: Some(owner), .. } = what else { return false };
+            text.split_once(':').map_or(text == &**owner, |(name, rest)| name == &**owner && is_about(rest))
+        };
         query.kind.is_none_or(|wanted| wanted == kind)
             && query.state.is_none_or(|wanted| wanted == state)
             && query.service.as_ref().is_none_or(|it| matches!(what, What::Job { service, .. } if service == it))
             && query.worker.as_deref().is_none_or(|text| is_worker && is_node(text))
-            && query.about.as_deref().is_none_or(|text| is_node(text) || has_id(text))
+            && query
+                .about
+                .as_deref()
+                .is_none_or(|text| text.strip_prefix(ABOUT_OWNER).map_or_else(|| is_about(text), is_owned))
     }
 
     fn entry(
@@ -106,11 +114,12 @@ impl History {
         let name = self.name(record).map(|name| &**name);
         let named = node.as_ref().map(|id| (id.as_str(), name.unwrap_or(id.tag())));
         let (about, loan, task, detail) = match &record.what {
-            What::Job { number, service, method, attempt, took_ms, .. } => {
+            What::Job { number, service, method, attempt, took_ms, owner, .. } => {
                 let took = Seconds(Duration::from_millis(*took_ms));
                 let on = named.map(|(_, name)| format!(" on {name}, attempt {attempt},")).unwrap_or_default();
                 let colon = if text.is_empty() { "" } else { ": " };
-                let detail = format!("{service}.{method} is {state}{on} after {took} s{colon}{text}");
+                let of = owner.as_ref().map(|owner| format!(" of {owner}")).unwrap_or_default();
+                let detail = format!("{service}.{method}{of} is {state}{on} after {took} s{colon}{text}");
                 (Some(job_id(*number).to_string()), None, Some((service.clone(), method.clone())), detail)
             }
             What::Event { kind, loan } => {

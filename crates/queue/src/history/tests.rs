@@ -23,7 +23,7 @@ fn id(text: impl ToString) -> ServerId {
 
 fn job(history: &mut History, number: u64, text: &str, ms: u64) {
     let (number, service, method) = (JobNumber(number), ServiceName::new("sleep").unwrap(), ServiceName::run());
-    let what = What::Job { number, status: JobStatus::Ok, service, method, attempt: 1, took_ms: 5 };
+    let what = What::Job { number, status: JobStatus::Ok, service, method, attempt: 1, took_ms: 5, owner: None };
     history.add(Some(id("worker-id")), what, text.into(), at(ms));
 }
 

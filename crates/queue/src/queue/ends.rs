@@ -23,7 +23,8 @@ impl Ends {
         let (Some(ends), State::Ended(end), true) = (&mut self.0, &job.state, job.untold) else { return };
         let (service, method) = (names.service(job.pair).clone(), names.method(job.pair).clone());
         let took_ms = job.since.since(job.accepted).as_millis() as u64;
-        let what = What::Job { number, status: end.status, service, method, attempt: job.attempt, took_ms };
+        let owner = job.owner().map(Box::from);
+        let what = What::Job { number, status: end.status, service, method, attempt: job.attempt, took_ms, owner };
         ends.push((end.worker.clone(), what, job.why.as_deref().map(brief).unwrap_or_default()));
     }
 }

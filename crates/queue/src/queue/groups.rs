@@ -1,4 +1,4 @@
-//! Counts jobs by batch and by queue while they change, so that reading the counts visits no job.
+//! Counts jobs by batch, by queue and by owner while they change, so that reading the counts visits no job.
 //!
 //! A row exists as long as one of its jobs is kept. Jobs without options cost nothing here.
 
@@ -6,14 +6,17 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
-use mutirao_wire::{BatchView, BatchesAnswer, JOBS_PAGE, JobCounts, JobStatus, NamesQuery, ServiceName, literal};
+use mutirao_wire::{
+    BatchView, BatchesAnswer, JOBS_PAGE, JobCounts, JobOptions, JobStatus, NamesQuery, ServiceName, Submit, literal,
+};
 
 use super::job::Job;
+use super::lanes::MAX_LANES;
 use super::machine::Queue;
 use super::moment::Moment;
 use super::table::{STATUSES, column};
 
-/// The jobs of one batch or queue.
+/// The jobs of one batch, queue or owner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Row {
     pub(super) jobs: [u64; STATUSES],
@@ -22,6 +25,8 @@ pub(super) struct Row {
     first: Moment,
     /// The number of ended jobs whose duration is known, and the sum of these in milliseconds.
     timed: (u64, u64),
+    /// The size of the jobs that have not ended.
+    open_bytes: u64,
 }
 
 impl Row {
@@ -37,11 +42,17 @@ impl Row {
 pub(super) struct Groups {
     batches: SortedMap<ServiceName, Row>,
     pub(super) queues: SortedMap<ServiceName, Row>,
+    /// Only owners with a name that a user can have.
+    owners: SortedMap<ServiceName, Row>,
     /// The jobs of all queues but the default one.
     pub(super) named: [u64; STATUSES],
 }
 
 impl Groups {
+    fn tables(&mut self) -> [&mut SortedMap<ServiceName, Row>; 3] {
+        [&mut self.batches, &mut self.queues, &mut self.owners]
+    }
+
     /// Adds a job (`step` 1) or subtracts it (-1).
     #[inline]
     pub(super) fn count(&mut self, job: &Job, step: i64) {
@@ -49,12 +60,19 @@ impl Groups {
         let add = |sum: &mut u64, amount: u32| *sum = sum.saturating_add_signed(step * i64::from(amount));
         let column = column(job.status());
         add(&mut self.named[column], options.named_queue().is_some().into());
-        for (rows, name) in [(&mut self.batches, options.batch.as_ref()), (&mut self.queues, options.named_queue())] {
+        let owner = job.owner().and_then(ServiceName::new);
+        for (rows, name) in
+            self.tables().into_iter().zip([options.batch.as_ref(), options.named_queue(), owner.as_ref()])
+        {
             let Some(name) = name else { continue };
-            let empty = Row { jobs: [0; STATUSES], unstored: [0; STATUSES], first: job.accepted, timed: (0, 0) };
+            let empty =
+                Row { jobs: [0; STATUSES], unstored: [0; STATUSES], first: job.accepted, timed: (0, 0), open_bytes: 0 };
             let row = rows.entry(name.clone()).or_insert(empty);
             add(&mut row.jobs[column], 1);
             add(&mut row.unstored[column], job.has_unstored_end().into());
+            if !job.status().is_some_and(JobStatus::is_ended) {
+                row.open_bytes = row.open_bytes.saturating_add_signed(step * job.cost().cast_signed());
+            }
             if let Some(took) = job.took_ms() {
                 add(&mut row.timed.0, 1);
                 add(&mut row.timed.1, took);
@@ -69,7 +87,10 @@ impl Groups {
     pub(super) fn count_stored(&mut self, job: &Job) {
         let Some(options) = job.options() else { return };
         let step = if job.has_unstored_end() { 1 } else { -1 };
-        for (rows, name) in [(&mut self.batches, options.batch.as_ref()), (&mut self.queues, options.named_queue())] {
+        let owner = job.owner().and_then(ServiceName::new);
+        for (rows, name) in
+            self.tables().into_iter().zip([options.batch.as_ref(), options.named_queue(), owner.as_ref()])
+        {
             let Some(row) = name.and_then(|name| rows.get_mut(name)) else { continue };
             let unstored = &mut row.unstored[column(job.status())];
             *unstored = unstored.saturating_add_signed(step);
@@ -96,6 +117,29 @@ pub(super) fn is_asked(query: &NamesQuery, name: &ServiceName) -> bool {
 }
 
 impl Queue {
+    fn row_of(&self, user: &str) -> Option<&Row> {
+        self.table.groups.owners.get(&ServiceName::new(user)?)
+    }
+
+    /// The number of a user's jobs for each status, and the bytes of those that have not ended.
+    pub fn counts_of(&self, user: &str) -> (JobCounts, u64) {
+        self.row_of(user).map(|row| (row.listed(), row.open_bytes)).unwrap_or_default()
+    }
+
+    /// Whether the open jobs of a user take as many places, bytes or lanes as are still free for this new job.
+    pub fn is_share_used(&self, user: &str, submit: &Submit, options: &JobOptions) -> bool {
+        let Some(row) = self.row_of(user) else { return false };
+        let open = [None, Some(JobStatus::Delayed), Some(JobStatus::Queued), Some(JobStatus::Running)];
+        let open: u64 = open.into_iter().map(|status| row.jobs[column(status)]).sum();
+        // The lanes of a user are not counted, but they are no more than its open jobs and no more than all lanes.
+        let free_lanes = self.lanes.free_for(self.names.find(&submit.service, &submit.method, Some(options)));
+        let has_lanes = free_lanes.is_some_and(|free| free <= MAX_LANES / 2 && open >= free as u64);
+        open > 0
+            && (has_lanes
+                || open + self.table.open() >= self.config.max_jobs
+                || row.open_bytes + self.bytes() >= self.config.max_bytes)
+    }
+
     /// A page of the batches.
     pub fn batches(&self, query: &NamesQuery, now: Time) -> BatchesAnswer {
         let mut rows = self.table.groups.batches.iter().filter(|(name, _)| is_asked(query, name));

@@ -227,6 +227,10 @@ impl Job {
         self.rare.as_ref().map(|rare| &rare.stored.options)
     }
 
+    pub(super) fn owner(&self) -> Option<&str> {
+        self.options()?.owner.as_deref()
+    }
+
     /// Which rule keeps it after its end.
     pub(super) fn shelf(&self) -> Shelf {
         match self.status() {

@@ -119,6 +119,11 @@ impl Lanes {
         self.count < MAX_LANES || pair.is_some_and(|pair| self.lane(pair).is_some())
     }
 
+    /// How many more lanes there may be, if a job of this pair would open one.
+    pub(super) fn free_for(&self, pair: Option<Pair>) -> Option<usize> {
+        pair.is_none_or(|pair| self.lane(pair).is_none()).then(|| MAX_LANES.saturating_sub(self.count))
+    }
+
     /// Counts another open job of this method.
     pub(super) fn open(&mut self, pair: Pair, service: &ServiceName, method: &ServiceName) {
         if let Some(lane) = self.lane_mut(pair) {

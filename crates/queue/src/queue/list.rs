@@ -23,7 +23,13 @@ impl Queue {
     ///
     /// Jobs whose end is not durable yet are listed as RUNNING. A list of a single status leaves them out.
     pub fn list(&self, query: &JobsQuery, now: Time) -> (Vec<JobView>, bool) {
-        self.page(query, |_| true, |number, job| Some((self.listed(number, job, now)?, 0)))
+        self.list_of(None, query, now)
+    }
+
+    /// Like [`Queue::list`], with only the jobs of the owner if one is given.
+    pub fn list_of(&self, owner: Option<&str>, query: &JobsQuery, now: Time) -> (Vec<JobView>, bool) {
+        let fits = |job: &Job| owner.is_none() || job.owner() == owner;
+        self.page(query, fits, |number, job| Some((self.listed(number, job, now)?, 0)))
     }
 
     /// Like [`Queue::list`], with all that is known about each job. `name_of` gives the name of a worker.
@@ -33,7 +39,7 @@ impl Queue {
         name_of: &dyn Fn(&ServerId) -> Option<&'a str>,
         now: Time,
     ) -> RecordsAnswer {
-        let RecordsQuery { status, service, batch, queue, worker, max_age, min_age, after, .. } = query.clone();
+        let RecordsQuery { status, service, batch, queue, owner, worker, max_age, min_age, after, .. } = query.clone();
         let fits = |job: &Job| {
             let age = Moment::at(now).since(job.accepted);
             let ran =
@@ -42,6 +48,7 @@ impl Queue {
             let its_queue = || self.names.queue(job.pair).map_or(DEFAULT_QUEUE, ServiceName::as_str);
             (batch.is_none() || job.options().is_some_and(|options| options.batch == batch))
                 && queue.as_ref().is_none_or(|name| name.as_str() == its_queue())
+                && (owner.is_none() || job.owner() == owner.as_deref())
                 && worker.as_deref().is_none_or(is_by)
                 && min_age <= Some(age)
                 && max_age.is_none_or(|most| age <= most)

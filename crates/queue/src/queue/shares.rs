@@ -115,9 +115,16 @@ impl Queue {
 
     /// A page of the queues.
     pub fn queues(&self, query: &NamesQuery) -> QueuesAnswer {
+        self.queues_where(query, |_, _| true)
+    }
+
+    /// A page of the queues that are `wanted`. That gets the name, and whether the queue is the default or has a share.
+    pub fn queues_where(&self, query: &NamesQuery, wanted: impl Fn(&ServiceName, bool) -> bool) -> QueuesAnswer {
+        let is_set_up =
+            |name: &ServiceName| named(name).is_none() || self.shares.set.contains_key(&named(name).cloned());
         let default = ServiceName::new(DEFAULT_QUEUE);
         let names = self.table.groups.queues.keys().chain(self.shares.set.keys().flatten()).chain(&default);
-        let names: SortedSet<_> = names.filter(|name| is_asked(query, name)).collect();
+        let names: SortedSet<_> = names.filter(|name| is_asked(query, name) && wanted(name, is_set_up(name))).collect();
         let queues = names.iter().take(JOBS_PAGE).map(|name| {
             literal!(QueueView {
                 name: (*name).clone(),

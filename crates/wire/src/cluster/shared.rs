@@ -27,6 +27,20 @@ pub const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The most bytes of a value that a node puts into one line.
 pub const PIECE_BYTES: usize = 45 * 1024;
 
+/// Followed by the name of a lease, the key of its schedule.
+#[doc(hidden)]
+pub const SCHEDULE_PREFIX: &str = "mutirao.schedule:";
+
+/// Followed by the name of a lease, the key of its latest run.
+#[doc(hidden)]
+pub const RUN_PREFIX: &str = "mutirao.run:";
+
+/// The lease whose schedule or latest run has this key.
+#[doc(hidden)]
+pub fn lease_of(key: &str) -> Option<&str> {
+    key.strip_prefix(SCHEDULE_PREFIX).or_else(|| key.strip_prefix(RUN_PREFIX))
+}
+
 type Offset = UpTo<{ MAX_VALUE_BYTES as u64 }>;
 type Ttl = Within<1, { ms(MAX_TTL) }>;
 

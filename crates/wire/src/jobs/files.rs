@@ -11,6 +11,8 @@ use crate::{Address, JobOrder, JobView, Json, MAX_JSON_BYTES, ServiceName};
 
 /// The folder that clients upload to.
 pub const INPUTS: &str = "in";
+/// The folder, and the file in it, that names who has made a set. As a file it is sealed and copied like the others.
+pub const OWNER: &str = "owner";
 /// The input that a command reads as its standard input.
 pub const STDIN_FILE: &str = "stdin";
 /// The input that takes the place of `PARAMS`.

@@ -13,6 +13,10 @@ use crate::{Address, EventKind, JobStatus, LoanId, ServerId, ServiceName};
 /// The largest `LIMIT` of `HISTORY`.
 pub const HISTORY_PAGE: u32 = 1000;
 
+/// An `ABOUT` of `owner:NAME` finds the jobs of this owner, and `owner:NAME:ABOUT` some of them. An older master finds none.
+#[doc(hidden)]
+pub const ABOUT_OWNER: &str = "owner:";
+
 words! {
     /// The kinds of entries in a history.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

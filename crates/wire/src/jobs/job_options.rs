@@ -1,10 +1,10 @@
-//! The fields of `SUBMIT` that most jobs do without: batch, queue, retries of commands, copies, files, and where it may run.
+//! The fields of `SUBMIT` that most jobs do without: batch, queue, retries of commands, copies, files, where it may run, and its owner.
 //!
 //! A line that has none of them is a [`Body::Submit`], and any other a [`Body::SubmitWith`].
 
 use std::time::Duration;
 
-use crate::declaration::codecs::Within;
+use crate::declaration::codecs::{Id, Within};
 use crate::declaration::declare::{Flat, Sparse, Value, codec, declare};
 use crate::declaration::schema::Schema;
 use crate::{Address, Body, JobId, ServerId, ServiceName, Submit};
@@ -29,6 +29,8 @@ declare! {
         pub files: Option<ServiceName> = "FILES" as Label,
         /// `LOCAL`: the job runs only on workers that belong to its master.
         pub local: bool = "LOCAL" as Sparse,
+        /// `OWNER`: who has submitted the job. For a caller with a token, the master sets it to the token's subject.
+        pub owner: Option<String> = "OWNER" as Id,
     }
 
     /// `SUBMIT` with options.

@@ -23,6 +23,8 @@ declare! {
         pub batch: Option<ServiceName> = "BATCH" as Label,
         /// `QUEUE` of the jobs.
         pub queue: Option<ServiceName> = "QUEUE" as Label,
+        /// `OWNER` of the jobs.
+        pub owner: Option<String> = "OWNER" as Id,
         /// `WORKER` that runs or has finished the jobs: its id, the beginning of its id, or its name.
         pub worker: Option<String> = "WORKER" as Id,
         /// `MAX_AGE_MS`: only jobs that were accepted at most this long ago.

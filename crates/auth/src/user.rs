@@ -1,0 +1,180 @@
+//! Tokens with the role `user`, for one user among several.
+//!
+//! A user has no permission. What it may do is listed where requests are checked, so a new task or route is closed to it.
+//! Like those of neighbours, these tokens have a type of their own, and everything that is published refuses them.
+//!
+//! Each user has its own job keys, batches and sets of files. The master stores them under names that contain the user's.
+
+use mutirao_wire::files::is_optional;
+use mutirao_wire::shared::{is_valid_key, lease_of};
+use mutirao_wire::{ErrorAnswer, ErrorCode, MAX_NAME_BYTES, MAX_QUOTE, ServiceName, Token, quote};
+
+use super::{Claims, Secret, TokenError, TokenRequest, TokenRole, forbidden};
+
+pub(super) const ROLE: &str = "user";
+
+/// Leaves room for the 33 bytes that the command line needs for the name of a set.
+const MAX_USER_BYTES: usize = 24;
+
+const MAX_PREFIXES: usize = 16;
+
+/// Stands between the name of a user and that of its batch or set.
+const SEPARATOR: &str = "__";
+
+/// Surrounds the name of a user in a stored job key. No key of a client has a control character.
+const KEY_MARK: char = '\u{1f}';
+
+/// The beginning of the keys and lease names of the cluster itself.
+const RESERVED: &str = "mutirao.";
+
+/// The content of a token with the role `user`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UserClaims {
+    /// What all tokens have. Its role means nothing, so it stays in this crate.
+    pub(super) common: Claims,
+    name: String,
+    prefixes: Vec<String>,
+}
+
+impl UserClaims {
+    /// Checks the subject and the prefixes. Without any, the prefix is the subject and a slash.
+    pub(super) fn new(common: Claims, mut prefixes: Vec<String>) -> Result<UserClaims, TokenError> {
+        let Some(name) = common.subject.clone().filter(|name| is_user_name(name)) else {
+            return Err(TokenError(format!(
+                "a user needs a subject of 1 to {MAX_USER_BYTES} lower-case letters, digits, `-` and single `_` inside"
+            )));
+        };
+        let is_reserved = |prefix: &str| prefix.starts_with(RESERVED) || RESERVED.starts_with(prefix);
+        if let Some(prefix) = prefixes.iter().find(|prefix| !is_valid_key(prefix) || is_reserved(prefix)) {
+            let prefix = quote(prefix, MAX_QUOTE);
+            return Err(TokenError(format!(
+                "the prefix `{prefix}` is invalid; expected one like {name}/, which covers no name that begins with {RESERVED}"
+            )));
+        }
+        if prefixes.len() > MAX_PREFIXES {
+            return Err(TokenError(format!("there are {} prefixes; expected at most {MAX_PREFIXES}", prefixes.len())));
+        }
+        if prefixes.is_empty() {
+            prefixes.push(format!("{name}/"));
+        }
+        Ok(UserClaims { common, name, prefixes })
+    }
+
+    /// The subject of the token, which owns what is made with it.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The beginnings of its value keys and lease names. There is at least one.
+    pub fn prefixes(&self) -> &[String] {
+        &self.prefixes
+    }
+
+    /// Whether it may use this lease.
+    pub fn has_lease(&self, name: &str) -> bool {
+        self.prefixes.iter().any(|prefix| name.starts_with(prefix))
+    }
+
+    /// Whether it may use this value: one under its prefixes, or a record of one of its schedules.
+    pub fn has_value(&self, key: &str) -> bool {
+        self.has_lease(lease_of(key).unwrap_or(key))
+    }
+
+    /// The refusal of a value key or lease name that is not under its prefixes.
+    pub fn outside(&self, name: &str) -> ErrorAnswer {
+        let prefixes = self.prefixes.join("` or `");
+        forbidden(format!(
+            "this token allows only names that begin with `{prefixes}`, not `{}`",
+            quote(name, MAX_QUOTE)
+        ))
+    }
+
+    /// The job key as the master stores it.
+    pub fn stored_key(&self, key: &str) -> String {
+        format!("{KEY_MARK}{}{KEY_MARK}{key}", self.name)
+    }
+
+    /// The name of a batch as the master stores it. Fails if that is too long.
+    pub fn stored_name(&self, name: &str) -> Result<ServiceName, ErrorAnswer> {
+        self.joined("", name)
+    }
+
+    /// The same for a set of files. An optional set stays optional.
+    pub fn stored_set(&self, set: &str) -> Result<ServiceName, ErrorAnswer> {
+        if is_optional(set) { self.joined("_", &set[1..]) } else { self.joined("", set) }
+    }
+
+    fn joined(&self, mark: &str, name: &str) -> Result<ServiceName, ErrorAnswer> {
+        ServiceName::new(format!("{mark}{}{SEPARATOR}{name}", self.name)).ok_or_else(|| {
+            let most = MAX_NAME_BYTES - SEPARATOR.len() - self.name.len();
+            let detail = format!("the name `{mark}{name}` is too long; for this user, expected at most {most} bytes");
+            ErrorAnswer::new("", ErrorCode::BadField, detail)
+        })
+    }
+
+    /// The inverse of [`UserClaims::stored_name`]. `None` for a name that is not this user's.
+    pub fn shown_name(&self, stored: &ServiceName) -> Option<ServiceName> {
+        ServiceName::new(stored.as_str().strip_prefix(&self.name)?.strip_prefix(SEPARATOR)?)
+    }
+}
+
+/// Whether a queue is open to all users, because it cannot be that of a user's batch.
+pub fn is_common_queue(name: &ServiceName) -> bool {
+    !name.as_str().contains(SEPARATOR)
+}
+
+/// A job key as it was submitted. The inverse of [`UserClaims::stored_key`], for any user.
+pub fn shown_key(stored: &str) -> &str {
+    stored.rsplit_once(KEY_MARK).map_or(stored, |(_, key)| key)
+}
+
+/// Whether the stored names of this user differ from those of all others, also where file names ignore the letter case.
+fn is_user_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    name.len() <= MAX_USER_BYTES && name.split('_').all(|part| !part.is_empty() && part.bytes().all(is_allowed))
+}
+
+impl Secret {
+    /// Like [`Secret::issue`], with the role `user` in place of that of the request.
+    #[doc(hidden)]
+    pub fn issue_to_user(&self, request: &TokenRequest, prefixes: Vec<String>) -> Result<Token, TokenError> {
+        let request = TokenRequest { role: TokenRole::Client, ..request.clone() };
+        let user = UserClaims::new(request.claims(jsonwebtoken::get_current_timestamp())?, prefixes)?;
+        let mut json = serde_json::json!(user.common);
+        json["role"] = ROLE.into();
+        json["prefixes"] = user.prefixes.into();
+        self.current().sign(&json)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{AnyClaims, inspect};
+
+    fn issue(name: &str, prefixes: &[&str]) -> Result<Token, TokenError> {
+        let request = TokenRequest { subject: Some(name.to_owned()), ..TokenRequest::new(TokenRole::Admin) };
+        Secret::new([b'x'; 32]).unwrap().issue_to_user(&request, prefixes.iter().map(ToString::to_string).collect())
+    }
+
+    #[test]
+    fn names_and_prefixes_that_could_reach_those_of_others_are_refused() {
+        for name in ["", "Ana", "ana_", "_ana", "a__b", "a:b", "a/b", &"a".repeat(25)] {
+            assert!(issue(name, &[]).is_err(), "{name}");
+        }
+        for prefix in ["", "m", "mutirao.", "mutirao.queue:", "a\n"] {
+            assert!(issue("ana", &[prefix]).is_err(), "{prefix}");
+        }
+        assert!(issue("ana_b-2", &["m/", "team."]).is_ok());
+    }
+
+    #[test]
+    fn a_reader_that_knows_only_the_published_roles_refuses_the_token() {
+        let token = issue("ana", &[]).unwrap();
+        assert!(inspect(&token).is_err());
+        assert!(serde_json::from_value::<Claims>(crate::token::read_unverified(&token).unwrap()).is_err());
+        let Ok(AnyClaims::User(user)) = AnyClaims::inspect(&token) else { panic!("it is the token of a user") };
+        assert!(user.has_value("ana/k") && user.has_value("mutirao.run:ana/report"));
+        assert!(!user.has_value("anabel/k") && !user.has_value("mutirao.queue:ana/") && !user.has_lease("ana"));
+    }
+}

@@ -1,0 +1,207 @@
+//! Records who makes jobs and schedules, and confines a token with the role `user` to what it owns.
+//!
+//! [`confine`] lists all that a user may send; anything else is refused. Requests get the names under which the master
+//! stores the user's keys, batches and sets, and [`show`] turns them back. A job of somebody else looks like one that does
+//! not exist. A user adds to a table only while it has less of it than is still free, so others always find room.
+
+use mutirao_auth::{Rights, UserClaims, forbidden, is_common_queue, shown_key};
+use mutirao_core::CoreView;
+use mutirao_wire::shared::{Publish, SCHEDULE_PREFIX, lease_of};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    ABOUT_OWNER, Body, ErrorAnswer, ErrorCode, Event, EventKind, JobId, JobOptions, JobRef, LeaseAction, MAX_QUOTE,
+    Permission, Role, ServiceName, Submit, WhyQuery, literal, quote,
+};
+use serde_json::{Map, Value};
+
+/// Sets the owner of a new job or schedule to the subject of the caller's token, whatever the request says.
+pub(super) fn sign(rights: &Rights, body: &mut Body) {
+    if !matches!(rights, Rights::Token(_) | Rights::User(_)) {
+        return;
+    }
+    match (&mut *body, rights.owner()) {
+        (Body::SubmitWith(with), owner) => with.options.owner = owner.map(str::to_owned),
+        (Body::Submit(submit), Some(owner)) => {
+            let options = literal!(JobOptions { owner: Some(owner.to_owned()), ..JobOptions::default() });
+            *body = Body::submit((**submit).clone(), options);
+        }
+        (Body::Publish(publish), Some(owner)) if publish.key.starts_with(SCHEDULE_PREFIX) && is_whole(publish) => {
+            let record = publish.value.as_ref().and_then(|it| serde_json::from_slice::<Map<_, _>>(it).ok());
+            if let Some(mut record) = record {
+                record.insert("OWNER".to_owned(), owner.into());
+                publish.value = Some(Value::Object(record).to_string().into_bytes().into());
+            }
+        }
+        _ => {}
+    }
+}
+
+fn is_whole(publish: &Publish) -> bool {
+    publish.offset == 0 && !publish.more
+}
+
+/// Checks and rewrites the request of a user. Returns the answer to a listing, or `None` if the core is to answer.
+pub(super) fn confine(
+    rights: &Rights,
+    user: &UserClaims,
+    body: &mut Body,
+    node: CoreView<'_>,
+    now: Time,
+) -> Result<Option<Body>, ErrorAnswer> {
+    let permission = body.permission();
+    let is_master = node.config().role == Role::Master;
+    let stored = |name: &Option<ServiceName>| name.as_ref().map(|name| user.stored_name(name.as_str())).transpose();
+    match body {
+        _ if !matches!(permission, Permission::Read | Permission::Submit) => rights.require(permission)?,
+        // A client needs these to find masters and services. They say nothing about other users.
+        Body::AuthQuestion | Body::Usage(_) | Body::Call(_) | Body::Calls | Body::WhereTo { .. } => {}
+        Body::Nodes(_) | Body::NodesOffering(_) | Body::MembersQuestion | Body::ElectQuestion => {}
+        // Changing a setting needs another permission.
+        Body::Settings(_) => {}
+        // `may_hear` chooses among the events.
+        Body::Events => {}
+        // A worker refuses these.
+        Body::Jobs(_) | Body::Queues(_) | Body::Keys(_) if !is_master => {}
+
+        // `sign` has given each job of a user an option.
+        Body::SubmitWith(with) => confine_job(user, &mut with.submit, &mut with.options, node)?,
+        Body::Result(query) => find_own(user, &mut query.job, node)?,
+        Body::Cancel(job) | Body::Bury(job) | Body::Kick(job) => find_own(user, job, node)?,
+        Body::Why(query) => match &mut **query {
+            WhyQuery::Job(job) => find_own(user, job, node)?,
+            _ => rights.require(permission)?,
+        },
+        Body::Jobs(query) => return Ok(Some(Body::JobsAnswer(Box::new(node.jobs_of(user.name(), query, now))))),
+        Body::Records(query) => {
+            query.owner = Some(user.name().to_owned());
+            query.batch = stored(&query.batch)?;
+        }
+        Body::Batches(query) => {
+            query.name = stored(&query.name)?;
+            // The stored names of its batches follow each other, so `show` only has to cut the page.
+            query.after = Some(user.stored_name(query.after.as_ref().map_or("", ServiceName::as_str))?);
+        }
+        Body::Queues(query) => {
+            // A queue that no admin has set up may have the name of somebody's batch.
+            let page = node.queues_where(query, |name, is_set_up| is_set_up && is_common_queue(name));
+            return Ok(Some(Body::QueuesAnswer(Box::new(page))));
+        }
+        Body::History(query) => {
+            let within = query.about.as_ref().map(|about| format!(":{about}")).unwrap_or_default();
+            query.about = Some(format!("{ABOUT_OWNER}{}{within}", user.name()));
+        }
+
+        Body::Publish(publish) => check_write(user, publish, node)?,
+        Body::Read(read) if !user.has_value(&read.key) => return Err(user.outside(&read.key)),
+        Body::Read(_) => {}
+        Body::Keys(query) if user.has_value(&query.prefix) => {}
+        Body::Keys(query) => {
+            return Ok(Some(Body::KeysAnswer(Box::new(node.own_keys(query, &|key| user.has_value(key), now)))));
+        }
+        Body::Watch { prefix } if user.has_value(prefix) => {}
+        Body::Watch { prefix } => match user.prefixes() {
+            [only] if only.starts_with(&**prefix) => prefix.clone_from(only),
+            _ => return Err(user.outside(prefix)),
+        },
+
+        Body::Lease(request) if !user.has_lease(&request.name) => return Err(user.outside(&request.name)),
+        Body::Lease(request) => {
+            let acquires = matches!(request.action, LeaseAction::Acquire { .. });
+            if acquires && node.has_enough_leases(&request.name, |name| user.has_lease(name)) {
+                return Err(has_enough(ErrorCode::Busy, "leases"));
+            }
+        }
+        Body::LeaseQuestion { after, .. } => {
+            let page = node.own_leases(after.as_deref(), &|name| user.has_lease(name));
+            let no_group = || ErrorAnswer::new("", ErrorCode::NoGroup, "this node has no group; ask another master");
+            return Ok(Some(Body::LeasesAnswer(Box::new(page.ok_or_else(no_group)?))));
+        }
+        _ => rights.require(permission)?,
+    }
+    Ok(None)
+}
+
+fn confine_job(
+    user: &UserClaims,
+    submit: &mut Submit,
+    options: &mut JobOptions,
+    node: CoreView<'_>,
+) -> Result<(), ErrorAnswer> {
+    if let Some(queue) = options.queue.as_ref().filter(|queue| !is_common_queue(queue)) {
+        return Err(forbidden(format!(
+            "the queue `{queue}` may be that of a user's batch; choose a name without `__`"
+        )));
+    }
+    submit.key = submit.key.as_deref().map(|key| user.stored_key(key));
+    options.batch = options.batch.as_ref().map(|batch| user.stored_name(batch.as_str())).transpose()?;
+    options.files = options.files.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
+    let is_repeated = || submit.key.clone().is_some_and(|key| node.method_of(&JobRef::Key(key)).is_some());
+    if node.has_enough_jobs(user.name(), submit, options) && !is_repeated() {
+        return Err(has_enough(ErrorCode::QueueFull, "jobs"));
+    }
+    Ok(())
+}
+
+/// Lets `job` name a job of the user, or fails as if there were none.
+fn find_own(user: &UserClaims, job: &mut JobRef, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
+    let detail = match job {
+        JobRef::Id(id) => format!("there is no job `{id}` here; it may be another master's, or forgotten"),
+        JobRef::Key(key) => {
+            let detail = format!("there is no job with the key `{}` here", quote(key, MAX_QUOTE));
+            *key = user.stored_key(key);
+            detail
+        }
+    };
+    if node.owner_of(job) == Some(user.name()) {
+        return Ok(());
+    }
+    Err(ErrorAnswer { retry: false, ..ErrorAnswer::new("", ErrorCode::NotFound, detail) })
+}
+
+fn check_write(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
+    let key = &publish.key;
+    if !user.has_value(key) {
+        return Err(user.outside(key));
+    }
+    if lease_of(key).is_some() && !is_whole(publish) {
+        return Err(forbidden("the record of a schedule must come in one piece, so that it can get its owner"));
+    }
+    let size = publish.value.as_ref().map(|piece| piece.len().saturating_add(publish.offset as usize));
+    if size.is_some_and(|size| node.has_enough_values(key, size, |key| user.has_value(key))) {
+        return Err(has_enough(ErrorCode::QueueFull, "values"));
+    }
+    Ok(())
+}
+
+fn has_enough(code: ErrorCode, what: &str) -> ErrorAnswer {
+    let detail = format!("the {what} of this user take as much room as is left for all others; nothing was added");
+    ErrorAnswer::new("", code, detail)
+}
+
+/// Gives keys and batches in an answer the names that their user knows, and removes the batches of others.
+pub(super) fn show(answer: &mut Body, user: Option<&UserClaims>) {
+    match (answer, user) {
+        (Body::RecordsAnswer(page), _) => {
+            for job in &mut page.jobs {
+                job.key = job.key.as_deref().map(|key| shown_key(key).to_owned());
+                if let (Some(user), Some(batch)) = (user, &mut job.options.batch) {
+                    *batch = user.shown_name(batch).unwrap_or_else(|| batch.clone());
+                }
+            }
+        }
+        (Body::BatchesAnswer(page), Some(user)) => {
+            let all = page.batches.len();
+            page.batches.retain_mut(|batch| user.shown_name(&batch.name).map(|name| batch.name = name).is_some());
+            page.more &= page.batches.len() == all;
+        }
+        _ => {}
+    }
+}
+
+/// Whether an event is the end of a job of this user.
+pub(super) fn may_hear(user: &UserClaims, event: &Event, node: CoreView<'_>) -> bool {
+    // The published `Event` has no field for the job.
+    let job = event.detail.strip_prefix("job ").and_then(|rest| JobId::new(rest.split_once(' ')?.0));
+    matches!(event.kind, EventKind::JobEnded | EventKind::JobBuried)
+        && job.is_some_and(|job| node.owner_of(&JobRef::Id(job)) == Some(user.name()))
+}
