@@ -1,16 +1,22 @@
-//! Selects the node that a command asks. All such commands accept `--to HOST:PORT`. Commands without other arguments
+//! Selects the node that a command asks. All such commands accept `--to HOST:PORT`, or a list of masters.
+//! Commands without other arguments
 //! also accept a plain address, and a few always take the address as their first argument.
 
 use std::env;
 use std::ffi::OsString;
+use std::str::FromStr;
+use std::time::Duration;
 
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args, Command};
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
+use mutirao_api::credentials::Credentials;
+use mutirao_api::masters::{Masters, parse_addresses};
 use mutirao_api::question::{AGREEMENT, Answer, question};
 use mutirao_command::credentials;
 use mutirao_command::values::Span;
-use mutirao_wire::{Address, Body};
+use mutirao_wire::{Address, AddressError, Body};
 
 use super::output::command_output::{CommandOutput, Form};
 
@@ -20,22 +26,102 @@ const ADDRESS_FIRST: [&str; 4] = ["call", "loans", "send", "status"];
 /// Node to ask if none is given.
 pub(super) const DEFAULT_NODE: &str = "127.0.0.1:9101";
 
-/// The node that a command asks.
-#[derive(Args, Clone, Debug)]
-pub(super) struct ToArgs {
-    /// The master to ask
+/// How long each of several nodes may take to answer when the first one that is there is chosen.
+const CHOICE_PATIENCE: Duration = Duration::from_secs(3);
+
+/// One value of `--to`: masters, separated by commas or spaces. It is never empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Named(pub(super) Vec<Address>);
+
+impl FromStr for Named {
+    type Err = AddressError;
+
+    fn from_str(text: &str) -> Result<Named, AddressError> {
+        parse_addresses(text).map(Named)
+    }
+}
+
+/// Parses the address of a command that talks to one node. Of several, it takes the first one that is there.
+pub(super) fn first_there(text: &str) -> Result<Address, AddressError> {
+    let all = parse_addresses(text)?;
+    let mut talk = Masters::new(all[0].clone(), all).connection(CHOICE_PATIENCE, Credentials::default());
+    if talk.masters().are_several() {
+        // If none is there, the command reports that of the first.
+        let _: Result<(), _> = talk.connect();
+    }
+    Ok(talk.address().clone())
+}
+
+#[derive(Args, Debug)]
+struct TypedTo {
+    /// The master to ask; repeat it or separate several by commas to name alternatives in the same cluster
     #[arg(long, env = "NODE_TO", value_name = "HOST:PORT", default_value = DEFAULT_NODE)]
-    pub(super) to: Address,
+    to: Vec<Named>,
 
     /// How long to wait for a connection, and for each answer that is due at once
     #[arg(long, value_name = "SECONDS", default_value = "10")]
+    patience: Span,
+}
+
+/// The nodes that a command asks.
+#[derive(Clone, Debug)]
+pub(super) struct ToArgs {
+    /// The first one that was named.
+    pub(super) to: Address,
     pub(super) patience: Span,
+    /// All that are known, shared by the connections of the command.
+    masters: Masters,
+}
+
+impl Args for ToArgs {
+    fn augment_args(command: Command) -> Command {
+        TypedTo::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        TypedTo::augment_args_for_update(command)
+    }
+}
+
+impl FromArgMatches for ToArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<ToArgs, clap::Error> {
+        let TypedTo { to, patience } = TypedTo::from_arg_matches(matches)?;
+        Ok(ToArgs::of(Named(to.into_iter().flat_map(|named| named.0).collect()), patience))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        ToArgs::from_arg_matches(matches).map(|new| *self = new)
+    }
 }
 
 impl ToArgs {
-    /// A conversation with the node. It does not connect yet.
+    pub(super) fn of(Named(all): Named, patience: Span) -> ToArgs {
+        let to = all[0].clone();
+        ToArgs { masters: Masters::new(to.clone(), all), to, patience }
+    }
+
+    /// For a command about the node itself, which no other one can answer in its place.
+    pub(super) fn only_first(&self) -> ToArgs {
+        ToArgs::of(Named(vec![self.to.clone()]), self.patience)
+    }
+
+    /// A conversation with the first node that is there. It does not connect yet.
     pub(super) fn open(&self) -> Connection {
-        credentials::connection(&self.to, self.patience.0)
+        self.open_at(&self.to)
+    }
+
+    /// Like [`ToArgs::open`], beginning with this master.
+    pub(super) fn open_at(&self, master: &Address) -> Connection {
+        credentials::connection(master, self.patience.0).among(&self.masters)
+    }
+
+    /// A conversation with the first master that is there, which has been asked for the others.
+    pub(super) fn join(&self) -> Result<Connection, AskError> {
+        let mut talk = self.open();
+        talk.connect()?;
+        talk.hang_up();
+        talk.look_around();
+        Ok(talk)
     }
 }
 
@@ -62,7 +148,7 @@ impl RequestArgs {
 pub(super) struct NodeArgs {
     /// The master to ask, the same as --to
     #[arg(value_name = "HOST:PORT")]
-    address: Option<Address>,
+    address: Option<Named>,
 
     #[command(flatten)]
     to: ToArgs,
@@ -71,8 +157,7 @@ pub(super) struct NodeArgs {
 impl NodeArgs {
     /// The node to ask, from either argument.
     pub(super) fn to(&self) -> ToArgs {
-        let ToArgs { to, patience } = self.to.clone();
-        ToArgs { to: self.address.clone().unwrap_or(to), patience }
+        self.address.clone().map_or_else(|| self.to.clone(), |named| ToArgs::of(named, self.to.patience))
     }
 }
 

@@ -8,14 +8,16 @@ use mutirao_wire as wire;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use mutirao_wire::{
-    Address, AddressError, BEING_COPIED, Body, ErrorAnswer, ErrorCode, JobOptions, JobView, MAX_HOPS, MAX_LINE_BYTES,
-    Message, Submit, TargetError,
+    Address, AddressError, BEING_COPIED, Body, ErrorAnswer, ErrorCode, JobOptions, JobRef, JobView, MAX_HOPS,
+    MAX_LINE_BYTES, Message, Submit, TargetError,
 };
 
 use super::connection::{Connection, ConnectionError};
+use super::failover::{Next, Search, Submission};
+use super::masters::AWAY;
 
-/// How often a job is submitted at most when the answer is lost.
-pub const TRIES: u32 = 5;
+/// First and longest pause before a master that was away is tried again.
+pub(crate) const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
 
 /// Longest excerpt of an unexpected answer that is shown, in characters.
 const EXCERPT: usize = 200;
@@ -59,6 +61,9 @@ pub enum AskError {
     /// The job has ended, but not with the status OK.
     #[error("{}", job_line(.0))]
     Job(Box<JobView>),
+    /// The master went away before it had answered a submission with this key. It may have accepted the job.
+    #[error("{0}; the job may have been accepted: ask for it with the key `{1}` when that master is back")]
+    Unsure(Box<AskError>, String),
     /// The address of the node is not `host:port`.
     #[error(transparent)]
     Address(#[from] AddressError),
@@ -81,7 +86,7 @@ impl AskError {
     pub fn retry(&self) -> bool {
         match self {
             AskError::Connection(ConnectionError::Tls(..)) => false,
-            AskError::Connection(_) | AskError::Redirected(_) => true,
+            AskError::Connection(_) | AskError::Redirected(_) | AskError::Unsure(..) => true,
             AskError::Refused(_, answer) => answer.retry,
             _ => false,
         }
@@ -97,6 +102,18 @@ impl AskError {
     #[doc(hidden)]
     pub fn is_unreachable(&self) -> bool {
         matches!(self, AskError::Connection(error) if error.is_unreachable())
+    }
+
+    /// Whether the request may have been sent, but no answer came.
+    #[doc(hidden)]
+    pub fn is_unanswered(&self) -> bool {
+        self.is_lost() || matches!(self, AskError::Connection(ConnectionError::NoAnswer(..)))
+    }
+
+    /// Whether the master is down, silent or stopping, which says nothing about its jobs.
+    #[doc(hidden)]
+    pub fn is_away(&self) -> bool {
+        self.is_unreachable() || self.is_unanswered() || self.is_code(&ErrorCode::Stopping)
     }
 
     /// Whether only other credentials can help.
@@ -165,6 +182,22 @@ pub trait Conversation {
     fn patience(&self) -> Duration;
     /// Whether the open connection has been used before, so that the node may have closed it in the meantime.
     fn is_reused(&self) -> bool;
+    /// Whether a master has answered this client before, so that its address is not simply wrong.
+    fn is_acquainted(&self) -> bool {
+        false
+    }
+    /// Reads the next line of a wait for this job, and meanwhile watches the node.
+    fn attend(&mut self, _job: &JobRef, deadline: Instant) -> Result<Reply, AskError> {
+        self.receive(Some(deadline))
+    }
+    /// Looks for a job at all masters of the cluster, and goes on with the one that has it.
+    fn find(&mut self, _job: &JobRef) -> Search {
+        Search::Nowhere
+    }
+    /// Goes on with another master, if the user has named several and one is there.
+    fn move_on(&mut self) -> bool {
+        false
+    }
 }
 
 impl Conversation for Connection {
@@ -188,6 +221,22 @@ impl Conversation for Connection {
     fn is_reused(&self) -> bool {
         self.has_answered()
     }
+
+    fn is_acquainted(&self) -> bool {
+        self.masters().have_answered()
+    }
+
+    fn attend(&mut self, job: &JobRef, deadline: Instant) -> Result<Reply, AskError> {
+        Connection::attend(self, job, deadline)
+    }
+
+    fn find(&mut self, job: &JobRef) -> Search {
+        Connection::find(self, job)
+    }
+
+    fn move_on(&mut self) -> bool {
+        self.masters().are_several_named() && self.open_another()
+    }
 }
 
 /// Decodes a line from the node at `address`.
@@ -208,51 +257,59 @@ pub fn line(message: &Message) -> Result<Vec<u8>, AskError> {
 pub fn ask(talk: &mut dyn Conversation, body: Body, more: Duration) -> Result<Reply, AskError> {
     let repeat = may_repeat(&body) && talk.is_reused();
     let message = Message::plain(body);
-    let once = |talk: &mut dyn Conversation| -> Result<Reply, AskError> {
-        talk.send(&message)?;
-        let deadline = Instant::now() + talk.patience() + more;
-        loop {
-            let reply = talk.receive(Some(deadline))?;
-            // An answer with an ID is a late one, to a question that `waiting` has asked beside another.
-            if reply.message.id.is_none() {
-                return Ok(reply);
-            }
-        }
-    };
-    let reply = match once(talk) {
-        Err(error) if repeat && error.is_lost() => once(talk),
+    let reply = match ask_once(talk, &message, more) {
+        Err(error) if repeat && error.is_lost() => ask_once(talk, &message, more),
         outcome => outcome,
     }?;
     accept(talk.address(), reply)
 }
 
-/// Submits a job, and again if the connection is lost. Give it a key, which prevents a second job; without one it is
-/// sent only once.
+fn ask_once(talk: &mut dyn Conversation, message: &Message, more: Duration) -> Result<Reply, AskError> {
+    talk.send(message)?;
+    let deadline = Instant::now() + talk.patience() + more;
+    loop {
+        let reply = talk.receive(Some(deadline))?;
+        // An answer with an ID is a late one, to a question that `waiting` has asked beside another.
+        if reply.message.id.is_none() {
+            return Ok(reply);
+        }
+    }
+}
+
+/// Submits a job, and again for a minute if its master goes away before the answer. Give it a key, which prevents a second
+/// job; without one it is sent only once.
 pub fn submit(
     talk: &mut dyn Conversation,
     submit: &Submit,
     options: &JobOptions,
     pause: &mut dyn FnMut(Duration),
 ) -> Result<Reply, AskError> {
-    let mut tries = 1;
+    let mut submission = Submission::new(submit.key.clone(), Some(options));
+    let mut pauses = PAUSES;
+    let mut waited = Duration::ZERO;
     // Files may take minutes to reach a second master. Until then the first one answers STORE_SLOW every ten seconds.
     let may_be_slow = submit.key.is_some() && options.files.is_some();
     let wait = if may_be_slow { Duration::from_secs(10) } else { Duration::ZERO };
     loop {
-        match ask(talk, Body::submit(submit.clone(), options.clone()), wait) {
+        let began = Instant::now();
+        let request = Message::plain(Body::submit(submit.clone(), options.clone()));
+        let error = match ask_once(talk, &request, wait).and_then(|reply| accept(talk.address(), reply)) {
             Err(AskError::Refused(_, error)) if may_be_slow && error.detail.contains(BEING_COPIED) => {
                 pause(Duration::from_millis(100));
+                continue;
             }
-            Err(error)
-                if tries < TRIES
-                    && submit.key.is_some()
-                    && (error.is_lost() || tries > 1 && error.is_unreachable()) =>
-            {
-                pause(Backoff::new(Duration::from_millis(100), Duration::MAX).pause(tries));
-                tries += 1;
-            }
-            outcome => return outcome,
+            Err(error) => error,
+            answered => return answered,
+        };
+        match submission.after(talk, &error) {
+            Next::Fail => return Err(error),
+            _ if waited >= AWAY => return Err(submission.give_up(error)),
+            // A master that has the job knows its key, and answers without making another one.
+            Next::Accepted(_) | Next::Repeat => {}
         }
+        let time = pauses.fail();
+        waited += began.elapsed() + time;
+        pause(time);
     }
 }
 

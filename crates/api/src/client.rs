@@ -16,14 +16,19 @@ use super::ask::{self, AskError as Error, Conversation, Reply, ask, follow};
 use super::connection::Connection;
 use super::credentials::{Credentials, Login};
 use super::event_stream::{EventStream, StreamEvent};
+use super::failover::{ask_about, go_to_key};
 use super::lock::Lock;
+use super::masters::{Masters, parse_addresses};
 use super::question::each_page_of_jobs;
 use super::waiting::Waiting;
 
 /// Time limit for a connection, and for each answer that is due at once.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Talks to one node. It connects when it has something to ask, and again after the connection was lost.
+/// Talks to a node. It connects when it has something to ask, and again after the connection was lost.
+///
+/// It learns the other masters of the cluster from the first. It finds a job at whichever of them has it, and goes on with
+/// another one when its own cannot be reached.
 ///
 /// ```
 /// # mod mutirao { pub use {mutirao_api::*, mutirao_service::Failure, serde_json::json}; }
@@ -43,9 +48,11 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of the node at `host:port`, such as `127.0.0.1:9101`. It does not connect yet.
+    /// A client of the node at `host:port`, such as `127.0.0.1:9101`, or of several masters of one cluster, separated by
+    /// commas. It does not connect yet.
     pub fn new(address: impl Display) -> Result<Client, Error> {
-        Ok(Client::showing(address.to_string().parse()?, Credentials::default()))
+        let all = parse_addresses(&address.to_string())?;
+        Ok(Client::over(Masters::new(all[0].clone(), all).connection(PATIENCE, Credentials::default())))
     }
 
     pub(super) fn showing(address: Address, credentials: Credentials) -> Client {
@@ -89,8 +96,15 @@ impl Client {
     }
 
     /// Submits a job with its own priority, delay, key or number of attempts. Without a key it gets a new one, so that it
-    /// can be submitted again when the answer is lost, without a second job.
+    /// can be submitted again when the answer is lost, without a second job. [`Error::Unsure`] means that the master
+    /// went away before its answer and did not return within a minute.
     pub fn submit_job(&mut self, mut job: Submit) -> Result<JobView, Error> {
+        if self.node.roam().connect().is_ok() {
+            self.node.look_around();
+        }
+        if let Some(master) = job.key.as_ref().and_then(|key| go_to_key(&mut self.node, key)) {
+            log::warn!("{master} does not answer, so it is not known whether it has a job with the same key");
+        }
         job.key.get_or_insert_with(|| Uuid::new_v4().to_string());
         let reply = ask::submit(
             &mut self.node,
@@ -102,6 +116,7 @@ impl Client {
     }
 
     /// Waits until the job has ended, and returns its result. Any other end than OK is [`Error::Job`].
+    /// While the master of the job is away and no other one has a copy, it waits; [`Client::status`] has a time limit.
     pub fn wait(&mut self, job: &JobId) -> Result<Value, Error> {
         self.result(job, None, Watch::No, &mut |_| ()).and_then(|job| self.value(job))
     }
@@ -118,14 +133,15 @@ impl Client {
 
     /// Cancels the job. If it has already ended, it stays as it is.
     pub fn cancel(&mut self, job: &JobId) -> Result<JobView, Error> {
-        let reply = ask(&mut self.node, Body::Cancel(JobRef::Id(job.clone())), Duration::ZERO)?;
+        let job = JobRef::Id(job.clone());
+        let reply = ask_about(self.node.roam(), &job, &Body::Cancel(job.clone()))?;
         self.job(reply)
     }
 
     /// The jobs that the master knows, in the order in which it accepted them. The query selects a status or a service.
     pub fn jobs(&mut self, query: JobsQuery) -> Result<Vec<JobView>, Error> {
         let mut jobs = Vec::new();
-        each_page_of_jobs::<Error>(&mut self.node, query, |_, _, page| {
+        each_page_of_jobs::<Error>(self.node.roam(), query, |_, _, page| {
             jobs.extend(page.jobs.into_iter().flatten());
             Ok(())
         })?;
@@ -141,7 +157,7 @@ impl Client {
         let mut open = |address: &Address| {
             Box::new(Connection::new(address.clone(), patience).showing(credentials.clone())) as Box<dyn Conversation>
         };
-        let (_, reply) = follow(&mut self.node, &mut open, &mut |node, hops| {
+        let (_, reply) = follow(self.node.roam(), &mut open, &mut |node, hops| {
             ask(node, Body::Call(Box::new(Call { hops, ..call.clone() })), timeout)
         })?;
         reply.read(self.node.address()).map(|(_, CallAnswer { result, .. })| result.value())
@@ -149,7 +165,7 @@ impl Client {
 
     /// What happens at the node from now on.
     pub fn events(&self) -> Result<Events, Error> {
-        let stream = EventStream::new(self.node.address().clone(), self.node.credentials.clone());
+        let stream = EventStream::new(self.reachable(), self.node.credentials.clone());
         Ok(Events(Some(stream.begun()?)))
     }
 
@@ -172,7 +188,7 @@ impl Client {
     pub fn ask(&mut self, request: &Value) -> Result<Value, Error> {
         // On a new connection, the line is not repeated, and no earlier answer can be taken for this one.
         self.node.hang_up();
-        let line = self.node.ask(&request.to_string())?;
+        let line = self.node.roam().ask(&request.to_string())?;
         let reply = ask::accept(self.node.address(), ask::decode(self.node.address(), line)?)?;
         Ok(Json::new(reply.line.as_str()).unwrap_or_else(Json::null).value())
     }
@@ -186,8 +202,18 @@ impl Client {
     ) -> Result<JobView, Error> {
         let tell = |text: &str| log::info!("{text}");
         let mut waiting = Waiting { until, output, print, told: None, pause: &mut sleep, tell };
-        let reply = waiting.run(&mut self.node, waiting.query(JobRef::Id(job.clone())))?;
+        let reply = waiting.run(self.node.roam(), waiting.query(JobRef::Id(job.clone())))?;
         self.job(reply)
+    }
+
+    /// The first master that is there, beginning with the current one.
+    fn reachable(&self) -> Address {
+        let mut talk = self.node.another();
+        if talk.masters().are_several() {
+            // If none is there, the request fails with the same error.
+            let _: Result<(), _> = talk.connect();
+        }
+        talk.address().clone()
     }
 
     fn job(&self, reply: Reply) -> Result<JobView, Error> {

@@ -4,6 +4,7 @@
 //! only for queries; the module `ask` decides which other requests may be repeated.
 
 mod http;
+mod opening;
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
@@ -12,12 +13,13 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::bounded;
 use mutirao_net::blocking::{SHORTEST, Stream, is_timeout};
 use mutirao_wire as wire;
-use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Host, Message};
+use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Host};
 use serde::de::IgnoredAny;
 use socket2::{SockRef, TcpKeepalive};
 
-use super::ask::{is_denial, refusal};
+use super::ask::refusal;
 use super::credentials::{Credentials, Login};
+use super::masters::Masters;
 
 /// Longest answer that is accepted. A page of the registry is far shorter, so a peer that sends more is not a node.
 const MAX_ANSWER_BYTES: usize = 1024 * 1024;
@@ -33,6 +35,9 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
 /// Delay after which the user is told what the command waits for.
 const TOLD_AFTER: Duration = Duration::from_secs(2);
+
+/// How often a client that waits for jobs checks that their master is still there.
+pub const WATCH_EVERY: Duration = Duration::from_secs(5);
 
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
@@ -86,7 +91,8 @@ impl ConnectionError {
     }
 }
 
-/// A connection to one peer. It is opened again when the peer has closed it.
+/// A connection to one peer. It is opened again when the peer has closed it. The first time, it takes another of its
+/// [`Masters`] if that peer cannot be reached; later it changes the peer only when it is told to.
 pub struct Connection {
     address: Address,
     /// Time limit for a connection, and again for each answer.
@@ -95,6 +101,11 @@ pub struct Connection {
     /// Whether to tell a user at a terminal what it waits for.
     tells: bool,
     pub(super) credentials: Credentials,
+    masters: Masters,
+    /// Whether the next connection may go to any master.
+    is_free: bool,
+    /// Whether the peer has only a copy of the job that was last looked for.
+    pub(super) is_at_copy: bool,
     link: Option<Link>,
 }
 
@@ -105,12 +116,16 @@ struct Link {
     /// Start of the next line in the buffer.
     start: usize,
     answers: u64,
+    opened: Instant,
 }
 
 impl Connection {
     /// A connection that waits at most `wait` for a connection, and again for each answer. It does not connect yet.
     pub fn new(address: Address, wait: Duration) -> Connection {
         Connection {
+            masters: address.clone().into(),
+            is_free: true,
+            is_at_copy: false,
             address,
             patience: wait,
             abrupt: false,
@@ -134,6 +149,43 @@ impl Connection {
     /// Uses these credentials from now on.
     pub fn showing(self, credentials: Credentials) -> Connection {
         Connection { credentials, link: None, ..self }
+    }
+
+    /// Shares what is known about these masters, and may use any of them.
+    pub fn among(self, masters: &Masters) -> Connection {
+        Connection { masters: masters.clone(), ..self }
+    }
+
+    /// A second, quiet connection to the same peer, with the same credentials and masters. It does not connect yet.
+    pub fn another(&self) -> Connection {
+        let new = Connection::new(self.address.clone(), self.patience);
+        new.showing(self.credentials.clone()).among(&self.masters)
+    }
+
+    /// The masters among which it chooses.
+    pub fn masters(&self) -> &Masters {
+        &self.masters
+    }
+
+    /// Talks to this peer from now on, and to no other.
+    pub fn move_to(&mut self, address: &Address) {
+        self.is_free = false;
+        if self.address != *address {
+            self.hang_up();
+            self.address = address.clone();
+            self.is_at_copy = false;
+        }
+    }
+
+    /// Lets the next request go to another master if this one cannot be reached.
+    pub(crate) fn roam(&mut self) -> &mut Connection {
+        self.is_free = true;
+        self
+    }
+
+    /// How long the connection has been open.
+    pub(crate) fn age(&self) -> Duration {
+        self.link.as_ref().map_or(Duration::ZERO, |link| link.opened.elapsed())
     }
 
     /// The patience as a timeout for the operating system, which rejects zero.
@@ -188,13 +240,12 @@ impl Connection {
 
     /// Sends complete lines, each with its newline, and connects first if necessary. A failure closes the connection.
     pub fn send_bytes(&mut self, bytes: &[u8]) -> Result<(), ConnectionError> {
-        if self.link.as_mut().is_none_or(|link| link.stream.is_closed()) {
-            self.open().inspect_err(|_| self.hang_up())?;
-        }
+        self.connect()?;
         self.write(bytes)
     }
 
-    fn write(&mut self, bytes: &[u8]) -> Result<(), ConnectionError> {
+    /// Sends complete lines on the open connection. Fails if there is none.
+    pub fn write(&mut self, bytes: &[u8]) -> Result<(), ConnectionError> {
         let (address, wait) = (self.address.clone(), self.wait());
         let Some(link) = &mut self.link else { return Err(ConnectionError::Closed(address)) };
         let stream = &mut link.stream;
@@ -302,28 +353,8 @@ impl Connection {
             _ if is_timeout(&error) => ConnectionError::NoAnswer(address.clone(), wait),
             _ => ConnectionError::Connect(address.clone(), error),
         })?;
-        self.link = Some(Link { stream, buffer: Vec::new(), start: 0, answers: 0 });
+        self.link = Some(Link { stream, buffer: Vec::new(), start: 0, answers: 0, opened: Instant::now() });
         Ok(())
-    }
-
-    /// Connects, and shows the credentials.
-    fn open(&mut self) -> Result<(), ConnectionError> {
-        self.dial()?;
-        let (address, wait) = (self.address.clone(), self.wait());
-        let Some(login) = &self.credentials.login else { return Ok(()) };
-        let mut line = Vec::new();
-        wire::encode(&Message::plain(Body::Login(login.token())), &mut line);
-        self.write(&line)?;
-        let answer = self.answer(Some(Instant::now() + wait))?;
-        self.link.iter_mut().for_each(|link| link.answers = 0);
-        match error_in(&answer) {
-            Some(error) if is_denial(&error.code) => Err(ConnectionError::Login(address, error)),
-            Some(error) if error.retry => {
-                Err(ConnectionError::Connect(address.clone(), io::Error::other(refusal(&address, &error))))
-            }
-            // A program that knows no tokens may serve the request all the same.
-            _ => Ok(()),
-        }
     }
 }
 

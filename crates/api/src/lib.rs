@@ -7,6 +7,7 @@
 //!   lock           a lease as a lock
 //!   question       requests with one kind of answer, and lists in pages
 //!   ask            typed requests, errors, redirects;  waiting: for the end of a job;  event_stream: reconnects
+//!   masters        the masters of a cluster;  failover: follows a job from one to another
 //!   connection     lines over TCP or TLS;  credentials: its token and certificates
 //! ```
 
@@ -15,7 +16,9 @@ mod client;
 pub mod connection;
 pub mod credentials;
 pub mod event_stream;
+pub mod failover;
 mod lock;
+pub mod masters;
 mod member;
 mod node;
 pub mod question;

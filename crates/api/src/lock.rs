@@ -47,8 +47,8 @@ impl Lock {
     pub(super) fn acquire(like: &Connection, name: &str, wait: Duration) -> Result<Option<Lock>, AskError> {
         let holder = format!("{}-{}", std::process::id(), Uuid::new_v4().simple());
         let until = Arc::new(AtomicU64::new(0));
-        let address = like.address();
-        let node = Connection::new(address.clone(), PATIENCE).showing(like.credentials.clone());
+        let mut node = like.another();
+        node.patience = PATIENCE;
         let mut tenure = Tenure { node, name: name.to_owned(), holder, fence: 0, until: Arc::clone(&until) };
         let acquire = LeaseAction::Acquire { holder: tenure.holder.clone(), ttl: DEFAULT_LEASE_TTL, wait };
         match tenure.ask(acquire, wait) {
@@ -72,7 +72,7 @@ impl Lock {
             // Otherwise the lease becomes free by itself, after 10 s.
             let _ = tenure.ask(LeaseAction::Release { holder, fence }, Duration::ZERO);
         });
-        let thread = thread.map_err(|error| ConnectionError::Connect(address.clone(), error))?;
+        let thread = thread.map_err(|error| ConnectionError::Connect(like.address().clone(), error))?;
         Ok(Some(Lock { fence, until, stop: Some(stop), thread: Some(thread) }))
     }
 }

@@ -39,7 +39,7 @@ impl Client {
     /// The keys that begin with `prefix`, in order, without their values.
     pub fn keys(&mut self, prefix: &str) -> Result<Vec<Entry>, Error> {
         let page = |after| Body::Keys(Box::new(Keys { prefix: prefix.to_owned(), after }));
-        let (_, pages) = all_pages::<KeyPage>(&mut self.node, Duration::ZERO, page)?;
+        let (_, pages) = all_pages::<KeyPage>(self.node.roam(), Duration::ZERO, page)?;
         Ok(pages.into_iter().flat_map(|page| page.keys).collect())
     }
 
@@ -52,7 +52,7 @@ impl Client {
     }
 
     fn another_connection(&self) -> Connection {
-        Connection::new(self.node.address().clone(), self.node.patience).showing(self.node.credentials.clone())
+        self.node.another()
     }
 
     /// Sets or deletes a value. Returns the last answer line and the version in it.
@@ -71,7 +71,8 @@ impl Client {
             let (part, offset) = (value.map(|value| piece(&value[sent..])), sent as u64);
             sent += part.map_or(0, <[u8]>::len);
             let request = Publish { key: key.to_owned(), value: part.map(Into::into), ttl, offset, more: sent < size };
-            let (line, answer) = question::<Published>(&mut self.node, Body::Publish(request.into()), Duration::ZERO)?;
+            let (line, answer) =
+                question::<Published>(self.node.roam(), Body::Publish(request.into()), Duration::ZERO)?;
             if sent == size {
                 let version = answer.version.ok_or_else(|| unexpected(self.node.address(), &line.concat()))?;
                 return Ok((line.concat(), version));
@@ -85,7 +86,7 @@ impl Client {
         let (mut value, mut version) = (Vec::new(), None);
         loop {
             let request = Read { key: key.to_owned(), offset: value.len() as u64, whole: false };
-            let (line, entry) = match question::<Entry>(&mut self.node, Body::Read(request.into()), Duration::ZERO) {
+            let (line, entry) = match question::<Entry>(self.node.roam(), Body::Read(request.into()), Duration::ZERO) {
                 Err(error) if error.is_code(&ErrorCode::NotFound) => return Ok(None),
                 outcome => outcome?,
             };

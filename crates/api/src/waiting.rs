@@ -1,26 +1,19 @@
-//! Waits for the end of a job. Passes on its output, reconnects, and repeats the query until the job has ended or the
-//! time limit is reached.
+//! Waits for the end of a job. Passes on its output, and repeats the query until the job has ended or the time limit is
+//! reached. Once the job is accepted, the loss of a master never ends the wait: it goes on wherever the job turns up.
 
 use std::time::{Duration, Instant};
 
 use mutirao_wire::text::printable;
-use mutirao_wire::time::Backoff;
 use mutirao_wire::{
-    Body, ErrorCode, JobAnswer, JobId, JobOutput, JobRef, JobStatus, JobTask, JobView, MAX_WAIT, Message, RequestId,
-    ResultQuery, Watch,
+    Address, Body, ErrorCode, JobAnswer, JobId, JobOutput, JobRef, JobStatus, JobTask, JobView, MAX_WAIT, Message,
+    RequestId, ResultQuery, Watch,
 };
 
-use super::ask::{AskError, Conversation, Reply, accept, ask, may_repeat, unexpected};
+use super::ask::{AskError, Conversation, PAUSES, Reply, accept, ask, unexpected};
+use super::connection::ConnectionError;
+use super::failover::{Next, Search, Submission, is_standby};
+use super::masters::AWAY;
 use super::question::Answer;
-
-/// How long a node may be unreachable. A restarted master is back within seconds.
-const AWAY: Duration = Duration::from_secs(60);
-
-/// After a connection that lasted this long, a new outage gets the full [`AWAY`] again.
-const STOOD: Duration = Duration::from_secs(15);
-
-/// First and longest pause before reconnecting, and before repeating a query that the node answered without waiting.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// If the job has not started after this time, the user is told why.
 const TOLD_AFTER: Duration = Duration::from_secs(2);
@@ -81,53 +74,77 @@ impl Waiting<'_> {
     /// Sends `first`, a SUBMIT or RESULT with `WAIT_MS`, and repeats the query until the end. Returns the last answer:
     /// a redirect of a SUBMIT, or the job, which has ended unless the time limit was reached.
     pub fn run(&mut self, talk: &mut dyn Conversation, first: Body) -> Result<Reply, AskError> {
+        let options = if let Body::SubmitWith(with) = &first { Some(&with.options) } else { None };
+        let mut submission = Submission::new(first.as_submit().and_then(|submit| submit.key.clone()), options);
         let mut question = first;
-        let mut lost_since: Option<Instant> = None;
+        let mut seen = Seen { has_connected: talk.is_acquainted(), ..Seen::default() };
         let mut pauses = PAUSES;
-        let mut connected = false;
+        let mut away_since: Option<Instant> = None;
+        let mut told_away = false;
         loop {
             let began = Instant::now();
-            let outcome = self.ask(talk, &question);
-            if began.elapsed() >= STOOD {
-                (lost_since, pauses) = (None, PAUSES);
-            }
-            let away = match &outcome {
-                // If the first connection fails, the address is probably wrong, so do not retry.
-                Err(error) if error.is_unreachable() => connected,
-                Err(error) if error.is_lost() => may_repeat(&question),
-                // A stopping master refuses requests, but may be restarted.
-                Err(error) if error.is_code(&ErrorCode::Stopping) => connected && may_repeat(&question),
-                _ => false,
-            };
-            if away {
-                connected = true;
-                let since = *lost_since.get_or_insert_with(Instant::now);
-                if since.elapsed() >= AWAY || self.is_over() {
-                    return outcome;
+            let error = match self.ask(talk, &question, &mut seen) {
+                Ok(reply) => {
+                    let Body::JobAnswer(answer) = &reply.message.body else { return Ok(reply) };
+                    if answer.job.status.is_ended() || self.is_over() {
+                        return Ok(reply);
+                    }
+                    None
                 }
+                Err(error) => Some(error),
+            };
+            if error.is_none() || seen.is_back {
+                away_since = None;
+                told_away = false;
+            }
+            if let Some(error) = error {
+                let away = away_since.get_or_insert_with(Instant::now).elapsed();
+                let job = match (&seen.job, &question) {
+                    (Some(id), _) => Some(JobRef::Id(id.clone())),
+                    (None, Body::Result(query)) => Some(query.job.clone()),
+                    (None, _) => None,
+                };
+                let asked = talk.address().clone();
+                let awaited = match job {
+                    Some(job) => follow(talk, &job, &error, &mut seen),
+                    None => match submission.after(talk, &error) {
+                        Next::Accepted(job) => {
+                            self.accepted(&job, &mut seen);
+                            Some(asked.clone())
+                        }
+                        Next::Repeat if away < AWAY && !self.is_over() => Some(asked.clone()),
+                        Next::Repeat | Next::Fail => return Err(submission.give_up(error)),
+                    },
+                };
+                let Some(awaited) = awaited else { return Err(error) };
+                if *talk.address() == asked && self.is_over() {
+                    return seen.last.filter(|job| !job.status.is_ended()).map(unfinished).ok_or(error);
+                }
+                if away >= TOLD_AFTER && !std::mem::replace(&mut told_away, true) {
+                    let why = if awaited == asked { error.to_string() } else { format!("{awaited} does not answer") };
+                    (self.tell)(&format!("waiting: {why}; no other master has the job"));
+                }
+            }
+            // A query that ends at once must not be repeated at once.
+            if began.elapsed() < PAUSES.longest {
                 (self.pause)(pauses.fail());
-                self.renew(&mut question);
-                continue;
-            }
-            let reply = outcome?;
-            connected = true;
-            lost_since = None;
-            let Body::JobAnswer(answer) = &reply.message.body else { return Ok(reply) };
-            // A short job may end before the query beside the SUBMIT is answered.
-            if let Some(told) = self.told.take() {
-                told(&answer.job.job_id);
-            }
-            if answer.job.status.is_ended() || self.is_over() {
-                return Ok(reply);
-            }
-            question = self.query(JobRef::Id(answer.job.job_id.clone()));
-            if began.elapsed() >= PAUSES.first {
-                pauses = PAUSES;
             } else {
-                // The node did not wait as requested, so pause before the next query.
-                (self.pause)(pauses.fail());
+                pauses = PAUSES;
+            }
+            match &seen.job {
+                Some(id) => question = self.query(JobRef::Id(id.clone())),
+                None => self.renew(&mut question),
             }
         }
+    }
+
+    /// Notes that a master has the job.
+    fn accepted(&mut self, job: &JobView, seen: &mut Seen) {
+        if let Some(told) = self.told.take() {
+            told(&job.job_id);
+        }
+        seen.job = Some(job.job_id.clone());
+        seen.last = Some(job.clone());
     }
 
     /// The next query for a job.
@@ -146,28 +163,43 @@ impl Waiting<'_> {
     }
 
     /// Sends one query, passes on the output that arrives, and returns the answer.
-    fn ask(&mut self, talk: &mut dyn Conversation, question: &Body) -> Result<Reply, AskError> {
+    fn ask(&mut self, talk: &mut dyn Conversation, question: &Body, seen: &mut Seen) -> Result<Reply, AskError> {
+        seen.is_back = false;
         talk.send(&Message::plain(question.clone()))?;
+        seen.has_connected = true;
+        // The question has left, so a failure of what follows must not look as if nothing was sent.
+        let lost = |error: AskError, talk: &dyn Conversation| match error {
+            error if error.is_unreachable() => ConnectionError::Closed(talk.address().clone()).into(),
+            error => error,
+        };
         let beside = match question.as_submit() {
             Some(submit) if self.told.is_some() => submit.key.clone(),
             _ => None,
         };
         // The SUBMIT is answered when the job ends. This query is answered as soon as the job is accepted.
         if let Some(key) = &beside {
-            talk.send(&Message::plain(status_query(JobRef::Key(key.clone()), None)))?;
+            talk.send(&Message::plain(status_query(JobRef::Key(key.clone()), None))).map_err(|it| lost(it, talk))?;
         }
         let (wait, job) = match (question.as_submit(), question) {
             (Some(submit), _) => (submit.wait, submit.key.clone().map(JobRef::Key)),
             (_, Body::Result(query)) => (query.wait, Some(query.job.clone())),
             _ => (None, None),
         };
-        if let Some(job) = job.filter(|_| wait.is_some_and(|wait| wait > TOLD_AFTER)) {
-            talk.send(&Message { id: RequestId::new(REASON), body: status_query(job, Some(TOLD_AFTER)) })?;
+        if let Some(job) = job.clone().filter(|_| wait.is_some_and(|wait| wait > TOLD_AFTER)) {
+            talk.send(&Message { id: RequestId::new(REASON), body: status_query(job, Some(TOLD_AFTER)) })
+                .map_err(|it| lost(it, talk))?;
         }
         let deadline = Instant::now() + wait.unwrap_or_default() + talk.patience();
         let mut told_reason = false;
         loop {
-            let reply = talk.receive(Some(deadline))?;
+            let reply = match &job {
+                Some(job) => talk.attend(job, deadline)?,
+                None => talk.receive(Some(deadline))?,
+            };
+            if let Body::JobAnswer(answer) = &reply.message.body {
+                self.accepted(&answer.job, seen);
+                seen.is_back = true;
+            }
             if reply.message.id.as_ref().is_some_and(|id| id.as_str() == REASON) {
                 if let Body::JobAnswer(answer) = &reply.message.body
                     && !told_reason
@@ -175,15 +207,20 @@ impl Waiting<'_> {
                     && let Some(reason) = &answer.job.reason
                 {
                     (self.tell)(&format!("job {} {}", answer.job.job_id, printable(reason)));
+                    if is_standby(&answer.job) {
+                        // Only the master that runs the job has its output.
+                        let asked = talk.address().clone();
+                        talk.find(&JobRef::Id(answer.job.job_id.clone()));
+                        if *talk.address() != asked {
+                            return Err(ConnectionError::Closed(asked).into());
+                        }
+                    }
                 }
                 continue;
             }
             match &reply.message.body {
-                Body::JobOutput(output) => (self.print)(output),
+                Body::JobOutput(output) => seen.new_part(output).iter().for_each(|new| (self.print)(new)),
                 Body::JobAnswer(answer) if beside.is_some() && answer.task == JobTask::Result => {
-                    if let Some(told) = self.told.take() {
-                        told(&answer.job.job_id);
-                    }
                     if let Some(note) = no_worker_note(&answer.job) {
                         told_reason = true;
                         (self.tell)(&format!("note: {note}"));
@@ -196,6 +233,62 @@ impl Waiting<'_> {
             }
         }
     }
+}
+
+/// What a wait has seen so far.
+#[derive(Default)]
+struct Seen {
+    /// Whether any connection was made. If the first one fails, the address is probably wrong.
+    has_connected: bool,
+    /// Whether the last query has reached a master that has the job.
+    is_back: bool,
+    /// The id of the job, once it is accepted.
+    job: Option<JobId>,
+    /// The last state of the job.
+    last: Option<JobView>,
+    /// The attempt that has printed last, and the position after its output.
+    printed: (u32, u64),
+}
+
+impl Seen {
+    /// The part of a piece that was not passed on yet. After a lost connection, some output arrives twice.
+    fn new_part(&mut self, output: &JobOutput) -> Option<JobOutput> {
+        let (Some(at), Some(end)) = (output.at, output.end()) else { return Some(output.clone()) };
+        let next = if self.printed.0 == output.attempt { self.printed.1.max(at) } else { at };
+        let data = output.data.get(usize::try_from(next - at).ok()?..).filter(|data| !data.is_empty())?.to_vec();
+        self.printed = (output.attempt, end);
+        Some(JobOutput { at: Some(next), data, ..output.clone() })
+    }
+}
+
+/// Looks for the job after its query has failed. Returns the master to wait for, or `None` if the error is final.
+fn follow(talk: &mut dyn Conversation, job: &JobRef, error: &AskError, seen: &mut Seen) -> Option<Address> {
+    let is_busy = matches!(error, AskError::Refused(_, answer) if answer.retry) && seen.job.is_some();
+    let is_away = (error.is_away() && seen.has_connected) || is_busy;
+    let is_unknown = error.is_code(&ErrorCode::NotFound);
+    if !(is_away || is_unknown || error.is_unreachable()) {
+        return None;
+    }
+    let asked = talk.address().clone();
+    match talk.find(job) {
+        Search::Found(view) => {
+            seen.job = Some(view.job_id.clone());
+            seen.last = Some(*view);
+            Some(asked)
+        }
+        Search::Away(master) if is_unknown || is_away => Some(master),
+        _ => is_away.then_some(asked),
+    }
+}
+
+/// The answer for a job whose master is away when the time is over: its last known state.
+fn unfinished(job: JobView) -> Reply {
+    let reason = Some("its master does not answer; this is the last known state".to_owned());
+    let answer = JobAnswer { task: JobTask::Result, duplicate: false, job: JobView { reason, ..job } };
+    let message = Message::plain(Body::JobAnswer(Box::new(answer)));
+    let mut line = Vec::new();
+    mutirao_wire::encode(&message, &mut line);
+    Reply { line: String::from_utf8_lossy(line.trim_ascii_end()).into_owned(), message }
 }
 
 #[cfg(test)]
@@ -336,6 +429,23 @@ mod tests {
         let (outcome, _, pauses) = run(&mut script, None, None);
         assert!(outcome.unwrap_err().is_lost());
         assert_eq!((script.told().len(), pauses), (1, 0));
+    }
+
+    #[test]
+    fn an_accepted_job_is_asked_for_by_its_id_however_often_its_master_is_away() {
+        let stopping = Act::Say(Body::Error(Box::new(ErrorAnswer::new("RESULT", ErrorCode::Stopping, "bye"))));
+        let away = (0..500).map(|_| Act::Refuse);
+        let acts = [answer(JobStatus::Running), stopping].into_iter().chain(away).chain([answer(JobStatus::Ok)]);
+        let mut script = Script::new("a:1", acts);
+        assert_eq!(run(&mut script, Some("k"), None).0.unwrap(), JobStatus::Ok);
+        assert!(script.told()[1..].iter().all(|body| matches!(body, Body::Result(_))));
+    }
+
+    #[test]
+    fn a_master_that_stops_before_its_first_answer_has_not_refused_the_job() {
+        let stopping = Act::Say(Body::Error(Box::new(ErrorAnswer::new("SUBMIT", ErrorCode::Stopping, "bye"))));
+        let mut script = Script::new("a:1", [stopping, Act::Refuse, answer(JobStatus::Ok)]);
+        assert_eq!(run(&mut script, Some("k"), None).0.unwrap(), JobStatus::Ok);
     }
 
     #[test]

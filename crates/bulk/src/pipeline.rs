@@ -32,6 +32,8 @@ pub enum Fate {
     },
     /// Temporarily refused, with the reason.
     Later(String),
+    /// Not accepted yet, with the reason, but the node may have stored it.
+    Unsure(String),
     /// Permanently refused, with the reason.
     Refused(String),
 }
@@ -113,16 +115,25 @@ impl Pipeline {
         match fate {
             Fate::Accepted { known } => {
                 self.accepted += 1;
-                self.known += usize::from(known && !self.unsure.remove(&job));
+                let was_unsure = self.unsure.remove(&job);
+                self.known += usize::from(known && !was_unsure);
                 self.window = (self.window + 1).min(WINDOW);
                 self.pauses = PAUSES;
                 self.last_trouble.clear();
+            }
+            Fate::Unsure(why) => {
+                self.unsure.insert(job);
+                self.again.insert(job);
+                self.trouble(why);
             }
             Fate::Later(why) => {
                 self.again.insert(job);
                 self.trouble(why);
             }
-            Fate::Refused(why) => self.refused.push((job, why)),
+            Fate::Refused(why) => {
+                self.unsure.remove(&job);
+                self.refused.push((job, why));
+            }
         }
     }
 
@@ -132,6 +143,47 @@ impl Pipeline {
         self.unsure.extend(&sent);
         self.again.extend(sent);
         self.trouble(why);
+    }
+
+    /// Handles a connection that could not be made. No job has left.
+    pub fn unreachable(&mut self, why: String) {
+        self.resend();
+        self.trouble(why);
+    }
+
+    /// Sends the jobs in flight again.
+    pub fn resend(&mut self) {
+        self.again.extend(std::mem::take(&mut self.in_flight));
+    }
+
+    /// The jobs that a node may have although it has not said so.
+    pub fn unsure(&self) -> &SortedSet<usize> {
+        &self.unsure
+    }
+
+    /// Counts a job as accepted that is not in flight, because a master was found to have it.
+    pub fn found(&mut self, job: usize) {
+        self.again.extend(self.next..job);
+        self.next = self.next.max(job + 1);
+        self.again.remove(&job);
+        self.unsure.remove(&job);
+        self.accepted += 1;
+    }
+
+    /// Does not send a job any more until it is released.
+    pub fn hold(&mut self, job: usize) {
+        self.in_flight.remove(&job);
+        self.again.remove(&job);
+    }
+
+    /// Sends these held jobs again.
+    pub fn release(&mut self, jobs: impl IntoIterator<Item = usize>) {
+        self.again.extend(jobs);
+    }
+
+    /// Whether all jobs that have no outcome are held.
+    pub fn is_idle(&self) -> bool {
+        self.in_flight.is_empty() && self.again.is_empty() && self.next == self.total
     }
 
     fn trouble(&mut self, why: String) {
@@ -155,7 +207,10 @@ impl Pipeline {
         let left: SortedSet<usize> = left.chain(self.next..self.total).collect();
         self.next = self.total;
         self.gave_up = true;
-        self.refused.extend(left.into_iter().map(|job| (job, format!("given up: {}", self.last_trouble))));
+        for job in left {
+            let fate = if self.unsure.contains(&job) { "may have been accepted" } else { "given up" };
+            self.refused.push((job, format!("{fate}: {}", self.last_trouble)));
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! ```text
 //!   <state>/submissions/<hash of master and file>-<n>      n: number among simultaneous runs of the same file
 //!   9b2f...                                                id of the run; with the position of a job it forms the KEY
+//!   @lab:9101                                              a master to which jobs were sent
 //!   1 3fa9c1d2-7-41                                        position of an accepted job, and its id
 //! ```
 //!
@@ -38,6 +39,8 @@ pub struct Record {
     pub accepted: SortedMap<String, JobId>,
     /// The job that was accepted last in that run.
     pub last: Option<JobId>,
+    /// The masters to which jobs were sent. They may have jobs that are not recorded.
+    pub masters: Vec<Address>,
     /// Time since that run was interrupted.
     pub age: Duration,
     /// Locked while this process runs. `None` if the record cannot be written.
@@ -47,7 +50,14 @@ pub struct Record {
 impl Record {
     /// Creates a record that is not stored.
     pub fn unkept() -> Record {
-        Record { run: new_key(), accepted: SortedMap::new(), last: None, age: Duration::ZERO, file: None }
+        Record {
+            run: new_key(),
+            accepted: SortedMap::new(),
+            last: None,
+            masters: Vec::new(),
+            age: Duration::ZERO,
+            file: None,
+        }
     }
 
     /// Opens the record of an interrupted run of the same file with the same master, or creates one. Expired records
@@ -85,6 +95,7 @@ impl Record {
         let mut record = Record { age: age(&file.metadata()?), ..Record::unkept() };
         if let Some(run) = lines.next() {
             record.run = run.to_owned();
+            record.masters = lines.clone().filter_map(|line| line.strip_prefix('@')?.parse().ok()).collect();
             for (place, id) in lines.filter_map(|line| line.split_once(' ')) {
                 if let Some(id) = JobId::new(id) {
                     record.accepted.insert(place.to_owned(), id.clone());
@@ -104,6 +115,7 @@ impl Record {
     /// Discards the interrupted run, so that every job is submitted again.
     pub fn begin_anew(&mut self) -> io::Result<()> {
         (self.run, self.accepted, self.last) = (new_key(), SortedMap::new(), None);
+        self.masters.clear();
         let Some((_, file)) = &mut self.file else { return Ok(()) };
         let file = file.get_mut();
         file.set_len(0)?;
@@ -116,6 +128,14 @@ impl Record {
         if let Some((_, file)) = &mut self.file {
             // A job that is not recorded is sent again with its key.
             let _: io::Result<()> = writeln!(file, "{place} {id}");
+        }
+    }
+
+    /// Adds a master before it gets jobs. [`Record::flush`] writes it.
+    pub fn note_master(&mut self, master: &Address) {
+        if let Some((_, file)) = self.file.as_mut().filter(|_| !self.masters.contains(master)) {
+            let _: io::Result<()> = writeln!(file, "@{master}");
+            self.masters.push(master.clone());
         }
     }
 
@@ -168,6 +188,7 @@ mod tests {
         let base = tempfile::tempdir().unwrap();
         let mut first = open(&base, "one");
         note(&mut first, "1");
+        first.note_master(&"b:1".parse().unwrap());
         note(&mut first, "2.2");
         let run = first.run.clone();
         drop(first);
@@ -176,6 +197,7 @@ mod tests {
             (&again.run, again.accepted.keys().map(String::as_str).collect::<Vec<_>>()),
             (&run, vec!["1", "2.2"])
         );
+        assert_eq!(again.masters, ["b:1".parse::<Address>().unwrap()]);
         assert_eq!(again.last, JobId::new("m-1-2.2"));
         assert_ne!(open(&base, "other").run, run);
         assert_ne!(Record::open(base.path(), &"b:1".parse().unwrap(), b"one").unwrap().run, run);

@@ -1,7 +1,7 @@
 //! `node submit --file --wait`: prints the results of a file of jobs as NDJSON, in the order in which the jobs end.
 //!
 //! Results are requested over a separate connection while other jobs are still being submitted, because a master keeps
-//! results only for a limited time.
+//! results only for a limited time. The connection goes from master to master while jobs are missing at the current one.
 
 use std::io;
 use std::thread::sleep;
@@ -11,14 +11,18 @@ use crossbeam_channel::Receiver;
 use mutirao_api::ask::{AskError, line, refusal};
 use mutirao_api::waiting::status_query;
 use mutirao_command::exit;
-use mutirao_wire::{Body, ErrorCode, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
+use mutirao_sorted::SortedMap;
+use mutirao_wire::{Address, Body, ErrorCode, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
 
 use crate::exchange::Exchange;
 use crate::job_file::Place;
 use crate::pipeline::Fate;
 
-/// How long a node may be unreachable.
-pub const AWAY: Duration = Duration::from_secs(60);
+/// How long jobs that the current master does not know wait behind those that it has.
+const STAY: Duration = Duration::from_secs(3);
+
+/// The pause before the next master is asked for jobs that are still missing.
+const PAUSE: Duration = Duration::from_millis(200);
 
 /// What the file says about an accepted job.
 #[derive(Clone, Debug)]
@@ -34,7 +38,7 @@ pub struct Awaited {
 pub struct Tally {
     /// Ended with OK.
     pub ok: usize,
-    /// Ended otherwise, or unknown to the master.
+    /// Ended otherwise, or unknown to all masters.
     pub failed: usize,
     /// Not ended within the time limit.
     pub unfinished: usize,
@@ -56,6 +60,8 @@ impl Tally {
 
 /// What became of a job.
 pub struct Outcome<'a, T> {
+    /// The master that has answered.
+    pub master: &'a Address,
     /// The id of the job.
     pub id: &'a JobId,
     /// What the caller has said about it.
@@ -79,7 +85,7 @@ pub enum ResultsError {
     /// The master refused a request.
     #[error(transparent)]
     Ask(#[from] AskError),
-    /// The master was unreachable for too long, with the last error.
+    /// No master could be reached when the time was over, with the last error.
     #[error("{0}")]
     Lost(String),
     /// The results cannot be written.
@@ -87,14 +93,29 @@ pub enum ResultsError {
     Output(#[from] io::Error),
 }
 
+impl ResultsError {
+    /// The exit code. Jobs whose master is away have not failed.
+    pub fn exit_code(&self) -> u8 {
+        if matches!(self, ResultsError::Lost(_)) { exit::UNFINISHED } else { exit::FAILURE }
+    }
+}
+
 /// Requests the results of these jobs, until all have ended and no more can follow, or until the time limit.
+/// Masters that are away are waited for.
 pub fn results<T>(
     jobs: &Receiver<(JobId, T)>,
     mut exchange: Exchange,
     until: Option<Instant>,
     print: &mut Print<'_, T>,
 ) -> Result<Tally, ResultsError> {
-    let (mut asked, mut tally, mut lost_since) = (Vec::<(JobId, T)>::new(), Tally::default(), None);
+    let mut asked = Vec::<(JobId, T)>::new();
+    let mut tally = Tally::default();
+    // The masters that do not know a job, and the jobs that are held until the next master is asked.
+    let mut denied = SortedMap::<usize, Vec<Address>>::new();
+    let mut held = Vec::new();
+    let mut arrived = Instant::now();
+    let mut late_failures = 0;
+    let mut told_away = Vec::new();
     loop {
         let next = if exchange.jobs.is_done() { jobs.recv().ok() } else { None };
         if exchange.jobs.is_done() && next.is_none() {
@@ -114,8 +135,9 @@ pub fn results<T>(
         let answers = exchange.turn(&request, &|id| id.as_str().parse().ok().filter(|job| *job < asked.len()))?;
         let is_over = until.is_some_and(|until| until <= Instant::now());
         let mut outcomes = Vec::new();
+        let master = exchange.address().clone();
         for (job, body) in &answers {
-            lost_since = None;
+            let mut ended = true;
             let (status, view, reason) = match body {
                 Body::JobAnswer(answer) if answer.job.status.is_ended() || is_over => {
                     match answer.job.status {
@@ -123,12 +145,32 @@ pub fn results<T>(
                         status if status.is_ended() => tally.failed += 1,
                         _ => tally.unfinished += 1,
                     }
+                    ended = answer.job.status.is_ended();
                     (answer.job.status.as_str(), Some(&answer.job), answer.job.reason.as_deref())
                 }
-                Body::Error(error) if !error.retry || is_over => {
+                Body::Error(error) if error.code == ErrorCode::NotFound => {
+                    exchange.client.look_around();
+                    let deniers = denied.entry(*job).or_default();
+                    if !deniers.contains(&master) {
+                        deniers.push(master.clone());
+                    }
+                    let awaited = exchange.masters().awaited(&JobRef::Id(asked[*job].0.clone()), deniers);
+                    if awaited.is_empty() {
+                        tally.failed += 1;
+                        ("FORGOTTEN", None, Some("no master knows this job any more"))
+                    } else if is_over && awaited.iter().all(|master| exchange.masters().is_away(master)) {
+                        tally.unfinished += 1;
+                        ended = false;
+                        ("UNKNOWN", None, Some("the master that may have this job does not answer"))
+                    } else {
+                        exchange.jobs.hold(*job);
+                        held.push(*job);
+                        continue;
+                    }
+                }
+                Body::Error(error) if !error.retry => {
                     tally.failed += 1;
-                    let status = if error.code == ErrorCode::NotFound { "FORGOTTEN" } else { "UNKNOWN" };
-                    (status, None, Some(error.detail.as_str()))
+                    ("UNKNOWN", None, Some(error.detail.as_str()))
                 }
                 // All requests can be repeated.
                 Body::Error(error) => {
@@ -141,20 +183,34 @@ pub fn results<T>(
                 }
             };
             let (id, about) = &asked[*job];
-            let ended = view.is_none_or(|view| view.status.is_ended());
+            denied.remove(job);
+            late_failures = 0;
             let result = view.and_then(|view| view.result.as_ref());
-            outcomes.push(Outcome { id, about, status, ended, result, reason });
+            outcomes.push(Outcome { master: &master, id, about, status, ended, result, reason });
             exchange.jobs.settle(*job, Fate::Accepted { known: false });
         }
         if !outcomes.is_empty() {
             print(&outcomes, tally)?;
         }
-        if let Some(pause) = exchange.jobs.pause() {
-            if lost_since.get_or_insert_with(Instant::now).elapsed() >= AWAY || is_over {
+        let others = exchange.masters().others(&master);
+        let pause = exchange.jobs.pause();
+        if pause.is_some() {
+            late_failures += usize::from(is_over);
+            // Each master gets two chances: one to be seen away, and one to answer for what is left.
+            if late_failures > 2 * others.len() {
                 return Err(ResultsError::Lost(exchange.jobs.last_trouble));
             }
-            sleep(pause);
+            if exchange.masters().is_away(&master) && !told_away.contains(&master) {
+                told_away.push(master.clone());
+                eprintln!("waiting: {}; the accepted jobs are kept", exchange.jobs.last_trouble);
+            }
+        } else if held.is_empty() || (!exchange.jobs.is_idle() && arrived.elapsed() < STAY) {
+            continue;
         }
+        sleep(pause.unwrap_or(PAUSE).min(2 * PAUSE));
+        exchange.jobs.release(held.drain(..));
+        exchange.move_to(others.first().unwrap_or(&master));
+        arrived = Instant::now();
     }
 }
 
@@ -198,6 +254,7 @@ mod tests {
     use std::io::{BufRead, Write};
 
     use crossbeam_channel::unbounded;
+    use mutirao_api::connection::Connection;
     use mutirao_api::scripted::peer;
 
     use super::*;
@@ -246,7 +303,7 @@ mod tests {
         drop(accepted);
         let mut out = Vec::new();
         let mut print = |jobs: &[Outcome<'_, Awaited>], _| out.write_all(&rows(jobs));
-        let exchange = Exchange::patient(&master, Duration::from_secs(20));
+        let exchange = Exchange::patient(&Connection::new(master, Duration::from_secs(20)));
         let tally = results(&jobs, exchange, None, &mut print).unwrap();
         assert_eq!(tally, Tally { ok: 4, failed: 1, unfinished: 0 });
         let out = String::from_utf8(out).unwrap();

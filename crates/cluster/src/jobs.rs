@@ -30,7 +30,7 @@ pub(super) fn submit_all(address: &Address, count: u32, job: Duration, local: bo
     let mut options = JobOptions::default();
     options.local = local;
     let (jobs, _) = job_file::read(text.as_bytes(), &new_key(), &|_| false, &plain, &options);
-    let mut exchange = Exchange::new(jobs.len(), address, PATIENCE, false);
+    let mut exchange = Exchange::new(jobs.len(), &mutirao_command::credentials::connection(address, PATIENCE), false);
     exchange.jobs.begin_slowly();
     exchange::submit(&mut exchange, &jobs, GIVE_UP, |_, _| {}).map_err(|error| error.to_string())?;
     exchange.jobs.refused.first().map_or(Ok(count), |(_, why)| Err(why.clone()))

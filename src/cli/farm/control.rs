@@ -86,7 +86,7 @@ fn await_safety(to: &ToArgs, drained: ControlAnswer, limit: Option<Duration>) ->
     eprintln!("{}", printable(&drained.detail));
     let mut master = to.open();
     if let Some(address) = drained.address {
-        master = ToArgs { to: address, ..to.clone() }.open();
+        master = mutirao_command::credentials::connection(&address, to.patience.0);
         // That master may not have heard of its drain yet.
         ask(&mut master, ControlAction::Drain, &drained.worker)?;
     }

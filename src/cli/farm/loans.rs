@@ -28,7 +28,7 @@ use crate::cli::output::table::{self, Columns};
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct LoansArgs {
     /// The master to ask
-    #[arg(value_name = "HOST:PORT", env = "NODE_TO", default_value = "127.0.0.1:9101")]
+    #[arg(value_name = "HOST:PORT", env = "NODE_TO", default_value = "127.0.0.1:9101", value_parser = crate::cli::node_args::first_there)]
     address: Address,
 
     /// Continue with a line for each event about loans and workers, until Ctrl-C

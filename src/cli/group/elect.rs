@@ -1,13 +1,14 @@
 //! `node elect`: runs a command on one machine of a cluster at a time, under a named lease.
 
 use std::ffi::OsString;
-use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use mutirao_command::values::{Label, Span};
 use mutirao_elect::{Missed, Options};
-use mutirao_wire::{Address, LEASE_TTL};
+use mutirao_wire::LEASE_TTL;
+
+use crate::cli::node_args::Named;
 
 /// Longest interval of a timetable.
 const LONGEST_EVERY: Duration = Duration::from_secs(366 * 86_400);
@@ -29,7 +30,7 @@ pub(crate) struct ElectArgs {
     /// Master to ask; repeat it or separate several by commas or spaces to name alternatives. Other members of its
     /// group are also asked
     #[arg(long, env = "NODE_TO", value_name = "HOST:PORT", default_value = "127.0.0.1:9101")]
-    to: Vec<Masters>,
+    to: Vec<Named>,
 
     /// How long the lease lasts without a renewal, 1 s to 1 h. If a machine fails, another one takes over after this
     /// time at the latest
@@ -128,21 +129,6 @@ Runs are due by the clock of the lease holder. If that clock is ahead, runs
 start early, and the next holder waits until its own clock has caught up. The
 leading master refuses runs that are more than an hour ahead of its own clock,
 and drops such runs if they were recorded before.";
-
-/// `--to`: masters, separated by commas or spaces.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Masters(Vec<Address>);
-
-impl FromStr for Masters {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Masters, String> {
-        let words = text.split([',', ' ']).filter(|word| !word.is_empty());
-        let masters: Vec<Address> =
-            words.map(|word| word.parse().map_err(|error| format!("{error}"))).collect::<Result<_, String>>()?;
-        if masters.is_empty() { Err("expected HOST:PORT, or several of them".to_owned()) } else { Ok(Masters(masters)) }
-    }
-}
 
 fn parse_every(text: &str) -> Result<Span, String> {
     let span: Span = text.parse()?;

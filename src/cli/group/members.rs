@@ -25,7 +25,7 @@ pub(crate) struct NodeGroupArgs {
 
 impl NodeGroupArgs {
     fn request(&self) -> RequestArgs {
-        RequestArgs { to: self.node.to(), json: self.json }
+        RequestArgs { to: self.node.to().only_first(), json: self.json }
     }
 }
 
@@ -87,10 +87,12 @@ pub(crate) fn run(command: GroupCommand) -> u8 {
             (request, MembersAction::Remove { server_id: member, force })
         }
         GroupCommand::Lead { member, request } => (request, MembersAction::Lead { server_id: member }),
-        GroupCommand::Join { target, request } => (request, MembersAction::Join { target }),
+        GroupCommand::Join { target, request } => {
+            (RequestArgs { to: request.to.only_first(), ..request }, MembersAction::Join { target })
+        }
         GroupCommand::Recover { confirm: Some(confirm), args } => (args.request(), MembersAction::Recover { confirm }),
         GroupCommand::Recover { confirm: None, args } => {
-            let (to, form) = (args.node.to(), Form::here(false));
+            let (to, form) = (args.node.to().only_first(), Form::here(false));
             return CommandOutput::answer(elect(&mut to.open()), form, |answer| warning(&answer, &to.to)).print();
         }
     };

@@ -18,7 +18,7 @@ use crate::cli::output::pretty::pretty;
 #[derive(Args, Debug)]
 pub(crate) struct SendArgs {
     /// The node to ask
-    #[arg(value_name = "HOST:PORT")]
+    #[arg(value_name = "HOST:PORT", value_parser = crate::cli::node_args::first_there)]
     address: Address,
 
     /// Lines to send, each a JSON object or a task name such as LOAD; read from standard input if there are none

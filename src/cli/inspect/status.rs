@@ -31,7 +31,7 @@ const HELLO_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Args, Debug)]
 pub(crate) struct StatusArgs {
     /// The node to ask [default: 127.0.0.1:9101, or the node in NODE_TO]
-    #[arg(value_name = "HOST:PORT")]
+    #[arg(value_name = "HOST:PORT", value_parser = crate::cli::node_args::first_there)]
     address: Address,
 
     /// Print the unchanged answers in one JSON object

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_api::ask::{AskError, Conversation};
+use mutirao_api::connection::Connection;
+use mutirao_api::failover::Search;
 use mutirao_api::question::{all_pages, question};
 use mutirao_bulk::fields::parse_key;
 use mutirao_wire::text::printable;
@@ -43,7 +45,7 @@ pub(crate) fn run(args: &WhyArgs) -> u8 {
     let mut node = args.to.open();
     let form = Form::here(args.json);
     let found = match &args.what {
-        Some(what) => about(&mut node, what),
+        Some(what) => about_anywhere(&mut node, what),
         None => latest(&mut node),
     };
     match found {
@@ -72,6 +74,24 @@ struct Explanation {
     why: Option<String>,
     /// The decisions about it.
     decisions: Vec<Decision>,
+}
+
+/// Explains `what` at this node, or else at the master that has a job of this id or key.
+fn about_anywhere(talk: &mut Connection, what: &str) -> Result<Vec<Explanation>, AskError> {
+    let here = about(talk, what);
+    if here.as_ref().map_or_else(|error| !error.is_away(), |found| !found.is_empty()) {
+        return here;
+    }
+    for job in [JobId::new(what).map(JobRef::Id), parse_key(what).ok().map(JobRef::Key)].into_iter().flatten() {
+        match talk.find(&job) {
+            Search::Found(_) => return about(talk, what),
+            Search::Away(master) if matches!(job, JobRef::Key(_)) => {
+                eprintln!("note: {master} may have such a job, but does not answer");
+            }
+            Search::Away(_) | Search::Nowhere => {}
+        }
+    }
+    here
 }
 
 /// Tries each kind of object that `what` can name. Nodes know full ids and most names; abbreviations are looked up in

@@ -7,18 +7,16 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
-use mutirao_api::ask::AskError;
-use mutirao_api::question::{Told, all_pages, question};
+use mutirao_api::masters::AWAY;
+use mutirao_api::question::Told;
 use mutirao_bulk::fields::parse_name;
-use mutirao_bulk::results::AWAY;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{
-    BatchView, BatchesAnswer, Body, JobCounts, JobId, JobStatus, NamesQuery, RecordsQuery, ServiceName, literal,
-};
+use mutirao_wire::{Address, BatchView, Body, JobCounts, JobId, JobRecord, JobStatus, ServiceName};
 
+use super::batch_jobs::{self, Gathered};
 use super::change::change_many;
 use super::collect::{Collector, Work};
-use super::jobs::{each_page_of_records, work_text};
+use super::jobs::work_text;
 use super::work::{WaitLimit, runs_command};
 use crate::cli::exit;
 use crate::cli::node_args::{RequestArgs, ToArgs};
@@ -105,20 +103,31 @@ pub(crate) fn run(args: BatchArgs) -> Outcome<u8> {
         (Some(Action::Ls(request)), _) => Ok(list(&request)),
         (Some(Action::Retry { batch, wait, .. }), _) => {
             let failed = batch.jobs(|status| matches!(status, JobStatus::Nok | JobStatus::Buried))?;
-            let code = change_many(&batch.to, failed.into_iter().map(|job| job.0), Body::Kick, "queued again").print();
+            let code = change_many(&batch.to, ids(failed.into_iter()), Body::Kick, "queued again").print();
             if code == exit::OK && wait.wait.is_some() { batch.follow(&wait, false) } else { Ok(code) }
         }
         (Some(Action::Cancel(batch)), _) => {
             // The newest first: otherwise each freed slot would start a job that is about to be cancelled.
             let open = batch.jobs(|status| !status.is_ended())?.into_iter().rev();
-            Ok(change_many(&batch.to, open.map(|job| job.0), Body::Cancel, "cancelled").print())
+            Ok(change_many(&batch.to, ids(open), Body::Cancel, "cancelled").print())
         }
         (Some(Action::Results { batch, dir, wait }), _) => {
             let (add, jobs) = crossbeam_channel::unbounded();
-            batch.jobs(|_| true)?.into_iter().try_for_each(move |job| add.send(job))?;
+            batch
+                .jobs(|_| true)?
+                .into_iter()
+                .try_for_each(move |(_, job)| add.send((job.view.job_id.clone(), work(&job))))?;
             Ok(Collector::new(&batch.to, &batch.name, dir.as_deref())?.run(&jobs, jobs.len(), wait.until()))
         }
     }
+}
+
+fn ids(jobs: impl Iterator<Item = (Address, JobRecord)>) -> Vec<(Address, JobId)> {
+    jobs.map(|(master, job)| (master, job.view.job_id)).collect()
+}
+
+fn work(job: &JobRecord) -> Work {
+    Work { text: work_text(job), is_shell: runs_command(&job.view), has_files: true }
 }
 
 impl Batch {
@@ -126,41 +135,55 @@ impl Batch {
         format!("{} has no batch `{}`; `node batch ls` lists its batches", self.to.to, self.name).into()
     }
 
-    /// The id and the command of each job with a wanted status, oldest first.
-    fn jobs(&self, wanted: fn(JobStatus) -> bool) -> Outcome<Vec<(JobId, Work)>> {
-        let (mut jobs, mut exists) = (Vec::new(), false);
-        let query = literal!(RecordsQuery { batch: Some(self.name.clone()), ..RecordsQuery::default() });
-        each_page_of_records(&mut self.to.open(), &query, |_, _, page| {
-            exists |= !page.jobs.is_empty();
-            let found = page.jobs.iter().filter(|job| wanted(job.view.status));
-            let work = |job| Work { text: work_text(job), is_shell: runs_command(&job.view) };
-            jobs.extend(found.map(|job| (job.view.job_id.clone(), work(job))));
-            Ok::<(), AskError>(())
-        })?;
-        if exists { Ok(jobs) } else { Err(self.unknown()) }
+    /// Each job with a wanted status and its master, oldest first.
+    fn jobs(&self, wanted: fn(JobStatus) -> bool) -> Outcome<Vec<(Address, JobRecord)>> {
+        let talk = self.to.join()?;
+        let until = Instant::now() + talk.patience;
+        let mut all = batch_jobs::jobs(&talk, &self.name)?;
+        // The master that has the batch may just be restarting.
+        while all.found.is_empty() && !all.away.is_empty() && Instant::now() < until {
+            sleep(Duration::from_millis(200));
+            all = batch_jobs::jobs(&talk, &self.name)?;
+        }
+        let mut jobs = all.noted();
+        if jobs.is_empty() {
+            return Err(self.unknown());
+        }
+        jobs.retain(|(_, job)| wanted(job.view.status));
+        Ok(jobs)
     }
 
-    /// Prints the progress, after waiting if that was asked for. The master may restart meanwhile.
+    /// Prints the progress, after waiting if that was asked for. Masters may restart or be lost meanwhile.
     fn follow(&self, wait: &Wait, json: bool) -> Outcome<u8> {
-        let (mut talk, began, until) = (self.to.open(), Instant::now(), wait.until());
-        let (bar, mut answered) = (ProgressBar::new_spinner(), None::<Instant>);
-        let query = Body::Batches(Box::new(NamesQuery { name: Some(self.name.clone()), after: None }));
+        let talk = self.to.join()?;
+        let began = Instant::now();
+        let until = wait.until();
+        let bar = ProgressBar::new_spinner();
+        // The most jobs that the batch has had. Those that are missing are at a master that is away, or forgotten.
+        let mut most = 0;
         let (lines, batch): Told<BatchView> = loop {
-            let is_over = until.is_some_and(|until| until <= Instant::now());
-            let may_return = !is_over && answered.is_some_and(|at| at.elapsed() < AWAY);
-            match question::<BatchesAnswer>(&mut talk, query.clone(), Duration::ZERO) {
-                Ok((lines, mut answer)) => {
-                    let batch = answer.batches.pop().ok_or_else(|| self.unknown())?;
-                    if is_over || open(&batch.counts) == 0 {
-                        break (lines, batch);
+            let asked = Instant::now();
+            let is_over = until.is_some_and(|until| until <= asked);
+            talk.look_around();
+            match batch_jobs::views(&talk, Some(&self.name)) {
+                Ok(Gathered { found: (lines, mut batches), away }) => {
+                    let batch = batches.pop();
+                    let count = batch.as_ref().map_or(0, |batch| total(&batch.counts));
+                    most = most.max(count);
+                    let may_be_away = count < most || (count == 0 && began.elapsed() < AWAY);
+                    let is_open = batch.as_ref().is_some_and(|batch| open(&batch.counts) > 0);
+                    if is_over || !(is_open || (may_be_away && !away.is_empty())) {
+                        let batch = Gathered { found: batch, away }.noted();
+                        break (lines, batch.ok_or_else(|| self.unknown())?);
                     }
-                    answered = Some(Instant::now());
-                    bar.set_message(progress(&batch));
+                    bar.set_message(batch.as_ref().map(progress).unwrap_or_default());
                 }
-                Err(error) if may_return && error.retry() => bar.set_message(error.to_string()),
+                Err(error) if !is_over && error.retry() => bar.set_message(error.to_string()),
                 Err(error) => return Err(error.into()),
             }
-            sleep((began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(500)));
+            // A batch at several masters is costly to count.
+            let pause = (began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(500));
+            sleep(pause.max(asked.elapsed().min(Duration::from_secs(2))));
         };
         bar.finish_and_clear();
         let code = match &batch.counts {
@@ -169,7 +192,10 @@ impl Batch {
             _ => exit::FAILURE,
         };
         let shown = CommandOutput::answer(Ok((lines, &batch)), Form::here(json), progress);
-        Ok(CommandOutput { code, ..shown }.print())
+        let missing = most - total(&batch.counts);
+        let fault =
+            (missing > 0).then(|| format!("{missing} jobs of the batch are forgotten, or at a master that is away"));
+        Ok(CommandOutput { code, ..shown }.with_faults(fault).print())
     }
 }
 
@@ -216,11 +242,10 @@ fn list(request: &RequestArgs) -> u8 {
         row.extend([age_text(batch.age), remaining(batch).unwrap_or_else(|| "-".to_owned())]);
         row
     };
-    let table = |pages: Vec<BatchesAnswer>| {
-        let mut batches: Vec<_> = pages.into_iter().flat_map(|page| page.batches).collect();
+    let table = |mut batches: Vec<BatchView>| {
         batches.sort_by_key(|batch| std::cmp::Reverse(batch.age));
         grid(&BATCHES, &batches.iter().map(row).collect::<Vec<_>>(), form.room()).join("\n")
     };
-    let page = |after| Body::Batches(Box::new(NamesQuery { name: None, after }));
-    CommandOutput::answer(all_pages(&mut request.to.open(), Duration::ZERO, page), form, table).print()
+    let batches = request.to.join().and_then(|talk| batch_jobs::views(&talk, None));
+    CommandOutput::answer(batches.map(Gathered::noted), form, table).print()
 }

@@ -22,7 +22,7 @@ use crate::cli::output::table::{self, Columns};
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct CallArgs {
     /// The node to ask. It forwards the call to a provider of the service, or names one
-    #[arg(value_name = "HOST:PORT")]
+    #[arg(value_name = "HOST:PORT", value_parser = crate::cli::node_args::first_there)]
     to: Address,
 
     /// Service and method to call; without it, the available services are listed

@@ -1,14 +1,17 @@
 //! `node cancel`, `bury` and `kick`: cancel a job, put it aside, or queue buried and failed jobs again.
 
-use std::time::Duration;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use mutirao_api::ask::{AskError, Conversation, ask, line, refusal};
-use mutirao_api::question::{each_page_of_jobs, question};
+use mutirao_api::failover::ask_about;
+use mutirao_api::masters::AWAY;
+use mutirao_api::question::each_page_of_jobs;
 use mutirao_bulk::exchange::Exchange;
 use mutirao_bulk::fields::parse_key;
 use mutirao_bulk::pipeline::Fate;
-use mutirao_wire::{Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, JobsQuery, Message, RequestId};
+use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, JobsQuery, Message, RequestId};
 
 use super::work::{JobArgs, parse_job_id};
 use crate::cli::node_args::{RequestArgs, ToArgs};
@@ -52,19 +55,20 @@ pub(crate) enum ChangeCommand {
 
 /// Changes the job and prints its status. A job that has already ended cannot be cancelled and stays unchanged.
 pub(crate) fn run(command: ChangeCommand) -> u8 {
-    let (change, request) = match command {
-        ChangeCommand::Cancel(args) => (Body::Cancel(args.job.job()), args.request),
-        ChangeCommand::Bury(args) => (Body::Bury(args.job.job()), args.request),
-        ChangeCommand::Kick { job_id: Some(id), request, .. } => (Body::Kick(JobRef::Id(id)), request),
-        ChangeCommand::Kick { key: Some(key), request, .. } => (Body::Kick(JobRef::Key(key)), request),
+    let (change, job, request): (fn(JobRef) -> Body, _, _) = match command {
+        ChangeCommand::Cancel(args) => (Body::Cancel, args.job.job(), args.request),
+        ChangeCommand::Bury(args) => (Body::Bury, args.job.job(), args.request),
+        ChangeCommand::Kick { job_id: Some(id), request, .. } => (Body::Kick, JobRef::Id(id), request),
+        ChangeCommand::Kick { key: Some(key), request, .. } => (Body::Kick, JobRef::Key(key), request),
         ChangeCommand::Kick { request, .. } => return all(&mut request.to.open()).print(),
     };
-    send_change(&mut request.to.open(), change, Form::here(request.json)).print()
+    send_change(&mut request.to.open(), change, &job, Form::here(request.json)).print()
 }
 
-/// Changes a job, and shows it as it is now.
-fn send_change(talk: &mut dyn Conversation, change: Body, form: Form) -> CommandOutput {
-    CommandOutput::answer(question(talk, change, Duration::ZERO), form, |answer: JobAnswer| status_line(&answer))
+/// Changes a job at the master that has it, and shows it as it is now.
+fn send_change(talk: &mut dyn Conversation, change: fn(JobRef) -> Body, job: &JobRef, form: Form) -> CommandOutput {
+    let outcome = ask_about(talk, job, &change(job.clone())).and_then(|reply| reply.read(talk.address()));
+    CommandOutput::answer(outcome.map(|(line, answer)| (vec![line], answer)), form, |it: JobAnswer| status_line(&it))
 }
 
 /// Kicks every buried job. Jobs that were kicked or cancelled in the meantime are skipped.
@@ -84,36 +88,75 @@ fn all(talk: &mut dyn Conversation) -> CommandOutput {
     CommandOutput::from(format!("{kicked} kicked")).with_faults(outcome.err().map(|error| error.to_string()))
 }
 
-/// Kicks or cancels many jobs without waiting for each answer, and says how many are `done`. Jobs that have changed in the
-/// meantime are skipped. No request is sent twice, since a second KICK could run a job once more.
+/// Kicks or cancels many jobs, each at its master, and says how many are `done`. Jobs that have changed in the meantime are
+/// skipped.
 pub(crate) fn change_many(
     to: &ToArgs,
-    jobs: impl Iterator<Item = JobId>,
+    mut jobs: Vec<(Address, JobId)>,
     change: fn(JobRef) -> Body,
     done: &str,
 ) -> CommandOutput {
-    let changes: Vec<Body> = jobs.map(JobRef::Id).map(change).collect();
+    let mut changed = 0;
+    let mut faults = Vec::new();
+    while let Some((master, _)) = jobs.first().cloned() {
+        let here = jobs.extract_if(.., |(at, _)| *at == master);
+        let changes: Vec<Body> = here.map(|(_, id)| change(JobRef::Id(id))).collect();
+        faults.extend(change_at(to, &master, &changes, &mut changed).err());
+    }
+    let faults = faults.into_iter().map(|fault| format!("{fault}; the other jobs may be unchanged"));
+    CommandOutput::from(format!("{changed} {done}")).with_faults(faults)
+}
+
+/// Sends the changes without waiting for each answer. If the master goes away, only a CANCEL is sent again, since a second
+/// KICK could run a job once more.
+fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed: &mut u64) -> Result<(), String> {
     let request = |job: usize| line(&Message { id: RequestId::new(job.to_string()), body: changes[job].clone() });
     let find = |id: &RequestId| id.as_str().parse().ok().filter(|job| *job < changes.len());
-    let (mut exchange, mut changed, mut fault) = (Exchange::new(changes.len(), &to.to, to.patience.0, false), 0, None);
+    let mut exchange = Exchange::new(changes.len(), &to.open(), false);
+    exchange.move_to(master);
+    let mut open = vec![true; changes.len()];
+    let mut answered = Instant::now();
+    let mut fault = None;
+    let mut elsewhere = Vec::new();
     while !exchange.jobs.is_done() {
-        let answers = exchange.turn(&request, &find);
-        if answers.is_err() || exchange.jobs.pause().is_some() {
-            fault = Some(answers.map_or_else(|error| error.to_string(), |_| exchange.jobs.last_trouble));
-            break;
-        }
-        for (job, answer) in answers.into_iter().flatten() {
-            match (&changes[job], answer) {
-                (_, Body::Error(error)) if matches!(error.code, ErrorCode::NotFound | ErrorCode::WrongState) => {}
-                (_, Body::Error(error)) => fault = Some(refusal(&to.to, &error)),
-                (Body::Cancel(_), Body::JobAnswer(answer)) if answer.job.status != JobStatus::Cancelled => {}
-                _ => changed += 1,
+        let answers = exchange.turn(&request, &find).map_err(|error| error.to_string())?;
+        for (job, answer) in answers {
+            let is_cancel = matches!(changes[job], Body::Cancel(_));
+            match answer {
+                Body::Error(error) if is_cancel && error.retry => {
+                    exchange.jobs.settle(job, Fate::Later(refusal(exchange.address(), &error)));
+                    continue;
+                }
+                Body::Error(error) if error.code == ErrorCode::NotFound && exchange.address() != master => {
+                    elsewhere.push(&changes[job]);
+                }
+                Body::Error(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::WrongState) => {}
+                Body::Error(error) => fault = Some(refusal(exchange.address(), &error)),
+                Body::JobAnswer(answer) if is_cancel && answer.job.status != JobStatus::Cancelled => {}
+                _ => *changed += 1,
             }
             exchange.jobs.settle(job, Fate::Accepted { known: false });
+            open[job] = false;
+            answered = Instant::now();
+        }
+        let Some(pause) = exchange.jobs.pause() else { continue };
+        match open.iter().position(|is_open| *is_open).map(|job| &changes[job]) {
+            Some(Body::Cancel(job)) if answered.elapsed() < AWAY => {
+                sleep(pause);
+                exchange.client.find(job);
+            }
+            _ => return Err(exchange.jobs.last_trouble),
         }
     }
-    let fault = fault.map(|fault| format!("{fault}; the other jobs may be unchanged"));
-    CommandOutput::from(format!("{changed} {done}")).with_faults(fault)
+    // The copies of a lost master's jobs may be at more than one other master.
+    let mut talk = exchange.client.another();
+    for change in elsewhere {
+        let Body::Cancel(job) = change else { continue };
+        let reply = ask_about(&mut talk, job, change).map_err(|error| error.to_string())?;
+        *changed +=
+            u64::from(matches!(reply.message.body, Body::JobAnswer(it) if it.job.status == JobStatus::Cancelled));
+    }
+    fault.map_or(Ok(()), Err)
 }
 
 #[cfg(test)]
@@ -131,10 +174,10 @@ mod tests {
         let form = Form { json: false, terminal: false, colour: false };
         let answer = JobAnswer { task: JobTask::Cancel, duplicate: false, job: job(JobStatus::Cancelled) };
         let mut script = Script::new("a:1", [Act::Say(Body::JobAnswer(Box::new(answer))), Act::Say(Body::NoTask)]);
-        let cancel = || Body::Cancel(JobRef::Id(JobId::new("a-1-1").unwrap()));
-        let shown = send_change(&mut script, cancel(), form);
+        let job = JobRef::Id(JobId::new("a-1-1").unwrap());
+        let shown = send_change(&mut script, Body::Cancel, &job, form);
         assert_eq!(shown, CommandOutput::line("a-1-1 CANCELLED", exit::OK));
-        let shown = send_change(&mut script, cancel(), form);
+        let shown = send_change(&mut script, Body::Cancel, &job, form);
         assert!(shown.code == exit::FAILURE && shown.err.contains("does not answer like a node"), "{shown:?}");
     }
 

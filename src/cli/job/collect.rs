@@ -1,7 +1,7 @@
 //! Collects the outputs of many jobs, for `node each` and `node batch results`. Each output is printed in one piece, or
 //! written to a folder that is named after its job. Failed jobs are named on standard error.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 use std::time::Instant;
@@ -9,10 +9,12 @@ use std::time::Instant;
 use crossbeam_channel::Receiver;
 use mutirao_bulk::exchange::Exchange;
 use mutirao_bulk::results::{Outcome, ResultsError, results};
+use mutirao_net::files::Remote;
+use mutirao_wire::files::{LEFT_BEHIND_FIELD, RESULT_FILE};
 use mutirao_wire::text::one_line;
-use mutirao_wire::{JobId, ServiceName, Stream};
+use mutirao_wire::{JobId, Json, ServiceName, Stream};
 
-use super::files::{self, write_stream};
+use super::files::{self, copy_result, copy_stream, replace};
 use super::job_file_submit::progress;
 use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
@@ -23,6 +25,8 @@ pub(crate) struct Work {
     /// Its command, or else its parameters.
     pub(crate) text: String,
     pub(crate) is_shell: bool,
+    /// Whether it may have written files. A master does not tell that in its records.
+    pub(crate) has_files: bool,
 }
 
 /// Where the outputs of a batch come from, and where they go.
@@ -43,14 +47,15 @@ impl<'a> Collector<'a> {
     pub(crate) fn run(&self, jobs: &Receiver<(JobId, Work)>, total: usize, until: Option<Instant>) -> u8 {
         let (bar, batch) = (progress(total), self.batch);
         let (mut incomplete, mut lacks_dir, mut can_retry) = (false, false, false);
-        let outcome = results(jobs, Exchange::patient(&self.to.to, self.to.patience.0), until, &mut |jobs, tally| {
+        let outcome = results(jobs, Exchange::patient(&self.to.open()), until, &mut |jobs, tally| {
             bar.set_position((tally.ok + tally.failed) as u64);
             bar.suspend(|| {
                 for job in jobs.iter().filter(|job| job.ended) {
                     let mut out = Printed(None);
+                    let remote = files::results(&self.to.open_at(job.master), job.id);
                     let written = match self.dir {
-                        Some(dir) => self.save(job, dir),
-                        None => self.write(job, &mut out, &mut io::stderr()),
+                        Some(dir) => save(job, &remote, dir),
+                        None => print(job, &remote, &mut out),
                     };
                     out.0.map_or_else(|| io::stdout().flush(), Err)?;
                     if let Err(error) = written {
@@ -71,7 +76,7 @@ impl<'a> Collector<'a> {
             Ok(tally) => tally.report(),
             Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,
             Err(error) => {
-                exit::error(exit::FAILURE, format!("{error}; to try again: node batch results {batch} --wait"))
+                exit::error(error.exit_code(), format!("{error}; to try again: node batch results {batch} --wait"))
             }
         };
         if lacks_dir {
@@ -81,39 +86,79 @@ impl<'a> Collector<'a> {
         }
         if incomplete { exit::FAILURE } else { code }
     }
+}
 
-    /// Writes both streams of a command. Any other result goes to `out` as a line of JSON.
-    fn write(&self, job: &Outcome<'_, Work>, out: &mut dyn Write, err: &mut dyn Write) -> Result<(), String> {
-        let Some(result) = job.result else { return Ok(()) };
-        if exit_code(result).is_none() {
-            // A long result is in a file.
-            let remote = files::results(&self.to.to, self.to.patience.0, job.id);
-            return files::copy_result(&remote, result, out).map_err(|error| error.to_string());
-        } else if !job.about.is_shell {
-            return writeln!(out, "{}", result.as_str()).map_err(|error| error.to_string());
+/// Writes one stream of a command. Any other result counts as standard output, and is a line of JSON.
+fn write(job: &Outcome<'_, Work>, remote: &Remote, stream: Stream, out: &mut dyn Write) -> io::Result<()> {
+    match (job.result, stream) {
+        (Some(result), _) if job.about.is_shell && exit_code(result).is_some() => {
+            copy_stream(remote, result, stream, out)
         }
-        let write =
-            |stream, into: &mut dyn Write| write_stream(&self.to.to, self.to.patience.0, job.id, result, stream, into);
-        write(Stream::Out, out).and(write(Stream::Err, err))
+        // A long result is in a file.
+        (Some(result), Stream::Out) if exit_code(result).is_none() => copy_result(remote, result, out),
+        (Some(result), Stream::Out) => writeln!(out, "{}", result.as_str()),
+        _ => Ok(()),
     }
+}
 
-    fn save(&self, job: &Outcome<'_, Work>, dir: &Path) -> Result<(), String> {
-        // The id comes from the network and must not lead out of the directory.
-        let folder = dir.join(job.id.as_str().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-"));
-        let code = job.result.filter(|_| job.about.is_shell).and_then(exit_code).filter(|code| *code != 0);
-        let code = code.unwrap_or(u8::from(job.status != "OK"));
-        let create = || {
-            fs::create_dir_all(&folder)?;
-            for (name, text) in
-                [("command", job.about.text.clone()), ("status", status(job)), ("exit", code.to_string())]
-            {
-                fs::write(folder.join(name), text + "\n")?;
-            }
-            Ok((File::create(folder.join("stdout"))?, File::create(folder.join("stderr"))?))
-        };
-        let (mut out, mut err) = create().map_err(|error| unwritten(&folder, &error))?;
-        self.write(job, &mut out, &mut err)
+fn print(job: &Outcome<'_, Work>, remote: &Remote, out: &mut dyn Write) -> io::Result<()> {
+    write(job, remote, Stream::Out, out).and(write(job, remote, Stream::Err, &mut io::stderr()))
+}
+
+/// The names of the files that a job has written, beside its streams and its result.
+fn own_files(job: &Outcome<'_, Work>, remote: &Remote) -> io::Result<Vec<String>> {
+    if !job.about.has_files || job.result.is_none() {
+        return Ok(Vec::new());
     }
+    let is_own = |name: &str| ![RESULT_FILE, Stream::Out.as_str(), Stream::Err.as_str()].contains(&name);
+    match remote.list() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        listing => Ok(listing?.files.into_keys().filter(|name| is_own(name)).collect()),
+    }
+}
+
+/// Writes the folder of a job. What an earlier command has saved there is replaced only by a complete output.
+fn save(job: &Outcome<'_, Work>, remote: &Remote, dir: &Path) -> io::Result<()> {
+    // The id comes from the network and must not lead out of the directory.
+    let folder = dir.join(job.id.as_str().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-"));
+    if matches!(job.status, "FORGOTTEN" | "UNKNOWN") && folder.exists() {
+        return Ok(());
+    }
+    let failed = |error| io::Error::other(unwritten(&folder, &error));
+    fs::create_dir_all(&folder).map_err(failed)?;
+    let mut outcome = Ok(());
+    for stream in [Stream::Out, Stream::Err] {
+        let path = folder.join(stream.as_str());
+        let is_new = !path.exists();
+        if is_new || job.result.is_some() {
+            let mut cut = Ok(());
+            let saved = replace(&path, stream.as_str(), 0, |_, out| match write(job, remote, stream, out) {
+                // The end of an output is better than none.
+                Err(error) if is_new && error.kind() == io::ErrorKind::NotFound => {
+                    cut = Err(error);
+                    Ok(())
+                }
+                written => written,
+            });
+            outcome = outcome.and(saved).and(cut);
+        }
+    }
+    let names = own_files(job, remote)?;
+    let may_have_left = |result: &&Json| !names.is_empty() || result.as_str().contains(LEFT_BEHIND_FIELD);
+    if let Some(text) = job.result.filter(may_have_left).and_then(|result| files::left_behind(remote, result)) {
+        outcome = outcome.and(Err(io::Error::other(text)));
+    }
+    for name in names {
+        let files = folder.join("files");
+        fs::create_dir_all(&files).map_err(failed)?;
+        outcome = outcome.and(replace(&files.join(&name), &name, 0, |_, out| remote.download(&name, 0, out)));
+    }
+    let code = job.result.filter(|_| job.about.is_shell).and_then(exit_code).filter(|code| *code != 0);
+    let code = code.unwrap_or(u8::from(job.status != "OK"));
+    for (name, text) in [("command", job.about.text.clone()), ("status", status(job)), ("exit", code.to_string())] {
+        fs::write(folder.join(name), text + "\n").map_err(failed)?;
+    }
+    outcome
 }
 
 fn status(job: &Outcome<'_, Work>) -> String {

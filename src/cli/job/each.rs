@@ -105,16 +105,17 @@ pub(crate) fn run(args: &EachArgs) -> Result<u8, Box<dyn Error>> {
         }
     })?;
 
-    let mut exchange = Exchange::new(jobs.len(), &args.to.to, args.to.patience.0, false);
+    let mut exchange = Exchange::new(jobs.len(), &args.to.join()?, false);
     let (accept, accepted) = crossbeam_channel::unbounded();
     let (sent, code) = thread::scope(|scope| {
         let (mut collecting, mut told_trouble) = (None, false);
-        let sent = exchange::submit(&mut exchange, &jobs, GIVE_UP, |done, new| {
+        let sent = exchange::submit(&mut exchange, &jobs, GIVE_UP, |exchange, new| {
+            let done = &exchange.jobs;
             if !done.last_trouble.is_empty() && !std::mem::replace(&mut told_trouble, true) {
                 eprintln!("waiting: {}", done.last_trouble);
             }
             for (job, id) in new {
-                let work = Work { text: commands[*job].clone(), is_shell: true };
+                let work = Work { text: commands[*job].clone(), is_shell: true, has_files: false };
                 accept.send((id.clone(), work)).expect("the receiver outlives this scope");
                 collecting.get_or_insert_with(|| {
                     eprintln!("batch {batch}");
@@ -133,6 +134,14 @@ pub(crate) fn run(args: &EachArgs) -> Result<u8, Box<dyn Error>> {
     sent?;
     match exchange.jobs.refused.len() {
         0 => Ok(code),
-        refused => Err(format!("{refused} of {} jobs were not accepted", jobs.len()).into()),
+        refused => {
+            let unsure = exchange.jobs.unsure().len();
+            let doubt = if unsure > 0 {
+                format!(", but a master that went away may have {unsure} of them")
+            } else {
+                String::new()
+            };
+            Err(format!("{refused} of {} jobs were not accepted{doubt}", jobs.len()).into())
+        }
     }
 }

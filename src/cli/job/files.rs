@@ -6,11 +6,12 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use mutirao_api::ask::{AskError, Reply};
+use mutirao_api::connection::Connection;
+use mutirao_api::failover::Search;
 use mutirao_auth::nonce;
 use mutirao_command::credentials;
 use mutirao_net::files::Remote;
@@ -19,10 +20,9 @@ use mutirao_wire::files::{
     FILE_NAME, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, STDIN_FILE,
     is_file_name,
 };
-use mutirao_wire::{Address, Body, JobId, JobStatus, JobView, Json, ServiceName, Stream};
+use mutirao_wire::{Body, JobId, JobRef, JobStatus, JobView, Json, ServiceName, Stream};
 use uuid::Uuid;
 
-use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput};
 use crate::cli::path;
 
@@ -62,11 +62,12 @@ impl FileArgs {
         Saving { files: &self.output, dir: self.output_dir.as_deref() }
     }
 
-    /// Uploads the inputs, and returns their set. `None` if the job has no files.
-    pub(crate) fn upload(&self, to: &ToArgs) -> io::Result<Option<ServiceName>> {
+    /// Uploads the inputs, and returns their set. `None` if the job has no files. Otherwise `master` stays with the one that
+    /// has them.
+    pub(crate) fn upload(&self, master: &mut Connection) -> io::Result<Option<ServiceName>> {
         self.saving().check()?;
         let named = self.input.iter().map(|path| (if is_dash(path) { STDIN_FILE } else { name_of(path) }, path));
-        let (mut files, mut bytes, mut identity) = (BTreeMap::new(), 0, Some(to.to.to_string()));
+        let (mut files, mut bytes, mut identity) = (BTreeMap::new(), 0, Some(String::new()));
         for (name, path) in named.chain(self.params_file.iter().map(|path| (PARAMS_FILE, path))) {
             if !is_file_name(name) || files.contains_key(name) {
                 return Err(at(path)(io::Error::other(format!("expected {FILE_NAME}, which no other input has"))));
@@ -81,9 +82,13 @@ impl FileArgs {
         if files.is_empty() && !self.saving().is_wanted() {
             return Ok(None);
         }
-        let record = identity.filter(|_| bytes >= LARGE).and_then(|identity| Record::open(&identity));
+        if master.masters().are_several() {
+            master.connect().map_err(io::Error::other)?;
+        }
+        let identity = identity.filter(|_| bytes >= LARGE).map(|files| format!("{}{files}", master.address()));
+        let record = identity.and_then(|identity| Record::open(&identity));
         let set = record.as_ref().map_or_else(nonce, |record| record.set.clone());
-        let remote = remote(&to.to, to.patience.0, format!("/files/{set}"));
+        let remote = remote(master, format!("/files/{set}"));
         if files.is_empty() {
             // A set exists only with a file.
             remote.upload(STDIN_FILE, &mut io::empty(), false)?;
@@ -153,7 +158,7 @@ impl Saving<'_> {
     /// of the command's output, and is told whether the streams of the job have been printed.
     pub(crate) fn conclude(
         &self,
-        to: &ToArgs,
+        master: &Connection,
         outcome: Result<Reply, AskError>,
         json: bool,
         streamed: bool,
@@ -163,8 +168,7 @@ impl Saving<'_> {
             Ok(Body::JobAnswer(answer)) if answer.job.status.is_ended() => answer.job.clone(),
             _ => return conclude(outcome, streamed),
         };
-        let (remote, result) =
-            (results(&to.to, to.patience.0, &job.job_id), job.result.clone().unwrap_or_else(Json::null));
+        let (remote, result) = (results(master, &job.job_id), job.result.clone().unwrap_or_else(Json::null));
         let is_long = result.as_str() == RESULT_IN_FILE;
         let is_cut = !streamed && command_output::left_out(&result).is_some();
         let is_stored = || is_long || (is_cut && remote.list().is_ok_and(|it| !it.files.is_empty()));
@@ -215,20 +219,34 @@ impl Saving<'_> {
         let own: Vec<&str> = files.keys().map(String::as_str).filter(is_own).collect();
         let only = own.iter().find(|name| **name == OUTPUT_FILE || own.len() == 1).filter(|_| self.files.len() == 1);
         // What a failed job has written must not replace a good file.
-        for path in self.files.iter().filter(|_| job.status == JobStatus::Ok) {
+        if job.status != JobStatus::Ok {
+            return Ok(false);
+        }
+        let mut missing = Vec::new();
+        for path in self.files {
             match Some(name_of(path)).filter(|name| files.contains_key(*name)).or(only.copied()) {
                 Some(name) => fetch(name, path)?,
                 None if own.is_empty() && self.files.len() == 1 => {
+                    // What a job has printed must not replace a file that it has written in a place that is not delivered.
+                    let has_content = !is_dash(path) && path.metadata().is_ok_and(|it| it.len() > 0);
+                    if has_content && (is_empty(result) || left_behind(remote, result).is_some()) {
+                        return Err(at(path)(io::Error::other(
+                            "the job has delivered no such output; the file is unchanged",
+                        )));
+                    }
                     match [Stream::Out.as_str(), RESULT_FILE].into_iter().find(|name| files.contains_key(*name)) {
                         Some(name) => fetch(name, path)?,
                         None => replace(path, job.job_id.as_str(), 0, |_, out| copy_result(remote, result, out))?,
                     }
                     return Ok(true);
                 }
-                None => return Err(at(path)(io::Error::other(format!("the job wrote no such file, only {own:?}")))),
+                None => missing.push(path.display().to_string()),
             }
         }
-        Ok(false)
+        match missing.is_empty() {
+            true => Ok(false),
+            false => Err(io::Error::other(format!("{}: the job wrote no such file, only {own:?}", missing.join(", ")))),
+        }
     }
 }
 
@@ -246,9 +264,14 @@ pub(crate) fn left_behind(remote: &Remote, result: &Json) -> Option<String> {
     Some(format!("only plain files are outputs, not directories or links, so these were left behind: {names}"))
 }
 
+/// Whether a command has printed nothing on standard output, or another service has no result.
+fn is_empty(result: &Json) -> bool {
+    command_output::stream(result, Stream::Out).map_or(result.as_str() == "null", |(end, _)| end.is_empty())
+}
+
 /// Lets `write` fill a hidden file, which then gets the name `path`. If an earlier command has left fewer than `bytes` of
 /// the same `source` there, `write` is told to begin behind them.
-fn replace(
+pub(crate) fn replace(
     path: &Path,
     source: &str,
     bytes: u64,
@@ -257,6 +280,11 @@ fn replace(
     if is_dash(path) {
         return write(0, &mut io::stdout());
     }
+    // The file behind a link is replaced like any other. Links such as /dev/stdout stand for an open file instead.
+    let target = fs::canonicalize(path)
+        .ok()
+        .filter(|it| it.is_file() && !path.starts_with("/dev") && !path.starts_with("/proc"));
+    let path = target.as_deref().filter(|_| path.is_symlink()).unwrap_or(path);
     if path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
         return write(0, &mut File::create(path).map_err(at(path))?);
     }
@@ -268,23 +296,19 @@ fn replace(
     if file.metadata()?.len() >= bytes.max(1) {
         file.set_len(0)?;
     }
-    write(file.seek(io::SeekFrom::End(0))?, &mut file)?;
+    if let Err(error) = write(file.seek(io::SeekFrom::End(0))?, &mut file) {
+        if bytes == 0 {
+            // Without a known size, no later command continues it.
+            let _: io::Result<()> = fs::remove_file(part);
+        }
+        return Err(error);
+    }
     fs::rename(part, path).map_err(at(path))
 }
 
-/// Writes all that a command has printed on a stream. If the master does not have all, it writes the end and fails.
-pub(crate) fn write_stream(
-    to: &Address,
-    patience: Duration,
-    job: &JobId,
-    result: &Json,
-    stream: Stream,
-    out: &mut dyn Write,
-) -> Result<(), String> {
-    copy_stream(&results(to, patience, job), result, stream, out).map_err(|error| error.to_string())
-}
-
-fn copy_stream(remote: &Remote, result: &Json, stream: Stream, out: &mut dyn Write) -> io::Result<()> {
+/// Writes all that a command has printed on a stream. If the master does not have all, it writes the end and fails
+/// with `NotFound`.
+pub(crate) fn copy_stream(remote: &Remote, result: &Json, stream: Stream, out: &mut dyn Write) -> io::Result<()> {
     let ((end, is_cut), name) = (command_output::stream(result, stream).unwrap_or_default(), stream.as_str());
     let why = match is_cut.then(|| remote.list()) {
         None => return out.write_all(&end),
@@ -293,7 +317,10 @@ fn copy_stream(remote: &Remote, result: &Json, stream: Stream, out: &mut dyn Wri
         Some(Err(error)) => error.to_string(),
     };
     out.write_all(&end)?;
-    Err(io::Error::other(format!("only the last {} bytes of {name} are available: {why}", end.len())))
+    Err(io::Error::new(
+        ErrorKind::NotFound,
+        format!("only the last {} bytes of {name} are available: {why}", end.len()),
+    ))
 }
 
 /// Writes the standard output of a command, or the whole result of another service.
@@ -305,18 +332,28 @@ pub(crate) fn copy_result(remote: &Remote, result: &Json, out: &mut dyn Write) -
     }
 }
 
-pub(crate) fn remote(to: &Address, patience: Duration, path: String) -> Remote {
+pub(crate) fn remote(master: &Connection, path: String) -> Remote {
     let own = credentials::current();
     let field =
         move || own.login.iter().map(|it| format!("Authorization: Bearer {}\r\n", it.token().expose())).collect();
-    let mut remote = Remote::new(to.clone(), own.certificates, path, field);
-    remote.patience = patience;
+    let mut remote = Remote::new(master.address().clone(), own.certificates, path, field);
+    remote.patience = master.patience;
     remote
 }
 
-/// The outputs of a job, about which this master has just answered.
-pub(crate) fn results(to: &Address, patience: Duration, job: &JobId) -> Remote {
-    let remote = remote(to, patience, format!("/results/{job}"));
+/// The outputs of a job, about which this master has just answered. If it is lost, one with a copy takes its place.
+pub(crate) fn results(master: &Connection, job: &JobId) -> Remote {
+    let mut remote = remote(master, format!("/results/{job}"));
+    let master = master.another();
+    let job = JobRef::Id(job.clone());
+    remote.relocate = Some(Arc::new(move || {
+        let mut talk = master.another();
+        let is_there = match talk.masters().are_several() {
+            true => matches!(talk.find(&job), Search::Found(view) if view.status.is_ended()),
+            false => talk.connect().is_ok(),
+        };
+        is_there.then(|| talk.address().clone())
+    }));
     remote.is_known.set(true);
     remote
 }

@@ -12,23 +12,26 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, select, unbounded};
 use indicatif::style::TemplateError;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
-use mutirao_api::ask::ask;
+use mutirao_api::failover::ask_about;
 use mutirao_api::waiting::{nobody_offers, status_query};
 use mutirao_bulk::exchange::{self, Exchange};
-use mutirao_bulk::job_file::{self, Place};
+use mutirao_bulk::job_file::{self, Jobs, Place};
 use mutirao_bulk::pipeline::Pipeline;
 use mutirao_bulk::record::Record;
 use mutirao_bulk::results::{Awaited, ResultsError, Tally, results, row, rows};
 use mutirao_command::interrupts::interrupts;
 use mutirao_store::default_base;
+use mutirao_wire::files::RESULT_IN_FILE;
 use mutirao_wire::text::printable;
 use mutirao_wire::text::to_utf8;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{ErrorCode, JobId, JobRef};
+use mutirao_wire::{ErrorCode, JobId, JobRef, Json};
 
 use super::submit::SubmitArgs;
 use super::work::WaitLimit;
 use crate::cli::exit;
+use crate::cli::node_args::ToArgs;
+use crate::cli::output::command_output::left_out;
 
 /// Maximum number of invalid or refused lines that are listed.
 const NAMED: usize = 20;
@@ -102,7 +105,8 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, String> {
     };
     // With `--wait`, standard output is reserved for the results.
     let show = args.json && args.wait.is_none();
-    let mut exchange = Exchange::new(jobs.len(), &args.to.to, args.to.patience.0, show);
+    let mut exchange = Exchange::new(jobs.len(), &args.to.open(), show);
+    let found = choose_master(&args.to, &mut exchange, &jobs, &mut record)?;
     let started = Instant::now();
     let (outcome, took, results) = thread::scope(|scope| {
         let interrupts = interrupts(false)?;
@@ -123,7 +127,10 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, String> {
         };
         let known = record.accepted.iter().filter_map(|(place, id)| Some((Place::parse(place)?, id)));
         known.for_each(|(place, id)| await_job(place, id));
-        let outcome = exchange::submit(&mut exchange, &jobs, GIVE_UP, |done, accepted| {
+        found.iter().for_each(|(job, id)| await_job(jobs.place(*job), id));
+        let outcome = exchange::submit(&mut exchange, &jobs, GIVE_UP, |exchange, accepted| {
+            let done = &exchange.jobs;
+            record.note_master(exchange.address());
             accepted.iter().for_each(|(job, id)| record.note(&jobs.place(*job).to_string(), id));
             record.flush();
             if args.wait.is_none() {
@@ -154,9 +161,9 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, String> {
     if results.is_some() {
         for (job, why) in &done.refused {
             let place = jobs.place(*job);
+            let status = if done.unsure().contains(job) { "UNKNOWN" } else { "REFUSED" };
             // A closed pipe is not an error.
-            let _: io::Result<()> =
-                io::stdout().write_all(&row(place, None, jobs.key(place), "REFUSED", None, Some(why)));
+            let _: io::Result<()> = io::stdout().write_all(&row(place, None, jobs.key(place), status, None, Some(why)));
         }
     }
     // With `--json` or `--wait`, standard output is reserved for answers or results.
@@ -177,17 +184,49 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, String> {
     Ok(if fine { code } else { exit::FAILURE })
 }
 
-/// Prints the results of the accepted jobs, and the progress.
+/// Leads the exchange to a master that is there. Returns the jobs that other masters have from an earlier run, which are
+/// not sent. Fails if a master is away that may have unrecorded jobs of an interrupted run, since they would be doubled.
+fn choose_master(
+    to: &ToArgs,
+    exchange: &mut Exchange,
+    jobs: &Jobs,
+    record: &mut Record,
+) -> Result<Vec<(usize, JobId)>, String> {
+    if jobs.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut talk = to.join().map_err(|error| error.to_string())?;
+    for master in &record.masters {
+        talk.move_to(master);
+        let advice =
+            "the interrupted run has sent jobs there, so try again when it is back, or add --again to send all";
+        talk.connect().map_err(|error| format!("{error}; {advice}"))?;
+    }
+    exchange.move_to(talk.address());
+    let has_own_key = |job: &usize| talk.masters().are_several_named() && jobs.key(jobs.place(*job)).is_some();
+    let doubtful: Vec<usize> = (0..jobs.len()).filter(|job| record.masters.len() > 1 || has_own_key(job)).collect();
+    record.note_master(talk.address());
+    record.flush();
+    Ok(if doubtful.is_empty() { Vec::new() } else { exchange.find_keys(jobs, &doubtful).into_iter().collect() })
+}
+
+/// Prints the results of the accepted jobs, and the progress. Also returns how many results are cut.
 fn wait_for(
     args: &SubmitArgs,
     wait: WaitLimit,
     total: usize,
     bar: &ProgressBar,
     accepted: &Receiver<(JobId, Awaited)>,
-) -> Result<Tally, ResultsError> {
+) -> Result<(Tally, usize), ResultsError> {
     let until = wait.0.map(|wait| Instant::now() + wait);
     let mut told = Instant::now();
-    results(accepted, Exchange::patient(&args.to.to, args.to.patience.0), until, &mut |jobs, tally| {
+    let mut cut = 0;
+    let tally = results(accepted, Exchange::patient(&args.to.open()), until, &mut |jobs, tally| {
+        for job in jobs.iter().filter(|job| job.result.is_some_and(is_cut)) {
+            cut += 1;
+            let id = printable(job.id.as_str());
+            bar.suspend(|| eprintln!("line {}: the result of job {id} has only a part of its output", job.about.place));
+        }
         let Tally { ok, failed, .. } = tally;
         if bar.is_hidden() && told.elapsed() >= TOLD_EVERY {
             told = Instant::now();
@@ -195,17 +234,25 @@ fn wait_for(
         }
         bar.set_position((ok + failed) as u64);
         bar.suspend(|| io::stdout().write_all(&rows(jobs)).and_then(|()| io::stdout().flush()))
-    })
+    })?;
+    Ok((tally, cut))
+}
+
+fn is_cut(result: &Json) -> bool {
+    result.as_str() == RESULT_IN_FILE || left_out(result).is_some()
 }
 
 /// Prints how the jobs ended. Returns the exit code, and whether all have ended.
-fn told(results: Result<Tally, ResultsError>) -> (u8, bool) {
+fn told(results: Result<(Tally, usize), ResultsError>) -> (u8, bool) {
     match results {
-        Ok(tally) => (tally.report(), tally.unfinished == 0),
+        Ok((tally, cut)) => {
+            let code = tally.report();
+            (if cut > 0 { exit::FAILURE } else { code }, tally.unfinished == 0)
+        }
         Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => (exit::OK, true),
         Err(error) => {
             eprintln!("error: results are missing: {error}; {REST_AND_WAIT}");
-            (exit::FAILURE, false)
+            (error.exit_code(), false)
         }
     }
 }
@@ -223,8 +270,9 @@ fn record(args: &SubmitArgs, text: &[u8]) -> Record {
     };
     let begun = if args.again { record.begin_anew() } else { Ok(()) };
     if let Some(last) = record.last.take() {
-        let found = ask(&mut args.to.open(), status_query(JobRef::Id(last), None), Duration::ZERO);
-        if found.is_err_and(|error| error.is_code(&ErrorCode::NotFound)) {
+        let last = JobRef::Id(last);
+        let found = ask_about(&mut args.to.open(), &last, &status_query(last.clone(), None));
+        if found.is_err_and(|error| error.is_code(&ErrorCode::NotFound) && !error.retry()) {
             // Keep the keys of that run, so that a job that the master still knows is not submitted twice.
             record.accepted.clear();
         }
@@ -255,8 +303,12 @@ fn summary(jobs: &Pipeline, before: usize, bad: usize, took: Duration) -> String
     let seconds = took.as_secs_f64();
     // Avoid a division by zero.
     let rate = jobs.accepted as f64 / seconds.max(1e-6);
+    let unsure = jobs.refused.iter().filter(|(job, _)| jobs.unsure().contains(job)).count();
     let mut text =
-        format!("{} accepted in {seconds:.2} s ({rate:.0}/s), {} refused", jobs.accepted, jobs.refused.len());
+        format!("{} accepted in {seconds:.2} s ({rate:.0}/s), {} refused", jobs.accepted, jobs.refused.len() - unsure);
+    if unsure > 0 {
+        text += &format!(", {unsure} may have been accepted");
+    }
     if before > 0 {
         text += &format!(", {before} were accepted before");
     }

@@ -1,33 +1,88 @@
 //! Writes the output of a job to standard output and standard error, and checks that it is complete.
+//!
+//! A lost master must not show in the output. So a gap is filled from the result of the job, if that reaches back far
+//! enough, and what a further attempt prints is left out for as long as it repeats what was written before.
 
 use std::io::{self, Write};
 
 use mutirao_api::ask::Reply;
-use mutirao_wire::{Body, JobOutput, Stream};
+use mutirao_wire::{Body, JobOutput, Json, Stream};
 
 use crate::cli::output::command_output;
+
+/// The most output that is held back behind a gap. A result has no more than this.
+const MOST_HELD: usize = 64 << 10;
+
+/// The most output of each stream that is remembered, to compare a further attempt with.
+const MOST_REMEMBERED: usize = 32 << 20;
+
+const STREAMS: [Stream; 2] = [Stream::Out, Stream::Err];
 
 /// Maximum size of the output of a job that a worker of version 0.1 sends. The limit also applies to any worker with a master of
 /// version 0.1.
 const MOST_OF_OLD_WORKERS: u64 = 4 << 20;
+
+/// What has become of one stream.
+#[derive(Debug, Default)]
+struct Lane {
+    /// How many bytes of the current attempt were taken.
+    taken: u64,
+    /// The beginning of what was written since the last attempt that differed, and the length of all of it.
+    written: Vec<u8>,
+    length: u64,
+    /// What is to be written next.
+    due: Vec<u8>,
+}
+
+impl Lane {
+    /// Takes the next bytes of the attempt. Returns false if an earlier attempt had printed others in their place.
+    fn take(&mut self, data: &[u8]) -> bool {
+        let repeated = usize::try_from(self.length - self.taken).map_or(data.len(), |rest| rest.min(data.len()));
+        let before = usize::try_from(self.taken).ok().and_then(|at| self.written.get(at..)).unwrap_or_default();
+        let is_same = before.starts_with(&data[..repeated]);
+        if !is_same {
+            self.begin_anew();
+        }
+        let new = if is_same { &data[repeated..] } else { data };
+        self.written.extend(new.iter().take(MOST_REMEMBERED - self.written.len()));
+        self.due.extend_from_slice(new);
+        self.length += new.len() as u64;
+        self.taken += data.len() as u64;
+        is_same
+    }
+
+    /// Writes what was left out of the current attempt, so that its output stands in one piece.
+    fn begin_anew(&mut self) {
+        self.written.truncate(usize::try_from(self.taken).unwrap_or(usize::MAX));
+        self.due.extend_from_slice(&self.written);
+        self.length = self.taken;
+    }
+}
 
 /// Tracks the received output of a job.
 #[derive(Debug, Default)]
 pub(crate) struct OutputWriter {
     /// Whether output before the first received piece is ignored.
     late: bool,
+    /// Whether bytes of this attempt were skipped, so that the positions in its streams are not known.
+    has_skipped: bool,
     /// Whether the user has asked for further attempts, so that their output is no fault.
     retries: bool,
     /// Current attempt.
     attempt: u32,
-    /// Position after the last received byte of this attempt.
+    /// Position after the last byte of this attempt that was taken.
     next: u64,
     /// Bytes of this attempt that came without a position, from nodes of version 0.1.
     unplaced: u64,
+    lanes: [Lane; 2],
+    /// The pieces behind a gap.
+    held: Vec<JobOutput>,
     /// Number of bytes that did not arrive.
     missing: u64,
-    /// An earlier attempt with output, and the size of that output.
-    repeated: Option<(u32, u64)>,
+    /// The last earlier attempt with output, and the size of that output.
+    earlier: Option<(u32, u64)>,
+    /// Whether the output of an earlier attempt stands before that of the current one.
+    is_mixed: bool,
     /// Whether bytes that are not UTF-8 were replaced.
     replaced: bool,
     /// First error when writing the output.
@@ -52,56 +107,126 @@ impl OutputWriter {
 
     /// Writes a piece of output unchanged to the same stream of this process.
     pub(crate) fn write(&mut self, output: &JobOutput) {
-        let data = self.take(output);
-        let written = match output.stream {
-            Stream::Out => io::stdout().write_all(data).and_then(|()| io::stdout().flush()),
-            Stream::Err => io::stderr().write_all(data),
-        };
-        match written {
+        self.receive(output);
+        self.flush();
+    }
+
+    /// Writes what is left, and returns all problems with the output. `reply` is the final answer about the job.
+    pub(crate) fn finish(&mut self, reply: Option<&Reply>) -> Vec<String> {
+        self.complete(reply);
+        self.flush();
+        self.faults()
+    }
+
+    fn flush(&mut self) {
+        let [out, err] = self.lanes.each_mut().map(|lane| std::mem::take(&mut lane.due));
+        let written = io::stdout().write_all(&out).and_then(|()| io::stdout().flush());
+        match written.and(io::stderr().write_all(&err)) {
             // A closed pipe is not an error; the job continues.
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => _ = self.unwritten.get_or_insert(error),
             _ => {}
         }
     }
 
-    /// The new part of a piece. After a lost connection some output may arrive twice.
-    fn take<'o>(&mut self, output: &'o JobOutput) -> &'o [u8] {
-        let length = output.data.len() as u64;
-        if output.attempt != self.attempt {
-            let before = self.next.max(self.unplaced);
-            if before > 0 && !self.retries {
-                self.repeated = Some((self.attempt, before));
-            }
-            (self.attempt, self.next, self.unplaced) = (output.attempt, 0, 0);
-        }
+    fn receive(&mut self, output: &JobOutput) {
+        self.begin(output.attempt);
         self.replaced |= output.altered;
         let Some(at) = output.at else {
             self.replaced |= output.data.windows(3).any(|bytes| bytes == "\u{fffd}".as_bytes());
-            self.unplaced += length;
-            return &output.data;
+            self.unplaced += output.data.len() as u64;
+            return self.take(output.stream, &output.data);
         };
         if std::mem::take(&mut self.late) {
             self.next = at;
+            self.has_skipped = at > 0;
         }
-        let known = self.next.saturating_sub(at).min(length);
-        self.missing += at.saturating_sub(self.next);
-        self.next = self.next.max(at.saturating_add(length));
-        &output.data[usize::try_from(known).unwrap_or(usize::MAX)..]
+        if at <= self.next || self.has_skipped {
+            return self.place(output);
+        }
+        self.held.push(output.clone());
+        if self.held.iter().map(|piece| piece.data.len()).sum::<usize>() > MOST_HELD {
+            self.give_up_gap();
+        }
     }
 
-    /// All problems with the output, one sentence each. `reply` is the final answer about the job.
-    pub(crate) fn faults(&mut self, reply: Option<&Reply>) -> Vec<String> {
-        if !self.any() {
-            return Vec::new();
+    /// Goes on to this attempt, unless it is the current one.
+    fn begin(&mut self, attempt: u32) {
+        if attempt == self.attempt {
+            return;
         }
-        if let Some(Body::JobAnswer(answer)) = reply.map(|reply| &reply.message.body)
-            && let Some(printed) = answer.job.result.as_ref().and_then(command_output::printed)
-            && answer.job.attempt == self.attempt
-        {
-            self.missing += printed.saturating_sub(self.next.max(self.unplaced));
+        self.held.clear();
+        let before = self.next.max(self.unplaced);
+        if before > 0 && !self.retries {
+            self.earlier = Some((self.attempt, before));
         }
+        for lane in &mut self.lanes {
+            lane.taken = 0;
+            if self.retries {
+                lane.begin_anew();
+            }
+        }
+        self.attempt = attempt;
+        self.next = 0;
+        self.unplaced = 0;
+        self.has_skipped = false;
+    }
+
+    /// Takes the new part of a piece, and counts what is missing before it.
+    fn place(&mut self, output: &JobOutput) {
+        let at = output.at.unwrap_or(self.next);
+        let known = usize::try_from(self.next.saturating_sub(at)).unwrap_or(usize::MAX);
+        self.missing += at.saturating_sub(self.next);
+        self.has_skipped |= at > self.next;
+        self.next = self.next.max(at.saturating_add(output.data.len() as u64));
+        self.take(output.stream, output.data.get(known..).unwrap_or_default());
+    }
+
+    fn take(&mut self, stream: Stream, data: &[u8]) {
+        let is_same = self.lanes[usize::from(stream == Stream::Err)].take(data);
+        self.is_mixed |= !is_same;
+    }
+
+    fn give_up_gap(&mut self) {
+        std::mem::take(&mut self.held).iter().for_each(|piece| self.place(piece));
+    }
+
+    /// Takes from the result what has not arrived, if it has all of that.
+    fn fill(&mut self, result: &Json) {
+        let rest = |nth: usize| {
+            let (end, _) = command_output::stream(result, STREAMS[nth])?;
+            let skip = self.lanes[nth].taken.checked_sub(command_output::dropped(result, STREAMS[nth]))?;
+            Some(end.get(usize::try_from(skip).ok()?..)?.to_vec())
+        };
+        let Some((out, err)) = rest(0).zip(rest(1)).filter(|_| !self.has_skipped && self.unplaced == 0) else { return };
+        self.held.clear();
+        self.next += (out.len() + err.len()) as u64;
+        self.take(Stream::Out, &out);
+        self.take(Stream::Err, &err);
+    }
+
+    fn complete(&mut self, reply: Option<&Reply>) {
+        let Some(Body::JobAnswer(answer)) = reply.filter(|_| self.any()).map(|reply| &reply.message.body) else {
+            return self.give_up_gap();
+        };
+        let Some((result, printed)) =
+            answer.job.result.as_ref().and_then(|it| Some((it, command_output::printed(it)?)))
+        else {
+            return self.give_up_gap();
+        };
+        self.begin(answer.job.attempt);
+        self.fill(result);
+        self.give_up_gap();
+        self.missing += printed.saturating_sub(self.next.max(self.unplaced));
+        for lane in self.lanes.iter_mut().filter(|lane| lane.taken < lane.length) {
+            lane.begin_anew();
+            self.is_mixed = true;
+        }
+    }
+
+    /// All problems with the output, one sentence each.
+    fn faults(&self) -> Vec<String> {
         let mut faults = Vec::new();
-        if let Some((attempt, bytes)) = self.repeated {
+        if let Some((attempt, bytes)) = self.earlier.filter(|_| self.is_mixed) {
             faults.push(format!(
                 "attempt {attempt} was lost after it had printed {bytes} bytes; they were printed before the output of attempt {}",
                 self.attempt
@@ -137,13 +262,32 @@ mod tests {
 
     /// Returns the written output and the reported problems for these pieces, if attempt `attempt` ends with OK and
     /// printed `total` bytes.
-    fn shown(mut printed: OutputWriter, pieces: &[JobOutput], attempt: u32, total: u64) -> (String, String) {
-        let out: Vec<u8> = pieces.iter().flat_map(|piece| printed.take(piece).to_vec()).collect();
-        let result = Json::new(format!(r#"{{"EXIT":0,"STDOUT":"","STDOUT_LEFT_OUT":{total}}}"#));
+    fn shown(printed: OutputWriter, pieces: &[JobOutput], attempt: u32, total: u64) -> (String, String) {
+        ended(printed, pieces, attempt, &format!(r#"{{"EXIT":0,"STDOUT":"","STDOUT_LEFT_OUT":{total}}}"#))
+    }
+
+    fn ended(mut printed: OutputWriter, pieces: &[JobOutput], attempt: u32, result: &str) -> (String, String) {
+        pieces.iter().for_each(|piece| printed.receive(piece));
+        let result = Json::new(result);
         let job = JobView { result, attempt, ..job(JobStatus::Ok) };
         let answer = JobAnswer { task: JobTask::Submit, duplicate: false, job };
         let reply = Reply { message: Message::plain(Body::JobAnswer(Box::new(answer))), line: String::new() };
-        (String::from_utf8(out).unwrap(), printed.faults(Some(&reply)).join("; "))
+        printed.complete(Some(&reply));
+        (String::from_utf8(printed.lanes[0].due.clone()).unwrap(), printed.faults().join("; "))
+    }
+
+    #[test]
+    fn a_gap_and_an_attempt_that_nobody_watched_are_filled_from_the_result() {
+        let result = r#"{"EXIT":0,"STDOUT":"bcdef","STDOUT_LEFT_OUT":1}"#;
+        let whole = ("abcdef".to_owned(), String::new());
+        assert_eq!(ended(OutputWriter::default(), &[piece(1, 0, "ab"), piece(1, 4, "e")], 1, result), whole);
+        assert_eq!(ended(OutputWriter::default(), &[piece(1, 0, "ab")], 2, r#"{"EXIT":0,"STDOUT":"abcdef"}"#), whole);
+    }
+
+    #[test]
+    fn a_second_attempt_that_repeats_the_first_is_written_once() {
+        let pieces = [piece(1, 0, "abc"), piece(2, 0, "a"), piece(2, 1, "bcd")];
+        assert_eq!(shown(OutputWriter::default(), &pieces, 2, 4), ("abcd".to_owned(), String::new()));
     }
 
     #[test]
@@ -163,9 +307,12 @@ mod tests {
     }
 
     #[test]
-    fn a_second_attempt_is_no_clean_output() {
-        let (out, faults) = shown(OutputWriter::default(), &[piece(1, 0, "ab"), piece(2, 0, "abcd")], 2, 4);
-        assert_eq!(out, "ababcd");
+    fn a_second_attempt_that_differs_is_no_clean_output() {
+        let (out, faults) = shown(OutputWriter::default(), &[piece(1, 0, "ab"), piece(2, 0, "a")], 2, 1);
+        assert!(out == "aba" && !faults.is_empty(), "{out}");
+        let pieces = [piece(1, 0, "ax"), piece(2, 0, "a"), piece(2, 1, "bcd")];
+        let (out, faults) = shown(OutputWriter::default(), &pieces, 2, 4);
+        assert_eq!(out, "axabcd");
         assert!(faults.starts_with("attempt 1 was lost after it had printed 2 bytes"), "{faults}");
         let wanted = shown(OutputWriter::of_new_job(true), &[piece(1, 0, "ab"), piece(2, 0, "abcd")], 2, 4);
         assert_eq!(wanted, ("ababcd".to_owned(), String::new()), "unless the user has asked for it");

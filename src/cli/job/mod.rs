@@ -1,6 +1,7 @@
 //! Commands that submit jobs or call services, and that list, change and collect jobs.
 
 pub(super) mod batch;
+mod batch_jobs;
 pub(super) mod call;
 pub(super) mod change;
 pub(super) mod collect;

@@ -5,7 +5,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mutirao_api::ask::{AskError, Conversation, Reply, ask};
+use mutirao_api::ask::{AskError, Conversation, Reply};
+use mutirao_api::failover::ask_about;
 use mutirao_api::waiting::{Waiting, status_query};
 use mutirao_wire::{JobAnswer, JobOutput, Watch};
 
@@ -49,11 +50,12 @@ pub(crate) struct ResultArgs {
 /// Prints the result of the job, or its status.
 pub(crate) fn run(args: &ResultArgs) -> u8 {
     let mut printed = OutputWriter::from_now_on();
-    let outcome = ask_for(args, &mut args.to.open(), &mut |output| printed.write(output), &mut sleep);
-    let faults = printed.faults(outcome.as_ref().ok());
+    let mut master = args.to.open();
+    let outcome = ask_for(args, &mut master, &mut |output| printed.write(output), &mut sleep);
+    let faults = printed.finish(outcome.as_ref().ok());
     let saving = Saving { files: &args.save, dir: args.save_dir.as_deref() };
     let rest = |outcome, streamed| conclude(args, outcome, streamed);
-    saving.conclude(&args.to, outcome, args.json, printed.any(), rest).with_faults(faults).print()
+    saving.conclude(&master, outcome, args.json, printed.any(), rest).with_faults(faults).print()
 }
 
 fn ask_for(
@@ -63,7 +65,7 @@ fn ask_for(
     pause: &mut dyn FnMut(Duration),
 ) -> Result<Reply, AskError> {
     let job = args.job.job();
-    let Some(wait) = args.wait else { return ask(talk, status_query(job, None), Duration::ZERO) };
+    let Some(wait) = args.wait else { return ask_about(talk, &job, &status_query(job.clone(), None)) };
     let until = wait.0.map(|wait| Instant::now() + wait);
     let output = if args.output { Watch::Bytes } else { Watch::No };
     let mut waiting = Waiting { until, output, print, told: None, pause, tell: |text| eprintln!("{text}") };

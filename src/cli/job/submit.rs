@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use mutirao_api::ask::{self, AskError, Conversation, Reply, follow};
+use mutirao_api::failover::go_to_key;
 use mutirao_api::waiting::{Waiting, nobody_offers};
 use mutirao_bulk::fields::{keeping_output, new_key, parse_key};
-use mutirao_command::credentials;
 use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch, literal};
 
 use super::files::FileArgs;
@@ -98,7 +98,8 @@ separate jobs unless they have the same KEY.
 
 With --file and --wait, standard output has one line of JSON for each job, in
 the order in which they end: LINE, KEY if the file has one, JOB_ID, STATUS,
-REASON, and RESULT byte for byte. The exit code is 1 if any job failed.
+REASON, and RESULT byte for byte. The exit code is 1 if any job failed or
+its result has only a part of its output.
 
 Without --wait, the id and the status of the job are printed. With --wait, its
 RESULT is printed; the id goes to standard error as soon as the job is accepted.
@@ -123,31 +124,41 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
     {
         eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one: --wait={time}");
     }
-    let options = match args.files.upload(&args.to) {
+    let mut master = args.to.open();
+    if let Some(away) = args.key.as_ref().and_then(|key| go_to_key(&mut master, key)) {
+        eprintln!("note: {away} does not answer, so it is not known whether it has a job with this key");
+    }
+    let options = match args.files.upload(&mut master) {
         Ok(files) => keeping_output(&submit, literal!(JobOptions { files, ..args.job.options() })),
         Err(error) => return exit::error(exit::FAILURE, error),
     };
-    let patience = args.to.patience.0;
-    let mut open = |address: &Address| Box::new(credentials::connection(address, patience)) as Box<dyn Conversation>;
+    let mut open = |address: &Address| {
+        let mut talk = args.to.open();
+        talk.move_to(address);
+        Box::new(talk) as Box<dyn Conversation>
+    };
     let mut printed = OutputWriter::of_new_job(options.retry_on_exit);
     let mut print = |output: &JobOutput| printed.write(output);
     // Standard output is reserved for the result.
     let mut told = |id: &JobId| eprintln!("job {id}");
-    let outcome =
-        send(args, &submit, &options, &mut open, &mut print, Some(&mut told), &mut sleep).map(|(mut talk, reply)| {
-            // With `--wait`, this is reported while waiting.
-            if args.time_limit().is_none()
-                && let Body::JobAnswer(answer) = &reply.message.body
-                && let Some(note) = nobody_offers(talk.as_mut(), &answer.job.job_id)
-            {
-                eprintln!("note: {note}");
-            }
-            reply
-        });
-    let faults = printed.faults(outcome.as_ref().ok());
+    let sent = send(args, (&submit, &options), &mut master, &mut open, &mut print, Some(&mut told), &mut sleep);
+    let outcome = sent.map(|(other, reply)| {
+        if let Some(other) = other {
+            master.move_to(other.address());
+        }
+        // With `--wait`, this is reported while waiting.
+        if args.time_limit().is_none()
+            && let Body::JobAnswer(answer) = &reply.message.body
+            && let Some(note) = nobody_offers(&mut master, &answer.job.job_id)
+        {
+            eprintln!("note: {note}");
+        }
+        reply
+    });
+    let faults = printed.finish(outcome.as_ref().ok());
     let rest = |outcome, streamed| conclude(args, outcome, streamed);
     match args.time_limit() {
-        Some(_) => args.files.saving().conclude(&args.to, outcome, args.json, printed.any(), rest),
+        Some(_) => args.files.saving().conclude(&master, outcome, args.json, printed.any(), rest),
         None => rest(outcome, false),
     }
     .with_faults(faults)
@@ -186,16 +197,16 @@ impl SubmitArgs {
 }
 
 /// Submits the job, follows redirects, and waits for the end if requested. While it waits, `told` gets the id of the
-/// accepted job and `print` its output.
+/// accepted job and `print` its output. Also returns the conversation with the master that a redirect has led to.
 fn send(
     args: &SubmitArgs,
-    submit: &Submit,
-    options: &JobOptions,
+    (submit, options): (&Submit, &JobOptions),
+    master: &mut dyn Conversation,
     open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
     print: &mut dyn FnMut(&JobOutput),
     mut told: Option<&mut dyn FnMut(&JobId)>,
     pause: &mut dyn FnMut(Duration),
-) -> Result<(Box<dyn Conversation>, Reply), AskError> {
+) -> Result<(Option<Box<dyn Conversation>>, Reply), AskError> {
     let until = args.time_limit().map(|wait| wait.map(|wait| Instant::now() + wait));
     let mut one = |talk: &mut dyn Conversation, hops: u32| {
         let Some(until) = until else {
@@ -208,8 +219,7 @@ fn send(
         let wait = Some(waiting.wait());
         waiting.run(talk, Body::submit(Submit { hops, wait, output, ..submit.clone() }, options.clone()))
     };
-    let mut talk = open(&args.to.to);
-    follow(talk.as_mut(), open, &mut one).map(|(other, reply)| (other.unwrap_or(talk), reply))
+    follow(master, open, &mut one)
 }
 
 fn conclude(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: bool) -> CommandOutput {
@@ -229,7 +239,6 @@ fn conclude(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: bool)
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mutirao_api::ask::TRIES;
     use mutirao_api::scripted::{Act, Script, redirect};
     use mutirao_wire::{ErrorAnswer, ErrorCode, JobAnswer, JobStatus, JobTask, JobView};
 
@@ -261,8 +270,16 @@ mod tests {
         let script = Script::new("127.0.0.1:9101", acts);
         let submit = args.submit().unwrap();
         let mut open = |address: &Address| Box::new(script.at(address)) as Box<dyn Conversation>;
-        let outcome = send(&args, &submit, &args.job.options(), &mut open, &mut |_| {}, None, &mut |_| {})
-            .map(|(_, reply)| reply);
+        let outcome = send(
+            &args,
+            (&submit, &args.job.options()),
+            &mut script.at(&args.to.to),
+            &mut open,
+            &mut |_| {},
+            None,
+            &mut |_| {},
+        )
+        .map(|(_, reply)| reply);
         let sent = script.told().into_iter().filter_map(|body| match body {
             Body::Submit(submit) => Some(*submit),
             _ => None,
@@ -349,9 +366,10 @@ mod tests {
         let (shown, sent) = run(&["a"], [Act::Close, Act::Refuse, Act::Close, answer(JobStatus::Queued, None)]);
         assert_eq!((shown.code, sent.len()), (exit::OK, 3));
         assert!(sent.iter().all(|submit| submit.key == sent[0].key));
-        let (shown, sent) = run(&["a"], (0..9).map(|_| Act::Close));
-        assert_eq!((shown.code, sent.len()), (exit::FAILURE, TRIES as usize));
-        assert!(shown.err.contains("closed the connection"), "{}", shown.err);
+        let (shown, sent) = run(&["a"], (0..500).map(|_| Act::Close));
+        assert_eq!(shown.code, exit::FAILURE);
+        let doubt = format!("may have been accepted: ask for it with the key `{}`", sent[0].key.as_ref().unwrap());
+        assert!(shown.err.contains("closed the connection") && shown.err.contains(&doubt), "{}", shown.err);
     }
 
     #[test]

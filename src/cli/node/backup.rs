@@ -77,7 +77,7 @@ fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
     }
     let folder = args.file.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut part = tempfile::Builder::new().prefix(".mutirao-backup-").tempfile_in(folder)?;
-    let bytes = remote(&args.to.to, args.to.patience.0, "/backup".to_owned()).stream("the backup", &mut part)?;
+    let bytes = remote(&args.to.only_first().open(), "/backup".to_owned()).stream("the backup", &mut part)?;
     part.rewind()?;
     let incomplete = |error| io::Error::other(format!("what the master sent is no backup: {error}; try again"));
     let label = backup::verify(BufReader::new(&part)).map_err(incomplete)?;

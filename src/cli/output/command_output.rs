@@ -185,6 +185,11 @@ pub(crate) fn stream(result: &Json, stream: Stream) -> Option<(Vec<u8>, bool)> {
     Some((if stream == Stream::Out { ran.out } else { ran.err }, is_cut))
 }
 
+/// How many bytes a command had printed on a stream before the end that its RESULT has.
+pub(crate) fn dropped(result: &Json, stream: Stream) -> u64 {
+    result.value()[stream.as_str().to_uppercase() + "_LEFT_OUT"].as_u64().unwrap_or_default()
+}
+
 /// Reports output that is missing in the RESULT of a command.
 pub(crate) fn left_out(result: &Json) -> Option<String> {
     // Results can be long and few are incomplete, so check for the field name first.

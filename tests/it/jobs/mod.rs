@@ -10,6 +10,8 @@ mod bulk;
 mod cache;
 mod control;
 mod copies;
+#[cfg(unix)]
+mod failover;
 mod farm;
 #[cfg(unix)]
 mod favours;

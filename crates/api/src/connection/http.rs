@@ -54,6 +54,10 @@ impl Connection {
         body: &str,
     ) -> Result<(u16, Option<Address>, Vec<u8>), AskError> {
         if self.link.as_mut().is_none_or(|link| link.stream.is_closed()) {
+            // The choice among several masters, and the proof before a token is shown, need a connection of lines.
+            if self.masters.are_several() {
+                self.connect()?;
+            }
             self.dial()?;
         }
         let address = self.address.clone();

@@ -84,6 +84,9 @@ impl Jobs<'_> {
         if matches!(waiter.until, Until::Ended(_)) {
             self.comm.postpone(&mut waiter.reply);
         }
+        if waiter.output.is_wanted() {
+            self.send_kept_output(number, &waiter);
+        }
         if self.can_answer(number, &waiter) {
             return self.answer_waiter(number, &waiter, now);
         }

@@ -4,6 +4,11 @@
 //!   worker ── OUTPUT ──> master ── OUTPUT ──> client       a worker prints 256 KiB beyond what was taken, and waits
 //!          <── TAKEN ──         (its link has room again)
 //! ```
+//!
+//! After a restart, a worker may be back before the client is. Its output is then kept, and not acknowledged, until the
+//! client has returned.
+
+use std::time::Duration;
 
 use mutirao_machine::{JobNumber, LinkId};
 use mutirao_sorted::{SortedMap, SortedSet};
@@ -12,9 +17,16 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, JobOutput, Message, OutputTaken, Progress, Stream, Watch};
 
 use super::subjects::Jobs;
+use super::waiters::Waiter;
 
 /// A worker gets an acknowledgement after this many bytes: a quarter of what it may send ahead.
 const TELL_EVERY: u64 = 64 * 1024;
+
+/// For how long after its start a master keeps output for clients that have not returned.
+const READERS_RETURN: Duration = Duration::from_secs(15);
+
+/// The most pieces of output that are kept for all of them together, each of at most 10 KiB.
+const MAX_KEPT: usize = 8192;
 
 /// The state of clients that watch jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -25,6 +37,8 @@ pub(super) struct Readers {
     held: SortedMap<JobNumber, (LinkId, OutputTaken)>,
     /// Jobs whose text-only clients were told that some bytes are replaced.
     told: SortedSet<JobNumber>,
+    /// Output of restored jobs that nobody has watched yet.
+    kept: SortedMap<JobNumber, Vec<JobOutput>>,
 }
 
 /// Shown on standard error by programs of version 0.1, which take text only.
@@ -38,6 +52,12 @@ impl Jobs<'_> {
             .filter(|waiter| waiter.output.is_wanted())
             .map(|waiter| (waiter.reply.link, waiter.reply.id.clone(), waiter.output))
             .collect();
+        if watchers.is_empty() && self.readers_may_return() && self.queue.is_restored(number) {
+            let kept = &mut self.readers.kept;
+            if kept.values().map(Vec::len).sum::<usize>() < MAX_KEPT {
+                kept.entry(number).or_default().push(output.clone());
+            }
+        }
         let is_news = !self.readers.told.contains(&number);
         for (link, id, watch) in watchers {
             let output = if watch == Watch::Bytes { output.clone() } else { output.as_text() };
@@ -68,6 +88,19 @@ impl Jobs<'_> {
         }
     }
 
+    fn readers_may_return(&self) -> bool {
+        self.own.now < self.own.started + READERS_RETURN
+    }
+
+    /// Sends a client that begins to watch a job what was kept for it.
+    pub(super) fn send_kept_output(&mut self, number: JobNumber, waiter: &Waiter) {
+        for output in self.readers.kept.remove(&number).unwrap_or_default() {
+            let output = if waiter.output == Watch::Bytes { output } else { output.as_text() };
+            let message = Message { id: waiter.reply.id.clone(), body: Body::JobOutput(Box::new(output)) };
+            self.comm.send(waiter.reply.link, message);
+        }
+    }
+
     /// Notes that a client that watches output has fallen behind or caught up.
     pub(super) fn reader(&mut self, link: LinkId, slow: bool) {
         if slow && self.comm.links.get(link).is_some() {
@@ -82,6 +115,9 @@ impl Jobs<'_> {
         if !self.readers.told.is_empty() {
             let waiters = &self.waiters;
             self.readers.told.retain(|number| waiters.of(*number).next().is_some());
+        }
+        if !self.readers.kept.is_empty() && !self.readers_may_return() {
+            self.readers.kept.clear();
         }
         if self.readers.held.is_empty() {
             return;
@@ -105,6 +141,9 @@ impl Jobs<'_> {
     }
 
     fn has_slow_reader(&self, number: JobNumber) -> bool {
+        if self.readers.kept.contains_key(&number) {
+            return true;
+        }
         let slow = &self.readers.slow;
         !slow.is_empty() && self.waiters.of(number).any(|it| it.output.is_wanted() && slow.contains(&it.reply.link))
     }

@@ -2,7 +2,7 @@
 //!
 //! A transfer that is cut continues where it was. It fails when the master refuses it, or after [`AWAY`] without progress.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::io::{self, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
@@ -38,7 +38,9 @@ type Link = BufReader<Stream>;
 /// A folder on a master.
 #[derive(Clone)]
 pub struct Remote {
-    address: Address,
+    address: RefCell<Address>,
+    /// After a failed request: names a master that is there and has the folder. Without it, the master never changes.
+    pub relocate: Option<Arc<dyn Fn() -> Option<Address> + Send + Sync>>,
     certificates: Option<Certificates>,
     path: String,
     /// Makes the header fields with the credentials, anew for each request because tokens expire.
@@ -79,7 +81,19 @@ impl Remote {
         fields: impl Fn() -> String + Send + Sync + 'static,
     ) -> Remote {
         let (fields, progress, (is_known, reached)) = (Arc::new(fields), Arc::new(drop::<u64>), Default::default());
-        Remote { address, certificates, path, fields, is_known, patience: STALLED, stop: never(), progress, reached }
+        let address = RefCell::new(address);
+        Remote {
+            address,
+            relocate: None,
+            certificates,
+            path,
+            fields,
+            is_known,
+            patience: STALLED,
+            stop: never(),
+            progress,
+            reached,
+        }
     }
 
     /// The inputs of a set, as a node reaches them.
@@ -173,9 +187,12 @@ impl Remote {
         let mut since = Instant::now();
         let mut pauses = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
         self.reached.set(0);
+        let mut is_first = true;
         let error = loop {
             let before = self.reached.get();
-            match request() {
+            let is_there = std::mem::take(&mut is_first) || self.find_master();
+            let outcome = if is_there { request() } else { Err(Fault::Cut(io::Error::other("it does not answer"))) };
+            match outcome {
                 Ok(done) => return Ok(done),
                 Err(Fault::Busy) => since = Instant::now(),
                 Err(Fault::Cut(_)) if self.reached.get() > before => since = Instant::now(),
@@ -186,18 +203,25 @@ impl Remote {
                 break stopped();
             }
         };
-        Err(io::Error::new(error.kind(), format!("cannot transfer {what} (master {}): {error}", self.address)))
+        Err(io::Error::new(error.kind(), format!("cannot transfer {what} (master {}): {error}", self.address.borrow())))
+    }
+
+    /// Returns whether there is a master that may be asked.
+    fn find_master(&self) -> bool {
+        let Some(relocate) = &self.relocate else { return true };
+        relocate().map(|address| self.address.replace(address)).is_some()
     }
 
     /// Connects, and sends the head of a request for this file, or for the folder if `name` is empty.
     fn request(&self, method: &str, name: &str, fields: &str) -> io::Result<Link> {
         let mut stream = Err(ErrorKind::AddrNotAvailable.into());
-        for socket in self.address.to_string().to_socket_addrs()? {
+        let address = self.address.borrow().clone();
+        for socket in address.to_string().to_socket_addrs()? {
             stream = stream.or_else(|_: io::Error| TcpStream::connect_timeout(&socket, self.patience));
         }
         let stream = Stream::new(stream?, None);
         stream.socket.set_nodelay(true)?;
-        let mut stream = stream.secure(self.certificates.as_ref(), &self.address.host, self.patience)?;
+        let mut stream = stream.secure(self.certificates.as_ref(), &address.host, self.patience)?;
         stream.socket.set_read_timeout(Some(STALLED))?;
         stream.socket.set_write_timeout(Some(STALLED))?;
         let target = format!("{}/{}", self.path, utf8_percent_encode(name, NON_ALPHANUMERIC));
@@ -228,6 +252,7 @@ fn refusal(link: &mut Link, status: u16, length: u64) -> Fault {
     let Some(detail) = error["detail"].as_str().map(printable) else { return strange() };
     match status {
         503 => Fault::Busy,
+        404 => Fault::Final(io::Error::new(ErrorKind::NotFound, detail)),
         408 => Fault::Cut(io::Error::other(detail)),
         413 => Fault::Final(io::Error::new(ErrorKind::FileTooLarge, detail)),
         _ => Fault::Final(io::Error::other(detail)),

@@ -98,6 +98,11 @@ impl Queue {
         self.mute = mute;
     }
 
+    /// Whether the job is from before the last start of this master.
+    pub fn is_restored(&self, number: JobNumber) -> bool {
+        self.table.get(number).is_some_and(|job| job.restored)
+    }
+
     /// Finds a job by id or key.
     pub fn find(&self, job: &JobRef) -> Option<JobNumber> {
         match job {

@@ -15,7 +15,6 @@ use std::{env, thread};
 use crossbeam_channel::{Receiver, bounded, never, select};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
-use mutirao_command::credentials;
 use mutirao_command::interrupts::interrupts;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event;
@@ -54,7 +53,7 @@ pub(crate) fn run(to: &ToArgs) -> u8 {
 
 /// A connection that prints nothing while it waits.
 fn open(to: &ToArgs) -> Connection {
-    Connection::new(to.to.clone(), to.patience.0).showing(credentials::current())
+    to.open().another()
 }
 
 /// Calls `next` again and again on a thread, until the receiver is dropped.

@@ -1,0 +1,155 @@
+//! Opens a [`Connection`]: chooses a master that is there, makes sure that it belongs to the cluster, and logs in.
+//!
+//! An address proves nothing, because another program may listen where a master was. So the token goes unchecked only to
+//! the one address that the user has named, and only until that has turned out to be protected. In all other cases the
+//! node must first prove that it knows the secret with which the token was made.
+
+use std::io;
+use std::time::Instant;
+
+use mutirao_auth::{Challenge, Side, marked_nonce, unauthorized, unsigned};
+use mutirao_wire as wire;
+use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Message, Token};
+
+use super::{Connection, ConnectionError};
+use crate::ask::{is_denial, refusal};
+
+impl Connection {
+    /// Connects unless there is an open connection. Afterwards [`Connection::address`] is the master that was chosen.
+    pub fn connect(&mut self) -> Result<(), ConnectionError> {
+        if self.link.as_mut().is_some_and(|link| !link.stream.is_closed()) {
+            self.is_free = false;
+            return Ok(());
+        }
+        let Err(error) = self.open() else { return Ok(()) };
+        if self.is_free && self.open_another() { Ok(()) } else { Err(error) }
+    }
+
+    /// Connects to the next master that is there. Returns false, and keeps its address, if there is none.
+    pub fn open_another(&mut self) -> bool {
+        let own = self.address.clone();
+        for other in self.masters.others(&own) {
+            self.address = other;
+            if self.open().is_ok() {
+                return true;
+            }
+        }
+        self.address = own;
+        false
+    }
+
+    fn open(&mut self) -> Result<(), ConnectionError> {
+        let opened = self.dial().and_then(|()| self.greet()).inspect_err(|_| self.hang_up());
+        self.masters.reached(&self.address, opened.is_ok());
+        self.is_free &= opened.is_err();
+        // No request was sent, so nobody must take it for lost.
+        opened.map_err(|error| match error {
+            error if error.is_lost() => ConnectionError::Connect(self.address.clone(), io::Error::other(error)),
+            ConnectionError::NoAnswer(address, wait) if self.masters.are_several() => {
+                ConnectionError::NoConnection(address, wait)
+            }
+            // Another program has taken the address of a master.
+            ConnectionError::Tls(address, error) if self.masters.are_several() && self.masters.have_answered() => {
+                ConnectionError::Connect(address, error)
+            }
+            error => error,
+        })
+    }
+
+    fn greet(&mut self) -> Result<(), ConnectionError> {
+        let are_several = self.masters.are_several();
+        let mut token = self.credentials.login.as_ref().map(|login| login.token());
+        if let Some(own) = &token
+            && (are_several || self.masters.is_protected())
+            && !self.is_proved_for(own)?
+        {
+            token = None;
+        }
+        // With several masters, a greeting also shows that this one is silent before a job is entrusted to it.
+        let Some(greeting) = token.map(Body::Login).or(are_several.then_some(Body::Hello)) else { return Ok(()) };
+        let is_known = match self.exchange(greeting)? {
+            Some(Body::HelloAnswer(hello)) => self.masters.greeted(&self.address, &hello),
+            // A program that knows no tokens may serve the request all the same.
+            _ => !are_several,
+        };
+        if is_known { Ok(()) } else { Err(self.stranger("it is not a master of the same cluster")) }
+    }
+
+    /// Lets the node prove that it has the secret of the token. False: it has no secret, nor has the rest of the cluster.
+    fn is_proved_for(&mut self, token: &Token) -> Result<bool, ConnectionError> {
+        // The address in the challenge keeps a stranger from passing it on to a real master. An address that the user has
+        // chosen is left out, so that it may be a forwarded port.
+        let reached = self.link.as_ref().and_then(|link| link.stream.socket.peer_addr().ok()).map(Address::of);
+        let mut to: Vec<Address> = [self.address.clone()].into_iter().chain(reached).collect();
+        to.retain(|_| self.masters.is_learnt(&self.address));
+        let nonce = marked_nonce(token);
+        let challenge = Challenge::new(token, &nonce, &to.iter().map(Address::to_string).collect::<Vec<_>>().join(","));
+        let claims = Some(unsigned(token).to_owned());
+        match self.exchange(Body::Auth(Box::new(Auth::Challenge { nonce, claims, to })))? {
+            Some(Body::AuthProof(answer)) if challenge.is_proved(Side::Callee, &answer.nonce, &answer.proof) => {
+                Ok(true)
+            }
+            Some(Body::AuthProof(_)) => Err(self.stranger("the token was made with a secret that it does not have")),
+            _ if self.masters.is_protected() => Err(self.stranger("it has not proved the secret of the cluster")),
+            _ => Ok(false),
+        }
+    }
+
+    /// Sends a line that comes before the first request, and returns the answer if that is a message.
+    fn exchange(&mut self, body: Body) -> Result<Option<Body>, ConnectionError> {
+        let mut line = Vec::new();
+        wire::encode(&Message::plain(body), &mut line);
+        self.write(&line)?;
+        let answer = self.answer(Some(Instant::now() + self.wait()))?;
+        self.link.iter_mut().for_each(|link| link.answers = 0);
+        let address = self.address.clone();
+        match wire::decode(answer.as_bytes()).ok().map(|message| message.body) {
+            Some(Body::Error(error)) if is_denial(&error.code) => Err(ConnectionError::Login(address, error)),
+            Some(Body::Error(error)) if error.retry => {
+                Err(ConnectionError::Connect(address.clone(), io::Error::other(refusal(&address, &error))))
+            }
+            body => Ok(body),
+        }
+    }
+
+    /// The error for a node that gets no request. Among several masters, it counts as one that is away.
+    fn stranger(&self, why: &str) -> ConnectionError {
+        let address = self.address.clone();
+        if self.masters.are_several() {
+            return ConnectionError::Connect(address, io::Error::other(why));
+        }
+        ConnectionError::Login(address, Box::new(ErrorAnswer { task: "HELLO".to_owned(), ..unauthorized(why) }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, Write};
+    use std::time::Duration;
+
+    use super::*;
+    use crate::credentials::{Credentials, Login};
+    use crate::masters::Masters;
+    use crate::scripted::peer;
+
+    #[test]
+    fn one_of_several_addresses_gets_no_token_without_a_proof_of_its_secret() {
+        let (heard, lines) = crossbeam_channel::unbounded();
+        let stranger = peer(move |stream| {
+            let mut writer = stream.get_ref().try_clone().unwrap();
+            for line in stream.lines().map_while(Result::ok) {
+                heard.send(line).unwrap();
+                let digits = "0".repeat(32);
+                let proof =
+                    format!(r#"{{"TASK":"AUTH","RESPONSE":"OK","NONCE":"{digits}","PROOF":"{digits}{digits}"}}"#);
+                writeln!(writer, "{proof}").unwrap();
+            }
+        });
+        let login = Some(Login::Fixed(Token::new("head.claims.signature")));
+        let masters = Masters::new(stranger, [peer(drop)]);
+        let mut talk = masters.connection(Duration::from_secs(20), Credentials { login, certificates: None });
+        assert!(matches!(talk.connect(), Err(ConnectionError::Connect(..))));
+        let lines: Vec<String> = lines.try_iter().collect();
+        assert!(lines.len() == 1 && !lines[0].contains("signature"), "{lines:?}");
+    }
+}
