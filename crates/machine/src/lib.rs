@@ -4,6 +4,7 @@
 //! Something belongs here if machines of two crates need it. Like them, this crate uses only `wire`, and knows no socket, clock,
 //! thread or source of randomness.
 
+pub mod attempts;
 pub mod config;
 pub mod links;
 mod machine;

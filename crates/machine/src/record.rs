@@ -79,20 +79,20 @@ pub struct JobSpec {
 /// The state of a job, as far as a restart needs it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum StoredState {
-    /// The job waits or runs. After a crash, `attempt` may lack the last one.
+    /// The job waits. In the state of an older version it may also run, and `attempt` then lacks the last one.
     Open {
         /// Started attempts.
         attempt: u32,
         /// Attempts that do not count, because their workers were recalled.
         spared: u8,
     },
-    /// A worker has run the job for a while, and probably still does.
+    /// An attempt may have begun, and may still run.
     Begun {
         /// Started attempts including the current one: 1 or more.
         attempt: u32,
         /// Earlier attempts that do not count.
         spared: u8,
-        /// The id of the worker.
+        /// The id of its worker. It is empty if the attempt is only reserved, or has just begun.
         worker: Box<str>,
     },
     /// The job has ended.

@@ -7,28 +7,31 @@
 //! 1. A job is accepted only when two disks have it.
 //! 2. An accepted job is always on some disk.
 //! 3. After the faults every job has ended, and two masters report the same end.
+//! 4. No two starts of a job have the same attempt number, unless three masters have been cut off from each other,
+//!    or an old copy of a disk was restored.
 //!
 //! Half of the worlds have all kinds of faults and lose one disk, and their clients also cancel and kick jobs. The others
 //! have one fault at a time, and lose many disks. There this holds too:
 //!
-//! 4. Once a client was told that a job has ended, no master starts it, and no master reports another end.
+//! 5. Once a client was told that a job has ended, no master starts it, and no master reports another end.
 //!
 //! In every eighth world three masters form a group, and the only fault is that the first one is cut off from the others,
-//! while its workers and clients still reach it. Law 4 then holds for the ends that the majority reports, and this too:
+//! while its workers and clients still reach it. Law 5 then holds for the ends that the majority reports, and this too:
 //!
-//! 5. A master that is cut off from the majority starts no job, once it has had the time to notice.
+//! 6. A master that is cut off from the majority starts no job, once it has had the time to notice.
 
 use std::time::Duration;
 
+use mutirao_machine::Run;
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_wire::{Body, JobId, JobStatus, JobTask, JobView, Json, StoredOptions};
+use mutirao_wire::{Attempt, Body, JobId, JobStatus, JobTask, JobView, Json, StoredOptions};
 use serde_json::{Value, json};
 
 use super::client::{Asked, Client, Next, Request};
 use super::context::{Check, Context};
 use super::dice::Dice;
 use super::host::Observation;
-use super::jobs::{JobPlan, draw_jobs};
+use super::jobs::{JobPlan, draw_jobs, started_twice};
 use super::network::Host;
 use super::oracle::{Oracle, View};
 use super::plan::{FaultPlan, Plan, Program, masters};
@@ -133,12 +136,14 @@ impl World {
     }
 }
 
-/// Checks the laws 1, 2, 4 and 5.
+/// Checks the laws 1, 2, 4, 5 and 6.
 #[derive(Default)]
 pub(super) struct Copies {
     /// The accepted jobs, each with the first end that was reported.
     jobs: SortedMap<JobId, Option<(JobStatus, Option<Json>)>>,
     attempts: u64,
+    /// The worker that has started each attempt.
+    started: SortedMap<Attempt, Host>,
     relays: Relays,
 }
 
@@ -207,6 +212,16 @@ impl Oracle for Copies {
             }
         }
         Ok(())
+    }
+
+    fn starts(&mut self, worker: Host, run: &Run, see: &View<'_>) -> Check {
+        let Some(attempt) = &run.attempt else { return Ok(()) };
+        let is_restored = see.machines.iter().any(|machine| machine.lineage.restored > 0);
+        let is_promised = !is_restored && (is_orderly(see.plan) || see.plan.masters == 2);
+        match self.started.insert(attempt.clone(), worker) {
+            Some(before) if is_promised => Err(started_twice(attempt, worker, before)),
+            _ => Ok(()),
+        }
     }
 
     fn survey(&mut self, see: &View<'_>) -> Result<Vec<String>, String> {

@@ -305,6 +305,10 @@ impl Disk {
             }
             JobWrite::State { number, state } => {
                 let Some(kept) = self.jobs.get_mut(&number) else {
+                    // A reservation follows its job at once, and the store leaves it out if the job was not stored.
+                    if matches!(state, StoredState::Begun { attempt: 1, .. }) && self.failing_until > Time::ZERO {
+                        return Ok(());
+                    }
                     return Err(format!("{number:?} was never stored, but gets the state {state:?}"));
                 };
                 let status = |state: &StoredState| match state {

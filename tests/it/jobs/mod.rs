@@ -1,7 +1,10 @@
 //! Jobs, from their submission to their result, with real masters and workers.
 
 #[cfg(unix)]
+mod attempts;
+#[cfg(unix)]
 mod backup;
+#[cfg(unix)]
 mod batches;
 #[cfg(unix)]
 mod broadcast;

@@ -158,11 +158,6 @@ impl Keeper {
         self.waits_until.is_some()
     }
 
-    /// When the last lease lapses, unless it is renewed.
-    pub fn holds_until(&self) -> Time {
-        self.instances.values().map(|instance| instance.limits.term_at).max().unwrap_or_default()
-    }
-
     fn end_wait(&mut self) {
         if self.waits_until.take_if(|_| self.link.is_none() || self.instances.is_empty()).is_some() {
             self.out.notice(());

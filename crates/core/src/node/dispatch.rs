@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use mutirao_farm::farm::{Ended, WorkerKey};
 use mutirao_farm::slots::{Lane, Rule};
-use mutirao_machine::JobNumber;
+use mutirao_farm::worker::is_refusal;
+use mutirao_machine::attempts::Loss;
 use mutirao_machine::links::Reply;
+use mutirao_machine::{JobNumber, Outcome};
 use mutirao_queue::queue;
 use mutirao_queue::queue::{Cause, Finish};
 use mutirao_sorted::SortedMap;
@@ -61,7 +63,11 @@ impl Jobs<'_> {
             let Some(mut order) = self.queue.start(number, id, now) else { break };
             order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
             let order = Arc::new(order);
-            if let Some(link) = self.farm.assign(worker, &order, now) {
+            let gate = self.queue.gate(number);
+            if !gate.is_open() {
+                self.farm.assign_later(worker, &order, gate, now);
+                row.take_if(|_| gate.is_alone);
+            } else if let Some(link) = self.farm.assign(worker, &order, now) {
                 self.comm.send(link, Message::plain(Body::Job(order)));
             }
         }
@@ -136,6 +142,11 @@ impl Jobs<'_> {
         }
         if let Some(loans) = self.loans.as_mut().filter(|loans| loans.counts().1 > 0) {
             loans.done(&ack.worker, now);
+        }
+        if let Outcome::Failed { detail, retry: true, .. } = &outcome
+            && is_refusal(detail)
+        {
+            self.queue.lost(&attempt, Loss::HandedBack, detail, now);
         }
         match self.queue.finish(&attempt, &ack.worker, outcome, now) {
             Finish::Recorded(number) if !self.queue.is_settled(number) => {

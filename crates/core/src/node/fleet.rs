@@ -74,7 +74,6 @@ impl Work<'_> {
                 keeper.invited(link, bound.unwrap_or(self.comm.links.get(link)?.local.ip()).to_canonical(), now);
             }
         }
-        worker.hurries_until = keeper.holds_until();
         None
     }
 

@@ -223,6 +223,10 @@ impl Jobs<'_> {
                 self.assignments.may_assign = true;
                 self.answer_ready_waiters(number, now);
             }
+            Notice::Stored { attempt, worker } => {
+                self.slots.iter_mut().for_each(|slots| slots.stored(&attempt, now));
+                self.farm.stored(&worker, &attempt, now);
+            }
             Notice::Unwanted { attempt, worker, reason } => {
                 self.slots.iter_mut().for_each(|slots| slots.unwanted(&attempt, &reason, now));
                 self.farm.unwanted(&worker, &attempt, reason, now);
@@ -751,12 +755,14 @@ mod tests {
         says(&mut node, 2, line(r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["sleep"]}"#), now);
         says(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), now);
         node.handle(Input::Written { through: mutirao_machine::Ticket(1) }, now);
+        assert_eq!(said(&mut node, 2), [], "the order waits until its start is stored");
+        node.handle(Input::Written { through: mutirao_machine::Ticket(2) }, now);
         let Some(Body::Job(order)) = said(&mut node, 2).pop() else { panic!("the worker got no job") };
         let id = &order.attempt.job_id;
         let status = format!(r#"{{"STATUS":"OK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"{id}","ATTEMPT":1}}"#);
         assert_eq!(says(&mut node, 2, line(&status), now), []);
         assert_eq!(says(&mut node, 2, line(&status), now), [], "a repeated report waits, too");
-        node.handle(Input::Written { through: mutirao_machine::Ticket(2) }, now);
+        node.handle(Input::Written { through: mutirao_machine::Ticket(3) }, now);
         assert!(matches!(said(&mut node, 2)[..], [Body::StatusAck(_), Body::StatusAck(_)]));
     }
 }

@@ -5,11 +5,12 @@ use mutirao_farm::calls::CallKey;
 use mutirao_farm::loans::{Counts, Party, Unagreed};
 use mutirao_farm::{course, farm, loans, worker};
 use mutirao_machine::LogLevel;
+use mutirao_machine::attempts::Process;
 use mutirao_machine::requests::Outcome;
 use mutirao_peers::{gossip, registry, values};
 use mutirao_queue::copies;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, EventKind, LoanAction, Message, WorkerMove};
+use mutirao_wire::{Body, EventKind, LoanAction, Message, ServerId, WorkerMove};
 
 use super::Node;
 use super::comm::FollowUp;
@@ -66,11 +67,10 @@ impl Node {
             }
             Notice::Call { worker, address, order } => self.lending().call_worker(worker, address, *order, now),
             Notice::HangUp { worker } => self.lending().cancel_outgoing(&AnswerTo::Worker(worker), now),
-            Notice::Lost { attempt, worker, reason, taken } => {
+            Notice::Lost { attempt, worker, reason, loss } => {
                 match self.slots.as_deref_mut().filter(|slots| slots.is_guest(&worker, &attempt)) {
-                    Some(slots) => slots.guest_lost(&worker, attempt, &reason, !taken, now),
-                    None if taken => self.queue.taken_away(&attempt, &reason, now),
-                    None => self.queue.lost(&attempt, &reason, now),
+                    Some(slots) => slots.guest_lost(&worker, attempt, &reason, loss, now),
+                    None => self.queue.lost(&attempt, loss, &reason, now),
                 }
                 self.assignments.may_assign = true;
             }
@@ -79,11 +79,10 @@ impl Node {
                 let kept = id.is_some_and(|id| self.queue.claim(&attempt, &id, now));
                 self.farm.claimed(worker, &attempt, kept);
             }
-            Notice::Welcomed { worker } | Notice::ForeignJoined { worker } => {
-                // A guest that has registered first tells its slots only now.
-                self.bookkeeping.must_count |= self.farm.has_guests();
-                self.assignments.may_assign |= self.queue.returned(&worker, now)
-            }
+            Notice::Ordered { attempt } => self.queue.ordered(&attempt, now),
+            Notice::Welcomed { worker, process } => self.worker_returned(&worker, process, now),
+            // A foreign worker cannot say whether it was restarted, so nothing counts against its job.
+            Notice::ForeignJoined { worker } => self.worker_returned(&worker, Process::Same, now),
             Notice::CallEnded { call, worker, outcome } => {
                 if let Some(call) = CallKey::of_job(&call) {
                     self.calls.ended(call, Some(worker), outcome, now);
@@ -102,6 +101,12 @@ impl Node {
             }
             Notice::Gone { worker } => self.arrivals().worker_gone(&worker, now),
         }
+    }
+
+    fn worker_returned(&mut self, worker: &ServerId, process: Process, now: Time) {
+        // A guest that has registered first tells its slots only now.
+        self.bookkeeping.must_count |= self.farm.has_guests();
+        self.assignments.may_assign |= self.queue.returned(worker, process, now);
     }
 
     pub(super) fn on_worker(&mut self, notice: worker::Notice, now: Time) {

@@ -88,7 +88,7 @@ pub(super) fn listing(
         (None, false)
     };
     JobsAnswer {
-        counts: queue.counts(),
+        counts: queue.listed_counts(),
         bytes: queue.bytes(),
         oldest: queue.oldest_queued(now),
         max_jobs: config.max_jobs,

@@ -4,6 +4,7 @@
 //! slots, and offers the slots that are left to others.
 
 use mutirao_farm::slots::{Acquaintance, Candidate, Lane, Notice, Offer, Slots, Waiting};
+use mutirao_machine::attempts::Loss;
 use mutirao_machine::links::Reply;
 use mutirao_machine::{JobNumber, LinkId};
 use mutirao_queue::queue::{Pair, Queue};
@@ -56,7 +57,7 @@ impl Jobs<'_> {
             match started {
                 Some((number, lane, mut order)) => {
                     order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
-                    slots.run(lane, order, now);
+                    slots.run(lane, order, self.queue.gate(number), now);
                 }
                 None => slots.decline(),
             }
@@ -77,10 +78,10 @@ impl Jobs<'_> {
         let Some(slots) = self.slots.as_deref_mut() else { return };
         match notice {
             Notice::Reserve { worker, slots } => self.farm.reserve_slots(&worker, slots, now),
-            Notice::Start { worker, order } => {
+            Notice::Start { worker, order, is_alone } => {
                 let attempt = order.attempt.clone();
-                if !self.farm.start_guest(&worker, order, now) {
-                    slots.guest_lost(&worker, attempt, "the slot is not free any more", false, now);
+                if !self.farm.start_guest(&worker, order, is_alone, now) {
+                    slots.guest_lost(&worker, attempt, "the slot is not free any more", Loss::TakenAway, now);
                 }
             }
             Notice::Stop { worker, attempt, reason } => self.farm.stop_guest(&worker, &attempt, reason, now),
@@ -98,8 +99,7 @@ impl Jobs<'_> {
                 slots.claimed(&lender, (worker, &name), attempt, lane, now);
             }
             Notice::Finished { worker, attempt, outcome } => _ = self.queue.finish(&attempt, &worker, outcome, now),
-            Notice::Lost { attempt, reason, counts: true } => self.queue.lost(&attempt, &reason, now),
-            Notice::Lost { attempt, reason, counts: false } => self.queue.taken_away(&attempt, &reason, now),
+            Notice::Lost { attempt, reason, loss } => self.queue.lost(&attempt, loss, &reason, now),
             Notice::Printed(link, output) => return self.printed(link, &output),
             Notice::Progress(progress) => return self.queue.progress(progress, now),
             Notice::Named { worker, name } => {

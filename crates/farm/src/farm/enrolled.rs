@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use mutirao_machine::LinkId;
+use mutirao_machine::attempts::Loss;
 use mutirao_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, JobOrder, ServerId, ServiceName, ServiceOffer};
@@ -73,7 +74,12 @@ impl Farm {
         for (attempt, running) in worker.running.iter_mut().filter(|(_, running)| !running.unwanted) {
             (running.unwanted, worker.failed) = (true, worker.failed + 1);
             let reason = format!("worker {}: {why}", worker.name);
-            self.out.notice(Notice::Lost { attempt: attempt.clone(), worker: worker.id.clone(), reason, taken: true });
+            self.out.notice(Notice::Lost {
+                attempt: attempt.clone(),
+                worker: worker.id.clone(),
+                reason,
+                loss: Loss::TakenAway,
+            });
         }
         let key = worker.key;
         self.settle(key);

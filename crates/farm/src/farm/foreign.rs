@@ -15,6 +15,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use mutirao_machine::attempts::Loss;
 use mutirao_machine::links::Reply;
 use mutirao_machine::{LinkId, LogLevel};
 use mutirao_wire::time::{Seconds, Time};
@@ -242,7 +243,7 @@ impl Farm {
             running.unwanted = true;
             worker.failed += 1;
             let attempt = attempt.clone();
-            self.out.notice(Notice::Lost { attempt, worker: id.clone(), reason: reason.clone(), taken: false });
+            self.out.notice(Notice::Lost { attempt, worker: id.clone(), reason: reason.clone(), loss: Loss::Alone });
         }
     }
 

@@ -5,9 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_machine::attempts::Gate;
 use mutirao_wire::slots::FEATURES;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, Body, JobOrder, MAX_SERVICES, Message, ServerId, ServiceName};
+use mutirao_wire::{Attempt, JobOrder, MAX_SERVICES, ServerId, ServiceName};
 
 use super::WorkerKey;
 use super::machine::Farm;
@@ -92,14 +93,11 @@ impl Farm {
     }
 
     /// Gives an attempt of another master to an own worker. Returns false if the worker cannot take it.
-    pub fn start_guest(&mut self, worker: &ServerId, order: JobOrder, now: Time) -> bool {
+    pub fn start_guest(&mut self, worker: &ServerId, order: JobOrder, is_alone: bool, now: Time) -> bool {
         let can_take =
             |it: &&Worker| it.owner.is_none() && it.has_room(now) && it.running.get(&order.attempt).is_none();
         let Some(key) = self.get(worker).filter(can_take).map(|it| it.key) else { return false };
-        let order = Arc::new(order);
-        if let Some(link) = self.assign(key, &order, now) {
-            self.out.send(link, Message::plain(Body::Job(order)));
-        }
+        self.assign_later(key, &Arc::new(order), Gate { is_unstored: false, is_alone }, now);
         true
     }
 

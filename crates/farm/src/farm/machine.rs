@@ -5,6 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_machine::attempts::Loss;
 use mutirao_machine::links::Reply;
 use mutirao_machine::worker_timing::lost_after;
 use mutirao_machine::{Config, Identity, LinkId, LogLevel, Machine, Outbox, Outcome};
@@ -281,13 +282,13 @@ impl Farm {
         };
         let had = picked.running.len();
         if picked.has_room(now) {
-            let running = || Running { order: Some(order.clone()), begun: now, unwanted: false };
+            let running = || Running { order: Some(order.clone()), begun: now, unwanted: false, gate: None };
             picked.running.get_or_insert_with(order.attempt.clone(), running);
         }
         if picked.running.len() == had {
             let (attempt, worker) = (order.attempt.clone(), picked.id.clone());
             let reason = "the worker had no free slot".to_owned();
-            self.out.notice(Notice::Lost { attempt, worker, reason, taken: false });
+            self.out.notice(Notice::Lost { attempt, worker, reason, loss: Loss::TakenAway });
             return None;
         }
         picked.given = self.given;

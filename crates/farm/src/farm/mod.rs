@@ -20,6 +20,7 @@
 mod drain;
 mod enrolled;
 mod foreign;
+mod gates;
 mod guests;
 mod index;
 mod machine;
@@ -35,6 +36,7 @@ mod worker;
 use std::time::Duration;
 
 pub use machine::{Ended, Farm};
+use mutirao_machine::attempts::{Loss, Process};
 use mutirao_machine::{LinkId, Outcome};
 use mutirao_wire::{Address, Attempt, JobId, JobOutput, ServerId, WorkerMove};
 
@@ -123,12 +125,12 @@ pub enum Notice {
         worker: ServerId,
         /// One sentence.
         reason: String,
-        /// The attempt ended because its worker was needed elsewhere or could not be used any longer. It does not count
-        /// as a failure of the job.
-        taken: bool,
+        loss: Loss,
     },
+    /// An order whose wait the queue could not foresee has gone to its worker, so its time limit begins.
+    Ordered { attempt: Attempt },
     /// A native worker has resumed on a new link. It was welcomed, and all its attempts are claimed.
-    Welcomed { worker: ServerId },
+    Welcomed { worker: ServerId, process: Process },
     /// A native worker reports an attempt that the farm did not give to it, or has taken back. The node calls
     /// [`Farm::claimed`] at once.
     Claim { worker: WorkerKey, attempt: Attempt },

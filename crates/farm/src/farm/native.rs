@@ -4,15 +4,19 @@
 //!   ALIVE on a new link, JOBS [a, b, c]       a runs here as well      both go on
 //!                                             b is not known           Claim: kept, or DROP in the welcome
 //!                                             c ended, not recorded    neither: its STATUS comes again, then ACK
-//!                                             d runs here, not there   lost on the way: the same attempt is sent again
+//!                                             d runs here, not there   the same process never got it: it is sent again
+//!                                                                      another process: the attempt is lost
 //! ```
 //!
 //! A link that stays open loses nothing. An attempt that is missing in JOBS on such a link is still on its way.
+//!
+//! The `ID` of an ALIVE is the id of the last master that has welcomed this process. A new process sends none.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use mutirao_machine::LogLevel;
+use mutirao_machine::attempts::{Loss, Process};
 use mutirao_machine::links::Reply;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::{
@@ -23,6 +27,9 @@ use mutirao_wire::{
 use super::machine::{Ended, Farm, ending, told};
 use super::worker::{Kind, Native, Running, Welcome};
 use super::{Effect, MAX_CALLS, MAX_WORKERS, Notice, WorkerKey};
+
+/// The `ID` with which a worker of an older version resumes. It does not name the master.
+const OLDER_RESUME: &str = "alive";
 
 impl Farm {
     /// Handles an ALIVE from a native worker that is new, refreshes its data, or resumes.
@@ -87,10 +94,14 @@ impl Farm {
         let Some(native) = worker.native_mut() else { return };
         native.slots = slots;
         let before = native.welcome.take();
-        let resumes = resumes || before.as_ref().is_some_and(|before| before.resumed.is_some());
-        let resumed = resumes.then_some(jobs);
-        native.welcome =
-            Some(Welcome { reply, resumed, claims: claims.clone(), drop: Vec::new(), terms: terms.map(Box::new) });
+        let process = match reply.id.as_ref().map(|id| id.as_str()) {
+            Some(id) if id == self.server_id.as_str() || id == OLDER_RESUME => Process::Same,
+            Some(_) => Process::Moved,
+            None => Process::New,
+        };
+        let resumed = before.as_ref().and_then(|before| before.resumed).or(resumes.then_some(process));
+        let terms = terms.map(Box::new);
+        native.welcome = Some(Welcome { reply, jobs, resumed, claims: claims.clone(), drop: Vec::new(), terms });
         if joined {
             let borrowed = worker.owner.as_ref().map_or(String::new(), |o| format!("; borrowed from {}", quote(o, 64)));
             let names: Vec<&str> = worker.services.iter().take(8).map(|offer| offer.name.as_str()).collect();
@@ -98,7 +109,7 @@ impl Farm {
             let detail =
                 format!("{} from {host}: {slots} slots for {names}; brings {brought} jobs{borrowed}", worker.name);
             self.out.event(EventKind::WorkerJoined, Some(id), detail);
-        } else if resumes {
+        } else if resumed.is_some() {
             let text = format!("worker {} resumes; it has {brought} jobs", worker.called());
             self.out.log(LogLevel::Info, text);
         }
@@ -120,7 +131,7 @@ impl Farm {
             return;
         }
         if kept {
-            let running = || Running { order: None, begun: self.now, unwanted: false };
+            let running = || Running { order: None, begun: self.now, unwanted: false, gate: None };
             claimant.running.get_or_insert_with(attempt.clone(), running);
         } else {
             welcome.drop.push(attempt.clone());
@@ -137,22 +148,27 @@ impl Farm {
         let Some(welcome) = native.welcome.take_if(|welcome| welcome.claims.is_empty()) else { return };
         let mut lost = Vec::new();
         let mut again = Vec::new();
-        let resumes = welcome.resumed.is_some();
+        let mut waiting = Vec::new();
         let ordered = worker.unseen_order();
-        if let Some(jobs) = welcome.resumed {
-            for (attempt, running) in worker.running.iter_mut().filter(|(attempt, _)| !jobs.contains(attempt)) {
-                match &running.order {
-                    Some(order) => {
-                        running.begun = self.now;
-                        again.push(order.clone());
-                    }
-                    // The worker brought this attempt along and has lost it since. Nobody here has its order to resend
-                    // it.
-                    None => lost.push(attempt.clone()),
+        let down = worker.loss_if_down();
+        // Other workers need list their attempts only on a new link.
+        let lists_always = welcome.reply.id.as_ref().is_some_and(|id| id.as_str() == self.server_id.as_str());
+        for (attempt, running) in worker.running.iter_mut().filter(|(attempt, _)| !welcome.jobs.contains(attempt)) {
+            match (&running.order, welcome.resumed) {
+                _ if running.gate.is_some() => waiting.push(attempt.clone()),
+                (_, None) if !lists_always => {}
+                (_, Some(Process::New)) => lost.push((attempt.clone(), down, "was restarted")),
+                (_, Some(Process::Moved)) => lost.push((attempt.clone(), down, "is back without it")),
+                // The worker brought this attempt along, and has given it up since.
+                (None, _) => lost.push((attempt.clone(), Loss::HandedBack, "does not have it any more")),
+                (Some(order), Some(Process::Same)) => {
+                    running.begun = self.now;
+                    again.push(order.clone());
                 }
+                (Some(_), None) => {}
             }
         }
-        for attempt in &lost {
+        for (attempt, ..) in &lost {
             worker.running.remove(attempt);
         }
         let body = Body::WorkerWelcome(Box::new(WorkerWelcome {
@@ -165,8 +181,8 @@ impl Farm {
             terms: welcome.terms,
         }));
         self.out.answer(welcome.reply, body);
-        if resumes {
-            self.out.notice(Notice::Welcomed { worker: id.clone() });
+        if let Some(process) = welcome.resumed {
+            self.out.notice(Notice::Welcomed { worker: id.clone(), process });
         }
         if let (Some(link), Some(order)) = (link, ordered) {
             self.send_order(link, order);
@@ -176,9 +192,10 @@ impl Farm {
                 self.out.send(link, Message::plain(Body::Job(order)));
             }
         }
-        for attempt in lost {
-            let reason = format!("worker {id} does not have it any more");
-            self.out.notice(Notice::Lost { attempt, worker: id.clone(), reason, taken: false });
+        waiting.iter().for_each(|attempt| self.pass_gate(key, attempt));
+        for (attempt, loss, why) in lost {
+            let reason = format!("worker {id} {why}");
+            self.out.notice(Notice::Lost { attempt, worker: id.clone(), reason, loss });
         }
     }
 

@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use mutirao_machine::attempts::Loss;
 use mutirao_machine::links::Links;
 use mutirao_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
@@ -225,7 +226,7 @@ impl Farm {
                 self.native_stop(key, attempt.clone(), reason.to_owned());
             }
             let reason = format!("worker {id}: {reason}");
-            self.out.notice(Notice::Lost { attempt, worker: id.clone(), reason, taken: true });
+            self.out.notice(Notice::Lost { attempt, worker: id.clone(), reason, loss: Loss::TakenAway });
         }
         self.settle(key);
     }

@@ -5,6 +5,7 @@
 use std::net::IpAddr;
 
 use mutirao_machine::LinkId;
+use mutirao_machine::attempts::Loss;
 use mutirao_machine::ring_map::RingMap;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::{EventKind, ServerId, ServiceOffer, quote};
@@ -172,16 +173,22 @@ impl Farm {
             self.out.notice(Notice::Gone { worker: worker.id.clone() });
             self.out.event(kind, Some(worker.id.clone()), detail);
         }
-        // The worker is a guest that left as it was told.
-        let taken = worker.owner.is_some() && worker.goes();
-        for (attempt, _) in worker.running.iter().filter(|(_, running)| !running.unwanted) {
+        let loss = match event {
+            // The worker is a guest that left as it was told.
+            _ if worker.owner.is_some() && worker.goes() => Loss::TakenAway,
+            Some(EventKind::WorkerLeft) => Loss::HandedBack,
+            _ => worker.loss_if_down(),
+        };
+        for (attempt, running) in worker.running.iter().filter(|(_, running)| !running.unwanted) {
+            let loss = if running.gate.is_some() { Loss::TakenAway } else { loss };
             let (worker, reason) = (worker.id.clone(), format!("worker {}: {reason}", worker.id));
-            self.out.notice(Notice::Lost { attempt: attempt.clone(), worker, reason, taken });
+            self.out.notice(Notice::Lost { attempt: attempt.clone(), worker, reason, loss });
         }
     }
 
     /// Updates the place of a changed worker in all tables.
     pub(super) fn settle(&mut self, key: WorkerKey) {
+        self.follow_lone_attempt(key);
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let filed = Filed {
             standing: worker.standing(self.now),

@@ -2,6 +2,7 @@
 
 mod calls;
 mod classroom;
+mod losses;
 mod native;
 mod random;
 
@@ -59,6 +60,8 @@ struct World {
     farm: Farm,
     now: Time,
     turn: u64,
+    /// The master for which native workers say that their process has worked.
+    last_master: Option<mutirao_wire::RequestId>,
     /// Replies that the farm has not given back yet.
     held: SortedSet<Reply>,
     /// The attempt that the last STATUS has ended.
@@ -71,7 +74,8 @@ impl World {
             &Identity { server_id: id("master"), name: "m".to_owned() },
             &Config { timeout: TIMEOUT, ..Config::default() },
         );
-        World { farm, now: Time::ZERO, turn: 0, held: SortedSet::new(), ended: None }
+        let last_master = mutirao_wire::RequestId::new("master");
+        World { farm, last_master, now: Time::ZERO, turn: 0, held: SortedSet::new(), ended: None }
     }
 
     fn reply(&mut self, link: u64) -> Reply {
@@ -139,7 +143,9 @@ impl World {
     }
 
     fn native(&mut self, link: u64, worker: &str, slots: u32, services: &[&str], jobs: &[Attempt]) -> Vec<Effect> {
-        let reply = self.reply(link);
+        let reply = Reply { link: LinkId(link), id: self.last_master.clone(), turn: Turn::new(self.turn + 1) };
+        self.turn += 1;
+        self.held.insert(reply.clone());
         let services = services.iter().map(|text| offer(text)).collect();
         let said = NativeWorker {
             name: format!("{worker}!"),

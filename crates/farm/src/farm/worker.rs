@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_machine::LinkId;
+use mutirao_machine::attempts::{Gate, Loss, Process};
 use mutirao_machine::links::Reply;
 use mutirao_machine::ring_map::RingMap;
 use mutirao_machine::worker_timing::lost_after;
@@ -65,6 +66,8 @@ pub(super) struct Running {
     pub(super) begun: Time,
     /// Nobody waits for the result any more, but a foreign worker cannot be told.
     pub(super) unwanted: bool,
+    /// What its order waits for. `None`: the order was sent.
+    pub(super) gate: Option<Gate>,
 }
 
 /// The kind of worker, with the data for that kind.
@@ -87,14 +90,18 @@ pub(super) struct Native {
     pub(super) welcome: Option<Welcome>,
     /// The epoch that it was last told.
     pub(super) epoch: Epoch,
+    /// The attempt that needs this worker for itself. The worker gets no other until it has ended.
+    pub(super) alone: Option<Attempt>,
 }
 
 /// The answer to a native ALIVE that is being prepared.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Welcome {
     pub(super) reply: Reply,
-    /// On a new link, the attempts that the worker has. Any others were lost on the way.
-    pub(super) resumed: Option<SortedSet<Attempt>>,
+    /// The attempts that the worker has.
+    pub(super) jobs: SortedSet<Attempt>,
+    /// On a new link, what the worker says about its process.
+    pub(super) resumed: Option<Process>,
     /// Claims that are not answered yet.
     pub(super) claims: SortedSet<Attempt>,
     pub(super) drop: Vec<Attempt>,
@@ -248,6 +255,11 @@ impl Worker {
         self.running.values().any(|running| !running.unwanted)
     }
 
+    /// What it means for the attempts that it has begun if this worker goes down now.
+    pub(super) fn loss_if_down(&self) -> Loss {
+        Loss::among(self.running.values().filter(|running| running.gate.is_none()).count())
+    }
+
     /// The slots of a native worker that are neither busy nor offered.
     #[inline]
     pub(super) fn free_slots(&self) -> u32 {
@@ -266,7 +278,9 @@ impl Worker {
             return false;
         }
         match &self.kind {
-            Kind::Native(native) => self.link.is_some() && native.welcome.is_none() && self.free_slots() > 0,
+            Kind::Native(native) => {
+                self.link.is_some() && native.welcome.is_none() && native.alone.is_none() && self.free_slots() > 0
+            }
             Kind::Foreign(foreign) => match foreign.stage {
                 Stage::Asking { .. } => true,
                 _ => self.link.is_some() && foreign.pushable().is_some_and(|from| from <= now),

@@ -53,6 +53,7 @@ pub use config::{Grant, Neighbour, Policy, Rule, SlotConfig};
 pub use lender::Spare;
 pub use links::{Acquaintance, Candidate};
 pub use machine::Slots;
+use mutirao_machine::attempts::Loss;
 use mutirao_machine::{LinkId, Outcome};
 use mutirao_wire::slots::Method;
 use mutirao_wire::time::Time;
@@ -86,7 +87,7 @@ pub enum Notice {
     /// Keep this many free slots of an own worker from other jobs, because they are offered. Replaces the last number.
     Reserve { worker: ServerId, slots: u32 },
     /// Give a guest to an own worker. If that is impossible, call [`Slots::guest_lost`].
-    Start { worker: ServerId, order: JobOrder },
+    Start { worker: ServerId, order: JobOrder, is_alone: bool },
     /// Stop a guest. Its slot is free at once.
     Stop { worker: ServerId, attempt: Attempt, reason: String },
     /// Tell an own worker how much output of a guest was received.
@@ -95,8 +96,8 @@ pub enum Notice {
     Claim { lender: ServerId, worker: ServerId, name: String, attempt: Attempt },
     /// An attempt on a borrowed slot has ended.
     Finished { worker: ServerId, attempt: Attempt, outcome: Outcome },
-    /// An attempt on a borrowed slot has no result. `counts`: it is one of the job's attempts all the same.
-    Lost { attempt: Attempt, reason: String, counts: bool },
+    /// An attempt on a borrowed slot has no result.
+    Lost { attempt: Attempt, reason: String, loss: Loss },
     /// An attempt on a borrowed slot has printed something. Confirm it with TAKEN on this link.
     Printed(LinkId, JobOutput),
     /// An attempt on a borrowed slot has printed this so far.

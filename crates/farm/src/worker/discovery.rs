@@ -65,11 +65,13 @@ pub(super) struct Discovery {
     failures: u32,
     /// The last elected master, if it could not be reached. The next election skips it once if others answer.
     shunned: Option<String>,
+    /// The native master that the worker has lost. It is asked for without pauses, and elected as soon as it answers.
+    pub(super) awaited: Option<Address>,
 }
 
 impl Discovery {
     pub(super) fn new() -> Discovery {
-        Discovery { state: State::Idle, failures: 0, shunned: None }
+        Discovery { state: State::Idle, failures: 0, shunned: None, awaited: None }
     }
 
     /// Begins a new discovery and drops earlier answers.
@@ -88,13 +90,17 @@ impl Discovery {
     /// with the named port, so that nobody can direct workers to another host. Answers outside of a collection are
     /// ignored.
     pub(super) fn reply(&mut self, offer: MasterOffer, from: SocketAddr) {
-        let State::Collecting { found, .. } = &mut self.state else { return };
+        let State::Collecting { found, until, .. } = &mut self.state else { return };
         let sender = from.ip().to_canonical();
         let sure = match offer.address.host {
             Host::Ip(ip) => ip == sender || (ip.is_loopback() && sender.is_loopback()),
             Host::Name(_) => false,
         };
         let address = if sure { offer.address } else { Address { host: Host::Ip(sender), port: offer.address.port } };
+        if self.awaited.as_ref() == Some(&address) && self.shunned.as_ref() != Some(&offer.name) {
+            found.clear();
+            *until = Time::ZERO;
+        }
         // A host with several addresses answers from each. Prefer the answer that came from the address that it names.
         if found.get(&offer.name).is_none_or(|known| sure && !known.sure) {
             found.insert(offer.name, Found { address, sure });
@@ -144,7 +150,7 @@ impl Discovery {
         let shunned = self.shunned.take();
         let other = found.iter().find(|(name, _)| Some(*name) != shunned.as_ref());
         let Some((name, place)) = other.or_else(|| found.first_key_value()) else {
-            let pause = backoff(NOBODY_FIRST, self.failures, rng);
+            let pause = if self.awaited.is_some() { Duration::ZERO } else { backoff(NOBODY_FIRST, self.failures, rng) };
             self.failures = self.failures.saturating_add(1);
             self.state = State::Pausing { until: now + pause };
             return Step::Nobody { pause };

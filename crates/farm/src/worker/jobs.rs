@@ -42,6 +42,9 @@ const TASK_TIMEOUT: Duration = Duration::from_secs(600);
 /// worker back and sends them again, they are not repeated. This is as many as one worker can hold.
 const MAX_RETIRED: usize = 1024;
 
+/// Maximum number of former masters whose results are kept.
+const MAX_SHELVES: usize = 4;
+
 /// Why a worker takes no new jobs.
 pub(super) const DRAINING: &str = "the worker is draining";
 pub(super) const MOVING: &str = "the worker is about to go to another master";
@@ -51,7 +54,7 @@ const SLOTS_BUSY: &str = " slots are busy";
 const UNACKNOWLEDGED: &str = " results are not acknowledged; expected ACK of some first";
 
 /// Whether this is the `DETAIL` of a job that its worker has not started.
-pub(crate) fn is_refusal(detail: &str) -> bool {
+pub fn is_refusal(detail: &str) -> bool {
     [DRAINING, MOVING, GIVEN_UP].contains(&detail) || detail.ends_with(SLOTS_BUSY) || detail.ends_with(UNACKNOWLEDGED)
 }
 
@@ -107,6 +110,8 @@ pub(super) struct Jobs {
     pub(super) unread: Unread,
     /// Attempts that were given up when another master took the worker, oldest first.
     retired: VecDeque<Attempt>,
+    /// The results among them, by master, newest first. They are delivered when the worker is back there.
+    shelved: VecDeque<(ServerId, Vec<WorkerStatus>)>,
     /// The size of `held` in an ALIVE, in bytes.
     listed: usize,
     pub(super) next_run: u64,
@@ -123,6 +128,7 @@ impl Jobs {
             task: None,
             unread: Unread::default(),
             retired: VecDeque::new(),
+            shelved: VecDeque::new(),
             listed: 0,
             next_run: 0,
         }
@@ -256,6 +262,37 @@ impl Jobs {
             runs.push(run);
         }
         runs
+    }
+
+    /// Keeps the unacknowledged results of this master aside, before they are abandoned.
+    pub(super) fn shelve(&mut self, master: &ServerId) {
+        let results = self.results();
+        if !results.is_empty() {
+            self.shelved.push_front((master.clone(), results));
+            self.shelved.truncate(MAX_SHELVES);
+        }
+    }
+
+    /// Holds the shelved results again if they belong to this master. Nothing else may be held.
+    pub(super) fn unshelve(&mut self, master: &ServerId) {
+        let place = self.shelved.iter().position(|(owner, _)| owner == master);
+        let Some((_, results)) = place.and_then(|place| self.shelved.remove(place)) else { return };
+        for status in results {
+            let Some(attempt) = status.attempt.clone() else { continue };
+            self.retired.retain(|retired| *retired != attempt);
+            self.listed += attempt.job_id.as_str().len() + LISTED;
+            self.held.insert(attempt, Held::Done(Box::new(status)));
+        }
+    }
+
+    /// The shelved attempts that fit into an ALIVE beside the held ones.
+    pub(super) fn shelved_attempts(&self) -> impl Iterator<Item = Attempt> {
+        let mut listed = self.listed;
+        let attempts = self.shelved.iter().flat_map(|(_, results)| results).filter_map(|it| it.attempt.clone());
+        attempts.take_while(move |attempt| {
+            listed += attempt.job_id.as_str().len() + LISTED;
+            listed <= MAX_JOBS_BYTES
+        })
     }
 
     /// Forgets the calls of a closed link. Returns the runs to stop.

@@ -9,7 +9,7 @@ use mutirao_wire::time::Backoff;
 /// Pause after the first round in which no master could be reached. It doubles with each further round.
 pub(super) const ROUND_FIRST: Duration = Duration::from_millis(500);
 
-/// The longest pause between attempts. So a master that is back is found within half a minute.
+/// The longest pause between attempts. The worker shortens it unless its last master was foreign.
 const BACKOFF_MOST: Duration = Duration::from_secs(30);
 
 /// Maximum number of addresses that are kept from a failover list, which is the most that a list may have.
@@ -55,6 +55,11 @@ impl Masters {
     /// Whether there is only one master to try.
     pub(super) fn is_single(&self) -> bool {
         self.configured.len() + self.failover.len() == 1
+    }
+
+    /// Whether this master is the next one of this round.
+    pub(super) fn is_next(&self, address: &Address) -> bool {
+        self.configured.iter().chain(&self.failover).nth(self.next) == Some(address)
     }
 
     /// The next master of this round. After the last one there is a pause, and then the first again.

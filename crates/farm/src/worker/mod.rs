@@ -27,6 +27,7 @@ mod masters;
 #[cfg(test)]
 mod model;
 mod phases;
+mod search;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -34,7 +35,7 @@ mod unread;
 mod variants;
 
 pub use assignment::AssignmentView;
-pub(crate) use jobs::is_refusal;
+pub use jobs::is_refusal;
 pub use phases::Worker;
 pub(crate) use unread::Unread;
 

@@ -21,9 +21,9 @@ use mutirao_wire::{
 
 use super::assignment::Assignment;
 use super::course::Enrolment;
-use super::discovery::{Discovery, Step};
+use super::discovery::Discovery;
 use super::jobs::{Ended, Held, Jobs};
-use super::masters::{Masters, Next, ROUND_FIRST, backoff};
+use super::masters::{Masters, ROUND_FIRST, backoff};
 use super::session::Stage;
 use super::{Effect, Notice, Phase, Standing};
 
@@ -40,9 +40,6 @@ const DELIVER_WITHIN: Duration = Duration::from_secs(30);
 /// Maximum number of steps in one tick. A few can follow from each other. More mean that something is always due, which
 /// the node notices.
 const STEPS: usize = 32;
-
-/// Maximum number of names of masters in a log line.
-const MAX_LISTED: usize = 20;
 
 /// The master whose jobs the worker holds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -160,8 +157,10 @@ pub struct Worker {
     pub(super) draining: Option<Time>,
     /// Whether a drain waits for instances of services to move.
     lingers: bool,
-    /// Until when it has leases of instances to renew, and so tries its masters without long pauses.
-    pub hurries_until: Time,
+    /// The native master that it has lost, and when to call it again at the latest.
+    pub(super) awaited: Option<(Address, Time)>,
+    /// How long it took to open the last link.
+    pub(super) dial_took: Duration,
     pub(super) reason: String,
     pub(super) rng: Rng,
     pub(super) next_link: u64,
@@ -201,7 +200,8 @@ impl Worker {
             listens: None,
             draining: None,
             lingers: false,
-            hurries_until: Time::ZERO,
+            awaited: None,
+            dial_took: Duration::ZERO,
             reason: "it has just started".to_owned(),
             rng: Rng::new(seed),
             next_link: 0,
@@ -242,7 +242,10 @@ impl Worker {
     /// A session link is open.
     pub fn opened(&mut self, link: LinkId, now: Time) {
         if let Some(tie) = self.tie_of(link) {
-            tie.line = Line::Up { link, since: now, stage: Stage::Fresh };
+            let before = std::mem::replace(&mut tie.line, Line::Up { link, since: now, stage: Stage::Fresh });
+            if let Line::Dialling { since, .. } = before {
+                self.dial_took = now.since(since);
+            }
             self.open_session(link, now);
             self.tick(now);
         }
@@ -466,60 +469,9 @@ impl Worker {
         matches!((&self.place, &self.owner), (Place::Tied(tie), Some(Owner::Native(_))) if tie.joined)
     }
 
-    /// Connects to the next master, or starts a discovery.
-    fn call_next(&mut self, now: Time) {
-        if let Some(address) = self.assignment.next.take() {
-            return self.choose(address, None, now);
-        }
-        match &mut self.source {
-            Source::Discovery(discovery) => {
-                discovery.begin(now);
-                self.place = Place::Seeking;
-            }
-            Source::List(masters) => match masters.next(&mut self.rng) {
-                Next::Call(address) => self.choose(address, None, now),
-                Next::Pause(pause) => {
-                    let pause = if now < self.hurries_until { pause.min(DIAL) } else { pause };
-                    let text = format!("no master can be reached; all are tried again in {} s", Seconds(pause));
-                    self.out.log(LogLevel::Info, text);
-                    self.place = Place::Nowhere { due: now + pause };
-                }
-            },
-        }
-    }
-
-    fn seek(&mut self, now: Time) {
-        let Source::Discovery(discovery) = &mut self.source else { return };
-        match discovery.tick(now, &mut self.rng) {
-            None => {}
-            Some(Step::Ask { first }) => {
-                if first {
-                    self.out.log(LogLevel::Info, "DISCOVERY: looking for masters for 3 s".to_owned());
-                    self.reason = "it is looking for a master".to_owned();
-                }
-                let datagram = Datagram::Discovery { worker: self.me.clone() };
-                self.out.output(Output::Datagram { to: None, datagram });
-            }
-            Some(Step::Nobody { pause }) => {
-                let text = format!("NO_MASTER_FOUND: nobody answered; discovery again in {} s", Seconds(pause));
-                self.out.log(LogLevel::Warn, text);
-                self.reason = "no master answered its discovery".to_owned();
-            }
-            Some(Step::Elected { name, address, all }) => {
-                let more = if all.len() > MAX_LISTED { ", ..." } else { "" };
-                let listed: Vec<String> = all.iter().take(MAX_LISTED).map(|name| quote(name, MAX_NAME_BYTES)).collect();
-                let (listed, shown) = (listed.join(", "), quote(&name, MAX_NAME_BYTES));
-                let answered = all.len();
-                let text = format!("ELECTION: {answered} answered: {listed}{more}; elected {shown} at {address}");
-                self.out.log(LogLevel::Info, text);
-                self.choose(address, Some(name), now);
-            }
-        }
-    }
-
     pub(super) fn choose(&mut self, address: Address, elected: Option<String>, now: Time) {
         let shown = elected.as_ref().map(|name| format!("{} at ", quote(name, MAX_NAME_BYTES))).unwrap_or_default();
-        self.out.log(LogLevel::Info, format!("CONNECTING to {shown}{address}"));
+        self.log_search(LogLevel::Info, format!("CONNECTING to {shown}{address}"));
         self.reason = format!("it is connecting to {address}");
         let tell_election = elected.is_some();
         self.place = Place::Tied(Box::new(Tie {
@@ -549,7 +501,10 @@ impl Worker {
     fn dial(&mut self, now: Time) {
         let link = LinkOwner::Worker.link(self.next_link);
         let owner = self.is_native_owner();
-        let within = DIAL_WITHIN.min(self.timeout);
+        // A machine that is switched off must not keep the worker from the master that it awaits.
+        let within =
+            if self.awaited.is_some() { (self.dial_took * 4).clamp(DIAL * 3 / 2, DIAL_WITHIN) } else { DIAL_WITHIN };
+        let within = within.min(self.timeout);
         let Some(tie) = self.tie() else { return };
         let within = if owner { tie.usual().max(DIAL) } else { within };
         tie.away.get_or_insert(now);
@@ -611,8 +566,12 @@ impl Worker {
     /// Running jobs continue.
     pub(super) fn give_up(&mut self, why: &str, now: Time) {
         let Place::Tied(tie) = std::mem::replace(&mut self.place, Place::Nowhere { due: now }) else { return };
-        self.out.log(LogLevel::Warn, format!("FALLBACK: master {} {why}", tie.address));
+        self.log_search(LogLevel::Warn, format!("FALLBACK: master {} {why}", tie.address));
         self.reason = format!("master {} {why}", tie.address);
+        let is_lost_now = tie.joined && self.native_owner().is_some() && !self.assignment.is_lent_to(&tie.address);
+        if is_lost_now || self.awaited.as_ref().is_some_and(|(address, _)| *address == tie.address) {
+            self.awaited = Some((tie.address.clone(), now + DIAL / 2));
+        }
         self.lost_master(&tie.address);
         if let (Source::Discovery(discovery), Some(name), false) = (&mut self.source, &tie.elected, tie.joined) {
             discovery.shun(name.clone());

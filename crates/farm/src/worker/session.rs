@@ -330,8 +330,14 @@ impl Worker {
         if self.piggybacks() {
             return self.send(link, Piggyback::Heartbeat(self.me.clone()).into());
         }
-        // With an `ID`, the answer of a native master need not wait for results that are still being recorded.
-        let id = if self.is_native_owner() { RequestId::new("alive") } else { None };
+        // With an `ID`, the answer of a native master need not wait for results that are still being recorded. Its
+        // value tells that master that this is the process that it has welcomed before.
+        let id = self.native_owner().and_then(|owner| RequestId::new(owner.as_str()));
+        let mut jobs = self.jobs.attempts();
+        // A master that has not answered yet may be the one that waits for the shelved results.
+        if self.tied().is_some_and(|tie| !tie.joined) {
+            jobs.extend(self.jobs.shelved_attempts());
+        }
         if let Some(tie) = self.tie() {
             tie.said.get_or_insert(now);
         }
@@ -340,7 +346,7 @@ impl Worker {
             name: self.name.clone(),
             slots: if self.takes_nothing() { 0 } else { self.jobs.slots },
             services,
-            jobs: self.jobs.attempts(),
+            jobs,
             epoch: self.assignment.epoch,
             loan_id: here.and_then(|here| self.assignment.loan_at(here)),
         });
@@ -661,7 +667,13 @@ impl Worker {
                 let text = format!("stops {running} jobs of its former master, which will run them again");
                 self.out.log(LogLevel::Warn, text);
             }
+            if let Some(Owner::Native(former)) = &self.owner {
+                self.jobs.shelve(former);
+            }
             self.stop_all();
+            if let Owner::Native(master) = &owner {
+                self.jobs.unshelve(master);
+            }
             self.owner = Some(owner.clone());
             if let Some(tie) = self.tie() {
                 tie.pushed.clear();
@@ -676,6 +688,7 @@ impl Worker {
             masters.joined(&address, failover);
         }
         if news {
+            self.awaited = None;
             let (server_id, form) = match owner {
                 Owner::Native(id) => (Some(id), "native"),
                 Owner::Foreign(_) => (None, "foreign"),

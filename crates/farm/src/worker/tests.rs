@@ -10,6 +10,7 @@ use mutirao_wire::*;
 use super::*;
 
 mod assignment;
+mod outages;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(6);

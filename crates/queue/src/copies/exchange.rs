@@ -193,6 +193,9 @@ impl Copies {
         if was_lost || is_new {
             (partner.failing, partner.is_unreachable, partner.refusal) = (None, false, None);
             partner.resend();
+            for number in partner.jobs.keys() {
+                self.jobs.entry(*number).and_modify(|job| job.is_contested = true);
+            }
             self.unreviewed.extend(partner.jobs.keys());
         }
         if was_lost && !partner.jobs.is_empty() {

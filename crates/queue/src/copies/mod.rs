@@ -30,7 +30,7 @@ use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, BEING_COPIED, CopyRequest, JobId, ServerId, ServiceName};
 use partner::{Partner, Stage};
 
-use super::queue::Queue;
+use super::queue::{Numbers, Queue};
 
 /// The most jobs that one step reviews because a partner has come or gone. The next step follows a millisecond later.
 const REVIEW_BATCH: usize = 2000;
@@ -59,6 +59,8 @@ struct Holders {
     is_unclaimed: bool,
     /// The other master has not reported it since this one was cut off from the majority.
     awaits_report: bool,
+    /// A master that shares it has been out of touch with this one.
+    is_contested: bool,
 }
 
 /// See the documentation of the module.
@@ -217,6 +219,7 @@ impl Copies {
                 also_from: Vec::new(),
                 is_unclaimed: is_restored,
                 awaits_report: false,
+                is_contested: false,
             },
         );
     }
@@ -291,7 +294,13 @@ impl Copies {
         let is_held = self.is_held(number);
         // A job that no other master has yet can be copied without harm.
         let may_move = !is_held || (job.primary.is_none() && job.backups.is_empty() && !job.is_unclaimed);
-        if primary.is_none() && !waits && may_move && self.usable_backup(job).is_none() {
+        let lacks_backup = primary.is_none() && !waits && self.usable_backup(job).is_none();
+        if job.primary.is_some() {
+            queue.limit_numbers(number, Numbers::Even);
+        } else if job.is_contested || lacks_backup && queue.is_accepted(number) {
+            queue.limit_numbers(number, Numbers::Odd);
+        }
+        if lacks_backup && may_move {
             self.find_backup(number);
         }
         let other = match &primary {
@@ -345,6 +354,9 @@ impl Machine for Copies {
             let is_lost = !partner.is_lost && partner.heard + self.timeout <= now;
             partner.is_lost |= is_lost;
             if is_lost && !partner.jobs.is_empty() {
+                // The new session tells the partner that its jobs may have been started here.
+                self.seq += 1;
+                partner.session = self.seq;
                 let taken =
                     partner.jobs.keys().filter(|number| self.jobs[*number].primary.as_ref() == Some(id)).count();
                 let (silence, own) = (Seconds(self.timeout), partner.jobs.len() - taken);

@@ -5,6 +5,10 @@
 //!
 //! The states of a job are ordered by [`rank`], and merging keeps the higher one. So two masters end with the same
 //! state, in whatever order they tell each other.
+//!
+//! Two masters that do not hear each other may both start a job. So that their attempts differ, a copy uses only even
+//! numbers. The first master uses an even one only after its backup has stored that, and never once the job is
+//! *contested*, which means that the two have been out of touch.
 
 use mutirao_machine::{JobEnd, JobNumber, Lineage, StoredState};
 use mutirao_sorted::SortedMap;
@@ -43,6 +47,16 @@ pub(crate) enum Merged {
     Ahead,
 }
 
+/// The attempt numbers of a job that this master may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Numbers {
+    All,
+    /// The job is contested: the master with its copy may have taken it over unnoticed.
+    Odd,
+    /// The job is a copy.
+    Even,
+}
+
 /// Orders states. OK and CANCELLED are final. Any other state is overtaken by one after more attempts.
 fn rank(status: JobStatus, attempt: u32) -> (u32, u8) {
     match status {
@@ -58,6 +72,26 @@ impl Job {
     #[inline]
     pub(super) fn has_copies(&self) -> bool {
         self.options().is_some_and(|options| options.copies == Some(2))
+    }
+
+    pub(super) fn is_copy(&self) -> bool {
+        self.rare.as_ref().is_some_and(|rare| rare.stored.original.is_some())
+    }
+
+    /// Whether this master may start attempt `nth`.
+    pub(super) fn may_use(&self, nth: u32) -> bool {
+        self.numbers == Numbers::All || nth.is_multiple_of(2) == (self.numbers == Numbers::Even)
+    }
+
+    /// Passes over the next attempt numbers if another master has used them, or may use them.
+    #[inline]
+    pub(super) fn skip_foreign_numbers(&mut self) {
+        if self.begun_elsewhere {
+            self.spare(self.attempt.saturating_add(1));
+        }
+        if !self.may_use(self.attempt.saturating_add(1)) {
+            self.spare(self.attempt.saturating_add(1));
+        }
     }
 
     /// Its status, and how many attempts are over.
@@ -150,10 +184,17 @@ impl Queue {
     pub(crate) fn set_uncopied(&mut self, number: JobNumber, uncopied: bool, now: Time) {
         let was = self.table.change_writes(number, |job| std::mem::replace(&mut job.uncopied, uncopied));
         match was == Some(true) && !uncopied {
-            true if self.is_accepted(number) => self.settle(number),
+            true if self.is_accepted(number) => {
+                self.settle(number);
+                self.open_gate(number, now);
+            }
             true => self.accept(number, now),
             false => {}
         }
+    }
+
+    pub(crate) fn limit_numbers(&mut self, number: JobNumber, numbers: Numbers) {
+        self.table.change_writes(number, |job| job.numbers = numbers);
     }
 
     /// Keeps a waiting job from workers. An attempt that runs goes on.
@@ -276,7 +317,9 @@ impl Queue {
             return Merged::Ahead;
         }
         let keeps_running = status == JobStatus::Running && !copy.status.is_ended();
-        if keeps_running || own == other && !(differs && wins_tie) {
+        let begins_elsewhere = copy.status == JobStatus::Running;
+        let is_news = differs && wins_tie || begins_elsewhere && !job.begun_elsewhere;
+        if keeps_running || own == other && !is_news {
             return Merged::Same;
         }
         let (pair, running) = (job.pair, job.running().map(|(attempt, worker)| (attempt, worker.clone())));
@@ -300,6 +343,8 @@ impl Queue {
             } else {
                 (job.state, job.since) = (State::Queued, job.since.min(Moment::at(now)));
                 (job.attempt, job.why, job.resumable) = (attempt, None, false);
+                job.forget_start();
+                job.begun_elsewhere = begins_elsewhere;
             }
             // The master at which it has ended reports that to its history and events.
             job.untold = untold;
@@ -335,7 +380,7 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use mutirao_machine::{Outcome, QueueConfig};
-    use mutirao_wire::{Durability, GIVEN_UP, ServiceName};
+    use mutirao_wire::{Durability, ServiceName};
 
     use super::*;
 
@@ -358,10 +403,17 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_that_the_worker_had_from_the_other_master_does_not_count() {
+    fn a_number_that_the_other_master_has_begun_or_may_begin_is_passed_over_and_does_not_count() {
         let (mut queue, number, worker) = queue();
-        assert_eq!(fail(&mut queue, number, &worker, GIVEN_UP), JobStatus::Queued);
+        let mut running = queue.copy_of(number, false, NOW).unwrap();
+        running.status = JobStatus::Running;
+        assert_eq!(queue.merge(number, running.clone(), false, NOW), Merged::Taken);
+        assert_eq!(queue.merge(number, running, false, NOW), Merged::Same);
+        queue.limit_numbers(number, Numbers::Odd);
         assert_eq!(fail(&mut queue, number, &worker, "it crashed"), JobStatus::Buried);
+        let view = queue.view(number, NOW, false).unwrap();
+        assert_eq!(view.attempt, 3);
+        assert_eq!(view.reason.unwrap(), "1 attempt failed; the last: it crashed");
     }
 
     #[test]

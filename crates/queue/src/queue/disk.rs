@@ -46,6 +46,8 @@ pub(super) enum Kind {
     Remove,
     /// Notes a running attempt. This helps after a restart, but nobody waits for it.
     Note,
+    /// Says that the first attempt may have begun. Only its order waits for it.
+    Start,
 }
 
 /// A write whose result is not known yet.
@@ -131,7 +133,7 @@ impl Disk {
             Kind::State => self.states.insert(number),
             Kind::Remove => self.removes.insert(number),
             Kind::Put => unreachable!("a job whose Put failed is refused"),
-            Kind::Note => unreachable!("a hint is not given twice"),
+            Kind::Note | Kind::Start => unreachable!("such a write is not repeated as it was"),
         };
     }
 

@@ -1,6 +1,6 @@
 //! Counts jobs by batch, by queue and by owner while they change, so that reading the counts visits no job.
 //!
-//! A row exists as long as one of its jobs is kept. Jobs without options cost nothing here.
+//! A row exists as long as one of its jobs is kept. Jobs without options have no row.
 
 use std::time::Duration;
 
@@ -30,11 +30,8 @@ pub(super) struct Row {
 }
 
 impl Row {
-    /// The jobs as they are listed: until its end is stored, a job is running.
-    fn listed(&self) -> JobCounts {
-        let mut counts = counts_by(|status| self.jobs[status as usize] - self.unstored[status as usize]);
-        counts.running += self.unstored.iter().sum::<u64>();
-        counts
+    pub(super) fn listed(&self) -> JobCounts {
+        listed(|status| self.jobs[status as usize], &self.unstored)
     }
 }
 
@@ -46,6 +43,9 @@ pub(super) struct Groups {
     owners: SortedMap<ServiceName, Row>,
     /// The jobs of all queues but the default one.
     pub(super) named: [u64; STATUSES],
+    /// The jobs whose end is not stored yet: all of them, and those of the default queue.
+    pub(super) unstored: [u64; STATUSES],
+    pub(super) unstored_default: [u64; STATUSES],
 }
 
 impl Groups {
@@ -56,6 +56,9 @@ impl Groups {
     /// Adds a job (`step` 1) or subtracts it (-1).
     #[inline]
     pub(super) fn count(&mut self, job: &Job, step: i64) {
+        if job.has_unstored_end() {
+            self.count_unstored(job, step);
+        }
         let Some(options) = job.options() else { return };
         let add = |sum: &mut u64, amount: u32| *sum = sum.saturating_add_signed(step * i64::from(amount));
         let column = column(job.status());
@@ -83,10 +86,19 @@ impl Groups {
         }
     }
 
+    fn count_unstored(&mut self, job: &Job, step: i64) {
+        let column = column(job.status());
+        self.unstored[column] = self.unstored[column].saturating_add_signed(step);
+        if job.options().is_none_or(|options| options.named_queue().is_none()) {
+            self.unstored_default[column] = self.unstored_default[column].saturating_add_signed(step);
+        }
+    }
+
     /// Notes that the end of a job has been stored, or must be stored again.
     pub(super) fn count_stored(&mut self, job: &Job) {
-        let Some(options) = job.options() else { return };
         let step = if job.has_unstored_end() { 1 } else { -1 };
+        self.count_unstored(job, step);
+        let Some(options) = job.options() else { return };
         let owner = job.owner().and_then(ServiceName::new);
         for (rows, name) in
             self.tables().into_iter().zip([options.batch.as_ref(), options.named_queue(), owner.as_ref()])
@@ -96,6 +108,13 @@ impl Groups {
             *unstored = unstored.saturating_add_signed(step);
         }
     }
+}
+
+/// The jobs as they are listed: until its end is stored, a job is running.
+pub(super) fn listed(count: impl Fn(JobStatus) -> u64, unstored: &[u64; STATUSES]) -> JobCounts {
+    let mut counts = counts_by(|status| count(status) - unstored[status as usize]);
+    counts.running += unstored.iter().sum::<u64>();
+    counts
 }
 
 /// The counts of all statuses.

@@ -1,20 +1,20 @@
 //! Holds back jobs that may still be running on a worker after a restart of their master.
 //!
-//! The start of an attempt is not written to the disk, because most attempts end soon. An attempt that has run for
-//! [`NOTE_AFTER`] is written together with its worker. After a restart, such a job is held back, because its worker
-//! probably still runs it:
+//! The disk says which attempts may have begun (see `starts`). One that has run for [`NOTE_AFTER`] is written again,
+//! together with its worker. After a restart, such a job is held back, because a worker probably still runs it:
 //!
 //! ```text
 //!   begun ──> held: DELAYED ──┬── its worker is back and has it: claimed, RUNNING
-//!                             ├── its worker is back without it, or the time is over: QUEUED
+//!                             ├── its worker is back without it, or the time is over: QUEUED, or BURIED
 //!                             └── its worker reports its end: it has ended
 //! ```
 //!
-//! An attempt that was not written yet may run twice, as always.
+//! The attempt counts only if a worker has it, or if its worker is known and may have gone down with it.
 
 use std::time::Duration;
 
-use mutirao_machine::{JobNumber, JobWrite, Output};
+use mutirao_machine::JobNumber;
+use mutirao_machine::attempts::Process;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{JobStatus, JobView, ServerId};
@@ -22,11 +22,18 @@ use mutirao_wire::{JobStatus, JobView, ServerId};
 use super::LogLevel;
 use super::disk::Kind;
 use super::job::{Job, Run, State};
-use super::machine::Queue;
+use super::machine::{Failure, Queue};
 use super::moment::Moment;
 
 /// How long an attempt runs before it is written. This may take up to twice as long.
-const NOTE_AFTER: Duration = Duration::from_millis(250);
+pub(super) const NOTE_AFTER: Duration = Duration::from_millis(250);
+
+/// The longest hold for an attempt whose worker is not known. Workers are back within this time.
+const BACK_WITHIN: Duration = Duration::from_secs(3);
+
+/// How many further attempts a job gets if its worker merely stays away after restarts, as one does that has found
+/// another master.
+const EXTRA_IF_AWAY: u32 = 2;
 
 /// How many attempts are written at once, so that other writes need not wait long.
 const NOTE_BATCH: usize = 1000;
@@ -34,7 +41,7 @@ const NOTE_BATCH: usize = 1000;
 /// A job that is held back.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Hold {
-    worker: ServerId,
+    worker: Option<ServerId>,
     /// Since when the job had waited for a worker.
     since: Moment,
 }
@@ -46,20 +53,29 @@ pub(super) struct Holds {
     time: Duration,
     jobs: SortedMap<JobNumber, Hold>,
     by_worker: SortedMap<ServerId, SortedSet<JobNumber>>,
+    /// The workers for which more than one job was held.
+    crowded: SortedSet<ServerId>,
     /// When running attempts are checked next. Only meaningful while some are running.
     next_look: Time,
 }
 
 impl Holds {
     fn insert(&mut self, number: JobNumber, hold: Hold) {
-        self.by_worker.entry(hold.worker.clone()).or_default().insert(number);
+        if let Some(worker) = &hold.worker {
+            if self.by_worker.contains_key(worker) {
+                self.crowded.insert(worker.clone());
+            }
+            self.by_worker.entry(worker.clone()).or_default().insert(number);
+        }
         self.jobs.insert(number, hold);
     }
 
     /// Ends the hold on a job. Returns since when it had waited, if it was held.
     pub(super) fn remove(&mut self, number: JobNumber) -> Option<Moment> {
         let Hold { worker, since } = self.jobs.remove(&number)?;
-        if let Some(jobs) = self.by_worker.get_mut(&worker) {
+        if let Some(worker) = worker
+            && let Some(jobs) = self.by_worker.get_mut(&worker)
+        {
             jobs.remove(&number);
             if jobs.is_empty() {
                 self.by_worker.remove(&worker);
@@ -88,24 +104,26 @@ impl Queue {
         self.holds.time = time;
     }
 
-    /// Holds back a restored job whose attempt `worker` had begun. The attempt does not count as begun, so a new one
-    /// gets the same number.
+    /// Holds back a restored job whose attempt may have begun. `worker` is empty if it is not known.
     pub(super) fn hold(&mut self, number: JobNumber, job: &mut Job, attempt: u32, worker: &str, now: Moment) {
-        job.attempt = attempt.saturating_sub(1);
-        if let Some(worker) = ServerId::new(worker).filter(|_| !self.holds.time.is_zero()) {
+        job.spare(attempt);
+        job.doubtful = true;
+        job.resumable = true;
+        if !self.holds.time.is_zero() {
+            let worker = ServerId::new(worker);
+            let time = if worker.is_some() { self.holds.time } else { self.holds.time.min(BACK_WITHIN) };
             self.holds.insert(number, Hold { worker, since: job.since });
-            job.since = now.after(self.holds.time);
+            job.since = now.after(time);
         }
         job.state = if job.since > now { State::Delayed } else { State::Queued };
     }
 
     /// Reports that a worker is back and has claimed its running attempts. Other jobs that were held for it are
     /// released.
-    pub fn returned(&mut self, worker: &ServerId, now: Time) -> bool {
+    pub fn returned(&mut self, worker: &ServerId, process: Process, now: Time) -> bool {
         let Some(numbers) = self.holds.by_worker.get(worker).cloned() else { return false };
         for number in numbers {
-            let why = format!("worker {worker} is back without it");
-            self.release(number, &why, now);
+            self.release(number, Some(process), now);
         }
         true
     }
@@ -115,17 +133,31 @@ impl Queue {
         self.holds.jobs.len() as u64
     }
 
-    /// Releases a job, so that any worker can get it.
-    pub(super) fn release(&mut self, number: JobNumber, why: &str, now: Time) {
-        let Some(since) = self.holds.jobs.get(&number).map(|hold| hold.since) else { return };
+    /// Releases a job, so that any worker can get it. `process`: what its worker has said, if it is back.
+    pub(super) fn release(&mut self, number: JobNumber, process: Option<Process>, now: Time) {
+        let Some(Hold { worker, since }) = self.holds.jobs.get(&number).cloned() else { return };
+        let why = match (&worker, process) {
+            (Some(worker), Some(Process::New)) => format!("worker {worker} and this master were both restarted"),
+            (Some(worker), Some(_)) => format!("worker {worker} is back without it"),
+            (Some(worker), None) => format!("worker {worker} has not come back in time after a restart of this master"),
+            (None, _) => "no worker has come back with it".to_owned(),
+        };
         self.withdraw(number);
         self.table.change(number, |job| {
             // The wall clock may have been set back, so limit the time to the present.
             (job.state, job.since) = (State::Queued, since.min(Moment::at(now)));
         });
         self.admit(number);
-        let text = format!("job {} was started before the restart, and runs again: {why}", self.id(number));
+        let text = format!("job {} is not held back any longer: {why}", self.id(number));
         self.out.log(LogLevel::Debug, text);
+        let Some(worker) = worker.filter(|_| process != Some(Process::Same)) else { return };
+        let Some(job) = self.table.get(number) else { return };
+        let nth = job.attempt;
+        // A single power cut must not bury a job, whatever its number of attempts is.
+        let excused = if process == Some(Process::New) { 1 } else { job.attempts.saturating_add(EXTRA_IF_AWAY) };
+        let is_shared = nth <= excused || self.holds.crowded.contains(&worker);
+        self.resume(number, nth, &worker, now);
+        self.fail(number, nth, Failure::Lost { is_shared }, why, now);
     }
 
     /// Explains the state of a job that is held back.
@@ -133,11 +165,13 @@ impl Queue {
         let Some(hold) = self.holds.jobs.get(&number) else { return };
         let Some(job) = self.table.get(number) else { return };
         let rest = Seconds(job.since.since(Moment::at(now)));
+        let place = match &hold.worker {
+            Some(worker) => format!("worker {worker}, which has"),
+            None => "a worker that has".to_owned(),
+        };
         view.reason = Some(format!(
-            "waits: its attempt {} may still run on worker {}, which has not come back since the restart; held for at \
-             most {rest} s more",
-            job.attempt.saturating_add(1),
-            hold.worker,
+            "waits: its attempt {} may still run on {place} not come back since the restart; held for at most {rest} s more",
+            job.attempt,
         ));
     }
 
@@ -147,37 +181,35 @@ impl Queue {
             return;
         }
         self.holds.next_look = now + NOTE_AFTER;
+        self.end_reservations(now);
         if self.disk.failure().is_some() {
             return;
         }
-        let old = |job: &Job, run: &Run| !job.noted && Moment::at(now).since(run.begun) >= NOTE_AFTER;
+        let old = |job: &Job, run: &Run| !job.noted && !job.withheld && Moment::at(now).since(run.begun) >= NOTE_AFTER;
         let running = self.table.after(None, Some(JobStatus::Running));
         let due = running.filter(|(_, job)| matches!(&job.state, State::Running(run) if old(job, run)));
         let due: Vec<JobNumber> = due.map(|(number, _)| number).take(NOTE_BATCH).collect();
         for number in due {
-            let state = self.table.change_writes(number, |job| {
-                job.noted = true;
-                job.stored()
-            });
-            let Some(state) = state else { continue };
-            let ticket = self.disk.send(number, Kind::Note, now);
-            self.out.output(Output::Write { ticket, write: Box::new(JobWrite::State { number, state }) });
+            self.table.change_writes(number, |job| job.noted = true);
+            self.send_unawaited(number, Kind::Note, now);
         }
     }
 
     /// Panics if the tables contradict each other.
     pub(super) fn check_holds(&self) {
         let Holds { jobs, by_worker, .. } = &self.holds;
-        assert_eq!(jobs.len(), by_worker.values().map(SortedSet::len).sum::<usize>());
+        let known = jobs.values().filter(|hold| hold.worker.is_some());
+        assert_eq!(known.count(), by_worker.values().map(SortedSet::len).sum::<usize>());
         for (number, hold) in jobs {
-            assert!(by_worker.get(&hold.worker).is_some_and(|jobs| jobs.contains(number)), "{number:?}");
+            let is_listed = |worker| by_worker.get(worker).is_some_and(|jobs| jobs.contains(number));
+            assert!(hold.worker.as_ref().is_none_or(is_listed), "{number:?}");
             assert!(self.table.get(*number).is_some_and(|job| job.state == State::Delayed), "{number:?}");
         }
     }
 
     /// When [`Queue::note_runs`] is due.
     pub(super) fn notes_due(&self) -> Option<Time> {
-        let runs = self.table.tally(JobStatus::Running).jobs > 0;
+        let runs = self.table.tally(JobStatus::Running).jobs > 0 || self.starts.has_reservations();
         (runs && self.is_durable()).then_some(self.holds.next_look)
     }
 }

@@ -139,6 +139,9 @@ impl Queue {
         }
         self.table.insert(number, job);
         self.next = JobNumber(number.0 + 1);
+        if durable && delay.is_zero() {
+            self.reserve_new(number, now);
+        }
         Ok(Submitted::New(number))
     }
 

@@ -9,10 +9,12 @@ use mutirao_wire::{
     JobId, JobOptions, JobStatus, JobView, Json, MAX_QUOTE, ServerId, ServiceName, StoredOptions, quote,
 };
 
+use super::copies::Numbers;
 use super::moment::Moment;
 use super::names::Pair;
 use super::past::Cause;
 use super::retention::Shelf;
+use super::starts::Record;
 
 /// Extra time that the master waits after the timeout of a job. The worker enforces the timeout itself, and its report
 /// takes a moment.
@@ -129,8 +131,18 @@ pub(super) struct Job {
     pub(super) restored: bool,
     /// The last attempt was lost without an answer, so its worker may come back with it.
     pub(super) resumable: bool,
-    /// The running attempt was written to the disk.
+    /// The worker of the running attempt was written to the disk.
     pub(super) noted: bool,
+    pub(super) record: Record,
+    /// The order for the running attempt waits for its record.
+    pub(super) withheld: bool,
+    /// The last attempt is from before a restart. It is spared until a worker shows that it has begun.
+    pub(super) doubtful: bool,
+    /// The master with its other copy has begun the next attempt.
+    pub(super) begun_elsewhere: bool,
+    pub(super) numbers: Numbers,
+    /// How many workers in a row went down while they ran it.
+    pub(super) losses: u8,
 }
 
 /// The data for a new job.
@@ -176,6 +188,12 @@ impl Job {
             restored: false,
             resumable: false,
             noted: false,
+            record: Record::Missing,
+            withheld: false,
+            doubtful: false,
+            begun_elsewhere: false,
+            numbers: Numbers::All,
+            losses: 0,
         })
     }
 
@@ -289,6 +307,27 @@ impl Job {
     pub(super) fn spare(&mut self, nth: u32) {
         self.attempt = nth;
         self.spared = self.spared.saturating_add(1);
+        self.forget_start();
+    }
+
+    /// Forgets what was known about the start of an attempt, because the job has gone past it.
+    pub(super) fn forget_start(&mut self) {
+        self.record = Record::Missing;
+        self.withheld = false;
+        self.doubtful = false;
+        self.begun_elsewhere = false;
+    }
+
+    /// Whether a restart would know of the running attempt, and so would a master that takes the job over.
+    pub(super) fn is_start_stored(&self) -> bool {
+        self.record == Record::Stored && self.is_settled()
+    }
+
+    /// Whether the running attempt must have its worker for itself, to show whether this job takes workers down. One
+    /// lost worker is no reason for that while further attempts are left, because it would leave many slots idle.
+    #[inline]
+    pub(super) fn runs_alone(&self) -> bool {
+        self.losses > 1 || self.losses == 1 && self.attempt >= self.limit()
     }
 
     /// The running attempt, if any, and its worker.
@@ -319,10 +358,24 @@ impl Job {
     /// Starts attempt `nth` on `worker`. Returns when it is overdue.
     #[inline]
     pub(super) fn run(&mut self, nth: u32, worker: &ServerId, now: Moment) -> Moment {
-        let due = now.after(self.timeout()).after(MARGIN);
+        if std::mem::take(&mut self.doubtful) && nth == self.attempt {
+            self.spared = self.spared.saturating_sub(1);
+        }
         self.attempt = nth;
-        (self.resumable, self.noted) = (false, false);
-        self.state = State::Running(Run { worker: worker.clone(), begun: now, due });
+        self.resumable = false;
+        self.noted = false;
+        self.state = State::Running(Run { worker: worker.clone(), begun: now, due: now });
+        self.set_clock(now, Duration::ZERO)
+    }
+
+    /// Lets the running attempt begin now, with this much time on top of its limit. Returns when it is overdue.
+    #[inline]
+    pub(super) fn set_clock(&mut self, now: Moment, extra: Duration) -> Moment {
+        let due = now.after(self.timeout()).after(MARGIN + extra);
+        if let State::Running(run) = &mut self.state {
+            run.begun = now;
+            run.due = due;
+        }
         due
     }
 
@@ -356,6 +409,7 @@ impl Job {
         self.since = now;
         self.untold = true;
         self.resumable = false;
+        self.forget_start();
         self.state = State::Ended(end);
     }
 
@@ -392,11 +446,13 @@ impl Job {
                 result: end.result.clone(),
                 reason: self.why.clone(),
             })),
-            State::Running(run) if self.noted => {
-                StoredState::Begun { attempt: self.attempt, spared: self.spared, worker: run.worker.as_str().into() }
+            State::Running(run) => {
+                let worker = if self.noted { run.worker.as_str() } else { "" };
+                StoredState::Begun { attempt: self.attempt, spared: self.spared, worker: worker.into() }
             }
-            // The start of an attempt is not written, so leave the running one out.
-            State::Running(_) => StoredState::Open { attempt: self.attempt - 1, spared: self.spared },
+            _ if self.record != Record::Missing || self.begun_elsewhere => {
+                StoredState::Begun { attempt: self.attempt.saturating_add(1), spared: self.spared, worker: "".into() }
+            }
             _ => StoredState::Open { attempt: self.attempt, spared: self.spared },
         }
     }
@@ -433,6 +489,13 @@ impl Job {
     fn reason(&self, now: Time) -> String {
         let now = Moment::at(now);
         match &self.state {
+            State::Running(run) if self.withheld => {
+                format!("waits until its start is stored, and then goes to worker {}", run.worker)
+            }
+            State::Running(run) if self.runs_alone() => format!(
+                "has worker {} for itself once the other jobs there have ended, because a worker went down with it",
+                run.worker
+            ),
             State::Running(run) => format!("on worker {} for {} s", run.worker, Seconds(now.since(run.begun))),
             State::Delayed if self.attempt == 0 => {
                 format!("not before {} s from now, as its DELAY_MS says", Seconds(self.since.since(now)))
@@ -505,7 +568,7 @@ mod tests {
         for (nth, limit) in [(1, 3), (2, 3), (3, 3), (4, 6), (6, 6), (7, 9)] {
             job.run(nth, &worker, Moment::at(Time::ZERO));
             assert_eq!(job.limit(), limit, "while attempt {nth} runs");
-            assert_eq!(job.stored(), StoredState::Open { attempt: nth - 1, spared: 0 });
+            assert_eq!(job.stored(), StoredState::Begun { attempt: nth, spared: 0, worker: "".into() });
         }
         job.state = State::Queued;
         job.attempt = 3;

@@ -201,6 +201,16 @@ impl Lanes {
         self.heads.iter().map(|((_, number), pair)| (*pair, *number))
     }
 
+    /// The most urgent jobs of a lane, at most `most` of them.
+    pub(super) fn firsts(&self, pair: Pair, most: usize) -> Vec<JobNumber> {
+        let mut firsts: Vec<Urgency> = Vec::new();
+        for (priority, jobs) in self.lane(pair).into_iter().flat_map(|lane| lane.waiting.iter().enumerate()) {
+            firsts.extend(jobs.iter().take(most).map(|(since, number)| (key(priority, *since), *number)));
+        }
+        firsts.sort();
+        firsts.into_iter().take(most).map(|(_, number)| number).collect()
+    }
+
     /// How many lanes have a waiting job.
     pub(super) fn waiting(&self) -> usize {
         self.heads.len()

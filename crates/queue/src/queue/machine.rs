@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_machine::attempts::Loss;
 use mutirao_machine::timeline::{Timeline, earlier};
 use mutirao_machine::{JobNumber, LogLevel, Machine, Outbox, Outcome, QueueConfig};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
-    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, GIVEN_UP, JobId, JobOrder, JobRef, JobStatus, JobTask,
-    JobView, MAX_QUOTE, ServerId, ServiceName, Watch, quote,
+    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JobId, JobRef, JobStatus, JobTask, JobView, MAX_QUOTE,
+    ServerId, ServiceName, quote,
 };
 
 use super::disk::Disk;
@@ -19,8 +20,8 @@ use super::job::{End, Job, State, clipped};
 use super::lanes::{Lanes, MAX_LANES};
 use super::moment::Moment;
 use super::names::{Names, Pair};
-use super::past::NO_WAIT;
 use super::retention::Retention;
+use super::starts::{Record, Starts};
 use super::table::Table;
 use super::{Finish, Notice};
 
@@ -28,15 +29,19 @@ use super::{Finish, Notice};
 /// long.
 pub(super) const TICK_BATCH: usize = 1000;
 
+/// After this many attempts that did not count, one that is handed back does. Otherwise a job that tells its own worker
+/// to stop would run for ever.
+const MAX_HANDED_BACK: u8 = 100;
+
 /// How an attempt failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Failure<'a> {
+pub(super) enum Failure<'a> {
     /// This worker reported it.
     Reported(&'a ServerId),
-    /// It took too long.
+    /// It took too long, or was handed back too often.
     Overdue,
-    /// Its worker is lost, but may still be running it.
-    Lost,
+    /// Its worker is lost, but may still be running it. `is_shared`: something else may have been the cause.
+    Lost { is_shared: bool },
     /// Its worker was taken away. That is not the job's fault, so the attempt does not count.
     TakenAway,
 }
@@ -57,6 +62,7 @@ pub struct Queue {
     pub(super) retention: Retention,
     pub(super) disk: Disk,
     pub(super) holds: Holds,
+    pub(super) starts: Starts,
     pub(super) copied: super::copies::Copied,
     pub(super) shares: super::shares::Shares,
     pub(super) ends: super::ends::Ends,
@@ -83,6 +89,7 @@ impl Queue {
             retention: Retention::default(),
             disk: Disk::default(),
             holds: Holds::default(),
+            starts: Starts::default(),
             copied: Default::default(),
             shares: Default::default(),
             ends: Default::default(),
@@ -220,34 +227,6 @@ impl Queue {
         self.lanes.heads().map(|(pair, number)| (self.names.service(pair), self.names.method(pair), number))
     }
 
-    /// Starts the next attempt at this job on `worker`. `None`: the job is not waiting.
-    #[inline]
-    pub fn start(&mut self, number: JobNumber, worker: &ServerId, now: Time) -> Option<JobOrder> {
-        let job = self.table.get(number).filter(|job| matches!(job.state, State::Queued))?;
-        self.lanes.remove(job.pair, job.priority, job.since, number);
-        let (due, pair, attempt, params, timeout) = self.table.change(number, |job| {
-            let cause = self.names.stall(job.pair).end(job.since, Moment::at(now));
-            if Moment::at(now).since(job.since) >= NO_WAIT {
-                job.cause = cause;
-            }
-            let due = job.run(job.attempt.saturating_add(1), worker, Moment::at(now));
-            (due, job.pair, job.attempt, job.params(), job.timeout())
-        })?;
-        self.agenda.insert((due, number));
-        self.holds.begins(now);
-        let job_id = self.ids.starting(number);
-        let (service, method) = (self.names.service(pair).clone(), self.names.method(pair).clone());
-        Some(JobOrder {
-            attempt: Attempt { job_id, attempt },
-            call: false,
-            service,
-            method,
-            params,
-            timeout,
-            output: Watch::No,
-        })
-    }
-
     /// Handles a worker's claim that it runs this attempt, after a cut or a restart of this node. Returns whether the
     /// attempt may continue.
     pub fn claim(&mut self, attempt: &Attempt, worker: &ServerId, now: Time) -> bool {
@@ -256,15 +235,23 @@ impl Queue {
         match &job.state {
             State::Running(run) => run.worker == *worker && job.attempt == attempt.attempt,
             State::Queued | State::Delayed if job.may_resume(attempt.attempt) => {
-                self.withdraw(number);
-                let due = self.table.change(number, |job| job.run(attempt.attempt, worker, Moment::at(now)));
-                due.map(|due| self.agenda.insert((due, number)));
-                self.holds.begins(now);
+                self.resume(number, attempt.attempt, worker, now);
                 self.note_change(number);
                 true
             }
             _ => false,
         }
+    }
+
+    /// Makes a waiting job run an attempt that has begun earlier.
+    pub(super) fn resume(&mut self, number: JobNumber, nth: u32, worker: &ServerId, now: Time) {
+        self.withdraw(number);
+        let due = self.table.change(number, |job| {
+            job.record = Record::Stored;
+            job.run(nth, worker, Moment::at(now))
+        });
+        due.map(|due| self.agenda.insert((due, number)));
+        self.holds.begins(now);
     }
 
     /// Handles the result of an attempt. The first result of any attempt wins, even if the attempt was given up before.
@@ -275,6 +262,10 @@ impl Queue {
         let Some(job) = self.table.get(number) else { return Finish::Late };
         if matches!(job.state, State::Accepting | State::Ended(_)) || !job.may_have_begun(nth) {
             return Finish::Late;
+        }
+        if job.doubtful && nth == job.attempt {
+            self.resume(number, nth, worker, now);
+            return self.finish(attempt, worker, outcome, now);
         }
         // Clients get the files of the last attempt, so the result must be from that one too.
         if nth < job.attempt && job.options().is_some_and(|options| options.files.is_some()) {
@@ -296,15 +287,8 @@ impl Queue {
                 if !counts {
                     return Finish::Late;
                 }
-                let is_spared = job.has_copies() && detail == GIVEN_UP;
                 self.keep_progress(number, result);
-                self.fail(
-                    number,
-                    nth,
-                    if is_spared { Failure::TakenAway } else { Failure::Reported(worker) },
-                    detail,
-                    now,
-                );
+                self.fail(number, nth, Failure::Reported(worker), detail, now);
                 return Finish::Recorded(number);
             }
         };
@@ -316,30 +300,24 @@ impl Queue {
         Finish::Recorded(number)
     }
 
-    /// Reports that the worker of this attempt is lost. The job waits again at once, or is buried if that was its last
-    /// attempt. Has no effect unless the attempt is running.
-    pub fn lost(&mut self, attempt: &Attempt, reason: &str, now: Time) {
-        self.is_gone(attempt, Failure::Lost, reason, now);
-    }
-
-    /// Reports that an attempt was ended because its worker was needed elsewhere or could not be used any longer. It
-    /// does not count, and the job waits again.
-    pub fn taken_away(&mut self, attempt: &Attempt, reason: &str, now: Time) {
-        self.is_gone(attempt, Failure::TakenAway, reason, now);
+    /// Reports that an attempt has no result. The job waits again at once, or is buried if that was its last attempt.
+    /// Has no effect unless the attempt is running.
+    pub fn lost(&mut self, attempt: &Attempt, loss: Loss, reason: &str, now: Time) {
+        let Some(number) = self.number(&attempt.job_id) else { return };
+        let runs = |job: &&Job| job.running().is_some_and(|(nth, _)| nth == attempt.attempt);
+        let Some(job) = self.table.get(number).filter(runs) else { return };
+        let failure = match loss {
+            Loss::HandedBack if job.spared >= MAX_HANDED_BACK => Failure::Overdue,
+            Loss::HandedBack | Loss::TakenAway => Failure::TakenAway,
+            Loss::Shared | Loss::Alone => Failure::Lost { is_shared: loss == Loss::Shared },
+        };
+        self.fail(number, attempt.attempt, failure, reason.to_owned(), now);
     }
 
     /// All jobs with attempts that do not count, each with their number.
     pub fn all_spared(&self) -> impl Iterator<Item = (JobId, u32)> {
         let spared = self.table.after(None, None).filter(|(_, job)| job.spared > 0);
         spared.map(|(number, job)| (self.id(number), job.spared.into()))
-    }
-
-    fn is_gone(&mut self, attempt: &Attempt, failure: Failure<'_>, reason: &str, now: Time) {
-        let Some(number) = self.number(&attempt.job_id) else { return };
-        let runs = |job: &Job| matches!(job.state, State::Running(_)) && job.attempt == attempt.attempt;
-        if self.table.get(number).is_some_and(runs) {
-            self.fail(number, attempt.attempt, failure, reason.to_owned(), now);
-        }
     }
 
     pub fn is_durable(&self) -> bool {
@@ -428,18 +406,21 @@ impl Queue {
     }
 
     /// Handles the failure of attempt `nth`: the job is tried again, at once or after a pause, or it is buried.
-    fn fail(&mut self, number: JobNumber, nth: u32, failure: Failure<'_>, why: String, now: Time) {
+    pub(super) fn fail(&mut self, number: JobNumber, nth: u32, failure: Failure<'_>, why: String, now: Time) {
         let Some(job) = self.table.get(number) else { return };
         let taken = failure == Failure::TakenAway;
-        let (limit, last) = (job.limit(), nth >= job.limit() && !taken);
+        let limit = job.limit();
+        // Only an attempt that has run alone shows that the job is to blame.
+        let is_spared = taken || nth >= limit && failure == Failure::Lost { is_shared: true };
+        let last = nth >= limit && !is_spared;
         let worker: Option<ServerId> = match (&job.state, failure) {
             (State::Running(run), _) => Some(run.worker.clone()),
             (_, Failure::Reported(worker)) => Some(worker.clone()),
             _ => None,
         };
-        let lost = failure == Failure::Lost;
+        let lost = matches!(failure, Failure::Lost { .. });
         let pause = if lost || taken { Duration::ZERO } else { job.pause(self.config.retry_pause, nth) };
-        let next = match (last, taken) {
+        let next = match (last, is_spared) {
             (true, _) => "it was the last".to_owned(),
             (_, true) => "it waits again with all its attempts".to_owned(),
             _ => format!("again in {} s", Seconds(pause)),
@@ -455,16 +436,27 @@ impl Queue {
         if last {
             let counted = job.counted(nth);
             let attempts = if counted == 1 { "1 attempt".to_owned() } else { format!("{counted} attempts") };
-            let reason = Some(clipped(format!("{attempts} failed; the last: {why}")));
+            let blame = if lost {
+                "its worker went down while it ran nothing else, so the job may have killed it: "
+            } else {
+                ""
+            };
+            let reason = Some(clipped(format!("{attempts} failed; the last: {blame}{why}")));
             let end = End::new(JobStatus::Buried, worker, None);
             return self.end(number, end, nth, reason, None, now);
         }
         self.withdraw(number);
         self.table.change(number, |job| {
             job.attempt = nth;
-            if taken {
+            job.forget_start();
+            if is_spared {
                 job.spare(nth);
             }
+            job.losses = match failure {
+                Failure::Lost { .. } => job.losses.saturating_add(1),
+                Failure::Reported(_) => 0,
+                Failure::Overdue | Failure::TakenAway => job.losses,
+            };
             job.why = Some(clipped(why));
             job.resumable = lost;
             job.state = State::Queued;
@@ -564,7 +556,7 @@ impl Machine for Queue {
                     self.fail(number, nth, Failure::Overdue, reason, now);
                 }
                 _ if self.holds.has(number) => {
-                    self.release(number, "its worker has not come back in time", now);
+                    self.release(number, None, now);
                 }
                 _ => {
                     self.agenda.remove(&(due, number));

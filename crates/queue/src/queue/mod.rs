@@ -17,8 +17,7 @@
 //!                                     └──────── failed ──> written again later, until it is
 //! ```
 //!
-//! Only one of these changes needs no write: the start of an attempt. If an attempt runs for a while, it is written as
-//! a hint for a restart. A crash may forget any other start.
+//! The start of an attempt is stored before its order is sent, and usually ahead of time: see `starts`.
 
 mod copies;
 mod counts;
@@ -42,13 +41,14 @@ mod past;
 mod progress;
 mod retention;
 mod shares;
+mod starts;
 mod table;
 #[cfg(test)]
 mod tests;
 mod views;
 mod writes;
 
-pub(super) use copies::Merged;
+pub(super) use copies::{Merged, Numbers};
 pub use counts::ServiceCounts;
 pub use lanes::Urgency;
 pub use machine::Queue;
@@ -90,6 +90,8 @@ pub enum Notice {
     /// Everything about this job is durable: its end, a failed attempt, or that it was buried or kicked. The node
     /// answers the clients that wait for it, and lets the farm send the ACK to the worker.
     Settled(JobNumber),
+    /// The number of this attempt is stored, so its order need not wait for that any more.
+    Stored { attempt: Attempt, worker: ServerId },
     /// The job with this set of files is removed.
     FilesUnused(ServiceName),
     /// Stop this attempt, because nobody needs it any more.

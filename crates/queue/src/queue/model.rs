@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mutirao_machine::attempts::Loss;
 use mutirao_machine::{
     Effect, JobNumber, JobSpec, JobWrite, Machine, Outcome, Output, QueueConfig, StoredJob, StoredState, Ticket,
 };
@@ -120,6 +121,8 @@ struct World {
     refused: SortedSet<JobNumber>,
     /// All attempts that were ever begun, each with its worker.
     begun: Vec<(Attempt, ServerId)>,
+    /// The attempts whose orders were allowed to go to a worker.
+    sent: SortedSet<Attempt>,
     failing: bool,
     slow: bool,
     results: u32,
@@ -153,6 +156,7 @@ impl World {
             promises: SortedMap::new(),
             refused: SortedSet::new(),
             begun: Vec::new(),
+            sent: SortedSet::new(),
             failing: false,
             slow: false,
             results: 0,
@@ -169,9 +173,12 @@ impl World {
                 let before = self.disk.insert(number, (spec, StoredState::Open { attempt: 0, spared: 0 }));
                 assert!(before.is_none(), "{number:?} is put once");
             }
-            JobWrite::State { number, state } => {
-                self.disk.get_mut(&number).expect("a state follows its put").1 = state;
-            }
+            JobWrite::State { number, state } => match self.disk.get_mut(&number) {
+                Some(job) => job.1 = state,
+                None => {
+                    assert!(matches!(state, StoredState::Begun { attempt: 1, .. }), "only a reservation is so early")
+                }
+            },
             JobWrite::Remove { number } => panic!("{number:?} was removed, but no job is old"),
         }
     }
@@ -208,6 +215,7 @@ impl World {
                         assert!(!self.failing && was_slow, "it was slow");
                     }
                 }
+                Effect::Notice(Notice::Stored { attempt, .. }) => self.send(attempt),
                 Effect::Notice(Notice::Unwanted { .. })
                 | Effect::Event { .. }
                 | Effect::Notice(Notice::Ended { .. })
@@ -216,6 +224,11 @@ impl World {
             }
         }
         self.check();
+    }
+
+    fn send(&mut self, attempt: Attempt) {
+        self.queue.ordered(&attempt, self.now);
+        assert!(self.sent.insert(attempt), "no two starts of a job have the same attempt number");
     }
 
     fn settled(&mut self, number: JobNumber) {
@@ -293,6 +306,9 @@ impl World {
                 if let Some(number) = waiting.get(nth % waiting.len().max(1)) {
                     let order = self.queue.start(*number, &worker(by), self.now).expect("it waits");
                     self.promises.get_mut(number).expect("only what is accepted begins").starts += 1;
+                    if !self.queue.gate(*number).is_unstored {
+                        self.send(order.attempt.clone());
+                    }
                     self.begun.push((order.attempt, worker(by)));
                 }
             }
@@ -307,7 +323,7 @@ impl World {
                     let view = number.and_then(|number| self.queue.view(number, self.now, false));
                     let runs = view.filter(|it| it.status == JobStatus::Running && it.attempt == attempt.attempt);
                     if let Some(view) = runs {
-                        self.queue.taken_away(&attempt, "wanted elsewhere", self.now);
+                        self.queue.lost(&attempt, Loss::TakenAway, "wanted elsewhere", self.now);
                         let number = number.expect("it was looked at");
                         let after = self.queue.view(number, self.now, false).expect("it is not lost");
                         assert!(!after.status.is_ended(), "no fault of the job: {view:?} {after:?}");
@@ -319,7 +335,7 @@ impl World {
             }
             Op::Lost { nth } => {
                 if let Some((attempt, _)) = self.attempt(nth, false) {
-                    self.queue.lost(&attempt, "gone", self.now);
+                    self.queue.lost(&attempt, Loss::Alone, "gone", self.now);
                 }
             }
             Op::Claim { nth, other } => {
@@ -363,11 +379,8 @@ impl World {
         };
         let number = self.queue.number(&attempt.job_id);
         let view = number.and_then(|number| self.queue.view(number, self.now, false));
-        // A crash may forget a kick that was not confirmed. Then the attempts of its round cannot have been begun.
-        let forgotten = number.zip(view.as_ref()).is_some_and(|(number, view)| {
-            let round = self.submitted.get(&number).copied().unwrap_or(1).max(1);
-            number.boot() < self.boot && attempt.attempt > view.attempt.max(1).div_ceil(round) * round
-        });
+        // A crash may forget a start whose order was never sent.
+        let forgotten = !self.sent.contains(attempt) && number.is_some_and(|number| number.boot() < self.boot);
         let open = view.is_some_and(|view| !view.status.is_ended());
         let finish = self.queue.finish(attempt, by, outcome, self.now);
         match finish {
@@ -423,12 +436,14 @@ impl World {
         (self.failing, self.slow) = (false, false);
         self.queue = Queue::new(self.config.clone(), &master(), self.boot);
         for (number, (spec, state)) in &self.disk {
+            let is_begun = matches!(state, StoredState::Begun { .. });
             let (spec, state, age) = (spec.clone(), state.clone(), Duration::from_secs(3600));
             self.queue.restore(StoredJob { number: *number, spec, state, age, state_age: age }, self.now);
             // Its Put may have become durable without a report. Then the job counts as accepted.
             let attempts = self.submitted[number];
             let promise = self.promises.entry(*number).or_insert(Promise { attempts, ..Promise::default() });
             (promise.starts, promise.result) = (0, None);
+            promise.spared += u32::from(is_begun);
         }
         self.submitted.retain(|number, _| self.disk.contains_key(number));
         for (number, promise) in &mut self.promises {

@@ -62,7 +62,7 @@ mod tests {
         queue.progress(printed(&attempt, "first"), now);
         queue.progress(printed(&Attempt { attempt: 2, ..attempt.clone() }, "of another attempt"), now);
         assert_eq!(result(&queue), None, "a running job has no result");
-        queue.lost(&attempt, "its worker is gone", now);
+        queue.lost(&attempt, mutirao_machine::attempts::Loss::Alone, "its worker is gone", now);
         assert_eq!(result(&queue), Some(Json::string("first")));
         queue.progress(printed(&attempt, "first and last"), now);
         assert_eq!(result(&queue), Some(Json::string("first and last")));

@@ -10,7 +10,7 @@ use mutirao_wire::{
     DEFAULT_QUEUE, JOBS_PAGE, JobStatus, NamesQuery, QueueView, QueuesAnswer, ServiceName, Share, literal,
 };
 
-use super::groups::{counts_by, is_asked};
+use super::groups::{counts_by, is_asked, listed};
 use super::machine::Queue;
 
 /// What one start adds to the pass of a queue of weight 1.
@@ -129,7 +129,12 @@ impl Queue {
             literal!(QueueView {
                 name: (*name).clone(),
                 share: self.share(named(name)),
-                counts: counts_by(|status| self.count_in(named(name), status)),
+                counts: match self.table.groups.queues.get(*name) {
+                    Some(row) => row.listed(),
+                    None if named(name).is_none() =>
+                        listed(|status| self.count_in(None, status), &self.table.groups.unstored_default),
+                    None => counts_by(|_| 0),
+                },
             })
         });
         QueuesAnswer { queues: queues.collect(), more: names.len() > JOBS_PAGE }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mutirao_machine::attempts::{Loss, Process};
 use mutirao_machine::{
     JobEnd, JobNumber, JobSpec, JobWrite, LogLevel, Machine, Outcome, Output, QueueConfig, StoredJob, StoredState,
     Ticket,
@@ -13,6 +14,8 @@ use mutirao_wire::{
 };
 
 use super::{Finish, Notice, Queue, Submitted};
+
+mod starts;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -108,6 +111,14 @@ impl Harness {
     fn start(&mut self, number: JobNumber, by: &str) -> JobOrder {
         let order = self.queue.start(number, &worker(by), self.now).expect("it waits");
         self.collect();
+        order
+    }
+
+    /// Starts a job, lets the disk store that, and forgets the effects.
+    fn begin(&mut self, number: JobNumber, by: &str) -> JobOrder {
+        let order = self.start(number, by);
+        self.written();
+        self.effects();
         order
     }
 
@@ -477,8 +488,7 @@ fn a_failed_attempt_is_followed_by_another_after_ever_longer_pauses_and_then_it_
     harness.written();
     harness.effects();
     for (nth, pause) in [(1, 1), (2, 2)] {
-        let order = harness.start(number, "W1");
-        assert!(harness.effects().is_empty(), "the start costs no write");
+        let order = harness.begin(number, "W1");
         assert_eq!(harness.finish(&order.attempt, "W1", failed("boom")), Finish::Recorded(number));
         let effects = harness.effects();
         assert_eq!(
@@ -550,26 +560,29 @@ fn a_lost_attempt_waits_again_at_once_at_its_old_place() {
     harness.written();
     let order = harness.start(number, "W1");
     harness.effects();
-    harness.queue.lost(&order.attempt, "worker W1 has been silent for 6.0 s", harness.now);
+    harness.queue.lost(&order.attempt, Loss::Alone, "worker W1 has been silent for 6.0 s", harness.now);
     let effects = harness.effects();
     assert_eq!(writes(&effects), [&JobWrite::State { number, state: StoredState::Open { attempt: 1, spared: 0 } }]);
     assert_eq!(harness.next(), [number], "before {younger:?}");
-    harness.queue.lost(&order.attempt, "again", harness.now);
+    harness.queue.lost(&order.attempt, Loss::Alone, "again", harness.now);
     assert!(harness.effects().is_empty(), "it does not run");
 
     assert!(harness.queue.claim(&order.attempt, &worker("W1"), harness.now), "it came back before another began");
     assert_eq!((harness.status(number), harness.next()), (JobStatus::Running, vec![younger]));
-    harness.queue.lost(&order.attempt, "gone", harness.now);
+    harness.queue.lost(&order.attempt, Loss::Alone, "gone", harness.now);
     let second = harness.start(number, "W2");
     assert!(!harness.queue.claim(&order.attempt, &worker("W1"), harness.now), "another runs");
-    harness.queue.lost(&order.attempt, "gone", harness.now);
+    harness.queue.lost(&order.attempt, Loss::Alone, "gone", harness.now);
     assert_eq!(harness.status(number), JobStatus::Running, "the second attempt is not lost");
-    harness.queue.lost(&second.attempt, "gone", harness.now);
+    harness.queue.lost(&second.attempt, Loss::Alone, "gone", harness.now);
     let third = harness.start(number, "W3");
-    harness.queue.lost(&third.attempt, "gone too", harness.now);
+    harness.queue.lost(&third.attempt, Loss::Alone, "gone too", harness.now);
     harness.collect();
     assert_eq!(harness.status(number), JobStatus::Buried);
-    assert_eq!(harness.reason(number), "3 attempts failed; the last: gone too");
+    assert_eq!(
+        harness.reason(number),
+        "3 attempts failed; the last: its worker went down while it ran nothing else, so the job may have killed it: gone too"
+    );
 }
 
 #[test]
@@ -579,9 +592,9 @@ fn a_job_whose_worker_is_taken_away_waits_again_and_loses_no_attempt() {
     harness.written();
     harness.effects();
     for nth in 1..=5 {
-        let order = harness.start(number, "W1");
+        let order = harness.begin(number, "W1");
         assert_eq!(order.attempt.attempt, nth);
-        harness.queue.taken_away(&order.attempt, "its owner wants it", harness.now);
+        harness.queue.lost(&order.attempt, Loss::TakenAway, "its owner wants it", harness.now);
         let effects = harness.effects();
         let state = StoredState::Open { attempt: nth, spared: u8::try_from(nth).unwrap() };
         assert_eq!(writes(&effects), [&JobWrite::State { number, state }]);
@@ -665,7 +678,7 @@ fn an_attempt_that_runs_for_a_while_is_noted_once_and_nobody_waits_for_that() {
     let mut harness = Harness::durable();
     let (short, long) = (harness.submit(job("query")), harness.submit(job("query")));
     harness.written();
-    let attempts = [(short, "W1"), (long, "W2")].map(|(number, by)| harness.start(number, by).attempt);
+    let attempts = [(short, "W1"), (long, "W2")].map(|(number, by)| harness.begin(number, by).attempt);
     harness.pass(SECOND / 10);
     harness.finish(&attempts[0], "W1", done());
     harness.effects();
@@ -699,7 +712,7 @@ fn an_attempt_that_runs_for_a_while_is_noted_once_and_nobody_waits_for_that() {
 fn what_was_begun_before_a_restart_is_held_for_its_worker_and_nothing_else_is() {
     let (mut harness, [one, two, three]) = restarted();
     assert_eq!(harness.next(), [three]);
-    assert_eq!((harness.status(one), harness.view(one).attempt), (JobStatus::Delayed, 0));
+    assert_eq!((harness.status(one), harness.view(one).attempt), (JobStatus::Delayed, 1));
     assert_eq!(
         harness.reason(two),
         "waits: its attempt 2 may still run on worker W2, which has not come back since the restart; held for at most \
@@ -711,12 +724,16 @@ fn what_was_begun_before_a_restart_is_held_for_its_worker_and_nothing_else_is() 
     // W1 still has its job, but W2 has lost its own.
     let attempt = Attempt { job_id: harness.queue.id(one), attempt: 1 };
     assert!(harness.queue.claim(&attempt, &worker("W1"), harness.now));
-    assert!(!harness.queue.returned(&worker("W1"), harness.now) && harness.status(one) == JobStatus::Running);
-    assert!(harness.queue.returned(&worker("W2"), harness.now));
+    assert!(
+        !harness.queue.returned(&worker("W1"), Process::Same, harness.now) && harness.status(one) == JobStatus::Running
+    );
+    assert!(harness.queue.returned(&worker("W2"), Process::Same, harness.now));
     harness.collect();
     assert_eq!(harness.status(two), JobStatus::Queued);
     let order = harness.start(two, "W3");
-    assert_eq!(order.attempt.attempt, 2, "the lost attempt does not count");
+    assert_eq!(order.attempt.attempt, 3);
+    harness.finish(&order.attempt, "W3", failed("x"));
+    assert_eq!(harness.reason(two), "attempt 4 of 4 in 2.0 s: x", "an order that never arrived does not count");
 }
 
 #[test]
@@ -740,7 +757,10 @@ fn a_held_job_always_goes_on() {
     harness.queue.cancel(one, harness.now).unwrap();
     harness.queue.bury(two, harness.now).unwrap();
     harness.collect();
-    assert!(!harness.queue.returned(&worker("W1"), harness.now) && !harness.queue.returned(&worker("W2"), harness.now));
+    assert!(
+        !harness.queue.returned(&worker("W1"), Process::Same, harness.now)
+            && !harness.queue.returned(&worker("W2"), Process::Same, harness.now)
+    );
     // Without a hold time, no job is held back.
     let mut harness = Harness::durable();
     let number = JobNumber::first(6);
@@ -841,11 +861,11 @@ fn an_end_that_could_not_be_written_is_written_until_it_is_and_not_said_before()
     let mut harness = Harness::durable();
     let number = harness.submit(job("query"));
     harness.written();
-    let order = harness.start(number, "W1");
+    let order = harness.begin(number, "W1");
     harness.finish(&order.attempt, "W1", done());
     harness.effects();
-    harness.write_failed(2, 2);
-    for (ticket, pause) in [(3, 1), (4, 2), (5, 4)] {
+    harness.write_failed(3, 3);
+    for (ticket, pause) in [(4, 1), (5, 2), (6, 4)] {
         assert!(!harness.queue.is_settled(number));
         harness.effects();
         harness.pass(SECOND * pause - Duration::from_micros(1));
@@ -854,7 +874,7 @@ fn an_end_that_could_not_be_written_is_written_until_it_is_and_not_said_before()
         let effects = harness.effects();
         assert!(matches!(writes(&effects)[..], [JobWrite::State { state: StoredState::Ended(_), .. }]), "{effects:?}");
         assert_eq!(harness.last, Ticket(ticket));
-        if ticket < 5 {
+        if ticket < 6 {
             harness.write_failed(ticket, ticket);
         }
     }
@@ -866,7 +886,7 @@ fn an_end_that_could_not_be_written_is_written_until_it_is_and_not_said_before()
 }
 
 #[test]
-fn work_goes_on_while_the_disk_is_ill_and_is_settled_when_it_is_well() {
+fn ends_wait_while_the_disk_is_ill_and_are_settled_when_it_is_well() {
     let mut harness = Harness::durable();
     let numbers: Vec<_> = (0..300).map(|_| harness.submit(job("query"))).collect();
     harness.written();
@@ -905,8 +925,8 @@ fn a_later_write_of_a_job_does_not_settle_it_while_an_earlier_one_is_owed() {
     let second = harness.start(number, "W1");
     harness.finish(&second.attempt, "W1", done());
     harness.effects();
-    harness.write_failed(2, 2);
-    harness.queue.written(Ticket(3), harness.now);
+    harness.write_failed(3, 3);
+    harness.queue.written(Ticket(5), harness.now);
     let effects = harness.effects();
     assert!(!effects.contains(&Effect::Notice(Notice::Settled(number))), "{effects:?}");
     assert!(matches!(writes(&effects)[..], [JobWrite::State { state: StoredState::Ended(_), .. }]), "{effects:?}");

@@ -95,6 +95,11 @@ impl Queue {
         super::groups::counts_by(|status| self.table.tally(status).jobs)
     }
 
+    /// The number of jobs for each status, as clients are told: until its end is stored, a job is running.
+    pub fn listed_counts(&self) -> JobCounts {
+        super::groups::listed(|status| self.table.tally(status).jobs, &self.table.groups.unstored)
+    }
+
     /// The number of jobs that are OK, and of those that are NOK or BURIED. Both include jobs that were removed since
     /// the start.
     pub fn ended(&self) -> (u64, u64) {

@@ -26,7 +26,9 @@ impl Queue {
                 Kind::State => {
                     self.table.change_writes(flight.number, |job| job.writes = job.writes.saturating_sub(1));
                     self.settle(flight.number);
+                    self.open_gate(flight.number, now);
                 }
+                Kind::Start => self.start_written(flight.number, false, now),
                 Kind::Remove | Kind::Note => {}
             }
         }
@@ -70,6 +72,7 @@ impl Queue {
                     }
                 }
                 Kind::Remove => self.disk.postpone(flight.number, Kind::Remove),
+                Kind::Start => self.start_written(flight.number, true, now),
                 Kind::Note => {}
             }
         }

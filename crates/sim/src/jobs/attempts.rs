@@ -13,20 +13,16 @@ struct Start {
     worker: Host,
     /// The start count of the worker.
     life: u64,
-    /// The start count of the job's master when it sent the attempt. A lender may pass it on much later.
-    master: u64,
     /// Whether the worker was told to stop the attempt, and so has forgotten it.
     dropped: bool,
 }
 
-/// What is known about an attempt.
-#[derive(Clone, Debug, Default)]
+/// What is known about an attempt that was sent.
+#[derive(Clone, Debug)]
 struct Entry {
-    /// The start count of the master that last sent it, and the worker.
-    order: Option<(u64, Host)>,
-    /// The start count of the master that first sent it.
-    first: Option<u64>,
-    starts: Vec<Start>,
+    /// The worker to which it was sent.
+    worker: Host,
+    start: Option<Start>,
 }
 
 /// All attempts.
@@ -38,46 +34,27 @@ pub(super) struct Attempts {
 }
 
 impl Attempts {
-    /// Invariant: between two starts of a master, an attempt is sent to only one worker.
-    pub(super) fn ordered(&mut self, attempt: &Attempt, worker: Host, life: u64) -> Check {
-        let entry = self.entries.entry(attempt.clone()).or_default();
-        if let Some((before, other)) = entry.order
-            && before == life
-            && other != worker
-        {
-            return Err(format!("the same master sent {attempt:?} to worker {other} and then to worker {worker}"));
+    /// Invariant: an attempt is sent to only one worker, whoever was restarted.
+    pub(super) fn ordered(&mut self, attempt: &Attempt, worker: Host) -> Check {
+        let first = self.entries.entry(attempt.clone()).or_insert(Entry { worker, start: None }).worker;
+        if first != worker {
+            return Err(format!("{attempt:?} was sent to worker {first} and then to worker {worker}"));
         }
-        entry.order = Some((life, worker));
-        entry.first.get_or_insert(life);
         Ok(())
     }
 
-    /// Invariant: an attempt is started once. Exceptions: its master was restarted since it first sent the attempt
-    /// and may have forgotten it, or the worker was restarted and has lost it. `most` is the highest allowed attempt
-    /// number of this job.
-    pub(super) fn started(&mut self, attempt: &Attempt, most: u64, worker: Host, life: u64, master: u64) -> Check {
+    /// Invariant: no two starts of a job have the same attempt number. `most` is the highest allowed one.
+    pub(super) fn started(&mut self, attempt: &Attempt, most: u64, worker: Host, life: u64) -> Check {
         if u64::from(attempt.attempt) > most {
             return Err(format!("{attempt:?} is started, but only {most} attempts are allowed"));
         }
         let Some(entry) = self.entries.get_mut(attempt) else {
             return Err(format!("{attempt:?} is started on worker {worker}, but nobody has sent it"));
         };
-        for before in &entry.starts {
-            let forgotten = if before.worker == worker {
-                before.life != life || before.master != master
-            } else {
-                entry.first != Some(master)
-            };
-            if !forgotten {
-                return Err(format!(
-                    "{attempt:?} is started on worker {worker}, but was already started on worker {}",
-                    before.worker
-                ));
-            }
+        match entry.start.replace(Start { worker, life, dropped: false }) {
+            Some(before) => Err(started_twice(attempt, worker, before.worker)),
+            None => Ok(()),
         }
-        let master = entry.order.map_or(master, |(life, _)| life);
-        entry.starts.push(Start { worker, life, master, dropped: false });
-        Ok(())
     }
 
     /// Records that a restarted master reserves an attempt for `worker`, which had begun it, until then.
@@ -85,23 +62,23 @@ impl Attempts {
         self.held.insert(attempt, (worker, until));
     }
 
-    /// Records that a worker was told to stop an attempt.
+    /// Records that a worker was told to stop an attempt, or has reported its failure.
     pub(super) fn dropped(&mut self, attempt: &Attempt, worker: Host) {
-        let starts = self.entries.get_mut(attempt).map(|entry| entry.starts.iter_mut());
+        let starts = self.entries.get_mut(attempt).map(|entry| entry.start.iter_mut());
         starts.into_iter().flatten().filter(|start| start.worker == worker).for_each(|start| start.dropped = true);
     }
 
-    /// Invariant: a reserved attempt is not started by another worker while its own worker still has it. `life`
-    /// returns the start count of a worker.
+    /// Invariant: a job is not started again while it is reserved for a worker that still has the attempt before.
+    /// `life` returns the start count of a worker.
     pub(super) fn takes(&self, attempt: &Attempt, by: Host, now: Time, life: impl Fn(Host) -> u64) -> Check {
-        let (Some((worker, until)), Some(entry)) = (self.held.get(attempt), self.entries.get(attempt)) else {
+        let before = Attempt { job_id: attempt.job_id.clone(), attempt: attempt.attempt.saturating_sub(1) };
+        let (Some((worker, until)), Some(entry)) = (self.held.get(&before), self.entries.get(&before)) else {
             return Ok(());
         };
-        let mut starts = entry.starts.iter();
-        let has = starts.any(|start| start.worker == *worker && start.life == life(*worker) && !start.dropped);
+        let has = entry.start.is_some_and(|start| start.life == life(*worker) && !start.dropped);
         if has && by != *worker && now < *until {
             return Err(format!(
-                "{attempt:?} is started on worker {by}, but worker {worker} had begun it before the restart"
+                "{attempt:?} is started on worker {by}, but worker {worker} had begun the job before the restart"
             ));
         }
         Ok(())
@@ -109,8 +86,13 @@ impl Attempts {
 
     /// The number of started attempts.
     pub(super) fn count(&self) -> u64 {
-        self.entries.values().map(|entry| entry.starts.len() as u64).sum()
+        self.entries.values().filter(|entry| entry.start.is_some()).count() as u64
     }
+}
+
+/// Says that an attempt number was used for two starts.
+pub(crate) fn started_twice(attempt: &Attempt, worker: Host, before: Host) -> String {
+    format!("{attempt:?} is started on worker {worker}, but was already started on worker {before}")
 }
 
 #[cfg(test)]
@@ -124,22 +106,19 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_is_started_once_unless_somebody_has_forgotten_it() {
+    fn an_attempt_is_started_once_whoever_was_restarted() {
         let mut all = Attempts::default();
-        assert!(all.started(&attempt(), 3, 5, 1, 1).is_err(), "nobody has sent it");
-        all.ordered(&attempt(), 5, 1).unwrap();
-        all.started(&attempt(), 3, 5, 1, 1).unwrap();
-        assert!(all.started(&attempt(), 3, 5, 1, 1).is_err(), "twice by one process");
-        assert!(all.ordered(&attempt(), 6, 1).is_err(), "two workers in one life");
-        all.started(&attempt(), 3, 5, 2, 1).unwrap();
-        assert!(all.started(&attempt(), 3, 6, 1, 1).is_err(), "another worker in the same life of the master");
-        all.ordered(&attempt(), 6, 2).unwrap();
-        all.started(&attempt(), 3, 6, 1, 2).unwrap();
-        assert!(all.started(&attempt(), 0, 6, 2, 2).is_err(), "more than are allowed");
-        assert_eq!(all.count(), 3);
-        all.held(attempt(), 6, Time::from_micros(9));
-        let takes = |by, now, life| all.takes(&attempt(), by, Time::from_micros(now), |_| life);
-        assert!(takes(5, 8, 1).is_err(), "worker 6 still has it");
-        assert!(takes(6, 8, 1).is_ok() && takes(5, 9, 1).is_ok() && takes(5, 8, 2).is_ok());
+        assert!(all.started(&attempt(), 3, 5, 1).is_err(), "nobody has sent it");
+        all.ordered(&attempt(), 5).unwrap();
+        assert!(all.started(&attempt(), 0, 5, 1).is_err(), "more than are allowed");
+        all.started(&attempt(), 3, 5, 1).unwrap();
+        assert!(all.clone().started(&attempt(), 3, 5, 2).is_err(), "a new process starts it again");
+        assert!(all.ordered(&attempt(), 6).is_err(), "it goes to a second worker");
+        assert_eq!(all.count(), 1);
+        all.held(attempt(), 5, Time::from_micros(9));
+        let next = Attempt { attempt: 2, ..attempt() };
+        let takes = |by, now, life| all.takes(&next, by, Time::from_micros(now), |_| life);
+        assert!(takes(6, 8, 1).is_err(), "worker 5 still has it");
+        assert!(takes(5, 8, 1).is_ok() && takes(6, 9, 1).is_ok() && takes(6, 8, 2).is_ok());
     }
 }

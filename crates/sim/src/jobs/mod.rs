@@ -17,6 +17,7 @@ mod oracle;
 
 use std::time::Duration;
 
+pub(super) use attempts::started_twice;
 pub(super) use client::JobClient;
 pub(super) use oracle::Jobs;
 

@@ -7,9 +7,9 @@
 //! 3. **Results are genuine.** Each result was computed by an executor for this job, and is not used for another one.
 //!    Workers of other authors do not name the job, so their result may belong to an earlier task of the same worker.
 //! 4. **Attempts are limited.** Attempt numbers do not exceed ATTEMPTS, plus ATTEMPTS for each KICK, plus those whose
-//!    workers were taken away. No attempt is started twice, unless its master was restarted and may have forgotten
-//!    it, or its worker was restarted and has lost it. After a restart, a master reserves the attempts that are
-//!    recorded as begun: no other worker starts them while their own workers still have them. This is checked only
+//!    workers were taken away. No two starts of a job have the same attempt number, whoever was restarted. After a
+//!    restart, a master reserves the jobs that are recorded as begun: no other worker starts them while their own
+//!    workers still run them or have their results. This is checked only
 //!    with one master and clients that change no jobs, because otherwise a worker may have dropped the attempt.
 //! 5. **Jobs are sent at the right time**: not before they are durable, and not after a client was told that they
 //!    ended.
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use mutirao_machine::{JobNumber, Run, StoredState, lost_after};
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{Attempt, JobId};
+use mutirao_wire::{Attempt, Body, JobId};
 use serde_json::Value;
 
 use super::attempts::Attempts;
@@ -172,7 +172,7 @@ impl Jobs {
         {
             return Err(format!("{attempt:?} is sent, but its job was reported as {was}"));
         }
-        self.attempts.ordered(attempt, worker, machine.life)
+        self.attempts.ordered(attempt, worker)
     }
 }
 
@@ -206,6 +206,13 @@ impl Oracle for Jobs {
             let record = self.jobs.entry(job.as_str().to_owned()).or_default();
             record.spared = record.spared.max(spared);
         }
+        for observation in observations {
+            if let Observation::Sent { body: Body::WorkerStatus(status), .. } = observation
+                && !status.ok
+            {
+                status.attempt.iter().for_each(|attempt| self.attempts.dropped(attempt, host));
+            }
+        }
         observations.iter().try_for_each(|observation| match self.relays.order(host, observation) {
             Some((order, worker)) => self.ordered(&order.attempt, worker, host, see),
             None => Ok(()),
@@ -224,7 +231,7 @@ impl Oracle for Jobs {
         let Some(attempt) = &run.attempt else { return Ok(()) };
         let key = run.params.value()["USER"].as_str().unwrap_or_default().to_owned();
         let master = master_of(attempt.job_id.as_str()).filter(|master| *master < see.plan.masters);
-        let master = master.ok_or_else(|| format!("{attempt:?} belongs to no master"))?;
+        master.ok_or_else(|| format!("{attempt:?} belongs to no master"))?;
         let lives = |worker: Host| if see.machines[worker].is_down() { u64::MAX } else { see.machines[worker].life };
         self.attempts.takes(attempt, worker, see.now, lives)?;
         let Some(keyed) = self.keys.get(&key) else {
@@ -234,7 +241,7 @@ impl Oracle for Jobs {
             return Err(format!("{attempt:?} is started: a short cut has cost an attempt"));
         }
         let most = self.jobs.entry(attempt.job_id.as_str().to_owned()).or_default().most(keyed.attempts);
-        self.attempts.started(attempt, most, worker, machine.life, see.machines[master].life)
+        self.attempts.started(attempt, most, worker, machine.life)
     }
 
     fn survey(&mut self, see: &View<'_>) -> Result<Vec<String>, String> {

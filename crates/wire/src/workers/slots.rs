@@ -91,7 +91,7 @@ words! {
         Ok = "OK",
         /// It has failed.
         Nok = "NOK",
-        /// Its worker is lost. The attempt counts.
+        /// Its worker is lost. The attempt counts. With `RETRY`, the worker ran other jobs too, so it is not the last.
         Lost = "LOST",
         /// The lender has stopped it, or could not start it. The attempt does not count.
         Returned = "RETURNED",
@@ -132,6 +132,8 @@ declare! {
             worker: ServerId = "WORKER_UUID",
             /// `RECEIVED`, as in `WANT`.
             received: u64 = "RECEIVED" as Sparse,
+            /// `ALONE`: the job starts when its worker runs nothing else, and nothing starts beside it.
+            is_alone: bool = "ALONE" as Sparse,
             /// The fields of `JOB`.
             order: JobOrder = "" as Flat,
         } = "RUN",

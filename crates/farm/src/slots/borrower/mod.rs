@@ -9,6 +9,7 @@ mod why;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mutirao_machine::attempts::{Gate, Loss};
 use mutirao_machine::worker_timing::lost_after;
 use mutirao_machine::{LinkId, Outcome};
 use mutirao_sorted::{SortedMap, SortedSet};
@@ -44,6 +45,8 @@ struct Borrowed {
     lender: ServerId,
     worker: ServerId,
     lane: Lane,
+    /// Its RUN, while that waits until the number of the attempt is stored, and the link on which the slot was offered.
+    unsent: Option<Box<(LinkId, JobOrder, Gate)>>,
 }
 
 /// A master from which this one borrows.
@@ -204,7 +207,7 @@ impl Slots {
         if let Some(listed) = self.borrowing.session(id).and_then(|session| session.listed.as_mut()) {
             listed.insert(attempt.clone());
         }
-        self.begin(attempt, Borrowed { lender: id.clone(), worker: worker.0, lane }, worker.1, now);
+        self.begin(attempt, Borrowed { lender: id.clone(), worker: worker.0, lane, unsent: None }, worker.1, now);
     }
 
     /// Whether jobs of this lane may run on slots of this lender.
@@ -230,7 +233,7 @@ impl Slots {
         let lost = self.borrowing.running.iter().filter(|(attempt, it)| it.lender == *id && !except.contains(*attempt));
         for attempt in lost.map(|(attempt, _)| attempt.clone()).collect::<Vec<_>>() {
             self.end(&attempt, false, now);
-            self.links.out.notice(Notice::Lost { attempt, reason: reason.clone(), counts: false });
+            self.links.out.notice(Notice::Lost { attempt, reason: reason.clone(), loss: Loss::TakenAway });
         }
     }
 
@@ -268,11 +271,11 @@ impl Slots {
             Ending::Lost => Notice::Lost {
                 attempt,
                 reason: format!("{name} of {owner} is lost: {}", detail_quoted()),
-                counts: true,
+                loss: if retry { Loss::Shared } else { Loss::Alone },
             },
             Ending::Returned | Ending::Unfit => {
                 let reason = format!("{name} of {owner} handed it back, which does not count: {}", detail_quoted());
-                Notice::Lost { attempt, reason, counts: false }
+                Notice::Lost { attempt, reason, loss: Loss::TakenAway }
             }
         };
         self.links.out.notice(notice);
@@ -290,8 +293,9 @@ impl Slots {
         self.may_go_to(&offer.lender, lane) && bar.is_none_or(|bar| !bar.has(offer.worker()))
     }
 
-    /// Uses the next offered slot for an attempt that the queue has started on its worker.
-    pub fn run(&mut self, lane: Lane, order: JobOrder, now: Time) {
+    /// Uses the next offered slot for an attempt that the queue has started on its worker. If the gate says that the
+    /// attempt is unstored, the lender hears of it after [`Slots::stored`].
+    pub fn run(&mut self, lane: Lane, order: JobOrder, gate: Gate, now: Time) {
         let Some(offer) = self.borrowing.offers.front_mut() else { return };
         let id = offer.lender.clone();
         let worker = offer.slots.worker.clone();
@@ -299,16 +303,36 @@ impl Slots {
         offer.slots.count -= 1;
         if offer.slots.count == 0 {
             self.borrowing.offers.pop_front();
+        } else if gate.is_alone {
+            self.decline();
         }
-        let session = self.borrowing.session(&id).expect("offers end with their link");
-        super::lender::use_want(&mut session.told, &lane.method);
-        session.confirmed = session.stored;
-        let link = session.link;
-        let received = session.stored;
-        self.begin(order.attempt.clone(), Borrowed { lender: id, worker: worker.clone(), lane }, &name, now);
-        self.links.send(link, SlotMessage::Run { worker, received, order }, now);
+        let link = self.borrowing.link_of(&id).expect("offers end with their link");
+        let attempt = order.attempt.clone();
+        let unsent = Some(Box::new((link, order, gate)));
+        self.begin(attempt.clone(), Borrowed { lender: id, worker, lane, unsent }, &name, now);
+        if !gate.is_unstored {
+            self.stored(&attempt, now);
+        }
         self.shortage.warm(now);
         self.shortage.changed(true);
+    }
+
+    /// Sends the RUN of an attempt whose number is stored. Does nothing unless that RUN waits here.
+    pub fn stored(&mut self, attempt: &Attempt, now: Time) {
+        let Some(borrowed) = self.borrowing.running.get_mut(attempt) else { return };
+        let Some((link, order, gate)) = borrowed.unsent.take().map(|unsent| *unsent) else { return };
+        let session = self.borrowing.lenders.get_mut(&borrowed.lender).and_then(|lender| lender.session.as_mut());
+        // On another link the lender does not list the attempt, which is then queued again.
+        let Some(session) = session.filter(|session| session.link == link) else { return };
+        super::lender::use_want(&mut session.told, &borrowed.lane.method);
+        session.confirmed = session.stored;
+        let worker = borrowed.worker.clone();
+        self.links.send(
+            link,
+            SlotMessage::Run { worker, received: session.stored, is_alone: gate.is_alone, order },
+            now,
+        );
+        self.is_unsettled = true;
     }
 
     /// Gives back the next offered slot, and all others of its worker.
@@ -323,8 +347,13 @@ impl Slots {
 
     /// Stops an attempt that nobody waits for any more. Does nothing unless it runs on a borrowed slot.
     pub fn unwanted(&mut self, attempt: &Attempt, reason: &str, now: Time) {
-        if let Some(Borrowed { lender, worker, .. }) = self.end(attempt, false, now) {
-            self.say_stop(&lender, worker, attempt.clone(), reason.to_owned(), now);
+        let Some(Borrowed { lender, worker, unsent, .. }) = self.end(attempt, false, now) else { return };
+        let Some(unsent) = unsent else {
+            return self.say_stop(&lender, worker, attempt.clone(), reason.to_owned(), now);
+        };
+        if let Some(session) = self.borrowing.session(&lender).filter(|session| session.link == unsent.0) {
+            session.unused.push(Unused { worker, count: 1 });
+            self.shortage.is_urgent = true;
         }
     }
 

@@ -9,6 +9,7 @@ mod offers;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mutirao_machine::attempts::Loss;
 use mutirao_machine::worker_timing::lost_after;
 use mutirao_machine::{LinkId, Outcome};
 use mutirao_sorted::SortedMap;
@@ -216,12 +217,12 @@ impl Slots {
                 borrower.confirm(received);
                 unused.iter().for_each(|Unused { worker, count }| self.unreserve(id, worker, *count));
             }
-            SlotMessage::Run { worker, received, order } => {
+            SlotMessage::Run { worker, received, is_alone, order } => {
                 borrower.confirm(received);
                 if borrower.results.len() > 2 * MAX_UNCONFIRMED {
                     return false;
                 }
-                self.start(id, worker, order, now);
+                self.start(id, worker, order, is_alone, now);
             }
             SlotMessage::Stop { worker, attempt, reason } => {
                 let key = (attempt, worker);
@@ -248,7 +249,7 @@ impl Slots {
     }
 
     /// Starts a guest on a slot that is offered to its borrower, or hands it back.
-    fn start(&mut self, id: &ServerId, worker: ServerId, mut order: JobOrder, now: Time) {
+    fn start(&mut self, id: &ServerId, worker: ServerId, mut order: JobOrder, is_alone: bool, now: Time) {
         let borrower = self.lending.borrowers.get_mut(id).expect("it has just spoken");
         let has_room = FileOrder::serve_from(&mut order, &borrower.partner.address);
         let wrapped = FileOrder::of(&order.service, &order.params).and_then(|(it, _)| ServiceName::new(it.service));
@@ -280,7 +281,7 @@ impl Slots {
         self.lending.stopped.remove(&key);
         self.lending.guests.insert(key, Guest { borrower: id.clone(), is_command, begun: now, timeout: order.timeout });
         self.unreserve(id, &worker, 1);
-        self.links.out.notice(Notice::Start { worker, order });
+        self.links.out.notice(Notice::Start { worker, order, is_alone });
     }
 
     /// Whether any result of a worker may belong to a guest.
@@ -304,11 +305,12 @@ impl Slots {
         self.end_guest(&key, Some(ended), now);
     }
 
-    /// A guest has no result. `counts`: its worker is lost. Otherwise it could not be started or was taken away.
-    pub fn guest_lost(&mut self, worker: &ServerId, attempt: Attempt, reason: &str, counts: bool, now: Time) {
+    /// A guest has no result.
+    pub fn guest_lost(&mut self, worker: &ServerId, attempt: Attempt, reason: &str, loss: Loss, now: Time) {
         let key = (attempt, worker.clone());
-        let ending = if counts { Ending::Lost } else { Ending::Returned };
-        self.end_guest(&key, Some(endings::without_result(key.clone(), ending, reason)), now);
+        let ending = if matches!(loss, Loss::Shared | Loss::Alone) { Ending::Lost } else { Ending::Returned };
+        let ended = Ended { retry: loss == Loss::Shared, ..endings::without_result(key.clone(), ending, reason) };
+        self.end_guest(&key, Some(ended), now);
     }
 
     /// An own worker has passed on output. Returns whether it is that of a guest.

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mutirao_machine::attempts::{Gate, Loss};
 use mutirao_machine::{Effect, LinkId, Machine, Outcome, Output};
 use mutirao_wire::slots::{Hello, Method, Side, SlotMessage};
 use mutirao_wire::time::Time;
@@ -191,7 +192,7 @@ impl World {
         let worker_id = worker.id.clone();
         for attempt in std::mem::take(&mut worker.running) {
             match it.slots.is_guest(&worker_id, &attempt) {
-                true => it.slots.guest_lost(&worker_id, attempt, "it is lost", true, self.now),
+                true => it.slots.guest_lost(&worker_id, attempt, "it is lost", Loss::Alone, self.now),
                 false => it.queue_again(&attempt, "it is lost".to_owned(), true),
             }
         }
@@ -386,7 +387,7 @@ impl Master {
             match self.jobs.iter_mut().find(fits) {
                 Some(job) => {
                     let order = job.start(offer.worker());
-                    self.slots.run(job.lane.clone(), order, now);
+                    self.slots.run(job.lane.clone(), order, Gate::default(), now);
                 }
                 None => self.slots.decline(),
             }
@@ -424,7 +425,7 @@ impl Master {
     fn notice(&mut self, notice: Notice, now: Time) -> bool {
         match notice {
             Notice::Reserve { worker, slots } => self.worker(&worker).reserved = slots,
-            Notice::Start { worker, order } => {
+            Notice::Start { worker, order, .. } => {
                 let worker = self.worker(&worker);
                 worker.running.push(order.attempt);
                 return worker.running.len() <= worker.slots as usize;
@@ -439,7 +440,7 @@ impl Master {
                 self.slots.claimed(&lender, (worker, &name), attempt, lane, now);
             }
             Notice::Finished { worker, attempt, outcome } => self.end(&attempt, worker, &outcome),
-            Notice::Lost { attempt, reason, counts } => self.queue_again(&attempt, reason, counts),
+            Notice::Lost { attempt, reason, loss } => self.queue_again(&attempt, reason, loss == Loss::Alone),
             Notice::Taken { .. } | Notice::Printed(..) | Notice::Progress(_) | Notice::Named { .. } => {}
         }
         true

@@ -1,0 +1,73 @@
+//! Orders that wait before they go to a native worker: until the queue has stored their attempt numbers, or until the
+//! worker runs nothing else. Such an attempt has its slot meanwhile. If its worker is lost, it does not count.
+
+use std::sync::Arc;
+
+use mutirao_machine::attempts::Gate;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, Body, JobOrder, Message, ServerId};
+
+use super::machine::Farm;
+use super::{Notice, WorkerKey};
+
+impl Farm {
+    /// Like [`Farm::assign`], but the farm sends the order when its gate is open. A foreign worker gets it at once,
+    /// because it runs one job at a time and never sees the number of the attempt.
+    pub fn assign_later(&mut self, key: WorkerKey, order: &Arc<JobOrder>, gate: Gate, now: Time) {
+        let attempt = &order.attempt;
+        if self.assign(key, order, now).is_none() {
+            return self.out.notice(Notice::Ordered { attempt: attempt.clone() });
+        }
+        let Some(worker) = self.workers.get_mut(&key) else { return };
+        if let Some(running) = worker.running.get_mut(attempt) {
+            running.gate = Some(gate);
+        }
+        if let Some(native) = worker.native_mut().filter(|_| gate.is_alone) {
+            native.alone = Some(attempt.clone());
+        }
+        self.pass_gate(key, attempt);
+        self.settle(key);
+    }
+
+    /// Reports that the number of an attempt is stored. Does nothing unless its order waits here.
+    pub fn stored(&mut self, worker: &ServerId, attempt: &Attempt, now: Time) {
+        self.advance(now);
+        let Some(key) = self.key_of(worker) else { return };
+        let running = self.workers.get_mut(&key).and_then(|worker| worker.running.get_mut(attempt));
+        if let Some(gate) = running.and_then(|running| running.gate.as_mut()) {
+            gate.is_unstored = false;
+            self.pass_gate(key, attempt);
+        }
+    }
+
+    /// Sends a waiting order if nothing keeps it any more.
+    pub(super) fn pass_gate(&mut self, key: WorkerKey, attempt: &Attempt) {
+        let Some(worker) = self.workers.get_mut(&key) else { return };
+        let is_welcomed = worker.native().is_some_and(|native| native.welcome.is_none());
+        let Some(link) = worker.link.filter(|_| is_welcomed) else { return };
+        let has_others = worker.running.len() > 1;
+        let Some(running) = worker.running.get_mut(attempt) else { return };
+        let Some(gate) = running.gate.take_if(|gate| !(gate.is_unstored || gate.is_alone && has_others)) else {
+            return;
+        };
+        running.begun = self.now;
+        if let Some(order) = running.order.clone() {
+            self.out.send(link, Message::plain(Body::Job(order)));
+        }
+        if gate.is_alone {
+            self.out.notice(Notice::Ordered { attempt: attempt.clone() });
+        }
+    }
+
+    /// Starts the attempt that needs this worker for itself when the others have ended, and frees the worker after it.
+    #[inline]
+    pub(super) fn follow_lone_attempt(&mut self, key: WorkerKey) {
+        let Some(worker) = self.workers.get_mut(&key) else { return };
+        let Some(attempt) = worker.native().and_then(|native| native.alone.clone()) else { return };
+        if worker.running.get(&attempt).is_some() {
+            self.pass_gate(key, &attempt);
+        } else if let Some(native) = worker.native_mut() {
+            native.alone = None;
+        }
+    }
+}

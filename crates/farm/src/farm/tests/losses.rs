@@ -1,0 +1,77 @@
+//! Tests of what becomes of attempts when a worker goes down, and of orders that wait.
+
+use mutirao_machine::attempts::{Gate, Loss};
+
+use super::*;
+
+fn losses(effects: &[Effect]) -> Vec<(&str, Loss)> {
+    let mut losses = Vec::new();
+    for effect in effects {
+        if let Effect::Notice(Notice::Lost { attempt, loss, .. }) = effect {
+            losses.push((attempt.job_id.as_str(), *loss));
+        }
+    }
+    losses
+}
+
+fn orders(effects: &[Effect]) -> usize {
+    said(effects).iter().filter(|body| matches!(body, Some(Body::Job(_)))).count()
+}
+
+/// A worker with four slots that has got these jobs.
+fn working(jobs: &[&str]) -> World {
+    let mut world = World::new();
+    world.native(0, "N", 4, &["primes"], &[]);
+    for job in jobs {
+        world.give(order(job, "primes", "1"));
+    }
+    world.effects();
+    world
+}
+
+fn give_later(world: &mut World, job: &str, gate: Gate) -> Vec<Effect> {
+    let key = world.farm.key_of(&id("N")).unwrap();
+    world.farm.assign_later(key, &Arc::new(order(job, "primes", "1")), gate, world.now);
+    world.effects()
+}
+
+#[test]
+fn a_new_process_never_gets_an_attempt_of_the_one_before() {
+    for (jobs, loss) in [(&["a"][..], Loss::Alone), (&["a", "b"], Loss::Shared)] {
+        let mut world = working(jobs);
+        world.last_master = None;
+        let effects = world.native(2, "N", 4, &["primes"], &[]);
+        assert_eq!(losses(&effects), jobs.iter().map(|job| (*job, loss)).collect::<Vec<_>>());
+        assert_eq!(orders(&effects), 0);
+    }
+}
+
+#[test]
+fn a_worker_that_says_goodbye_hands_its_attempts_back() {
+    let mut world = working(&["a"]);
+    world.farm.left(&id("N"), world.now);
+    assert_eq!(losses(&world.effects()), [("a", Loss::HandedBack)]);
+}
+
+#[test]
+fn an_order_waits_until_its_number_is_stored_and_is_not_lost_with_a_process_that_never_got_it() {
+    let mut world = working(&["a"]);
+    assert_eq!(orders(&give_later(&mut world, "b", Gate { is_unstored: true, is_alone: false })), 0);
+    world.last_master = None;
+    let effects = world.native(2, "N", 4, &["primes"], &[]);
+    assert_eq!((losses(&effects), orders(&effects)), (vec![("a", Loss::Alone)], 0));
+    world.farm.stored(&id("N"), &attempt("b", 1), world.now);
+    assert_eq!(orders(&world.effects()), 1);
+}
+
+#[test]
+fn an_attempt_that_must_run_alone_waits_for_the_others_and_keeps_new_ones_away() {
+    let mut world = working(&["a"]);
+    assert_eq!(orders(&give_later(&mut world, "b", Gate { is_unstored: false, is_alone: true })), 0);
+    assert_eq!(world.give(order("c", "primes", "1")), None);
+    world.status(0, Some("N"), Some(attempt("a", 1)), true);
+    assert_eq!(orders(&world.end()), 1);
+    assert_eq!(world.give(order("c", "primes", "1")), None);
+    world.status(0, Some("N"), Some(attempt("b", 1)), true);
+    assert!(world.give(order("c", "primes", "1")).is_some());
+}

@@ -1,0 +1,50 @@
+//! What the queue, the farm and the slots tell each other about the start and the loss of an attempt.
+
+/// What the order for an attempt waits for before it may go to its worker. The default waits for nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Gate {
+    /// The number of the attempt is not stored yet, so a restart could give it out again.
+    pub is_unstored: bool,
+    /// The job may have taken workers down. It starts when its worker runs nothing else, and nothing starts beside it.
+    pub is_alone: bool,
+}
+
+impl Gate {
+    /// Whether the order may be sent at once.
+    #[inline]
+    pub const fn is_open(self) -> bool {
+        !self.is_unstored && !self.is_alone
+    }
+}
+
+/// Why an attempt has no result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Loss {
+    /// Its worker was needed elsewhere, or never got the order. The attempt does not count.
+    TakenAway,
+    /// Its worker has refused it, or has stopped it and said goodbye. The attempt does not count, unless that has
+    /// happened so often that the job must be the cause.
+    HandedBack,
+    /// Its worker went down while it ran other jobs too. The attempt counts, but is never the last one.
+    Shared,
+    /// Its worker went down while it ran nothing else. The attempt counts.
+    Alone,
+}
+
+impl Loss {
+    /// The loss of each attempt of a worker that went down while it ran this many.
+    pub const fn among(attempts: usize) -> Loss {
+        if attempts > 1 { Loss::Shared } else { Loss::Alone }
+    }
+}
+
+/// What a worker on a new link says about its process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Process {
+    /// It is the one that last worked for this master, so it has never started an attempt that it does not list.
+    Same,
+    /// It has not worked for any master yet.
+    New,
+    /// It last worked for another master, and may have been restarted before that.
+    Moved,
+}

@@ -1,0 +1,237 @@
+//! Gives every start of a job a new attempt number, without a wait for the disk before each start.
+//!
+//! An order goes to its worker only when the disk says that its attempt may have begun. After a restart, the next
+//! attempt then gets a higher number. While jobs start in quick succession, the first attempts of the next jobs are
+//! *reserved* ahead, along with writes that are made anyway:
+//!
+//! ```text
+//!   waiting ── reserve ──> Writing ── written ──> Stored ── start: the order goes at once
+//!      ^  └── start: the order waits for its write    │
+//!      └────────── not started for a while ───────────┘
+//! ```
+//!
+//! So only a job that was about to start when its master went down can skip a number. That number does not count.
+
+use std::time::Duration;
+
+use mutirao_machine::attempts::Gate;
+use mutirao_machine::{JobNumber, JobWrite, Output};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, JobOrder, ServerId, Watch};
+
+use super::Notice;
+use super::disk::Kind;
+use super::holds::NOTE_AFTER;
+use super::job::{Job, State};
+use super::machine::{Failure, Queue};
+use super::moment::Moment;
+use super::past::NO_WAIT;
+
+/// The most waiting jobs of a lane that are reserved ahead.
+const MAX_AHEAD: usize = 2048;
+
+/// After this many starts, more jobs are reserved although those before them are not used up.
+const REFILL_EVERY: usize = MAX_AHEAD / 4;
+
+/// How long an order may wait at its gate. The time limit of the attempt begins after that wait.
+const MAX_WAIT: Duration = Duration::from_secs(24 * 3600);
+
+/// Whether the disk knows of the attempt that a job runs, or of the next one of a job that waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Record {
+    Missing,
+    /// A write of the kind [`Kind::Start`] is on its way. Only first attempts are written in this way.
+    Writing,
+    /// The disk knows of it as soon as the job is settled.
+    Stored,
+}
+
+/// The rate of starts, and the jobs that were reserved lately.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Starts {
+    /// When the current period ends. Each lasts [`NOTE_AFTER`].
+    period_ends: Time,
+    current: usize,
+    previous: usize,
+    /// The jobs that were reserved since the last call of [`Queue::end_reservations`].
+    young: Vec<JobNumber>,
+    /// Those that were reserved before it.
+    old: Vec<JobNumber>,
+}
+
+impl Starts {
+    /// How many jobs will probably start within the next period.
+    fn expected(&mut self, now: Time) -> usize {
+        if now >= self.period_ends {
+            self.previous = if now < self.period_ends + NOTE_AFTER { self.current } else { 0 };
+            self.current = 0;
+            self.period_ends = now + NOTE_AFTER;
+        }
+        self.current.max(self.previous).min(MAX_AHEAD)
+    }
+
+    pub(super) fn has_reservations(&self) -> bool {
+        !self.young.is_empty() || !self.old.is_empty()
+    }
+}
+
+impl Queue {
+    /// Starts the next attempt at this job on `worker`. `None`: the job is not waiting. The order must not be sent
+    /// before [`Queue::gate`] allows it.
+    #[inline]
+    pub fn start(&mut self, number: JobNumber, worker: &ServerId, now: Time) -> Option<JobOrder> {
+        let job = self.table.get(number).filter(|job| matches!(job.state, State::Queued))?;
+        self.lanes.remove(job.pair, job.priority, job.since, number);
+        let is_durable = self.is_durable();
+        let (due, pair, attempt, params, timeout, record) = self.table.change(number, |job| {
+            let cause = self.names.stall(job.pair).end(job.since, Moment::at(now));
+            if Moment::at(now).since(job.since) >= NO_WAIT {
+                job.cause = cause;
+            }
+            job.skip_foreign_numbers();
+            let mut due = job.run(job.attempt.saturating_add(1), worker, Moment::at(now));
+            job.withheld = is_durable && !job.is_start_stored();
+            if job.withheld || job.runs_alone() {
+                due = job.set_clock(Moment::at(now), MAX_WAIT);
+            }
+            (due, job.pair, job.attempt, job.params(), job.timeout(), job.record)
+        })?;
+        self.agenda.insert((due, number));
+        self.holds.begins(now);
+        if is_durable {
+            if record == Record::Missing {
+                self.store_start(number, now);
+            }
+            let expected = self.starts.expected(now);
+            self.starts.current += 1;
+            if attempt == 1 && record == Record::Missing || self.starts.current.is_multiple_of(REFILL_EVERY) {
+                let next = self.lanes.firsts(pair, expected);
+                next.into_iter().for_each(|next| self.reserve(next, now));
+            }
+        }
+        Some(JobOrder {
+            attempt: Attempt { job_id: self.ids.starting(number), attempt },
+            call: false,
+            service: self.names.service(pair).clone(),
+            method: self.names.method(pair).clone(),
+            params,
+            timeout,
+            output: Watch::No,
+        })
+    }
+
+    /// What the order of a job that has just been started waits for. If it is unstored, [`Notice::Stored`] follows.
+    #[inline]
+    pub fn gate(&self, number: JobNumber) -> Gate {
+        let gate = |job: &Job| Gate { is_unstored: job.withheld, is_alone: job.runs_alone() };
+        self.table.get(number).map(gate).unwrap_or_default()
+    }
+
+    /// Reports that an order has gone to its worker after a wait at its gate. The time limit begins now.
+    pub fn ordered(&mut self, attempt: &Attempt, now: Time) {
+        let Some(number) = self.number(&attempt.job_id) else { return };
+        if self.table.get(number).and_then(Job::running).is_some_and(|(nth, _)| nth == attempt.attempt) {
+            self.withdraw(number);
+            let due = self.table.change_writes(number, |job| job.set_clock(Moment::at(now), Duration::ZERO));
+            due.map(|due| self.agenda.insert((due, number)));
+        }
+    }
+
+    /// Writes the attempt that a job has just begun without a reservation.
+    fn store_start(&mut self, number: JobNumber, now: Time) {
+        let Some(job) = self.table.get(number) else { return };
+        let is_first = job.attempt == 1;
+        if is_first && job.writes == 0 && !job.postponed && self.disk.failure().is_none() {
+            return self.send_start(number, now);
+        }
+        // A repetition names its worker at once, so that it counts even if the job takes this machine down.
+        self.table.change_writes(number, |job| {
+            job.record = Record::Stored;
+            job.noted = !is_first;
+        });
+        // A master that takes a job over never uses the number 1, so it need not hear of the first attempt.
+        if is_first { self.store(number, now) } else { self.save(number, now) }
+    }
+
+    /// Reserves the first attempt of a job that is being accepted, if it will probably start at once.
+    #[inline]
+    pub(super) fn reserve_new(&mut self, number: JobNumber, now: Time) {
+        if self.lanes.len() < self.starts.expected(now) as u64 {
+            self.reserve(number, now);
+        }
+    }
+
+    fn reserve(&mut self, number: JobNumber, now: Time) {
+        let is_plain = |job: &Job| {
+            let is_quiet = job.state == State::Accepting || job.writes == 0 && !job.postponed;
+            job.record == Record::Missing && job.attempt == 0 && is_quiet && !job.is_copy() && !job.begun_elsewhere
+        };
+        if self.disk.failure().is_none() && self.table.get(number).is_some_and(is_plain) {
+            self.send_start(number, now);
+            self.starts.young.push(number);
+            self.holds.begins(now);
+        }
+    }
+
+    fn send_start(&mut self, number: JobNumber, now: Time) {
+        self.table.change_writes(number, |job| job.record = Record::Writing);
+        self.send_unawaited(number, Kind::Start, now);
+    }
+
+    /// Writes the state of a job, but lets no answer about the job wait for that.
+    pub(super) fn send_unawaited(&mut self, number: JobNumber, kind: Kind, now: Time) {
+        let Some(state) = self.table.get(number).map(Job::stored) else { return };
+        let ticket = self.disk.send(number, kind, now);
+        self.out.output(Output::Write { ticket, write: Box::new(JobWrite::State { number, state }) });
+    }
+
+    /// Handles the end of a write of the kind [`Kind::Start`].
+    pub(super) fn start_written(&mut self, number: JobNumber, has_failed: bool, now: Time) {
+        let is_running = self.table.change_writes(number, |job| {
+            if job.record != Record::Writing {
+                return false;
+            }
+            let is_running = job.running().is_some();
+            job.record = if has_failed && !is_running { Record::Missing } else { Record::Stored };
+            is_running
+        });
+        match is_running {
+            Some(true) if has_failed => self.store(number, now),
+            Some(true) => self.open_gate(number, now),
+            _ => {}
+        }
+    }
+
+    /// Lets the order of a job go if it has waited for a write that is done now.
+    pub(super) fn open_gate(&mut self, number: JobNumber, now: Time) {
+        let Some(job) = self.table.get(number).filter(|job| job.withheld && job.is_start_stored()) else { return };
+        let Some((nth, worker)) = job.running() else { return };
+        let attempt = Attempt { job_id: self.id(number), attempt: nth };
+        let worker = worker.clone();
+        if !job.may_use(nth) {
+            let reason = "the master with its copy may use the same attempt number".to_owned();
+            self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.clone() });
+            return self.fail(number, nth, Failure::TakenAway, reason, now);
+        }
+        if !job.runs_alone() {
+            self.ordered(&attempt, now);
+        }
+        self.table.change_writes(number, |job| job.withheld = false);
+        self.out.notice(Notice::Stored { attempt, worker });
+    }
+
+    /// Takes back the reservations that are older than the last call and still unused.
+    pub(super) fn end_reservations(&mut self, now: Time) {
+        let young = std::mem::take(&mut self.starts.young);
+        for number in std::mem::replace(&mut self.starts.old, young) {
+            match self.table.get(number).filter(|job| job.running().is_none()).map(|job| job.record) {
+                Some(Record::Writing) => self.starts.old.push(number),
+                Some(Record::Stored) if self.disk.failure().is_none() => {
+                    self.table.change_writes(number, |job| job.record = Record::Missing);
+                    self.send_unawaited(number, Kind::Note, now);
+                }
+                _ => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Attempts with real processes: their numbers after restarts, and jobs whose workers go down.
+
+use std::fs;
+
+use serde_json::json;
+
+use crate::support::slots::Pair;
+use crate::support::wait_until;
+
+#[test]
+fn a_job_sees_a_new_attempt_after_its_master_and_its_worker_were_killed() {
+    let mut pair = Pair::start(1, &[]);
+    let line = "echo $ATTEMPT >> attempts; while [ $ATTEMPT = 1 ] && [ -e attempts ]; do sleep 0.05; done";
+    let job = pair.beta.submit("shell", json!({"line": line}));
+    let file = pair.place.path().join("attempts");
+    wait_until("the first start", || fs::read_to_string(&file).is_ok_and(|text| !text.is_empty()));
+    pair.worker.kill();
+    pair.beta.crash();
+    pair.restart_worker();
+    assert_eq!(pair.beta.result(&job)["STATUS"], "OK");
+    assert_eq!(fs::read_to_string(&file).unwrap(), "1\n2\n");
+}
+
+#[test]
+fn only_the_job_whose_worker_goes_down_while_it_runs_alone_is_buried() {
+    for is_borrowed in [false, true] {
+        let mut pair = Pair::start(2, &[]);
+        let names = ["one", "two"];
+        let jobs = names.map(|name| pair.gated(if is_borrowed { &pair.alpha } else { &pair.beta }, name));
+        names.iter().for_each(|name| pair.wait_starts(name, 1));
+        pair.worker.kill();
+        pair.restart_worker();
+        wait_until("a second start", || names.iter().any(|name| pair.starts(name) == 2));
+        let guilty = usize::from(pair.starts("two") == 2);
+        pair.worker.kill();
+        pair.open(names[1 - guilty]);
+        pair.restart_worker();
+        let master = if is_borrowed { &pair.alpha } else { &pair.beta };
+        let buried = master.result(&jobs[guilty]);
+        assert_eq!(buried["STATUS"], "BURIED", "{buried}");
+        assert!(buried["REASON"].as_str().unwrap().contains("went down while it ran nothing else"), "{buried}");
+        assert_eq!(master.result(&jobs[1 - guilty])["STATUS"], "OK");
+    }
+}
