@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use mutirao_machine::attempts::Gate;
+use mutirao_machine::attempts::{Gate, Loss};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, JobOrder, Message, ServerId};
 
@@ -37,12 +37,21 @@ impl Farm {
         if let Some(gate) = running.and_then(|running| running.gate.as_mut()) {
             gate.is_unstored = false;
             self.pass_gate(key, attempt);
+            self.settle_later(key);
         }
     }
 
-    /// Sends a waiting order if nothing keeps it any more.
+    /// Sends a waiting order if nothing keeps it any more, or gives it up if its worker has stopped taking jobs.
     pub(super) fn pass_gate(&mut self, key: WorkerKey, attempt: &Attempt) {
         let Some(worker) = self.workers.get_mut(&key) else { return };
+        let waits = worker.running.get(attempt).is_some_and(|running| running.gate.is_some());
+        if waits && (worker.is_draining() || worker.reserved) {
+            worker.running.remove(attempt);
+            worker.native_mut().into_iter().for_each(|native| _ = native.alone.take_if(|alone| alone == attempt));
+            let reason = format!("worker {} takes no new jobs any more", worker.id);
+            let worker = worker.id.clone();
+            return self.out.notice(Notice::Lost { attempt: attempt.clone(), worker, reason, loss: Loss::TakenAway });
+        }
         let is_welcomed = worker.native().is_some_and(|native| native.welcome.is_none());
         let Some(link) = worker.link.filter(|_| is_welcomed) else { return };
         let has_others = worker.running.len() > 1;

@@ -377,6 +377,9 @@ impl Worker {
             Kind::Native(native) if native.slots == 0 => {
                 (WorkerState::Draining, "it takes no new jobs, and finishes the running ones".to_owned())
             }
+            Kind::Native(Native { alone: Some(attempt), .. }) => {
+                (WorkerState::Busy, format!("it is kept for job {}, which must run alone", attempt.job_id))
+            }
             Kind::Native(native) if self.running.is_empty() => {
                 (WorkerState::Idle, format!("{} of {} slots are free", native.slots, native.slots))
             }

@@ -6,6 +6,7 @@
 //! The executors show which slots are free and whose jobs run. The masters show which jobs wait, and which workers are
 //! in service. A slot of another master may run a job unless the job is local, one of the masters or the worker does
 //! without slots, the owner retires or limits its loans, or such a job of that master has just failed on the worker.
+//! A worker that is kept for a job that must run alone has no free slot, and the time for storing a start is added.
 
 use std::time::Duration;
 
@@ -127,7 +128,8 @@ impl Waits {
                     true => is_own || !is_local,
                     false => is_own && self.may_borrow(lane, *at, worker, see),
                 };
-                if may_run && executor.unstopped().count() < slots as usize {
+                if may_run && !view.reason.ends_with("must run alone") && executor.unstopped().count() < slots as usize
+                {
                     wrong.push(Wrong::FreeSlot { worker });
                 }
                 let is_guest = |attempt: &Attempt| master_of(attempt.job_id.as_str()) != Some(*home);
@@ -146,7 +148,7 @@ impl Oracle for Waits {
         if see.calm.is_none_or(|calm| see.now < calm + settling_time(see.plan)) {
             return Ok(());
         }
-        let too_long = self.wrong.iter().find(|(_, since)| see.now.since(**since) > LONGEST_WAIT);
+        let too_long = self.wrong.iter().find(|(_, since)| see.now.since(**since) > LONGEST_WAIT + see.plan.sync * 2);
         if let Some((((master, service, _), wrong), since)) = too_long {
             let place = match wrong {
                 Wrong::FreeSlot { worker } => format!("beside a free slot of worker {worker}"),

@@ -75,3 +75,13 @@ fn an_attempt_that_must_run_alone_waits_for_the_others_and_keeps_new_ones_away()
     world.status(0, Some("N"), Some(attempt("b", 1)), true);
     assert!(world.give(order("c", "primes", "1")).is_some());
 }
+
+#[test]
+fn a_waiting_order_does_not_go_to_a_worker_that_was_drained_meanwhile() {
+    let mut world = working(&[]);
+    give_later(&mut world, "a", Gate { is_unstored: true, is_alone: false });
+    world.farm.set_drained(&id("N"), true);
+    world.farm.stored(&id("N"), &attempt("a", 1), world.now);
+    let effects = world.effects();
+    assert_eq!((losses(&effects), orders(&effects)), (vec![("a", Loss::TakenAway)], 0));
+}

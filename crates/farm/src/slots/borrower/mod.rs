@@ -332,6 +332,8 @@ impl Slots {
             SlotMessage::Run { worker, received: session.stored, is_alone: gate.is_alone, order },
             now,
         );
+        // A WANT may have been sent meanwhile, from which this RUN takes one more slot.
+        self.shortage.changed(true);
         self.is_unsettled = true;
     }
 
