@@ -44,8 +44,10 @@ impl Farm {
     /// Sends a waiting order if nothing keeps it any more, or gives it up if its worker has stopped taking jobs.
     pub(super) fn pass_gate(&mut self, key: WorkerKey, attempt: &Attempt) {
         let Some(worker) = self.workers.get_mut(&key) else { return };
-        let waits = worker.running.get(attempt).is_some_and(|running| running.gate.is_some());
-        if waits && (worker.is_draining() || worker.reserved) {
+        let Some(gate) = worker.running.get(attempt).and_then(|running| running.gate) else { return };
+        // A worker that is to go to another master waits for the disk, which is quick, but not for its other jobs.
+        let has_stopped = worker.drained || worker.native().is_some_and(|native| native.slots == 0);
+        if has_stopped || gate.is_alone && (worker.goes() || worker.reserved) {
             worker.running.remove(attempt);
             worker.native_mut().into_iter().for_each(|native| _ = native.alone.take_if(|alone| alone == attempt));
             let reason = format!("worker {} takes no new jobs any more", worker.id);
@@ -54,17 +56,20 @@ impl Farm {
         }
         let is_welcomed = worker.native().is_some_and(|native| native.welcome.is_none());
         let Some(link) = worker.link.filter(|_| is_welcomed) else { return };
-        let has_others = worker.running.len() > 1;
-        let Some(running) = worker.running.get_mut(attempt) else { return };
-        let Some(gate) = running.gate.take_if(|gate| !(gate.is_unstored || gate.is_alone && has_others)) else {
+        if gate.is_unstored || gate.is_alone && worker.running.len() > 1 {
             return;
-        };
+        }
+        let Some(running) = worker.running.get_mut(attempt) else { return };
+        running.gate = None;
         running.begun = self.now;
         if let Some(order) = running.order.clone() {
             self.out.send(link, Message::plain(Body::Job(order)));
         }
         if gate.is_alone {
             self.out.notice(Notice::Ordered { attempt: attempt.clone() });
+        }
+        if let Some(order) = worker.unseen_order().filter(|_| !worker.awaits_disk()) {
+            self.send_order(link, order);
         }
     }
 

@@ -79,7 +79,7 @@ impl Farm {
         let Some(worker) = self.workers.get_mut(&key) else { return false };
         // A native worker gets the order after its welcome. A foreign worker gets it when it asks for work or waits to
         // be pushed.
-        let due = worker.native().is_some_and(|native| native.welcome.is_none());
+        let due = worker.native().is_some_and(|native| native.welcome.is_none()) && !worker.awaits_disk();
         let (link, order) = (worker.link.filter(|_| due), ordered.order.clone());
         worker.ordered = Some(Box::new(ordered));
         if let Some(link) = link {

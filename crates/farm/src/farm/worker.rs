@@ -255,6 +255,11 @@ impl Worker {
         self.running.values().any(|running| !running.unwanted)
     }
 
+    /// Whether an order for it only waits until its number is stored. An order to go must not overtake that one.
+    pub(super) fn awaits_disk(&self) -> bool {
+        self.running.values().any(|running| running.gate.is_some_and(|gate| !gate.is_alone))
+    }
+
     /// What it means for the attempts that it has begun if this worker goes down now.
     pub(super) fn loss_if_down(&self) -> Loss {
         Loss::among(self.running.values().filter(|running| running.gate.is_none()).count())
