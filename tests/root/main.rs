@@ -10,3 +10,4 @@ mod history;
 mod loan_cuts;
 #[path = "../support/mod.rs"]
 mod support;
+mod year;
