@@ -8,7 +8,7 @@
 //! 2. An accepted job is always on some disk.
 //! 3. After the faults every job has ended, and two masters report the same end.
 //! 4. No two starts of a job have the same attempt number, unless three masters have been cut off from each other,
-//!    or an old copy of a disk was restored.
+//!    or a disk was restored amid other faults.
 //!
 //! Half of the worlds have all kinds of faults and lose one disk, and their clients also cancel and kick jobs. The others
 //! have one fault at a time, and lose many disks. There this holds too:
@@ -217,7 +217,7 @@ impl Oracle for Copies {
     fn starts(&mut self, worker: Host, run: &Run, see: &View<'_>) -> Check {
         let Some(attempt) = &run.attempt else { return Ok(()) };
         let is_restored = see.machines.iter().any(|machine| machine.lineage.restored > 0);
-        let is_promised = !is_restored && (is_orderly(see.plan) || see.plan.masters == 2);
+        let is_promised = is_orderly(see.plan) || (see.plan.masters == 2 && !is_restored);
         match self.started.insert(attempt.clone(), worker) {
             Some(before) if is_promised => Err(started_twice(attempt, worker, before)),
             _ => Ok(()),

@@ -156,6 +156,8 @@ impl World {
         let Some(backup) = machine.backup.take() else { return };
         machine.backup = machine.life.is_multiple_of(2).then(|| backup.clone());
         machine.disk.restore(backup);
+        // The store skips start numbers when it finds a copy.
+        machine.life += 100;
         machine.lineage.restored = machine.life as u32 + 1;
         machine.lineage.is_catching_up = true;
     }

@@ -417,6 +417,27 @@ mod tests {
     }
 
     #[test]
+    fn a_job_from_before_a_restore_skips_the_numbers_that_it_may_have_used_and_keeps_its_attempts() {
+        let (mut queue, number, worker) = queue();
+        queue.set_lineage(Lineage { restored: 150, ..Lineage::default() });
+        assert_eq!(fail(&mut queue, number, &worker, "it crashed"), JobStatus::Buried);
+        let view = queue.view(number, NOW, false).unwrap();
+        assert_eq!((view.attempt, view.reason.unwrap().as_str()), (151, "1 attempt failed; the last: it crashed"));
+    }
+
+    #[test]
+    fn only_a_job_that_the_stored_state_cannot_have_forgotten_is_taken_back() {
+        let mut queue = Queue::new(QueueConfig::default(), &ServerId::new("m").unwrap(), 9);
+        let lost = |queue: &Queue| {
+            ["m-2-5", "m-2-6", "m-7-0", "m-9-0", "other-1-0"].map(|id| queue.may_have_lost(&JobId::new(id).unwrap()))
+        };
+        queue.set_lineage(Lineage { highest: JobNumber::new(2, 5), ..Lineage::default() });
+        assert_eq!(lost(&queue), [false, true, true, false, false]);
+        queue.set_lineage(Lineage { restored: 7, highest: JobNumber::new(8, 0), ..Lineage::default() });
+        assert_eq!(lost(&queue), [true, true, false, false, true]);
+    }
+
+    #[test]
     fn a_kick_is_ahead_of_the_end_that_it_replaces() {
         let (mut queue, number, worker) = queue();
         fail(&mut queue, number, &worker, "it crashed");

@@ -91,9 +91,11 @@ impl Ids {
 
     /// The number of a job from its id. `None`: the id is not one of this master. The job need not exist any more.
     pub(super) fn place(&self, id: &JobId) -> Option<JobNumber> {
-        if let Some(number) = self.by_alias.get(id) {
-            return Some(*number);
-        }
+        self.by_alias.get(id).copied().or_else(|| self.parse(id))
+    }
+
+    /// The number that this master first gave to the job with this id.
+    pub(super) fn parse(&self, id: &JobId) -> Option<JobNumber> {
         if let Some(count) = id.as_str().strip_prefix(&*self.stem) {
             return JobNumber::new(self.boot, decimal(count)?);
         }

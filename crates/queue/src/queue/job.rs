@@ -310,6 +310,12 @@ impl Job {
         self.forget_start();
     }
 
+    /// Passes over whole rounds of attempts, until at least `nth` numbers are used.
+    pub(super) fn begin_round_after(&mut self, nth: u32) {
+        self.attempt = nth.next_multiple_of(self.attempts).saturating_add(self.spared.into());
+        self.forget_start();
+    }
+
     /// Forgets what was known about the start of an attempt, because the job has gone past it.
     pub(super) fn forget_start(&mut self) {
         self.record = Record::Missing;

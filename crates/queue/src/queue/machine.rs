@@ -434,7 +434,9 @@ impl Queue {
         );
         self.out.log(LogLevel::Debug, text);
         if last {
-            let counted = job.counted(nth);
+            // The numbers that a restore has skipped were no attempts.
+            let skipped = self.first_unused_attempt(number, job).next_multiple_of(job.attempts);
+            let counted = job.counted(nth).saturating_sub(skipped).max(1);
             let attempts = if counted == 1 { "1 attempt".to_owned() } else { format!("{counted} attempts") };
             let blame = if lost {
                 "its worker went down while it ran nothing else, so the job may have killed it: "

@@ -83,10 +83,14 @@ impl Queue {
         let job = self.table.get(number).filter(|job| matches!(job.state, State::Queued))?;
         self.lanes.remove(job.pair, job.priority, job.since, number);
         let is_durable = self.is_durable();
+        let unused = self.first_unused_attempt(number, job);
         let (due, pair, attempt, params, timeout, record) = self.table.change(number, |job| {
             let cause = self.names.stall(job.pair).end(job.since, Moment::at(now));
             if Moment::at(now).since(job.since) >= NO_WAIT {
                 job.cause = cause;
+            }
+            if job.attempt < unused {
+                job.begin_round_after(unused);
             }
             job.skip_foreign_numbers();
             let mut due = job.run(job.attempt.saturating_add(1), worker, Moment::at(now));
@@ -118,6 +122,20 @@ impl Queue {
             timeout,
             output: Watch::No,
         })
+    }
+
+    /// A number above the attempts that a restore may have erased; 0 if the job is newer than the last restore. The number
+    /// of the start that found the restored state is large enough, and differs for each restore.
+    #[inline]
+    pub(super) fn first_unused_attempt(&self, number: JobNumber, job: &Job) -> u32 {
+        let restored = self.copied.lineage.restored;
+        if restored == 0 {
+            return 0;
+        }
+        // A job that was taken back from its backup has a new number, but its id shows its age.
+        let original = job.rare.as_ref().and_then(|rare| rare.stored.original.as_ref());
+        let first = original.and_then(|original| self.ids.parse(&original.job_id)).unwrap_or(number);
+        if first.boot() < restored { restored } else { 0 }
     }
 
     /// What the order of a job that has just been started waits for. If it is unstored, [`Notice::Stored`] follows.
