@@ -111,8 +111,7 @@ Show   top, status, jobs, workers, loans   the state of the cluster or a node
 Values publish, read, watch, keys          share values between all masters
 Group  set, get, drain, resume, release    settings; maintenance; end a loan
        join, leave, remove, lead, recover  change the members or the leader
-Save   backup, restore                     the state of a master, in a file
-Access secret, token, cert                 create a secret, tokens, certificates
+Admin  secret, token, cert, backup, restore  protect and save a cluster
 Web    proxy, backend, export, webserver   balance HTTP requests over servers
 Class  check, partner, manifest, generate, compare, collector, supervisor
 Other  send, listen, replay, load, simulate, completions, man

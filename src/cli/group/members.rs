@@ -92,7 +92,8 @@ pub(crate) fn run(command: GroupCommand) -> u8 {
         }
         GroupCommand::Recover { confirm: Some(confirm), args } => (args.request(), MembersAction::Recover { confirm }),
         GroupCommand::Recover { confirm: None, args } => {
-            let (to, form) = (args.node.to().only_first(), Form::here(false));
+            let to = args.node.to().only_first();
+            let form = Form::here(false);
             return CommandOutput::answer(elect(&mut to.open()), form, |answer| warning(&answer, &to.to)).print();
         }
     };

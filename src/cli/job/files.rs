@@ -67,7 +67,9 @@ impl FileArgs {
     pub(crate) fn upload(&self, master: &mut Connection) -> io::Result<Option<ServiceName>> {
         self.saving().check()?;
         let named = self.input.iter().map(|path| (if is_dash(path) { STDIN_FILE } else { name_of(path) }, path));
-        let (mut files, mut bytes, mut identity) = (BTreeMap::new(), 0, Some(String::new()));
+        let mut files = BTreeMap::new();
+        let mut bytes = 0;
+        let mut identity = Some(String::new());
         for (name, path) in named.chain(self.params_file.iter().map(|path| (PARAMS_FILE, path))) {
             if !is_file_name(name) || files.contains_key(name) {
                 return Err(at(path)(io::Error::other(format!("expected {FILE_NAME}, which no other input has"))));
@@ -168,7 +170,8 @@ impl Saving<'_> {
             Ok(Body::JobAnswer(answer)) if answer.job.status.is_ended() => answer.job.clone(),
             _ => return conclude(outcome, streamed),
         };
-        let (remote, result) = (results(master, &job.job_id), job.result.clone().unwrap_or_else(Json::null));
+        let remote = results(master, &job.job_id);
+        let result = job.result.clone().unwrap_or_else(Json::null);
         let is_long = result.as_str() == RESULT_IN_FILE;
         let is_cut = !streamed && command_output::left_out(&result).is_some();
         let is_stored = || is_long || (is_cut && remote.list().is_ok_and(|it| !it.files.is_empty()));

@@ -90,7 +90,8 @@ fn each_collects_the_jobs_of_a_lost_master_from_their_copies() {
 fn any_master_serves_a_job_by_its_id_its_key_and_its_batch() {
     let site = Site::new();
     let (first, second) = pair("1");
-    let (here, there) = (first.address(), second.address());
+    let here = first.address();
+    let there = second.address();
     let id = site.ok(&format!("submit --to {here} --key k --batch b system.echo 1"));
     let id = id.split(' ').next().unwrap();
     site.ok(&format!("submit --to {there} --batch b system.echo 2"));

@@ -93,7 +93,8 @@ fn a_drain_waits_for_the_job_of_a_worker_and_outlasts_a_crash_of_the_master() {
     gate.open();
     assert_eq!(finished(drain), "w can be switched off");
     assert_eq!(job(&master.node, &running), ("OK".to_owned(), 1));
-    assert_eq!(job(&master.node, &waiting).0, "QUEUED");
+    // If its start was stored ahead, the job is held back for a moment after the crash.
+    wait_job(&master.node, &waiting, "QUEUED");
     master.node.ok("resume w");
     master.crash();
     wait_job(&master.node, &waiting, "OK");

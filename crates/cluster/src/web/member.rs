@@ -158,7 +158,9 @@ impl<'a> Member<'a> {
         let label = self.label.clone();
         let is_proxy = self.port == self.options.proxy_port;
         thread::Builder::new().spawn(move || {
-            let (mut lines, mut line, mut last) = (BufReader::new(lines), Vec::new(), String::new());
+            let mut lines = BufReader::new(lines);
+            let mut line = Vec::new();
+            let mut last = String::new();
             while matches!(lines.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line), Ok(1..)) {
                 let text = one_line(String::from_utf8_lossy(&line).trim_end());
                 last = format!(" after printing \"{text}\"");

@@ -83,7 +83,8 @@ impl Worker {
             Some(Step::Elected { name, address, all }) => {
                 let more = if all.len() > MAX_LISTED { ", ..." } else { "" };
                 let listed: Vec<String> = all.iter().take(MAX_LISTED).map(|name| quote(name, MAX_NAME_BYTES)).collect();
-                let (listed, shown) = (listed.join(", "), quote(&name, MAX_NAME_BYTES));
+                let listed = listed.join(", ");
+                let shown = quote(&name, MAX_NAME_BYTES);
                 let answered = all.len();
                 let text = format!("ELECTION: {answered} answered: {listed}{more}; elected {shown} at {address}");
                 self.out.log(LogLevel::Info, text);
