@@ -210,7 +210,7 @@ fn a_cluster_loses_no_job_and_repeats_no_attempt_number_through_a_year_of_events
         cluster.run(1, "backup", "m1.tar");
         // Only the last backup has these.
         cluster.submit("all-restored", 2, 1);
-        cluster.run(2, "set", "hold 7");
+        cluster.run(2, "set", "forget 777");
         assert!(cluster.run_as("--token-file token", 0, "jobs", "").status.success());
         cluster.run(2, "token revoke", "token");
         cluster.run(2, "backup", "m2.tar");
@@ -219,7 +219,7 @@ fn a_cluster_loses_no_job_and_repeats_no_attempt_number_through_a_year_of_events
         (0..3).for_each(|nth| cluster.restore(nth));
     });
     for nth in 0..3 {
-        assert!(cluster.run(nth, "get", "hold").contains('7'));
+        assert!(cluster.run(nth, "get", "forget").contains("777"));
         let refused = cluster.run_as("--token-file token", nth, "jobs", "");
         assert!(String::from_utf8_lossy(&refused.stderr).contains("revoked"), "{refused:?}");
     }

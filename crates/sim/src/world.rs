@@ -172,7 +172,8 @@ impl World {
                     Event::Tick => it.tick(context),
                 }
                 let forgets = calls && context.plan.planted == Planted::WorkerForgets;
-                if forgets && machine.executor.unstopped().next().is_some() {
+                // If it forgot at every connection, it would never get a job beside the forgotten runs.
+                if forgets && machine.executor.unstopped().next().is_some() && context.dice.chance(50) {
                     // Deliberate fault: the node of a worker forgets everything, but its runs continue.
                     context.network.host_down(host, context.now);
                     context.network.host_up(host);

@@ -142,7 +142,7 @@ fn a_disk_that_loses_ends_has_jobs_done_again_that_were_told_as_ended() {
 }
 
 #[test]
-fn a_worker_that_forgets_what_it_runs_starts_it_again() {
+fn a_worker_that_forgets_what_it_runs_is_noticed() {
     let what = bitten(Planted::WorkerForgets);
     assert!(what.contains("is started on worker") || what.contains("slots"), "{what}");
 }
