@@ -210,7 +210,7 @@ fn a_cluster_loses_no_job_and_repeats_no_attempt_number_through_a_year_of_events
         cluster.run(1, "backup", "m1.tar");
         // Only the last backup has these.
         cluster.submit("all-restored", 2, 1);
-        cluster.run(2, "set", "forget 777");
+        cluster.run(2, "set", "forget 777000");
         assert!(cluster.run_as("--token-file token", 0, "jobs", "").status.success());
         cluster.run(2, "token revoke", "token");
         cluster.run(2, "backup", "m2.tar");

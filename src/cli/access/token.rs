@@ -52,7 +52,7 @@ pub(crate) struct TokenArgs {
     /// client reads, submits jobs, calls services and holds leases; admin also changes the cluster; worker runs jobs;
     /// neighbour lets a master of another cluster borrow and lend slots; user is a client that sees and changes only its
     /// own, and needs --subject
-    #[arg(long, value_name = "admin|client|user|worker|neighbour", required = true)]
+    #[arg(long, value_name = "admin|client|worker|neighbour|user", required = true)]
     role: Option<Role>,
 
     /// How long the token is valid, in seconds or as 15m, 12h, 90d; at most 3650d. A neighbour gets 365d [default: 24h]
