@@ -297,7 +297,8 @@ fn is_same(one: &Path, other: &Path) -> bool {
 fn check_base(base: &Path) -> Result<(), StateError> {
     let what = match fs::metadata(base) {
         Ok(data) if !data.is_dir() => "it is a file; expected a directory",
-        Err(error) if error.kind() == io::ErrorKind::NotFound && fs::symlink_metadata(base).is_ok() => {
+        // Another node that starts at the same time may have created the directory since the first look.
+        Err(error) if error.kind() == io::ErrorKind::NotFound && base.is_symlink() => {
             "it is a link to a place that does not exist, such as a disk that is not mounted"
         }
         _ => return Ok(()),
