@@ -108,3 +108,39 @@ fn a_restored_majority_waits_for_the_master_with_the_newest_ledger() {
     masters.start(0);
     masters.wait_leader();
 }
+
+#[test]
+fn a_copy_from_before_the_group_grew_joins_the_group_and_does_not_lead_beside_it() {
+    let mut masters = Masters::new(3, &TIMES[..4]);
+    masters.start(0);
+    assert_eq!(masters.set(0, "capacity", 11)["RESPONSE"], "OK");
+    masters.kill(0);
+    let copy = masters.copy(0);
+    (0..3).for_each(|nth| masters.start(nth));
+    masters.wait_voters(3);
+    masters.kill(0);
+    masters.wait_leader();
+    assert_eq!(masters.set(1, "capacity", 77)["RESPONSE"], "OK");
+    masters.restore(0, &copy);
+    masters.start(0);
+    wait_until("the newer setting", || masters.get(0, "capacity") == 77);
+    masters.wait_voters(3);
+}
+
+#[test]
+fn a_restored_master_keeps_the_ledger_when_the_other_one_leaves() {
+    let mut masters = Masters::started(2, &["--expect", "2"]);
+    assert_eq!(masters.set(0, "capacity", 77)["RESPONSE"], "OK");
+    masters.kill(1);
+    let copy = masters.copy(1);
+    masters.restore(1, &copy);
+    masters.start(1);
+    masters.wait_leader();
+    wait_until("the first master to lead", || {
+        masters.ask(0, &json!({"TASK": "MEMBERS", "ACTION": "LEAD", "SERVER_ID": "m0"}));
+        masters.leader() == Some(0)
+    });
+    masters.node(0).ok("leave");
+    wait_until("one member", || masters.node(1).list("MEMBERS").len() == 1);
+    assert_eq!(masters.get(1, "capacity"), 77);
+}

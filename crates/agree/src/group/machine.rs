@@ -72,9 +72,9 @@ pub struct Group {
     pub(super) look_at: Time,
     pub(super) watched: SortedSet<Address>,
     pub(super) wall: WallClock,
-    /// Whether this process started from a restored copy of the state.
-    pub(super) was_restored: bool,
-    /// Set until such a process has caught up with its group.
+    /// Whether this process started from a restored copy of the state, and has been the only voter ever since.
+    pub(super) is_restored_alone: bool,
+    /// Set until a restored master has caught up with its group.
     pub(super) catch_up: Option<CatchUp>,
     /// A snapshot is taken after this many entries.
     pub snapshot_every: u64,
@@ -130,7 +130,7 @@ impl Group {
             look_at: now,
             watched: SortedSet::new(),
             wall: WallClock::default(),
-            was_restored: false,
+            is_restored_alone: false,
             catch_up: None,
             snapshot_every: SNAPSHOT_EVERY,
             out: Outbox::default(),

@@ -29,7 +29,7 @@ pub(super) struct CatchUp {
 impl Group {
     /// Declares that the stored state is a copy which may be outdated. [`Notice::CaughtUp`] follows when it no longer is.
     pub fn restored(&mut self, now: Time) {
-        self.was_restored = true;
+        self.is_restored_alone = true;
         self.catch_up = Some(CatchUp { since: now, log_ends: SortedMap::new(), goal: None });
     }
 
@@ -83,7 +83,9 @@ impl Group {
 
     /// Ends the special rules when this member has caught up, or has left the group that it was restored to.
     pub(super) fn check_catch_up(&mut self, now: Time) {
-        if self.was_restored && self.has_outgrown_copy() {
+        // Once others have voted, an outdated heartbeat of a leader that has just left must not pass for a newer group.
+        self.is_restored_alone &= self.active.as_ref().is_some_and(|active| active.voters().len() == 1);
+        if self.is_restored_alone && self.has_outgrown_copy() {
             self.give_up("it was restored from a copy that is older than the other members", now);
         }
         let Some(catch_up) = &self.catch_up else { return };
@@ -100,7 +102,7 @@ impl Group {
 
     /// Whether this member leads as the only voter of its copy, although the group has grown since and has a leader.
     fn has_outgrown_copy(&self) -> bool {
-        let Some(active) = self.active.as_ref().filter(|it| it.leads() && it.voters().len() == 1) else { return false };
+        let Some(active) = self.active.as_ref().filter(|it| it.leads()) else { return false };
         let mut others = self.view.masters.iter().filter(|sight| sight.alive);
         others.any(|sight| {
             let is_ours = sight.presence.group_id.as_ref() == Some(&active.membership.group_id);

@@ -231,10 +231,8 @@ impl Copies {
                 let origin = if is_lost { &self.own_id } else { &master };
                 let job_id = copy.job_id.clone();
                 let original = Original { master: origin.clone(), address: address.clone(), job_id, age: spec.age };
-                match queue.add_copy(original, spec, now) {
-                    Ok(number) if is_lost => self.take_back(number, &master, queue),
-                    Ok(_) => {}
-                    Err(why) => return self.answer(incoming.reply, &master, Err(&why)),
+                if let Err(why) = queue.add_copy(original, spec, now) {
+                    return self.answer(incoming.reply, &master, Err(&why));
                 }
             }
             match queue.number(&copy.job_id).filter(|number| queue.has_copies(*number)) {
@@ -253,11 +251,13 @@ impl Copies {
         self.incoming.insert(master, incoming);
     }
 
-    /// Tracks a job that a restore had lost. Its backup may be running it, so it stays parked until its state is merged.
-    fn take_back(&mut self, number: JobNumber, backup: &ServerId, queue: &Queue) {
-        self.track(number, false, queue);
+    /// If a job that has just been stored came back after a restore, makes its sender its backup again. That one may be
+    /// running it, so it stays parked until its state is merged.
+    pub(super) fn take_back(&mut self, number: JobNumber, queue: &Queue) {
+        let Some(original) = queue.original(number).filter(|original| original.master == self.own_id) else { return };
+        let senders = self.partners.iter_mut().filter(|(_, partner)| partner.address == original.address);
+        let Some((backup, partner)) = senders.max_by_key(|(_, partner)| partner.heard) else { return };
         self.jobs.entry(number).and_modify(|job| job.backups.push(backup.clone()));
-        let Some(partner) = self.partners.get_mut(backup) else { return };
         partner.share(number, Stage::Dirty, false);
         partner.jobs.entry(number).and_modify(|job| job.runs = true);
         let text = format!("master {backup} returns jobs that are newer than the stored state of this master");

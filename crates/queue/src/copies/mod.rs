@@ -197,6 +197,7 @@ impl Copies {
                 self.tell_all(number, None);
             } else {
                 self.track(number, false, queue);
+                self.take_back(number, queue);
             }
             self.review(number, queue);
         }

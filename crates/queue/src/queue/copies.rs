@@ -280,7 +280,7 @@ impl Queue {
     }
 
     /// Begins to store a copy of a job that is not known here. The error says why it is refused.
-    pub(crate) fn add_copy(&mut self, original: Original, spec: CopiedSpec, now: Time) -> Result<JobNumber, String> {
+    pub(crate) fn add_copy(&mut self, original: Original, spec: CopiedSpec, now: Time) -> Result<(), String> {
         // A job of this master keeps its key.
         let key = spec.key.filter(|key| !key.contains('\n') && !self.keys.contains_key(key.as_str()));
         let submit = Submit {
@@ -300,7 +300,7 @@ impl Queue {
             self.enter_job(submit, Some(Rare::new(stored)), now).map_err(|error| error.detail)?;
         self.table.change(number, |job| job.accepted = job.accepted.before(age));
         self.ids.alias(number, id);
-        Ok(number)
+        Ok(())
     }
 
     /// Takes the state of another master if it is ahead. `wins_tie`: also if both have ended the job alike, but with
