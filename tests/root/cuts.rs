@@ -230,6 +230,12 @@ fn resets_make_no_node_spin() {
     let mut left = Seat::start(&one, &two, TIMEOUT, &EPHEMERAL);
     let mut right = Seat::start(&two, &one, TIMEOUT, &EPHEMERAL);
     wait_alive(&mut left, &mut right);
+    // A node that the other one does not know by gossip gets no datagrams back, and probes over TCP in every period.
+    let knows_both = |machine: &Machine| {
+        let metrics = machine.within(|| crate::support::web::get(PORT, "/metrics"));
+        metrics.text().lines().any(|line| line.contains("gossip_members{") && line.ends_with(" 2"))
+    };
+    wait_until("both to know each other by gossip", || knows_both(&one) && knows_both(&two));
     let reset = format!("tcp dport {PORT} counter reject with tcp reset");
     one.on_input(&reset);
     two.on_input(&reset);
