@@ -447,6 +447,7 @@ fn a_guest_is_borrowed_its_owner_has_lent_it_and_then_the_loan_is_over() {
     let options = ["--name", "hungry", "--capacity", "2", "--release", "1", "--peer", &lender.address()];
     let hungry = master(&[&quick[..], &options].concat());
     hungry.node.wait_status(&lender.address(), "ALIVE");
+    lender.node.wait_status(&hungry.address(), "ALIVE");
     let calm = "for workers this master asks nobody: 0 jobs pending, saturated above capacity=2";
     assert!(why(&hungry, "PEER", "lender").ends_with(calm), "{}", why(&hungry, "PEER", "lender"));
     let itself =
@@ -487,6 +488,7 @@ fn a_job_that_nobody_can_run_keeps_no_guest() {
     let options = ["--name", "hungry", "--capacity", "3", "--release", "2", "--peer", &lender.address()];
     let hungry = master(&[&quick[..], &options].concat());
     hungry.node.wait_status(&lender.address(), "ALIVE");
+    lender.node.wait_status(&hungry.address(), "ALIVE");
     let slepp = hungry.submit("slepp", Value::Null);
     let jobs: Vec<String> = (0..8).map(|_| hungry.submit("sleep", json!({"ms": 100}))).collect();
     wait_for("the worker to go over", || hungry.worker("guest"));

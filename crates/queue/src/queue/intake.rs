@@ -140,7 +140,7 @@ impl Queue {
         self.table.insert(number, job);
         self.next = JobNumber(number.0 + 1);
         if durable && delay.is_zero() {
-            self.reserve_new(number, now);
+            self.reserve_new(number, pair, now);
         }
         Ok(Submitted::New(number))
     }

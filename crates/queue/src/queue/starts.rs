@@ -25,6 +25,7 @@ use super::holds::NOTE_AFTER;
 use super::job::{Job, State};
 use super::machine::{Failure, Queue};
 use super::moment::Moment;
+use super::names::Pair;
 use super::past::NO_WAIT;
 
 /// The most waiting jobs of a lane that are reserved ahead.
@@ -53,6 +54,8 @@ pub(super) struct Starts {
     period_ends: Time,
     current: usize,
     previous: usize,
+    /// The service and method of the job that was started last.
+    last: Option<Pair>,
     /// The jobs that were reserved since the last call of [`Queue::end_reservations`].
     young: Vec<JobNumber>,
     /// Those that were reserved before it.
@@ -108,6 +111,7 @@ impl Queue {
             }
             let expected = self.starts.expected(now);
             self.starts.current += 1;
+            self.starts.last = Some(pair);
             if attempt == 1 && record == Record::Missing || self.starts.current.is_multiple_of(REFILL_EVERY) {
                 let next = self.lanes.firsts(pair, expected);
                 next.into_iter().for_each(|next| self.reserve(next, now));
@@ -173,8 +177,9 @@ impl Queue {
 
     /// Reserves the first attempt of a job that is being accepted, if it will probably start at once.
     #[inline]
-    pub(super) fn reserve_new(&mut self, number: JobNumber, now: Time) {
-        if self.lanes.len() < self.starts.expected(now) as u64 {
+    pub(super) fn reserve_new(&mut self, number: JobNumber, pair: Pair, now: Time) {
+        // A job of another method may have no worker at all. A restart would hold it back for nothing.
+        if self.starts.last == Some(pair) && self.lanes.len() < self.starts.expected(now) as u64 {
             self.reserve(number, now);
         }
     }
