@@ -37,7 +37,7 @@ pub struct UserClaims {
 }
 
 impl UserClaims {
-    /// Checks the subject and the prefixes. Without any, the prefix is the subject and a slash.
+    /// Checks the subject and the prefixes. A user without prefixes gets `SUBJECT/`.
     pub(super) fn new(common: Claims, mut prefixes: Vec<String>) -> Result<UserClaims, TokenError> {
         let Some(name) = common.subject.clone().filter(|name| is_user_name(name)) else {
             return Err(TokenError(format!(

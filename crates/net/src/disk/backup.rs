@@ -23,7 +23,7 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// Sends the response with the backup. Returns the refusal instead if nothing was sent.
+    /// Sends the backup. If none can be made, it sends nothing and returns the error response for the caller to send.
     pub(crate) fn send(&self, to: &mut dyn Write) -> io::Result<Option<Response>> {
         let Some(dir) = &self.dir else {
             let detail = "this master stores nothing (--ephemeral), so there is nothing to save";

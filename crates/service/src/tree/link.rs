@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Rules;
 
-/// What `Command` stores in place of a word that contains a null byte.
+/// `Command` stores this text in place of a word that contains a null byte.
 const NULL_BYTE: &str = "<string-with-nul>";
 
 /// A message from the owner to the guard. A guard without a tree ignores all but `Start`.
