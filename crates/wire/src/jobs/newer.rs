@@ -1,0 +1,16 @@
+//! Tells which jobs must stay away from masters and workers of version 0.1.
+//!
+//! Those ignore fields that they do not know, so they would run such a job without what it has asked for.
+
+use crate::{JobOptions, MAX_WAIT, Submit};
+
+impl JobOptions {
+    /// The first option of a job that version 0.1 would ignore or refuse, in words for a message. `None` if there is none.
+    #[doc(hidden)]
+    pub fn newer_option(&self, submit: &Submit) -> Option<&'static str> {
+        if submit.timeout.is_some_and(|timeout| timeout > MAX_WAIT) {
+            return Some("a time limit above 24 h");
+        }
+        None
+    }
+}
