@@ -7,10 +7,12 @@
 //!   job_file   reads and checks a file of jobs          fields     checks of single fields
 //!   exchange   many requests over one connection        pipeline   decides what is sent, and when
 //!   record     which jobs were accepted, on disk        results    asks for results as the jobs end
+//!   inputs     the lines, lists and tables of `each`
 //! ```
 
 pub mod exchange;
 pub mod fields;
+pub mod inputs;
 pub mod job_file;
 pub mod pipeline;
 pub mod record;

@@ -453,7 +453,7 @@ tasks! {
         ask Leave { server_id: "SERVER_ID" } needs Work;
     }
     "SUBMIT" Typed {
-        ask SubmitWith(submit if "BATCH" | "QUEUE" | "RETRY_ON_EXIT" | "COPIES" | "FILES" | "LOCAL" | "OWNER") needs Submit;
+        ask SubmitWith(submit if "BATCH" | "QUEUE" | "RETRY_ON_EXIT" | "COPIES" | "FILES" | "ROW" | "LOCAL" | "OWNER") needs Submit;
         ask Submit(submit) needs Submit;
     }
     "RESULT" Typed {

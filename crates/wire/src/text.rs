@@ -1,31 +1,17 @@
 //! Text from outside: files as editors, spreadsheets and shells save them (UTF-8 or UTF-16, with or without a byte order
 //! mark), and what peers say.
 
+mod decoder;
+
+use std::io::Read;
 use std::str::Utf8Error;
 
-/// Converts to UTF-8 without a byte order mark. Bytes that are neither UTF-8 nor UTF-16 are returned unchanged.
-///
-/// UTF-16 without a mark is recognised by its first character, which is ASCII in every file that this program reads.
-pub fn to_utf8(mut bytes: Vec<u8>) -> Vec<u8> {
-    let decoded = match bytes.as_slice() {
-        [0xef, 0xbb, 0xbf, ..] => {
-            bytes.drain(..3);
-            return bytes;
-        }
-        [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes),
-        [1..=255, 0, ..] => from_utf16(&bytes, u16::from_le_bytes),
-        [0, 1..=255, ..] => from_utf16(&bytes, u16::from_be_bytes),
-        _ => None,
-    };
-    decoded.map_or(bytes, String::into_bytes)
-}
+pub use decoder::{Decoder, Line, Lines};
 
-/// `None` if the bytes are not valid UTF-16. No character is ever replaced.
-fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
-    let (pairs, odd) = bytes.as_chunks::<2>();
-    let decoded = char::decode_utf16(pairs.iter().map(|pair| unit(*pair))).collect::<Result<String, _>>();
-    decoded.ok().filter(|_| odd.is_empty())
+/// Converts to UTF-8 without a byte order mark. Bytes that are neither UTF-8 nor UTF-16 are returned unchanged.
+pub fn to_utf8(bytes: Vec<u8>) -> Vec<u8> {
+    let mut decoded = Vec::new();
+    if Decoder::new(bytes.as_slice()).read_to_end(&mut decoded).is_ok() { decoded } else { bytes }
 }
 
 /// Decodes a text file. The error names the first undecodable line and how to fix the file.

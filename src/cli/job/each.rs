@@ -1,12 +1,10 @@
 //! `node each`: runs a command for each line of standard input, as one batch. All input is checked before a job is sent.
 
 use std::error::Error;
-use std::io::{self, IsTerminal, Read};
 use std::path::PathBuf;
 use std::{env, process, thread};
 
 use clap::Args;
-use clap::builder::NonEmptyStringValueParser;
 use mutirao_api::waiting::nobody_offers;
 use mutirao_bulk::exchange::{self, Exchange};
 use mutirao_bulk::fields::{new_key, parse_name};
@@ -15,9 +13,9 @@ use mutirao_command::interrupts::interrupts;
 use serde_json::json;
 
 use super::collect::{Collector, Work};
+use super::each_inputs::InputArgs;
 use super::job_args::JobSettings;
 use super::job_file_submit::{GIVE_UP, name};
-use super::template;
 use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output;
@@ -26,13 +24,8 @@ use crate::cli::output::command_output;
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct EachArgs {
-    /// A line for sh, as one argument, in which {} stands for the input
-    #[arg(value_parser = NonEmptyStringValueParser::new())]
-    command: String,
-
-    /// Inputs end with a NUL byte instead of a line break, as from find -print0
-    #[arg(short = '0', long)]
-    null: bool,
+    #[command(flatten)]
+    inputs: InputArgs,
 
     /// Write a folder for each job into this directory, instead of printing the outputs
     #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
@@ -68,18 +61,11 @@ job failed. After Ctrl-C the jobs continue; node batch cancel ends them.";
 
 /// Submits the jobs and collects their outputs. Returns the exit code.
 pub(crate) fn run(args: &EachArgs) -> Result<u8, Box<dyn Error>> {
-    if io::stdin().is_terminal() {
-        eprintln!("type one input on each line, and then Ctrl-D");
-    }
-    let mut input = Vec::new();
-    io::stdin().read_to_end(&mut input).map_err(|error| format!("standard input: {error}"))?;
-    if !args.null && input.contains(&0) {
-        return Ok(exit::error(exit::USAGE, "the input has a NUL byte; add -0 if NUL bytes separate the inputs"));
-    }
-    let inputs = input.split(|byte| *byte == if args.null { 0 } else { b'\n' });
-    let inputs = inputs.map(|input| input.strip_suffix(b"\r").filter(|_| !args.null).unwrap_or(input));
-    let commands: Vec<_> =
-        inputs.filter(|input| !input.is_empty()).map(|input| template::fill(&args.command, input)).collect();
+    let commands = args.inputs.open().and_then(|inputs| inputs.map(|input| Ok(input?.line)).collect());
+    let commands: Vec<String> = match commands {
+        Ok(commands) => commands,
+        Err(error) => return Ok(exit::error(exit::USAGE, error)),
+    };
     if commands.is_empty() {
         eprintln!("note: there is no input, so nothing was run");
         return Ok(exit::OK);

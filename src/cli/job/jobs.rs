@@ -8,6 +8,7 @@ use clap::Args;
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::question::{each_page, each_page_of_jobs, question};
 use mutirao_bulk::fields::{parse_key, parse_name};
+use mutirao_bulk::inputs::quoted;
 use mutirao_wire::text::{one_line, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
@@ -18,7 +19,6 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::queue;
-use super::template::quoted;
 use super::work::{parse_service, runs_command};
 use crate::cli::access::token::parse_ttl;
 use crate::cli::exit;

@@ -83,8 +83,11 @@ impl Queue {
         options: Option<&JobOptions>,
         now: Time,
     ) -> Result<Submitted, ErrorAnswer> {
-        let rare =
+        let mut rare =
             options.map(|options| Rare::new(literal!(StoredOptions { options: options.clone(), original: None })));
+        if let Some(rare) = &mut rare {
+            rare.stored.options.fit_row(&submit.params);
+        }
         self.enter_job(submit, rare, now)
     }
 

@@ -231,9 +231,10 @@ impl Job {
         };
         let progress = |rare: &Rare| rare.progress.as_ref().map_or(0, |result| result.as_str().len());
         let rare = self.rare.as_ref().map_or(0, |rare| size_of::<Rare>() + text(&rare.earlier) + progress(rare));
+        let row = self.options().and_then(|options| options.row.as_ref()).map_or(0, |row| row.as_str().len());
         let key = self.key.as_ref().map_or(0, |key| key.len());
         let params = self.params.as_ref().map_or("null", Json::as_str).len();
-        cost_of(self.names, params, key) + (text(&self.why) + state + rare) as u64
+        cost_of(self.names, params, key) + (text(&self.why) + state + rare + row) as u64
     }
 
     pub(super) fn params(&self) -> Json {

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use crate::declaration::codecs::{Id, Within};
+use crate::declaration::codecs::{Id, Passed, Within};
 use crate::declaration::declare::{Flat, Sparse, Value, codec, declare};
 use crate::declaration::schema::Schema;
-use crate::{Address, Body, JobId, ServerId, ServiceName, Submit};
+use crate::{Address, Body, JobId, Json, MAX_JSON_BYTES, ServerId, ServiceName, Submit};
 
 /// The queue of jobs that name neither a queue nor a batch.
 pub const DEFAULT_QUEUE: &str = "default";
@@ -29,6 +29,9 @@ declare! {
         pub files: Option<ServiceName> = "FILES" as Label,
         /// `LOCAL`: the job runs only on workers that belong to its master.
         pub local: bool = "LOCAL" as Sparse,
+        /// `ROW`: the job's place among the inputs of its batch and its named input values, for the table of results, as
+        /// in `{"N":1,"INPUTS":{"rate":"0.5"}}`. Only `N` is kept if it has more than 60 KiB together with `PARAMS`.
+        pub row: Option<Json> = "ROW" as Passed,
         /// `OWNER`: who has submitted the job. For a caller with a token, the master sets it to the token's subject.
         pub owner: Option<String> = "OWNER" as Id,
     }
@@ -80,6 +83,15 @@ impl JobOptions {
     pub fn named_queue(&self) -> Option<&ServiceName> {
         self.queue.as_ref().or(self.batch.as_ref()).filter(|name| name.as_str() != DEFAULT_QUEUE)
     }
+
+    /// Reduces `ROW` to its `N` if it would not fit into every line that carries these parameters.
+    #[doc(hidden)]
+    pub fn fit_row(&mut self, params: &Json) {
+        if let Some(row) = self.row.take_if(|row| row.as_str().len() + params.as_str().len() > MAX_JSON_BYTES) {
+            let number = row.member("N").and_then(|number| number.as_str().parse::<u64>().ok());
+            self.row = number.map(|number| Json::trusted(format!("{{\"N\":{number}}}")));
+        }
+    }
 }
 
 impl StoredOptions {
@@ -104,7 +116,8 @@ impl StoredOptions {
 
 impl Body {
     /// A `SUBMIT` with these options, which may be empty.
-    pub fn submit(submit: Submit, options: JobOptions) -> Body {
+    pub fn submit(submit: Submit, mut options: JobOptions) -> Body {
+        options.fit_row(&submit.params);
         if options == JobOptions::default() {
             Body::Submit(Box::new(submit))
         } else {
@@ -125,6 +138,16 @@ impl Body {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_row_gives_way_to_long_parameters() {
+        let row = Json::new(r#"{"N":7,"INPUTS":{"1":"a"}}"#);
+        let mut options = JobOptions { row: row.clone(), ..JobOptions::default() };
+        options.fit_row(&Json::null());
+        assert_eq!(options.row, row);
+        options.fit_row(&Json::string(&"a".repeat(MAX_JSON_BYTES - 2)));
+        assert_eq!(options.row, Json::new(r#"{"N":7}"#));
+    }
 
     #[test]
     fn options_are_stored_behind_any_key() {

@@ -158,7 +158,10 @@ impl JobRecord {
         const REST: usize = 3500;
         let length = |json: &Option<Json>| json.as_ref().map_or(0, |json| json.as_str().len());
         let size = |it: &JobRecord| {
-            length(&it.params) + length(&it.view.result) + it.view.reason.as_ref().map_or(0, |text| 6 * text.len())
+            length(&it.params)
+                + length(&it.options.row)
+                + length(&it.view.result)
+                + it.view.reason.as_ref().map_or(0, |text| 6 * text.len())
         };
         if size(self) + REST > MAX_LINE_BYTES {
             self.view.reason = self.view.reason.as_deref().map(|reason| quote(reason, 100));

@@ -1,0 +1,245 @@
+//! The inputs of `node each`: lines, combinations of lists, or the rows of a table, each made into a line for `sh`.
+//!
+//! An input is read only when it is asked for, so memory does not grow with their number. Warnings go to standard error.
+
+mod lists;
+mod rows;
+mod template;
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::iter;
+use std::path::Path;
+
+pub use lists::LIST;
+use mutirao_wire::text::{Decoder, Lines, not_utf8, one_line};
+use mutirao_wire::{Json, MAX_JSON_BYTES};
+pub use template::quoted;
+
+use self::lists::Combinations;
+use self::rows::Rows;
+use self::template::{Origin, Template};
+
+/// The values of one input, one for each list or column.
+type Values = Vec<Vec<u8>>;
+
+/// The work of one job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Input {
+    /// Its place among the inputs, from 1.
+    pub number: u64,
+    /// The finished line for `sh`.
+    pub line: String,
+    /// The `ROW` of its job: `{"N":1,"INPUTS":{"name":"value"}}`.
+    pub row: Json,
+}
+
+/// The inputs in their order. An error says where and why they cannot be read, and is the last item.
+pub struct Inputs {
+    values: Box<dyn Iterator<Item = Result<Values, String>> + Send>,
+    names: Vec<String>,
+    template: Template,
+    count: u64,
+    total: Option<u64>,
+}
+
+impl Inputs {
+    fn new(
+        command: &str,
+        origin: Origin,
+        names: Vec<String>,
+        values: impl Iterator<Item = Result<Values, String>> + Send + 'static,
+    ) -> Result<Inputs, String> {
+        let template = Template::new(command, origin, &names)?;
+        template.warnings.iter().for_each(|warning| warn(warning));
+        Ok(Inputs { values: Box::new(values), names, template, count: 0, total: None })
+    }
+
+    /// An input for each line that is not empty.
+    pub fn lines(command: &str, source: impl Read + Send + 'static) -> Result<Inputs, String> {
+        let mut has_warned = false;
+        let lines = Lines::new(Decoder::of_names(source), MAX_JSON_BYTES).map(move |line| {
+            let line = line.map_err(|error| format!("the input cannot be read: {error}"))?;
+            if line.bytes.contains(&0) {
+                return Err("the input has a NUL byte; add -0 if NUL bytes separate the inputs".to_owned());
+            }
+            match check_encoding(&line.bytes, line.number) {
+                // The list comes from Windows. Any other may name files that only the workers have.
+                Err(error) if line.end == Some(b'\r') => return Err(error),
+                Err(error) if !std::mem::replace(&mut has_warned, true) => {
+                    warn(&format!("{error}, unless it names files; its bytes are passed on as they are"));
+                }
+                _ => {}
+            }
+            Ok(line.bytes)
+        });
+        Inputs::of_single_values(command, lines)
+    }
+
+    /// An input for each name that ends with a NUL byte. Nothing is decoded.
+    pub fn names(command: &str, source: impl Read + Send + 'static) -> Result<Inputs, String> {
+        let mut source = BufReader::new(source);
+        let mut is_first = true;
+        let names = iter::from_fn(move || {
+            let mut name = Vec::new();
+            match source.by_ref().take(MAX_JSON_BYTES as u64 + 1).read_until(0, &mut name) {
+                Ok(0) => return None,
+                Ok(_) => _ = name.pop_if(|last| *last == 0),
+                Err(error) => return Some(Err(format!("the input cannot be read: {error}"))),
+            }
+            if name.len() > MAX_JSON_BYTES {
+                return Some(Err(format!("an input is longer than {MAX_JSON_BYTES} bytes; with -0, NUL ends each")));
+            }
+            // PowerShell puts a byte order mark before whatever it writes into a pipe.
+            let unmarked = name.strip_prefix("\u{feff}".as_bytes()).filter(|_| is_first).map(<[u8]>::to_vec);
+            is_first = false;
+            Some(Ok(unmarked.unwrap_or(name)))
+        });
+        Inputs::of_single_values(command, names)
+    }
+
+    fn of_single_values(
+        command: &str,
+        values: impl Iterator<Item = Result<Vec<u8>, String>> + Send + 'static,
+    ) -> Result<Inputs, String> {
+        let values = values.filter(|value| !value.as_ref().is_ok_and(Vec::is_empty)).map(|value| Ok(vec![value?]));
+        Inputs::new(command, Origin::Lines, vec!["input".to_owned()], values)
+    }
+
+    /// An input for each combination. `words` are the lists, each of which begins with [`LIST`].
+    pub fn lists(command: &str, words: &[Vec<u8>]) -> Result<Inputs, String> {
+        let mut warnings = Vec::new();
+        let combinations = Combinations::new(words, &mut warnings)?;
+        warnings.iter().for_each(|warning| warn(warning));
+        let total = combinations.total();
+        Ok(Inputs { total, ..Inputs::new(command, Origin::Lists, combinations.names(), combinations.map(Ok))? })
+    }
+
+    /// An input for each row of a table; `-` is standard input. A regular file is checked to its end first.
+    pub fn table(command: &str, path: &Path) -> Result<Inputs, String> {
+        let place = format!("--csv {}", path.display());
+        let fault = move |what: String| format!("{place}: {what}");
+        let mut total = None;
+        let source: Box<dyn Read + Send> = if path == Path::new("-") {
+            Box::new(io::stdin())
+        } else {
+            let mut file = File::open(path).map_err(|error| fault(error.to_string()))?;
+            if file.metadata().is_ok_and(|data| data.is_file()) {
+                total = Some(count_rows(&file).map_err(&fault)?);
+                file.rewind().map_err(|error| fault(error.to_string()))?;
+            }
+            Box::new(file)
+        };
+        let rows = Rows::new(source).map_err(&fault)?;
+        let names = rows.names.clone();
+        Ok(Inputs { total, ..Inputs::new(command, Origin::Table, names, rows.map(move |row| row.map_err(&fault)))? })
+    }
+
+    /// How many inputs there are, if that is known before they are read.
+    pub fn total(&self) -> Option<u64> {
+        self.total
+    }
+
+    fn input(&self, values: &Values) -> Result<Input, String> {
+        let number = self.count;
+        let line = self.template.fill(number, values).map_err(|what| format!("input {number}: {what}"))?;
+        let member = |(name, value): (&String, &Vec<u8>)| {
+            format!("{}:{}", Json::string(name).as_str(), Json::string(&readable(value)).as_str())
+        };
+        let members: Vec<String> = self.names.iter().zip(values).map(member).collect();
+        let row = Json::trusted(format!("{{\"N\":{number},\"INPUTS\":{{{}}}}}", members.join(",")));
+        Ok(Input { number, line, row })
+    }
+}
+
+impl Iterator for Inputs {
+    type Item = Result<Input, String>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let values = self.values.next()?;
+        self.count += 1;
+        let input = values.and_then(|values| self.input(&values));
+        if input.is_err() {
+            self.values = Box::new(iter::empty());
+        }
+        Some(input)
+    }
+}
+
+fn count_rows(file: &File) -> Result<u64, String> {
+    let mut rows = Rows::new(file)?;
+    let count = rows.try_fold(0, |count, row| row.map(|_| count + 1))?;
+    if let Some(number) = rows.decimal_comma {
+        warn(&format!("values such as {number} are passed on with their comma; most programs expect a decimal point"));
+    }
+    Ok(count)
+}
+
+fn is_decimal_comma(value: &[u8]) -> bool {
+    let mut halves = value.strip_prefix(b"-").unwrap_or(value).split(|byte| *byte == b',');
+    halves.clone().count() == 2 && halves.all(|half| !half.is_empty() && half.iter().all(u8::is_ascii_digit))
+}
+
+/// Fails for a value that is neither text in UTF-8 nor the name of a file that exists here.
+fn check_encoding(value: &[u8], line: u64) -> Result<(), String> {
+    if value.contains(&0) {
+        return Err(format!("line {line} has a NUL byte, so this is no text; save the file as UTF-8"));
+    }
+    let Err(error) = str::from_utf8(value) else { return Ok(()) };
+    #[cfg(unix)]
+    if Path::new(<std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(value)).symlink_metadata().is_ok() {
+        return Ok(());
+    }
+    Err(format!("line {line}: `{}` is {}", mutirao_wire::quote(&readable(value), 40), not_utf8(error)))
+}
+
+/// The bytes as text, with `\xe3` for a byte that is not UTF-8.
+pub fn readable(bytes: &[u8]) -> String {
+    bytes.utf8_chunks().map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii())).collect()
+}
+
+fn warn(warning: &str) {
+    eprintln!("warning: {}", one_line(warning));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lines(inputs: Result<Inputs, String>) -> Vec<String> {
+        inputs.unwrap().map(|input| input.map_or_else(|error| error, |input| input.line)).collect()
+    }
+
+    #[test]
+    fn empty_lines_have_no_number() {
+        let text = "\u{feff}a\r\n\r\nb\r\n".as_bytes();
+        assert_eq!(lines(Inputs::lines("echo {#} {}", text)), ["echo 1 a", "echo 2 b"]);
+        assert_eq!(lines(Inputs::names("echo {#} {}", &b"\xef\xbb\xbfa\0\0b"[..])), ["echo 1 a", "echo 2 b"]);
+    }
+
+    #[test]
+    fn a_name_that_is_not_utf8_passes_but_a_list_in_a_code_page_of_windows_does_not() {
+        let name = Inputs::lines("ls", &b"S\xe3o\n"[..]).unwrap().next().unwrap().unwrap();
+        assert_eq!(name.line, r#"_in0='S'"$(printf '\343')"'o'; ls "$_in0""#);
+        assert_eq!(name.row.as_str(), r#"{"N":1,"INPUTS":{"input":"S\\xe3o"}}"#);
+        let list = lines(Inputs::lines("ls", &b"a\r\nS\xe3o\r\nb\r\n"[..]));
+        assert!(matches!(&list[..], [_, error] if error.starts_with("line 2") && error.contains("1252")), "{list:?}");
+    }
+
+    #[test]
+    fn an_endless_line_is_an_error() {
+        assert!(lines(Inputs::lines("ls", io::repeat(b'a')))[0].contains("longer than"));
+        assert!(lines(Inputs::names("ls", io::repeat(b'a')))[0].contains("longer than"));
+    }
+
+    #[test]
+    fn a_file_with_a_table_is_checked_before_its_first_row_is_given_out() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "z,a\n1,2\n").unwrap();
+        let mut inputs = Inputs::table("echo {a}", file.path()).unwrap();
+        assert_eq!(inputs.total(), Some(1));
+        assert_eq!(inputs.next().unwrap().unwrap().row.as_str(), r#"{"N":1,"INPUTS":{"z":"1","a":"2"}}"#);
+        std::fs::write(&file, "z,a\n1,2\n3\n").unwrap();
+        assert!(Inputs::table("echo {a}", file.path()).is_err_and(|error| error.contains("line 3")));
+    }
+}

@@ -1,0 +1,202 @@
+//! Reads a table whose first row names the columns, as spreadsheets and PowerShell save it.
+//!
+//! Commas, semicolons, tabs or bars separate the fields. Where a row could be read in two ways, it is an error: a lenient
+//! reader of CSV would take the rest of the file for one field after a quote that is never closed.
+
+use std::io::Read;
+
+use mutirao_wire::text::{Decoder, Lines};
+use mutirao_wire::{MAX_JSON_BYTES, quote};
+
+use super::{Values, check_encoding, is_decimal_comma};
+
+/// Of separators that are equally frequent in the first row, the last one here is taken.
+const SEPARATORS: [u8; 4] = *b"|,;\t";
+
+/// The rows of a table that are not empty, each with a value for every column.
+#[derive(Debug)]
+pub(super) struct Rows<R> {
+    lines: Lines<R>,
+    /// `None` for a single column, in which programs do not always quote a comma.
+    separator: Option<u8>,
+    /// Whether the first row has blanks around its separators, as in a table that was typed by hand.
+    is_padded: bool,
+    pub(super) names: Vec<String>,
+    /// The first value that may be a number with a decimal comma.
+    pub(super) decimal_comma: Option<String>,
+}
+
+impl<R: Read> Rows<R> {
+    /// Reads the names of the columns. A column without a name has its number as its name.
+    pub(super) fn new(source: R) -> Result<Rows<R>, String> {
+        let lines = Lines::new(Decoder::new(source), MAX_JSON_BYTES);
+        let mut rows = Rows { lines, separator: None, is_padded: false, names: Vec::new(), decimal_comma: None };
+        let mut stated = None;
+        while let Some(line) = rows.lines.next().transpose().map_err(|error| error.to_string())? {
+            match line.bytes.trim_ascii_start() {
+                [b's', b'e', b'p', b'=', separator, ..] | [b'"', b's', b'e', b'p', b'=', separator, ..] => {
+                    stated = Some(*separator);
+                }
+                text if text.starts_with(b"#TYPE ") => {}
+                text if text.iter().all(|byte| SEPARATORS.contains(byte) || b" \"".contains(byte)) => {}
+                _ => {
+                    // The names may have line breaks within quotes.
+                    let mut text = line.bytes;
+                    while memchr::memchr_iter(b'"', &text).count() % 2 == 1 {
+                        rows.extend(&mut text, line.number)?;
+                    }
+                    rows.separator = stated.or_else(|| separator(&text));
+                    rows.name_columns(text, line.number)?;
+                    return Ok(rows);
+                }
+            }
+        }
+        Err("the table is empty; expected the names of the columns in its first row".to_owned())
+    }
+
+    fn name_columns(&mut self, text: Vec<u8>, line: u64) -> Result<(), String> {
+        self.is_padded = text.windows(2).any(|pair| Some(pair[0]) == self.separator && pair[1] == b' ');
+        let mut fields = self.split(text, line)?;
+        while fields.pop_if(|name| name.trim_ascii().is_empty()).is_some() {}
+        for (field, number) in fields.iter().zip(1..) {
+            let name = match String::from_utf8_lossy(field).trim() {
+                "" => format!("{number}"),
+                name => name.to_owned(),
+            };
+            if self.names.contains(&name) {
+                return Err(format!("line {line}: two columns have the name `{}`; rename one", quote(&name, 40)));
+            }
+            self.names.push(name);
+        }
+        Ok(())
+    }
+
+    /// Adds the next line to a row that has begun on `line` and has an open quote.
+    fn extend(&mut self, text: &mut Vec<u8>, line: u64) -> Result<(), String> {
+        let next = self.lines.next().transpose().map_err(|error| error.to_string())?;
+        let next = next.filter(|_| text.len() <= MAX_JSON_BYTES);
+        let next = next.ok_or_else(|| format!("line {line}: a quote is not closed within {MAX_JSON_BYTES} bytes"))?;
+        text.push(b'\n');
+        text.extend(next.bytes);
+        Ok(())
+    }
+
+    /// The fields of the row that begins with this line.
+    fn split(&mut self, mut text: Vec<u8>, line: u64) -> Result<Values, String> {
+        let mut fields = Vec::new();
+        let mut at = 0;
+        while at <= text.len() {
+            let blanks = text[at..].iter().take_while(|byte| **byte == b' ').count();
+            let is_quoted = text.get(at + blanks) == Some(&b'"');
+            let mut field = Vec::new();
+            if is_quoted {
+                at += blanks + 1;
+                loop {
+                    match text[at..] {
+                        [] => self.extend(&mut text, line)?,
+                        [b'"', b'"', ..] => {
+                            field.push(b'"');
+                            at += 2;
+                        }
+                        [b'"', ..] => break,
+                        [byte, ..] => {
+                            field.push(byte);
+                            at += 1;
+                        }
+                    }
+                }
+                at += 1;
+            }
+            let bare = text[at..].split(|byte| Some(*byte) == self.separator).next().unwrap_or_default();
+            at += bare.len() + 1;
+            if !is_quoted {
+                field = if self.is_padded { bare.trim_ascii() } else { bare }.to_vec();
+            } else if !bare.trim_ascii().is_empty() {
+                return Err(format!("line {line}: text follows a closing quote; write a quote within quotes as \"\""));
+            }
+            check_encoding(&field, line)?;
+            fields.push(field);
+        }
+        Ok(fields)
+    }
+
+    fn read(&mut self) -> Result<Option<Values>, String> {
+        while let Some(line) = self.lines.next().transpose().map_err(|error| error.to_string())? {
+            let mut fields = self.split(line.bytes, line.number)?;
+            let used = fields.iter().rposition(|field| !field.trim_ascii().is_empty());
+            let Some(last) = used else { continue };
+            let columns = self.names.len();
+            if last >= columns || fields.len() < columns {
+                let names = quote(&self.names.join(", "), 200);
+                let line = line.number;
+                let count = fields.len();
+                return Err(format!("line {line} has {count} fields, but the first row names {columns}: {names}"));
+            }
+            fields.truncate(columns);
+            if self.decimal_comma.is_none() {
+                let number = fields.iter().find(|field| is_decimal_comma(field));
+                self.decimal_comma = number.map(|number| String::from_utf8_lossy(number).into_owned());
+            }
+            return Ok(Some(fields));
+        }
+        Ok(None)
+    }
+}
+
+impl<R: Read> Iterator for Rows<R> {
+    type Item = Result<Values, String>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.read().transpose()
+    }
+}
+
+/// The most frequent separator outside quotes.
+fn separator(names: &[u8]) -> Option<u8> {
+    let bare = || names.split(|byte| *byte == b'"').step_by(2).flatten();
+    let counts = SEPARATORS.map(|separator| (separator, bare().filter(|byte| **byte == separator).count()));
+    counts.into_iter().filter(|(_, count)| *count > 0).max_by_key(|(_, count)| *count).map(|(separator, _)| separator)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The names and the rows, with a bar between fields.
+    fn read(text: &[u8]) -> Result<Vec<String>, String> {
+        let rows = Rows::new(text)?;
+        let names = rows.names.join("|");
+        [Ok(names)].into_iter().chain(rows.map(|row| Ok(String::from_utf8(row?.join(&b'|')).unwrap()))).collect()
+    }
+
+    #[test]
+    fn a_table_is_the_same_however_it_was_saved() {
+        for text in [
+            "name,n\n\"é, \"\"b\"\"\nc\",1\n5\",\n",
+            "\u{feff}name;n;;\r\n\"é, \"\"b\"\"\r\nc\";1;;\r\n5\";;;\r\n;;;\r\n\x1a",
+            "\t\rname\tn\r\"é, \"\"b\"\"\rc\"\t1\r\r5\"\t",
+            "sep=:\nname:n\n\"é, \"\"b\"\"\nc\":1\n5\":\n",
+            "#TYPE System.Object\r\n\"name\",\"n\"\r\n\"é, \"\"b\"\"\nc\",\"1\"\r\n\"5\"\"\",\r\n",
+            "name , n\n \"é, \"\"b\"\"\nc\" , 1\n5\" , \n",
+        ] {
+            assert_eq!(read(text.as_bytes()).unwrap(), ["name|n", "é, \"b\"\nc|1", "5\"|"], "{text}");
+        }
+        assert_eq!(read(b",\"a\nb\"\n0, x\n").unwrap(), ["1|a\nb", "0| x"]);
+        assert_eq!(read(b"rate\n0,5\n").unwrap(), ["rate", "0,5"]);
+    }
+
+    #[test]
+    fn a_table_that_is_unclear_is_refused_with_the_line_and_the_cause() {
+        for (text, cause) in [
+            (&b"a,b\n1,2\n1,2,3\n"[..], "line 3 has 3 fields"),
+            (b"a,b\n1\n", "line 2 has 1 fields"),
+            (b"a,b\n\"1,2\n3,4\n", "line 2: a quote is not closed"),
+            (b"a,b\n\"1\"2,3\n", "line 2: text follows"),
+            (b"a,a\n", "two columns"),
+            (b"a;b\r\nS\xe3o;1\r\n", "Windows-1252"),
+            (b"\n", "empty"),
+        ] {
+            assert!(read(text).unwrap_err().contains(cause), "{cause}");
+        }
+    }
+}
