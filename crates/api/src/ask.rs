@@ -85,7 +85,7 @@ impl AskError {
     /// Whether the same request may succeed later. If the connection was lost, it may have been carried out already.
     pub fn retry(&self) -> bool {
         match self {
-            AskError::Connection(ConnectionError::Tls(..)) => false,
+            AskError::Connection(ConnectionError::Tls(..) | ConnectionError::OlderMaster(..)) => false,
             AskError::Connection(_) | AskError::Redirected(_) | AskError::Unsure(..) => true,
             AskError::Refused(_, answer) => answer.retry,
             _ => false,
@@ -206,6 +206,9 @@ impl Conversation for Connection {
     }
 
     fn send(&mut self, message: &Message) -> Result<(), AskError> {
+        if message.body.as_submit().is_some() {
+            self.require(message.body.newer_option())?;
+        }
         Ok(self.send_bytes(&line(message)?)?)
     }
 

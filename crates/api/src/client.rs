@@ -98,7 +98,30 @@ impl Client {
     /// Submits a job with its own priority, delay, key or number of attempts. Without a key it gets a new one, so that it
     /// can be submitted again when the answer is lost, without a second job. [`Error::Unsure`] means that the master
     /// went away before its answer and did not return within a minute.
-    pub fn submit_job(&mut self, mut job: Submit) -> Result<JobView, Error> {
+    pub fn submit_job(&mut self, job: Submit) -> Result<JobView, Error> {
+        self.submit_with(job, &JobOptions::default())
+    }
+
+    /// Like [`Client::submit_job`], with options such as a batch, what the job needs, or the jobs that it waits for. A
+    /// master that is too old for one of them gets nothing; the error is then [`ConnectionError::OlderMaster`].
+    ///
+    /// [`ConnectionError::OlderMaster`]: crate::connection::ConnectionError::OlderMaster
+    pub fn submit_with(&mut self, job: Submit, options: &JobOptions) -> Result<JobView, Error> {
+        self.requiring(options.newer_option(&job), |client| client.send_job(job, options))
+    }
+
+    /// Makes requests that only masters may get which know this option. Later requests may go to any master again.
+    fn requiring<T>(
+        &mut self,
+        newer_option: Option<&'static str>,
+        requests: impl FnOnce(&mut Client) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let outcome = self.node.roam().require(newer_option).map_err(Error::from).and_then(|()| requests(self));
+        self.node.newer_option = None;
+        outcome
+    }
+
+    fn send_job(&mut self, mut job: Submit, options: &JobOptions) -> Result<JobView, Error> {
         if self.node.roam().connect().is_ok() {
             self.node.look_around();
         }
@@ -106,12 +129,7 @@ impl Client {
             log::warn!("{master} does not answer, so it is not known whether it has a job with the same key");
         }
         job.key.get_or_insert_with(|| Uuid::new_v4().to_string());
-        let reply = ask::submit(
-            &mut self.node,
-            &Submit { wait: None, follow: false, ..job },
-            &JobOptions::default(),
-            &mut sleep,
-        )?;
+        let reply = ask::submit(&mut self.node, &Submit { wait: None, follow: false, ..job }, options, &mut sleep)?;
         self.job(reply)
     }
 
@@ -188,7 +206,9 @@ impl Client {
     pub fn ask(&mut self, request: &Value) -> Result<Value, Error> {
         // On a new connection, the line is not repeated, and no earlier answer can be taken for this one.
         self.node.hang_up();
-        let line = self.node.roam().ask(&request.to_string())?;
+        let request = request.to_string();
+        let newer_option = mutirao_wire::decode(request.as_bytes()).ok().and_then(|it| it.body.newer_option());
+        let line = self.requiring(newer_option, |client| Ok(client.node.ask(&request)?))?;
         let reply = ask::accept(self.node.address(), ask::decode(self.node.address(), line)?)?;
         Ok(Json::new(reply.line.as_str()).unwrap_or_else(Json::null).value())
     }

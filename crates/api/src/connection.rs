@@ -76,6 +76,11 @@ pub enum ConnectionError {
     /// The node does not accept the token. The request was not sent.
     #[error("{}", refusal(.0, .1))]
     Login(Address, Box<ErrorAnswer>),
+    /// The master is too old for this option of the job. The job was not sent.
+    #[error(
+        "the master at {0} has an older version, which does not know {1}, so the job was not sent; upgrade that master, or name a newer one"
+    )]
+    OlderMaster(Address, &'static str),
 }
 
 impl ConnectionError {
@@ -106,6 +111,8 @@ pub struct Connection {
     is_free: bool,
     /// Whether the peer has only a copy of the job that was last looked for.
     pub(super) is_at_copy: bool,
+    /// The option that the peer must know: see [`Connection::require`].
+    pub(super) newer_option: Option<&'static str>,
     link: Option<Link>,
 }
 
@@ -117,6 +124,8 @@ struct Link {
     start: usize,
     answers: u64,
     opened: Instant,
+    /// The peer has said that it obeys the newer options of jobs.
+    is_newer: bool,
 }
 
 impl Connection {
@@ -131,6 +140,7 @@ impl Connection {
             abrupt: false,
             tells: false,
             credentials: Credentials::default(),
+            newer_option: None,
             link: None,
         }
     }
@@ -156,9 +166,10 @@ impl Connection {
         Connection { masters: masters.clone(), ..self }
     }
 
-    /// A second, quiet connection to the same peer, with the same credentials and masters. It does not connect yet.
+    /// A second, quiet connection to the same peer, with the same credentials, masters and requirement. It does not connect yet.
     pub fn another(&self) -> Connection {
-        let new = Connection::new(self.address.clone(), self.patience);
+        let new =
+            Connection { newer_option: self.newer_option, ..Connection::new(self.address.clone(), self.patience) };
         new.showing(self.credentials.clone()).among(&self.masters)
     }
 
@@ -353,7 +364,8 @@ impl Connection {
             _ if is_timeout(&error) => ConnectionError::NoAnswer(address.clone(), wait),
             _ => ConnectionError::Connect(address.clone(), error),
         })?;
-        self.link = Some(Link { stream, buffer: Vec::new(), start: 0, answers: 0, opened: Instant::now() });
+        self.link =
+            Some(Link { stream, buffer: Vec::new(), start: 0, answers: 0, opened: Instant::now(), is_newer: false });
         Ok(())
     }
 }

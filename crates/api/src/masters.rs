@@ -273,6 +273,7 @@ impl Connection {
     fn glance_at(&self, address: &Address) -> Connection {
         let mut talk = self.another();
         talk.move_to(address);
+        talk.newer_option = None;
         talk.patience = self.patience.min(GLANCE);
         talk
     }

@@ -10,8 +10,8 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::Target;
 use mutirao_wire::text::not_utf8;
 use mutirao_wire::{
-    Body, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, MAX_WAIT, Message, RequestId,
-    ServiceName, Submit, quote,
+    Body, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, Message, RequestId, ServiceName,
+    Submit, quote,
 };
 use serde::de::{Deserialize, DeserializeOwned, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
@@ -328,7 +328,7 @@ fn job(fields: &Fields, defaults: &dyn Fn(&Target) -> Submit) -> Result<Submit, 
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     submit.priority = fields.number("PRIORITY", 0, MAX_PRIORITY.into())?.unwrap_or(submit.priority);
     submit.delay = fields.number("DELAY_MS", 0, millis(MAX_DELAY))?.map_or(submit.delay, Duration::from_millis);
-    let timeout = fields.number("TIMEOUT_MS", 1, millis(MAX_WAIT))?;
+    let timeout = fields.number("TIMEOUT_MS", 1, millis(mutirao_wire::MAX_JOB_TIME))?;
     submit.timeout = timeout.map(Duration::from_millis).or(submit.timeout);
     submit.attempts = fields.number("ATTEMPTS", 1, MAX_ATTEMPTS.into())?.or(submit.attempts);
     if let Some(key) = fields.text("KEY")? {

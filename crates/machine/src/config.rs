@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::ops::RangeBounds;
 use std::time::Duration;
 
-use mutirao_wire::{Address, Durability, MAX_ATTEMPTS, MAX_SLOTS, Permille, Role, is_valid_name};
+use mutirao_wire::{Address, Durability, MAX_ATTEMPTS, MAX_JOB_TIME, MAX_SLOTS, Permille, Role, is_valid_name};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -78,7 +78,7 @@ pub struct QueueConfig {
     pub max_bytes: u64,
     /// Attempts for a job that does not set them. Default 3, range 1 to 100.
     pub attempts: u32,
-    /// Time limit of one attempt for a job that does not set it. Default 10 min, range 1 ms to 24 h.
+    /// Time limit of one attempt for a job that does not set it. Default 10 min, range 1 ms to 365 days.
     pub job_timeout: Duration,
     /// Pause after the first failed attempt. It doubles after each further failure, up to 5 min. Default 1 s, range 0
     /// to 5 min.
@@ -110,7 +110,7 @@ impl QueueConfig {
         within("max-jobs", self.max_jobs, 1..=100_000_000, "1 to 100000000 jobs")?;
         within("max-bytes", self.max_bytes, 64 << 10..=1 << 40, "65536 to 1099511627776 bytes")?;
         within("attempts", self.attempts, 1..=MAX_ATTEMPTS, "1 to 100")?;
-        within("job-timeout", self.job_timeout, Duration::from_millis(1)..=24 * HOUR, "1 ms to 24 h")?;
+        within("job-timeout", self.job_timeout, Duration::from_millis(1)..=MAX_JOB_TIME, "1 ms to 365 days")?;
         within("retry-pause", self.retry_pause, ..=Duration::from_secs(300), "0 to 5 min")?;
         within("keep-results", self.keep_results, ..=100_000_000, "0 to 100000000 jobs")?;
         within("keep-for", self.keep_for, Duration::from_secs(1)..=365 * 24 * HOUR, "1 s to 365 days")
@@ -125,7 +125,7 @@ pub struct WorkerConfig {
     pub masters: Vec<Address>,
     /// Jobs that run at the same time. Default one per core, range 1 to 1024.
     pub slots: u32,
-    /// How long a stopping worker may go on with its running jobs. Default 30 s, range 0 to 24 h.
+    /// How long a stopping worker may go on with its running jobs. Default 30 s, range 0 to 365 days.
     pub grace: Duration,
 }
 
@@ -133,7 +133,7 @@ impl WorkerConfig {
     /// Checks that the settings are within their ranges. The error names the first one that is not.
     pub fn check(&self) -> Result<(), ConfigError> {
         within("slots", self.slots, 1..=MAX_SLOTS, "1 to 1024")?;
-        within("grace", self.grace, ..=24 * HOUR, "0 to 24 h")
+        within("grace", self.grace, ..=MAX_JOB_TIME, "0 to 365 days")
     }
 }
 

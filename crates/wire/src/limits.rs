@@ -83,6 +83,12 @@ pub const MAX_DELAY: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Longest `TIMEOUT_MS` of a job, and longest `WAIT_MS`.
 pub const MAX_WAIT: Duration = Duration::from_secs(24 * 3600);
 
+/// Longest time limit of one attempt at a job.
+pub const MAX_JOB_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// The word among the `DIALECTS` of a node that obeys the options of a job which version 0.1 ignores.
+pub const NEWER_JOBS: &str = "jobs-2";
+
 /// Longest `TIMEOUT_MS` of a call.
 pub const MAX_CALL: Duration = Duration::from_secs(3600);
 
@@ -165,5 +171,5 @@ pub const WHY_PAGE: usize = 100;
 /// Loans on one page of `LOANS`. Each takes about 300 bytes.
 pub const LOANS_PAGE: usize = 128;
 
-/// Longest `LEASE_MS` and `GRACE_MS` of a loan: one day, like the longest job.
+/// Longest `LEASE_MS` and `GRACE_MS` of a loan: one day.
 pub const MAX_LEASE: Duration = Duration::from_secs(24 * 3600);

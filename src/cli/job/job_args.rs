@@ -6,7 +6,8 @@ use clap::Args;
 use mutirao_bulk::fields::{parse_batch, parse_name};
 use mutirao_command::values::Span;
 use mutirao_wire::{
-    DEFAULT_PRIORITY, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_PRIORITY, MAX_WAIT, ServiceName, Submit, literal,
+    DEFAULT_PRIORITY, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY, ServiceName, Submit,
+    literal,
 };
 
 use super::work::Target;
@@ -23,7 +24,7 @@ pub(crate) struct JobSettings {
     delay: Option<Span>,
 
     /// Time limit of one attempt [default: the master's --job-timeout]
-    #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::from_millis(1), MAX_WAIT, "1 ms to 24 h"))]
+    #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::from_millis(1), MAX_JOB_TIME, "1 ms to 365 days"))]
     timeout: Option<Span>,
 
     /// Maximum number of attempts [default: the master's --attempts]

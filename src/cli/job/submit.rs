@@ -125,6 +125,9 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
         eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one: --wait={time}");
     }
     let mut master = args.to.open();
+    if let Err(error) = master.require(args.job.options().newer_option(&submit)) {
+        return exit::error(exit::FAILURE, error);
+    }
     if let Some(away) = args.key.as_ref().and_then(|key| go_to_key(&mut master, key)) {
         eprintln!("note: {away} does not answer, so it is not known whether it has a job with this key");
     }
@@ -332,7 +335,7 @@ mod tests {
             (&["--attempts", "0", "a"], "1..=100"),
             (&["--delay", "31days", "a"], "expected seconds"),
             (&["--delay", "721h", "a"], "0 to 30 days"),
-            (&["--timeout", "0", "a"], "1 ms to 24 h"),
+            (&["--timeout", "0", "a"], "1 ms to 365 days"),
             (&["--key", "", "a"], "1 to 128 bytes"),
             (&["--to", "lab", "a"], "has no port"),
             (&[], "SERVICE.METHOD"),

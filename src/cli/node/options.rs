@@ -420,7 +420,7 @@ mod tests {
             ("--max-jobs 0", "--max-jobs is 0; expected 1 to"),
             ("--max-bytes 1K", "--max-bytes is 1024; expected 65536 to"),
             ("--attempts 101", "--attempts is 101; expected 1 to 100"),
-            ("--job-timeout 25h", "--job-timeout is 90000s; expected 1 ms to 24 h"),
+            ("--job-timeout 366d", "--job-timeout is 31622400s; expected 1 ms to 365 days"),
             ("--retry-pause 6m", "--retry-pause is 360s; expected 0 to 5 min"),
             ("--keep-for 0", "--keep-for is 0ns; expected 1 s to 365 days"),
             ("--supervisor a:8000 --supervisor-ca f", "--supervisor-ca f is only for a supervisor over TLS"),

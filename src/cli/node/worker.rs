@@ -47,7 +47,7 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "BOOL", help_heading = "Work")]
     allow_exec_from_anybody: Option<bool>,
 
-    /// How long running jobs may continue after the worker is told to stop; 24h lets every job finish, and a second
+    /// How long running jobs may continue after the worker is told to stop; 365d lets every job finish, and a second
     /// Ctrl-C ends them at once [default: 30]
     #[arg(long, value_name = "SECONDS", help_heading = "Work")]
     grace: Option<Span>,
@@ -289,7 +289,7 @@ mod tests {
         for (line, what) in [
             ("--slots 0", "--slots is 0; expected 1 to 1024"),
             ("--slots 1025", "--slots is 1025"),
-            ("--grace 25h", "--grace is 90000s; expected 0 to 24 h"),
+            ("--grace 366d", "--grace is 31622400s; expected 0 to 365 days"),
             ("--discovery=false", "could not find a master"),
             ("--master a:1,dialect=seed --master a:1,dialect=native", "--master a:1: given twice"),
             ("--master a:1,workers=2", "--master a:1: workers=PORT is only for --peer"),

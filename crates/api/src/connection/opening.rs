@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use mutirao_auth::{Challenge, Side, marked_nonce, unauthorized, unsigned};
 use mutirao_wire as wire;
-use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Message, Token};
+use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Message, NEWER_JOBS, Token};
 
 use super::{Connection, ConnectionError};
 use crate::ask::{is_denial, refusal};
@@ -23,6 +23,19 @@ impl Connection {
         }
         let Err(error) = self.open() else { return Ok(()) };
         if self.is_free && self.open_another() { Ok(()) } else { Err(error) }
+    }
+
+    /// From now on, connects only to masters that know this `newer_option` of a job, and connects at once unless it is
+    /// `None`. Each new connection is checked, because a master may be replaced by an older one.
+    ///
+    /// An open connection that was not checked is closed, so no answer must be outstanding.
+    pub fn require(&mut self, newer_option: Option<&'static str>) -> Result<(), ConnectionError> {
+        self.newer_option = newer_option;
+        if newer_option.is_none() {
+            return Ok(());
+        }
+        self.link.take_if(|link| !link.is_newer);
+        self.connect()
     }
 
     /// Connects to the next master that is there. Returns false, and keeps its address, if there is none.
@@ -41,6 +54,12 @@ impl Connection {
     fn open(&mut self) -> Result<(), ConnectionError> {
         let opened = self.dial().and_then(|()| self.greet()).inspect_err(|_| self.hang_up());
         self.masters.reached(&self.address, opened.is_ok());
+        let opened = opened.and_then(|()| match self.newer_option {
+            Some(option) if self.link.take_if(|link| !link.is_newer).is_some() => {
+                Err(ConnectionError::OlderMaster(self.address.clone(), option))
+            }
+            _ => Ok(()),
+        });
         self.is_free &= opened.is_err();
         // No request was sent, so nobody must take it for lost.
         opened.map_err(|error| match error {
@@ -66,9 +85,14 @@ impl Connection {
             token = None;
         }
         // With several masters, a greeting also shows that this one is silent before a job is entrusted to it.
-        let Some(greeting) = token.map(Body::Login).or(are_several.then_some(Body::Hello)) else { return Ok(()) };
+        let must_ask = are_several || self.newer_option.is_some();
+        let Some(greeting) = token.map(Body::Login).or(must_ask.then_some(Body::Hello)) else { return Ok(()) };
         let is_known = match self.exchange(greeting)? {
-            Some(Body::HelloAnswer(hello)) => self.masters.greeted(&self.address, &hello),
+            Some(Body::HelloAnswer(hello)) => {
+                let is_newer = hello.dialects.iter().any(|word| word == NEWER_JOBS);
+                self.link.iter_mut().for_each(|link| link.is_newer = is_newer);
+                self.masters.greeted(&self.address, &hello)
+            }
             // A program that knows no tokens may serve the request all the same.
             _ => !are_several,
         };
@@ -151,5 +175,51 @@ mod tests {
         assert!(matches!(talk.connect(), Err(ConnectionError::Connect(..))));
         let lines: Vec<String> = lines.try_iter().collect();
         assert!(lines.len() == 1 && !lines[0].contains("signature"), "{lines:?}");
+    }
+
+    /// A master that has these dialects on its connections, one after the other, and closes each after one request.
+    /// Also returns the requests that it gets.
+    fn master(mut dialects: Vec<&'static str>) -> (Address, crossbeam_channel::Receiver<String>) {
+        let (heard, requests) = crossbeam_channel::unbounded();
+        let address = peer(move |stream| {
+            let hello = serde_json::json!({
+                "TASK": "HELLO", "RESPONSE": "OK", "SERVER_ID": "a", "NAME": "a", "ADDRESS": "127.0.0.1:1",
+                "ROLE": "master", "GROUP": "default", "VERSION": "0.1.0", "DIALECTS": [dialects.remove(0)],
+                "LINE_BYTES": 65536, "SECRET": false, "UPTIME_MS": 1, "HEARTBEATS": 0, "INTERVAL_MS": 1, "TIMEOUT_MS": 3,
+            });
+            let mut writer = stream.get_ref().try_clone().unwrap();
+            for line in stream.lines().map_while(Result::ok) {
+                if !line.contains("HELLO") {
+                    return heard.send(line).unwrap();
+                }
+                writeln!(writer, "{hello}").unwrap();
+            }
+        });
+        (address, requests)
+    }
+
+    fn submit_for_a_week(talk: &mut Connection) -> String {
+        let job = wire::Submit { timeout: Some(7 * wire::MAX_WAIT), ..crate::scripted::submit(None) };
+        crate::ask::ask(talk, Body::Submit(Box::new(job)), Duration::ZERO).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn a_master_that_is_replaced_by_an_older_one_gets_no_further_job_with_a_newer_option() {
+        let (address, requests) = master(vec![NEWER_JOBS, "native"]);
+        let mut talk = Connection::new(address, Duration::from_secs(20));
+        assert!(submit_for_a_week(&mut talk).contains("closed the connection"));
+        let error = submit_for_a_week(&mut talk);
+        assert!(error.contains("older version, which does not know a time limit above 24 h"), "{error}");
+        assert_eq!(requests.len(), 1);
+    }
+
+    #[test]
+    fn of_several_masters_a_newer_one_gets_the_job_with_a_newer_option() {
+        let (older, at_older) = master(vec!["native"]);
+        let (newer, at_newer) = master(vec![NEWER_JOBS]);
+        let masters = Masters::new(older.clone(), [newer]);
+        submit_for_a_week(&mut masters.connection(Duration::from_secs(20), Credentials::default()));
+        assert_eq!((at_older.len(), at_newer.len()), (0, 1));
+        assert!(!masters.is_away(&older));
     }
 }

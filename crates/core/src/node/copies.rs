@@ -26,7 +26,7 @@ impl Copier<'_> {
     }
 
     /// The error for a job with two copies, if it cannot get them now.
-    pub(super) fn cannot_copy(&mut self, submit: &Submit, now: Time) -> Option<ErrorAnswer> {
+    pub(super) fn cannot_copy(&mut self, submit: &Submit, is_newer: bool, now: Time) -> Option<ErrorAnswer> {
         if !self.queue.is_durable() {
             let detail = "`COPIES` is 2, but this master keeps its jobs in memory only; nothing was accepted";
             return Some(ErrorAnswer::new("SUBMIT", ErrorCode::BadField, detail));
@@ -34,7 +34,7 @@ impl Copier<'_> {
         if *self.backups_seen != Some(now) {
             self.look_for_backups(now);
         }
-        let why = self.copies.as_ref()?.next_backup().err()?;
+        let why = self.copies.as_ref()?.next_backup(is_newer).err()?;
         // A client that repeats its SUBMIT after a restart or a failover must find its job.
         if submit.key.clone().is_some_and(|key| self.queue.find(&JobRef::Key(key)).is_some()) {
             return None;

@@ -33,14 +33,17 @@ impl Intake<'_> {
     #[inline]
     pub(super) fn check(&mut self, submit: &Submit, options: Option<&JobOptions>, now: Time) -> Option<Body> {
         let mut error = options.and_then(|options| super::files::refusal(submit, options));
+        let is_newer = || options.unwrap_or(&JobOptions::default()).newer_option(submit).is_some();
         if error.is_none() && options.is_some_and(|options| options.copies == Some(2)) {
-            error = self.copier().cannot_copy(submit, now);
+            error = self.copier().cannot_copy(submit, is_newer(), now);
         }
         if let Some(error) = error {
             return Some(Body::Error(Box::new(error)));
         }
         // The jobs of a batch stay together, files are here already, and a local job is meant for the workers here.
         let stays = options.is_some_and(|it| it.batch.is_some() || it.files.is_some() || it.local);
+        // The other master might ignore a newer option.
+        let stays = stays || submit.follow && is_newer();
         if self.availability().is_retiring() {
             return self.turn_away(submit, stays);
         }

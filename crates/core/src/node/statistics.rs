@@ -9,8 +9,8 @@ use mutirao_queue::queue::{Queue, ServiceCounts};
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, UdpState};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Body, Dialect, ElectAnswer, HelloAnswer, JobStatus, LedgerAnswer, MAX_LINE_BYTES, ServerId, ServiceStats,
-    StatsAnswer, WorkersAnswer, WorkersReport,
+    Body, Dialect, ElectAnswer, HelloAnswer, JobStatus, LedgerAnswer, MAX_LINE_BYTES, NEWER_JOBS, ServerId,
+    ServiceStats, StatsAnswer, WorkersAnswer, WorkersReport,
 };
 
 use super::subjects::Figures;
@@ -105,7 +105,7 @@ impl Figures<'_> {
         HelloAnswer {
             presence: self.description().presence(link),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            dialects: Dialect::ALL.iter().map(|dialect| dialect.as_str().to_owned()).collect(),
+            dialects: Dialect::ALL.iter().map(|it| it.as_str()).chain([NEWER_JOBS]).map(str::to_owned).collect(),
             line_bytes: MAX_LINE_BYTES as u64,
             secret: self.own.protected,
             uptime: now.since(self.own.started),

@@ -125,6 +125,12 @@ impl Reactor {
         let unknown =
             || ErrorAnswer::new("", ErrorCode::NotFound, format!("this node is not connected to a master `{master}`"));
         let link = self.node.view().link_to(master).ok_or_else(unknown)?;
+        if let Some(option) = request.newer_option() {
+            let detail = format!(
+                "a job with {option} is not passed on, because an older master would ignore that; submit it to that master directly"
+            );
+            return Err(ErrorAnswer::new("", ErrorCode::BadField, detail));
+        }
         // The other master trusts this node, which cannot see whether a job there is a command.
         let may_be_command = |submit: &Submit| submit.key.is_some() || submit.service.as_str() == "shell";
         let may_touch_commands = match request {

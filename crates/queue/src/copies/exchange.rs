@@ -64,6 +64,11 @@ impl Copies {
             }
             let Some(partner) = self.partners.get_mut(id) else { return };
             let Some(shared) = partner.jobs.get(&number).copied() else { continue };
+            if partner.is_older && self.jobs[&number].is_newer {
+                // An upgrade begins a new session, in which all jobs are sent again.
+                partner.unsent.remove(&number);
+                continue;
+            }
             let Some(mut copy) = queue.copy_of(number, shared.lacks_spec, self.now) else { continue };
             copy.from_backup = self.jobs[&number].primary.as_ref() == Some(id);
             let has_files =
@@ -133,6 +138,10 @@ impl Copies {
             Some(Body::Error(error)) if !error.retry => (None, Some(error.detail)),
             _ => (None, None),
         };
+        if answer.as_ref().is_some_and(|answer| answer.takes_newer == partner.is_older) {
+            partner.is_older = !partner.is_older;
+            self.unreviewed.extend(partner.jobs.keys());
+        }
         let missing = answer.as_ref().is_some_and(|answer| answer.missing);
         let is_stored = answer.is_some() && refusal.is_none() && !missing;
         let indirect: SortedSet<JobNumber> =
@@ -339,7 +348,15 @@ impl Copies {
         let session = self.partners.get(to).map_or(0, |partner| partner.session);
         let refused = outcome.as_ref().err().map(|why| (*why).to_owned());
         let Findings { missing, indirect, wanted } = outcome.unwrap_or_default();
-        let answer = literal!(CopyAnswer { master: self.own_id.clone(), session, missing, indirect, wanted, refused });
+        let answer = literal!(CopyAnswer {
+            master: self.own_id.clone(),
+            session,
+            missing,
+            indirect,
+            wanted,
+            takes_newer: true,
+            refused
+        });
         self.out.answer(reply, Body::CopyAnswer(Box::new(answer)));
     }
 }

@@ -8,6 +8,8 @@
 //! - A job that may run here has one usable backup. A former backup keeps its copy until the new one has stored it.
 //! - A state is reported only when the other master has it too. If no other master can be used, it is reported all the
 //!   same, but no job is accepted.
+//! - A job with an option that version 0.1 would ignore has no such master as its backup. If only those are there, a new
+//!   one is refused.
 //! - A master that was restored from an older copy of its state takes the jobs that it lacks back from their backups.
 //! - After a restart, jobs wait until their backups have reported, or would have if they lived.
 //! - In a group of three or more, no job starts while this master hears no `majority`.
@@ -20,6 +22,8 @@
 mod exchange;
 mod majority;
 mod partner;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 
@@ -34,6 +38,9 @@ use super::queue::{Numbers, Queue};
 
 /// The most jobs that one step reviews because a partner has come or gone. The next step follows a millisecond later.
 const REVIEW_BATCH: usize = 2000;
+
+/// Why a job with a newer option gets no backup.
+const ONLY_OLDER: &str = "the other masters have an older version, which would ignore some of its options";
 
 /// What [`Copies`] needs from the node.
 #[derive(Debug)]
@@ -50,6 +57,8 @@ pub enum Notice {
 #[derive(Debug)]
 struct Holders {
     id: JobId,
+    /// It has an option that version 0.1 would ignore.
+    is_newer: bool,
     primary: Option<ServerId>,
     /// The last one is the current backup.
     backups: Vec<ServerId>,
@@ -125,14 +134,17 @@ impl Copies {
         (self.address, self.candidates) = (own, candidates);
     }
 
-    /// The master that the next job is copied to. The error says why there is none.
-    pub fn next_backup(&self) -> Result<&(ServerId, Address), String> {
-        let usable = self.candidates.iter().filter(|(id, _)| self.partners.get(id).is_none_or(Partner::is_usable));
+    /// The master that the next job is copied to. `is_newer`: the job has an option that version 0.1 would ignore. The error
+    /// says why there is none.
+    pub fn next_backup(&self, is_newer: bool) -> Result<&(ServerId, Address), String> {
+        let is_usable = |id| self.partners.get(id).is_none_or(|it: &Partner| it.is_usable_for(is_newer));
+        let usable = self.candidates.iter().filter(|(id, _)| is_usable(id));
         let best = usable.min_by_key(|(id, _)| self.partners.get(id).is_some_and(|it| it.failing.is_some()));
         best.ok_or_else(|| {
             let refusal = |(id, _): &(ServerId, Address)| Some((id.clone(), self.partners.get(id)?.refusal.as_ref()?));
             match self.candidates.iter().find_map(refusal) {
                 Some((id, (why, _))) => format!("master {id} stores no copies: {why}"),
+                None if is_newer && self.next_backup(false).is_ok() => ONLY_OLDER.to_owned(),
                 None => "no other master of this group is ALIVE".to_owned(),
             }
         })
@@ -150,7 +162,7 @@ impl Copies {
             (Some(id), _) => format!("it is a copy of a job of master {id}"),
             (_, Some(id)) if self.partners[id].is_synced(number) => format!("{taken}master {id} has a copy"),
             (_, Some(id)) => format!("{taken}{BEING_COPIED} to master {id}"),
-            _ => format!("{taken}it has no current copy: {}", self.next_backup().err().unwrap_or_default()),
+            _ => format!("{taken}it has no current copy: {}", self.next_backup(job.is_newer).err().unwrap_or_default()),
         })
     }
 
@@ -175,7 +187,7 @@ impl Copies {
         self.store_incoming(queue);
         self.follow(queue);
         if self.lacking.take_if(|due| *due <= now).is_some() {
-            match self.next_backup() {
+            match self.next_backup(false) {
                 Ok(_) => self.unreviewed.extend(self.jobs.keys()),
                 Err(_) => self.lacking = Some(now + self.interval),
             }
@@ -215,6 +227,7 @@ impl Copies {
             number,
             Holders {
                 id,
+                is_newer: queue.copy_of(number, true, self.now).and_then(|it| it.spec).is_some_and(|it| it.is_newer()),
                 primary,
                 backups: Vec::new(),
                 also_from: Vec::new(),
@@ -259,19 +272,22 @@ impl Copies {
     }
 
     fn living_primary<'j>(&self, job: &'j Holders) -> Option<&'j ServerId> {
-        job.primary.as_ref().filter(|id| !self.partners[*id].is_lost)
+        // A primary that was downgraded and restored cannot take such a job back.
+        let can_run = |partner: &Partner| !(partner.is_lost || job.is_newer && partner.is_older);
+        job.primary.as_ref().filter(|id| can_run(&self.partners[*id]))
     }
 
     fn usable_backup<'j>(&self, job: &'j Holders) -> Option<&'j ServerId> {
-        job.backups.last().filter(|id| self.partners[*id].is_usable())
+        job.backups.last().filter(|id| self.partners[*id].is_usable_for(job.is_newer))
     }
 
     /// Gives a job a usable backup if there is one, preferably one that has had it before.
     fn find_backup(&mut self, number: JobNumber) {
         let job = &self.jobs[&number];
-        let former = job.backups.iter().find(|id| self.partners[*id].is_usable()).cloned();
+        let is_newer = job.is_newer;
+        let former = job.backups.iter().find(|id| self.partners[*id].is_usable_for(is_newer)).cloned();
         let chosen = former.or_else(|| {
-            let ((id, address), job_id) = (self.next_backup().ok()?.clone(), self.jobs[&number].id.clone());
+            let ((id, address), job_id) = (self.next_backup(is_newer).ok()?.clone(), self.jobs[&number].id.clone());
             let partner = self.partner(&id, &address);
             partner.forget.remove(&job_id);
             partner.share(number, Stage::Dirty, true);
@@ -318,6 +334,11 @@ impl Copies {
         }
         let job = &self.jobs[&number];
         let is_new = job.primary.is_none() && !queue.is_accepted(number);
+        let is_turned_down = !job.backups.is_empty() && job.backups.iter().all(|id| self.partners[id].is_older);
+        if is_new && job.is_newer && is_turned_down && is_synced.is_none() && queue.is_stored(number) == Ok(true) {
+            queue.refuse_uncopied(number, ONLY_OLDER, self.now);
+            return self.untrack(number);
+        }
         queue.set_uncopied(number, waits || !is_synced.unwrap_or(!is_new), self.now);
         let runs = |id: &&ServerId| !self.partners[*id].is_lost && self.partners[*id].jobs[&number].runs;
         match primary.as_ref().or(job.backups.iter().find(runs)) {

@@ -64,6 +64,8 @@ pub(super) struct Partner {
     pub(super) failing: Option<(Time, Time)>,
     /// Requests have failed for the timeout. It may be alive all the same.
     pub(super) is_unreachable: bool,
+    /// Its last answer has shown that it would ignore the newer options of a job.
+    pub(super) is_older: bool,
     /// Why it stores nothing, and when it is tried again.
     pub(super) refusal: Option<(String, Time)>,
     pub(super) jobs: SortedMap<JobNumber, Shared>,
@@ -85,6 +87,7 @@ impl Partner {
             is_lost: false,
             failing: None,
             is_unreachable: false,
+            is_older: false,
             refusal: None,
             jobs: SortedMap::new(),
             unsent: SortedSet::new(),
@@ -97,6 +100,11 @@ impl Partner {
     /// Whether jobs may wait until it has stored them.
     pub(super) fn is_usable(&self) -> bool {
         !self.is_lost && !self.is_unreachable && self.refusal.is_none()
+    }
+
+    /// Like [`Partner::is_usable`], for a job that may have a newer option.
+    pub(super) fn is_usable_for(&self, is_newer: bool) -> bool {
+        self.is_usable() && !(is_newer && self.is_older)
     }
 
     pub(super) fn is_synced(&self, number: JobNumber) -> bool {

@@ -375,6 +375,14 @@ impl Queue {
         self.send_remove(number, now);
         self.out.notice(Notice::Settled(number));
     }
+
+    /// Refuses and removes a new job that is on this disk, but cannot get its second copy.
+    pub(crate) fn refuse_uncopied(&mut self, number: JobNumber, why: &str, now: Time) {
+        let detail = format!("the job needs 2 copies, but {why}; nothing was accepted");
+        let error = mutirao_wire::ErrorAnswer::new("SUBMIT", mutirao_wire::ErrorCode::StoreFailed, detail);
+        self.out.notice(Notice::Refused { number, error });
+        self.remove_copy(number, now);
+    }
 }
 
 #[cfg(test)]

@@ -78,7 +78,7 @@ impl Groups {
             }
             if let Some(took) = job.took_ms() {
                 add(&mut row.timed.0, 1);
-                add(&mut row.timed.1, took);
+                row.timed.1 = row.timed.1.saturating_add_signed(step * took.cast_signed());
             }
             if row.jobs == [0; STATUSES] {
                 rows.remove(name);

@@ -33,7 +33,7 @@ const JOB_BYTES: u64 = 200;
 /// Longer parameters are not kept once nobody can run the job again, in bytes.
 const KEPT_PARAMS: usize = 4096;
 /// The duration of a job that did not end in a known attempt.
-const UNTIMED: u32 = u32::MAX;
+const UNTIMED: [u8; 5] = [u8::MAX; 5];
 
 /// The state of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -65,13 +65,18 @@ pub(super) struct End {
     /// The worker that finished it.
     pub(super) worker: Option<ServerId>,
     pub(super) result: Option<Json>,
-    /// How long the last attempt took, or [`UNTIMED`]. An `Option` would make every job larger.
-    took_ms: u32,
+    /// How long the last attempt took, or [`UNTIMED`]. Five bytes hold 34 years; more would make every job larger.
+    took_ms: [u8; 5],
 }
 
 impl End {
     pub(super) fn new(status: JobStatus, worker: Option<ServerId>, result: Option<Json>) -> End {
         End { status, worker, result, took_ms: UNTIMED }
+    }
+
+    fn set_took(&mut self, ms: u64) {
+        let [low @ .., 0, 0, 0] = ms.to_le_bytes() else { return };
+        self.took_ms = low;
     }
 }
 
@@ -260,9 +265,11 @@ impl Job {
     }
 
     /// How long the attempt took in which it ended.
-    pub(super) fn took_ms(&self) -> Option<u32> {
+    pub(super) fn took_ms(&self) -> Option<u64> {
         match &self.state {
-            State::Ended(end) if end.took_ms != UNTIMED => Some(end.took_ms),
+            State::Ended(end) if end.took_ms != UNTIMED => {
+                Some(end.took_ms.iter().rfold(0, |ms, byte| ms << 8 | u64::from(*byte)))
+            }
             _ => None,
         }
     }
@@ -272,7 +279,7 @@ impl Job {
         if let State::Running(run) = &self.state {
             return Some((run.begun, now.since(run.begun)));
         }
-        let took = Duration::from_millis(self.took_ms()?.into());
+        let took = Duration::from_millis(self.took_ms()?);
         Some((self.since.before(took), took))
     }
 
@@ -406,7 +413,7 @@ impl Job {
             end.result = end.result.or(progress);
         }
         if let State::Running(run) = &self.state {
-            end.took_ms = u32::try_from(now.since(run.begun).as_millis()).unwrap_or(UNTIMED);
+            end.set_took(micros(now.since(run.begun)) / 1000);
             if let Some(why) = &self.why {
                 self.rare.get_or_insert_default().earlier = Some(quote(why, MAX_QUOTE).into());
             }
@@ -425,7 +432,9 @@ impl Job {
         let JobEnd { status, attempt, worker, result, reason } = stored;
         let mut lines = worker.as_deref().unwrap_or_default().lines();
         let mut end = End::new(status, lines.next().and_then(ServerId::new), result);
-        end.took_ms = lines.next().and_then(|ms| ms.parse().ok()).unwrap_or(UNTIMED);
+        if let Some(ms) = lines.next().and_then(|ms| ms.parse().ok()) {
+            end.set_took(ms);
+        }
         self.cause =
             lines.next().and_then(|code| Cause::ALL.get(code.parse::<usize>().ok()?).copied()).unwrap_or_default();
         if let Some(earlier) = lines.next() {
@@ -632,5 +641,19 @@ mod tests {
         let reason = clipped("ç".repeat(MAX_REASON));
         assert!(reason.len() <= MAX_REASON + '…'.len_utf8() && reason.ends_with("ç…"));
         assert_eq!(&*clipped("short".to_owned()), "short");
+    }
+
+    #[test]
+    fn an_attempt_of_a_year_is_not_overdue_and_its_duration_is_stored() {
+        let year = mutirao_wire::MAX_JOB_TIME;
+        let begun = Moment::at(Time::ZERO);
+        let mut long = job(1);
+        long.timeout = micros(year);
+        let mut restored = long.clone();
+        assert_eq!(long.run(1, &ServerId::new("W1").unwrap(), begun), begun.after(year + MARGIN));
+        long.end(End::new(JobStatus::Ok, None, None), 1, None, begun.after(year));
+        let StoredState::Ended(stored) = long.stored() else { panic!("the job has ended") };
+        restored.restore_end(*stored, begun.after(year));
+        assert_eq!(restored.last_run(begun.after(year)), Some((begun, year)));
     }
 }

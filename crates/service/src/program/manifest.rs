@@ -104,9 +104,9 @@ impl Manifest {
             return Err(format!("`idempotent` contains {method}; expected only names from `methods`"));
         }
         let concurrency = keys.take("concurrency", "1 to 1024", |value| number(value, 1, 1024))?.unwrap_or(1);
-        let is_time = "a time from 1 ms to 24 h, such as \"10s\"";
+        let is_time = "a time from 1 ms to 365 days, such as \"10s\"";
         let (ms, second, hour) = (Duration::from_millis(1), Duration::from_secs(1), Duration::from_secs(3600));
-        let timeout = keys.take("timeout", is_time, |value| time(value, ms, 24 * hour))?;
+        let timeout = keys.take("timeout", is_time, |value| time(value, ms, mutirao_wire::MAX_JOB_TIME))?;
         let is_interval = "a time from 100 ms to 1 h, such as \"10s\"";
         let interval = keys.take("interval", is_interval, |value| time(value, 100 * ms, hour))?.unwrap_or(10 * second);
         let memory =
@@ -269,7 +269,7 @@ mod tests {
     fn every_error_names_the_file_the_key_and_what_was_expected() {
         for (line, part) in [
             ("concurrency = 0", "`concurrency` is 0; expected 1 to 1024"),
-            ("timeout = \"soon\"", "`timeout` is \"soon\"; expected a time from 1 ms to 24 h"),
+            ("timeout = \"soon\"", "`timeout` is \"soon\"; expected a time from 1 ms to 365 days"),
             ("timeout = -1", "`timeout` is -1"),
             ("interval = \"1ms\"", "`interval` is \"1ms\"; expected a time from 100 ms"),
             ("memory = \"1KiB\"", "`memory` is \"1KiB\"; expected a size from 1 MiB"),

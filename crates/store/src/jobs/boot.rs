@@ -6,12 +6,16 @@
 //! - Each start creates an empty *witness* file and notes its inode and time of creation. Any tool that copies the
 //!   directory gives the witness others. Such a start skips at least [`LEAST_SKIP`] numbers, and more the later it is, so
 //!   that two restores of the same copy differ too.
+//!
+//! The format of the file also keeps version 0.1 from starting with jobs whose options it would ignore: see [`Barrier`].
 
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
+use mutirao_machine::JobSpec;
+use mutirao_wire::{StoredOptions, Submit};
 use serde::{Deserialize, Serialize};
 
 use crate::disk::{if_found, sync_dir};
@@ -27,8 +31,11 @@ const WITNESS: &str = "start-";
 /// An empty file that exists from a restore until the master has caught up with its group.
 const CATCHING_UP: &str = "catching-up";
 
-/// The format version that this program writes and reads.
+/// The format that every version reads.
 const FORMAT: u64 = 1;
+
+/// The same content, while a stored job has a newer option.
+const NEWER_FORMAT: u64 = 2;
 
 /// Job numbers have 24 bits for the start.
 const END: u32 = 1 << 24;
@@ -58,16 +65,22 @@ pub(super) fn read(dir: &Dir) -> Result<Option<Start>, StateError> {
     let file = dir.join(BOOT);
     let Some(text) = dir.read(BOOT).map_err(unreadable(&file))? else { return Ok(None) };
     let what = match serde_json::from_slice::<Start>(&text) {
-        Ok(content) if content.format == FORMAT && content.boot > 0 => return Ok(Some(content)),
-        Ok(content) if content.format == FORMAT => "boot is 0; expected 1 or more".to_owned(),
-        Ok(content) => format!("format is {}; this version reads format {FORMAT}", content.format),
+        Ok(Start { format: FORMAT | NEWER_FORMAT, boot: 0, .. }) => "boot is 0; expected 1 or more".to_owned(),
+        Ok(content @ Start { format: FORMAT | NEWER_FORMAT, .. }) => return Ok(Some(content)),
+        Ok(content) => format!("format is {}; this version reads up to format {NEWER_FORMAT}", content.format),
         Err(error) => error.to_string(),
     };
     Err(StateError::Damaged { file, what })
 }
 
-/// Chooses the number of this start and stores it durably. `now` is in milliseconds since 1970.
-pub(super) fn advance(dir: &Dir, before: Option<&Start>, now: u64) -> Result<Start, StateError> {
+/// Chooses the number of this start and stores it durably. `now` is in milliseconds since 1970. `has_newer` says
+/// whether a job that may still run has a newer option; it is `None` if the jobs were not read.
+pub(super) fn advance(
+    dir: &Dir,
+    before: Option<&Start>,
+    has_newer: Option<bool>,
+    now: u64,
+) -> Result<Start, StateError> {
     let witness_of = |boot: u32| dir.join(&format!("{WITNESS}{boot}"));
     let is_copy = before.is_some_and(|it| it.witness.is_some() && it.witness != describe(&witness_of(it.boot)));
     let boot = before.map_or(1, |before| before.boot.saturating_add(step(before, is_copy, now)));
@@ -83,11 +96,44 @@ pub(super) fn advance(dir: &Dir, before: Option<&Start>, now: u64) -> Result<Sta
     // Without this, a power cut could keep the new number and lose the files that belong to it.
     sync_dir(&dir.path).map_err(io_error("sync", &dir.path))?;
     let restored = if is_copy { boot } else { before.map_or(0, |before| before.restored) };
-    let start = Start { format: FORMAT, boot, at: now, witness: describe(&witness), restored };
+    let format = match has_newer {
+        Some(true) => NEWER_FORMAT,
+        Some(false) => FORMAT,
+        None => before.map_or(FORMAT, |before| before.format),
+    };
+    let start = Start { format, boot, at: now, witness: describe(&witness), restored };
     dir.replace_json(BOOT, &start).map_err(io_error("write", &dir.join(BOOT)))?;
     // A witness that stays is empty and is never looked at again.
     let _: io::Result<()> = remove_witnesses(&dir.path, Some(&witness));
     Ok(start)
+}
+
+/// Raises the format before the first job with a newer option is stored, so that version 0.1 refuses to start.
+///
+/// The job log cannot say this itself, because it keeps the records of removed jobs for a long time. This file is written
+/// at each start, so a downgrade is possible again after a start without such jobs.
+pub(super) struct Barrier {
+    pub(super) dir: Dir,
+    pub(super) start: Start,
+}
+
+impl Barrier {
+    /// Must succeed before these jobs are stored. The error says why it has not.
+    pub(super) fn prepare<'s>(&mut self, mut jobs: impl Iterator<Item = &'s JobSpec>) -> Result<(), String> {
+        if self.start.format == FORMAT && jobs.any(is_newer) {
+            let raised = Start { format: NEWER_FORMAT, ..self.start.clone() };
+            self.dir.replace_json(BOOT, &raised).map_err(|error| format!("cannot write {BOOT}: {error}"))?;
+            self.start = raised;
+        }
+        Ok(())
+    }
+}
+
+/// Whether a job has an option that version 0.1 would ignore.
+pub(super) fn is_newer(spec: &JobSpec) -> bool {
+    let stored = StoredOptions::split(spec.key.as_deref()).1.unwrap_or_default();
+    let job = Submit::new(spec.service.clone(), spec.method.clone(), spec.params.clone());
+    stored.options.newer_option(&Submit { timeout: Some(spec.timeout), ..job }).is_some()
 }
 
 /// Removes all witnesses but one. Without any, the next start takes the state for a restored copy.
@@ -145,7 +191,7 @@ mod tests {
 
     fn start(path: &Path, now: u64) -> Start {
         let dir = Dir::plain(path);
-        advance(&dir, read(&dir).unwrap().as_ref(), now).unwrap()
+        advance(&dir, read(&dir).unwrap().as_ref(), None, now).unwrap()
     }
 
     fn copy(from: &Path, to: &Path) {
@@ -212,7 +258,7 @@ mod tests {
         assert_eq!((next.boot, next.restored), (112, 0));
         for (text, what) in [
             ("", "EOF"),
-            ("{\"format\":2,\"boot\":7}", "format is 2"),
+            ("{\"format\":3,\"boot\":7}", "format is 3"),
             ("{\"format\":1,\"boot\":0}", "expected 1 or more"),
             ("{\"format\":1,\"boot\":-1}", "u32"),
         ] {

@@ -48,11 +48,12 @@ use std::path::Path;
 
 pub use boot::caught_up;
 pub(super) use boot::{BOOT, remove_witnesses};
-use mutirao_machine::{Lineage, StoredJob, Ticket};
-use mutirao_wire::{Durability, ServerId};
+use mutirao_machine::{Lineage, StoredJob, StoredState, Ticket};
+use mutirao_wire::{Durability, JobStatus, ServerId};
 pub(super) use recover::convert;
 pub use writer::JobWriter;
 
+use self::boot::Barrier;
 use self::log::Log;
 use super::log::disk::FileDisk;
 use super::{Dir, StateError, reserve};
@@ -101,6 +102,7 @@ pub enum StoreNote {
 pub struct JobStore {
     /// `None`: nothing is stored.
     log: Option<Log<FileDisk>>,
+    barrier: Barrier,
     lineage: Lineage,
 }
 
@@ -136,16 +138,18 @@ impl JobStore {
     fn open_once(dir: &Dir, durability: Durability, master: &ServerId) -> Result<(JobStore, Recovered), StateError> {
         let now = writer::now();
         let last = boot::read(dir)?;
-        let count_start = |highest| -> Result<(u32, Lineage), StateError> {
-            let start = boot::advance(dir, last.as_ref(), now)?;
-            Ok((start.boot, Lineage { restored: start.restored, highest, is_catching_up: boot::is_catching_up(dir) }))
+        let count_start = |highest, has_newer| -> Result<(Barrier, Lineage), StateError> {
+            let start = boot::advance(dir, last.as_ref(), has_newer, now)?;
+            let lineage = Lineage { restored: start.restored, highest, is_catching_up: boot::is_catching_up(dir) };
+            Ok((Barrier { dir: dir.clone(), start }, lineage))
         };
         if durability == Durability::Memory {
             let left_alone = left_alone(dir, master, now);
-            let (boot, lineage) = count_start(None)?;
+            let (barrier, lineage) = count_start(None, None)?;
             let (jobs, bytes, segments) = (Vec::new(), 0, 0);
-            let recovered = Recovered { boot, jobs, rolled_back: None, left_alone, bytes, segments };
-            return Ok((JobStore { log: None, lineage }, recovered));
+            let recovered =
+                Recovered { boot: barrier.start.boot, jobs, rolled_back: None, left_alone, bytes, segments };
+            return Ok((JobStore { log: None, barrier, lineage }, recovered));
         }
         let disk = FileDisk::new(dir, JOBS)?;
         let mut scan = recover::scan(&disk, master, now)?;
@@ -157,13 +161,14 @@ impl JobStore {
             let what = format!("{counted}, and {} has jobs of start {highest}", dir.join(JOBS).display());
             return Err(StateError::Damaged { file: dir.join(BOOT), what });
         }
-        let (boot, lineage) = count_start(scan.highest)?;
+        let has_newer = scan.jobs.iter().any(|job| may_run(job) && boot::is_newer(&job.spec));
+        let (barrier, lineage) = count_start(scan.highest, Some(has_newer))?;
         let jobs = std::mem::take(&mut scan.jobs);
         let rolled_back = scan.rolled_back.take();
         let log = recover::resume(disk, scan, master, durability == Durability::Fsync, log::SIZES, now)?;
         let (bytes, segments) = (log.bytes(), log.older.len() + 1);
-        let recovered = Recovered { boot, jobs, rolled_back, left_alone: None, bytes, segments };
-        Ok((JobStore { log: Some(log), lineage }, recovered))
+        let recovered = Recovered { boot: barrier.start.boot, jobs, rolled_back, left_alone: None, bytes, segments };
+        Ok((JobStore { log: Some(log), barrier, lineage }, recovered))
     }
 
     /// What this start has found out about restores.
@@ -174,8 +179,13 @@ impl JobStore {
 
     /// Starts the writing thread. It calls `tell` once per batch, in the order of the tickets.
     pub fn start(self, tell: impl Fn(StoreNote) + Send + 'static) -> io::Result<JobWriter> {
-        writer::start(self.log, tell)
+        writer::start(self.log, Some(self.barrier), tell)
     }
+}
+
+/// Whether a job is open, or has failed and can be kicked.
+fn may_run(job: &StoredJob) -> bool {
+    !matches!(&job.state, StoredState::Ended(end) if matches!(end.status, JobStatus::Ok | JobStatus::Cancelled))
 }
 
 /// Describes the content of a log that is not used in this run; `None` if it has no jobs.

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mutirao_machine::{JobWrite, Ticket};
 
+use super::boot::Barrier;
 use super::log::Log;
 use super::{JOBS, StoreNote};
 use crate::log::disk::Disk;
@@ -20,16 +21,18 @@ pub type JobWriter = LogWriter<Ticket, Box<JobWrite>>;
 /// Starts the thread. Without a log, every write is reported as stored at once.
 pub(super) fn start<D: Disk + Send + 'static>(
     log: Option<Log<D>>,
+    barrier: Option<Barrier>,
     tell: impl Fn(StoreNote) + Send + 'static,
 ) -> io::Result<JobWriter> {
     match log {
-        Some(log) => LogWriter::start(JOBS, JobThread { log, tell, held: None, failing: false }),
+        Some(log) => LogWriter::start(JOBS, JobThread { log, barrier, tell, held: None, failing: false }),
         None => LogWriter::start_in_memory(JOBS, move |through| tell(StoreNote::Written { through })),
     }
 }
 
 struct JobThread<D, T> {
     log: Log<D>,
+    barrier: Option<Barrier>,
     tell: T,
     /// The report of a failed batch, held back while a restart might still find the batch.
     held: Option<StoreNote>,
@@ -41,7 +44,14 @@ impl<D: Disk, T: Fn(StoreNote)> Storing<Ticket, Box<JobWrite>> for JobThread<D, 
     fn store(&mut self, waiting: &mut VecDeque<(Ticket, Box<JobWrite>)>) -> Option<Duration> {
         if self.held.is_none() && !waiting.is_empty() {
             let writes = waiting.make_contiguous();
-            let (taken, result) = self.log.commit(writes, now());
+            let new_jobs = writes.iter().filter_map(|(_, write)| match &**write {
+                JobWrite::Put { spec, .. } => Some(spec),
+                _ => None,
+            });
+            let (taken, result) = match self.barrier.as_mut().map_or(Ok(()), |barrier| barrier.prepare(new_jobs)) {
+                Ok(()) => self.log.commit(writes, now()),
+                Err(reason) => (writes.len(), Err(reason)),
+            };
             let (from, through) = (writes[0].0, writes[taken - 1].0);
             waiting.drain(..taken);
             match result {

@@ -66,7 +66,7 @@ fn submit(mut line: Rest<'_>) -> Found<'_, Submit> {
         "PARAMS" => params = line.json();
         "PRIORITY" => priority = line.number(0, MAX_PRIORITY.into());
         "DELAY_MS" => delay = line.number(0, ms(MAX_DELAY));
-        "TIMEOUT_MS" => timeout = line.number(1, ms(MAX_WAIT));
+        "TIMEOUT_MS" => timeout = line.number(1, ms(crate::MAX_JOB_TIME));
         "ATTEMPTS" => attempts = line.number(1, MAX_ATTEMPTS.into());
         "KEY" => key = line.text().filter(|key| ServerId::new(*key).is_some());
         "WAIT_MS" => wait = line.number(0, ms(MAX_WAIT));
@@ -330,7 +330,9 @@ mod tests {
              JOB_ID|ATTEMPT|RESULT|RETRY|DETAIL|TASK|STATUS|RESPONSE|WAIT|x",
         );
         let texts = some(r#""w"|"a"|"a-b"|"a.b"|""|"é"|"\u200b"|"\n"|"1 2""#);
-        let numbers = some("0|1|4|9|10|100|101|01|-1|1.0|1e3|86400000|86400001|2592000000|4294967295|4294967296");
+        let numbers = some(
+            "0|1|4|9|10|100|101|01|-1|1.0|1e3|86400000|86400001|2592000000|4294967295|4294967296|31536000000|31536000001",
+        );
         let others = some(r#"true|false|null|[]|{"a":[1, {}]}|[1|"x|tru"#);
         let values = prop_oneof![4 => texts, 3 => numbers, 2 => others];
         let blanks = || proptest::sample::select(vec!["", "", "", "", " "]);

@@ -202,7 +202,7 @@ fn watch() -> impl Strategy<Value = Watch> {
 
 fn submit() -> impl Strategy<Value = Submit> {
     let what = (service_name(), service_name(), json(), 0..=MAX_PRIORITY, within(0, MAX_DELAY));
-    let how = (of(within(1, MAX_WAIT)), of(1..=MAX_ATTEMPTS), of(key()), of(within(0, MAX_WAIT)));
+    let how = (of(within(1, crate::MAX_JOB_TIME)), of(1..=MAX_ATTEMPTS), of(key()), of(within(0, MAX_WAIT)));
     (what, how, watch(), any::<bool>(), any::<u32>()).prop_map(
         |((service, method, params, priority, delay), (timeout, attempts, key, wait), output, follow, hops)| Submit {
             service,

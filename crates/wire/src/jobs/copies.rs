@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::declaration::codecs::{AtMost, Passed, Within};
-use crate::declaration::declare::{Flat, Sentence, Sparse, Value, declare};
-use crate::{Address, JobId, JobOptions, JobStatus, Json, MAX_LINE_BYTES, ServerId, ServiceName};
+use crate::declaration::declare::{Codec, Flat, Plain, Sentence, Sparse, Value, codec, declare, maybe};
+use crate::{Address, JobId, JobOptions, JobStatus, Json, MAX_LINE_BYTES, ServerId, ServiceName, Submit};
 
 /// The bytes of a `COPY` that jobs may take. The rest of a line is enough for its other fields.
 pub const COPY_ROOM: usize = MAX_LINE_BYTES - 1200;
@@ -48,8 +48,9 @@ declare! {
         pub job_id: JobId = "JOB_ID",
         /// `FROM_BACKUP`: the sender has its copy from the receiver.
         pub from_backup: bool = "FROM_BACKUP" as Sparse,
-        /// `SPEC`, unless the receiver is known to have it.
-        pub spec: Option<CopiedSpec> = "SPEC",
+        /// `SPEC`, unless the receiver is known to have it. It is called `SPEC_2` if the job has an option that version
+        /// 0.1 would ignore, so that such a master never stores the job.
+        pub spec: Option<CopiedSpec> = "SPEC" | "SPEC_2" as Versioned,
         /// `STATUS`. A delayed job is QUEUED.
         pub status: JobStatus = "STATUS",
         /// `ATTEMPT`: how many attempts are over.
@@ -104,8 +105,32 @@ declare! {
         pub indirect: Vec<JobId> = "INDIRECT" as Sparse,
         /// `WANTED`: jobs that it has lost in a restore. Their backup sends them again, with `SPEC`.
         pub wanted: Vec<JobId> = "WANTED" as Sparse,
+        /// `SPEC_2`: it reads the field of that name.
+        pub takes_newer: bool = "SPEC_2" as Sparse,
         /// `REFUSED`: why it cannot store the jobs.
         pub refused: Option<String> = "REFUSED" as Sentence<600>,
+    }
+}
+
+codec! {
+    /// `SPEC` or `SPEC_2`.
+    Versioned for Option<CopiedSpec> {
+        schema(<Plain as Codec<Option<CopiedSpec>>>::SCHEMA)
+        read(parts, key) { Ok(maybe(parts, key)?.or(maybe(parts, "SPEC_2")?)) }
+        write(spec, key, object) {
+            let key = if spec.as_ref().is_some_and(CopiedSpec::is_newer) { "SPEC_2" } else { key };
+            <Plain as Codec<Option<CopiedSpec>>>::write(spec, key, object)
+        }
+    }
+}
+
+impl CopiedSpec {
+    /// Whether the job has a [`JobOptions::newer_option`].
+    #[doc(hidden)]
+    pub fn is_newer(&self) -> bool {
+        let params = self.params.clone().unwrap_or_else(Json::null);
+        let job = Submit::new(self.service.clone(), self.method.clone(), params);
+        self.options.newer_option(&Submit { timeout: Some(self.timeout), ..job }).is_some()
     }
 }
 

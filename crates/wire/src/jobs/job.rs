@@ -16,8 +16,8 @@ use crate::declaration::schema::{Field, Schema, field};
 use crate::encode::Object;
 use crate::message::small;
 use crate::{
-    Address, Attempt, DEFAULT_PRIORITY, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_ID_BYTES, MAX_PRIORITY, MAX_WAIT, ServerId,
-    ServiceName,
+    Address, Attempt, DEFAULT_PRIORITY, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_ID_BYTES, MAX_JOB_TIME, MAX_PRIORITY,
+    ServerId, ServiceName,
 };
 
 /// The id of a job: `<master>-<boot>-<number>`, such as `3fa9c1d2-7-42`, at most 128 bytes. `<master>` is the first
@@ -58,8 +58,8 @@ declare! {
         pub priority: u8 = "PRIORITY" as OrElse<0, { MAX_PRIORITY as u64 }, { DEFAULT_PRIORITY as u64 }>,
         /// `DELAY_MS`: the job waits at least this long before it starts. Default 0, at most 30 days.
         pub delay: Duration = "DELAY_MS" as UpTo<{ ms(MAX_DELAY) }>,
-        /// `TIMEOUT_MS`: how long one attempt may take. `None` means the master's default.
-        pub timeout: Option<Duration> = "TIMEOUT_MS" as Within<1, { ms(MAX_WAIT) }>,
+        /// `TIMEOUT_MS`: how long one attempt may take, at most 365 days. `None` means the master's default.
+        pub timeout: Option<Duration> = "TIMEOUT_MS" as Within<1, { ms(MAX_JOB_TIME) }>,
         /// `ATTEMPTS`: how often the master tries the job at most, 1 to 100. `None` means the master's default.
         pub attempts: Option<u32> = "ATTEMPTS" as Within<1, { MAX_ATTEMPTS as u64 }>,
         /// `KEY`: prevents duplicates. A second SUBMIT with the same key gets the existing job. 1 to 128 bytes without

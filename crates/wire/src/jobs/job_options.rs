@@ -125,6 +125,16 @@ impl Body {
         }
     }
 
+    /// The [`JobOptions::newer_option`] of a `SUBMIT`. `None` for other messages.
+    #[doc(hidden)]
+    pub fn newer_option(&self) -> Option<&'static str> {
+        match self {
+            Body::Submit(submit) => JobOptions::default().newer_option(submit),
+            Body::SubmitWith(with) => with.options.newer_option(&with.submit),
+            _ => None,
+        }
+    }
+
     /// The job of a `SUBMIT`, with or without options.
     pub fn as_submit(&self) -> Option<&Submit> {
         match self {
