@@ -150,10 +150,8 @@ fn outputs_that_cannot_be_delivered_are_named_and_keep_no_others_back() {
     let farm = Farm::start();
     let line = "mkdir build empty; echo a > build/a; echo b > b; ln -s b link";
     let (_, errors) = exits(1, &mut farm.command("submit shell.run --output-dir out", line));
-    assert!(errors.contains(r#"left behind: "build/", "link""#), "{errors}");
+    assert!(errors.contains(r#"left behind: "link""#), "{errors}");
     assert_eq!(farm.line_of("out/b"), "b");
-    let line = r#"echo printed; echo a > "$(printf 'a\tb')"; echo z > z"#;
-    let (printed, errors) = exits(1, &mut farm.command("submit shell.run --output-dir other", line));
-    assert!(errors.contains("expected a file name") && printed == "printed\n", "{printed} {errors}");
-    assert_eq!(farm.line_of("other/z"), "z");
+    assert_eq!(farm.line_of("out/build/a"), "a");
+    assert!(farm.site.path("out/empty").is_dir());
 }

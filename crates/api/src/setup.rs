@@ -320,6 +320,7 @@ impl Setup {
 fn storage(security: &Security) -> Storage {
     let storage = Storage::default().sealed(security.seal_key.is_some());
     let storage = security.copies.into_iter().fold(storage, Storage::copies);
+    let storage = security.max_cache_bytes.into_iter().fold(storage, Storage::max_cache_bytes);
     security.max_file_bytes.into_iter().fold(storage, Storage::max_file_bytes)
 }
 

@@ -32,6 +32,8 @@ pub enum Operation {
     Backup,
     List,
     Delete,
+    /// Keep the set even while no job uses it, or end that.
+    Hold(bool),
     /// `range`: the two numbers of `Range: bytes=FIRST-LAST`.
     Get {
         range: (Option<u64>, Option<u64>),
@@ -68,7 +70,7 @@ fn folder<'a>(head: &Head<'a>) -> Option<&'a str> {
 /// Whether a request has a ticket that allows it. It then needs no token.
 pub(super) fn has_ticket(head: &Head<'_>, set: &str, caller: &Caller, view: View<'_>) -> bool {
     head.path.starts_with("/files/")
-        && head.method != "DELETE"
+        && !matches!(head.method, "DELETE" | "POST")
         && caller.rights != Rights::Unencrypted
         && head.field("file-ticket").zip(view.authority.secret.as_ref()).is_some_and(|(ticket, secret)| {
             secret.admits(ticket, set, folder(head).unwrap_or(INPUTS), head.method != "PUT", view.wall.as_secs())
@@ -132,6 +134,7 @@ fn transfer(context: &Context<'_>, set: &str, folder: &str) -> Handled {
     ServiceName::new(folder).ok_or_else(|| invalid("File-Folder", folder, ID))?;
     let operation = match head.method {
         "DELETE" => Operation::Delete,
+        "POST" => Operation::Hold(context.read("hold", "true or false", |text| text.parse().ok())?.unwrap_or(true)),
         _ if name.is_empty() => Operation::List,
         _ if !is_file_name(&name) => return Err(invalid("name", &name, FILE_NAME)),
         "PUT" => put(head)?,

@@ -53,6 +53,7 @@ routes! {
     PUT "/files/{set}/{name}" Submit files::of_set, "Upload an input for a job";
     GET "/files/{set}/{name}" Submit files::of_set, "Download an input";
     GET "/files/{set}" Submit files::of_set, "List the inputs in a set";
+    POST "/files/{set}" Submit files::of_set, "Keep a set while jobs are still being submitted with it";
     DELETE "/files/{set}" Submit files::of_set, "Delete a set that no job uses";
     GET "/results/{id}/{name}" Read files::of_job, "Download a file that a job has written";
     GET "/results/{id}" Read files::of_job, "List the files that a job has written";

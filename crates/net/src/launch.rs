@@ -18,6 +18,7 @@ pub struct Storage {
     pub(crate) dir: Option<Dir>,
     pub(crate) copies: u32,
     pub(crate) max_file_bytes: u64,
+    pub(crate) max_cache_bytes: u64,
     pub(crate) is_sealed: bool,
     pub(crate) lineage: Lineage,
 }
@@ -28,6 +29,7 @@ impl Default for Storage {
             dir: None,
             copies: 1,
             max_file_bytes: crate::files::DEFAULT_MAX_BYTES,
+            max_cache_bytes: crate::files::DEFAULT_CACHE_BYTES,
             is_sealed: false,
             lineage: Lineage::default(),
         }
@@ -53,6 +55,11 @@ impl Storage {
     /// The size of the largest file of a job that a master takes. Default 1 GiB.
     pub fn max_file_bytes(self, max_file_bytes: u64) -> Storage {
         Storage { max_file_bytes, ..self }
+    }
+
+    /// How many bytes of inputs a worker keeps for later jobs. 0 keeps none. Default 10 GiB.
+    pub fn max_cache_bytes(self, max_cache_bytes: u64) -> Storage {
+        Storage { max_cache_bytes, ..self }
     }
 
     /// Whether the files of jobs are encrypted even without a state directory, which has its own key.

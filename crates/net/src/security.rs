@@ -28,6 +28,8 @@ pub struct Security {
     pub no_udp: bool,
     /// The size of the largest file of a job that a master takes. `None`: 1 GiB.
     pub max_file_bytes: Option<u64>,
+    /// How many bytes of inputs a worker keeps for later jobs. 0 keeps none. `None`: 10 GiB.
+    pub max_cache_bytes: Option<u64>,
     /// How many masters store a job that does not say so itself: 1 or 2. `None`: 1.
     pub copies: Option<u32>,
     /// Encrypts and authenticates what the node stores. Plain state is converted at the start.

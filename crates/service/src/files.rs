@@ -13,7 +13,7 @@ use mutirao_wire::files::{OUTPUT_FILE, PARAMS_FILE, STDIN_FILE};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct JobFiles {
-    /// Holds the inputs. Each file that the service creates or changes directly in it is an output.
+    /// Holds the inputs. Each file that the service creates or changes in it or below it is an output.
     pub dir: PathBuf,
     /// The input named `stdin`, or else the only one. The file of the parameters does not count.
     pub input: Option<PathBuf>,
@@ -52,11 +52,13 @@ impl Workspace {
         self.root.join("files")
     }
 
-    /// Notes that these inputs have arrived.
+    /// Notes that these inputs have arrived. They are the files and directories at the top.
     #[doc(hidden)]
-    pub fn set_inputs<'a>(&self, names: impl Iterator<Item = &'a String>) {
-        let (names, dir) = (Vec::from_iter(names.filter(|name| *name != PARAMS_FILE)), self.dir());
+    pub fn set_inputs<'a>(&self, names: impl Iterator<Item = &'a Path>) {
+        let names = Vec::from_iter(names.map(Path::as_os_str).filter(|name| *name != PARAMS_FILE));
+        let dir = self.dir();
         let input = names.iter().find(|name| **name == STDIN_FILE || names.len() == 1).map(|name| dir.join(name));
+        let input = input.filter(|path| path.is_file());
         // The output of one job may be the input of the next, and must not be overwritten while it is read.
         let is_taken = names.iter().any(|name| *name == OUTPUT_FILE);
         let output = if is_taken { &self.root } else { &dir }.join(OUTPUT_FILE);

@@ -5,6 +5,7 @@
 //!
 //! With a key, each of the three names is replaced by a keyed hash, and the real ones are in the file; see `seal::content`.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind, Read, Seek};
 use std::path::{Path, PathBuf};
@@ -12,7 +13,8 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::files::{Listing, MAX_FILES};
+use mutirao_wire::files::{HOLD, Listing, MAX_FILES};
+use uuid::Uuid;
 
 use super::disk::{create_dir, create_scratch_dir, if_found, sync_dir};
 use super::seal::content::Content;
@@ -31,6 +33,12 @@ const KEPT_FREE: u64 = 128 << 20;
 /// An upload is synced after this many bytes, because the sync of the job log may have to wait for them.
 const SYNC_EVERY: u64 = 1 << 20;
 
+/// A set with more files than this gets an index, so that a request for one job does not visit the files of all others.
+const INDEX_FROM: usize = 200;
+
+/// The most sets that have an index at a time.
+const MAX_INDEXES: usize = 32;
+
 /// The stored files.
 pub struct FileStore {
     dir: PathBuf,
@@ -40,6 +48,8 @@ pub struct FileStore {
     syncs: bool,
     /// The running uploads, each with the bytes that it has announced and not written yet.
     uploads: Mutex<SortedMap<PathBuf, u64>>,
+    /// For the directories of large sets: `FOLDER.NAME` as on disk, of every file that may exist.
+    indexes: Mutex<SortedMap<PathBuf, BTreeSet<String>>>,
 }
 
 /// A file that is being written. Dropping it keeps what has arrived.
@@ -54,25 +64,53 @@ pub struct Upload<'a> {
 impl FileStore {
     /// `dir` is created with the first file. `syncs`: whether complete files must survive a power cut.
     pub fn new(dir: PathBuf, seal: Seal, max_bytes: u64, syncs: bool) -> FileStore {
-        FileStore { dir, seal, max_bytes, syncs, uploads: Mutex::default() }
+        FileStore { dir, seal, max_bytes, syncs, uploads: Mutex::default(), indexes: Mutex::default() }
     }
 
     fn uploads(&self) -> MutexGuard<'_, SortedMap<PathBuf, u64>> {
         self.uploads.lock().expect("no holder of this lock panics")
     }
 
+    fn indexes(&self) -> MutexGuard<'_, SortedMap<PathBuf, BTreeSet<String>>> {
+        self.indexes.lock().expect("no holder of this lock panics")
+    }
+
+    /// `FOLDER.NAME` as on disk, of the files that a folder may have.
+    fn stems(&self, set: &str, folder: &str) -> io::Result<Vec<String>> {
+        let dir = self.set_dir(set);
+        let prefix = format!("{}.", self.seal.name(set, folder));
+        let select = |all: &BTreeSet<String>| {
+            all.range(prefix.clone()..).take_while(|stem| stem.starts_with(&prefix)).cloned().collect()
+        };
+        // The directory is read under the lock, so that a new index misses no file that is created meanwhile.
+        let mut indexes = self.indexes();
+        if let Some(index) = indexes.get(&dir) {
+            return Ok(select(index));
+        }
+        let all: BTreeSet<String> = entries(&dir)?.iter().map(|it| format!("{}.{}", it.folder, it.name)).collect();
+        let stems = select(&all);
+        if all.len() > INDEX_FROM {
+            let smallest = indexes.iter().min_by_key(|(_, index)| index.len()).map(|(dir, _)| dir.clone());
+            if let Some(smallest) = smallest.filter(|_| indexes.len() >= MAX_INDEXES) {
+                indexes.remove(&smallest);
+            }
+            indexes.insert(dir, all);
+        }
+        Ok(stems)
+    }
+
     fn set_dir(&self, set: &str) -> PathBuf {
         self.dir.join(self.seal.name("", set))
     }
 
-    /// The names of a folder and a file on disk.
-    fn stored_names(&self, set: &str, folder: &str, name: &str) -> (String, String) {
-        (self.seal.name(set, folder), self.seal.name(&format!("{set}/{folder}"), name))
+    /// `FOLDER.NAME` as on disk.
+    fn stem(&self, set: &str, folder: &str, name: &str) -> String {
+        format!("{}.{}", self.seal.name(set, folder), self.seal.name(&format!("{set}/{folder}"), name))
     }
 
     fn path(&self, set: &str, folder: &str, name: &str, is_complete: bool) -> PathBuf {
-        let (folder, name) = self.stored_names(set, folder, name);
-        self.set_dir(set).join(format!("{folder}.{name}.{}", if is_complete { "file" } else { "part" }))
+        let stem = self.stem(set, folder, name);
+        self.set_dir(set).join(format!("{stem}.{}", if is_complete { "file" } else { "part" }))
     }
 
     /// `None` if the file is gone, or is a part whose header is not written completely.
@@ -83,10 +121,10 @@ impl FileStore {
         }
     }
 
-    /// The files in the directory of a set, with their real names and sizes.
-    fn describe(&self, dir: &Path) -> io::Result<Vec<(Entry, u64)>> {
+    /// Those of these files in the directory of a set that exist, with their real names and sizes.
+    fn describe(&self, dir: &Path, entries: Vec<Entry>) -> io::Result<Vec<(Entry, u64)>> {
         let mut found = Vec::new();
-        for entry in entries(dir)? {
+        for entry in entries {
             if !self.seal.is_on() {
                 found.extend(if_found(entry.path.metadata())?.map(|metadata| (entry, metadata.len())));
             } else if let Some(content) = self.open(&entry.path, entry.is_complete)? {
@@ -101,14 +139,25 @@ impl FileStore {
         Ok(found)
     }
 
-    /// The folders of a set that have files.
-    pub fn list(&self, set: &str) -> io::Result<SortedMap<String, Listing>> {
-        let mut folders = SortedMap::<String, Listing>::new();
-        for (Entry { folder, name, is_complete, .. }, bytes) in self.describe(&self.set_dir(set))? {
-            let listing = folders.entry(folder).or_default();
+    /// The files of one folder. The time that this takes does not depend on the other folders.
+    pub fn list(&self, set: &str, folder: &str) -> io::Result<Listing> {
+        let dir = self.set_dir(set);
+        let stems = self.stems(set, folder)?;
+        // The part comes first, so that a file that is just being completed is not missed.
+        let names = stems.iter().flat_map(|stem| [format!("{stem}.part"), format!("{stem}.file")]);
+        let candidates = names.filter_map(|name| Entry::of(&dir, &name)).collect();
+        let mut listing = Listing { max_bytes: Some(self.max_bytes), ..Listing::default() };
+        let mut state = String::new();
+        for (Entry { path, name, is_complete, .. }, bytes) in self.describe(&dir, candidates)? {
+            if is_complete && let Some(metadata) = if_found(path.metadata())? {
+                state += &format!("{:?}", (&name, bytes, metadata.created().ok(), metadata.modified().ok()));
+            }
             if is_complete { &mut listing.files } else { &mut listing.partial }.insert(name, bytes);
         }
-        Ok(folders)
+        if !state.is_empty() {
+            listing.version = Some(Uuid::new_v5(&Uuid::NAMESPACE_URL, state.as_bytes()).simple().to_string());
+        }
+        Ok(listing)
     }
 
     /// Opens a complete file. Damage to a sealed one is an error of the kind `InvalidData`, here or when it is read.
@@ -123,8 +172,8 @@ impl FileStore {
     pub fn write(&self, set: &str, folder: &str, name: &str, from: u64, total: Option<u64>) -> io::Result<Upload<'_>> {
         self.check_size(total.unwrap_or(0))?;
         let (dir, path) = (self.set_dir(set), self.path(set, folder, name, false));
-        let (own_folder, own_name) = self.stored_names(set, folder, name);
-        if entries(&dir)?.iter().filter(|it| it.folder == own_folder && it.name != own_name).count() >= MAX_FILES {
+        let stem = self.stem(set, folder, name);
+        if self.stems(set, folder)?.iter().filter(|other| **other != stem).count() >= MAX_FILES {
             return Err(io::Error::new(ErrorKind::FileTooLarge, format!("a job may have {MAX_FILES} files at most")));
         }
         let has = self.open(&path, false)?.map_or(0, |part| part.len);
@@ -145,6 +194,7 @@ impl FileStore {
         create_scratch_dir(&dir)?;
         let file = Content::write(&path, &self.seal, &format!("{set}/{folder}/{name}"), from)?;
         uploads.insert(path.clone(), missing);
+        self.indexes().entry(dir).and_modify(|index| _ = index.insert(stem));
         Ok(Upload { store: self, path, file, bytes: from, total })
     }
 
@@ -155,6 +205,18 @@ impl FileStore {
 
     pub fn has(&self, set: &str) -> bool {
         self.set_dir(set).exists()
+    }
+
+    /// Marks a set as one with which a client still submits jobs, or ends that. Marking it makes it no longer idle.
+    pub fn hold(&self, set: &str, holds: bool) -> io::Result<()> {
+        if holds {
+            return self.write(set, HOLD, HOLD, 0, None)?.end().map(drop);
+        }
+        if_found(fs::remove_file(self.path(set, HOLD, HOLD, true))).map(drop)
+    }
+
+    pub fn is_held(&self, set: &str) -> bool {
+        self.path(set, HOLD, HOLD, true).exists()
     }
 
     /// The sets in which no upload has begun or ended for this long.
@@ -169,7 +231,7 @@ impl FileStore {
         if !self.seal.is_on() {
             return Some(dir.file_name()?.to_str()?.to_owned());
         }
-        let files = self.describe(dir).ok()?;
+        let files = self.describe(dir, entries(dir).ok()?).ok()?;
         if files.is_empty() {
             let _: io::Result<()> = fs::remove_dir_all(dir);
         }
@@ -178,7 +240,10 @@ impl FileStore {
 
     /// Deletes a set, if it exists.
     pub fn remove(&self, set: &str) -> io::Result<()> {
-        if_found(fs::remove_dir_all(self.set_dir(set))).map(drop)
+        let dir = self.set_dir(set);
+        let removed = if_found(fs::remove_dir_all(&dir));
+        self.indexes().remove(&dir);
+        removed.map(drop)
     }
 }
 
@@ -239,17 +304,22 @@ struct Entry {
     is_complete: bool,
 }
 
+impl Entry {
+    /// The file in the directory of a set that has this name on disk. `None` if that is no name of a stored file.
+    fn of(dir: &Path, stored: &str) -> Option<Entry> {
+        let (folder, rest) = stored.split_once('.')?;
+        let (name, state) = rest.rsplit_once('.')?;
+        let set = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let path = dir.join(stored);
+        Some(Entry { path, set, folder: folder.to_owned(), name: name.to_owned(), is_complete: state == "file" })
+    }
+}
+
 /// The files in the directory of a set, with the names that they have on disk.
 fn entries(dir: &Path) -> io::Result<Vec<Entry>> {
-    let (set, mut found) = (dir.file_name().unwrap_or_default().to_string_lossy(), Vec::new());
+    let mut found = Vec::new();
     for entry in if_found(fs::read_dir(dir))?.into_iter().flatten() {
-        let entry = entry?;
-        if let Some((folder, rest)) = entry.file_name().to_string_lossy().split_once('.')
-            && let Some((name, state)) = rest.rsplit_once('.')
-        {
-            let [set, folder, name] = [&set, folder, name].map(str::to_owned);
-            found.push(Entry { path: entry.path(), set, folder, name, is_complete: state == "file" });
-        }
+        found.extend(Entry::of(dir, &entry?.file_name().to_string_lossy()));
     }
     Ok(found)
 }
@@ -260,7 +330,8 @@ pub(super) fn convert(from: &Dir, to: &Dir) -> Result<(), StateError> {
     let sets = fs::read_dir(&from.dir).and_then(|sets| sets.map(|set| Ok(set?.path())).collect::<io::Result<Vec<_>>>());
     let mut buffer = vec![0; 1 << 18];
     for dir in sets.map_err(unreadable(&from.dir))?.iter().filter(|dir| dir.is_dir()) {
-        for (Entry { path, set, folder, name, is_complete }, _) in from.describe(dir).map_err(unreadable(dir))? {
+        let files = entries(dir).and_then(|entries| from.describe(dir, entries)).map_err(unreadable(dir))?;
+        for (Entry { path, set, folder, name, is_complete }, _) in files {
             let mut source = Content::open(&path, &from.seal, is_complete).map_err(unreadable(&path))?;
             let (dir, target) = (to.set_dir(&set), to.path(&set, &folder, &name, is_complete));
             let copy =
@@ -293,4 +364,39 @@ pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
     let (disks, dir) = (sysinfo::Disks::new_with_refreshed_list(), std::path::absolute(dir).ok()?);
     let around = disks.iter().filter(|disk| dir.starts_with(disk.mount_point()));
     around.max_by_key(|disk| disk.mount_point()).map(sysinfo::Disk::available_space)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(store: &FileStore, folder: &str, name: &str, content: &str) {
+        let mut upload = store.write("set", folder, name, 0, None).unwrap();
+        upload.append(content.as_bytes()).unwrap();
+        upload.end().unwrap();
+    }
+
+    #[test]
+    fn a_large_set_lists_each_folder_alone_and_has_a_new_version_when_it_is_made_again() {
+        for seal in [Seal::default(), Seal::temporary()] {
+            let dir = tempfile::tempdir().unwrap();
+            let store = FileStore::new(dir.path().join(FILES), seal, 100, false);
+            put(&store, "in", "a.b", "one");
+            let version = store.list("set", "in").unwrap().version;
+            (0..INDEX_FROM + 9).for_each(|job| put(&store, &format!("in{job}"), "out", "x"));
+            put(&store, "in2", "late", "xy");
+            assert_eq!(store.indexes().len(), 1);
+            assert_eq!(store.list("set", "in2").unwrap().files, [("late".into(), 2), ("out".into(), 1)].into());
+            assert!(version.is_some() && store.list("set", "in").unwrap().version == version);
+
+            let written = store.path("set", "in", "a.b", true).metadata().unwrap().modified().unwrap();
+            store.remove("set").unwrap();
+            assert!(store.indexes().is_empty() && store.list("set", "in2").unwrap().files.is_empty());
+            // The clock of a file system moves in steps.
+            while store.path("set", "in", "a.b", true).metadata().map_or(true, |it| it.modified().unwrap() == written) {
+                put(&store, "in", "a.b", "two");
+            }
+            assert_ne!(store.list("set", "in").unwrap().version, version);
+        }
+    }
 }

@@ -10,9 +10,8 @@ use crossbeam_channel::Receiver;
 use mutirao_bulk::exchange::Exchange;
 use mutirao_bulk::results::{Outcome, ResultsError, results};
 use mutirao_net::files::Remote;
-use mutirao_wire::files::{LEFT_BEHIND_FIELD, RESULT_FILE};
 use mutirao_wire::text::one_line;
-use mutirao_wire::{JobId, Json, ServiceName, Stream};
+use mutirao_wire::{JobId, ServiceName, Stream};
 
 use super::files::{self, copy_result, copy_stream, replace};
 use super::job_file_submit::progress;
@@ -105,18 +104,6 @@ fn print(job: &Outcome<'_, Work>, remote: &Remote, out: &mut dyn Write) -> io::R
     write(job, remote, Stream::Out, out).and(write(job, remote, Stream::Err, &mut io::stderr()))
 }
 
-/// The names of the files that a job has written, beside its streams and its result.
-fn own_files(job: &Outcome<'_, Work>, remote: &Remote) -> io::Result<Vec<String>> {
-    if !job.about.has_files || job.result.is_none() {
-        return Ok(Vec::new());
-    }
-    let is_own = |name: &str| ![RESULT_FILE, Stream::Out.as_str(), Stream::Err.as_str()].contains(&name);
-    match remote.list() {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        listing => Ok(listing?.files.into_keys().filter(|name| is_own(name)).collect()),
-    }
-}
-
 /// Writes the folder of a job. What an earlier command has saved there is replaced only by a complete output.
 fn save(job: &Outcome<'_, Work>, remote: &Remote, dir: &Path) -> io::Result<()> {
     // The id comes from the network and must not lead out of the directory.
@@ -143,15 +130,9 @@ fn save(job: &Outcome<'_, Work>, remote: &Remote, dir: &Path) -> io::Result<()> 
             outcome = outcome.and(saved).and(cut);
         }
     }
-    let names = own_files(job, remote)?;
-    let may_have_left = |result: &&Json| !names.is_empty() || result.as_str().contains(LEFT_BEHIND_FIELD);
-    if let Some(text) = job.result.filter(may_have_left).and_then(|result| files::left_behind(remote, result)) {
-        outcome = outcome.and(Err(io::Error::other(text)));
-    }
-    for name in names {
-        let files = folder.join("files");
-        fs::create_dir_all(&files).map_err(failed)?;
-        outcome = outcome.and(replace(&files.join(&name), &name, 0, |_, out| remote.download(&name, 0, out)));
+    if let Some(result) = job.result.filter(|_| job.about.has_files) {
+        let within = Path::new(folder.file_name().unwrap_or_default()).join("files");
+        outcome = outcome.and(files::save_own(remote, result, (dir, &within)));
     }
     let code = job.result.filter(|_| job.about.is_shell).and_then(exit_code).filter(|code| *code != 0);
     let code = code.unwrap_or(u8::from(job.status != "OK"));

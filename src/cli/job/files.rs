@@ -1,7 +1,6 @@
-//! The files of `node submit` and `node result`: uploads inputs, and saves outputs. A command that is killed during a
-//! transfer continues it when it is run again.
+//! The options of `node submit` for files, and the saving of outputs. A command that is killed during a download
+//! continues it when it is run again.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -12,31 +11,30 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use mutirao_api::ask::{AskError, Reply};
 use mutirao_api::connection::Connection;
 use mutirao_api::failover::Search;
-use mutirao_auth::nonce;
 use mutirao_command::credentials;
 use mutirao_net::files::Remote;
-use mutirao_store::{create_dir, default_base};
+use mutirao_net::files::tree::{self, Arrival, Content, at, inside, make_place, plain_name};
 use mutirao_wire::files::{
-    FILE_NAME, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, STDIN_FILE,
-    is_file_name,
+    LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, Listing, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE, is_reserved,
 };
-use mutirao_wire::{Body, JobId, JobRef, JobStatus, JobView, Json, ServiceName, Stream};
+use mutirao_wire::{Body, JobId, JobOptions, JobRef, JobStatus, JobView, Json, Stream};
 use uuid::Uuid;
 
+use super::inputs::{Inputs, Naming};
 use crate::cli::output::command_output::{self, CommandOutput};
 use crate::cli::path;
 
 /// From this size a transfer shows its progress, and an upload is worth a record for resuming it.
-const LARGE: u64 = 8 << 20;
+pub(super) const LARGE: u64 = 8 << 20;
 
 /// The options of `node submit` for files.
 #[derive(Args, Debug, Default)]
-#[group(id = "with_files", conflicts_with_all = ["file", "follow"])]
+#[group(id = "with_files", args = ["params_file", "output", "output_dir"], conflicts_with_all = ["file", "follow"])]
 pub(crate) struct FileArgs {
-    /// Send this file with the job, - for standard input; can be repeated. A command finds it in its working directory,
-    /// and a program gets its path
-    #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser())]
-    input: Vec<PathBuf>,
+    /// Send this file or directory with the job, - for standard input; can be repeated. A command finds it in its working
+    /// directory under the last part of the path, and a program gets its path
+    #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = path::parser(), conflicts_with = "follow")]
+    pub(crate) input: Vec<PathBuf>,
 
     /// Take PARAMS from this file, which may be longer than 60 KiB
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["params", "command"])]
@@ -46,7 +44,7 @@ pub(crate) struct FileArgs {
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser())]
     output: Vec<PathBuf>,
 
-    /// Wait, and save all files that the job has written in this directory
+    /// Wait, and save all files and directories that the job has written in this directory
     #[arg(long, value_name = "DIR", help_heading = "Files", value_parser = path::parser())]
     output_dir: Option<PathBuf>,
 }
@@ -62,85 +60,14 @@ impl FileArgs {
         Saving { files: &self.output, dir: self.output_dir.as_deref() }
     }
 
-    /// Uploads the inputs, and returns their set. `None` if the job has no files. Otherwise `master` stays with the one that
+    /// Uploads the inputs of one job and names them in its options, if it has files. `master` then stays with the one that
     /// has them.
-    pub(crate) fn upload(&self, master: &mut Connection) -> io::Result<Option<ServiceName>> {
+    pub(crate) fn upload(&self, master: &mut Connection, options: &mut JobOptions) -> io::Result<()> {
         self.saving().check()?;
-        let named = self.input.iter().map(|path| (if is_dash(path) { STDIN_FILE } else { name_of(path) }, path));
-        let mut files = BTreeMap::new();
-        let mut bytes = 0;
-        let mut identity = Some(String::new());
-        for (name, path) in named.chain(self.params_file.iter().map(|path| (PARAMS_FILE, path))) {
-            if !is_file_name(name) || files.contains_key(name) {
-                return Err(at(path)(io::Error::other(format!("expected {FILE_NAME}, which no other input has"))));
-            }
-            let (file, is_copy) = open(path).map_err(at(path))?;
-            let metadata = file.metadata()?;
-            let state = format!("{:?}", (name, fs::canonicalize(path).ok(), metadata.len(), metadata.modified()?));
-            identity = identity.filter(|_| !is_copy).map(|others| others + &state);
-            bytes += metadata.len();
-            files.insert(name, (file, metadata.len()));
-        }
-        if files.is_empty() && !self.saving().is_wanted() {
-            return Ok(None);
-        }
-        if master.masters().are_several() {
-            master.connect().map_err(io::Error::other)?;
-        }
-        let identity = identity.filter(|_| bytes >= LARGE).map(|files| format!("{}{files}", master.address()));
-        let record = identity.and_then(|identity| Record::open(&identity));
-        let set = record.as_ref().map_or_else(nonce, |record| record.set.clone());
-        let remote = remote(master, format!("/files/{set}"));
-        if files.is_empty() {
-            // A set exists only with a file.
-            remote.upload(STDIN_FILE, &mut io::empty(), false)?;
-        }
-        for (name, (mut file, bytes)) in files {
-            showing(&remote, name, bytes).upload(name, &mut file, record.is_some())?;
-        }
-        record.map_or(Ok(()), |record| fs::remove_file(record.path))?;
-        Ok(ServiceName::new(set))
+        let mut inputs = Inputs::find(&self.input, Naming::LastPart)?;
+        self.params_file.as_deref().map_or(Ok(()), |path| inputs.add_params(path))?;
+        if inputs.is_empty() && !self.saving().is_wanted() { Ok(()) } else { inputs.send(master, options) }
     }
-}
-
-/// Remembers the set of an upload until that has ended.
-struct Record {
-    path: PathBuf,
-    set: String,
-    _lock: File,
-}
-
-impl Record {
-    /// `None` if it cannot be stored, or another command uploads the same files. The upload then begins anew.
-    fn open(identity: &str) -> Option<Record> {
-        let dir = default_base().ok()?.join("uploads");
-        let path = dir.join(Uuid::new_v5(&Uuid::NAMESPACE_URL, identity.as_bytes()).to_string());
-        create_dir(&dir).ok()?;
-        let mut file = File::options().create(true).read(true).append(true).open(&path).ok()?;
-        file.try_lock().ok().filter(|()| path.exists())?;
-        let mut set = io::read_to_string(&file).ok()?;
-        if set.is_empty() {
-            set = nonce();
-            file.write_all(set.as_bytes()).ok()?;
-        }
-        ServiceName::new(&set).map(|_| Record { path, set, _lock: file })
-    }
-}
-
-/// Opens an input. A pipe is copied to a temporary file, so that its upload can be resumed; then `true` is returned.
-fn open(path: &Path) -> io::Result<(File, bool)> {
-    let mut pipe: Box<dyn io::Read> = match (!is_dash(path)).then(|| File::open(path)).transpose()? {
-        // The files of /proc claim to be empty.
-        Some(file) if file.metadata().is_ok_and(|it| it.is_file() && it.len() > 0) => return Ok((file, false)),
-        Some(other) => Box::new(other),
-        None => Box::new(io::stdin().lock()),
-    };
-    let (path, mut options) = (std::env::temp_dir().join(format!("mutirao-{}", nonce())), File::options());
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let mut copy = options.read(true).write(true).create_new(true).open(&path)?;
-    fs::remove_file(path)?;
-    io::copy(&mut pipe, &mut copy).map(|_| (copy, true))
 }
 
 impl Saving<'_> {
@@ -207,35 +134,58 @@ impl Saving<'_> {
     /// Returns whether the result, or the standard output of a command, was saved in place of a file.
     fn save(&self, remote: &Remote, job: &JobView, result: &Json) -> io::Result<bool> {
         self.check()?;
-        let files = remote.list()?.files;
-        let fetch = |name: &str, path: &Path| {
-            let bytes = files[name];
-            replace(path, &format!("{} {} {name}", job.job_id, job.attempt), bytes, |from, out| {
-                showing(remote, name, bytes).download(name, from, out)
-            })
-        };
+        let listing = remote.list()?;
+        let files = &listing.files;
+        let source = format!("{} {}", job.job_id, job.attempt);
         if let Some(dir) = self.dir {
-            files.keys().try_for_each(|name| fetch(name, &dir.join(name)))?;
+            save_all(remote, &listing, (dir, Path::new("")), Some(&source), &[])?;
         }
-        let is_own =
-            |name: &&str| ![RESULT_FILE, LEFT_BEHIND_FILE, Stream::Out.as_str(), Stream::Err.as_str()].contains(name);
-        let own: Vec<&str> = files.keys().map(String::as_str).filter(is_own).collect();
-        let only = own.iter().find(|name| **name == OUTPUT_FILE || own.len() == 1).filter(|_| self.files.len() == 1);
         // What a failed job has written must not replace a good file.
-        if job.status != JobStatus::Ok {
+        if job.status != JobStatus::Ok || self.files.is_empty() {
             return Ok(false);
         }
+        let executables = tree::executables(remote, &listing)?;
+        let fetch = |name: &str, path: &Path| {
+            let content = Content::Plain(remote, name, files[name]);
+            store(
+                Arrival { name: Path::new(name), is_executable: executables.contains(name), content },
+                path,
+                Some(&source),
+            )
+        };
+        let is_own = |name: &&str| {
+            !is_reserved(name)
+                && ![RESULT_FILE, LEFT_BEHIND_FILE, Stream::Out.as_str(), Stream::Err.as_str()].contains(name)
+        };
+        let own: Vec<&str> = files.keys().map(String::as_str).filter(is_own).collect();
+        let only = own.iter().find(|name| **name == OUTPUT_FILE || own.len() == 1).filter(|_| self.files.len() == 1);
+        let mut wanted = Vec::from_iter(self.files);
+        let mut unwanted = None;
+        if own.is_empty() || wanted.iter().any(|path| inside(path).is_some_and(|name| plain_name(&name).is_none())) {
+            tree::receive_packed(remote, &listing, &mut |arrival| {
+                match wanted.iter().position(|path| inside(path).as_deref() == Some(arrival.name)) {
+                    _ if arrival.content.is_dir() => {}
+                    Some(nth) => store(arrival, wanted.remove(nth), None)?,
+                    None => _ = unwanted.get_or_insert_with(|| arrival.name.to_owned()),
+                }
+                Ok(())
+            })?;
+        }
+        let hint =
+            unwanted.map(|name| format!("; it has written {name:?}, which --output-dir saves")).unwrap_or_default();
         let mut missing = Vec::new();
-        for path in self.files {
+        for path in wanted {
             match Some(name_of(path)).filter(|name| files.contains_key(*name)).or(only.copied()) {
                 Some(name) => fetch(name, path)?,
                 None if own.is_empty() && self.files.len() == 1 => {
-                    // What a job has printed must not replace a file that it has written in a place that is not delivered.
+                    // What a job has printed must not replace a file that it has written in another place.
                     let has_content = !is_dash(path) && path.metadata().is_ok_and(|it| it.len() > 0);
-                    if has_content && (is_empty(result) || left_behind(remote, result).is_some()) {
-                        return Err(at(path)(io::Error::other(
-                            "the job has delivered no such output; the file is unchanged",
-                        )));
+                    if has_content && (is_empty(result) || !hint.is_empty() || left_behind(remote, result).is_some()) {
+                        let detail = format!("the job has delivered no such output; the file is unchanged{hint}");
+                        return Err(at(path)(io::Error::other(detail)));
+                    }
+                    if !hint.is_empty() && !is_dash(path) {
+                        eprintln!("warning: {} gets what the job has printed{hint}", path.display());
                     }
                     match [Stream::Out.as_str(), RESULT_FILE].into_iter().find(|name| files.contains_key(*name)) {
                         Some(name) => fetch(name, path)?,
@@ -248,13 +198,69 @@ impl Saving<'_> {
         }
         match missing.is_empty() {
             true => Ok(false),
-            false => Err(io::Error::other(format!("{}: the job wrote no such file, only {own:?}", missing.join(", ")))),
+            false => {
+                Err(io::Error::other(format!("{}: the job wrote no such file, only {own:?}{hint}", missing.join(", "))))
+            }
         }
     }
 }
 
+/// Saves what a job has written beside its streams and its result, in a subdirectory of a directory.
+pub(crate) fn save_own(remote: &Remote, result: &Json, place: (&Path, &Path)) -> io::Result<()> {
+    let listing = match remote.list() {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        listing => listing?,
+    };
+    // Otherwise a file of such a name is one that the job itself has written.
+    let is_cut = |stream: &Stream| command_output::stream(result, *stream).is_some_and(|(_, is_cut)| is_cut);
+    let streams = [Stream::Out, Stream::Err].into_iter().filter(is_cut).map(|stream| stream.as_str());
+    let skipped = Vec::from_iter(streams.chain((result.as_str() == RESULT_IN_FILE).then_some(RESULT_FILE)));
+    save_all(remote, &listing, place, None, &skipped)?;
+    let may_have_left = listing.files.contains_key(LEFT_BEHIND_FILE) || result.as_str().contains(LEFT_BEHIND_FIELD);
+    may_have_left.then(|| left_behind(remote, result)).flatten().map_or(Ok(()), |text| Err(io::Error::other(text)))
+}
+
+/// Saves all outputs except those in `skipped`. They go into the subdirectory `within` of `dir`, which is created if
+/// there are any. One that finds its place taken keeps no others back. `source` is as in [`store`].
+fn save_all(
+    remote: &Remote,
+    listing: &Listing,
+    (dir, within): (&Path, &Path),
+    source: Option<&str>,
+    skipped: &[&str],
+) -> io::Result<()> {
+    let mut refusal = None;
+    tree::receive(remote, listing, &mut |arrival| {
+        if matches!(arrival.content, Content::Plain(_, name, _) if skipped.contains(&name)) {
+            return Ok(());
+        }
+        match make_place(dir, &within.join(arrival.name), arrival.content.is_dir()) {
+            Ok(_) if arrival.content.is_dir() => {}
+            Ok(path) => store(arrival, &path, source)?,
+            Err(error) => _ = refusal.get_or_insert(error),
+        }
+        Ok(())
+    })?;
+    refusal.map_or(Ok(()), |error| Err(io::Error::other(format!("an output is not saved: {error}"))))
+}
+
+/// Saves one file. `source` names the attempt that has written it, if a later command may continue the download.
+fn store(arrival: Arrival<'_>, path: &Path, source: Option<&str>) -> io::Result<()> {
+    match (arrival.content, source) {
+        (Content::Plain(remote, name, bytes), Some(source)) => {
+            let download = |from, out: &mut dyn Write| showing(remote, name, bytes).download(name, from, out);
+            replace(path, &format!("{source} {name}"), bytes, download)?;
+        }
+        (content, _) => replace(path, &arrival.name.to_string_lossy(), 0, |_, out| content.copy_to(out))?,
+    }
+    if arrival.is_executable && !is_dash(path) && !path.starts_with("/dev") && path.is_file() {
+        File::open(path).and_then(|file| tree::make_executable(&file)).map_err(at(path))?;
+    }
+    Ok(())
+}
+
 /// Says what a job has created that its worker cannot deliver, if there is anything.
-pub(crate) fn left_behind(remote: &Remote, result: &Json) -> Option<String> {
+fn left_behind(remote: &Remote, result: &Json) -> Option<String> {
     let mut names = Vec::new();
     match result.value().get(LEFT_BEHIND_FIELD).and_then(|names| names.as_str()) {
         Some(text) => names.extend(text.bytes()),
@@ -264,7 +270,9 @@ pub(crate) fn left_behind(remote: &Remote, result: &Json) -> Option<String> {
         None => return None,
     }
     let names = mutirao_wire::text::one_line(String::from_utf8_lossy(&names).trim_end());
-    Some(format!("only plain files are outputs, not directories or links, so these were left behind: {names}"))
+    Some(format!(
+        "links, special files and what the master does not take cannot be outputs, so these were left behind: {names}"
+    ))
 }
 
 /// Whether a command has printed nothing on standard output, or another service has no result.
@@ -362,7 +370,7 @@ pub(crate) fn results(master: &Connection, job: &JobId) -> Remote {
 }
 
 /// Adds a progress bar for a large file. It is shown only on a terminal.
-fn showing(remote: &Remote, name: &str, bytes: u64) -> Remote {
+pub(super) fn showing(remote: &Remote, name: &str, bytes: u64) -> Remote {
     let mut remote = remote.clone();
     if bytes >= LARGE {
         let style = ProgressStyle::with_template("{msg} {wide_bar} {bytes}/{total_bytes}, {eta} left");
@@ -373,15 +381,10 @@ fn showing(remote: &Remote, name: &str, bytes: u64) -> Remote {
     remote
 }
 
-fn is_dash(path: &Path) -> bool {
+pub(super) fn is_dash(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
 fn name_of(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
-}
-
-/// Puts the path in front of an error.
-fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
-    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }

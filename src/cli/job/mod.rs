@@ -8,6 +8,7 @@ pub(super) mod collect;
 pub(super) mod each;
 pub(super) mod each_inputs;
 pub(super) mod files;
+pub(super) mod inputs;
 pub(super) mod job_args;
 pub(super) mod job_file_submit;
 pub(super) mod job_output;

@@ -9,7 +9,7 @@ use mutirao_api::ask::{self, AskError, Conversation, Reply, follow};
 use mutirao_api::failover::go_to_key;
 use mutirao_api::waiting::{Waiting, nobody_offers};
 use mutirao_bulk::fields::{keeping_output, new_key, parse_key};
-use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch, literal};
+use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch};
 
 use super::files::FileArgs;
 use super::job_args::JobSettings;
@@ -75,7 +75,7 @@ pub(crate) struct SubmitArgs {
     pub(crate) json: bool,
 
     #[command(flatten)]
-    files: FileArgs,
+    pub(crate) files: FileArgs,
 }
 
 const EXAMPLES: &str = "\
@@ -131,8 +131,9 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
     if let Some(away) = args.key.as_ref().and_then(|key| go_to_key(&mut master, key)) {
         eprintln!("note: {away} does not answer, so it is not known whether it has a job with this key");
     }
-    let options = match args.files.upload(&mut master) {
-        Ok(files) => keeping_output(&submit, literal!(JobOptions { files, ..args.job.options() })),
+    let mut options = args.job.options();
+    let options = match args.files.upload(&mut master, &mut options) {
+        Ok(()) => keeping_output(&submit, options),
         Err(error) => return exit::error(exit::FAILURE, error),
     };
     let mut open = |address: &Address| {

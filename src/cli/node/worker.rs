@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use mutirao_api::worker_defaults;
 use mutirao_command::options::{OptionError, check};
-use mutirao_command::values::{self, BindHost, Discovery, Label, Peer, Peers, Span};
+use mutirao_command::values::{self, BindHost, Bytes, Discovery, Label, Peer, Peers, Span};
 use mutirao_machine::WorkerConfig;
 use mutirao_net::DISCOVERY_PORT;
 use mutirao_service::SumRange;
@@ -37,6 +37,10 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "DIR", help_heading = "Work", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     services: Option<PathBuf>,
+
+    /// Maximum size of the inputs that are kept for later jobs of the same batch [default: 10G]
+    #[arg(long, value_name = "BYTES", help_heading = "Work")]
+    max_cache_bytes: Option<Bytes>,
 
     /// Offer shell.run, which runs any command for anybody who can submit jobs to the master. Not available if other
     /// machines can reach a master that has no secret
@@ -151,7 +155,8 @@ impl WorkerArgs {
         }
         each! {
             master, slots, services, allow_exec, allow_exec_from_anybody, grace, name, port, host, insecure,
-            discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file, work
+            discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file, work,
+            max_cache_bytes
         }
     }
 
@@ -208,6 +213,7 @@ impl WorkerArgs {
         };
         let mut options = Options::resolve(args, Some(worker))?;
         options.setup.config.commands_for_anybody = exec_from_anybody;
+        options.setup.security.max_cache_bytes = self.max_cache_bytes.map(|bytes| bytes.0);
         if let Some(Span(work)) = self.work {
             options.setup.services.services.push(Box::new(SumRange(work)));
         }

@@ -27,7 +27,7 @@ fn the_example_of_each_operation_is_a_valid_request() {
     for (path, item) in document["paths"].as_object().unwrap() {
         // The node would poll the address in the example of /register.
         let Some(operation) = item.get("post").filter(|_| path != "/register") else { continue };
-        let target = path.replace("{service}/{method}", "system/echo");
+        let target = path.replace("{service}/{method}", "system/echo").replace("{set}", "example");
         let reply =
             post(master.node.port, &target, &operation["requestBody"]["content"]["application/json"]["example"]);
         assert_ne!(reply.status, 400, "{path}: {}", reply.text());

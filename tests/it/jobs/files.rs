@@ -138,7 +138,10 @@ fn plain_http_uploads_resumes_and_downloads_until_the_job_is_forgotten() {
     let put = |range, body| request(port, "PUT /files/s/a", &[&format!("Content-Range: bytes {range}/6")], body);
     let raw = |rest| send(port, format!("PUT /files/s/b HTTP/1.1\r\nHost: localhost\r\n{rest}")).response().status;
     assert_eq!(put("0-2", "abc").json(), json!({"bytes": 3, "complete": false}));
-    assert_eq!(get(port, "/files/s").json(), json!({"files": {}, "partial": {"a": 3}}));
+    assert_eq!(
+        get(port, "/files/s").json(),
+        json!({"files": {}, "partial": {"a": 3}, "max_bytes": 1_000_000_u64 << 30})
+    );
     assert_eq!([put("4-5", "ef").status, put("3-5", "d").status, get(port, "/files/s/a").status], [416, 400, 404]);
     assert_eq!(put("3-5", "def").json()["complete"], true);
     assert_eq!(raw("Expect: 100-continue\r\nContent-Length: 900000000000000\r\n\r\n"), 507);

@@ -26,4 +26,6 @@ mod history;
 mod maintenance;
 #[cfg(unix)]
 mod slots;
+#[cfg(unix)]
+mod trees;
 mod why;

@@ -282,6 +282,12 @@ impl<'a> CoreView<'a> {
         Some((queue.options_of(number)?.files.as_ref()?, queue.view(number, now, false)?))
     }
 
+    /// The jobs whose outputs must be among the files of this set that are being copied to another master.
+    pub fn jobs_to_push(self, set: &ServiceName, to: &Address, now: Time) -> Vec<JobView> {
+        let numbers = self.node().copies.iter().flat_map(|copies| copies.jobs_to_push(set, to));
+        numbers.filter_map(|number| self.node().queue.view(number, now, false)).collect()
+    }
+
     /// The sets of files that must be kept. A set may appear several times.
     pub fn file_sets_in_use(self) -> impl Iterator<Item = &'a ServiceName> {
         self.node().queue.file_sets()

@@ -148,6 +148,33 @@ impl Remote {
         })
     }
 
+    /// Uploads what the master lacks of a file with so many bytes. `has`: a listing of the folder, whose file of this
+    /// name, if there is one, is from this file.
+    pub fn upload_missing(
+        &self,
+        has: &Listing,
+        name: &str,
+        bytes: u64,
+        file: &mut (impl Read + Seek),
+    ) -> io::Result<()> {
+        let is_begun = has.partial.contains_key(name);
+        if !is_begun && has.files.get(name) == Some(&bytes) { Ok(()) } else { self.upload(name, file, is_begun) }
+    }
+
+    /// Makes the master keep this set for 24 hours even if no job uses it, or ends that.
+    pub fn hold(&self, holds: bool) -> io::Result<()> {
+        let remote = Remote { path: format!("{}?hold={holds}", self.path), ..self.clone() };
+        remote.persist("the hold on the files", || {
+            let mut link = remote.request("POST", "", "Content-Length: 0\r\n")?;
+            remote.response(&mut link, 200).map(drop)
+        })
+    }
+
+    /// Waits for some time. Fails if the transfers are stopped.
+    pub(super) fn pause(&self, time: Duration) -> io::Result<()> {
+        if self.stop.recv_timeout(time) == Err(RecvTimeoutError::Disconnected) { Err(stopped()) } else { Ok(()) }
+    }
+
     /// Writes a file to `out`, from byte `at` on, which must be 0 or inside the file.
     pub fn download(&self, name: &str, mut at: u64, out: &mut dyn Write) -> io::Result<()> {
         self.persist(name, || {
@@ -199,8 +226,8 @@ impl Remote {
                 Err(Fault::Cut(_)) if self.is_known.get() && since.elapsed() < AWAY => {}
                 Err(Fault::Cut(error) | Fault::Final(error)) => break error,
             }
-            if self.stop.recv_timeout(pauses.fail()) == Err(RecvTimeoutError::Disconnected) {
-                break stopped();
+            if let Err(error) = self.pause(pauses.fail()) {
+                break error;
             }
         };
         Err(io::Error::new(error.kind(), format!("cannot transfer {what} (master {}): {error}", self.address.borrow())))

@@ -5,10 +5,14 @@
 //!   server   serves one request for a file
 //!   client   uploads and downloads, and resumes them; also for the command line
 //!   worker   fetches the inputs before a run, and delivers the outputs after it
+//!   cache    keeps the inputs of a batch on its worker
+//!   tree     packs and unpacks directories; also for the command line
 //! ```
 
+mod cache;
 mod client;
 mod server;
+pub mod tree;
 mod worker;
 
 use std::collections::VecDeque;
@@ -21,10 +25,10 @@ pub use client::Remote;
 use mutirao_auth::{Rights, nonce};
 use mutirao_core::{CoreInput, FilePush};
 use mutirao_machine::{Config, RunId};
-use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_sorted::SortedMap;
 use mutirao_store::Seal;
 use mutirao_store::files::{FILES, FileStore, WORK};
-use mutirao_wire::files::{FileOrder, folder_of};
+use mutirao_wire::files::{FileOrder, INPUTS, OWNER, folder_of};
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Durability, JobOrder, JobStatus, Role, ServiceName};
@@ -34,6 +38,7 @@ use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
 
 pub(crate) const DEFAULT_MAX_BYTES: u64 = 1 << 30;
+pub(crate) const DEFAULT_CACHE_BYTES: u64 = 10 << 30;
 
 /// A set that no job uses is deleted after this time. Until then its upload can be resumed.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
@@ -43,6 +48,9 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// Released sets are collected for this long, because each sweep looks at all jobs with files.
 const SWEEP_PAUSE: Duration = Duration::from_secs(1);
+
+/// How often a worker looks for inputs that it has kept for too long.
+const TIDY_PAUSE: Duration = Duration::from_secs(60);
 
 const MAX_PUSHES: usize = 8;
 
@@ -59,6 +67,8 @@ pub(super) struct Files {
     sweep_at: Time,
     search_at: Time,
     runs: SortedMap<RunId, worker::FileRun>,
+    cache: Arc<cache::Cache>,
+    tidy_at: Time,
 }
 
 impl Files {
@@ -77,6 +87,8 @@ impl Files {
         let max_bytes = storage.max_file_bytes;
         Files {
             store: Arc::new(FileStore::new(dir, seal, max_bytes, config.queue.durability == Durability::Fsync)),
+            cache: Arc::new(cache::Cache::new(scratch.join("cache"), storage.max_cache_bytes)),
+            tidy_at: Time::ZERO,
             scratch,
             serving: 0,
             pushing: 0,
@@ -143,6 +155,10 @@ impl Reactor {
             self.files.sweep_at = self.now + SWEEP_PAUSE;
             self.sweep();
         }
+        if self.files.tidy_at <= self.now {
+            self.files.tidy_at = self.now + TIDY_PAUSE;
+            self.tidy_cache();
+        }
     }
 
     fn push_set(&mut self, set: ServiceName, to: Address) {
@@ -150,11 +166,19 @@ impl Reactor {
         let tls = self.guard.certificates.clone().filter(|own| own.has_authority() && !is_open);
         let remote = Remote::of_node(to.clone(), tls, set.as_str(), self.ticket(&set, "*", HOUR));
         let (store, id) = (Arc::clone(&self.files.store), set.to_string());
+        // The set of a batch may have the outputs of thousands of other jobs.
+        let jobs = self.node.view().jobs_to_push(&set, &to, self.now);
+        let folders = Vec::from_iter([INPUTS, OWNER].map(String::from).into_iter().chain(jobs.iter().map(folder_of)));
         let push = move || {
-            for (folder, listing) in store.list(&id)? {
+            for folder in folders {
+                let files = store.list(&id, &folder)?.files;
+                if files.is_empty() {
+                    continue;
+                }
                 let remote = remote.in_folder(&folder);
-                for name in listing.files.keys() {
-                    remote.upload(name, &mut store.read(&id, &folder, name)?, true)?;
+                let has = remote.list()?;
+                for (name, bytes) in &files {
+                    remote.upload_missing(&has, name, *bytes, &mut store.read(&id, &folder, name)?)?;
                 }
             }
             Ok(())
@@ -167,7 +191,8 @@ impl Reactor {
         });
     }
 
-    /// Deletes the sets that were released or abandoned, except those in use. One sweep runs at a time.
+    /// Deletes the sets that were released or abandoned, except those in use. A hold protects a set until it counts as
+    /// abandoned. One sweep runs at a time.
     fn sweep(&mut self) {
         let released = mem::take(&mut self.files.released);
         let searches = self.files.search_at <= self.now;
@@ -179,15 +204,17 @@ impl Reactor {
         let (store, next) = (Arc::clone(&self.files.store), mem::replace(&mut self.files.sweep_at, Time::FAR));
         let find = move || {
             let idle = if searches { store.idle_sets(ABANDONED_AFTER) } else { Vec::new() };
-            Ok(released.iter().map(ToString::to_string).filter(|set| store.has(set)).chain(idle).collect())
+            let released = released.iter().map(ToString::to_string).filter(|set| store.has(set));
+            Ok(released.map(|set| (set, false)).chain(idle.into_iter().map(|set| (set, true))).collect())
         };
-        self.in_background(find, move |reactor, found: io::Result<SortedSet<String>>| {
+        self.in_background(find, move |reactor, found: io::Result<SortedMap<String, bool>>| {
             let (mut unused, store) = (found.unwrap_or_default(), Arc::clone(&reactor.files.store));
             if !unused.is_empty() {
                 reactor.node.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
             }
             let remove = move || {
-                for error in unused.iter().filter_map(|set| store.remove(set).err()) {
+                let due = unused.iter().filter(|(set, is_abandoned)| **is_abandoned || !store.is_held(set));
+                for error in due.filter_map(|(set, _)| store.remove(set).err()) {
                     log::warn!(target: super::LOG, "cannot delete files that no job uses: {error}");
                 }
                 Ok(())

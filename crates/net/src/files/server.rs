@@ -9,7 +9,7 @@ use mutirao_http::{Operation, Response, Transfer};
 use mutirao_machine::LinkId;
 use mutirao_store::files::{FileStore, Upload};
 use mutirao_wire::files::OWNER;
-use mutirao_wire::{ErrorCode, MAX_NAME_BYTES};
+use mutirao_wire::{ErrorCode, MAX_NAME_BYTES, ServiceName};
 use serde_json::json;
 use socket2::SockRef;
 
@@ -36,6 +36,7 @@ impl Reactor {
         let mut stream = connection.stream;
         let taken = taken.and(self.poll.registry().deregister(stream.socket()));
         let backup = self.backup_source();
+        let released = ServiceName::new(&transfer.set).filter(|_| matches!(transfer.operation, Operation::Hold(false)));
         let serve = move || {
             taken?;
             let socket = SockRef::from(&*stream.socket());
@@ -48,6 +49,7 @@ impl Reactor {
         self.files.serving += 1;
         self.in_background(serve, |reactor, result| {
             reactor.files.serving -= 1;
+            reactor.files.released.extend(released);
             if let Err(error) = result {
                 log::debug!(target: crate::LOG, "a transfer of a file was cut: {error}");
             }
@@ -69,8 +71,8 @@ fn serve(
             Some(refusal) => Ok(refusal),
             None => return close(stream),
         },
-        Operation::List => store.list(set).map(|mut all| {
-            let mut listing = json!(all.remove(folder).unwrap_or_default());
+        Operation::List => store.list(set, folder).map(|listing| {
+            let mut listing = json!(listing);
             if let Ok(owner) =
                 store.read(set, OWNER, OWNER).and_then(|file| io::read_to_string(file.take(MAX_NAME_BYTES as u64)))
             {
@@ -79,6 +81,7 @@ fn serve(
             Response::json(&listing)
         }),
         Operation::Delete => store.remove(set).map(|()| Response::json(&json!({"deleted": set}))),
+        Operation::Hold(holds) => store.hold(set, holds).map(|()| Response::json(&json!({"held": holds}))),
         Operation::Get { range, head_only } => store.read(set, folder, name).and_then(|mut file| {
             let (response, from, bytes) = select(range, file.seek(SeekFrom::End(0))?);
             file.seek(SeekFrom::Start(from))?;

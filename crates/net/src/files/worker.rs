@@ -3,38 +3,42 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::path::PathBuf;
+use std::mem;
+use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 
 use crossbeam_channel::{Sender, bounded};
 use mutirao_auth::nonce;
 use mutirao_machine::{Input, Outcome, Run, RunId};
 use mutirao_service::{Failure, Workspace};
-use mutirao_sorted::SortedMap;
-use mutirao_store::disk::create_scratch_dir;
-use mutirao_store::files::check_room;
 use mutirao_wire::files::{
-    FILE_NAME, FileOrder, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, MAX_FILES, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE,
-    is_file_name, is_optional,
+    FILE_NAME, FOR_ONE_JOB, FileOrder, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, MAX_FILES, MAX_TREE_ENTRIES, OUTPUT_FILE,
+    PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, is_optional,
 };
 use mutirao_wire::slots::FILES_OUT_OF_REACH;
-use mutirao_wire::{Address, Json, MAX_JSON_BYTES, ServiceName};
+use mutirao_wire::{Address, Json, MAX_JSON_BYTES, ServiceName, Stream};
 use serde_json::Value;
 
 use super::Remote;
+use super::cache::{Cache, Inputs, Stamps};
+use super::tree::{Item, Parcel, fits_archive, plain_name, refused, walk};
 use crate::event_loop::reactor::Reactor;
 
 /// A longer file of parameters is not read into memory. The service gets only its path.
 const MAX_READ_PARAMS: u64 = 16 << 20;
 
-/// The inputs of a run, each with its time of modification.
-type Inputs = SortedMap<String, SystemTime>;
+/// What a run has got from its master.
+#[derive(Default)]
+struct Fetched {
+    inputs: Inputs,
+    /// The size of the largest archive of outputs. `None` for a master that takes none.
+    archive_bytes: Option<u64>,
+}
 
 pub(super) struct FileRun {
     workspace: Arc<Workspace>,
     outputs: Remote,
-    inputs: Inputs,
+    fetched: Fetched,
     /// The files are at another master than that of this worker.
     is_guest: bool,
     /// Dropped to stop the transfers.
@@ -63,7 +67,10 @@ impl Reactor {
         let tls = self.guard.certificates.clone().filter(|_| !is_plain);
         let borrower = order.master.as_deref().and_then(|address| borrower_at(address, master));
         let is_guest = borrower.is_some();
-        let mut remote = Remote::of_node(borrower.unwrap_or_else(|| master.clone()), tls, &order.set, order.ticket);
+        let source = borrower.unwrap_or_else(|| master.clone());
+        // The name of a set includes that of its user.
+        let cached_as = (!order.set.ends_with(FOR_ONE_JOB)).then(|| format!("{source} {}", order.set));
+        let mut remote = Remote::of_node(source, tls, &order.set, order.ticket);
         let (wanted, stop) = bounded(0);
         // A borrower that this worker has never reached may be out of its reach, and is not waited for.
         (remote.stop, remote.is_known) = (stop, (!is_guest).into());
@@ -72,22 +79,23 @@ impl Reactor {
         let entry = FileRun {
             workspace: Arc::clone(&workspace),
             outputs,
-            inputs: Inputs::new(),
+            fetched: Fetched::default(),
             is_guest,
             wanted: Some(wanted),
         };
         self.files.runs.insert(id, entry);
         let (run, begun) = (Run { service, params, ..run }, self.now);
         if is_optional {
-            self.run_with_files(run, Inputs::new());
+            self.run_with_files(run, Fetched::default());
             return None;
         }
+        let cache = Arc::clone(&self.files.cache);
         self.in_background(
-            move || fetch(&remote, &workspace),
+            move || fetch(&remote, &cache, cached_as, &workspace),
             move |reactor, fetched| match fetched {
-                Ok((inputs, params)) => {
+                Ok((fetched, params)) => {
                     let timeout = run.timeout.saturating_sub(reactor.now.since(begun));
-                    reactor.run_with_files(Run { params: params.unwrap_or(run.params), timeout, ..run }, inputs);
+                    reactor.run_with_files(Run { params: params.unwrap_or(run.params), timeout, ..run }, fetched);
                 }
                 Err(error) => reactor.end_with_files(id, failure_of(&error, is_guest)),
             },
@@ -95,12 +103,23 @@ impl Reactor {
         None
     }
 
-    fn run_with_files(&mut self, run: Run, inputs: Inputs) {
+    fn run_with_files(&mut self, run: Run, fetched: Fetched) {
         let Some(entry) = self.files.runs.get_mut(&run.run) else { return };
-        entry.inputs = inputs;
+        entry.fetched = fetched;
         let (id, services) = (run.run, self.services.as_ref().filter(|_| entry.wanted.is_some()));
         if !services.is_some_and(|services| services.run_in(run, Arc::clone(&entry.workspace))) {
             self.end_with_files(id, Failure::broken("this worker cannot give files to its services").into());
+        }
+    }
+
+    pub(super) fn tidy_cache(&self) {
+        if !self.files.cache.is_empty() {
+            let cache = Arc::clone(&self.files.cache);
+            let tidy = move || {
+                cache.tidy();
+                Ok(())
+            };
+            self.in_background(tidy, |_, _| {});
         }
     }
 
@@ -120,12 +139,15 @@ impl Reactor {
     }
 
     fn end_with_files(&mut self, run: RunId, mut outcome: Outcome) {
-        let Some(entry) = self.files.runs.get(&run) else { return };
-        let (workspace, remote, inputs) = (Arc::clone(&entry.workspace), entry.outputs.clone(), entry.inputs.clone());
+        let Some(entry) = self.files.runs.get_mut(&run) else { return };
+        let workspace = Arc::clone(&entry.workspace);
+        let remote = entry.outputs.clone();
+        let fetched = mem::take(&mut entry.fetched);
+        let cache = Arc::clone(&self.files.cache);
         let delivers = entry.wanted.is_some() && workspace.is_used();
         let is_guest = entry.is_guest;
         let step = move || {
-            if delivers && let Err(error) = deliver(&remote, &workspace, &inputs, &mut outcome) {
+            if delivers && let Err(error) = deliver(&remote, &workspace, &fetched, &mut outcome) {
                 log::warn!(target: crate::LOG, "outputs of a job are lost: {error}");
                 // A command that only printed too much is not repeated. Its result says what was left out.
                 if is_guest && is_passing(&error) {
@@ -134,6 +156,7 @@ impl Reactor {
                     outcome = with_lost_outputs(outcome, &error);
                 }
             }
+            cache.take_back(fetched.inputs, &workspace.dir());
             // What remains is deleted when the node ends.
             let _ = fs::remove_dir_all(&workspace.root);
             Ok(outcome)
@@ -188,30 +211,25 @@ fn failure_of(error: &io::Error, is_guest: bool) -> Outcome {
     }
 }
 
-/// An error that another attempt would have, too.
-fn refused(detail: impl Into<String>) -> io::Error {
-    io::Error::new(ErrorKind::InvalidInput, detail.into())
-}
-
-/// Downloads the inputs. Also returns the parameters, if they are among them.
-fn fetch(remote: &Remote, workspace: &Workspace) -> io::Result<(Inputs, Option<Json>)> {
-    let (listing, dir, mut inputs) = (remote.list()?, workspace.dir(), Inputs::new());
+/// Puts the inputs into the workspace. Also returns the parameters, if they are among them. `cached_as` names the master and
+/// the set, if other runs may want the same inputs.
+fn fetch(
+    remote: &Remote,
+    cache: &Cache,
+    cached_as: Option<String>,
+    workspace: &Workspace,
+) -> io::Result<(Fetched, Option<Json>)> {
+    // Each run asks, so the master decides anew whether it may read the set.
+    let listing = remote.list()?;
+    let dir = workspace.dir();
     if let Some(name) = listing.partial.keys().next() {
         return Err(refused(format!("the upload of `{name}` was not complete when the job began")));
     }
     if listing.files.is_empty() {
         return Err(refused("the master has no files in the set that FILES names; upload them before the job"));
     }
-    let bytes = listing.files.values().copied().fold(0, u64::saturating_add);
-    let prepared = create_scratch_dir(&dir).and_then(|()| check_room(&dir, bytes, 0));
-    prepared.map_err(|error| io::Error::other(format!("the worker cannot store the inputs: {error}")))?;
-    for name in listing.files.keys() {
-        let mut file = File::create(dir.join(name))?;
-        remote.download(name, 0, &mut file)?;
-        // Times are coarse. With an earlier one, any change by the service shows.
-        file.set_modified(SystemTime::now() - Duration::from_secs(5))?;
-        inputs.insert(name.clone(), file.metadata()?.modified()?);
-    }
+    let key = cached_as.zip(listing.version.as_ref()).map(|(set, version)| format!("{set} {version}"));
+    let inputs = cache.provide(remote, &listing, key, &dir)?;
     let mut params = None;
     if listing.files.get(PARAMS_FILE).is_some_and(|bytes| *bytes <= MAX_READ_PARAMS) {
         let text = fs::read(dir.join(PARAMS_FILE))?;
@@ -219,34 +237,41 @@ fn fetch(remote: &Remote, workspace: &Workspace) -> io::Result<(Inputs, Option<J
         params =
             Some(Json::compact(json.map_err(|error| refused(format!("{PARAMS_FILE} is not JSON: {error}")))?.get()));
     }
-    workspace.set_inputs(inputs.keys());
-    Ok((inputs, params))
+    let at_top = inputs.stamps.keys().filter(|name| name.iter().count() == 1);
+    workspace.set_inputs(at_top.map(|name| name.as_path()));
+    Ok((Fetched { inputs, archive_bytes: listing.max_bytes }, params))
 }
 
 /// Uploads the files that are new or changed, and what is too long for the result. A file that is refused
 /// does not keep the others back; the error names it.
-fn deliver(remote: &Remote, workspace: &Workspace, inputs: &Inputs, outcome: &mut Outcome) -> io::Result<()> {
+fn deliver(remote: &Remote, workspace: &Workspace, fetched: &Fetched, outcome: &mut Outcome) -> io::Result<()> {
     if let Outcome::Ok(result) = outcome
         && result.as_str().len() > MAX_JSON_BYTES
     {
         fs::write(workspace.root.join(RESULT_FILE), format!("{result}\n"))?;
         *result = Json::trusted(RESULT_IN_FILE);
     }
-    let (mut outputs, left_behind) = outputs_of(workspace, inputs)?;
-    if !left_behind.is_empty() {
-        name_left_behind(&left_behind, workspace, &mut outputs, outcome)?;
+    let mut outputs = Outputs { archive_bytes: fetched.archive_bytes, ..Outputs::default() };
+    let dir = workspace.dir();
+    if dir.symlink_metadata().is_ok_and(|it| it.is_dir()) {
+        walk(&dir, Path::new(""), &mut |name, path| outputs.add(name, path, &fetched.inputs.stamps))?;
     }
-    if outputs.len() > MAX_FILES {
-        return Err(refused(format!("the job wrote {} files; expected at most {MAX_FILES}", outputs.len())));
+    if !outputs.left_behind.is_empty() {
+        name_left_behind(&outputs.left_behind, workspace, outcome)?;
     }
-    let mut refusals = Vec::new();
-    for (name, path) in &outputs {
-        if !is_file_name(name) {
-            refusals.push(format!("the job wrote {name:?}; expected {FILE_NAME}"));
-            continue;
-        }
-        let file = File::open(path).map_err(|error| refused(error.to_string()));
-        match file.and_then(|mut file| remote.upload(name, &mut file, false)) {
+    let beside = [OUTPUT_FILE, RESULT_FILE, LEFT_BEHIND_FILE, Stream::Out.as_str(), Stream::Err.as_str()];
+    for name in beside.iter().filter(|name| workspace.root.join(name).exists()) {
+        outputs.add(Path::new(name), &workspace.root.join(name), &Stamps::new())?;
+    }
+    let Outputs { parcel, mut refusals, archive_bytes, .. } = outputs;
+    let count = parcel.plain.len() + parcel.packed.len();
+    let most = if archive_bytes.is_some() { MAX_TREE_ENTRIES } else { MAX_FILES };
+    if count > most {
+        return Err(refused(format!("the job wrote {count} files; expected at most {most}")));
+    }
+    for mut part in parcel.into_parts(archive_bytes, &beside)? {
+        let name = part.name.clone();
+        match remote.upload(&name, &mut part, false) {
             Err(error) if is_passing(&error) => return Err(error),
             Err(error) => refusals.push(format!("the output {name:?} is lost: {error}")),
             Ok(()) => {}
@@ -255,39 +280,54 @@ fn deliver(remote: &Remote, workspace: &Workspace, inputs: &Inputs, outcome: &mu
     if refusals.is_empty() { Ok(()) } else { Err(refused(some_of(&refusals, "; "))) }
 }
 
-/// The new and changed files by their names, and the names of what cannot be an output: links, special files, and
-/// directories that are not empty.
-fn outputs_of(workspace: &Workspace, inputs: &Inputs) -> io::Result<(SortedMap<String, PathBuf>, Vec<String>)> {
-    let mut outputs = SortedMap::new();
-    let mut left_behind = Vec::new();
-    for dir in [workspace.dir(), workspace.root.clone()].iter().filter(|dir| dir.exists()) {
-        for entry in fs::read_dir(dir)? {
-            let entry = entry?;
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let metadata = entry.metadata()?;
-            if metadata.is_file() {
-                if inputs.get(&name) != Some(&metadata.modified()?) {
-                    outputs.insert(name, entry.path());
-                }
-            } else if !metadata.is_dir() {
-                left_behind.push(name);
-            } else if entry.path() != workspace.dir() && !fs::read_dir(entry.path()).is_ok_and(|it| it.count() == 0) {
-                left_behind.push(name + "/");
+/// What a run has created or changed.
+#[derive(Default)]
+struct Outputs {
+    /// As in [`Fetched`].
+    archive_bytes: Option<u64>,
+    parcel: Parcel,
+    /// The names of links, of special files, and of what is in a directory and cannot be sent. They do not fail the job,
+    /// because programs leave much in directories that nobody wants.
+    left_behind: Vec<String>,
+    /// Why files at the top cannot be sent. They fail the job.
+    refusals: Vec<String>,
+}
+
+impl Outputs {
+    /// Adds something that is in the directory of a run, unless it is an input. Returns whether to look into it.
+    fn add(&mut self, name: &Path, path: &Path, inputs: &Stamps) -> io::Result<bool> {
+        let metadata = path.symlink_metadata();
+        let is_dir = metadata.as_ref().is_ok_and(|it| it.is_dir());
+        let is_input = |metadata| inputs.get(name).is_some_and(|stamp| stamp.has_content_of(metadata));
+        let is_input = metadata.as_ref().is_ok_and(is_input);
+        let item = metadata.ok().filter(|it| it.is_dir() || it.is_file());
+        let item = item.map(|metadata| Item { name: name.to_owned(), source: path.to_owned(), metadata, copy: None });
+        let has_place = self.parcel.packed.len() + MAX_FILES < MAX_TREE_ENTRIES;
+        let fits = |item: &Item| has_place && self.archive_bytes.is_some_and(|bytes| fits_archive(item, bytes));
+        let is_readable = || if is_dir { fs::read_dir(path).is_ok() } else { File::open(path).is_ok() };
+        match item {
+            Some(_) if is_input && (!is_dir || is_readable()) => return Ok(is_dir),
+            Some(item) if !is_dir && plain_name(name).is_some() => match File::open(path) {
+                Ok(_) => self.parcel.add(item),
+                Err(error) => self.refusals.push(format!("the output {name:?} is lost: {error}")),
+            },
+            Some(item) if fits(&item) && is_readable() => {
+                self.parcel.add(item);
+                return Ok(is_dir);
             }
+            Some(_) if !is_dir && self.archive_bytes.is_none() => {
+                self.refusals.push(format!("the job wrote {name:?}; expected {FILE_NAME}"));
+            }
+            Some(_) if is_dir && fs::read_dir(path).is_ok_and(|mut it| it.next().is_none()) => {}
+            _ => self.left_behind.push(format!("{}{}", name.display(), if is_dir { "/" } else { "" })),
         }
+        Ok(false)
     }
-    left_behind.sort();
-    Ok((outputs, left_behind))
 }
 
 /// Names what is left behind in the result of a command. The result of another service is not ours to change, and that
 /// of a command may be full, so then the names go into a file.
-fn name_left_behind(
-    names: &[String],
-    workspace: &Workspace,
-    outputs: &mut SortedMap<String, PathBuf>,
-    outcome: &mut Outcome,
-) -> io::Result<()> {
+fn name_left_behind(names: &[String], workspace: &Workspace, outcome: &mut Outcome) -> io::Result<()> {
     let names = some_of(&Vec::from_iter(names.iter().map(|name| format!("{name:?}"))), ", ");
     if let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = outcome
         && let Value::Object(mut fields) = result.value()
@@ -300,10 +340,7 @@ fn name_left_behind(
             return Ok(());
         }
     }
-    let path = workspace.root.join(LEFT_BEHIND_FILE);
-    fs::write(&path, names + "\n")?;
-    outputs.insert(LEFT_BEHIND_FILE.to_owned(), path);
-    Ok(())
+    fs::write(workspace.root.join(LEFT_BEHIND_FILE), names + "\n")
 }
 
 /// Joins the first ten texts, and counts the others.

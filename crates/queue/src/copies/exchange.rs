@@ -113,6 +113,12 @@ impl Copies {
         self.out.notice(Notice::Ask { to: partner.address.clone(), request });
     }
 
+    /// The jobs whose files a [`Notice::Push`] must copy.
+    pub fn jobs_to_push(&self, set: &ServiceName, to: &Address) -> Vec<JobNumber> {
+        let pushes = self.partners.values().filter_map(|partner| partner.pushes.get(set));
+        pushes.filter(|push| push.to == *to).flat_map(|push| push.jobs.iter().copied()).collect()
+    }
+
     /// Takes the outcome of a [`Notice::Push`].
     pub fn pushed(&mut self, set: &ServiceName, to: &Address, result: Result<(), String>, now: Time) {
         self.now = now;

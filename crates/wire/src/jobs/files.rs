@@ -1,6 +1,7 @@
 //! The files of jobs: their names, and how an order tells a worker about them. The bytes travel over HTTP.
 //!
-//! A job names a *set*. A set has the folder [`INPUTS`], and a folder with the outputs of each attempt.
+//! A job names a *set*. A set has the folder [`INPUTS`], and a folder with the outputs of each attempt. A folder has
+//! only plain files. Directories travel in archives among them, whose names are [reserved](is_reserved).
 
 use std::collections::BTreeMap;
 
@@ -13,6 +14,12 @@ use crate::{Address, JobOrder, JobView, Json, MAX_JSON_BYTES, ServiceName};
 pub const INPUTS: &str = "in";
 /// The folder, and the file in it, that names who has made a set. As a file it is sealed and copied like the others.
 pub const OWNER: &str = "owner";
+/// The folder, and the file in it, that keeps a set while no job uses it.
+pub const HOLD: &str = "hold";
+/// The file that names the executable files of its folder, one on each line.
+pub const EXECUTABLES: &str = ".mutirao-executables";
+/// Ends the name of a set that only one job uses, so that its worker need not keep a copy.
+pub const FOR_ONE_JOB: &str = "-once";
 /// The input that a command reads as its standard input.
 pub const STDIN_FILE: &str = "stdin";
 /// The input that takes the place of `PARAMS`.
@@ -23,12 +30,14 @@ pub const OUTPUT_FILE: &str = "output";
 pub const RESULT_FILE: &str = "result.json";
 /// The `RESULT` of such a job.
 pub const RESULT_IN_FILE: &str = r#"{"RESULT_FILE":"result.json"}"#;
-/// The field in the result of a command that names the directories, links and special files which it has created.
+/// The field in the result of a command that names what it has created and its worker cannot deliver, such as links.
 pub const LEFT_BEHIND_FIELD: &str = "FILES_LEFT_BEHIND";
 /// The output with the same text, for a result that cannot have the field.
 pub const LEFT_BEHIND_FILE: &str = "left-behind.txt";
 /// Most files in one folder. Each takes a request and a sync; an archive is better for more.
 pub const MAX_FILES: usize = 1000;
+/// Most files and directories in the archives of one folder.
+pub const MAX_TREE_ENTRIES: usize = 100_000;
 /// What [`is_file_name`] accepts, for error messages.
 pub const FILE_NAME: &str = "a file name of 1 to 180 bytes, without slashes and control characters";
 
@@ -40,6 +49,21 @@ const WRAPPED: &str = r#"{"with-files":"#;
 pub fn is_file_name(name: &str) -> bool {
     let is_special = |letter: char| letter.is_control() || "/\\".contains(letter) || (cfg!(windows) && letter == ':');
     name.len() <= 180 && !matches!(name, "" | "." | "..") && !name.contains(is_special)
+}
+
+/// The name of an archive of a folder. They are counted from 1.
+pub fn archive_name(number: usize) -> String {
+    format!(".mutirao-{number}.tar")
+}
+
+/// Whether a file is an archive in the format tar, which stands for its content.
+pub fn is_archive(name: &str) -> bool {
+    name.starts_with(".mutirao-") && name.ends_with(".tar")
+}
+
+/// Whether a file only describes or holds others.
+pub fn is_reserved(name: &str) -> bool {
+    name == EXECUTABLES || is_archive(name)
 }
 
 /// Whether a set only keeps the long output of a command. It has no inputs, and need not exist.
@@ -60,6 +84,12 @@ pub struct Listing {
     pub files: BTreeMap<String, u64>,
     /// Uploads that have not ended.
     pub partial: BTreeMap<String, u64>,
+    /// Changes whenever a complete file does. Version 0.1 does not tell it, and no master does for an empty folder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+    /// The size of the largest file that the master takes. Version 0.1 does not tell it, and gets no archives.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_bytes: Option<u64>,
 }
 
 /// What a worker needs to know about the files of an attempt.

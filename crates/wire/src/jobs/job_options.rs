@@ -27,6 +27,8 @@ declare! {
         pub copies: Option<u32> = "COPIES" as Within<1, 2>,
         /// `FILES`: the id of the job's set of files.
         pub files: Option<ServiceName> = "FILES" as Label,
+        /// `TREE`: the set of `FILES` has directories or executable files, so the job needs a worker that unpacks them.
+        pub tree: bool = "TREE" as Sparse,
         /// `LOCAL`: the job runs only on workers that belong to its master.
         pub local: bool = "LOCAL" as Sparse,
         /// `ROW`: the job's place among the inputs of its batch and its named input values, for the table of results, as

@@ -11,6 +11,9 @@ impl JobOptions {
         if submit.timeout.is_some_and(|timeout| timeout > MAX_WAIT) {
             return Some("a time limit above 24 h");
         }
+        if self.tree {
+            return Some("a directory or an executable file as input");
+        }
         None
     }
 }

@@ -98,7 +98,9 @@ impl<R: Read> Decoder<R> {
         match String::from_utf16(&units) {
             Ok(text) if is_open || self.undecoded.is_empty() => self.decoded.extend(text.as_bytes()),
             _ => {
-                return Err(invalid("this begins as UTF-16, but is damaged or mixed with other text; save it as UTF-8"));
+                return Err(invalid(
+                    "this begins as UTF-16, but is damaged or mixed with other text; save it as UTF-8",
+                ));
             }
         }
         self.undecoded.drain(..2 * units.len());

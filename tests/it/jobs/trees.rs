@@ -1,0 +1,182 @@
+//! Jobs whose files are directories or executable, and the inputs that many jobs share.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io;
+use std::net::Shutdown;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+use serde_json::{Value, json};
+
+use crate::support::farm::{Master, worker};
+use crate::support::files::files;
+use crate::support::ports::free_port;
+use crate::support::process::{exits, succeeds};
+use crate::support::server::Server;
+use crate::support::site::Site;
+use crate::support::wait_until;
+use crate::support::web::{get, post, request};
+
+fn write(site: &Site, name: &str, content: impl AsRef<[u8]>) {
+    fs::create_dir_all(site.path(name).parent().unwrap()).unwrap();
+    fs::write(site.path(name), content).unwrap();
+}
+
+fn write_script(site: &Site, name: &str, line: &str) {
+    write(site, name, format!("#!/bin/sh\n{line}\n"));
+    fs::set_permissions(site.path(name), fs::Permissions::from_mode(0o755)).unwrap();
+}
+
+fn text(site: &Site, name: &str) -> String {
+    fs::read_to_string(site.path(name)).unwrap()
+}
+
+fn is_executable(site: &Site, name: &str) -> bool {
+    site.path(name).metadata().unwrap().permissions().mode() & 0o100 != 0
+}
+
+/// A command that submits a line for the shell with these options.
+fn submit(site: &Site, master: &Master, options: &str, line: &str) -> Command {
+    let mut command = site.command(&format!("submit --to {} shell.run {options} -- sh -c", master.address()));
+    command.arg(line);
+    command
+}
+
+/// Runs a line for the shell with a set, and returns the job when it has ended.
+fn run_with(master: &Master, set: &str, line: &str) -> Value {
+    let job = json!({"SERVICE": "shell", "PARAMS": {"line": line}, "FILES": set});
+    post(master.node.port, "/jobs?wait=20s", &job).json()
+}
+
+#[test]
+fn directories_keep_their_structure_and_the_executable_bit_in_both_directions() {
+    let site = Site::new();
+    // The files of the directory are together larger than the largest file.
+    let master = Master::start(&["--max-file-bytes", "1M"]);
+    let _worker = worker(&master, "w", &["--allow-exec"]);
+    write_script(&site, "tools/run.sh", "data/bin/say && cp -R data copy && cp run.sh again.sh");
+    write_script(&site, "data/bin/say", "echo hello");
+    (0..1500).for_each(|nth| write(&site, &format!("data/many/{nth}"), format!("{nth:1000}")));
+    fs::create_dir(site.path("data/empty")).unwrap();
+    symlink("../tools", site.path("data/linked")).unwrap();
+    if cfg!(target_os = "linux") {
+        fs::write(site.path("data").join(OsStr::from_bytes(b"caf\xe9 ..\\x")), "odd").unwrap();
+    }
+    let options = "--input data/ --input tools/run.sh --output-dir out";
+    let line = format!("submit --to {} shell.run {options} -- ./run.sh", master.address());
+    assert_eq!(site.ok(&line), "hello\n");
+    succeeds(Command::new("diff").arg("-r").arg(site.path("data")).arg(site.path("out/copy")));
+    assert!(is_executable(&site, "out/again.sh") && is_executable(&site, "out/copy/bin/say"));
+    assert!(!is_executable(&site, "out/copy/many/0") && !site.path("out/data").exists());
+
+    let line = "echo top > say; echo changed >> bin/say; cp bin/say new";
+    fs::create_dir(site.path("bin")).unwrap();
+    succeeds(&mut submit(&site, &master, "--input data/bin --output bin/say --output new", line));
+    assert!(text(&site, "bin/say").ends_with("changed\n") && is_executable(&site, "bin/say"));
+    assert!(is_executable(&site, "new"));
+
+    succeeds(&mut submit(&site, &master, "--output-dir flat", "for n in $(seq 1100); do echo $n > $n; done"));
+    assert_eq!(files(&site.path("flat")).len(), 1100);
+}
+
+#[test]
+fn inputs_that_cannot_be_sent_are_named_before_a_job_exists() {
+    let site = Site::new();
+    let master = Master::start(&["--max-file-bytes", "1M"]);
+    write(&site, "large/file", vec![0; 2 << 20]);
+    ["loop/a", "dangling/a", "other/loop"].iter().for_each(|name| write(&site, name, "x"));
+    symlink("../loop", site.path("loop/self")).unwrap();
+    symlink("absent", site.path("dangling/link")).unwrap();
+    for (inputs, expected) in [
+        ("large", "--max-file-bytes"),
+        ("loop", "loop/self: this link leads to a directory that contains it"),
+        ("dangling", "dangling/link: this link leads nowhere"),
+        ("loop/a --input dangling/a", "no other input has"),
+    ] {
+        site.fails(&format!("submit --to {} shell.run --input {inputs} -- true", master.address()), 1, expected);
+    }
+    assert_eq!(master.count("QUEUED"), 0);
+}
+
+#[test]
+fn outputs_never_follow_a_link_in_the_target_directory() {
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &["--allow-exec"]);
+    write(&site, "outside/file", "precious");
+    write(&site, "out/other", "");
+    symlink("../outside", site.path("out/dir")).unwrap();
+    symlink("../outside/file", site.path("out/file")).unwrap();
+    let line = "mkdir dir good; echo job | tee file dir/file dir/new good/file";
+    let (_, errors) = exits(1, &mut submit(&site, &master, "--output-dir out", line));
+    assert!(errors.contains("is a link"), "{errors}");
+    assert!(text(&site, "outside/file") == "precious" && !site.path("outside/new").exists());
+    assert_eq!(text(&site, "out/good/file"), "job\n");
+}
+
+#[test]
+fn a_shared_set_reaches_a_worker_once_and_no_job_changes_it_for_the_next() {
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let downloaded = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&downloaded);
+    let relay = Server::forwarding(free_port(), master.node.port, move |way, mut source, mut sink| {
+        let bytes = io::copy(&mut source, &mut sink).unwrap_or(0);
+        counter.fetch_add(if way == 1 { bytes } else { 0 }, SeqCst);
+        let _ = sink.shutdown(Shutdown::Write);
+    });
+    let content = "x".repeat(500_000);
+    assert_eq!(request(master.node.port, "PUT /files/s/a", &[], &content).status, 200);
+    let params = json!({"line": "[ $(ls) = a ] && wc -c < a && echo $JOB_ID | tee -a a > b"});
+    let job = json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "FILES": "s"});
+    let jobs = Vec::from_iter((0..12).map(|_| master.ask(&job)));
+    let _worker = site.node(&format!("worker --master {} --allow-exec --slots 4", relay.forever().address()));
+    for job in jobs {
+        let ended = master.result(job["JOB_ID"].as_str().unwrap());
+        assert_eq!(ended["RESULT"]["STDOUT"].as_str().map(str::trim), Some("500000"), "{ended}");
+    }
+    wait_until("the relay to count the download", || downloaded.load(SeqCst) >= 500_000);
+    assert!(downloaded.load(SeqCst) < 1_000_000);
+}
+
+#[test]
+fn a_held_set_outlives_its_jobs_and_one_that_is_made_again_is_not_taken_from_the_cache() {
+    let master = Master::start(&["--keep-results", "1"]);
+    let _worker = worker(&master, "w", &["--allow-exec"]);
+    let port = master.node.port;
+    let is_gone = |set: &str| get(port, &format!("/files/{set}")).json()["files"] == json!({});
+    for content in ["one", "two"] {
+        assert_eq!(request(port, "POST /files/s", &[], "").json(), json!({"held": true}));
+        ["s", "witness"].iter().for_each(|set| _ = request(port, &format!("PUT /files/{set}/a"), &[], content));
+        // Each job makes the master forget the one before it.
+        for set in ["s", "witness", "_none"] {
+            run_with(&master, set, "true");
+        }
+        wait_until("the set without a hold to be deleted", || is_gone("witness"));
+        assert_eq!(run_with(&master, "s", "cat a")["RESULT"]["STDOUT"], content);
+        run_with(&master, "_none", "true");
+        request(port, "POST /files/s?hold=false", &[], "");
+        wait_until("the set to be deleted", || is_gone("s"));
+    }
+}
+
+#[test]
+fn an_archive_made_by_tar_is_unpacked_unless_it_has_a_link() {
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &["--allow-exec"]);
+    write_script(&site, "tree/bin/say", "echo hello");
+    let run = |set: &str| {
+        let archive = succeeds(Command::new("tar").args(["cf", "-", "."]).current_dir(site.path("tree")));
+        request(master.node.port, &format!("PUT /files/{set}/.mutirao-1.tar"), &[], &archive);
+        run_with(&master, set, "bin/say")
+    };
+    assert_eq!(run("good")["RESULT"]["STDOUT"], "hello\n");
+    symlink("bin", site.path("tree/link")).unwrap();
+    let refused = run("bad");
+    assert!(refused["STATUS"] == "NOK" && refused["REASON"].to_string().contains("link"), "{refused}");
+}
