@@ -2,7 +2,7 @@
 
 use mutirao_auth::nonce;
 use mutirao_wire::text::typographic_quote;
-use mutirao_wire::{JobOptions, ServiceName, Submit, is_shell};
+use mutirao_wire::{JobOptions, Json, MAX_JSON_BYTES, ServiceName, Submit, is_shell};
 use uuid::Uuid;
 
 /// Longest excerpt on either side of a JSON error, in characters.
@@ -30,6 +30,46 @@ pub fn parse_batch(text: &str) -> Result<ServiceName, &'static str> {
         return Err("this is a command of `node batch`; expected another name");
     }
     parse_name(text)
+}
+
+/// Parses `NAME=VALUE`, or `NAME` for the value that the variable has in this process.
+pub fn parse_env(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=').unwrap_or((text, "")) {
+        ("", _) => Err("expected NAME or NAME=VALUE".to_owned()),
+        (name, value) if name != text => Ok((name.to_owned(), value.to_owned())),
+        (name, _) => match std::env::var(name) {
+            Ok(value) => Ok((name.to_owned(), value)),
+            Err(std::env::VarError::NotPresent) => {
+                Err("this variable is not set; export it, or write NAME=VALUE".to_owned())
+            }
+            Err(std::env::VarError::NotUnicode(_)) => Err("the value of this variable is not UTF-8".to_owned()),
+        },
+    }
+}
+
+/// Adds variables to the `env` of a command. Those that it already has stay, and otherwise the last of a name counts.
+pub fn add_env(submit: &mut Submit, variables: &[(String, String)]) -> Result<(), String> {
+    if variables.is_empty() {
+        return Ok(());
+    }
+    if !is_shell(&submit.service, &submit.method) {
+        let Submit { service, method, .. } = submit;
+        return Err(format!("--env is only for shell.run, not for {service}.{method}; pass the values in PARAMS"));
+    }
+    let mut params = submit.params.value();
+    let env = params.as_object_mut().ok_or("--env needs a command, after `--` or in PARAMS")?.entry("env");
+    let env = env.or_insert_with(|| serde_json::json!({})).as_object_mut();
+    let env = env.ok_or("--env cannot be added, because `env` in PARAMS is not an object")?;
+    for (name, value) in variables.iter().rev() {
+        env.entry(name).or_insert_with(|| value.as_str().into());
+    }
+    submit.params = Json::of(&params);
+    match submit.params.as_str().len() {
+        length if length > MAX_JSON_BYTES => {
+            Err(format!("PARAMS with --env is {length} bytes; expected at most {MAX_JSON_BYTES}"))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Lets the master keep all output of a command in a batch, because that output is collected later.

@@ -1,39 +1,38 @@
-//! Reads a file of jobs and checks all of it before anything is sent. The usual form is one JSON object on each line.
-//! Arrays and objects over several lines are also accepted if they are unambiguous.
+//! Reads and checks a file of jobs, one job at a time and in a limited amount of memory. The usual form is one JSON object
+//! on each line. Arrays and objects over several lines are also accepted if they are unambiguous.
 
 use std::fmt;
+use std::io::{self, Read, Seek, Write};
 use std::time::Duration;
 
 use memchr::{memchr, memchr_iter};
-use mutirao_api::ask::line;
-use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::Target;
 use mutirao_wire::text::not_utf8;
 use mutirao_wire::{
-    Body, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, Message, RequestId, ServiceName,
-    Submit, quote,
+    JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, ServiceName, Submit, quote,
 };
-use serde::de::{Deserialize, DeserializeOwned, Deserializer, MapAccess, Visitor};
+use ring::digest::{Context, SHA256};
+use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use tempfile::SpooledTempFile;
 
-use crate::fields::{json_fault, keeping_output, parse_batch, parse_key, parse_name};
+use crate::fields::{add_env, json_fault, parse_batch, parse_key, parse_name};
+use crate::results::Awaited;
+use crate::submitter::Job;
+
+/// The most bytes of one job in a file, with its blanks. A line may be longer only if it has an array.
+const LONGEST: usize = 1 << 20;
 
 /// Position of a job in its file: the line where it begins, and its number among the jobs that begin there, both from
 /// 1. Shown as `12`, or `12.2` for the second job of a line. Also used as the `ID` of the request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub struct Place {
     /// The line, from 1.
     pub line: usize,
     /// The number among the jobs of that line, from 1.
     pub nth: usize,
-}
-
-impl Place {
-    /// Parses the displayed form.
-    pub fn parse(text: &str) -> Option<Place> {
-        let (line, nth) = text.split_once('.').unwrap_or((text, "1"));
-        Some(Place { line: line.parse().ok()?, nth: nth.parse().ok()? })
-    }
 }
 
 impl fmt::Display for Place {
@@ -43,214 +42,244 @@ impl fmt::Display for Place {
     }
 }
 
-/// The jobs of a file, encoded as the lines to send.
-#[derive(Debug, Default)]
-pub struct Jobs {
-    bytes: Vec<u8>,
-    /// End of each line in `bytes`.
-    ends: Vec<usize>,
-    places: Vec<Place>,
-    /// First job of each service.
-    firsts: SortedMap<usize, ServiceName>,
-    services: SortedSet<ServiceName>,
-    /// Keys that the file specifies.
-    keys: SortedMap<Place, String>,
+/// Keeps a copy of what is read, so that the jobs that are sent are those that were checked, even from a pipe.
+pub struct Copying<R> {
+    source: R,
+    copy: SpooledTempFile,
+    digest: Context,
 }
 
-impl Jobs {
-    /// Number of jobs.
-    pub fn len(&self) -> usize {
-        self.places.len()
+impl<R> Copying<R> {
+    /// A long copy is a temporary file.
+    pub fn new(source: R) -> Copying<R> {
+        Copying { source, copy: SpooledTempFile::new(4 * LONGEST), digest: Context::new(&SHA256) }
     }
 
-    /// Whether there is no job to send.
-    pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
-    }
-
-    /// The encoded line of a job.
-    pub fn line(&self, job: usize) -> &[u8] {
-        let start = job.checked_sub(1).map_or(0, |before| self.ends[before]);
-        &self.bytes[start..self.ends[job]]
-    }
-
-    /// Position of a job in the file.
-    pub fn place(&self, job: usize) -> Place {
-        self.places[job]
-    }
-
-    /// The job with this request id.
-    pub fn find(&self, id: &RequestId) -> Option<usize> {
-        self.places.binary_search(&Place::parse(id.as_str())?).ok()
-    }
-
-    /// The service of a job, if it is the first job of that service.
-    pub fn first_of(&self, job: usize) -> Option<&ServiceName> {
-        self.firsts.get(&job)
-    }
-
-    /// The key that the file specifies for a job, even if that job is not sent again.
-    pub fn key(&self, place: Place) -> Option<&str> {
-        self.keys.get(&place).map(String::as_str)
-    }
-
-    fn push(&mut self, place: Place, bytes: &[u8]) {
-        self.bytes.extend_from_slice(bytes);
-        self.ends.push(self.bytes.len());
-        self.places.push(place);
+    /// The copy, to be read from its beginning, and its SHA-256 digest.
+    ///
+    /// # Errors
+    /// If the temporary file fails.
+    pub fn finish(mut self) -> io::Result<(SpooledTempFile, Vec<u8>)> {
+        self.copy.rewind()?;
+        Ok((self.copy, self.digest.finish().as_ref().to_vec()))
     }
 }
 
-/// Errors in a file, each with its line.
-pub type Faults = Vec<(usize, String)>;
-
-/// Reads all jobs: one object on each line, objects over several lines, or arrays of objects. `run` is the prefix for
-/// keys of jobs that specify none. Jobs for which `is_done` is true are skipped.
-pub fn read(
-    text: &[u8],
-    run: &str,
-    is_done: &dyn Fn(&str) -> bool,
-    defaults: &dyn Fn(&Target) -> Submit,
-    options: &JobOptions,
-) -> (Jobs, Faults) {
-    let (mut jobs, mut bad) = (Jobs::default(), Vec::new());
-    let mut reader = Reader { text, at: 0, line: 1, last: Place { line: 0, nth: 0 } };
-    while let Some(next) = reader.next() {
-        for (place, entries) in next {
-            let added = entries.and_then(|entries| {
-                let fields = Fields::new(entries)?;
-                let mut submit = job(&fields, defaults)?;
-                let options = keeping_output(&submit, job_options(&fields, options)?);
-                let id = place.to_string();
-                if let Some(key) = &submit.key {
-                    jobs.keys.insert(place, key.clone());
-                }
-                if is_done(&id) {
-                    return Ok(());
-                }
-                // The key makes it safe to send a job again after a lost connection or an interrupted run.
-                submit.key.get_or_insert_with(|| format!("{run}-{id}"));
-                if jobs.services.insert(submit.service.clone()) {
-                    jobs.firsts.insert(jobs.len(), submit.service.clone());
-                }
-                let message = Message { id: RequestId::new(id), body: Body::submit(submit, options) };
-                line(&message).map(|line| jobs.push(place, &line)).map_err(|error| error.to_string())
-            });
-            bad.extend(added.err().map(|what| (place.line, what)));
-        }
+impl<R: Read> Read for Copying<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.source.read(buffer)?;
+        self.digest.update(&buffer[..length]);
+        let uncopied = |error| io::Error::other(format!("cannot keep a copy in a temporary file (TMPDIR): {error}"));
+        self.copy.write_all(&buffer[..length]).map_err(uncopied)?;
+        Ok(length)
     }
-    (jobs, bad)
 }
 
-/// The objects that begin at one position: one, or those of an array. Each is the fields of a job or an error.
-type Next = Vec<(Place, Result<Entries, String>)>;
+/// What the command line says about all jobs of a file.
+pub struct Settings<'a> {
+    /// The prefix for the keys of jobs that specify none.
+    pub run: &'a str,
+    /// The fields of a job that its line does not have.
+    pub defaults: &'a dyn Fn(&Target) -> Submit,
+    /// The same for its options.
+    pub options: &'a JobOptions,
+    /// Variables for the commands.
+    pub env: &'a [(String, String)],
+}
 
-/// Splits a file into JSON objects.
-struct Reader<'a> {
-    text: &'a [u8],
+/// A job of a file with its service, or else what is wrong with it and on which line.
+pub type Checked = Result<(Job<Awaited>, ServiceName), (usize, String)>;
+
+/// The fields of a job or an error, with the position.
+type Next = (Place, Result<Entries, String>);
+
+/// Splits a file into jobs: one object on each line, objects over several lines, or arrays of objects.
+pub struct Reader<R> {
+    source: R,
+    is_at_end: bool,
+    /// A part of the file. It reaches more than [`LONGEST`] bytes beyond the current position, or to the end.
+    text: Vec<u8>,
     /// Current position, and its line from 1.
     at: usize,
     line: usize,
     last: Place,
+    /// The line on which the current array begins, and whether an item of it has been read.
+    array: Option<(usize, bool)>,
+    /// Whether the current line is too long, and its rest is still to be skipped.
+    pub is_in_long_line: bool,
+    /// Whether an error leaves no way to tell where the next job begins.
+    is_lost: bool,
 }
 
-impl Reader<'_> {
-    fn next(&mut self) -> Option<Next> {
-        // Commas may remain between objects that were copied from an array.
-        while let Some(byte) = self.text.get(self.at).filter(|byte| byte.is_ascii_whitespace() || **byte == b',') {
-            self.line += usize::from(*byte == b'\n');
-            self.at += 1;
+impl<R: Read> Reader<R> {
+    /// Reads text in UTF-8.
+    pub fn new(source: R) -> Reader<R> {
+        Reader {
+            source,
+            is_at_end: false,
+            text: Vec::new(),
+            at: 0,
+            line: 1,
+            last: Place { line: 0, nth: 0 },
+            array: None,
+            is_in_long_line: false,
+            is_lost: false,
         }
-        let rest = &self.text[self.at..];
-        if rest.is_empty() {
-            return None;
+    }
+
+    /// The next job; `None` at the end.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    pub fn next_job(&mut self, settings: &Settings<'_>) -> io::Result<Option<Checked>> {
+        let Some((place, entries)) = self.next_object()? else { return Ok(None) };
+        let checked = entries.and_then(|entries| {
+            let fields = Fields::new(entries)?;
+            let mut submit = job(&fields, settings.defaults)?;
+            add_env(&mut submit, settings.env)?;
+            let options = job_options(&fields, settings.options)?;
+            let service = submit.service.clone();
+            let about = Awaited { place, key: submit.key.clone() };
+            Ok((Job::new(settings.run, place.to_string(), submit, options, about)?, service))
+        });
+        Ok(Some(checked.map_err(|what| (place.line, what))))
+    }
+
+    fn next_object(&mut self) -> io::Result<Option<Next>> {
+        if std::mem::take(&mut self.is_in_long_line) {
+            self.pass(|byte| byte != b'\n')?;
         }
+        while !self.is_lost {
+            let Some((begin, has_item)) = self.array else {
+                // Commas may remain between objects that were copied from an array.
+                match self.pass(|byte| byte.is_ascii_whitespace() || byte == b',')? {
+                    None => break,
+                    Some(b'[') => self.array = Some((self.line, false)),
+                    Some(_) => return Ok(Some(self.object())),
+                }
+                self.advance(1);
+                continue;
+            };
+            match self.pass(|byte| byte.is_ascii_whitespace())? {
+                Some(b']') => self.array = None,
+                Some(b',') if has_item => {
+                    self.advance(1);
+                    self.pass(|byte| byte.is_ascii_whitespace())?;
+                    return Ok(Some(self.item(begin)));
+                }
+                _ if has_item => return Ok(Some(self.break_array(begin, 0, "not JSON: expected `,` or `]`"))),
+                _ => return Ok(Some(self.item(begin))),
+            }
+            self.advance(1);
+        }
+        Ok(None)
+    }
+
+    /// Goes on to the first byte that is not to be skipped, and returns it.
+    fn pass(&mut self, is_skipped: impl Fn(u8) -> bool) -> io::Result<Option<u8>> {
+        loop {
+            if self.text.len() - self.at <= LONGEST && !self.is_at_end {
+                self.text.drain(..std::mem::take(&mut self.at));
+                let wanted = 2 * LONGEST - self.text.len();
+                self.is_at_end = self.source.by_ref().take(wanted as u64).read_to_end(&mut self.text)? < wanted;
+            }
+            match self.text[self.at..].iter().take_while(|byte| is_skipped(**byte)).count() {
+                0 => return Ok(self.text.get(self.at).copied()),
+                length => self.advance(length),
+            }
+        }
+    }
+
+    /// As much of the following text as one job may have, and one byte more.
+    fn rest(&self) -> &[u8] {
+        &self.text[self.at..self.text.len().min(self.at + LONGEST + 1)]
+    }
+
+    /// Reads an object outside of an array.
+    fn object(&mut self) -> Next {
+        let rest = self.rest();
         let end = memchr(b'\n', rest).unwrap_or(rest.len());
-        if rest[0] == b'[' {
-            return Some(self.array(rest));
+        let mut values = serde_json::Deserializer::from_slice(rest).into_iter::<Entries>();
+        let fault = match values.next() {
+            Some(Ok(entries)) if is_separator(&rest[values.byte_offset()..]) => {
+                let end = values.byte_offset();
+                return self.take(end, Ok(entries));
+            }
+            other => other.and_then(Result::err),
+        };
+        if end > LONGEST {
+            self.is_in_long_line = true;
+            return self.skip(
+                0,
+                self.line,
+                format!("the line is too long; expected at most {LONGEST} bytes for a job"),
+            );
         }
         let text = match str::from_utf8(&rest[..end]) {
             Ok(text) => text.trim_end(),
-            Err(error) => return Some(self.skip(end, self.line, not_utf8(error))),
+            Err(error) => return self.skip(end, self.line, not_utf8(error)),
         };
         let error = match serde_json::from_str(text) {
-            Ok(entries) => return Some(self.take(end, entries)),
+            Ok(entries) => return self.take(end, Ok(entries)),
             Err(error) => error,
         };
         if rest[0] != b'{' {
             let expected = "expected an object such as {\"SERVICE\":\"sleep\",\"PARAMS\":{\"ms\":5}} for each job";
-            return Some(self.skip(end, self.line, format!("`{}` is not a JSON object; {expected}", quote(text, 40))));
+            return self.skip(end, self.line, format!("`{}` is not a JSON object; {expected}", quote(text, 40)));
         }
-        let mut values = serde_json::Deserializer::from_slice(rest).into_iter::<Entries>();
-        match values.next() {
-            Some(Ok(entries)) if is_separator(&rest[values.byte_offset()..]) => {
-                let end = values.byte_offset();
-                Some(self.take(end, entries))
+        // If the object spans several lines, skip all of them, so that they are not reported as separate errors.
+        let Some(fault) = fault.filter(|fault| fault.line() > 1 && is_continued(&rest[end..])) else {
+            return self.skip(end, self.line, json_fault(text, &error));
+        };
+        let mut length = end;
+        while is_continued(&rest[length..]) {
+            length += 1 + memchr(b'\n', &rest[length + 1..]).unwrap_or(rest.len() - length - 1);
+        }
+        let what = describe(&fault, rest);
+        let text = format!("{what} at column {}, in the object that begins on line {}", fault.column(), self.line);
+        // What follows may be a part of this object, and must not become a job.
+        self.is_lost = length > LONGEST;
+        self.skip(length, self.line + fault.line() - 1, text)
+    }
+
+    /// Reads an item of the array that begins on this line.
+    fn item(&mut self, begin: usize) -> Next {
+        self.array = Some((begin, true));
+        let rest = self.rest();
+        let fault = match <&RawValue>::deserialize(&mut serde_json::Deserializer::from_slice(rest)) {
+            Ok(item) => {
+                let entries = serde_json::from_str(item.get()).map_err(|error| json_fault(item.get(), &error));
+                return self.take(item.get().len(), entries);
             }
-            // The object spans several lines. Skip all of them, so that they are not reported as separate errors.
-            Some(Err(fault)) if fault.line() > 1 && is_continued(&rest[end..]) => {
-                let (what, begin) = (fault.to_string(), self.line);
-                let what = what.split(" at line ").next().unwrap_or_default().to_owned();
-                let (line, column) = (begin + fault.line() - 1, fault.column());
-                let mut length = end;
-                while is_continued(&rest[length..]) {
-                    length += 1 + memchr(b'\n', &rest[length + 1..]).unwrap_or(rest.len() - length - 1);
-                }
-                let text = format!("not JSON: {what} at column {column}, in the object that begins on line {begin}");
-                Some(self.skip(length, line, text))
-            }
-            _ => Some(self.skip(end, self.line, json_fault(text, &error))),
+            Err(fault) => fault,
+        };
+        let lines = fault.line().saturating_sub(1);
+        let start = memchr::memrchr(b'\n', &self.text[..self.at]).map_or(0, |end| end + 1);
+        // The parser would report invalid UTF-8 as an invalid escape.
+        let mut texts = self.text[start..].split(|byte| *byte == b'\n').take(lines + 1).map(str::from_utf8).enumerate();
+        match texts.find_map(|(lines, text)| Some((lines, text.err().filter(|it| it.error_len().is_some())?))) {
+            Some((lines, error)) => self.break_array(begin, lines, &not_utf8(error)),
+            None => self.break_array(begin, lines, &describe(&fault, rest)),
         }
     }
 
-    /// Reads the objects of an array.
-    fn array(&mut self, rest: &[u8]) -> Next {
-        let mut values = serde_json::Deserializer::from_slice(rest).into_iter::<Vec<&RawValue>>();
-        match values.next() {
-            Some(Ok(items)) => {
-                let begin = self.at;
-                let next = items.into_iter().map(|item| {
-                    // Each item is a slice of the file, so its address gives its position.
-                    let at = item.get().as_ptr() as usize - self.text.as_ptr() as usize;
-                    self.advance(at - self.at);
-                    let entries = serde_json::from_str(item.get()).map_err(|error| json_fault(item.get(), &error));
-                    (self.place(), entries)
-                });
-                let next = next.collect();
-                self.advance(begin + values.byte_offset() - self.at);
-                next
-            }
-            _ if str::from_utf8(rest).is_err() => {
-                // The parser would report invalid UTF-8 as an invalid escape.
-                let good = str::from_utf8(rest).map_or_else(|error| error.valid_up_to(), str::len);
-                let start = memchr::memrchr(b'\n', &rest[..good]).map_or(0, |end| end + 1);
-                let end = memchr(b'\n', &rest[good..]).map_or(rest.len(), |end| good + end);
-                let fault = str::from_utf8(&rest[start..end]).map_or_else(not_utf8, |_| String::new());
-                let line = self.line + memchr_iter(b'\n', &rest[..good]).count();
-                self.skip(rest.len(), line, fault)
-            }
-            fault => {
-                let begin = self.line;
-                let error = fault.and_then(Result::err);
-                let line = begin + error.as_ref().map_or(1, serde_json::Error::line).max(1) - 1;
-                let what = error.map(|error| error.to_string()).unwrap_or_default();
-                let what = what.split(" at line ").next().unwrap_or_default();
-                self.skip(rest.len(), line, format!("not JSON: {what}, in the array that begins on line {begin}"))
-            }
-        }
+    /// Reports an error of an array, so many lines below the current one. Nothing after it is read.
+    fn break_array(&mut self, begin: usize, lines: usize, what: &str) -> Next {
+        self.is_lost = true;
+        self.skip(0, self.line + lines, format!("{what}, in the array that begins on line {begin}"))
     }
 
     /// Accepts an object of this length.
-    fn take(&mut self, length: usize, entries: Entries) -> Next {
+    fn take(&mut self, length: usize, entries: Result<Entries, String>) -> Next {
         let place = self.place();
         self.advance(length);
-        vec![(place, Ok(entries))]
+        (place, entries)
     }
 
     /// Skips `length` bytes and reports an error on `line`.
     fn skip(&mut self, length: usize, line: usize, fault: String) -> Next {
         self.advance(length);
-        vec![(Place { line, nth: 1 }, Err(fault))]
+        (Place { line, nth: 1 }, Err(fault))
     }
 
     /// Position of the next object.
@@ -264,6 +293,14 @@ impl Reader<'_> {
         self.line += memchr_iter(b'\n', &self.text[self.at..self.at + length]).count();
         self.at += length;
     }
+}
+
+/// An error of the parser in this text, without its position.
+fn describe(fault: &serde_json::Error, text: &[u8]) -> String {
+    if fault.is_eof() && text.len() > LONGEST {
+        return format!("a job is longer than {LONGEST} bytes");
+    }
+    format!("not JSON: {}", fault.to_string().split(" at line ").next().unwrap_or_default())
 }
 
 /// Whether another object may begin here.
@@ -282,8 +319,8 @@ struct Entries(Vec<(String, Box<RawValue>)>);
 
 impl<'de> Deserialize<'de> for Entries {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Entries, D::Error> {
-        struct Read;
-        impl<'de> Visitor<'de> for Read {
+        struct InOrder;
+        impl<'de> Visitor<'de> for InOrder {
             type Value = Entries;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object such as {\"SERVICE\":\"sleep\",\"PARAMS\":{}}")
@@ -296,7 +333,7 @@ impl<'de> Deserialize<'de> for Entries {
                 Ok(Entries(entries))
             }
         }
-        deserializer.deserialize_map(Read)
+        deserializer.deserialize_map(InOrder)
     }
 }
 
@@ -432,15 +469,21 @@ mod tests {
     }
 
     /// Returns the positions and services of the jobs in a file, and its errors.
-    fn found(text: &[u8]) -> (Vec<String>, Faults) {
-        let (jobs, bad) = read(text, "run", &|_| false, &defaults, &JobOptions::default());
-        let shown = (0..jobs.len()).map(|job| {
-            let line: serde_json::Value = serde_json::from_slice(jobs.line(job)).unwrap();
-            assert_eq!(jobs.find(&RequestId::new(line["ID"].as_str().unwrap()).unwrap()), Some(job));
-            assert_eq!(line["KEY"], format!("run-{}", jobs.place(job)));
-            format!("{} {}", jobs.place(job), line["SERVICE"].as_str().unwrap())
-        });
-        (shown.collect(), bad)
+    fn found(text: &[u8]) -> (Vec<String>, Vec<(usize, String)>) {
+        let settings = Settings { run: "run", defaults: &defaults, options: &JobOptions::default(), env: &[] };
+        let mut reader = Reader::new(text);
+        let mut jobs = Vec::new();
+        let mut bad = Vec::new();
+        while let Some(checked) = reader.next_job(&settings).unwrap() {
+            assert!(reader.text.len() <= 2 * LONGEST);
+            let Ok((job, service)) = checked.map_err(|fault| bad.push(fault)) else { continue };
+            let line: serde_json::Value = serde_json::from_slice(&job.line).unwrap();
+            let Awaited { place, key } = job.about;
+            assert_eq!(line["ID"], place.to_string());
+            assert_eq!(line["KEY"], key.unwrap_or(format!("run-{place}")));
+            jobs.push(format!("{place} {service}"));
+        }
+        (jobs, bad)
     }
 
     #[test]
@@ -523,21 +566,22 @@ mod tests {
     }
 
     #[test]
-    fn jobs_of_an_interrupted_run_are_left_out_and_the_others_keep_their_keys() {
-        let text = b"{\"SERVICE\":\"a\"}\n{\"SERVICE\":\"a\"}\n{\"SERVICE\":\"a\",\"KEY\":\"own\"}";
-        let (jobs, _) = read(text, "run", &|place| place == "1", &defaults, &JobOptions::default());
-        let key = |job| serde_json::from_slice::<serde_json::Value>(jobs.line(job)).unwrap()["KEY"].clone();
-        assert_eq!((jobs.len(), key(0), key(1)), (2, "run-2".into(), "own".into()));
-        assert_eq!((jobs.key(jobs.place(0)), jobs.key(jobs.place(1))), (None, Some("own")));
-        assert_eq!((jobs.first_of(0).map(ServiceName::as_str), jobs.first_of(1)), (Some("a"), None));
+    fn long_files_and_arrays_are_read_in_parts() {
+        let job = format!("{{\"SERVICE\":\"a\",\"KEY\":\"own\",\"PARAMS\":\"{}\"}}", "é".repeat(5000));
+        let jobs = vec![job; 500];
+        for (text, last) in [(jobs.join("\n"), "500 a"), (format!("[{}]", jobs.join(", ")), "1.500 a")] {
+            let (jobs, bad) = found(text.as_bytes());
+            assert_eq!((jobs.len(), jobs[499].as_str(), bad), (500, last, vec![]));
+        }
     }
 
     #[test]
-    fn the_lines_that_are_sent_are_kept_apart() {
-        let mut jobs = Jobs::default();
-        for (line, text) in [(1, "one\n"), (4, ""), (5, "five\n")] {
-            jobs.push(Place { line, nth: 1 }, text.as_bytes());
-        }
-        assert_eq!((jobs.line(0), jobs.line(1), jobs.line(2)), (&b"one\n"[..], &b""[..], &b"five\n"[..]));
+    fn a_job_that_is_too_long_is_one_fault() {
+        let long = format!("{{\"SERVICE\":\"a\",\"PARAMS\":\"{}\"}}", "x".repeat(3 * LONGEST));
+        let (jobs, bad) = found(format!("{long}\n{{\"SERVICE\":\"b\"}}").as_bytes());
+        assert!(jobs == ["2 b"] && bad.len() == 1 && bad[0].1.contains("too long"), "{bad:?}");
+        let (_, bad) = found(format!("[{long}]").as_bytes());
+        assert!(bad.len() == 1 && bad[0].1.contains("a job is longer than"), "{bad:?}");
+        assert_eq!(found(b"[{\"SERVICE\":\"a\"},").1.len(), 1, "an array that is cut short is an error");
     }
 }

@@ -8,6 +8,7 @@
 //!   exchange   many requests over one connection        pipeline   decides what is sent, and when
 //!   record     which jobs were accepted, on disk        results    asks for results as the jobs end
 //!   inputs     the lines, lists and tables of `each`
+//!   submitter  sends a stream of jobs, each once        shelf      keeps many values in little memory
 //! ```
 
 pub mod exchange;
@@ -17,3 +18,5 @@ pub mod job_file;
 pub mod pipeline;
 pub mod record;
 pub mod results;
+pub mod shelf;
+pub mod submitter;

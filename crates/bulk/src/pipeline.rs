@@ -63,8 +63,8 @@ pub struct Pipeline {
     pub accepted: usize,
     /// Number of accepted jobs whose key the node already knew from another submission.
     pub known: usize,
-    /// Refused jobs with the reasons.
-    pub refused: Vec<(usize, String)>,
+    /// Number of jobs that were refused or given up.
+    pub refused: usize,
 }
 
 impl Pipeline {
@@ -78,14 +78,15 @@ impl Pipeline {
         self.window = self.small_window;
     }
 
-    /// Adds a job.
-    pub fn add(&mut self) {
+    /// Adds a job, and returns its index.
+    pub fn add(&mut self) -> usize {
         self.total += 1;
+        self.total - 1
     }
 
     /// Whether every job is accepted or refused.
     pub fn is_done(&self) -> bool {
-        self.accepted + self.refused.len() == self.total
+        self.accepted + self.refused == self.total
     }
 
     /// Whether answers are outstanding.
@@ -130,9 +131,9 @@ impl Pipeline {
                 self.again.insert(job);
                 self.trouble(why);
             }
-            Fate::Refused(why) => {
+            Fate::Refused(_) => {
                 self.unsure.remove(&job);
-                self.refused.push((job, why));
+                self.refused += 1;
             }
         }
     }
@@ -203,14 +204,11 @@ impl Pipeline {
 
     /// Marks all remaining jobs as refused.
     pub fn give_up(&mut self) {
-        let left = std::mem::take(&mut self.in_flight).into_iter().chain(std::mem::take(&mut self.again));
-        let left: SortedSet<usize> = left.chain(self.next..self.total).collect();
+        self.in_flight.clear();
+        self.again.clear();
         self.next = self.total;
         self.gave_up = true;
-        for job in left {
-            let fate = if self.unsure.contains(&job) { "may have been accepted" } else { "given up" };
-            self.refused.push((job, format!("{fate}: {}", self.last_trouble)));
-        }
+        self.refused = self.total - self.accepted;
     }
 }
 
@@ -262,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn giving_up_names_every_job_that_is_left() {
+    fn giving_up_counts_every_job_that_is_left() {
         let mut jobs = Pipeline::new(2000);
         jobs.take();
         jobs.settle(0, Fate::Accepted { known: false });
@@ -270,8 +268,7 @@ mod tests {
         jobs.lost("nobody listens".to_owned());
         jobs.give_up();
         assert!(jobs.is_done() && !jobs.is_waiting());
-        assert_eq!(jobs.refused.len(), 1999);
-        assert_eq!(jobs.refused.last().unwrap(), &(1999, "given up: nobody listens".to_owned()));
+        assert_eq!(jobs.refused, 1999);
     }
 
     proptest! {
@@ -302,12 +299,10 @@ mod tests {
                 }
                 if !jobs.is_waiting() { jobs.pause(); }
             }
-            let told: Vec<usize> = jobs.refused.iter().map(|(job, _)| *job).collect();
-            let distinct: SortedSet<usize> = told.iter().copied().collect();
-            prop_assert_eq!(told.len(), distinct.len());
+            prop_assert!(jobs.refused <= refused.len());
             prop_assert_eq!(jobs.known, 0, "nobody else submitted them");
             for job in 0..total {
-                prop_assert!(at_node.contains(&job) || distinct.contains(&job));
+                prop_assert!(at_node.contains(&job) || refused.contains(&job));
             }
         }
     }

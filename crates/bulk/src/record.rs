@@ -1,27 +1,28 @@
-//! Records which jobs of a file were accepted. After an interruption, even by `kill -9`, the next run of the same file
-//! submits only the rest.
+//! Records which jobs of a file or of `node each` were accepted. After an interruption, even by `kill -9`, the next run of
+//! the same work submits only the rest.
 //!
 //! ```text
-//!   <state>/submissions/<hash of master and file>-<n>      n: number among simultaneous runs of the same file
-//!   9b2f...                                                id of the run; with the position of a job it forms the KEY
+//!   <state>/submissions/<hash of master and work>-<n>      n: number among simultaneous runs of the same work
+//!   9b2f...                                                id of the run; with the mark of a job it forms the KEY
 //!   @lab:9101                                              a master to which jobs were sent
-//!   1 3fa9c1d2-7-41                                        position of an accepted job, and its id
+//!   0,1,3fa9c1d2-7-41                                      an accepted job: its number in the run, its mark, and its id
 //! ```
 //!
 //! The record is created before the first job is sent. Jobs that were accepted but not recorded are sent again with the
-//! same KEY, so that the master recognises them. The record is deleted when every job is accepted or refused. A file that
+//! same KEY, so that the master recognises them. That also goes for the lines of version 0.1, which have another form.
+//! The record is deleted when every job is accepted or refused. A file that
 //! is submitted every day therefore runs completely every day.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufWriter, Read, Seek, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::{Address, JobId};
 use ring::digest::{SHA256, digest};
 
 use crate::fields::new_key;
+use crate::shelf::Shelf;
 
 /// An interrupted run can be continued for this long. The limit lets a file that is submitted every day run completely.
 /// It is shorter than the default time for which a master keeps ended jobs and their keys (24 h).
@@ -35,8 +36,10 @@ const RUNS: usize = 64;
 pub struct Record {
     /// Id of this run, the prefix of its keys.
     pub run: String,
-    /// Jobs that an interrupted run had submitted, by their position in the file.
-    pub accepted: SortedMap<String, JobId>,
+    /// The marks and ids of the jobs that an interrupted run had submitted, by their numbers.
+    accepted: Shelf<(String, String)>,
+    /// How many these are.
+    pub count: usize,
     /// The job that was accepted last in that run.
     pub last: Option<JobId>,
     /// The masters to which jobs were sent. They may have jobs that are not recorded.
@@ -52,7 +55,8 @@ impl Record {
     pub fn unkept() -> Record {
         Record {
             run: new_key(),
-            accepted: SortedMap::new(),
+            accepted: Shelf::default(),
+            count: 0,
             last: None,
             masters: Vec::new(),
             age: Duration::ZERO,
@@ -60,17 +64,17 @@ impl Record {
         }
     }
 
-    /// Opens the record of an interrupted run of the same file with the same master, or creates one. Expired records
-    /// are deleted.
+    /// Opens the record of an interrupted run of the same work with the same master, or creates one. `work` is a
+    /// digest of what makes it the same. Expired records are deleted.
     ///
     /// # Errors
     /// If no file can be written under `base`.
-    pub fn open(base: &Path, master: &Address, text: &[u8]) -> io::Result<Record> {
+    pub fn open(base: &Path, master: &Address, work: &[u8]) -> io::Result<Record> {
         let place = base.join("submissions");
         fs::create_dir_all(&place)?;
         remove_old(&place);
         let mut whole = format!("{master}\n").into_bytes();
-        whole.extend_from_slice(digest(&SHA256, text).as_ref());
+        whole.extend_from_slice(work);
         let hash: String = digest(&SHA256, &whole).as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
         for n in 0..RUNS {
             let path = place.join(format!("{hash}-{n}"));
@@ -82,29 +86,33 @@ impl Record {
                 Err(fs::TryLockError::Error(error)) => return Err(error),
             }
         }
-        Err(io::Error::other(format!("{RUNS} runs of this file are already in progress")))
+        Err(io::Error::other(format!("{RUNS} runs of this command are already in progress")))
     }
 
     fn read(path: PathBuf, mut file: File) -> io::Result<Record> {
-        let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes)?;
-        let text = String::from_utf8_lossy(&bytes);
-        // A killed process may leave an incomplete last line.
-        let whole = text.rfind('\n').map_or(0, |end| end + 1);
-        let mut lines = text[..whole].lines();
         let mut record = Record { age: age(&file.metadata()?), ..Record::unkept() };
-        if let Some(run) = lines.next() {
-            record.run = run.to_owned();
-            record.masters = lines.clone().filter_map(|line| line.strip_prefix('@')?.parse().ok()).collect();
-            for (place, id) in lines.filter_map(|line| line.split_once(' ')) {
-                if let Some(id) = JobId::new(id) {
-                    record.accepted.insert(place.to_owned(), id.clone());
-                    record.last = Some(id);
-                }
+        let mut lines = BufReader::new(&file);
+        let mut bytes = Vec::new();
+        let mut whole = 0;
+        // A killed process may leave an incomplete last line.
+        while lines.read_until(b'\n', &mut bytes)? > 0 && bytes.ends_with(b"\n") {
+            let line = String::from_utf8_lossy(bytes.trim_ascii_end());
+            if whole == 0 {
+                record.run = line.into_owned();
+            } else if let Some(master) = line.strip_prefix('@') {
+                record.masters.extend(master.parse().ok());
+            } else if let [number, mark, id] = line.splitn(3, ',').collect::<Vec<_>>()[..]
+                && let Ok(number) = number.parse()
+            {
+                record.accepted.put(number, &(mark.to_owned(), id.to_owned()));
+                record.count += 1;
+                record.last = JobId::new(id);
             }
-            file.set_len(whole as u64)?;
-            file.seek(io::SeekFrom::End(0))?;
+            whole += bytes.len() as u64;
+            bytes.clear();
         }
+        file.set_len(whole)?;
+        file.seek(io::SeekFrom::End(0))?;
         record.file = Some((path, BufWriter::new(file)));
         if whole == 0 {
             record.begin_anew()?;
@@ -114,33 +122,52 @@ impl Record {
 
     /// Discards the interrupted run, so that every job is submitted again.
     pub fn begin_anew(&mut self) -> io::Result<()> {
-        (self.run, self.accepted, self.last) = (new_key(), SortedMap::new(), None);
+        self.run = new_key();
         self.masters.clear();
+        self.forget_jobs()
+    }
+
+    /// Discards the accepted jobs but not their keys, so that a job that a master still knows is not submitted twice.
+    pub fn forget_jobs(&mut self) -> io::Result<()> {
+        self.accepted = Shelf::default();
+        self.count = 0;
+        self.last = None;
         let Some((_, file)) = &mut self.file else { return Ok(()) };
         let file = file.get_mut();
         file.set_len(0)?;
         file.rewind()?;
-        writeln!(file, "{}", self.run)
+        writeln!(file, "{}", self.run)?;
+        self.masters.iter().try_for_each(|master| writeln!(file, "@{master}"))
+    }
+
+    /// Where it is stored. It expires unless this file is touched from time to time.
+    pub fn path(&self) -> Option<&Path> {
+        self.file.as_ref().map(|(path, _)| path.as_path())
+    }
+
+    /// The id of the job with this number in the interrupted run, if that had the same mark.
+    pub(crate) fn find(&mut self, number: u64, mark: &str) -> io::Result<Option<JobId>> {
+        Ok(self.accepted.take(number)?.filter(|(known, _)| known == mark).and_then(|(_, id)| JobId::new(id)))
     }
 
     /// Adds an accepted job. [`Record::flush`] writes it.
-    pub fn note(&mut self, place: &str, id: &JobId) {
+    pub(crate) fn note(&mut self, number: u64, mark: &str, id: &JobId) {
         if let Some((_, file)) = &mut self.file {
             // A job that is not recorded is sent again with its key.
-            let _: io::Result<()> = writeln!(file, "{place} {id}");
+            let _: io::Result<()> = writeln!(file, "{number},{mark},{id}");
         }
     }
 
-    /// Adds a master before it gets jobs. [`Record::flush`] writes it.
-    pub fn note_master(&mut self, master: &Address) {
+    /// Adds a master before it gets jobs.
+    pub(crate) fn note_master(&mut self, master: &Address) {
         if let Some((_, file)) = self.file.as_mut().filter(|_| !self.masters.contains(master)) {
-            let _: io::Result<()> = writeln!(file, "@{master}");
+            let _: io::Result<()> = writeln!(file, "@{master}").and_then(|()| file.flush());
             self.masters.push(master.clone());
         }
     }
 
     /// Passes the record to the operating system, which keeps it even if this process is killed.
-    pub fn flush(&mut self) {
+    pub(crate) fn flush(&mut self) {
         if let Some((_, file)) = &mut self.file {
             let _: io::Result<()> = file.flush();
         }
@@ -178,9 +205,22 @@ mod tests {
         Record::open(base.path(), &"a:1".parse().unwrap(), text.as_bytes()).unwrap()
     }
 
-    fn note(record: &mut Record, place: &str) {
-        record.note(place, &JobId::new(format!("m-1-{place}")).unwrap());
+    fn note(record: &mut Record, mark: &str) {
+        record.note(mark[..1].parse().unwrap(), mark, &JobId::new(format!("m-1-{mark}")).unwrap());
         record.flush();
+    }
+
+    fn numbers(mut record: Record) -> Vec<u64> {
+        (0..9).filter(|number| record.find(*number, &number.to_string()).unwrap().is_some()).collect()
+    }
+
+    #[test]
+    fn a_record_of_version_0_1_gives_its_keys_and_its_masters() {
+        let base = tempfile::tempdir().unwrap();
+        let path = open(&base, "x").path().unwrap().to_owned();
+        fs::write(path, "run\n@b:1\n1 m-1-1\n").unwrap();
+        let record = open(&base, "x");
+        assert_eq!((record.run.as_str(), record.masters.len(), record.count), ("run", 1, 0));
     }
 
     #[test]
@@ -192,11 +232,10 @@ mod tests {
         note(&mut first, "2.2");
         let run = first.run.clone();
         drop(first);
-        let again = open(&base, "one");
-        assert_eq!(
-            (&again.run, again.accepted.keys().map(String::as_str).collect::<Vec<_>>()),
-            (&run, vec!["1", "2.2"])
-        );
+        let mut again = open(&base, "one");
+        assert_eq!((&again.run, again.count), (&run, 2));
+        assert_eq!(again.find(1, "other").unwrap(), None, "another job has taken its place");
+        assert_eq!(again.find(2, "2.2").unwrap(), JobId::new("m-1-2.2"));
         assert_eq!(again.masters, ["b:1".parse::<Address>().unwrap()]);
         assert_eq!(again.last, JobId::new("m-1-2.2"));
         assert_ne!(open(&base, "other").run, run);
@@ -211,13 +250,13 @@ mod tests {
         let path = first.file.as_ref().unwrap().0.clone();
         drop(first);
         let mut text = fs::read(&path).unwrap();
-        text.extend_from_slice(b"2 m-1");
+        text.extend_from_slice(b"2,2,m-1");
         fs::write(&path, text).unwrap();
         let mut again = open(&base, "x");
-        assert_eq!(again.accepted.len(), 1);
+        assert_eq!(again.count, 1);
         note(&mut again, "3");
         drop(again);
-        assert_eq!(open(&base, "x").accepted.keys().collect::<Vec<_>>(), ["1", "3"]);
+        assert_eq!(numbers(open(&base, "x")), [1, 3]);
     }
 
     #[test]
@@ -226,7 +265,7 @@ mod tests {
         let mut first = open(&base, "x");
         note(&mut first, "1");
         let beside = open(&base, "x");
-        assert!(beside.run != first.run && beside.accepted.is_empty(), "both submit the whole file");
+        assert!(beside.run != first.run && beside.count == 0, "both submit the whole file");
         beside.finish();
         first.finish();
         assert_eq!(fs::read_dir(base.path().join("submissions")).unwrap().count(), 0);
@@ -241,7 +280,7 @@ mod tests {
         drop(first);
         let yesterday = SystemTime::now() - Duration::from_secs(23 * 3600);
         File::options().write(true).open(path).unwrap().set_modified(yesterday).unwrap();
-        assert!(open(&base, "x").accepted.is_empty());
+        assert_eq!(open(&base, "x").count, 0);
     }
 
     #[test]
@@ -254,6 +293,6 @@ mod tests {
         note(&mut first, "2");
         assert_ne!(first.run, run);
         drop(first);
-        assert_eq!(open(&base, "x").accepted.keys().collect::<Vec<_>>(), ["2"]);
+        assert_eq!(numbers(open(&base, "x")), [2]);
     }
 }

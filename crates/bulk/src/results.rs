@@ -3,20 +3,22 @@
 //! Results are requested over a separate connection while other jobs are still being submitted, because a master keeps
 //! results only for a limited time. The connection goes from master to master while jobs are missing at the current one.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::Receiver;
 use mutirao_api::ask::{AskError, line, refusal};
 use mutirao_api::waiting::status_query;
 use mutirao_command::exit;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{Address, Body, ErrorCode, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
+use serde::{Deserialize, Serialize};
 
 use crate::exchange::Exchange;
 use crate::job_file::Place;
-use crate::pipeline::Fate;
+use crate::pipeline::{Fate, WINDOW};
+use crate::shelf::Source;
 
 /// How long jobs that the current master does not know wait behind those that it has.
 const STAY: Duration = Duration::from_secs(3);
@@ -24,8 +26,14 @@ const STAY: Duration = Duration::from_secs(3);
 /// The pause before the next master is asked for jobs that are still missing.
 const PAUSE: Duration = Duration::from_millis(200);
 
+/// Further jobs are asked for when there is room for this many, so that their requests share one write.
+const REFILL: usize = 64;
+
+/// The most jobs that wait for another master while further ones are asked for at the current one.
+const MOST_HELD: usize = 16 * WINDOW;
+
 /// What the file says about an accepted job.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Awaited {
     /// Position in the file.
     pub place: Place,
@@ -88,6 +96,9 @@ pub enum ResultsError {
     /// No master could be reached when the time was over, with the last error.
     #[error("{0}")]
     Lost(String),
+    /// The list of the jobs cannot be read.
+    #[error("{0}")]
+    Jobs(io::Error),
     /// The results cannot be written.
     #[error("standard output: {0}")]
     Output(#[from] io::Error),
@@ -101,40 +112,41 @@ impl ResultsError {
 }
 
 /// Requests the results of these jobs, until all have ended and no more can follow, or until the time limit.
-/// Masters that are away are waited for.
+/// Masters that are away are waited for. Only a limited number of jobs is taken from the source at a time.
 pub fn results<T>(
-    jobs: &Receiver<(JobId, T)>,
+    jobs: &dyn Source<T>,
     mut exchange: Exchange,
     until: Option<Instant>,
     print: &mut Print<'_, T>,
 ) -> Result<Tally, ResultsError> {
-    let mut asked = Vec::<(JobId, T)>::new();
+    let mut asked = BTreeMap::<usize, (JobId, T)>::new();
     let mut tally = Tally::default();
     // The masters that do not know a job, and the jobs that are held until the next master is asked.
     let mut denied = SortedMap::<usize, Vec<Address>>::new();
-    let mut held = Vec::new();
+    let mut held = Vec::<usize>::new();
     let mut arrived = Instant::now();
     let mut late_failures = 0;
     let mut told_away = Vec::new();
     loop {
-        let next = if exchange.jobs.is_done() { jobs.recv().ok() } else { None };
-        if exchange.jobs.is_done() && next.is_none() {
-            return Ok(tally);
+        let room = (WINDOW + held.len().min(MOST_HELD)).saturating_sub(asked.len());
+        for _ in 0..if room < REFILL { 0 } else { room } {
+            let Some(job) = jobs.next(asked.is_empty()).map_err(ResultsError::Jobs)? else { break };
+            asked.insert(exchange.jobs.add(), job);
         }
-        for job in next.into_iter().chain(jobs.try_iter()) {
-            asked.push(job);
-            exchange.jobs.add();
+        if asked.is_empty() {
+            return Ok(tally);
         }
         let request = |job: usize| {
             let left = until.map_or(MAX_WAIT, |until| until.saturating_duration_since(Instant::now()));
             // Nodes count whole milliseconds. An answer just before the time is over would be too early.
             let wait = Some((left + Duration::from_millis(1)).min(MAX_WAIT));
-            let body = status_query(JobRef::Id(asked[job].0.clone()), wait);
+            let body = status_query(JobRef::Id(asked[&job].0.clone()), wait);
             line(&Message { id: RequestId::new(job.to_string()), body })
         };
-        let answers = exchange.turn(&request, &|id| id.as_str().parse().ok().filter(|job| *job < asked.len()))?;
+        let answers = exchange.turn(&request, &|id| id.as_str().parse().ok().filter(|job| asked.contains_key(job)))?;
         let is_over = until.is_some_and(|until| until <= Instant::now());
         let mut outcomes = Vec::new();
+        let mut settled = Vec::new();
         let master = exchange.address().clone();
         for (job, body) in &answers {
             let mut ended = true;
@@ -154,7 +166,7 @@ pub fn results<T>(
                     if !deniers.contains(&master) {
                         deniers.push(master.clone());
                     }
-                    let awaited = exchange.masters().awaited(&JobRef::Id(asked[*job].0.clone()), deniers);
+                    let awaited = exchange.masters().awaited(&JobRef::Id(asked[job].0.clone()), deniers);
                     if awaited.is_empty() {
                         tally.failed += 1;
                         ("FORGOTTEN", None, Some("no master knows this job any more"))
@@ -182,8 +194,9 @@ pub fn results<T>(
                     break;
                 }
             };
-            let (id, about) = &asked[*job];
+            let (id, about) = &asked[job];
             denied.remove(job);
+            settled.push(*job);
             late_failures = 0;
             let result = view.and_then(|view| view.result.as_ref());
             outcomes.push(Outcome { master: &master, id, about, status, ended, result, reason });
@@ -192,6 +205,7 @@ pub fn results<T>(
         if !outcomes.is_empty() {
             print(&outcomes, tally)?;
         }
+        settled.iter().for_each(|job| _ = asked.remove(job));
         let others = exchange.masters().others(&master);
         let pause = exchange.jobs.pause();
         if pause.is_some() {
@@ -259,8 +273,8 @@ mod tests {
 
     use super::*;
 
-    fn place(text: &str) -> Place {
-        Place::parse(text).unwrap()
+    fn place(line: usize, nth: usize) -> Place {
+        Place { line, nth }
     }
 
     #[test]
@@ -268,11 +282,11 @@ mod tests {
         let (id, result) = (JobId::new("a-1-2").unwrap(), Json::new(r#"{"z":1.50, "a":[ ]}"#).unwrap());
         let shown = |row: Vec<u8>| String::from_utf8(row).unwrap();
         assert_eq!(
-            shown(row(place("12"), Some(&id), Some("k\"1"), "OK", Some(&result), None)),
+            shown(row(place(12, 1), Some(&id), Some("k\"1"), "OK", Some(&result), None)),
             "{\"LINE\":12,\"KEY\":\"k\\\"1\",\"JOB_ID\":\"a-1-2\",\"STATUS\":\"OK\",\"RESULT\":{\"z\":1.50, \"a\":[ ]}}\n"
         );
         assert_eq!(
-            shown(row(place("3.2"), None, None, "REFUSED", None, Some("no"))),
+            shown(row(place(3, 2), None, None, "REFUSED", None, Some("no"))),
             "{\"LINE\":3,\"NTH\":2,\"STATUS\":\"REFUSED\",\"REASON\":\"no\"}\n"
         );
     }
@@ -298,7 +312,7 @@ mod tests {
         let (accepted, jobs) = unbounded();
         for nth in 1..=5 {
             let job_id = JobId::new(format!("a-1-{nth}")).unwrap();
-            accepted.send((job_id, Awaited { place: place(&nth.to_string()), key: None })).unwrap();
+            accepted.send((job_id, Awaited { place: place(nth, 1), key: None })).unwrap();
         }
         drop(accepted);
         let mut out = Vec::new();

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::each_page_of_jobs;
-use mutirao_bulk::exchange::{self, Exchange};
-use mutirao_bulk::fields::new_key;
-use mutirao_bulk::job_file;
+use mutirao_bulk::exchange::Exchange;
+use mutirao_bulk::record::Record;
+use mutirao_bulk::submitter::{Job, Submitter, Verdict};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Target;
 use mutirao_wire::{Address, JobOptions, JobStatus, JobsQuery, Json, Submit};
@@ -25,15 +25,29 @@ const GIVE_UP: Duration = Duration::from_secs(30);
 /// Submits `count` jobs that sleep. Each has a key, so that none runs twice if it has to be sent again. `local` jobs
 /// run only on the master's own workers. Returns the number of accepted jobs, or an error sentence.
 pub(super) fn submit_all(address: &Address, count: u32, job: Duration, local: bool) -> Result<u32, String> {
-    let text = format!("{{\"SERVICE\":\"sleep\",\"PARAMS\":{{\"ms\":{}}}}}\n", job.as_millis()).repeat(count as usize);
-    let plain = |target: &Target| Submit::new(target.service.clone(), target.method.clone(), Json::null());
+    let Target { service, method } = "sleep.run".parse().expect("it is a valid target");
+    let params = Json::new(format!("{{\"ms\":{}}}", job.as_millis())).expect("it is JSON");
+    let submit = Submit::new(service, method, params);
     let mut options = JobOptions::default();
     options.local = local;
-    let (jobs, _) = job_file::read(text.as_bytes(), &new_key(), &|_| false, &plain, &options);
-    let mut exchange = Exchange::new(jobs.len(), &mutirao_command::credentials::connection(address, PATIENCE), false);
+    let mut exchange = Exchange::new(0, &mutirao_command::credentials::connection(address, PATIENCE), false);
     exchange.jobs.begin_slowly();
-    exchange::submit(&mut exchange, &jobs, GIVE_UP, |_, _| {}).map_err(|error| error.to_string())?;
-    exchange.jobs.refused.first().map_or(Ok(count), |(_, why)| Err(why.clone()))
+    let mut submitter = Submitter::new(exchange, Record::unkept(), GIVE_UP);
+    // A cluster that submits before its workers have started would wait for ever.
+    submitter.waits_for_room = false;
+    while submitter.added < count as usize || !submitter.is_idle() {
+        while submitter.added < count as usize && submitter.has_room() {
+            let job =
+                Job::new(&submitter.record.run, submitter.added.to_string(), submit.clone(), options.clone(), ())?;
+            submitter.add(job).map_err(|error| error.to_string())?;
+        }
+        for ((), verdict) in submitter.turn().map_err(|error| error.to_string())? {
+            if let Verdict::Refused(why) | Verdict::Unsure(why) = verdict {
+                return Err(why);
+            }
+        }
+    }
+    Ok(count)
 }
 
 /// Number of jobs of a master by outcome.

@@ -17,6 +17,7 @@ use super::batch_jobs::{self, Gathered};
 use super::change::change_many;
 use super::collect::{Collector, Work};
 use super::jobs::work_text;
+use super::submitting::progress_bar;
 use super::work::{WaitLimit, runs_command};
 use crate::cli::exit;
 use crate::cli::node_args::{RequestArgs, ToArgs};
@@ -117,7 +118,8 @@ pub(crate) fn run(args: BatchArgs) -> Outcome<u8> {
                 .jobs(|_| true)?
                 .into_iter()
                 .try_for_each(move |(_, job)| add.send((job.view.job_id.clone(), work(&job))))?;
-            Ok(Collector::new(&batch.to, &batch.name, dir.as_deref())?.run(&jobs, jobs.len(), wait.until()))
+            Ok(Collector::new(&batch.to, &batch.name, dir.as_deref(), progress_bar(jobs.len()))?
+                .run(&jobs, wait.until()))
         }
     }
 }

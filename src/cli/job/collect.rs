@@ -7,17 +7,17 @@ use std::path::Path;
 use std::time::Instant;
 
 use crossbeam_channel::Receiver;
+use indicatif::ProgressBar;
 use mutirao_bulk::exchange::Exchange;
-use mutirao_bulk::results::{Outcome, ResultsError, results};
+use mutirao_bulk::results::{Outcome, ResultsError, Tally, results};
 use mutirao_net::files::Remote;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{JobId, ServiceName, Stream};
 
 use super::files::{self, copy_result, copy_stream, replace};
-use super::job_file_submit::progress;
 use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::exit_code;
+use crate::cli::output::command_output::{exit_code, printed};
 
 /// What a job runs.
 pub(crate) struct Work {
@@ -33,44 +33,65 @@ pub(crate) struct Collector<'a> {
     to: &'a ToArgs,
     batch: &'a ServiceName,
     dir: Option<&'a Path>,
+    /// Counts the ended jobs.
+    pub(crate) bar: ProgressBar,
+    /// Whether an output could not be fetched or saved.
+    pub(crate) is_incomplete: bool,
+    lacks_dir: bool,
+    can_retry: bool,
 }
 
 impl<'a> Collector<'a> {
     /// Creates `dir`, so that a wrong one shows before any work is done. Without it, outputs are printed.
-    pub(crate) fn new(to: &'a ToArgs, batch: &'a ServiceName, dir: Option<&'a Path>) -> Result<Self, String> {
+    pub(crate) fn new(
+        to: &'a ToArgs,
+        batch: &'a ServiceName,
+        dir: Option<&'a Path>,
+        bar: ProgressBar,
+    ) -> Result<Self, String> {
         dir.map_or(Ok(()), |dir| fs::create_dir_all(dir).map_err(|error| unwritten(dir, &error)))?;
-        Ok(Collector { to, batch, dir })
+        Ok(Collector { to, batch, dir, bar, is_incomplete: false, lacks_dir: false, can_retry: false })
     }
 
-    /// Waits for `total` jobs, at most `until` then. Returns the exit code.
-    pub(crate) fn run(&self, jobs: &Receiver<(JobId, Work)>, total: usize, until: Option<Instant>) -> u8 {
-        let (bar, batch) = (progress(total), self.batch);
-        let (mut incomplete, mut lacks_dir, mut can_retry) = (false, false, false);
-        let outcome = results(jobs, Exchange::patient(&self.to.open()), until, &mut |jobs, tally| {
-            bar.set_position((tally.ok + tally.failed) as u64);
-            bar.suspend(|| {
-                for job in jobs.iter().filter(|job| job.ended) {
-                    let mut out = Printed(None);
-                    let remote = files::results(&self.to.open_at(job.master), job.id);
-                    let written = match self.dir {
-                        Some(dir) => save(job, &remote, dir),
-                        None => print(job, &remote, &mut out),
-                    };
-                    out.0.map_or_else(|| io::stdout().flush(), Err)?;
-                    if let Err(error) = written {
-                        eprintln!("error: job {}: {error}", job.id);
-                        incomplete = true;
-                    }
-                    if job.status != "OK" {
-                        eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.about.text)));
-                        lacks_dir |= job.reason.is_some_and(|reason| reason.contains("PARAMS `dir`"));
-                        can_retry |= matches!(job.status, "NOK" | "BURIED");
-                    }
-                }
-                Ok(())
-            })
+    /// Waits for the jobs, at most `until` then. Returns the exit code.
+    pub(crate) fn run(mut self, jobs: &Receiver<(JobId, Work)>, until: Option<Instant>) -> u8 {
+        let outcome = results(jobs, Exchange::patient(&self.to.open()), until, &mut |jobs, _| {
+            jobs.iter().filter(|job| job.ended).try_for_each(|job| self.show(job))
         });
-        bar.finish_and_clear();
+        self.conclude(outcome)
+    }
+
+    /// Prints or saves the output of an ended job. Fails only if standard output does.
+    pub(crate) fn show(&mut self, job: &Outcome<'_, Work>) -> io::Result<()> {
+        self.bar.inc(1);
+        if self.dir.is_none() && job.status == "OK" && job.about.is_shell && job.result.and_then(printed) == Some(0) {
+            return Ok(());
+        }
+        self.bar.suspend(|| {
+            let mut out = Printed(None);
+            let remote = files::results(&self.to.open_at(job.master), job.id);
+            let written = match self.dir {
+                Some(dir) => save(job, &remote, dir),
+                None => print(job, &remote, &mut out),
+            };
+            out.0.map_or_else(|| io::stdout().flush(), Err)?;
+            if let Err(error) = written {
+                eprintln!("error: job {}: {error}", job.id);
+                self.is_incomplete = true;
+            }
+            if job.status != "OK" {
+                eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.about.text)));
+                self.lacks_dir |= job.reason.is_some_and(|reason| reason.contains("PARAMS `dir`"));
+                self.can_retry |= matches!(job.status, "NOK" | "BURIED");
+            }
+            Ok(())
+        })
+    }
+
+    /// Says how the jobs have ended, and returns the exit code.
+    pub(crate) fn conclude(&self, outcome: Result<Tally, ResultsError>) -> u8 {
+        let batch = self.batch;
+        self.bar.finish_and_clear();
         let code = match outcome {
             Ok(tally) => tally.report(),
             Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,
@@ -78,12 +99,15 @@ impl<'a> Collector<'a> {
                 exit::error(error.exit_code(), format!("{error}; to try again: node batch results {batch} --wait"))
             }
         };
-        if lacks_dir {
-            eprintln!("a worker lacks the directory; `node each --workdir .` runs commands in the worker's own");
-        } else if can_retry {
+        if self.lacks_dir {
+            eprintln!(
+                "a worker lacks the directory; with `node each --input FILE` the files travel with the jobs, and with \
+                 `--workdir .` the commands run in the worker's own directory"
+            );
+        } else if self.can_retry {
             eprintln!("to run the failed jobs again: node batch retry {batch} --failed");
         }
-        if incomplete { exit::FAILURE } else { code }
+        if self.is_incomplete { exit::FAILURE } else { code }
     }
 }
 

@@ -1,24 +1,46 @@
-//! `node each`: runs a command for each line of standard input, as one batch. All input is checked before a job is sent.
+//! `node each`: runs a command for each input, as one batch. Jobs are submitted as their inputs arrive, and the same command
+//! continues a run that was interrupted.
+//!
+//! ```text
+//!   thread that reads ──inputs──> thread that submits ──accepted jobs──> thread that collects (each_outputs)
+//!                                          ^───────────── news, for -j and --halt ─────────┘
+//! ```
 
+use std::collections::BTreeMap;
 use std::error::Error;
-use std::path::PathBuf;
-use std::{env, process, thread};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::{env, thread};
 
 use clap::Args;
+use crossbeam_channel::{Receiver, Select, TryRecvError, bounded, unbounded};
+use indicatif::ProgressBar;
 use mutirao_api::waiting::nobody_offers;
-use mutirao_bulk::exchange::{self, Exchange};
-use mutirao_bulk::fields::{new_key, parse_name};
-use mutirao_bulk::job_file;
-use mutirao_command::interrupts::interrupts;
+use mutirao_bulk::exchange::Exchange;
+use mutirao_bulk::fields::{add_env, parse_name};
+use mutirao_bulk::inputs::Input;
+use mutirao_bulk::pipeline::WINDOW;
+use mutirao_bulk::shelf::{Backlog, Shelf};
+use mutirao_bulk::submitter::{Job, Submitter, Verdict};
+use mutirao_command::interrupts::is_interrupted;
+use mutirao_wire::time::age_text;
+use mutirao_wire::{Address, Body, JobId, JobOptions, Json, MAX_JSON_BYTES, ServiceName, Submit};
 use serde_json::json;
+use uuid::Uuid;
 
-use super::collect::{Collector, Work};
+use super::change::change_many;
+use super::collect::Collector;
 use super::each_inputs::InputArgs;
+use super::each_outputs::{News, Numbered, Outputs};
+use super::halt::{Halt, When};
 use super::job_args::JobSettings;
-use super::job_file_submit::{GIVE_UP, name};
+use super::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_bar};
 use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output;
+
+/// How many inputs are read ahead.
+const READ_AHEAD: usize = 256;
 
 /// Options of `node each`.
 #[derive(Args, Debug)]
@@ -31,13 +53,33 @@ pub(crate) struct EachArgs {
     #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
     results: Option<PathBuf>,
 
-    /// Directory on the worker in which the commands run; . is the worker's own [default: the current directory]
+    /// Directory in which the commands run; . is the worker's own [default: the current directory]
     #[arg(long, value_name = "DIR")]
     workdir: Option<String>,
 
     /// Only submit the jobs, and print the name of the batch
-    #[arg(long, conflicts_with = "results")]
+    #[arg(long, conflicts_with_all = ["results", "keep_order", "jobs", "halt"])]
     detach: bool,
+
+    /// Print the outputs in the order of the inputs
+    #[arg(short, long)]
+    keep_order: bool,
+
+    /// Run at most this many jobs at a time; 0 is as many as the workers take [default: 0]
+    #[arg(short, long, value_name = "COUNT")]
+    jobs: Option<usize>,
+
+    /// Stop early: now or soon, then fail, success or done with a number or a percentage, as in now,fail=1; or never
+    #[arg(long, value_name = "WHEN", alias = "halt-on-error", allow_negative_numbers = true)]
+    halt: Option<Halt>,
+
+    /// Print the commands instead of running them
+    #[arg(long, alias = "dryrun")]
+    dry_run: bool,
+
+    /// Run every job, including those that an interrupted run has already submitted
+    #[arg(long)]
+    again: bool,
 
     #[command(flatten)]
     job: JobSettings,
@@ -51,83 +93,334 @@ Examples:
   node each 'convert {} -resize 50% small/{/}' < photos.txt
   node each --results out --workdir . 'ping -c 1 {}' < hosts.txt
   find . -name '*.log' -print0 | node each -0 gzip
+  node each -k -j 4 --halt now,fail=1 --env LANG 'make test-{}' ::: a b c
 
 For the input a/b.jpg, {} is a/b.jpg, {.} is a/b, {/} is b.jpg and {/.} is b.
 Without any of them, the input is the last argument. They need no quotes.
 
-Workers need --allow-exec, and must see the same files: none are copied. The
+Workers need --allow-exec. Without --input they must see the same files. The
 output of a job is printed in one piece when it ends. The exit code is 1 if any
-job failed. After Ctrl-C the jobs continue; node batch cancel ends them.";
+job failed; with --halt it is that of GNU parallel.
+
+After Ctrl-C the accepted jobs continue, and the same command within 20 hours
+submits the others and prints all outputs. node batch cancel ends the jobs.";
+
+/// The inputs in their order. An error is the last item.
+type Inputs = Box<dyn Iterator<Item = Result<Input, String>> + Send>;
 
 /// Submits the jobs and collects their outputs. Returns the exit code.
 pub(crate) fn run(args: &EachArgs) -> Result<u8, Box<dyn Error>> {
-    let commands = args.inputs.open().and_then(|inputs| inputs.map(|input| Ok(input?.line)).collect());
-    let commands: Vec<String> = match commands {
-        Ok(commands) => commands,
-        Err(error) => return Ok(exit::error(exit::USAGE, error)),
+    let unsent = |what: String| Ok(exit::error(exit::USAGE, format!("{what}; nothing was sent")));
+    let dir = args.directory()?;
+    let (inputs, total) = match args.open() {
+        Ok(opened) => opened,
+        Err(what) => return unsent(what),
     };
-    if commands.is_empty() {
-        eprintln!("note: there is no input, so nothing was run");
-        return Ok(exit::OK);
+    if args.dry_run {
+        return Ok(print_commands(inputs));
     }
-    let here = || env::current_dir().ok()?.into_os_string().into_string().ok();
-    let dir = args.workdir.clone().or_else(here).ok_or("the current directory has no name in UTF-8; add --workdir")?;
-    // With `line`, a worker on Windows would use a shell that quotes differently.
-    let job =
-        |line| json!({"SERVICE": "shell", "PARAMS": {"command": ["sh", "-c", line], "dir": dir}}).to_string() + "\n";
-    let text: String = commands.iter().map(job).collect();
-    let (run, mut options) = (new_key(), args.job.options());
-    let batch = options.batch.get_or_insert(parse_name(&format!("each-{}", &run[..8]))?).clone();
-    let (jobs, bad) = job_file::read(text.as_bytes(), &run, &|_| false, &|target| args.job.defaults(target), &options);
-    if let Some((nth, what)) = bad.first() {
-        return Ok(exit::error(exit::USAGE, format!("input {nth}: {what}; nothing was sent")));
-    }
-    let collector = Collector::new(&args.to, &batch, args.results.as_deref())?;
-    let (interrupts, cancel) = (interrupts(false)?, format!("node batch cancel {batch}"));
-    thread::Builder::new().spawn(move || {
-        if interrupts.recv().is_ok() {
-            eprintln!("\ninterrupted: the accepted jobs continue; to end them: {cancel}");
-            process::exit(exit::INTERRUPTED.into());
+    let mut inputs = inputs.peekable();
+    let first = match inputs.peek().cloned().map(|input| args.submit(&input?, dir.as_deref())) {
+        Some(Ok(first)) => first,
+        Some(Err(what)) => return unsent(what),
+        None => {
+            eprintln!("note: there is no input, so nothing was run");
+            return Ok(exit::OK);
         }
-    })?;
+    };
+    let mut options = args.job.options();
+    // Later inputs are not known yet. Each is compared with the record when it arrives.
+    let record = submitting::record(&args.to, format!("each {first:?} {options:?}").as_bytes(), args.again);
+    let unnamed = parse_name(&format!("each-{}", record.run.get(..8).unwrap_or_default()))?;
+    let batch = options.batch.get_or_insert(unnamed).clone();
+    let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total.unwrap_or_default()) };
+    let collector = Collector::new(&args.to, &batch, args.results.as_deref(), bar.clone())?;
+    let mut master = choose_master(&args.to, &record)?;
+    master.require(options.newer_option(&first))?;
+    if record.count > 0 {
+        eprintln!(
+            "continuing a run that was interrupted {} ago: its {} jobs are not run again. To run all again: --again",
+            age_text(record.age),
+            record.count
+        );
+    }
+    let rest = format!("the same command within 20 h continues the batch; to end its jobs: node batch cancel {batch}");
+    let watch = Watch::start(total, rest, &record, &bar)?;
 
-    let mut exchange = Exchange::new(jobs.len(), &args.to.join()?, false);
-    let (accept, accepted) = crossbeam_channel::unbounded();
-    let (sent, code) = thread::scope(|scope| {
-        let (mut collecting, mut told_trouble) = (None, false);
-        let sent = exchange::submit(&mut exchange, &jobs, GIVE_UP, |exchange, new| {
-            let done = &exchange.jobs;
-            if !done.last_trouble.is_empty() && !std::mem::replace(&mut told_trouble, true) {
-                eprintln!("waiting: {}", done.last_trouble);
-            }
-            for (job, id) in new {
-                let work = Work { text: commands[*job].clone(), is_shell: true, has_files: false };
-                accept.send((id.clone(), work)).expect("the receiver outlives this scope");
-                collecting.get_or_insert_with(|| {
-                    eprintln!("batch {batch}");
-                    nobody_offers(&mut args.to.open(), id).inspect(|note| eprintln!("note: {note}"));
-                    scope.spawn(|| match args.detach {
-                        true => command_output::print(format!("{batch}\n").as_bytes(), exit::OK),
-                        false => collector.run(&accepted, jobs.len(), None),
-                    })
-                });
-            }
-        });
-        drop(accept);
-        (sent, collecting.map_or(exit::FAILURE, |thread| thread.join().expect("collecting does not panic")))
+    let (pass_on, arriving) = bounded(READ_AHEAD);
+    thread::Builder::new()
+        .name("inputs".to_owned())
+        .spawn(move || inputs.try_for_each(|it| pass_on.send(it)).is_ok())?;
+    let halts = args.halt.is_some_and(|halt| halt.when != When::Never);
+    let most_open = args.jobs.filter(|most| *most > 0).or(halts.then_some(WINDOW));
+    let (tell, news) = unbounded();
+    let outputs = Outputs {
+        to: &args.to,
+        collector,
+        keeps_order: args.keep_order,
+        halt: args.halt,
+        total: total.unwrap_or_default(),
+        has_files: options.files.is_some(),
+        news: tell,
+        tells: most_open.is_some(),
+    };
+    let mut flow = Flow {
+        args,
+        dir,
+        batch: &batch,
+        options,
+        submitter: Submitter::new(Exchange::new(0, &master, false), record, GIVE_UP),
+        inputs: Some(arriving),
+        news,
+        most_open,
+        open: BTreeMap::new(),
+        halted: None,
+        fault: None,
+        refused: Problems::default(),
+        has_begun: false,
+        is_heard: true,
+        code: exit::OK,
+    };
+    let accepted = Backlog::default();
+    let (sent, (code, is_over)) = thread::scope(|scope| {
+        let collecting = scope.spawn(|| outputs.run(&accepted));
+        let sent = flow.submit(&accepted, &watch);
+        watch.rest();
+        accepted.close();
+        flow.await_halt();
+        (sent, collecting.join().expect("collecting does not panic"))
     });
-    name(exchange.jobs.refused.iter().map(|(job, why)| (jobs.place(*job).to_string(), why.as_str())));
-    sent?;
-    match exchange.jobs.refused.len() {
-        0 => Ok(code),
-        refused => {
-            let unsure = exchange.jobs.unsure().len();
-            let doubt = if unsure > 0 {
-                format!(", but a master that went away may have {unsure} of them")
-            } else {
-                String::new()
-            };
-            Err(format!("{refused} of {} jobs were not accepted{doubt}", jobs.len()).into())
+    flow.refused.name("input");
+    if let Err(error) = sent {
+        return Err(if flow.has_begun { format!("{error}\nerror: {}", watch.unfinished()).into() } else { error });
+    }
+    if let Some(what) = &flow.fault {
+        return Ok(exit::error(exit::USAGE, format!("{what}\nerror: {}", watch.unfinished())));
+    }
+    if flow.refused.count > 0 {
+        return Err(watch.unfinished().into());
+    }
+    if is_over {
+        flow.submitter.record.finish();
+    }
+    Ok(code.max(flow.code))
+}
+
+impl EachArgs {
+    /// The inputs, and their number if that is known. A percentage of `--halt` needs it, so then all are read first.
+    fn open(&self) -> Result<(Inputs, Option<usize>), String> {
+        let inputs = self.inputs.open()?;
+        let total = inputs.total().and_then(|total| usize::try_from(total).ok());
+        if total.is_some() || !self.halt.is_some_and(|halt| halt.is_percent) {
+            return Ok((Box::new(inputs), total));
         }
+        let mut shelf = Shelf::default();
+        let mut count = 0;
+        for input in inputs {
+            let Input { number, line, row } = input?;
+            shelf.put(number, &(line, row.as_str().to_owned()));
+            count = number;
+        }
+        let again = move |number| {
+            let (line, row) = shelf.take(number).map_err(|error| error.to_string())?.ok_or("an input was lost")?;
+            Ok(Input { number, line, row: Json::trusted(row) })
+        };
+        Ok((Box::new((1..=count).map(again)), usize::try_from(count).ok()))
+    }
+
+    /// The directory in which the commands run. A relative one is meant from here if it exists here, and otherwise from
+    /// the worker's own.
+    fn directory(&self) -> Result<Option<String>, &'static str> {
+        let here = match self.workdir.as_deref() {
+            None => env::current_dir(),
+            Some(dir) if dir != "." && Path::new(dir).is_dir() => std::path::absolute(dir),
+            Some(dir) => return Ok(Some(dir.to_owned())),
+        };
+        let here = here.ok().and_then(|dir| dir.into_os_string().into_string().ok());
+        here.map(Some).ok_or("the current directory has no name in UTF-8; add --workdir with a full path")
+    }
+
+    fn submit(&self, input: &Input, dir: Option<&str>) -> Result<Submit, String> {
+        let mut submit = self.job.defaults(&"shell.run".parse().expect("it is a valid target"));
+        // With `line`, a worker on Windows would use a shell that quotes differently.
+        let mut params = json!({"command": ["sh", "-c", input.line]});
+        if let Some(dir) = dir {
+            params["dir"] = dir.into();
+        }
+        submit.params = Json::of(&params);
+        let length = submit.params.as_str().len();
+        let fits = match length > MAX_JSON_BYTES {
+            true => Err(format!("the command takes {length} bytes; expected at most {MAX_JSON_BYTES}")),
+            false => add_env(&mut submit, &self.job.env),
+        };
+        fits.map(|()| submit).map_err(|what| format!("input {}: {what}", input.number))
+    }
+}
+
+/// Prints each command on a line, and returns the exit code.
+fn print_commands(inputs: Inputs) -> u8 {
+    for input in inputs {
+        match input.map(|input| writeln!(io::stdout(), "{}", input.line)) {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => return command_output::unwritten(&error, exit::OK),
+            Err(what) => return exit::error(exit::USAGE, what),
+        }
+    }
+    exit::OK
+}
+
+/// The state of the thread that submits.
+struct Flow<'a> {
+    args: &'a EachArgs,
+    dir: Option<String>,
+    batch: &'a ServiceName,
+    options: JobOptions,
+    submitter: Submitter<Numbered>,
+    /// `None` once no more inputs are taken.
+    inputs: Option<Receiver<Result<Input, String>>>,
+    news: Receiver<News>,
+    /// False once the thread that collects has ended.
+    is_heard: bool,
+    /// How many jobs may have been begun and not have ended. Only with such a limit are they kept in `open`.
+    most_open: Option<usize>,
+    open: BTreeMap<u64, Option<(Address, JobId)>>,
+    halted: Option<When>,
+    /// What is wrong with the input at which the reading has stopped.
+    fault: Option<String>,
+    refused: Problems,
+    has_begun: bool,
+    /// The exit code with `--detach`.
+    code: u8,
+}
+
+impl Flow<'_> {
+    /// Submits jobs until the inputs end, one is wrong or refused, `--halt` applies, or nobody reads the outputs.
+    fn submit(&mut self, accepted: &Backlog<Numbered>, watch: &Watch) -> Result<(), Box<dyn Error>> {
+        loop {
+            while self.hear(false) {}
+            while self.submitter.has_room() && self.take_input()? {}
+            let is_stopped = self.halted.is_some() || !self.is_heard;
+            if is_stopped && !self.submitter.exchange.jobs.is_waiting() {
+                return Ok(());
+            }
+            if self.submitter.is_idle() {
+                let Some(inputs) = &self.inputs else { return Ok(()) };
+                let mut either = Select::new();
+                either.recv(&self.news);
+                if self.may_begin() {
+                    either.recv(inputs);
+                }
+                either.ready();
+                continue;
+            }
+            watch.update(&self.submitter);
+            let verdicts = self.submitter.turn()?;
+            watch.update(&self.submitter);
+            let jobs: Vec<_> = verdicts.into_iter().filter_map(|(job, verdict)| self.settle(job, verdict)).collect();
+            if !self.args.detach && !jobs.is_empty() {
+                accepted.extend(jobs);
+            }
+            self.withdraw();
+        }
+    }
+
+    fn may_begin(&self) -> bool {
+        self.most_open.is_none_or(|most| self.open.len() < most)
+    }
+
+    /// Adds the job of the next input. Returns false if there is none now.
+    fn take_input(&mut self) -> io::Result<bool> {
+        let Some(inputs) = self.inputs.as_ref().filter(|_| self.may_begin()) else { return Ok(false) };
+        let next = inputs.try_recv();
+        // Ctrl-C also ends the program that writes the inputs, perhaps within a line. Another thread ends this process.
+        while is_interrupted() {
+            thread::park();
+        }
+        match next.map(|input| self.job(input?)) {
+            Ok(Ok(job)) => {
+                self.open.extend(self.most_open.map(|_| (job.about.0, None)));
+                return self.submitter.add(job).map(|()| true);
+            }
+            Ok(Err(what)) => self.fault = Some(what),
+            Err(TryRecvError::Empty) => return Ok(false),
+            Err(TryRecvError::Disconnected) => {}
+        }
+        self.inputs = None;
+        Ok(false)
+    }
+
+    fn job(&self, input: Input) -> Result<Job<Numbered>, String> {
+        let submit = self.args.submit(&input, self.dir.as_deref())?;
+        let Input { number, line, row } = input;
+        let params = submit.params.as_str();
+        let mut options = self.options.clone();
+        options.row = Some(row).filter(|row| row.as_str().len() + params.len() <= MAX_JSON_BYTES);
+        // The digest keeps another input in the same place from getting the job of an interrupted run.
+        let digest = Uuid::new_v5(&Uuid::NAMESPACE_URL, params.as_bytes()).as_u64_pair().1;
+        Job::new(&self.submitter.record.run, format!("{number}-{digest:x}"), submit, options, (number, line))
+            .map_err(|what| format!("input {number}: {what}"))
+    }
+
+    /// Returns the job if it is accepted.
+    fn settle(&mut self, job: Numbered, verdict: Verdict) -> Option<(JobId, Numbered)> {
+        let id = match verdict {
+            Verdict::Accepted(id) => id,
+            Verdict::Refused(why) | Verdict::Unsure(why) => {
+                // The others would fare no better, and there may be no end to them.
+                self.inputs = None;
+                self.refused.add(job.0, why);
+                return None;
+            }
+        };
+        if !std::mem::replace(&mut self.has_begun, true) {
+            eprintln!("batch {}", self.batch);
+            nobody_offers(&mut self.args.to.open(), &id).inspect(|note| eprintln!("note: {note}"));
+            if self.args.detach {
+                self.code = command_output::print(format!("{}\n", self.batch).as_bytes(), exit::OK);
+            }
+        }
+        if let Some(open) = self.open.get_mut(&job.0) {
+            *open = Some((self.submitter.exchange.address().clone(), id.clone()));
+        }
+        Some((id, job))
+    }
+
+    /// Takes one piece of news. Returns false if there is none.
+    fn hear(&mut self, may_wait: bool) -> bool {
+        let news = if may_wait { self.news.recv().map_err(TryRecvError::from) } else { self.news.try_recv() };
+        match news {
+            Ok(News::Ended(number)) => _ = self.open.remove(&number),
+            Ok(News::Halt(number, when)) => {
+                self.open.remove(&number);
+                self.halted = Some(when);
+                self.inputs = None;
+                self.withdraw();
+            }
+            Err(TryRecvError::Empty) => return false,
+            Err(TryRecvError::Disconnected) => {
+                if self.inputs.take().is_some() {
+                    eprintln!("note: outputs are no longer collected, so further inputs were not read");
+                }
+                self.is_heard = false;
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Stays ready for `--halt` until all jobs have ended.
+    fn await_halt(&mut self) {
+        self.inputs = None;
+        while self.hear(true) {}
+    }
+
+    /// After a halt, takes back the accepted jobs. BURY changes only those that have not started.
+    fn withdraw(&mut self) {
+        let Some(when) = self.halted else { return };
+        let jobs: Vec<_> = self.open.values_mut().filter_map(Option::take).collect();
+        // The newest first: otherwise each freed slot would start a job that is about to be cancelled.
+        let jobs = jobs.into_iter().rev().collect();
+        let change = if when == When::Now { Body::Cancel } else { Body::Bury };
+        eprint!("{}", change_many(&self.args.to, jobs, change, "withdrawn").err);
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_bulk::fields::{parse_batch, parse_name};
+use mutirao_bulk::fields::{parse_batch, parse_env, parse_name};
 use mutirao_command::values::Span;
 use mutirao_wire::{
     DEFAULT_PRIORITY, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY, ServiceName, Submit,
@@ -38,6 +38,10 @@ pub(crate) struct JobSettings {
     /// Add the jobs to this batch, to follow, retry and collect them with `node batch`
     #[arg(long, value_name = "NAME", value_parser = parse_batch)]
     batch: Option<ServiceName>,
+
+    /// Give the commands this variable, without =VALUE as it is set here; can be repeated. It is stored with the job
+    #[arg(long, value_name = "NAME[=VALUE]", value_parser = parse_env)]
+    pub(crate) env: Vec<(String, String)>,
 
     /// The queue in which the jobs wait; queues share the workers [default: the batch, or else default]
     #[arg(long, value_name = "NAME", value_parser = parse_name)]

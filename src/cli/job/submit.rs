@@ -8,7 +8,7 @@ use clap::Args;
 use mutirao_api::ask::{self, AskError, Conversation, Reply, follow};
 use mutirao_api::failover::go_to_key;
 use mutirao_api::waiting::{Waiting, nobody_offers};
-use mutirao_bulk::fields::{keeping_output, new_key, parse_key};
+use mutirao_bulk::fields::{add_env, keeping_output, new_key, parse_key};
 use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch};
 
 use super::files::FileArgs;
@@ -90,8 +90,8 @@ Examples:
   node submit --file jobs.ndjson --wait > results.ndjson
   node submit --file jobs.ndjson --batch july
 
-If submitting a file is interrupted (Ctrl-C, kill -9, a full queue, a lost
-connection), run the same command again within 20 hours, with the same master.
+If submitting a file is interrupted (Ctrl-C, kill -9, a lost connection), run
+the same command again within 20 hours, with the same master.
 It sends only the jobs that were not accepted yet; --again sends all of them.
 After a complete run, the same command submits all jobs again. Equal lines are
 separate jobs unless they have the same KEY.
@@ -181,13 +181,14 @@ impl SubmitArgs {
                 return Err("only shell.run takes a command after `--`; expected PARAMS, a JSON value".to_owned());
             }
         };
-        Ok(Submit {
+        let mut submit = Submit {
             params,
             // The key makes it safe to submit the job again after a lost connection.
             key: Some(self.key.clone().unwrap_or_else(new_key)),
             follow: self.follow,
             ..self.job.defaults(target)
-        })
+        };
+        add_env(&mut submit, &self.job.env).map(|()| submit)
     }
 
     /// `None` if the command does not wait for the job, and `Some(None)` if it waits without a limit.

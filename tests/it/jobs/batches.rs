@@ -1,7 +1,7 @@
 //! Batches, job records and queues, from the command line, with a real master and worker.
 
 use std::fs::{self, File};
-use std::process::Output;
+use std::process::{Command, Output};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -12,41 +12,46 @@ use crate::support::shell::words;
 use crate::support::wait_until;
 
 /// A master, and the directory in which a user types commands.
-struct Desk {
-    master: Master,
-    directory: TempDir,
+pub(super) struct Desk {
+    pub(super) master: Master,
+    pub(super) directory: TempDir,
 }
 
 impl Desk {
-    fn new(options: &[&str]) -> Desk {
+    pub(super) fn new(options: &[&str]) -> Desk {
         let master = Master::start(&[&["--timeout", "60", "--retry-pause", "0.01"], options].concat());
         Desk { master, directory: tempfile::tempdir().unwrap() }
     }
 
-    fn worker(&self, slots: &str) -> Process {
+    pub(super) fn worker(&self, slots: &str) -> Process {
         Process::spawn(&mut worker_command(&self.master.address(), "w", &["--allow-exec", "--slots", slots]))
     }
 
-    fn run(&self, words: &[impl AsRef<std::ffi::OsStr>], input: &[u8]) -> Output {
+    pub(super) fn command(&self, words: &[impl AsRef<std::ffi::OsStr>]) -> Command {
         let here = self.directory.path();
-        fs::write(here.join("input"), input).unwrap();
         let mut node = command(words);
         node.env("NODE_TO", self.master.address()).env("XDG_STATE_HOME", here).current_dir(here);
-        node.stdin(File::open(here.join("input")).unwrap()).output().unwrap()
+        node
+    }
+
+    fn run(&self, words: &[impl AsRef<std::ffi::OsStr>], input: &[u8]) -> Output {
+        let file = self.directory.path().join("input");
+        fs::write(&file, input).unwrap();
+        self.command(words).stdin(File::open(file).unwrap()).output().unwrap()
     }
 
     /// Standard output and standard error of a command that must exit with `code`.
-    fn exits(&self, code: i32, line: &str, input: &str) -> (String, String) {
+    pub(super) fn exits(&self, code: i32, line: &str, input: &str) -> (String, String) {
         let output = self.run(&words(line), input.as_bytes());
         assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
         (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap())
     }
 
-    fn node(&self, line: &str) -> String {
+    pub(super) fn node(&self, line: &str) -> String {
         self.exits(0, line, "").0
     }
 
-    fn jobs(&self, filters: &str) -> Vec<Value> {
+    pub(super) fn jobs(&self, filters: &str) -> Vec<Value> {
         let pages = self.node(&format!("jobs --list --json {filters}"));
         let jobs = |line| serde_json::from_str::<Value>(line).unwrap()["JOBS"].as_array().unwrap().clone();
         pages.lines().flat_map(jobs).collect()
@@ -56,17 +61,17 @@ impl Desk {
         self.jobs(filters)[0]["JOB_ID"].as_str().unwrap().to_owned()
     }
 
-    fn read(&self, file: &str) -> String {
+    pub(super) fn read(&self, file: &str) -> String {
         fs::read_to_string(self.directory.path().join(file)).unwrap()
     }
 
-    fn touch(&self, file: &str) {
+    pub(super) fn touch(&self, file: &str) {
         fs::write(self.directory.path().join(file), "").unwrap();
     }
 }
 
 #[track_caller]
-fn has(text: &str, part: &str) {
+pub(super) fn has(text: &str, part: &str) {
     assert!(text.split_whitespace().collect::<Vec<_>>().join(" ").contains(part), "no `{part}` in:\n{text}");
 }
 
@@ -227,7 +232,7 @@ fn mistakes_are_named() {
         (2, "queue q --weight 0", "", "--weight"),
         (2, "each echo", "a\0b", "-0"),
         (2, "each ''", "a", "COMMAND"),
-        (2, "each echo", &"x".repeat(70_000), "input 1"),
+        (2, "each echo", &"x".repeat(70_000), "line 1"),
         (0, "each echo", "", "no input"),
         (1, "each --results input echo", "a", "input"),
         (1, "each --workdir missing echo", "a", "--workdir"),

@@ -14,6 +14,8 @@ mod cache;
 mod control;
 mod copies;
 #[cfg(unix)]
+mod each;
+#[cfg(unix)]
 mod failover;
 mod farm;
 #[cfg(unix)]
