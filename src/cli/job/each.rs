@@ -17,7 +17,7 @@ use crossbeam_channel::{Receiver, Select, TryRecvError, bounded, unbounded};
 use indicatif::ProgressBar;
 use mutirao_api::waiting::nobody_offers;
 use mutirao_bulk::exchange::Exchange;
-use mutirao_bulk::fields::{add_env, parse_name};
+use mutirao_bulk::fields::{add_env, new_key, parse_name};
 use mutirao_bulk::inputs::Input;
 use mutirao_bulk::pipeline::WINDOW;
 use mutirao_bulk::shelf::{Backlog, Shelf};
@@ -33,6 +33,7 @@ use super::collect::Collector;
 use super::each_inputs::InputArgs;
 use super::each_outputs::{News, Numbered, Outputs};
 use super::halt::{Halt, When};
+use super::inputs::{self as files, Naming};
 use super::job_args::JobSettings;
 use super::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_bar};
 use crate::cli::exit;
@@ -48,6 +49,10 @@ const READ_AHEAD: usize = 256;
 pub(crate) struct EachArgs {
     #[command(flatten)]
     inputs: InputArgs,
+
+    /// Send this file or directory with the jobs, which then run in directories of their own; can be repeated
+    #[arg(long, value_name = "PATH", value_parser = crate::cli::path::parser(), conflicts_with = "workdir")]
+    input: Vec<PathBuf>,
 
     /// Write a folder for each job into this directory, instead of printing the outputs
     #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
@@ -93,6 +98,7 @@ Examples:
   node each 'convert {} -resize 50% small/{/}' < photos.txt
   node each --results out --workdir . 'ping -c 1 {}' < hosts.txt
   find . -name '*.log' -print0 | node each -0 gzip
+  node each --input model.py 'python3 model.py {1} {2}' ::: 0.1 0.5 ::: 1..100
   node each -k -j 4 --halt now,fail=1 --env LANG 'make test-{}' ::: a b c
 
 For the input a/b.jpg, {} is a/b.jpg, {.} is a/b, {/} is b.jpg and {/.} is b.
@@ -119,6 +125,7 @@ pub(crate) fn run(args: &EachArgs) -> Result<u8, Box<dyn Error>> {
     if args.dry_run {
         return Ok(print_commands(inputs));
     }
+    let files = files::Inputs::for_many(&args.input, Naming::AsTyped)?;
     let mut inputs = inputs.peekable();
     let first = match inputs.peek().cloned().map(|input| args.submit(&input?, dir.as_deref())) {
         Some(Ok(first)) => first,
@@ -129,13 +136,16 @@ pub(crate) fn run(args: &EachArgs) -> Result<u8, Box<dyn Error>> {
         }
     };
     let mut options = args.job.options();
+    let version = files.identity(args.results.as_deref()).unwrap_or_else(new_key);
     // Later inputs are not known yet. Each is compared with the record when it arrives.
-    let record = submitting::record(&args.to, format!("each {first:?} {options:?}").as_bytes(), args.again);
+    let record = submitting::record(&args.to, format!("each {first:?} {options:?} {version}").as_bytes(), args.again);
     let unnamed = parse_name(&format!("each-{}", record.run.get(..8).unwrap_or_default()))?;
     let batch = options.batch.get_or_insert(unnamed).clone();
     let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total.unwrap_or_default()) };
     let collector = Collector::new(&args.to, &batch, args.results.as_deref(), bar.clone())?;
     let mut master = choose_master(&args.to, &record)?;
+    master.require(options.newer_option(&first))?;
+    let hold = files.share(&record.run, &mut master, &mut options)?;
     master.require(options.newer_option(&first))?;
     if record.count > 0 {
         eprintln!(
@@ -181,12 +191,14 @@ pub(crate) fn run(args: &EachArgs) -> Result<u8, Box<dyn Error>> {
         is_heard: true,
         code: exit::OK,
     };
+    flow.submitter.is_pinned = hold.is_some();
     let accepted = Backlog::default();
     let (sent, (code, is_over)) = thread::scope(|scope| {
         let collecting = scope.spawn(|| outputs.run(&accepted));
         let sent = flow.submit(&accepted, &watch);
         watch.rest();
         accepted.close();
+        drop(hold);
         flow.await_halt();
         (sent, collecting.join().expect("collecting does not panic"))
     });
@@ -228,10 +240,11 @@ impl EachArgs {
         Ok((Box::new((1..=count).map(again)), usize::try_from(count).ok()))
     }
 
-    /// The directory in which the commands run. A relative one is meant from here if it exists here, and otherwise from
+    /// The directory in which the commands run, unless each has its own. A relative one is meant from here if it exists here, and otherwise from
     /// the worker's own.
     fn directory(&self) -> Result<Option<String>, &'static str> {
         let here = match self.workdir.as_deref() {
+            None if !self.input.is_empty() => return Ok(None),
             None => env::current_dir(),
             Some(dir) if dir != "." && Path::new(dir).is_dir() => std::path::absolute(dir),
             Some(dir) => return Ok(Some(dir.to_owned())),

@@ -110,10 +110,23 @@ impl Inputs {
         Ok(is_dir)
     }
 
-    /// A text that changes when any input does. `None` if one is a pipe.
-    fn identity(&self) -> Option<String> {
+    /// Like [`Inputs::find`], for the many jobs of `each` and `--file`, which may come from standard input themselves.
+    pub(crate) fn for_many(paths: &[PathBuf], naming: Naming) -> Result<Inputs, String> {
+        if paths.iter().any(|path| is_dash(path)) {
+            return Err("--input - is only for a single job; expected a file or a directory".to_owned());
+        }
+        Inputs::find(paths, naming).map_err(|error| format!("--input {error}"))
+    }
+
+    /// A text that changes when any input does, except below the directory `ignored`. `None` if one is a pipe.
+    pub(crate) fn identity(&self, ignored: Option<&Path>) -> Option<String> {
+        let ignored = ignored.and_then(|dir| std::path::absolute(dir).ok());
         let mut identity = Uuid::NAMESPACE_URL;
         for Item { name, source, metadata, copy } in self.items.values() {
+            let source = std::path::absolute(source).ok();
+            if source.as_ref().zip(ignored.as_ref()).is_some_and(|(source, dir)| source.starts_with(dir)) {
+                continue;
+            }
             if copy.is_some() && metadata.len() > 0 {
                 return None;
             }
@@ -125,7 +138,7 @@ impl Inputs {
                 let changed = 0;
                 (metadata.len(), metadata.modified().ok(), changed, metadata.permissions())
             });
-            let state = format!("{:?}", (name, std::path::absolute(source).ok(), content));
+            let state = format!("{:?}", (name, source, content));
             identity = Uuid::new_v5(&identity, state.as_bytes());
         }
         Some(identity.to_string())
@@ -135,7 +148,7 @@ impl Inputs {
     pub(crate) fn send(self, master: &mut Connection, options: &mut JobOptions) -> io::Result<()> {
         choose(master)?;
         let is_large = self.items.values().map(|item| item.metadata.len()).sum::<u64>() >= LARGE;
-        let identity = self.identity().filter(|_| is_large);
+        let identity = self.identity(None).filter(|_| is_large);
         let record = identity.and_then(|identity| Record::open(&format!("{}{identity}", master.address())));
         let set = record.as_ref().map_or_else(new_set, |record| record.set.clone());
         self.upload(&remote(master, format!("/files/{set}")), &set, options)?;
@@ -158,7 +171,7 @@ impl Inputs {
         choose(master)?;
         // Each of the jobs has parameters of its own.
         self.gives_params = false;
-        let identity = format!("{run} {}", self.identity().unwrap_or_else(nonce));
+        let identity = format!("{run} {}", self.identity(None).unwrap_or_else(nonce));
         let set = Uuid::new_v5(&Uuid::NAMESPACE_URL, identity.as_bytes()).simple().to_string();
         let remote = remote(master, format!("/files/{set}"));
         // An older master holds nothing. Any other refusal is repeated by the upload.

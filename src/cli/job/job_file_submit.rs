@@ -25,6 +25,7 @@ use mutirao_wire::text::{Decoder, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Json, MAX_SERVICES};
 
+use super::inputs::{Inputs, Naming};
 use super::submit::SubmitArgs;
 use super::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_bar};
 use super::work::WaitLimit;
@@ -79,7 +80,8 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
         if file.as_os_str() == "-" { Box::new(io::stdin()) } else { Box::new(File::open(file).map_err(unread)?) };
     let defaults = |target: &_| args.job.defaults(target);
     let env = &args.job.env;
-    let options = args.job.options();
+    let files = Inputs::for_many(&args.files.input, Naming::LastPart)?;
+    let mut options = args.job.options();
     let mut text = Copying::new(Decoder::new(source));
     let settings = Settings { run: &new_key(), defaults: &defaults, options: &options, env };
     let Survey { total, bad, newer_option, firsts } = match check(&mut text, &settings, args.skip_bad) {
@@ -101,6 +103,9 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
     if !env.is_empty() {
         work.extend(format!("{env:?}").bytes());
     }
+    if !files.is_empty() {
+        work.extend(files.identity(None).unwrap_or_else(new_key).bytes());
+    }
     let record = submitting::record(&args.to, &work, args.again);
     let before = record.count.min(total);
     let age = age_text(record.age);
@@ -118,9 +123,13 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
         );
     }
     let mut master = args.to.open();
+    let mut hold = None;
     if before < total {
         master = choose_master(&args.to, &record)?;
         master.require(newer_option)?;
+        hold = files.share(&record.run, &mut master, &mut options)?;
+        // Directories among the inputs are a newer option, too.
+        master.require(newer_option.or(options.newer_option(&defaults(&"shell".parse()?))))?;
     }
 
     let bar = &progress_bar(total);
@@ -131,6 +140,7 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
     // With `--wait`, standard output is reserved for the results.
     let exchange = Exchange::new(0, &master, args.json && args.wait.is_none());
     let mut submitter = Submitter::new(exchange, record, GIVE_UP);
+    submitter.is_pinned = hold.is_some();
     let mut reader = Reader::new(text);
     let accepted = Backlog::default();
     let mut refused = Problems::default();
@@ -144,7 +154,12 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
                 submitter.add(job)?;
             }
             if submitter.is_idle() {
-                return Ok(());
+                let missing = total - submitter.added;
+                return if missing == 0 {
+                    Ok(())
+                } else {
+                    Err(format!("{missing} jobs are too long with --input").into())
+                };
             }
             watch.update(&submitter);
             let verdicts = submitter.turn()?;
@@ -186,6 +201,7 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
         let took = started.elapsed();
         watch.rest();
         accepted.close();
+        drop(hold);
         (outcome, took, results.map(|thread| thread.join().expect("the thread of the results does not panic")))
     });
     bar.finish_and_clear();
