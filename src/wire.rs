@@ -19,7 +19,7 @@ pub use mutirao_wire::{
     MAX_LEASES, MAX_LINE_BYTES, MAX_LOANS, MAX_MEMBERS, MAX_METHODS, MAX_NAME_BYTES, MAX_OUTPUT_BYTES, MAX_PRIORITY,
     MAX_QUOTE, MAX_SERVICES, MAX_SETTING_BYTES, MAX_SLOTS, MAX_SNAPSHOT_BYTES, MAX_TERM, MAX_VOTERS, MAX_WAIT,
     MAX_WAITING, MAX_WORKERS_NEEDED, MachineReport, MasterOffer, MasterReport, Member, MembersAction, MembersAnswer,
-    MembersDone, Message, MoveKind, NODES_PAGE, NamesQuery, NativeLoanRequest, NativeMove, NativeWorker,
+    MembersDone, Message, MoveKind, NODES_PAGE, NamesQuery, NativeLoanRequest, NativeMove, NativeWorker, Needs,
     NeighbourReport, NewMember, NodeEntry, NodesAnswer, NodesOffering, NodesQuery, OBJECT_PAUSE, OfferTerms,
     OfferedWorker, Original, Orphan, OutputTaken, Permille, Permission, Piggyback, Place, Prepared, Presence, Proof,
     QueueView, QueuesAnswer, REGISTER_WAIT, RaftId, RecordsAnswer, RecordsQuery, Redirect, Refuses, Registration,

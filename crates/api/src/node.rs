@@ -278,6 +278,20 @@ impl Worker {
         self
     }
 
+    /// Something that jobs can ask for, as `NAME` or `NAME=COUNT`, such as `gpu=2`. Repeat it for up to 32 names. A count
+    /// is 1 to 1024. A name without a count is a property, which any number of jobs can ask for.
+    pub fn has(mut self, amount: &str) -> Worker {
+        let added = self.0.setup.protocols.stock.named.add(amount);
+        self.0.read(added.map_err(StartError::Has));
+        self
+    }
+
+    /// The bytes of memory that its jobs may ask for together. Default, and for 0: all that this process may use.
+    pub fn memory(mut self, bytes: u64) -> Worker {
+        self.0.setup.protocols.stock.memory = bytes;
+        self
+    }
+
     /// A token with the role `worker`, for a protected master. The worker then does not need the secret.
     pub fn token(mut self, token: Token) -> Worker {
         self.0.setup.security.token = Some(token);

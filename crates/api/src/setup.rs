@@ -63,6 +63,9 @@ pub enum StartError {
     /// The settings for security contradict each other.
     #[error("{0}")]
     Security(&'static str),
+    /// What a worker is said to have is not valid.
+    #[error("--has: {0}")]
+    Has(String),
     /// The operating system has no random bytes.
     #[error("the operating system provides no random bytes, which are needed to create keys")]
     NoEntropy,
@@ -186,7 +189,7 @@ impl Setup {
         if self.services.allow_exec && !bind.ip().to_canonical().is_loopback() && secret.is_none() && token.is_none() {
             return Err(StartError::OpenCommands(bind));
         }
-        Ok(())
+        mutirao_service::check_devices(&self.protocols.stock).map_err(StartError::Has)
     }
 
     /// Takes all steps that follow the opening of the port.

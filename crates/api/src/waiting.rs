@@ -37,7 +37,11 @@ fn no_worker_note(job: &JobView) -> Option<String> {
     let why = job.reason.as_deref()?.strip_prefix("waits: ")?;
     let stays_here = why.contains("it is local") || why.contains("(threshold rule)");
     let has_no_worker = why.starts_with("no worker offers") || (why.starts_with("no worker of this") && stays_here);
-    (job.status == JobStatus::Queued && has_no_worker)
+    if why.starts_with("no worker of this master can run it") && !stays_here {
+        return Some(format!("{}; the job is kept until one comes or is borrowed", printable(why)));
+    }
+    let fits_nowhere = why.starts_with("no worker can run it");
+    (job.status == JobStatus::Queued && (has_no_worker || fits_nowhere))
         .then(|| format!("{}; the job is kept until one comes", printable(why)))
 }
 

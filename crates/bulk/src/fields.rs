@@ -1,6 +1,8 @@
 //! Checks and defaults for the fields of a job, which are the same in a file and on the command line.
 
 use mutirao_auth::nonce;
+use mutirao_command::values::Bytes;
+use mutirao_wire::needs::MAX_MEMORY;
 use mutirao_wire::text::typographic_quote;
 use mutirao_wire::{JobOptions, Json, MAX_JSON_BYTES, ServiceName, Submit, is_shell};
 use uuid::Uuid;
@@ -69,6 +71,16 @@ pub fn add_env(submit: &mut Submit, variables: &[(String, String)]) -> Result<()
             Err(format!("PARAMS with --env is {length} bytes; expected at most {MAX_JSON_BYTES}"))
         }
         _ => Ok(()),
+    }
+}
+
+/// Parses the memory of a job or a worker, in bytes.
+pub fn parse_memory(text: &str) -> Result<u64, String> {
+    match text.parse::<Bytes>()? {
+        // No program runs in less, so the unit was most likely forgotten.
+        Bytes(..1_048_576) => Err("expected at least 1M; a number without a unit counts bytes".to_owned()),
+        Bytes(bytes) if bytes > MAX_MEMORY => Err("expected less than 8192T".to_owned()),
+        Bytes(bytes) => Ok(bytes),
     }
 }
 

@@ -385,11 +385,21 @@ fn job_options(fields: &Fields, defaults: &JobOptions) -> Result<JobOptions, Str
     options.retry_on_exit = fields.read("RETRY_ON_EXIT", "true or false")?.unwrap_or(options.retry_on_exit);
     options.copies = fields.number("COPIES", 1, 2)?.or(options.copies);
     options.local = fields.read("LOCAL", "true or false")?.unwrap_or(options.local);
+    if let Some(slots) = fields.number("SLOTS", 1, mutirao_wire::MAX_SLOTS.into())? {
+        options.needs = options.needs.with_slots(slots);
+    }
+    if let Some(size) = fields.0.get("MEMORY") {
+        let bytes = crate::fields::parse_memory(size.get().trim_matches('"'));
+        options.needs = options.needs.with_memory(bytes.map_err(|expected| format!("`MEMORY`: {expected}"))?);
+    }
+    if let Some(named) = fields.read::<Vec<String>>("NEEDS", "a list such as [\"gpu=1\"]")? {
+        options.needs = options.needs.with_named(named).map_err(|why| format!("`NEEDS`: {why}"))?;
+    }
     Ok(options)
 }
 
 /// The fields that a job may have. Unknown ones are refused, because a misspelt `PARAMS` would start the wrong work.
-const FIELDS: [&str; 14] = [
+const FIELDS: [&str; 17] = [
     "SERVICE",
     "METHOD",
     "PARAMS",
@@ -402,6 +412,9 @@ const FIELDS: [&str; 14] = [
     "RETRY_ON_EXIT",
     "COPIES",
     "LOCAL",
+    "SLOTS",
+    "MEMORY",
+    "NEEDS",
     "KEY",
     "TASK",
 ];
@@ -415,7 +428,7 @@ impl Fields {
         for (key, value) in entries {
             let name = key.to_ascii_uppercase();
             if !FIELDS.contains(&name.as_str()) {
-                let expected = FIELDS[..11].join(", ");
+                let expected = FIELDS[..FIELDS.len() - 2].join(", ");
                 return Err(format!("`{key}` is not a field of a job; expected {expected} and KEY"));
             }
             if fields.insert(name, value).is_some() {

@@ -76,6 +76,8 @@ pub struct Protocols {
     pub(crate) reporting: Reporting,
     pub(crate) slots: SlotConfig,
     pub(crate) neighbour_logins: Vec<NeighbourLogin>,
+    /// What a worker tells its master that it has. A memory of 0 stands for all that the process may use.
+    pub stock: mutirao_wire::needs::Stock,
 }
 
 impl Protocols {

@@ -24,6 +24,22 @@ impl Context {
         self.0.files()
     }
 
+    /// How many slots of the worker the job has, and so how many cores it may keep busy. 1 for a call.
+    pub fn slots(&self) -> u32 {
+        self.0.allotment.as_ref().map_or(1, |allotment| allotment.needs.slots())
+    }
+
+    /// The bytes of memory that the job has asked for. `None` if it has named no amount.
+    pub fn memory_limit(&self) -> Option<u64> {
+        self.0.allotment.as_ref()?.needs.memory()
+    }
+
+    /// Which ones the job has got of a counted name such as `gpu`, numbered from 0. Empty if it has got none.
+    pub fn units(&self, name: &str) -> &[u32] {
+        let mut all = self.0.allotment.iter().flat_map(|allotment| &allotment.units);
+        all.find(|(it, _)| it.as_str() == name).map_or(&[], |(_, units)| units)
+    }
+
     /// Time after which nobody waits for the result.
     pub fn deadline(&self) -> Instant {
         self.0.deadline

@@ -22,7 +22,7 @@ use super::{Context, ExecutorConfig, Failure, Report, STOP_GRACE, Service, Works
 /// Executes runs for the core. Dropping it ends all runs immediately.
 pub struct Executor {
     services: SortedMap<ServiceName, RustService>,
-    runs: Arc<Runs>,
+    pub(super) runs: Arc<Runs>,
     programs: Option<Programs>,
     watch: Option<JoinHandle<()>>,
 }

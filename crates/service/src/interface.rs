@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_machine::{Run, RunId};
+use mutirao_wire::needs::Allotment;
 
 use super::{CacheCounts, Executor, ExecutorConfig, Redis, Report, Workspace};
 
@@ -25,6 +26,10 @@ pub trait Services: Send {
     fn run_in(&self, _run: Run, _workspace: Arc<Workspace>) -> bool {
         false
     }
+
+    /// Notes what a run has got of its worker, before that run begins. Never blocks.
+    #[doc(hidden)]
+    fn allot(&self, _run: RunId, _allotment: &Arc<Allotment>) {}
 
     /// Stops a run: asks it to end, and kills it after two seconds. Its end is reported as usual. Never blocks.
     fn stop(&self, run: RunId);
@@ -68,6 +73,10 @@ impl Services for Executor {
 
     fn run(&self, run: Run) {
         Executor::run(self, run);
+    }
+
+    fn allot(&self, run: RunId, allotment: &Arc<Allotment>) {
+        self.runs.allot(run, allotment);
     }
 
     fn stop(&self, run: RunId) {

@@ -20,6 +20,7 @@
 //! Every process that is started here leads its own process group and has the limit of open files that the node was
 //! started with. [`tree`] ends it together with its descendants, also after a `kill -9` of the node.
 
+mod allotment;
 mod builtin;
 mod cache;
 mod context;
@@ -41,6 +42,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+pub use allotment::{check_devices, usable_memory};
 pub use builtin::{Primes, Query, Sleep, SumRange, System, builtins};
 pub use cache::{CacheCounts, Redis};
 pub use context::Context;

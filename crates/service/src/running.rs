@@ -80,6 +80,8 @@ pub(super) struct Running {
     /// What to run.
     pub(super) run: Run,
     pub(super) workspace: Option<Arc<Workspace>>,
+    /// What it has got, if its job has needs.
+    pub(super) allotment: Option<Arc<mutirao_wire::needs::Allotment>>,
     /// Time at which the run must stop.
     pub(super) deadline: Instant,
     /// Time limit of the run.
@@ -130,6 +132,7 @@ impl Running {
         let (counts, report) = (Arc::clone(&runs.counts), Arc::clone(&runs.report));
         let deadline = Instant::now() + timeout;
         Running {
+            allotment: runs.take_allotment(run.run),
             run,
             workspace,
             deadline,

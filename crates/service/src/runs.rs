@@ -3,13 +3,14 @@
 //! Whoever removes a run from the table reports its end. Each end is therefore reported exactly once.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
 use mutirao_machine::{Outcome, RunId};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::needs::Allotment;
 
 use super::cache::Cache;
 use super::pool::Pool;
@@ -25,6 +26,8 @@ pub(super) struct Runs {
     pub(super) counts: Arc<Counts>,
     /// Threads for the runs of Rust services.
     pub(super) pool: Pool,
+    /// What the runs that are about to begin have got. The core drops an allotment when its run has ended.
+    allotments: Mutex<Vec<(RunId, Weak<Allotment>)>>,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -47,11 +50,32 @@ impl Runs {
     /// Creates an empty table, and a pool with at most this many working threads.
     pub(super) fn new(report: Arc<dyn Report>, threads: usize, cache: Arc<Cache>) -> Runs {
         let counts = Arc::new(Counts { since: Instant::now(), begun: 0.into(), ok: 0.into(), failed: 0.into(), cache });
-        Runs { report, counts, pool: Pool::new(threads), state: Mutex::default(), changed: Condvar::new() }
+        Runs {
+            report,
+            counts,
+            pool: Pool::new(threads),
+            allotments: Mutex::default(),
+            state: Mutex::default(),
+            changed: Condvar::new(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no holder of this lock panics")
+    }
+
+    /// Notes what a run has got, which may begin later or never.
+    pub(super) fn allot(&self, run: RunId, allotment: &Arc<Allotment>) {
+        let mut allotments = self.allotments.lock().expect("no holder of this lock panics");
+        allotments.retain(|(_, allotment)| allotment.strong_count() > 0);
+        allotments.push((run, Arc::downgrade(allotment)));
+    }
+
+    /// What a run that begins now has got.
+    pub(super) fn take_allotment(&self, run: RunId) -> Option<Arc<Allotment>> {
+        let mut allotments = self.allotments.lock().expect("no holder of this lock panics");
+        let at = allotments.iter().position(|(it, _)| *it == run)?;
+        allotments.swap_remove(at).1.upgrade()
     }
 
     /// Starts the thread that monitors deadlines until [`Runs::end`].

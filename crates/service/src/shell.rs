@@ -51,6 +51,7 @@ impl Service for Shell {
         let (mut command, input) = read(params).map_err(Failure::refused)?;
         if let Some(attempt) = context.attempt() {
             command.env("JOB_ID", attempt.job_id.as_str()).env("ATTEMPT", attempt.attempt.to_string());
+            command.envs(super::allotment::variables(context.0.allotment.as_deref()));
         }
         if let Some(files) = context.files() {
             command.envs(files.named());

@@ -70,6 +70,8 @@ pub use jobs::files;
 pub use jobs::history::*;
 pub use jobs::job::*;
 pub use jobs::job_options::*;
+pub use jobs::needs;
+pub use jobs::needs::Needs;
 pub use jobs::records::*;
 pub use jobs::stats::*;
 pub use jobs::target::*;

@@ -206,6 +206,9 @@ pub enum Body {
     Job(Arc<JobOrder>),
     /// `{"TASK":"STOP",...}`: a master no longer wants this attempt. Nobody answers.
     JobStop(Box<JobStop>),
+    /// `{"TASK":"NEEDS",...}`: what the next [`Body::Job`] takes of the worker. Nobody answers.
+    #[doc(hidden)]
+    JobNeeds(Box<crate::needs::JobNeeds>),
     /// `STATUS` `OK` or `NOK`: a worker has finished. A master answers [`Body::StatusAck`].
     WorkerStatus(Box<WorkerStatus>),
     /// `STATUS` `ACK`: a master has noted the message of a worker. Nobody answers.
@@ -453,7 +456,7 @@ tasks! {
         ask Leave { server_id: "SERVER_ID" } needs Work;
     }
     "SUBMIT" Typed {
-        ask SubmitWith(submit if "BATCH" | "QUEUE" | "RETRY_ON_EXIT" | "COPIES" | "FILES" | "ROW" | "LOCAL" | "OWNER") needs Submit;
+        ask SubmitWith(submit if "BATCH" | "QUEUE" | "RETRY_ON_EXIT" | "COPIES" | "FILES" | "ROW" | "LOCAL" | "SLOTS" | "MEMORY" | "NEEDS" | "OWNER") needs Submit;
         ask Submit(submit) needs Submit;
     }
     "RESULT" Typed {

@@ -49,6 +49,18 @@ const FARM: Columns = Columns {
     coloured: Some((1, colour)),
 };
 
+const WITH_STOCKS: Columns = Columns {
+    titles: &["NAME/ID", "STATUS", "RUNNING", "DONE", "FAILED", "SEEN", "SERVICES", "OWNER", "HAS"],
+    dispensable: &[7, 5, 4, 3, 6, 8],
+    ..FARM
+};
+
+/// Why a worker has its status, and what it has. An older worker does not tell the latter.
+fn reason_and_stock(worker: &WorkerView) -> (&str, &str) {
+    let stock = worker.reason.rsplit_once(mutirao_farm::farm::HAS).filter(|(_, stock)| stock.starts_with("memory="));
+    stock.unwrap_or((&worker.reason, ""))
+}
+
 /// Columns in the live table of a master. There, a narrow terminal omits the owner last.
 pub(crate) const LIVE: Columns = Columns {
     titles: &["WORKER", "STATUS", "RUNNING", "DONE", "FAILED", "SEEN", "SERVICES", "OWNER"],
@@ -77,14 +89,22 @@ fn listing(workers: &[WorkerView], form: Form) -> String {
     if workers.is_empty() {
         return "no workers yet: start one with node worker --master HOST:PORT".to_owned();
     }
-    let rows: Vec<[String; 8]> = workers.iter().map(|worker| row(worker, Duration::ZERO)).collect();
-    let mut lines = table::grid(&FARM, &rows, form.room());
+    let mut rows: Vec<Vec<String>> = workers.iter().map(|worker| row(worker, Duration::ZERO).into()).collect();
+    let has_stocks = workers.iter().any(|worker| !reason_and_stock(worker).1.is_empty());
+    for (row, worker) in rows.iter_mut().zip(workers).filter(|_| has_stocks) {
+        row.push(reason_and_stock(worker).1.to_owned());
+    }
+    let mut lines = table::grid(if has_stocks { &WITH_STOCKS } else { &FARM }, &rows, form.room());
     // Explain why a worker gets no jobs.
     let troubles = workers.iter().filter(|worker| !matches!(worker.status, WorkerState::Idle | WorkerState::Busy));
     let reasons: Vec<String> = troubles
         .filter(|worker| !worker.reason.is_empty())
         .map(|worker| {
-            one_line(&format!("{}: {}", name_and_id(Some(&worker.name), Some(worker.worker.tag())), worker.reason))
+            one_line(&format!(
+                "{}: {}",
+                name_and_id(Some(&worker.name), Some(worker.worker.tag())),
+                reason_and_stock(worker).0
+            ))
         })
         .collect();
     if !reasons.is_empty() {

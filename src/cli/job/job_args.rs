@@ -54,6 +54,9 @@ pub(crate) struct JobSettings {
     /// Run only on workers that belong to the master that takes the job, never on borrowed ones
     #[arg(long)]
     local: bool,
+
+    #[command(flatten)]
+    needs: super::needs_args::JobNeeds,
 }
 
 impl JobSettings {
@@ -77,6 +80,7 @@ impl JobSettings {
             retry_on_exit: self.retry_on_exit,
             copies: self.copies,
             local: self.local,
+            needs: self.needs.0.clone(),
             ..JobOptions::default()
         })
     }

@@ -15,6 +15,7 @@ pub(super) mod job_args;
 pub(super) mod job_file_submit;
 pub(super) mod job_output;
 pub(super) mod jobs;
+mod needs_args;
 pub(super) mod queue;
 pub(super) mod result;
 pub(super) mod submit;

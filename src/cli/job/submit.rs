@@ -41,7 +41,8 @@ pub(crate) struct SubmitArgs {
     pub(crate) to: ToArgs,
 
     /// Submit one job for each line of this file, - for standard input: {"SERVICE":..,"METHOD":..,"PARAMS":..}, and
-    /// PRIORITY, DELAY_MS, TIMEOUT_MS, ATTEMPTS, KEY, BATCH, QUEUE, RETRY_ON_EXIT, COPIES and LOCAL to override the options.
+    /// PRIORITY, DELAY_MS, TIMEOUT_MS, ATTEMPTS, KEY, BATCH, QUEUE, RETRY_ON_EXIT, COPIES, LOCAL, SLOTS,
+    /// MEMORY and NEEDS to override the options.
     /// All lines are checked before the first job is sent
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), conflicts_with_all = ["target", "key", "follow"])]
     pub(crate) file: Option<PathBuf>,

@@ -4,12 +4,14 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mutirao_api::worker_defaults;
+use mutirao_bulk::fields::parse_memory;
 use mutirao_command::options::{OptionError, check};
 use mutirao_command::values::{self, BindHost, Bytes, Discovery, Label, Peer, Peers, Span};
 use mutirao_machine::WorkerConfig;
 use mutirao_net::DISCOVERY_PORT;
-use mutirao_service::SumRange;
+use mutirao_service::{SumRange, check_devices};
 use mutirao_wire::course;
+use mutirao_wire::needs::Stock;
 use serde::Deserialize;
 
 use super::option_source::read_file;
@@ -32,6 +34,12 @@ pub(crate) struct WorkerArgs {
     /// Number of jobs to run at a time [default: one for each core]
     #[arg(long, value_name = "COUNT", help_heading = "Work", value_parser = values::parse_count)]
     slots: Option<u32>,
+
+    /// Something that jobs can ask for with --needs: a count such as gpu=2, or a property such as linux; repeat it, or
+    /// separate by commas. memory=16G sets the memory for jobs [default: all that this process may use]
+    #[arg(long, value_name = "NAME[=COUNT]", help_heading = "Work")]
+    #[serde(deserialize_with = "one_or_more")]
+    has: Option<Vec<String>>,
 
     /// Directory of programs that this worker offers as services, each with a manifest (TOML)
     #[arg(long, value_name = "DIR", help_heading = "Work", value_parser = path::parser())]
@@ -154,7 +162,7 @@ impl WorkerArgs {
             ($($field:ident),*) => { WorkerArgs { shared: self.shared.or(other.shared), $($field: self.$field.or(other.$field)),* } };
         }
         each! {
-            master, slots, services, allow_exec, allow_exec_from_anybody, grace, name, port, host, insecure,
+            master, slots, has, services, allow_exec, allow_exec_from_anybody, grace, name, port, host, insecure,
             discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file, work,
             max_cache_bytes
         }
@@ -214,11 +222,42 @@ impl WorkerArgs {
         let mut options = Options::resolve(args, Some(worker))?;
         options.setup.config.commands_for_anybody = exec_from_anybody;
         options.setup.security.max_cache_bytes = self.max_cache_bytes.map(|bytes| bytes.0);
+        options.setup.protocols.stock =
+            stock(&self.has.unwrap_or_default()).map_err(|why| OptionError(format!("--has: {why}")))?;
         if let Some(Span(work)) = self.work {
             options.setup.services.services.push(Box::new(SumRange(work)));
         }
         Ok(options.knowing(&masters, team))
     }
+}
+
+/// Reads a string or a list of strings from TOML.
+fn one_or_more<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "a string such as \"gpu=2\", or a list of them")]
+    enum Texts {
+        One(String),
+        More(Vec<String>),
+    }
+    Ok(Some(match Texts::deserialize(deserializer)? {
+        Texts::One(text) => vec![text],
+        Texts::More(texts) => texts,
+    }))
+}
+
+/// What the values of `--has` say together.
+fn stock(values: &[String]) -> Result<Stock, String> {
+    let mut stock = Stock::default();
+    for text in values.iter().flat_map(|value| value.split([',', ' '])).filter(|text| !text.is_empty()) {
+        match text.to_ascii_lowercase().strip_prefix("memory") {
+            Some("") => return Err("`memory` has no size; expected one as in memory=16G".to_owned()),
+            Some(size) if size.starts_with('=') => {
+                stock.memory = parse_memory(&size[1..]).map_err(|expected| format!("memory: {expected}"))?;
+            }
+            _ => stock.named.add(text)?,
+        }
+    }
+    check_devices(&stock).map(|()| stock)
 }
 
 /// Runs a worker until it is told to stop.
@@ -263,7 +302,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 36);
+        assert_eq!(count, 38);
     }
 
     #[test]
@@ -295,6 +334,9 @@ mod tests {
         for (line, what) in [
             ("--slots 0", "--slots is 0; expected 1 to 1024"),
             ("--slots 1025", "--slots is 1025"),
+            ("--has gpu=0", "--has: `gpu=0` has a bad count"),
+            ("--has a,b --has A", "--has: `A` repeats a name"),
+            ("--has memory=16", "a number without a unit counts bytes"),
             ("--grace 366d", "--grace is 31622400s; expected 0 to 365 days"),
             ("--discovery=false", "could not find a master"),
             ("--master a:1,dialect=seed --master a:1,dialect=native", "--master a:1: given twice"),

@@ -27,6 +27,8 @@ mod history;
 #[cfg(unix)]
 mod maintenance;
 #[cfg(unix)]
+mod needs;
+#[cfg(unix)]
 mod slots;
 #[cfg(unix)]
 mod trees;

@@ -130,7 +130,7 @@ impl Arrivals<'_> {
             } else if fresh {
                 let loan_id = native.and_then(|native| native.loan_id.clone());
                 let services = match native {
-                    Some(native) => native.services.iter().map(|offer| offer.name.clone()).collect(),
+                    Some(native) => native.service_names().cloned().collect(),
                     None => ServiceName::new(FOREIGN_SERVICE).into_iter().collect(),
                 };
                 let guest = Guest {
@@ -145,7 +145,7 @@ impl Arrivals<'_> {
                 };
                 loans.came(guest, now);
             } else if let Some(native) = native {
-                loans.offers(&worker, native.services.iter().map(|offer| &offer.name), now);
+                loans.offers(&worker, native.service_names(), now);
             }
             // An order to a worker that the farm does not know yet must wait until it does.
             let waits_for_loans = fresh && !orphan && self.farm.is_borrowed(&worker).is_some();

@@ -1,20 +1,23 @@
 //! Connects the queue with the farm: assigns jobs to workers, records their results, and explains why a job waits.
 
+#[cfg(test)]
+mod tests;
+
 use std::sync::Arc;
 
-use mutirao_farm::farm::{Ended, WorkerKey};
+use mutirao_farm::farm::{Demand, Ended, WorkerKey};
 use mutirao_farm::slots::{Lane, Rule};
 use mutirao_farm::worker::is_refusal;
 use mutirao_machine::attempts::Loss;
 use mutirao_machine::links::Reply;
 use mutirao_machine::{JobNumber, Outcome};
 use mutirao_queue::queue;
-use mutirao_queue::queue::{Cause, Finish};
+use mutirao_queue::queue::{Cause, Finish, Pair, Queue};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
 
-use super::slots::{lane_of_job, offering};
+use super::slots::{demand_of_lane, lane_of_job, offering};
 use super::subjects::{Jobs, Waits};
 
 /// What is still to be done between the queue and the farm.
@@ -26,9 +29,22 @@ pub(super) struct Assignments {
     pub(super) unacknowledged: SortedMap<JobNumber, Vec<Attempt>>,
 }
 
+/// What the jobs of a pair ask of a worker.
+#[inline]
+pub(super) fn demand_of(queue: &Queue, pair: Pair) -> Demand<'_> {
+    let (service, method) = queue.method_of(pair);
+    Demand { service, method, needs: queue.needs_of(pair), is_local: queue.group_of(pair).1 }
+}
+
+#[inline]
+fn demand_of_job(queue: &Queue, number: JobNumber) -> Option<Demand<'_>> {
+    Some(demand_of(queue, queue.pair_of(number)?.0))
+}
+
 impl Jobs<'_> {
     /// Assigns jobs to idle workers, the most urgent first.
     pub(super) fn dispatch(&mut self, now: Time) {
+        self.review_holds();
         if !(std::mem::take(&mut self.assignments.may_assign) | self.farm.changed()) || self.own.stopped {
             return;
         }
@@ -43,19 +59,15 @@ impl Jobs<'_> {
             });
             let (number, worker) = match again {
                 Some(found) => found,
-                None if self.queue.is_shared() => {
-                    self.farm.settle_loose();
-                    let ready: Vec<_> = self.ready().collect();
-                    let Some(found) = self.queue.fairest(&ready) else { break };
-                    found
-                }
                 None => {
-                    self.farm.settle_loose();
-                    let Some((number, worker)) = self.next_assignment() else { break };
-                    row = self
-                        .queue
-                        .pair_of(number)
-                        .map(|(pair, service, method)| (pair, worker, self.farm.in_a_row(worker, service, method) - 1));
+                    let Some((number, worker)) = self.choose() else { break };
+                    // Only for jobs that take one slot each does the number of free slots say how many fit.
+                    let is_simple =
+                        !self.queue.is_shared() && !self.farm.has_holds() && self.queue.large_heads().is_empty();
+                    row =
+                        self.queue.pair_of(number).filter(|_| is_simple).map(|(pair, service, method)| {
+                            (pair, worker, self.farm.in_a_row(worker, service, method) - 1)
+                        });
                     (number, worker)
                 }
             };
@@ -64,8 +76,9 @@ impl Jobs<'_> {
             order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
             let order = Arc::new(order);
             let gate = self.queue.gate(number);
-            if !gate.is_open() {
-                self.farm.assign_later(worker, &order, gate, now);
+            let Some(Demand { needs, .. }) = demand_of_job(self.queue, number) else { break };
+            if !gate.is_open() || needs.is_large() {
+                self.farm.assign_later(worker, &order, needs, gate, now);
                 row.take_if(|_| gate.is_alone);
             } else if let Some(link) = self.farm.assign(worker, &order, now) {
                 self.comm.send(link, Message::plain(Body::Job(order)));
@@ -89,6 +102,41 @@ impl Jobs<'_> {
         }
     }
 
+    #[inline]
+    fn review_holds(&mut self) {
+        let queue = &*self.queue;
+        self.farm.review_holds(|number| demand_of_job(queue, number).filter(|_| queue.may_start(number)));
+    }
+
+    /// The job that starts next, and its worker. Large jobs that have their turn before it, but fit nowhere, get a hold
+    /// first. So do all large jobs if nothing can start, because free slots would be lent otherwise.
+    fn choose(&mut self) -> Option<(JobNumber, WorkerKey)> {
+        self.farm.settle_loose();
+        self.review_holds();
+        let queue = &*self.queue;
+        let mut large = if self.farm.kinds_with_room() > 0 { queue.large_heads() } else { Vec::new() };
+        let next = loop {
+            let next = match queue.is_shared() {
+                true => queue.next_in_turn(&self.ready().collect::<Vec<_>>()),
+                false => self.next_assignment(),
+            };
+            let has_its_turn =
+                |it: &mut JobNumber| next.is_none_or(|(next, _)| *it != next && queue.precedes(*it, next));
+            let mut has_new_holds = false;
+            for number in large.extract_if(.., has_its_turn) {
+                let blocked = demand_of_job(queue, number).filter(|_| self.assignment(number).is_none());
+                has_new_holds |= blocked.is_some_and(|demand| self.farm.hold(number, &demand));
+            }
+            if !has_new_holds {
+                break next?;
+            }
+        };
+        if self.queue.is_shared() {
+            self.queue.count_turn(next.0);
+        }
+        Some(next)
+    }
+
     /// The most urgent job for which a worker has room, and that worker. Searches either the services with waiting jobs
     /// or those with idle workers, whichever are fewer, because thousands of jobs may wait for workers that never come.
     pub(super) fn next_assignment(&self) -> Option<(JobNumber, WorkerKey)> {
@@ -100,7 +148,7 @@ impl Jobs<'_> {
     }
 
     pub(super) fn next_by_waiting(&self) -> Option<(JobNumber, WorkerKey)> {
-        self.queue.waiting().find_map(|(service, method, number)| self.assignment(service, method, number))
+        self.queue.waiting().find_map(|(.., number)| self.assignment(number))
     }
 
     pub(super) fn next_by_room(&self) -> Option<(JobNumber, WorkerKey)> {
@@ -111,20 +159,13 @@ impl Jobs<'_> {
     fn ready(&self) -> impl Iterator<Item = (queue::Urgency, (JobNumber, WorkerKey))> {
         self.farm.services_with_room().flat_map(move |service| {
             let heads = self.queue.heads_of(service);
-            heads
-                .filter_map(move |(method, urgency, number)| Some((urgency, self.assignment(service, method, number)?)))
+            heads.filter_map(move |(_, urgency, number)| Some((urgency, self.assignment(number)?)))
         })
     }
 
-    fn assignment(
-        &self,
-        service: &ServiceName,
-        method: &ServiceName,
-        number: JobNumber,
-    ) -> Option<(JobNumber, WorkerKey)> {
-        let is_local = self.farm.has_guests() && self.queue.options_of(number).is_some_and(|options| options.local);
-        let worker = if is_local { self.farm.pick_own(service, method) } else { self.farm.pick(service, method) };
-        Some((number, worker?))
+    fn assignment(&self, number: JobNumber) -> Option<(JobNumber, WorkerKey)> {
+        let demand = demand_of_job(self.queue, number)?;
+        Some((number, self.farm.pick_for(number, &demand, |held| self.queue.overtakes(number, held))?))
     }
 
     /// Records the end of an attempt, as reported by its worker. The worker gets its ACK when the record is durable.
@@ -169,9 +210,44 @@ impl Waits<'_> {
     pub(super) fn why_queued(&self, number: JobNumber) -> Option<String> {
         let ahead = self.queue.ahead_of(number)?;
         let (_, service, method) = self.queue.pair_of(number)?;
-        let mut clauses = vec![self.why_waits(service, method, ahead)];
+        let mut clauses = vec![self.why_no_room(number).unwrap_or_else(|| self.why_waits(service, method, ahead))];
         clauses.extend(self.why_no_help(&lane_of_job(self.queue, number)?));
         Some(self.queue.explain_share(number, clauses.join("; ")))
+    }
+
+    /// Why a job waits, if that is because of its needs or those of another job.
+    fn why_no_room(&self, number: JobNumber) -> Option<String> {
+        let demand = demand_of_job(self.queue, number)?;
+        let Demand { service, method, needs, .. } = demand;
+        let census = self.farm.census(service, method);
+        if !needs.is_large() && census.idle > 0 && self.farm.has_holds() && self.farm.could_take(None, &demand) {
+            return Some("waits: the free slots are kept for a larger job that has its turn first".to_owned());
+        }
+        if needs.is_plain() || census.offering == 0 {
+            return None;
+        }
+        let outlook = self.farm.outlook(&demand);
+        let has_others = self.slots.as_deref().is_some_and(|slots| slots.has_lenders())
+            || !offering(self.registry, service).is_empty();
+        let whose = if has_others { " of this master" } else { "" };
+        Some(match self.farm.held_for(number) {
+            _ if outlook.new_enough == 0 => format!(
+                "waits: no worker{whose} can run it, because those that offer `{service}` are too old for its options"
+            ),
+            _ if outlook.large_enough == 0 => format!(
+                "waits: no worker{whose} can run it, because none that offers `{service}` has what it needs: {needs}"
+            ),
+            _ if outlook.able == 0 => {
+                "waits: the workers that could run it are away, draining, quarantined or promised to other masters"
+                    .to_owned()
+            }
+            Some(worker) => format!("waits: it needs {needs}, and room is kept for it on worker {worker}"),
+            None if needs.is_large() => format!("waits: it needs {needs}, and the workers that have that are busy"),
+            None if census.idle > 0 => {
+                "waits: the free workers are too old for its options, and the others are busy".to_owned()
+            }
+            None => return None,
+        })
     }
 
     /// Why the workers of other masters do not run the jobs of a lane, as clauses.
@@ -199,12 +275,11 @@ impl Waits<'_> {
     /// Says for `why` how many of this master's slots could run these jobs, but are lent.
     fn why_guests(&self, lane: &Lane) -> Option<String> {
         let slots = self.slots.as_deref()?;
-        let lent =
-            match slots.guests_on(&|worker| self.farm.could_run(worker, &lane.method.service, &lane.method.method)) {
-                0 => return None,
-                1 => "1 slot is lent".to_owned(),
-                more => format!("{more} slots are lent"),
-            };
+        let lent = match slots.guests_on(&|worker| self.farm.could_take(Some(worker), &demand_of_lane(lane))) {
+            0 => return None,
+            1 => "1 slot is lent".to_owned(),
+            more => format!("{more} slots are lent"),
+        };
         let grace = Seconds(slots.policy().grace);
         Some(format!("{lent}, and a guest job is stopped for a job that has waited {grace} s"))
     }

@@ -172,7 +172,8 @@ impl Duties<'_> {
 
     /// The queued jobs and coming retries that a worker here will run.
     fn runnable_jobs(&self) -> u64 {
-        let waiting = self.queue.waiting_services().into_iter().filter(|(service, _)| self.farm.serves(service));
+        let fits = |pair| self.farm.could_take(None, &super::dispatch::demand_of(self.queue, pair));
+        let waiting = self.queue.waiting_services(fits).into_iter().filter(|(service, _)| self.farm.serves(service));
         let retrying = self.queue.retrying().filter(|service| self.farm.serves(service)).count() as u64;
         // A queue at its limit continues when one of its jobs ends.
         let limited = if self.queue.running() > 0 { self.queue.counts().queued - self.queue.pending() } else { 0 };

@@ -7,6 +7,7 @@ use mutirao_sorted::SortedSet;
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::Time;
 
+use super::dispatch::demand_of;
 use super::subjects::Demand;
 
 /// The shortest time between two reports if only the number of waiting jobs has changed.
@@ -69,7 +70,8 @@ impl Demand<'_> {
 
     /// The services with the most waiting jobs, ordered by name.
     fn needs(&self) -> Vec<Need> {
-        let mut waiting = self.queue.waiting_services();
+        let mut waiting =
+            self.queue.waiting_services(|pair| self.farm.is_helped_by_loans(&demand_of(self.queue, pair)));
         if waiting.len() > MAX_NEEDS {
             waiting.sort_by(|(one, few), (other, many)| many.cmp(few).then_with(|| one.cmp(other)));
             waiting.truncate(MAX_NEEDS);

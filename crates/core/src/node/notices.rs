@@ -77,7 +77,11 @@ impl Node {
             Notice::Claim { worker, attempt } => {
                 let id = self.farm.id_of(worker).cloned();
                 let kept = id.is_some_and(|id| self.queue.claim(&attempt, &id, now));
+                let pair = self.queue.number(&attempt.job_id).and_then(|number| self.queue.pair_of(number));
                 self.farm.claimed(worker, &attempt, kept);
+                if let Some((pair, ..)) = pair.filter(|_| kept) {
+                    self.farm.book(worker, &attempt, self.queue.needs_of(pair));
+                }
             }
             Notice::Ordered { attempt } => self.queue.ordered(&attempt, now),
             Notice::Welcomed { worker, process } => self.worker_returned(&worker, process, now),

@@ -3,12 +3,13 @@
 //! After the node has given its jobs to its own workers, [`Jobs::share_slots`] gives those that are left to borrowed
 //! slots, and offers the slots that are left to others.
 
+use mutirao_farm::farm::Demand;
 use mutirao_farm::slots::{Acquaintance, Candidate, Lane, Notice, Offer, Slots, Waiting};
 use mutirao_machine::attempts::Loss;
 use mutirao_machine::links::Reply;
 use mutirao_machine::{JobNumber, LinkId};
 use mutirao_queue::queue::{Pair, Queue};
-use mutirao_wire::slots::{Method, SlotMessage};
+use mutirao_wire::slots::{Method, SlotMessage, Want};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, ErrorAnswer, ErrorCode, MAX_QUOTE, NodeEntry, Role, ServerId, ServiceName, Status, Watch, quote,
@@ -23,7 +24,12 @@ const TASK: &str = "SLOTS";
 fn lane_of(queue: &Queue, pair: Pair) -> Lane {
     let (service, method) = queue.method_of(pair);
     let (name, is_local) = queue.group_of(pair);
-    Lane { method: Method { service: service.clone(), method: method.clone() }, queue: name.cloned(), is_local }
+    let method = Method { service: service.clone(), method: method.clone() };
+    Lane { method, queue: name.cloned(), is_local, needs: queue.needs_of(pair).clone() }
+}
+
+pub(super) fn demand_of_lane(lane: &Lane) -> Demand<'_> {
+    Demand { service: &lane.method.service, method: &lane.method.method, needs: &lane.needs, is_local: lane.is_local }
 }
 
 pub(super) fn lane_of_job(queue: &Queue, number: JobNumber) -> Option<Lane> {
@@ -70,17 +76,24 @@ impl Jobs<'_> {
                 Waiting { lane, count, since, is_slow }
             });
             slots.waiting(waiting.collect(), now);
-            slots.make_room(&|worker, method| self.farm.could_run(worker, &method.service, &method.method), now);
+            let stopped = slots
+                .make_room(&|worker, guest, lane| self.farm.is_in_the_way(worker, guest, &demand_of_lane(lane)), now);
+            if let Some((worker, lane)) = stopped {
+                let is_of_lane = |number: &JobNumber| lane_of_job(self.queue, *number).as_ref() == Some(&lane);
+                if let Some(number) = self.queue.large_heads().into_iter().find(is_of_lane) {
+                    self.farm.hold_on(number, &lane.needs, &worker);
+                }
+            }
         }
     }
 
     pub(super) fn on_slots(&mut self, notice: Notice, now: Time) {
         let Some(slots) = self.slots.as_deref_mut() else { return };
         match notice {
-            Notice::Reserve { worker, slots } => self.farm.reserve_slots(&worker, slots, now),
-            Notice::Start { worker, order, is_alone } => {
+            Notice::Reserve { worker, jobs, needs } => self.farm.reserve_slots(&worker, jobs, needs, now),
+            Notice::Start { worker, order, needs, is_alone } => {
                 let attempt = order.attempt.clone();
-                if !self.farm.start_guest(&worker, order, is_alone, now) {
+                if !self.farm.start_guest(&worker, order, &needs, is_alone, now) {
                     slots.guest_lost(&worker, attempt, "the slot is not free any more", Loss::TakenAway, now);
                 }
             }
@@ -147,6 +160,10 @@ impl Sharing<'_> {
         let is_retiring = self.availability().is_retiring();
         let Some(slots) = self.slots.as_deref_mut() else { return };
         self.farm.settle_loose();
+        slots.review_wants(&|worker, Want { method, needs, .. }| {
+            self.farm
+                .could_take(worker, &Demand { service: &method.service, method: &method.method, needs, is_local: true })
+        });
         let has_room = |method: &Method| self.farm.pick(&method.service, &method.method).is_some();
         let may_offer = !is_retiring && self.farm.kinds_with_room() > 0 && slots.wanted().any(has_room);
         let spares = if may_offer { self.farm.spares() } else { Vec::new() };

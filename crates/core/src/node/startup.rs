@@ -16,6 +16,7 @@ use mutirao_peers::values::Values;
 use mutirao_queue::history::History;
 use mutirao_wire::favours::Favours;
 use mutirao_wire::gossip::{Bits, Profile};
+use mutirao_wire::needs::Stock;
 use mutirao_wire::shared::Entry;
 use mutirao_wire::slots::{Hello, Side};
 use mutirao_wire::time::Time;
@@ -39,6 +40,7 @@ pub struct Startup {
     is_protected: bool,
     gossip: Option<(u64, bool)>,
     instance_session: Option<u64>,
+    stock: Option<Stock>,
     group: Option<(AgreementConfig, StoredGroup, [u8; 32], u64)>,
     snapshot_every: Option<u64>,
     loans: Option<(LoanConfig, u32, u64)>,
@@ -69,6 +71,7 @@ impl Startup {
             is_protected: false,
             gossip: None,
             instance_session: None,
+            stock: None,
             group: None,
             snapshot_every: None,
             loans: None,
@@ -127,6 +130,11 @@ impl Startup {
         self.instance_session = Some(session);
     }
 
+    /// Makes a worker tell what it has beside its slots. Without this call it gets no jobs with newer options.
+    pub fn stock(&mut self, stock: Stock) {
+        self.stock = Some(stock);
+    }
+
     /// Makes a master take part in agreement, starting from the stored state. `entropy` must come from the operating
     /// system, because keys and challenges are derived from it.
     pub fn group(&mut self, settings: AgreementConfig, stored: StoredGroup, entropy: [u8; 32], seed: u64) {
@@ -174,6 +182,9 @@ impl Startup {
         node.maintenance.grace = self.stop_grace;
         // Other programs read numbers exactly only up to 2^53.
         node.permits.instance_session = self.instance_session.map(|session| session >> 16);
+        if let Some((worker, stock)) = node.worker.as_mut().zip(self.stock) {
+            worker.set_stock(stock);
+        }
         if let Some(history) = self.history {
             node.history = history;
         }
@@ -269,6 +280,7 @@ impl Node {
             name: self.own.identity.name.clone(),
             side: Side::Borrower,
             takes_progress: true,
+            takes_needs: true,
             port: self.directory().own_address().port.into(),
             timeout: config.timeout,
             open: config.is_open() && !self.own.protected,

@@ -306,6 +306,11 @@ impl<'a> CoreView<'a> {
         self.node().worker.as_ref()?.master()
     }
 
+    /// What a run of this worker has got, if its job has needs.
+    pub fn allotment(self, run: mutirao_machine::RunId) -> Option<&'a std::sync::Arc<mutirao_wire::needs::Allotment>> {
+        self.node().worker.as_ref()?.allotment(run)
+    }
+
     /// Why this worker is not with its owner. `None` if it is, or if it has no owner yet.
     pub fn away_from_home(self) -> Option<String> {
         self.node().worker.as_ref()?.away_from_home()

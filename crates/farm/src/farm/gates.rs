@@ -5,19 +5,21 @@ use std::sync::Arc;
 
 use mutirao_machine::attempts::{Gate, Loss};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, Body, JobOrder, Message, ServerId};
+use mutirao_wire::{Attempt, JobOrder, Needs, ServerId};
 
 use super::machine::Farm;
 use super::{Notice, WorkerKey};
 
 impl Farm {
-    /// Like [`Farm::assign`], but the farm sends the order when its gate is open. A foreign worker gets it at once,
+    /// Like [`Farm::assign`], but for any needs, and the farm sends the order when its gate is open.
+    /// A foreign worker gets it at once,
     /// because it runs one job at a time and never sees the number of the attempt.
-    pub fn assign_later(&mut self, key: WorkerKey, order: &Arc<JobOrder>, gate: Gate, now: Time) {
+    pub fn assign_later(&mut self, key: WorkerKey, order: &Arc<JobOrder>, needs: &Needs, gate: Gate, now: Time) {
         let attempt = &order.attempt;
         if self.assign(key, order, now).is_none() {
             return self.out.notice(Notice::Ordered { attempt: attempt.clone() });
         }
+        self.book(key, attempt, needs);
         let Some(worker) = self.workers.get_mut(&key) else { return };
         if let Some(running) = worker.running.get_mut(attempt) {
             running.gate = Some(gate);
@@ -62,13 +64,15 @@ impl Farm {
         let Some(running) = worker.running.get_mut(attempt) else { return };
         running.gate = None;
         running.begun = self.now;
-        if let Some(order) = running.order.clone() {
-            self.out.send(link, Message::plain(Body::Job(order)));
+        let order = running.order.clone();
+        let to_go = worker.unseen_order().filter(|_| !worker.awaits_disk());
+        if let Some(order) = order {
+            self.send_job(key, link, order);
         }
         if gate.is_alone {
             self.out.notice(Notice::Ordered { attempt: attempt.clone() });
         }
-        if let Some(order) = worker.unseen_order().filter(|_| !worker.awaits_disk()) {
+        if let Some(order) = to_go {
             self.send_order(link, order);
         }
     }

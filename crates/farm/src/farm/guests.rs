@@ -8,9 +8,8 @@ use std::time::Duration;
 use mutirao_machine::attempts::Gate;
 use mutirao_wire::slots::FEATURES;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, JobOrder, MAX_SERVICES, ServerId, ServiceName};
+use mutirao_wire::{Attempt, JobOrder, MAX_SERVICES, Needs, ServerId, ServiceName};
 
-use super::WorkerKey;
 use super::machine::Farm;
 use super::worker::Worker;
 use crate::slots::Spare;
@@ -37,7 +36,14 @@ impl Farm {
         let (service, method) = mark();
         let workers = self.index.idle(&service, &method).filter_map(|key| self.workers.get(&key));
         let own = workers.filter(|worker| worker.owner.is_none() && worker.lends_slots());
-        own.map(|it| Spare { worker: &it.id, name: &it.name, free: it.free_slots(), services: &it.services }).collect()
+        own.map(|it| Spare {
+            worker: &it.id,
+            name: &it.name,
+            room: self.spare_room(it),
+            whole: it.whole(),
+            services: &it.services,
+        })
+        .collect()
     }
 
     /// Whether the slots of this worker can be lent. Any other worker can only be lent whole.
@@ -56,12 +62,6 @@ impl Farm {
         self.workers.values().filter(|worker| worker.owner.is_none() && worker.takes_jobs()).count()
     }
 
-    /// Whether a worker would get a job of this method if it had a free slot.
-    pub fn could_run(&self, worker: &ServerId, service: &ServiceName, method: &ServiceName) -> bool {
-        let Some(worker) = self.get(worker).filter(|it| it.takes_jobs() && it.link.is_some()) else { return false };
-        worker.services.iter().any(|offer| offer.name == *service && offer.has(method))
-    }
-
     #[inline]
     pub(super) fn note_duration(&mut self, service: &ServiceName, took: Duration) {
         if took < SLOW {
@@ -76,28 +76,36 @@ impl Farm {
         self.slow.contains(service) || self.census(service, method).alive == 0
     }
 
-    /// Like [`Farm::pick`], among the workers that belong to this master.
-    pub fn pick_own(&self, service: &ServiceName, method: &ServiceName) -> Option<WorkerKey> {
-        let is_own = |key: &WorkerKey| !self.guests.contains(key);
-        self.pick(service, method).filter(is_own).or_else(|| self.index.idle(service, method).find(is_own))
-    }
-
-    /// Reserves this many free slots of a worker for guest jobs, so that jobs of this master do not take them.
-    pub fn reserve_slots(&mut self, worker: &ServerId, slots: u32, now: Time) {
+    /// Reserves room on a worker for this many guest jobs, so that jobs of this master do not take it. `needs`: those
+    /// of the guests that have any.
+    pub fn reserve_slots(&mut self, worker: &ServerId, jobs: u32, needs: Vec<Needs>, now: Time) {
         self.advance(now);
         let Some(key) = self.key_of(worker) else { return };
         if let Some(native) = self.workers.get_mut(&key).and_then(Worker::native_mut) {
-            native.offered = slots;
+            native.offered = jobs;
+            native.offered_for = needs;
         }
         self.settle(key);
     }
 
     /// Gives an attempt of another master to an own worker. Returns false if the worker cannot take it.
-    pub fn start_guest(&mut self, worker: &ServerId, order: JobOrder, is_alone: bool, now: Time) -> bool {
-        let can_take =
-            |it: &&Worker| it.owner.is_none() && it.has_room(now) && it.running.get(&order.attempt).is_none();
+    pub fn start_guest(
+        &mut self,
+        worker: &ServerId,
+        order: JobOrder,
+        needs: &Needs,
+        is_alone: bool,
+        now: Time,
+    ) -> bool {
+        let can_take = |it: &&Worker| {
+            it.owner.is_none() && it.has_room(now) && it.room().fits(needs) && it.running.get(&order.attempt).is_none()
+        };
         let Some(key) = self.get(worker).filter(can_take).map(|it| it.key) else { return false };
-        self.assign_later(key, &Arc::new(order), Gate { is_unstored: false, is_alone }, now);
+        let order = Arc::new(order);
+        self.assign_later(key, &order, needs, Gate { is_unstored: false, is_alone }, now);
+        if let Some(running) = self.workers.get_mut(&key).and_then(|worker| worker.running.get_mut(&order.attempt)) {
+            running.is_guest = true;
+        }
         true
     }
 

@@ -59,6 +59,8 @@ pub struct Farm {
     pub(super) drained_everywhere: SortedSet<ServerId>,
     /// The names of workers that were drained or sent away, so that an operator can still use them.
     pub(super) names: SortedMap<ServerId, String>,
+    /// The room that is kept for large jobs, in the order in which they have asked for it.
+    pub(super) holds: Vec<super::needs::Hold>,
     pub(super) timers: SortedSet<(Time, WorkerKey)>,
     /// Foreign workers without a link and a job, by host, sorted by their last message.
     pub(super) left_behind: SortedMap<IpAddr, SortedSet<(Time, WorkerKey)>>,
@@ -117,6 +119,7 @@ impl Farm {
             drained: SortedSet::new(),
             drained_everywhere: SortedSet::new(),
             names: SortedMap::new(),
+            holds: Vec::new(),
             timers: SortedSet::new(),
             left_behind: SortedMap::new(),
             out: Outbox::default(),
@@ -282,7 +285,8 @@ impl Farm {
         };
         let had = picked.running.len();
         if picked.has_room(now) {
-            let running = || Running { order: Some(order.clone()), begun: now, unwanted: false, gate: None };
+            let running =
+                || Running { order: Some(order.clone()), begun: now, unwanted: false, gate: None, is_guest: false };
             picked.running.get_or_insert_with(order.attempt.clone(), running);
         }
         if picked.running.len() == had {

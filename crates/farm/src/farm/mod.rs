@@ -25,6 +25,7 @@ mod guests;
 mod index;
 mod machine;
 mod native;
+mod needs;
 mod ownership;
 mod quarantine;
 mod tables;
@@ -39,6 +40,7 @@ pub use machine::{Ended, Farm};
 use mutirao_machine::attempts::{Loss, Process};
 use mutirao_machine::{LinkId, Outcome};
 use mutirao_wire::{Address, Attempt, JobId, JobOutput, ServerId, WorkerMove};
+pub use needs::{Demand, HAS, Outlook};
 
 /// Maximum number of workers of one master. This is ten times what the largest classroom or office has.
 pub(crate) const MAX_WORKERS: usize = 20_000;

@@ -39,9 +39,10 @@ impl Farm {
         host: IpAddr,
         id: ServerId,
         owner: Option<String>,
-        said: NativeWorker,
+        mut said: NativeWorker,
         terms: Option<Terms>,
     ) {
+        let stock = said.take_stock().map(Box::new);
         let NativeWorker { name, slots, services, jobs, epoch, loan_id } = said;
         let mut known = self.key_of(&id);
         if let Some(key) = known.filter(|key| self.workers.get(key).is_some_and(|worker| worker.foreign().is_some())) {
@@ -93,6 +94,8 @@ impl Farm {
         let brought = jobs.len();
         let Some(native) = worker.native_mut() else { return };
         native.slots = slots;
+        let has_other_stock = native.stock != stock;
+        native.stock = stock;
         let before = native.welcome.take();
         let process = match reply.id.as_ref().map(|id| id.as_str()) {
             Some(id) if id == self.server_id.as_str() || id == OLDER_RESUME => Process::Same,
@@ -116,6 +119,9 @@ impl Farm {
         if let Some(before) = before {
             self.out.push(Effect::Unanswered { reply: before.reply });
         }
+        if has_other_stock {
+            self.restocked(key);
+        }
         for attempt in claims {
             self.out.notice(Notice::Claim { worker: key, attempt });
         }
@@ -131,7 +137,7 @@ impl Farm {
             return;
         }
         if kept {
-            let running = || Running { order: None, begun: self.now, unwanted: false, gate: None };
+            let running = || Running { order: None, begun: self.now, unwanted: false, gate: None, is_guest: false };
             claimant.running.get_or_insert_with(attempt.clone(), running);
         } else {
             welcome.drop.push(attempt.clone());
@@ -189,7 +195,7 @@ impl Farm {
         }
         for order in again {
             if let Some(link) = link {
-                self.out.send(link, Message::plain(Body::Job(order)));
+                self.send_job(key, link, order);
             }
         }
         waiting.iter().for_each(|attempt| self.pass_gate(key, attempt));

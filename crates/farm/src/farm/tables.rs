@@ -201,7 +201,11 @@ impl Farm {
         let old = std::mem::replace(&mut worker.filed, filed.clone());
         if old.standing != filed.standing {
             self.index.place(&worker.variants, &old.standing, &filed.standing);
-            self.changed |= filed.standing.idle.is_some() && old.standing.idle.is_none();
+            self.changed |= match (old.standing.idle, filed.standing.idle) {
+                // A large job may fit now, although the worker had a free slot before.
+                (Some((before, ..)), Some((busy, ..))) => busy < before && worker.stock().is_some(),
+                (_, idle) => idle.is_some(),
+            };
         }
         self.refile(key, &old, &filed);
         let Some((host, _)) = filed.left_behind else { return };

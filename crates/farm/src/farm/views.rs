@@ -55,7 +55,7 @@ impl Farm {
         let (mut slots, mut running) = (0, 0);
         for worker in self.workers.values() {
             let (state, _) = worker.state(self.timeout, now);
-            let runs = worker.running.len() as u64;
+            let runs = u64::from(worker.busy_slots());
             // A draining worker reports no slots, but may still run jobs.
             let has = worker.native().map_or(1, |native| u64::from(native.slots)).max(runs);
             figures.alive += u64::from(state != WorkerState::Away);

@@ -10,9 +10,11 @@ use mutirao_machine::links::Reply;
 use mutirao_machine::ring_map::RingMap;
 use mutirao_machine::worker_timing::lost_after;
 use mutirao_sorted::SortedSet;
+use mutirao_wire::needs::Stock;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
-    Address, Attempt, Epoch, JobId, JobOrder, ServerId, ServiceOffer, Terms, WorkerMove, WorkerState, WorkerView, quote,
+    Address, Attempt, Epoch, JobId, JobOrder, Needs, ServerId, ServiceOffer, Terms, WorkerMove, WorkerState,
+    WorkerView, quote,
 };
 
 use super::index::{Rank, Standing, Variant};
@@ -68,6 +70,8 @@ pub(super) struct Running {
     pub(super) unwanted: bool,
     /// What its order waits for. `None`: the order was sent.
     pub(super) gate: Option<Gate>,
+    /// It is an attempt of another master.
+    pub(super) is_guest: bool,
 }
 
 /// The kind of worker, with the data for that kind.
@@ -81,8 +85,13 @@ pub(super) enum Kind {
 pub(super) struct Native {
     /// How many jobs it can run at a time. 0: it is draining.
     pub(super) slots: u32,
-    /// Free slots that are offered to other masters.
+    /// What else it has. `None` for an older worker.
+    pub(super) stock: Option<Box<Stock>>,
+    /// The needs of its large attempts. An entry counts only while its attempt is in [`Worker::running`].
+    pub(super) booked: Vec<(Attempt, Needs)>,
+    /// For how many jobs of other masters it is offered, and the needs of those that have any.
     pub(super) offered: u32,
+    pub(super) offered_for: Vec<Needs>,
     pub(super) calls: SortedSet<JobId>,
     /// The counter value of the last call that it got.
     pub(super) called: u64,
@@ -268,8 +277,16 @@ impl Worker {
     /// The slots of a native worker that are neither busy nor offered.
     #[inline]
     pub(super) fn free_slots(&self) -> u32 {
-        let running = u32::try_from(self.running.len()).unwrap_or(u32::MAX);
-        self.native().map_or(0, |native| native.slots.saturating_sub(native.offered).saturating_sub(running))
+        let Some(native) = self.native() else { return 0 };
+        let offered = native.offered + native.offered_for.iter().map(|needs| needs.slots() - 1).sum::<u32>();
+        native.slots.saturating_sub(offered).saturating_sub(self.busy_slots())
+    }
+
+    /// The slots that its attempts take.
+    #[inline]
+    pub(super) fn busy_slots(&self) -> u32 {
+        let further: u32 = self.booked().map(|(_, needs)| needs.slots() - 1).sum();
+        u32::try_from(self.running.len()).unwrap_or(u32::MAX).saturating_add(further)
     }
 
     /// Whether it gets new jobs when it has room for them.
@@ -295,7 +312,7 @@ impl Worker {
 
     pub(super) fn standing(&self, now: Time) -> Standing {
         let quarantined = self.conduct.quarantine().is_some();
-        let rank = (u32::try_from(self.running.len()).unwrap_or(u32::MAX), self.given, self.key);
+        let rank = (self.busy_slots(), self.given, self.key);
         let idle = self.has_room(now).then_some(rank);
         match &self.kind {
             Kind::Native(native) => {
@@ -337,7 +354,10 @@ impl Worker {
 
     pub(super) fn view(&self, timeout: Duration, now: Time) -> WorkerView {
         let running = u32::try_from(self.running.len()).unwrap_or(u32::MAX);
-        let (status, reason) = self.state(timeout, now);
+        let (status, mut reason) = self.state(timeout, now);
+        if let Some(stock) = self.stock() {
+            reason = format!("{reason}{}{stock}", super::HAS);
+        }
         WorkerView {
             worker: self.id.clone(),
             name: self.name.clone(),
@@ -389,7 +409,7 @@ impl Worker {
                 (WorkerState::Idle, format!("{} of {} slots are free", native.slots, native.slots))
             }
             Kind::Native(native) => {
-                (WorkerState::Busy, format!("{} of {} slots are busy", self.running.len(), native.slots))
+                (WorkerState::Busy, format!("{} of {} slots are busy", self.busy_slots(), native.slots))
             }
             Kind::Foreign(foreign) => match foreign.stage {
                 Stage::Working { .. } if self.is_awaited() => {

@@ -24,7 +24,7 @@ struct Loan {
     number: u64,
     partner_name: String,
     worker_name: String,
-    /// How many jobs run now.
+    /// How many slots its jobs take now.
     slots: u32,
     /// How many have succeeded.
     done: u64,
@@ -58,19 +58,20 @@ pub(super) struct Book {
 }
 
 impl Book {
-    /// A job begins on a slot. The partner and the worker come with their names.
+    /// A job begins on this many slots. The partner and the worker come with their names.
     pub(super) fn begin(
         &mut self,
         side: Side,
         partner: (&ServerId, &str),
         (worker, worker_name): (&ServerId, &str),
+        slots: u32,
         out: &mut Outbox<Notice>,
         now: Time,
     ) {
-        self.account.change(side, partner, 1, now);
+        self.account.change(side, partner, slots.cast_signed(), now);
         let key = (side, partner.0.clone(), worker.clone());
         if let Some(loan) = self.loans.get_mut(&key) {
-            loan.slots += 1;
+            loan.slots += slots;
             return;
         }
         self.count += 1;
@@ -78,7 +79,7 @@ impl Book {
             number: self.count,
             partner_name: partner.1.to_owned(),
             worker_name: worker_name.to_owned(),
-            slots: 1,
+            slots,
             done: 0,
             since: now,
             used: now,
@@ -96,11 +97,19 @@ impl Book {
         self.loans.insert(key, loan);
     }
 
-    /// A job on a slot has ended.
-    pub(super) fn end(&mut self, side: Side, partner: &ServerId, worker: &ServerId, is_ok: bool, now: Time) {
+    /// A job on this many slots has ended.
+    pub(super) fn end(
+        &mut self,
+        side: Side,
+        partner: &ServerId,
+        worker: &ServerId,
+        slots: u32,
+        is_ok: bool,
+        now: Time,
+    ) {
         let Some(loan) = self.loans.get_mut(&(side, partner.clone(), worker.clone())) else { return };
-        self.account.change(side, (partner, &loan.partner_name), -1, now);
-        loan.slots -= 1;
+        self.account.change(side, (partner, &loan.partner_name), -slots.cast_signed(), now);
+        loan.slots -= slots;
         loan.done += u64::from(is_ok);
         loan.used = now;
         if loan.slots == 0 {

@@ -67,6 +67,8 @@ pub(super) struct Partner {
     pub(super) is_open: bool,
     /// It wants to know what its jobs have printed so far.
     pub(super) takes_progress: bool,
+    /// It knows that jobs have needs.
+    pub(super) takes_needs: bool,
     pub(super) timeout: Duration,
     /// `Some` for a neighbour.
     pub(super) grant: Option<Grant>,
@@ -224,6 +226,7 @@ impl Links {
             is_recognised: known_address.is_some(),
             address: entry.called.clone().or(known_address).unwrap_or(Address { host: known.host, port }),
             takes_progress: hello.takes_progress,
+            takes_needs: hello.takes_needs,
             is_open: hello.open || (known.is_unchecked && grant.is_none()),
             timeout,
             grant,

@@ -21,6 +21,8 @@
 //! - **The owner comes first.** The node gives free slots to its own jobs before it calls [`Slots::lend`]. If one of
 //!   its jobs has waited for the grace time, the youngest guest that is in its way is stopped.
 //! - **Borrowers share equally.** A free slot goes to the one that has the fewest, then to the one that has lent most.
+//! - **Offers are made for needs.** A job with needs uses only an offer that was made for exactly these. If it fits on
+//!   no worker now, other guests leave room for it on one.
 //! - **Nobody polls.** A lender remembers what is wanted until the borrower changes it.
 //! - **A cut link loses nothing.** Guests go on and results are kept. On the next link the lender lists what it has,
 //!   and the borrower queues the rest again. Without a link for the timeout, both give up. Such attempts do not count.
@@ -57,9 +59,10 @@ use mutirao_machine::attempts::Loss;
 use mutirao_machine::{LinkId, Outcome};
 use mutirao_wire::slots::Method;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, JobOrder, JobOutput, OutputTaken, ServerId, ServiceName};
+use mutirao_wire::{Attempt, JobOrder, JobOutput, Needs, OutputTaken, ServerId, ServiceName};
 
-/// Jobs that wait together: those of one method in one queue. A batch has a queue of its own unless it names one.
+/// Jobs that wait together: those of one method and equal needs in one queue.
+/// A batch has a queue of its own unless it names one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Lane {
     pub method: Method,
@@ -67,6 +70,7 @@ pub struct Lane {
     pub queue: Option<ServiceName>,
     /// Its jobs run only on workers of this master.
     pub is_local: bool,
+    pub needs: Needs,
 }
 
 /// The jobs of a lane for which this master has no free slot.
@@ -84,10 +88,11 @@ pub struct Waiting {
 /// What [`Slots`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Notice {
-    /// Keep this many free slots of an own worker from other jobs, because they are offered. Replaces the last number.
-    Reserve { worker: ServerId, slots: u32 },
+    /// Keep room for this many jobs on an own worker, because it is offered. `needs`: those of the jobs that have any.
+    /// Replaces the last such notice.
+    Reserve { worker: ServerId, jobs: u32, needs: Vec<Needs> },
     /// Give a guest to an own worker. If that is impossible, call [`Slots::guest_lost`].
-    Start { worker: ServerId, order: JobOrder, is_alone: bool },
+    Start { worker: ServerId, order: JobOrder, needs: Needs, is_alone: bool },
     /// Stop a guest. Its slot is free at once.
     Stop { worker: ServerId, attempt: Attempt, reason: String },
     /// Tell an own worker how much output of a guest was received.

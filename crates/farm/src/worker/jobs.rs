@@ -20,6 +20,7 @@ use mutirao_wire::{
     Watch, WorkerStatus,
 };
 
+use super::bookings::Bookings;
 use super::unread::Unread;
 
 /// Maximum number of calls that run at a time. Calls use no slot; each is a thread or a process of the executor.
@@ -51,11 +52,14 @@ pub(super) const MOVING: &str = "the worker is about to go to another master";
 
 /// How the other refusals end.
 const SLOTS_BUSY: &str = " slots are busy";
+const NO_ROOM: &str = "the worker has no room for what the job needs";
 const UNACKNOWLEDGED: &str = " results are not acknowledged; expected ACK of some first";
 
 /// Whether this is the `DETAIL` of a job that its worker has not started.
 pub fn is_refusal(detail: &str) -> bool {
-    [DRAINING, MOVING, GIVEN_UP].contains(&detail) || detail.ends_with(SLOTS_BUSY) || detail.ends_with(UNACKNOWLEDGED)
+    [DRAINING, MOVING, GIVEN_UP, NO_ROOM].contains(&detail)
+        || detail.ends_with(SLOTS_BUSY)
+        || detail.ends_with(UNACKNOWLEDGED)
 }
 
 /// An attempt or a task that the worker holds.
@@ -74,6 +78,8 @@ pub(super) enum Taken {
     Say(Box<WorkerStatus>),
     /// The job is already running.
     Known,
+    /// The job is taken, and [`Jobs::next_start`] returns it as soon as it can start.
+    Booked,
 }
 
 /// What to do after a run has ended.
@@ -106,6 +112,7 @@ pub(super) struct Jobs {
     runs: SortedMap<RunId, Attempt>,
     calls: SortedMap<RunId, Call>,
     task: Option<Held>,
+    pub(super) bookings: Bookings,
     /// Output of held attempts that nobody has received yet.
     pub(super) unread: Unread,
     /// Attempts that were given up when another master took the worker, oldest first.
@@ -126,6 +133,7 @@ impl Jobs {
             runs: SortedMap::new(),
             calls: SortedMap::new(),
             task: None,
+            bookings: Bookings::default(),
             unread: Unread::default(),
             retired: VecDeque::new(),
             shelved: VecDeque::new(),
@@ -137,6 +145,7 @@ impl Jobs {
     /// Takes an order that came on `link`. `closed`: why the worker takes no new jobs, if so.
     pub(super) fn take(&mut self, order: JobOrder, link: LinkId, closed: Option<&str>) -> Taken {
         let JobOrder { attempt, call, service, method, params, timeout, output, .. } = order;
+        let needs = self.bookings.needs_of(&attempt);
         match self.held.get(&attempt).filter(|_| !call) {
             Some(Held::Running(_)) => return Taken::Known,
             Some(Held::Done(status)) => return Taken::Say(status.clone()),
@@ -152,6 +161,8 @@ impl Jobs {
             (self.calls.len() >= MAX_CALLS).then(|| format!("{MAX_CALLS} calls run here already"))
         } else if self.runs.len() >= self.slots as usize {
             Some(format!("all {}{SLOTS_BUSY}", self.slots))
+        } else if !self.bookings.admits(&needs, self.slots, self.runs.len()) {
+            Some(NO_ROOM.to_owned())
         } else {
             let (is_full, done) = (self.listed + bytes > MAX_JOBS_BYTES, self.held.len() - self.runs.len());
             is_full.then(|| format!("{done}{UNACKNOWLEDGED}"))
@@ -169,7 +180,14 @@ impl Jobs {
             self.runs.insert(run, attempt.clone());
             Some(attempt)
         };
-        Taken::Start(Box::new(Run { run, service, method, params, timeout, attempt, output }))
+        let run = Box::new(Run { run, service, method, params, timeout, attempt, output });
+        if call { Taken::Start(run) } else { self.bookings.add(needs, run).map_or(Taken::Booked, Taken::Start) }
+    }
+
+    /// A booked run for which there is room now.
+    #[inline]
+    pub(super) fn next_start(&mut self) -> Option<Box<Run>> {
+        self.bookings.next_start(self.slots, self.runs.len())
     }
 
     /// The run of a call that came on this link.
@@ -198,6 +216,7 @@ impl Jobs {
 
     /// Handles the end of a run.
     pub(super) fn finished(&mut self, run: RunId, outcome: Outcome) -> Ended {
+        self.bookings.end(run);
         if let Some(attempt) = self.runs.remove(&run) {
             let status = Box::new(self.status(Some(attempt.clone()), outcome));
             self.held.insert(attempt, Held::Done(status.clone()));
@@ -248,6 +267,7 @@ impl Jobs {
     pub(super) fn drop_attempt(&mut self, attempt: &Attempt) -> Option<RunId> {
         let Held::Running(run) = self.forget(attempt)? else { return None };
         self.runs.remove(&run);
+        self.bookings.stop(run);
         Some(run)
     }
 
@@ -462,6 +482,33 @@ mod tests {
         assert_eq!(jobs.link_gone(LinkId(7)), []);
         assert_eq!(jobs.link_gone(LINK).len(), MAX_CALLS);
         assert_eq!(jobs.running(), 1, "the attempt outlives the link");
+        jobs.check_invariants();
+    }
+
+    #[test]
+    fn a_stopped_run_keeps_its_gpu_until_it_has_ended_and_too_much_is_refused() {
+        use crate::room::tests::{named, stock};
+        let mut jobs = jobs(4);
+        jobs.bookings.stock = Some(stock(0, &["gpu=2"]));
+        let take = |jobs: &mut Jobs, job| {
+            let needs = mutirao_wire::needs::JobNeeds { attempt: attempt(job, 1), needs: named("gpu") };
+            jobs.bookings.announced = Some(Box::new(needs));
+            jobs.take(order(attempt(job, 1), false), LINK, None)
+        };
+        let next_gpu = |jobs: &mut Jobs| {
+            let run = jobs.next_start()?.run;
+            Some(jobs.bookings.allotment(run)?.units[0].1.clone())
+        };
+        for job in 0..2 {
+            assert_eq!(take(&mut jobs, job), Taken::Booked);
+            assert_eq!(next_gpu(&mut jobs), Some(vec![job]));
+        }
+        assert!(matches!(take(&mut jobs, 2), Taken::Say(status) if is_refusal(status.detail.as_ref().unwrap())));
+        let stopped = jobs.stop(&attempt(1, 1), LINK).unwrap();
+        assert_eq!(take(&mut jobs, 3), Taken::Booked);
+        assert_eq!(next_gpu(&mut jobs), None);
+        jobs.finished(stopped, Outcome::Ok(Json::null()));
+        assert_eq!(next_gpu(&mut jobs), Some(vec![1]));
         jobs.check_invariants();
     }
 

@@ -20,6 +20,7 @@ use mutirao_machine::{LinkId, Run};
 use mutirao_wire::Address;
 
 mod assignment;
+mod bookings;
 mod course;
 mod discovery;
 mod jobs;

@@ -323,6 +323,7 @@ impl Worker {
             Ended::Task => self.task_done(now),
             Ended::Nothing => {}
         }
+        self.start_booked();
         self.tick(now);
     }
 

@@ -20,7 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_machine::worker_timing::refresh_within;
-use mutirao_machine::{LinkId, LogLevel, Machine, Output};
+use mutirao_machine::{LinkId, LogLevel, Machine, Output, RunId};
+use mutirao_wire::needs::{Allotment, Stock};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, Json, MAX_METHODS, MAX_NAME_BYTES, MAX_QUOTE,
@@ -56,6 +57,9 @@ const MAX_SERVICES_BYTES: usize = 16 * 1024;
 /// Maximum number of bytes for `SERVICES` in the first ALIVE to an unknown master. Many programs read 1024 bytes and
 /// take them for a line. A native master is told the rest after its welcome.
 const FIRST_SERVICES_BYTES: usize = 520;
+
+/// The same for `HAS`.
+const FIRST_STOCK_BYTES: usize = 128;
 
 /// What a session waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -137,6 +141,7 @@ impl Worker {
                 self.heard(now);
                 self.order(link, Arc::unwrap_or_clone(order));
             }
+            Body::JobNeeds(needs) => self.jobs.bookings.announced = Some(needs),
             Body::JobStop(stop) => {
                 self.heard(now);
                 if native && let Some(run) = self.jobs.stop(&stop.attempt, link) {
@@ -326,7 +331,7 @@ impl Worker {
     }
 
     /// Sends ALIVE. Without `services`, it has none of the fields for native masters.
-    fn send_alive(&mut self, link: LinkId, services: Option<Vec<ServiceOffer>>, now: Time) {
+    fn send_alive(&mut self, link: LinkId, mut services: Option<Vec<ServiceOffer>>, now: Time) {
         if self.piggybacks() {
             return self.send(link, Piggyback::Heartbeat(self.me.clone()).into());
         }
@@ -340,6 +345,14 @@ impl Worker {
         }
         if let Some(tie) = self.tie() {
             tie.said.get_or_insert(now);
+        }
+        if let Some((services, stock)) = services.as_mut().zip(self.jobs.bookings.stock.as_ref().map(Stock::as_offer)) {
+            if self.is_native_owner() || self.native_link().is_some() || stock.name.as_str().len() <= FIRST_STOCK_BYTES
+            {
+                services.push(stock);
+            } else if let Some(tie) = self.tie() {
+                tie.abridged = true;
+            }
         }
         let here = self.tied().map(|tie| &tie.address);
         let native = services.map(|services| NativeWorker {
@@ -499,7 +512,26 @@ impl Worker {
             Taken::Start(run) => self.out.notice(Notice::Start(run)),
             Taken::Say(status) => self.send(link, Body::WorkerStatus(status)),
             Taken::Known => self.out.log(LogLevel::Debug, format!("{job_id}, attempt {attempt}, is already running")),
+            Taken::Booked => self.start_booked(),
         }
+    }
+
+    /// Starts the booked runs for which there is room now.
+    #[inline]
+    pub(super) fn start_booked(&mut self) {
+        while let Some(run) = self.jobs.next_start() {
+            self.out.notice(Notice::Start(run));
+        }
+    }
+
+    /// Sets what this worker has beside its slots. Must be called before the first input.
+    pub fn set_stock(&mut self, stock: Stock) {
+        self.jobs.bookings.stock = Some(stock);
+    }
+
+    /// What a run has got, if its job has needs.
+    pub fn allotment(&self, run: RunId) -> Option<&Arc<Allotment>> {
+        self.jobs.bookings.allotment(run)
     }
 
     /// Handles a message from a foreign master.

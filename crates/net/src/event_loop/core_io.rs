@@ -282,6 +282,9 @@ impl Reactor {
     }
 
     fn start(&mut self, run: Run) {
+        if let Some((services, allotment)) = self.services.as_ref().zip(self.node.view().allotment(run.run)) {
+            services.allot(run.run, allotment);
+        }
         let Some(run) = self.start_with_files(run) else { return };
         match &self.services {
             Some(services) => services.run(run),

@@ -186,7 +186,7 @@ impl Reactor {
         let now = clock.now();
         let prepared = Prepared::new(&identity.server_id);
         let web = Web::new(&security, &config);
-        let Protocols { no_udp, course, reporting, slots, neighbour_logins } = protocols;
+        let Protocols { no_udp, course, reporting, slots, neighbour_logins, mut stock } = protocols;
         let guard = Guard::new(security.clone(), neighbour_logins, storage.dir.clone())?;
         let files = Files::new(&storage, &config);
         let poll = Poll::new()?;
@@ -208,6 +208,12 @@ impl Reactor {
             startup.loans(loans, boot, seed.rotate_left(16));
         }
         startup.slots(slots);
+        if role == Role::Worker {
+            if stock.memory == 0 {
+                stock.memory = mutirao_service::usable_memory();
+            }
+            startup.stock(stock);
+        }
         let state_dir = storage.dir;
         let master_dir = state_dir.as_ref().filter(|_| role == Role::Master);
         let history = master_dir.map(|dir| HistorySaver::open(dir, &own, &mut startup, boot, now)).transpose()?;

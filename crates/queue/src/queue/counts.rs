@@ -3,7 +3,7 @@
 //! Clients choose the names of services. So only the first [`MAX_SERVICES`] names get counts of their own, which they keep
 //! until the node stops. All later ones are counted together.
 
-use mutirao_wire::{JobOptions, JobStatus, ServiceName};
+use mutirao_wire::{JobOptions, JobStatus, Needs, ServiceName};
 
 use super::machine::Queue;
 use super::names::Pair;
@@ -67,8 +67,9 @@ impl Queue {
         service: ServiceName,
         method: ServiceName,
         options: Option<&JobOptions>,
+        needs: Needs,
     ) -> Pair {
-        let pair = self.names.take(service, method, options);
+        let pair = self.names.take(service, method, options, needs);
         if self.names.is_used_once(pair) {
             self.table.by_service.assign(pair, self.names.service(pair));
         }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    BatchView, BatchesAnswer, JOBS_PAGE, JobCounts, JobOptions, JobStatus, NamesQuery, ServiceName, Submit, literal,
+    BatchView, BatchesAnswer, JOBS_PAGE, JobCounts, JobOptions, JobStatus, NamesQuery, Needs, ServiceName, Submit,
+    literal,
 };
 
 use super::job::Job;
@@ -151,7 +152,8 @@ impl Queue {
         let open = [None, Some(JobStatus::Delayed), Some(JobStatus::Queued), Some(JobStatus::Running)];
         let open: u64 = open.into_iter().map(|status| row.jobs[column(status)]).sum();
         // The lanes of a user are not counted, but they are no more than its open jobs and no more than all lanes.
-        let free_lanes = self.lanes.free_for(self.names.find(&submit.service, &submit.method, Some(options)));
+        let needs = Needs::of_job(submit, Some(options));
+        let free_lanes = self.lanes.free_for(self.names.find(&submit.service, &submit.method, Some(options), &needs));
         let has_lanes = free_lanes.is_some_and(|free| free <= MAX_LANES / 2 && open >= free as u64);
         open > 0
             && (has_lanes

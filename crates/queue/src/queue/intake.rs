@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mutirao_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, StoredJob, StoredState};
 use mutirao_wire::time::Time;
-use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobTask, StoredOptions, Submit, literal};
+use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobTask, Needs, StoredOptions, Submit, literal};
 
 use super::Submitted;
 use super::disk::Kind;
@@ -33,7 +33,11 @@ impl Queue {
             self.ids.alias(number, original.job_id.clone());
         }
         let names = names_of(&service, &method);
-        let pair = self.take_pair(service, method, stored.as_ref().map(|it| &it.options));
+        let options = stored.as_ref().map(|it| &it.options);
+        let submit = Submit { timeout: Some(timeout), ..Submit::new(service, method, params) };
+        let needs = Needs::of_job(&submit, options);
+        let Submit { service, method, params, .. } = submit;
+        let pair = self.take_pair(service, method, options, needs);
         let since = put.after(delay);
         let making =
             Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state: State::Queued };
@@ -102,7 +106,8 @@ impl Queue {
             return Ok(Submitted::Known(*number));
         }
         let options = rare.as_ref().map(|rare| &rare.stored.options);
-        self.check_room(&submit, options)?;
+        let needs = Needs::of_job(&submit, options);
+        self.check_room(&submit, options, &needs)?;
         let number = self.next;
         if number.boot() != self.ids.boot() {
             let detail = "this master has used up the job numbers of this start; restart it";
@@ -125,7 +130,7 @@ impl Queue {
             self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Put { number, spec }) });
         }
         let names = names_of(&service, &method);
-        let pair = self.take_pair(service, method, options);
+        let pair = self.take_pair(service, method, options, needs);
         let key: Option<Arc<str>> = key.map(Arc::from);
         if let Some(key) = &key {
             self.keys.insert(key.clone(), number);
@@ -149,7 +154,7 @@ impl Queue {
     }
 
     #[inline]
-    fn check_room(&self, submit: &Submit, options: Option<&JobOptions>) -> Result<(), ErrorAnswer> {
+    fn check_room(&self, submit: &Submit, options: Option<&JobOptions>, needs: &Needs) -> Result<(), ErrorAnswer> {
         let QueueConfig { max_jobs, max_bytes, .. } = self.config;
         let full = |detail: String| Err(refusal(JobTask::Submit, ErrorCode::QueueFull, detail));
         let open = self.table.open();
@@ -164,9 +169,11 @@ impl Queue {
                 "the queue is full: jobs and results take {bytes} bytes, this job {cost}, and --max-bytes is {max_bytes}"
             ));
         }
-        if !self.lanes.has_room(None) && !self.lanes.has_room(self.names.find(&submit.service, &submit.method, options))
+        if !self.lanes.has_room(None)
+            && !self.lanes.has_room(self.names.find(&submit.service, &submit.method, options, needs))
         {
-            return full(format!("the queue is full: jobs of {MAX_LANES} methods wait or run, which is the limit"));
+            let kinds = if needs.is_large() { "methods or different needs" } else { "methods" };
+            return full(format!("the queue is full: jobs of {MAX_LANES} {kinds} wait or run, which is the limit"));
         }
         Ok(())
     }

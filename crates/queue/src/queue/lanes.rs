@@ -69,7 +69,7 @@ pub(super) struct Lanes {
     len: u64,
 }
 
-fn key(priority: usize, since: Moment) -> Moment {
+pub(super) fn key(priority: usize, since: Moment) -> Moment {
     since.before(Duration::from_secs(STEP.as_secs() * priority as u64))
 }
 

@@ -1,8 +1,9 @@
 //! The services and methods of jobs. Each pair of names is stored only once, under a small number.
-//! Each named queue has pairs of its own, and so lanes of its own. So have the jobs that must stay on own workers.
+//! Each named queue has pairs of its own, and so lanes of its own. So have the jobs that must stay on own workers, and
+//! those with equal needs.
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{JobOptions, ServiceName};
+use mutirao_wire::{JobOptions, Needs, ServiceName};
 
 use super::past::Stall;
 
@@ -22,9 +23,8 @@ impl Pair {
     }
 }
 
-/// What tells the pairs of one service apart: the method, the queue, and whether the jobs are
-/// local.
-type Within = (ServiceName, Option<ServiceName>, bool);
+/// What tells the pairs of one service apart: the method, the queue, whether the jobs are local, and their needs.
+type Within = (ServiceName, Option<ServiceName>, bool, Needs);
 
 /// The names that jobs have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -36,6 +36,8 @@ pub(super) struct Names {
     pairs: SortedMap<ServiceName, SortedMap<Within, Pair>>,
     /// The pair that was taken last.
     last: Pair,
+    /// How many pairs have large needs.
+    large: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -44,6 +46,7 @@ struct Entry {
     method: ServiceName,
     queue: Option<ServiceName>,
     is_local: bool,
+    needs: Needs,
     stall: Stall,
     /// How many jobs have it.
     uses: u64,
@@ -62,31 +65,45 @@ impl Names {
         service: &ServiceName,
         method: &ServiceName,
         options: Option<&JobOptions>,
+        needs: &Needs,
     ) -> Option<Pair> {
         let (queue, is_local) = group(options);
-        self.pairs.get(service)?.get(&(method.clone(), queue.cloned(), is_local)).copied()
+        self.pairs.get(service)?.get(&(method.clone(), queue.cloned(), is_local, needs.clone())).copied()
     }
 
     /// The pair of these names, for another job.
     #[inline]
-    pub(super) fn take(&mut self, service: ServiceName, method: ServiceName, options: Option<&JobOptions>) -> Pair {
+    pub(super) fn take(
+        &mut self,
+        service: ServiceName,
+        method: ServiceName,
+        options: Option<&JobOptions>,
+        needs: Needs,
+    ) -> Pair {
         // Jobs of one kind often come in rows.
         if let Some(entry) = self.entries.get_mut(self.last.index())
             && entry.uses > 0
             && entry.service == service
             && entry.method == method
             && (entry.queue.as_ref(), entry.is_local) == group(options)
+            && entry.needs == needs
         {
             entry.uses += 1;
             return self.last;
         }
-        let pair = self.take_other(service, method, options);
+        let pair = self.take_other(service, method, options, needs);
         self.last = pair;
         pair
     }
 
-    fn take_other(&mut self, service: ServiceName, method: ServiceName, options: Option<&JobOptions>) -> Pair {
-        if let Some(pair) = self.find(&service, &method, options) {
+    fn take_other(
+        &mut self,
+        service: ServiceName,
+        method: ServiceName,
+        options: Option<&JobOptions>,
+        needs: Needs,
+    ) -> Pair {
+        if let Some(pair) = self.find(&service, &method, options, &needs) {
             self.entries[pair.index()].uses += 1;
             return pair;
         }
@@ -96,6 +113,7 @@ impl Names {
             method: method.clone(),
             queue: queue.cloned(),
             is_local,
+            needs: needs.clone(),
             stall: Stall::default(),
             uses: 1,
         };
@@ -112,7 +130,8 @@ impl Names {
                 )
             }
         };
-        self.pairs.entry(service).or_default().insert((method, queue.cloned(), is_local), pair);
+        self.large += usize::from(needs.is_large());
+        self.pairs.entry(service).or_default().insert((method, queue.cloned(), is_local, needs), pair);
         pair
     }
 
@@ -123,8 +142,9 @@ impl Names {
         if entry.uses > 0 {
             return;
         }
+        self.large -= usize::from(entry.needs.is_large());
         if let Some(methods) = self.pairs.get_mut(&entry.service) {
-            methods.remove(&(entry.method.clone(), entry.queue.take(), entry.is_local));
+            methods.remove(&(entry.method.clone(), entry.queue.take(), entry.is_local, entry.needs.clone()));
             if methods.is_empty() {
                 self.pairs.remove(&entry.service);
             }
@@ -166,6 +186,18 @@ impl Names {
         self.entries[pair.index()].is_local
     }
 
+    /// What the jobs of a pair that is in use need.
+    #[inline]
+    pub(super) fn needs(&self, pair: Pair) -> &Needs {
+        &self.entries[pair.index()].needs
+    }
+
+    /// Whether any job has large needs.
+    #[inline]
+    pub(super) fn has_large(&self) -> bool {
+        self.large > 0
+    }
+
     /// What has held up the jobs of a pair that is in use.
     pub(super) fn stall(&mut self, pair: Pair) -> &mut Stall {
         &mut self.entries[pair.index()].stall
@@ -203,14 +235,14 @@ mod tests {
     fn a_pair_is_kept_once_and_dropped_with_its_last_use() {
         let name = |text| ServiceName::new(text).unwrap();
         let mut names = Names::default();
-        let take = |names: &mut Names, method| names.take(name("query"), name(method), None);
+        let take = |names: &mut Names, method| names.take(name("query"), name(method), None, Needs::default());
         let (one, two, other) = (take(&mut names, "a"), take(&mut names, "a"), take(&mut names, "b"));
         assert!(one == two && one != other);
         assert_eq!((names.uses(), names.task(other)), (3, "query.b".to_owned()));
         names.give_back(one);
-        assert_eq!(names.find(&name("query"), &name("a"), None), Some(one));
+        assert_eq!(names.find(&name("query"), &name("a"), None, &Needs::default()), Some(one));
         names.give_back(one);
-        assert_eq!(names.find(&name("query"), &name("a"), None), None);
+        assert_eq!(names.find(&name("query"), &name("a"), None, &Needs::default()), None);
         assert!(names.has_service(&name("query")) && !names.has_service(&name("a")));
         names.check_invariants();
         assert_eq!(take(&mut names, "c"), one, "its number is used again");

@@ -11,6 +11,7 @@ use mutirao_wire::{
 };
 
 use super::groups::{counts_by, is_asked, listed};
+use super::lanes::key;
 use super::machine::Queue;
 
 /// What one start adds to the pass of a queue of weight 1.
@@ -68,22 +69,48 @@ impl Queue {
         self.table.groups.named[JobStatus::Queued as usize] > 0 || self.shares.set.contains_key(&None)
     }
 
-    /// Chooses among jobs that could start now, each with its urgency and its worker, and counts the turn.
+    /// Like [`Queue::next_in_turn`], and counts the turn.
     pub fn fairest<U: Ord + Copy, W: Copy>(&mut self, ready: &[(U, (JobNumber, W))]) -> Option<(JobNumber, W)> {
+        self.next_in_turn(ready).inspect(|(number, _)| self.count_turn(*number))
+    }
+
+    fn pass(&self, queue: Option<&ServiceName>) -> u64 {
+        self.shares.passes.get(&queue.cloned()).copied().unwrap_or(self.shares.floor)
+    }
+
+    /// Whether a waiting job is more urgent than another one of the same queue.
+    pub fn overtakes(&self, one: JobNumber, other: JobNumber) -> bool {
+        let urgency = |number| self.table.get(number).map(|job| (key(job.priority.into(), job.since), number));
+        self.queue_of(one) == self.queue_of(other) && urgency(one) < urgency(other)
+    }
+
+    /// Whether a waiting job has its turn before another one, by urgency or by the shares of their queues.
+    pub fn precedes(&self, one: JobNumber, other: JobNumber) -> bool {
+        let queues = [one, other].map(|number| self.queue_of(number));
+        if queues[0] == queues[1] { self.overtakes(one, other) } else { self.pass(queues[0]) <= self.pass(queues[1]) }
+    }
+
+    /// Chooses among jobs that could start now, each with its urgency and its worker.
+    pub fn next_in_turn<U: Ord + Copy, W: Copy>(&self, ready: &[(U, (JobNumber, W))]) -> Option<(JobNumber, W)> {
         let ready = ready.iter().map(|job| (self.queue_of(job.1.0), job));
         let ready: Vec<_> = ready.filter(|(queue, _)| !self.is_at_limit(*queue)).collect();
         let weight = |queue| u64::from(self.share(queue).weight.max(1));
         let running = |queue| self.count_in(queue, JobStatus::Running);
         let queues: SortedSet<_> = ready.iter().map(|(queue, _)| *queue).collect();
         let (weights, slots) = queues.iter().fold((0, 1), |sums, it| (sums.0 + weight(*it), sums.1 + running(*it)));
-        let pass =
-            |queue: Option<&ServiceName>| self.shares.passes.get(&queue.cloned()).copied().unwrap_or(self.shares.floor);
         let has_its_part = |queue| running(queue) * weights >= slots * weight(queue);
-        let (queue, (_, chosen)) =
-            *ready.iter().min_by_key(|(queue, (urgency, _))| (has_its_part(*queue), pass(*queue), *urgency))?;
+        let first =
+            ready.iter().min_by_key(|(queue, (urgency, _))| (has_its_part(*queue), self.pass(*queue), *urgency));
+        first.map(|(_, (_, chosen))| *chosen)
+    }
 
-        let floor = self.shares.floor.max(pass(queue));
-        let (next, queue) = (floor + STRIDE / weight(queue), queue.cloned());
+    /// Counts the start of a job against its queue, once for each slot that the job takes.
+    pub fn count_turn(&mut self, number: JobNumber) {
+        let slots = self.options_of(number).map_or(1, |options| options.needs.slots());
+        let queue = self.queue_of(number);
+        let floor = self.shares.floor.max(self.pass(queue));
+        let next = floor + STRIDE * u64::from(slots) / u64::from(self.share(queue).weight.max(1));
+        let queue = queue.cloned();
         self.shares.floor = floor;
         if self.shares.passes.insert(queue, next).is_none()
             && self.shares.passes.len() > 2 * self.table.groups.queues.len()
@@ -92,7 +119,6 @@ impl Queue {
                 .passes
                 .retain(|queue, _| queue.as_ref().is_none_or(|it| self.table.groups.queues.contains_key(it)));
         }
-        Some(*chosen)
     }
 
     fn queue_of(&self, number: JobNumber) -> Option<&ServiceName> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mutirao_machine::JobNumber;
 use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{EventKind, JobCounts, JobId, JobOptions, JobStatus, MAX_QUOTE, ServiceName, quote};
+use mutirao_wire::{EventKind, JobCounts, JobId, JobOptions, JobStatus, MAX_QUOTE, Needs, ServiceName, quote};
 
 use super::job::{Job, State};
 use super::machine::Queue;
@@ -46,14 +46,40 @@ impl Queue {
         (self.names.queue(pair), self.names.is_local(pair))
     }
 
+    /// What the jobs of a pair that is in use need.
+    #[inline]
+    pub fn needs_of(&self, pair: Pair) -> &Needs {
+        self.names.needs(pair)
+    }
+
+    /// The first job of each lane with large needs whose queue may start it, the most urgent first.
+    pub fn large_heads(&self) -> Vec<JobNumber> {
+        if !self.names.has_large() {
+            return Vec::new();
+        }
+        let heads =
+            self.lanes.heads().filter(|(pair, number)| self.needs_of(*pair).is_large() && self.may_start(*number));
+        heads.map(|(_, number)| number).collect()
+    }
+
+    /// Whether a job lacks only a worker.
+    pub fn may_start(&self, number: JobNumber) -> bool {
+        let job = self.table.get(number);
+        job.is_some_and(|job| job.state == State::Queued && !self.is_at_limit(self.names.queue(job.pair)))
+    }
+
     /// Why the last attempt of a job has ended, if the job waits for another.
     pub fn last_failure(&self, number: JobNumber) -> Option<&str> {
         self.table.get(number).filter(|job| matches!(job.state, State::Queued))?.why.as_deref()
     }
 
-    /// The services with jobs that wait for a worker and may run on a borrowed one, each with their number.
-    pub fn waiting_services(&self) -> Vec<(ServiceName, u64)> {
-        self.lanes.waiting_services(|pair| !self.is_at_limit(self.names.queue(pair)) && !self.names.is_local(pair))
+    /// The services with jobs that wait for a worker and may run on a borrowed one, each with their number. Jobs with
+    /// needs count only if their lane `fits`.
+    pub fn waiting_services(&self, fits: impl Fn(Pair) -> bool) -> Vec<(ServiceName, u64)> {
+        self.lanes.waiting_services(|pair| {
+            let may_go = !self.is_at_limit(self.names.queue(pair)) && !self.names.is_local(pair);
+            may_go && (self.needs_of(pair).is_plain() || fits(pair))
+        })
     }
 
     /// The most urgent waiting job, with its service and method as a pair.

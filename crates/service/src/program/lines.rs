@@ -4,6 +4,7 @@ use std::io::{ErrorKind, Read};
 
 use mutirao_machine::Run;
 use mutirao_wire::Json;
+use mutirao_wire::needs::Allotment;
 
 use crate::JobFiles;
 
@@ -104,13 +105,20 @@ fn told(line: &mut Vec<u8>, is_cut: bool) -> Line {
 }
 
 /// Formats a request to a program.
-pub(super) fn request(id: u64, run: &Run, files: Option<&JobFiles>, timeout_ms: u64) -> Vec<u8> {
+pub(super) fn request(
+    id: u64,
+    run: &Run,
+    files: Option<&JobFiles>,
+    got: Option<&Allotment>,
+    timeout_ms: u64,
+) -> Vec<u8> {
     let mut line = head(id, run.method.as_str());
     // Pass PARAMS on unchanged.
     line += &format!(",\"PARAMS\":{}", run.params.as_str());
     if let Some(attempt) = &run.attempt {
         line += &format!(",\"JOB_ID\":{},\"ATTEMPT\":{}", Json::string(attempt.job_id.as_str()), attempt.attempt);
     }
+    line.extend(got.map(crate::allotment::fields));
     for (name, path) in files.into_iter().flat_map(JobFiles::named) {
         line += &format!(",\"{name}\":{}", Json::string(&path.to_string_lossy()));
     }
@@ -217,7 +225,7 @@ mod tests {
             output: Watch::No,
         };
         assert_eq!(
-            String::from_utf8(request(7, &run, None, 250)).unwrap(),
+            String::from_utf8(request(7, &run, None, None, 250)).unwrap(),
             "{\"ID\":\"7\",\"METHOD\":\"m\",\"PARAMS\":{\"big\":123456789012345678901234567890},\"JOB_ID\":\"a-1-2\",\"ATTEMPT\":3,\"TIMEOUT_MS\":250}\n"
         );
         assert_eq!(

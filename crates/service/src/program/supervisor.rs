@@ -373,7 +373,13 @@ impl Supervisor {
         let Some(process) = &self.process else { return };
         self.last_id += 1;
         let left = running.deadline.saturating_duration_since(now).as_millis() as u64;
-        process.write(lines::request(self.last_id, &running.run, running.files(), left.max(1)));
+        process.write(lines::request(
+            self.last_id,
+            &running.run,
+            running.files(),
+            running.allotment.as_deref(),
+            left.max(1),
+        ));
         let deadline = running.deadline;
         self.flights.insert(self.last_id, Flight { running: Some(running), is_health: false, deadline });
     }

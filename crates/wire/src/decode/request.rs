@@ -151,6 +151,7 @@ impl Request<'_, '_> {
                 <Service as Codec<ServiceName>>::read(self.exact(), "SERVICE")?;
                 (Body::Job(Arc::new(JobOrder::read(self.exact())?)), Shape::Native)
             }
+            "NEEDS" => (Body::JobNeeds(Declared::read(self.exact())?), Shape::Native),
             "STOP" => (Body::JobStop(Declared::read(self.exact())?), Shape::Native),
             _ if is("QUERY") => (Body::Query { user: self.user()? }, shape),
             _ if is("REQUEST") => (Body::TaskRequest { worker: cycle::worker(self.fields) }, shape),

@@ -49,7 +49,8 @@ pub(super) fn meaning(body: &Body, outbound: bool, works: bool) -> Meaning {
         (Body::Job(_) | Body::JobStop(_) | Body::KeepAlive | Body::NoTask | Body::StatusAck(_), true, true) => {
             Meaning::Message
         }
-        (Body::OutputTaken(_), outbound, works) if !(outbound && works) => Meaning::Stray,
+        (Body::JobNeeds(_), false, _) => Meaning::Order("NEEDS"),
+        (Body::OutputTaken(_) | Body::JobNeeds(_), outbound, works) if !(outbound && works) => Meaning::Stray,
         (Body::ElectionAccepted { .. } | Body::WorkerWelcome(_) | Body::Query { .. }, true, true) => Meaning::Message,
         (Body::Job(_), false, _) => Meaning::Order("JOB"),
         (Body::JobStop(_), false, _) => Meaning::Order("STOP"),

@@ -56,6 +56,7 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
         Body::Query { user } => request("QUERY", id, out).json("USER", user).end(),
         Body::NoTask => request("NO_TASK", id, out).end(),
         Body::Job(order) => Object::begin(out).constant("TASK", "JOB").id(id).all(&**order).end(),
+        Body::JobNeeds(needs) => put_request("NEEDS", needs, id, out),
         Body::JobStop(stop) => put_request("STOP", stop, id, out),
         Body::WorkerStatus(status) => farm::worker_status(status, id, out),
         Body::StatusAck(ack) => farm::ack(ack, id, out),

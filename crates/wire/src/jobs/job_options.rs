@@ -31,6 +31,8 @@ declare! {
         pub tree: bool = "TREE" as Sparse,
         /// `LOCAL`: the job runs only on workers that belong to its master.
         pub local: bool = "LOCAL" as Sparse,
+        /// `SLOTS`, `MEMORY` and `NEEDS`: what the job needs of its worker.
+        pub needs: crate::Needs = "SLOTS" | "MEMORY" | "NEEDS" as super::needs::Spread,
         /// `ROW`: the job's place among the inputs of its batch and its named input values, for the table of results, as
         /// in `{"N":1,"INPUTS":{"rate":"0.5"}}`. Only `N` is kept if it has more than 60 KiB together with `PARAMS`.
         pub row: Option<Json> = "ROW" as Passed,

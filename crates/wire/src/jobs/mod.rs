@@ -5,6 +5,7 @@ pub mod files;
 pub(crate) mod history;
 pub(crate) mod job;
 pub(crate) mod job_options;
+pub mod needs;
 mod newer;
 pub(crate) mod records;
 pub(crate) mod stats;

@@ -8,6 +8,9 @@ impl JobOptions {
     /// The first option of a job that version 0.1 would ignore or refuse, in words for a message. `None` if there is none.
     #[doc(hidden)]
     pub fn newer_option(&self, submit: &Submit) -> Option<&'static str> {
+        if self.needs.is_large() {
+            return Some("a need for slots, memory or named amounts");
+        }
         if submit.timeout.is_some_and(|timeout| timeout > MAX_WAIT) {
             return Some("a time limit above 24 h");
         }

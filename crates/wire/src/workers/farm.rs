@@ -14,9 +14,7 @@
 
 use std::time::Duration;
 
-use crate::declaration::codecs::{
-    Attempts, Called, Failover, Method, Offers, Opaque, Remark, Service, Slots, Watching, Whole,
-};
+use crate::declaration::codecs::{Attempts, Called, Failover, Method, Opaque, Remark, Service, Slots, Watching, Whole};
 use crate::declaration::declare::{Flat, More, Name, OrDefault, Page, Sparse, declare, words};
 use crate::{Address, Epoch, Host, JobId, Json, LoanId, ServerId, ServiceName, ServiceOffer, Terms, Watch};
 
@@ -76,7 +74,7 @@ declare! {
         /// `LOAN_ID` of the loan on which the worker is here.
         pub loan_id: Option<LoanId> = "LOAN_ID",
         /// `SERVICES` that the worker offers, at most 256.
-        pub services: Vec<ServiceOffer> = "SERVICES" as Offers,
+        pub services: Vec<ServiceOffer> = "SERVICES" | "HAS" as crate::needs::Stocked,
         /// `JOBS`: attempts that the worker has, as `"<JOB_ID>/<ATTEMPT>"`. They are running, or done and not acknowledged
         /// yet. After a reconnection the master sends again what is missing in this list, and does not give its entries to
         /// other workers.

@@ -25,6 +25,11 @@ impl ServiceName {
         fits.then(|| ServiceName(small(text)))
     }
 
+    /// Any text in place of a name. It must never go on the wire as one.
+    pub(crate) fn unchecked(text: &str) -> ServiceName {
+        ServiceName(small(text))
+    }
+
     /// `run`, the default method.
     pub fn run() -> ServiceName {
         ServiceName(const { SmolStr::new_inline("run") })

@@ -20,10 +20,14 @@ use crate::declaration::declare::{Flat, Name, OrDefault, Sentence, Sparse, Value
 use crate::declaration::parts::string;
 use crate::declaration::schema::Schema;
 use crate::encode::push_text;
-use crate::{Attempt, JobOrder, JobOutput, Json, OutputTaken, ServerId, ServiceName};
+use crate::needs::Nested;
+use crate::{Attempt, JobOrder, JobOutput, Json, Needs, OutputTaken, ServerId, ServiceName};
 
 /// Most methods in one `WANT`. With the longest names and the lists below, the line still fits.
 pub const MAX_WANTS: usize = 128;
+
+/// Most entries with `NEEDS` in `WANTS` of one `WANT`, and in its `UNUSED`.
+pub const MAX_WITH_NEEDS: usize = 10;
 
 /// Most workers in all `EXCEPT` lists of one `WANT` together.
 pub const MAX_EXCEPTED: usize = 128;
@@ -134,6 +138,8 @@ declare! {
             received: u64 = "RECEIVED" as Sparse,
             /// `ALONE`: the job starts when its worker runs nothing else, and nothing starts beside it.
             is_alone: bool = "ALONE" as Sparse,
+            /// `NEEDS` for which the slot was offered.
+            needs: Needs = "NEEDS" as Nested,
             /// The fields of `JOB`.
             order: JobOrder = "" as Flat,
         } = "RUN",
@@ -193,6 +199,8 @@ declare! {
         pub open: bool = "OPEN" as Sparse,
         /// `PROGRESS`: whether the speaker understands the message of that name.
         pub takes_progress: bool = "PROGRESS" as Sparse,
+        /// `NEEDS`: whether the speaker understands the fields of that name.
+        pub takes_needs: bool = "NEEDS" as Sparse,
     }
 
     /// The jobs of one method that wait at the borrower.
@@ -204,6 +212,8 @@ declare! {
         pub count: u64 = "COUNT",
         /// `EXCEPT`: workers that must not be offered for them.
         pub except: Vec<ServerId> = "EXCEPT" as Sparse,
+        /// `NEEDS` of each job. `COUNT` then counts jobs.
+        pub needs: Needs = "NEEDS" as Nested,
     }
 
     /// Free slots of one worker.
@@ -217,6 +227,8 @@ declare! {
         pub count: u32 = "COUNT",
         /// `METHODS`: those of the wanted methods that it may run.
         pub methods: Vec<Method> = "METHODS",
+        /// `NEEDS`: the offer is only for jobs with exactly these. `COUNT` then counts jobs.
+        pub needs: Needs = "NEEDS" as Nested,
     }
 
     /// Offered slots that go back at once.
@@ -226,6 +238,8 @@ declare! {
         pub worker: ServerId = "WORKER_UUID",
         /// `COUNT` of the slots.
         pub count: u32 = "COUNT",
+        /// `NEEDS`, as in the offer.
+        pub needs: Needs = "NEEDS" as Nested,
     }
 
     /// `SLOTS` `ENDED`.

@@ -31,7 +31,13 @@ fn working(jobs: &[&str]) -> World {
 
 fn give_later(world: &mut World, job: &str, gate: Gate) -> Vec<Effect> {
     let key = world.farm.key_of(&id("N")).unwrap();
-    world.farm.assign_later(key, &Arc::new(order(job, "primes", "1")), gate, world.now);
+    world.farm.assign_later(
+        key,
+        &Arc::new(order(job, "primes", "1")),
+        &mutirao_wire::Needs::default(),
+        gate,
+        world.now,
+    );
     world.effects()
 }
 
@@ -84,4 +90,13 @@ fn a_waiting_order_does_not_go_to_a_worker_that_was_drained_meanwhile() {
     world.farm.stored(&id("N"), &attempt("a", 1), world.now);
     let effects = world.effects();
     assert_eq!((losses(&effects), orders(&effects)), (vec![("a", Loss::TakenAway)], 0));
+}
+
+#[test]
+fn a_waiting_order_does_not_go_to_a_worker_that_is_back_as_an_older_version() {
+    let mut world = working(&[]);
+    let key = world.farm.key_of(&id("N")).unwrap();
+    world.farm.workers.get_mut(&key).unwrap().native_mut().unwrap().stock = Some(Box::default());
+    give_later(&mut world, "a", Gate { is_unstored: true, is_alone: false });
+    assert_eq!(losses(&world.native(2, "N", 4, &["primes"], &[])), [("a", Loss::TakenAway)]);
 }

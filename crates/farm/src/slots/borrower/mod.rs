@@ -15,7 +15,7 @@ use mutirao_machine::{LinkId, Outcome};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::slots::{Ended, Ending, Method, Offered, Side, SlotMessage, Unused, Want};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, JobOrder, Json, MAX_QUOTE, MAX_SLOTS, ServerId, quote};
+use mutirao_wire::{Attempt, JobOrder, Json, MAX_QUOTE, MAX_SLOTS, Needs, ServerId, quote};
 use wants::{Asking, Bar};
 
 use super::links::Partner;
@@ -106,8 +106,8 @@ impl Borrowing {
 
     /// `booked`: the number of slots according to the book.
     pub(super) fn check_invariants(&self, booked: usize) {
-        assert_eq!(self.running.len(), booked);
-        assert_eq!(self.lenders.values().map(|lender| lender.running).sum::<usize>(), booked);
+        assert_eq!(self.running.values().map(|it| it.lane.needs.slots() as usize).sum::<usize>(), booked);
+        assert_eq!(self.lenders.values().map(|lender| lender.running).sum::<usize>(), self.running.len());
         for lender in self.lenders.values() {
             assert!(lender.session.is_some() || lender.give_up_at.is_some(), "its jobs would never end: {lender:?}");
         }
@@ -212,7 +212,10 @@ impl Slots {
 
     /// Whether jobs of this lane may run on slots of this lender.
     pub fn may_go_to(&self, id: &ServerId, lane: &Lane) -> bool {
-        let allows = |lender: &Lender| lender.partner.grant.as_ref().is_none_or(|grant| grant.may_see(&lane.method));
+        let allows = |Lender { partner, .. }: &Lender| {
+            let is_new_enough = lane.needs.is_plain() || partner.takes_needs;
+            is_new_enough && partner.grant.as_ref().is_none_or(|grant| grant.may_see(&lane.method))
+        };
         !lane.is_local && self.borrowing.lenders.get(id).is_some_and(allows)
     }
 
@@ -252,7 +255,10 @@ impl Slots {
         let (name, has_succeeded) = self.book.borrowed(id, &worker).unwrap_or((worker.short(), false));
         let name = name.to_owned();
         if !methods.is_empty() {
-            self.offered(id, Offered { worker: worker.clone(), name: name.clone(), count: 1, methods });
+            self.offered(
+                id,
+                Offered { worker: worker.clone(), name: name.clone(), count: 1, methods, needs: Needs::default() },
+            );
         }
         if self.borrowing.running.get(&attempt).is_none_or(|it| it.lender != *id || it.worker != worker) {
             return;
@@ -290,7 +296,9 @@ impl Slots {
     /// Whether a job of this lane may run on an offered slot.
     pub fn fits(&self, offer: &Offer, lane: &Lane) -> bool {
         let bar = self.borrowing.bars.get(&(offer.lender.clone(), lane.clone()));
-        self.may_go_to(&offer.lender, lane) && bar.is_none_or(|bar| !bar.has(offer.worker()))
+        lane.needs == offer.slots.needs
+            && self.may_go_to(&offer.lender, lane)
+            && bar.is_none_or(|bar| !bar.has(offer.worker()))
     }
 
     /// Uses the next offered slot for an attempt that the queue has started on its worker. If the gate says that the
@@ -324,12 +332,13 @@ impl Slots {
         let session = self.borrowing.lenders.get_mut(&borrowed.lender).and_then(|lender| lender.session.as_mut());
         // On another link the lender does not list the attempt, which is then queued again.
         let Some(session) = session.filter(|session| session.link == link) else { return };
-        super::lender::use_want(&mut session.told, &borrowed.lane.method);
+        super::lender::use_want(&mut session.told, &borrowed.lane.method, &borrowed.lane.needs);
+        let needs = borrowed.lane.needs.clone();
         session.confirmed = session.stored;
         let worker = borrowed.worker.clone();
         self.links.send(
             link,
-            SlotMessage::Run { worker, received: session.stored, is_alone: gate.is_alone, order },
+            SlotMessage::Run { worker, received: session.stored, is_alone: gate.is_alone, needs, order },
             now,
         );
         // A WANT may have been sent meanwhile, from which this RUN takes one more slot.
@@ -341,7 +350,7 @@ impl Slots {
     pub fn decline(&mut self) {
         let Some(Offer { lender, slots }) = self.borrowing.offers.pop_front() else { return };
         if let Some(session) = self.borrowing.session(&lender) {
-            session.unused.push(Unused { worker: slots.worker, count: slots.count });
+            session.unused.push(Unused { worker: slots.worker, count: slots.count, needs: slots.needs });
         }
         // With an outdated want, the lender would offer the slot again at once.
         self.shortage.is_urgent = true;
@@ -349,12 +358,12 @@ impl Slots {
 
     /// Stops an attempt that nobody waits for any more. Does nothing unless it runs on a borrowed slot.
     pub fn unwanted(&mut self, attempt: &Attempt, reason: &str, now: Time) {
-        let Some(Borrowed { lender, worker, unsent, .. }) = self.end(attempt, false, now) else { return };
+        let Some(Borrowed { lender, worker, unsent, lane }) = self.end(attempt, false, now) else { return };
         let Some(unsent) = unsent else {
             return self.say_stop(&lender, worker, attempt.clone(), reason.to_owned(), now);
         };
         if let Some(session) = self.borrowing.session(&lender).filter(|session| session.link == unsent.0) {
-            session.unused.push(Unused { worker, count: 1 });
+            session.unused.push(Unused { worker, count: 1, needs: lane.needs });
             self.shortage.is_urgent = true;
         }
     }
@@ -376,7 +385,8 @@ impl Slots {
         let lender = self.borrowing.lenders.get_mut(&borrowed.lender).expect("only a known lender gets attempts");
         lender.running += 1;
         let partner = (&borrowed.lender, lender.partner.name.as_str());
-        self.book.begin(Side::Borrower, partner, (&borrowed.worker, worker_name), &mut self.links.out, now);
+        let slots = borrowed.lane.needs.slots();
+        self.book.begin(Side::Borrower, partner, (&borrowed.worker, worker_name), slots, &mut self.links.out, now);
         self.borrowing.running.insert(attempt, borrowed);
         self.is_unsettled = true;
     }
@@ -384,7 +394,7 @@ impl Slots {
     fn end(&mut self, attempt: &Attempt, is_ok: bool, now: Time) -> Option<Borrowed> {
         let borrowed = self.borrowing.running.remove(attempt)?;
         self.borrowing.lenders.get_mut(&borrowed.lender).expect("a lender with attempts is kept").running -= 1;
-        self.book.end(Side::Borrower, &borrowed.lender, &borrowed.worker, is_ok, now);
+        self.book.end(Side::Borrower, &borrowed.lender, &borrowed.worker, borrowed.lane.needs.slots(), is_ok, now);
         self.shortage.warm(now);
         self.is_unsettled = true;
         Some(borrowed)

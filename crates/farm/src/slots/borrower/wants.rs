@@ -13,9 +13,11 @@ use std::time::Duration;
 
 use mutirao_machine::LinkId;
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_wire::slots::{Ending, MAX_EXCEPTED, MAX_UNUSED, MAX_WANTS, Method, Side, SlotMessage, Want};
+use mutirao_wire::slots::{
+    Ending, MAX_EXCEPTED, MAX_UNUSED, MAX_WANTS, MAX_WITH_NEEDS, Method, Side, SlotMessage, Want,
+};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Attempt, MAX_QUOTE, ServerId, quote};
+use mutirao_wire::{Address, Attempt, MAX_QUOTE, Needs, ServerId, quote};
 
 use crate::slots::links::{IDLE_FOR, Partner};
 use crate::slots::{Candidate, Lane, Rule, Slots, Waiting};
@@ -239,11 +241,12 @@ impl Slots {
         if !is_asked {
             return Vec::new();
         }
-        let mut by_method: SortedMap<&Method, Want> = SortedMap::new();
+        let mut by_method: SortedMap<(&Method, &Needs), Want> = SortedMap::new();
         for (lane, count) in self.shortage.short().filter(|(lane, _)| self.may_go_to(&partner.id, lane)) {
             let barred = self.borrowing.bars.get(&(partner.id.clone(), lane.clone()));
             let except = barred.into_iter().flat_map(|bar| bar.workers.keys()).cloned().collect();
-            let want = by_method.entry(&lane.method).or_insert(Want { method: lane.method.clone(), count: 0, except });
+            let new = Want { method: lane.method.clone(), count: 0, except, needs: lane.needs.clone() };
+            let want = by_method.entry((&lane.method, &lane.needs)).or_insert(new);
             want.count += count;
             // A worker that may run one of the lanes is still wanted.
             want.except.retain(|worker| barred.is_some_and(|bar| bar.has(worker)));
@@ -252,6 +255,11 @@ impl Slots {
         wants.sort_by_key(|want| std::cmp::Reverse(want.count));
         let mut room = MAX_EXCEPTED;
         wants.retain(|want| room.checked_sub(want.except.len()).map(|rest| room = rest).is_some());
+        let mut with_needs = 0;
+        wants.retain(|want| {
+            with_needs += usize::from(!want.needs.is_plain());
+            want.needs.is_plain() || with_needs <= MAX_WITH_NEEDS
+        });
         wants.truncate(MAX_WANTS);
         wants
     }
@@ -301,15 +309,24 @@ impl Slots {
         let session = self.borrowing.session(id).expect("it has a link");
         let covers = |told: &Want, want: &Want| {
             let bars_no_more = told.except.iter().all(|worker| want.except.contains(worker));
-            told.method == want.method && want.count <= told.count.saturating_mul(2) && bars_no_more
+            told.method == want.method
+                && told.needs == want.needs
+                && want.count <= told.count.saturating_mul(2)
+                && bars_no_more
         };
-        if !must && wants.iter().all(|want| session.told.iter().any(|told| covers(told, want))) {
+        // The lender may keep room for a large job, so it must learn when none waits any more.
+        let is_outdated = |told: &Want| told.needs.is_large() && wants.iter().all(|want| want.needs != told.needs);
+        if !must
+            && !session.told.iter().any(is_outdated)
+            && wants.iter().all(|want| session.told.iter().any(|told| covers(told, want)))
+        {
             return;
         }
         session.confirmed = session.stored;
         let gives_back = !session.unused.is_empty();
         loop {
-            let unused = session.unused.drain(..session.unused.len().min(MAX_UNUSED)).collect();
+            let most = if session.unused.iter().all(|it| it.needs.is_plain()) { MAX_UNUSED } else { MAX_WITH_NEEDS };
+            let unused = session.unused.drain(..session.unused.len().min(most)).collect();
             self.links.send(link, SlotMessage::Want { wants: wants.clone(), unused, received: session.stored }, now);
             if session.unused.is_empty() {
                 break;

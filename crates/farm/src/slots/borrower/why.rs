@@ -16,13 +16,15 @@ impl Slots {
         for (id, lender) in &self.borrowing.lenders {
             let Some(session) = &lender.session else { continue };
             let name = &lender.partner.name;
-            if !self.may_go_to(id, lane) {
+            if !lane.needs.is_plain() && !lender.partner.takes_needs {
+                clauses.push(format!("{name} is too old for the options of this job"));
+            } else if !self.may_go_to(id, lane) {
                 clauses.push(format!("the neighbour {name} may not get jobs of `{}`", lane.method));
             } else if let Some(refusal) = &session.refusal {
                 clauses.push(format!("{name} {refusal}"));
             } else if let Some(bar) = self.borrowing.bars.get(&(id.clone(), lane.clone())) {
                 clauses.push(format!("at {name}, {}", bar.reason));
-            } else if session.told.iter().any(|want| want.method == lane.method) {
+            } else if session.told.iter().any(|want| want.method == lane.method && want.needs == lane.needs) {
                 asked.push(name.as_str());
             }
         }
@@ -57,6 +59,11 @@ impl Slots {
     pub fn may_find(&self, service: &ServiceName) -> bool {
         let has_neighbour = self.borrowing.lenders.values().any(|lender| lender.partner.grant.is_some());
         has_neighbour || self.borrowing.running.values().any(|it| it.lane.method.service == *service)
+    }
+
+    /// Whether this master has neighbours or other masters from which it borrows.
+    pub fn has_lenders(&self) -> bool {
+        !self.borrowing.lenders.is_empty()
     }
 
     /// Whether this master has a link on which it may borrow slots from that one.

@@ -16,11 +16,11 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::files::FileOrder;
 use mutirao_wire::slots::{Ended, Ending, MAX_WANTS, Method, Side, SlotMessage, Unused, Want};
 use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, OutputTaken, ServerId, ServiceName};
+use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, Needs, OutputTaken, ServerId, ServiceName};
 pub use offers::Spare;
 
 use super::links::Partner;
-use super::{Notice, Slots};
+use super::{Lane, Notice, Slots};
 use crate::worker::Unread;
 
 /// How long the result of a guest that was stopped may still arrive.
@@ -38,14 +38,25 @@ struct Guest {
     is_command: bool,
     begun: Time,
     timeout: Duration,
+    slots: u32,
 }
 
-/// The slots that one borrower has on one worker.
+/// The jobs for which one borrower has room on one worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Share {
     worker_name: String,
     offered: u32,
+    /// The needs of those offers that have any.
+    offered_for: Vec<Needs>,
     running: u32,
+}
+
+impl Share {
+    /// How many offers there are for these needs.
+    fn offers(&self, needs: &Needs) -> u32 {
+        let count = self.offered_for.iter().filter(|it| needs.is_plain() || *it == needs).count() as u32;
+        if needs.is_plain() { self.offered - count } else { count }
+    }
 }
 
 /// A master that borrows from this one.
@@ -60,6 +71,12 @@ struct Borrower {
     /// The sums over `shares`.
     offered: u32,
     running: u32,
+    /// The slots that its offers and guests take beyond one each.
+    further_slots: u32,
+    /// How many slots it has got for each of the needs that it wants, so that they take turns.
+    dealt: SortedMap<Needs, u64>,
+    /// Needs that it wants, but that no worker here could meet.
+    unmet: Option<Needs>,
     /// When its offers are withdrawn if it says nothing.
     offers_end: Time,
     /// It has let offers end, and gets no more until it speaks.
@@ -90,6 +107,8 @@ pub(super) struct Lending {
     forget_at: Option<Time>,
     /// The offered slots of each worker, to all borrowers together.
     reserved: SortedMap<ServerId, u32>,
+    /// The room that guests leave for large jobs of borrowers, in the order in which these had their turn.
+    holds: Vec<offers::Hold>,
     /// Set when a slot may have become free or a borrower may want more, so that new offers are considered.
     pub(super) may_lend: bool,
     /// Workers that an operator has released. They are not lent until this time, when their guests are stopped.
@@ -100,8 +119,8 @@ pub(super) struct Lending {
 }
 
 /// Counts a job off what is wanted.
-pub(super) fn use_want(wants: &mut Vec<Want>, method: &Method) {
-    if let Some(at) = wants.iter().position(|want| want.method == *method) {
+pub(super) fn use_want(wants: &mut Vec<Want>, method: &Method, needs: &Needs) {
+    if let Some(at) = wants.iter().position(|want| want.method == *method && want.needs == *needs) {
         wants[at].count = wants[at].count.saturating_sub(1);
         if wants[at].count == 0 {
             wants.remove(at);
@@ -129,8 +148,8 @@ impl Lending {
 
     /// `booked`: the number of slots according to the book.
     pub(super) fn check_invariants(&self, booked: usize) {
-        assert_eq!(self.guests.len(), booked);
-        assert_eq!(self.borrowers.values().map(|it| it.running as usize).sum::<usize>(), booked);
+        assert_eq!(self.guests.values().map(|guest| guest.slots as usize).sum::<usize>(), booked);
+        assert_eq!(self.borrowers.values().map(|it| it.running as usize).sum::<usize>(), self.guests.len());
         assert_eq!(self.borrowers.values().map(|it| it.offered).sum::<u32>(), self.reserved.values().sum::<u32>());
         for borrower in self.borrowers.values() {
             assert_eq!(borrower.link.is_none(), borrower.give_up_at.is_some(), "{borrower:?}");
@@ -153,6 +172,9 @@ impl Slots {
             shares: SortedMap::new(),
             offered: 0,
             running: 0,
+            further_slots: 0,
+            dealt: SortedMap::new(),
+            unmet: None,
             offers_end: now,
             is_silent: false,
             results: VecDeque::new(),
@@ -213,16 +235,20 @@ impl Slots {
             SlotMessage::Want { mut wants, unused, received } => {
                 wants.retain(|want| want.count > 0);
                 wants.truncate(MAX_WANTS);
+                // Needs that are new start level with the others, so that they have no turns to catch up on.
+                borrower.dealt.retain(|needs, _| wants.iter().any(|want| want.needs == *needs));
+                let least = borrower.dealt.values().copied().min().unwrap_or(0);
+                wants.iter().for_each(|want| _ = borrower.dealt.entry(want.needs.clone()).or_insert(least));
                 borrower.wants = wants;
                 borrower.confirm(received);
-                unused.iter().for_each(|Unused { worker, count }| self.unreserve(id, worker, *count));
+                unused.iter().for_each(|Unused { worker, count, needs }| self.unreserve(id, worker, *count, needs));
             }
-            SlotMessage::Run { worker, received, is_alone, order } => {
+            SlotMessage::Run { worker, received, is_alone, needs, order } => {
                 borrower.confirm(received);
                 if borrower.results.len() > 2 * MAX_UNCONFIRMED {
                     return false;
                 }
-                self.start(id, worker, order, is_alone, now);
+                self.start(id, worker, order, needs, is_alone, now);
             }
             SlotMessage::Stop { worker, attempt, reason } => {
                 let key = (attempt, worker);
@@ -249,13 +275,13 @@ impl Slots {
     }
 
     /// Starts a guest on a slot that is offered to its borrower, or hands it back.
-    fn start(&mut self, id: &ServerId, worker: ServerId, mut order: JobOrder, is_alone: bool, now: Time) {
+    fn start(&mut self, id: &ServerId, worker: ServerId, mut order: JobOrder, needs: Needs, is_alone: bool, now: Time) {
         let borrower = self.lending.borrowers.get_mut(id).expect("it has just spoken");
         let has_room = FileOrder::serve_from(&mut order, &borrower.partner.address);
         let wrapped = FileOrder::of(&order.service, &order.params).and_then(|(it, _)| ServiceName::new(it.service));
         let method = Method { service: wrapped.unwrap_or_else(|| order.service.clone()), method: order.method.clone() };
-        use_want(&mut borrower.wants, &method);
-        let share = borrower.shares.get(&worker).filter(|share| share.offered > 0);
+        use_want(&mut borrower.wants, &method, &needs);
+        let share = borrower.shares.get(&worker).filter(|share| share.offers(&needs) > 0);
         let name = share.map_or(worker.short(), |share| &share.worker_name).to_owned();
         let key = (order.attempt.clone(), worker.clone());
         // The result of an id of this master could be taken for that of its own job.
@@ -271,17 +297,21 @@ impl Slots {
         };
         if let Some((ending, why)) = refusal {
             borrower.results.push_back((endings::without_result(key, ending, why), name));
-            return self.unreserve(id, &worker, 1);
+            return self.unreserve(id, &worker, 1, &needs);
         }
         borrower.shares.get_mut(&worker).expect("the slot is offered").running += 1;
         borrower.running += 1;
         borrower.has_run = true;
-        self.book.begin(Side::Lender, (id, &borrower.partner.name), (&worker, &name), &mut self.links.out, now);
+        let slots = needs.slots();
+        borrower.further_slots += slots - 1;
+        self.book.begin(Side::Lender, (id, &borrower.partner.name), (&worker, &name), slots, &mut self.links.out, now);
         let is_command = method.service.as_str() == "shell";
         self.lending.stopped.remove(&key);
-        self.lending.guests.insert(key, Guest { borrower: id.clone(), is_command, begun: now, timeout: order.timeout });
-        self.unreserve(id, &worker, 1);
-        self.links.out.notice(Notice::Start { worker, order, is_alone });
+        self.lending
+            .guests
+            .insert(key, Guest { borrower: id.clone(), is_command, begun: now, timeout: order.timeout, slots });
+        self.unreserve(id, &worker, 1, &needs);
+        self.links.out.notice(Notice::Start { worker, order, needs, is_alone });
     }
 
     /// Whether any result of a worker may belong to a guest.
@@ -336,22 +366,28 @@ impl Slots {
     }
 
     /// Stops the youngest guest that keeps a job of this master waiting for longer than the grace time. Call it after
-    /// [`Slots::waiting`]. `could_run`: whether a worker would take a job of this method if it had a free slot.
-    pub fn make_room(&mut self, could_run: &dyn Fn(&ServerId, &Method) -> bool, now: Time) {
+    /// [`Slots::waiting`]. `blocks`: whether a guest on a worker is in the way of a lane. Returns the worker and the lane
+    /// if a guest is stopped.
+    pub fn make_room(
+        &mut self,
+        blocks: &dyn Fn(&ServerId, &Attempt, &Lane) -> bool,
+        now: Time,
+    ) -> Option<(ServerId, Lane)> {
         let in_the_way = self.shortage.overdue(self.policy.grace, now).find_map(|(lane, waited)| {
-            let guests = self.lending.guests.iter().filter(|((_, worker), _)| could_run(worker, &lane.method));
-            guests.max_by_key(|(_, guest)| guest.begun).map(|(key, _)| (key.clone(), waited))
+            let guests = self.lending.guests.iter().filter(|((attempt, worker), _)| blocks(worker, attempt, lane));
+            guests.max_by_key(|(_, guest)| guest.begun).map(|(key, _)| (key.clone(), lane.clone(), waited))
         });
-        let Some((key, waited)) = in_the_way else { return };
+        let (key, lane, waited) = in_the_way?;
         let reason = format!("it was stopped for a job of the owner, which had waited {} s", Seconds(waited));
         let (attempt, worker) = &key;
         let borrower = &self.lending.borrowers[&self.lending.guests[&key].borrower].partner.name;
         let detail = format!("job {} of {borrower} goes back: {reason}", attempt.job_id);
         self.links.out.decision(worker, detail.clone());
         self.links.out.event(EventKind::WorkerRecalled, Some(worker.clone()), detail);
-        self.hand_back(key, reason, now);
+        self.hand_back(key.clone(), reason, now);
         // The node assigns the slot, and then shows whether another job is overdue.
         self.shortage.is_urgent = true;
+        Some((key.1, lane))
     }
 
     /// Stops all guests, or those on one worker, and hands them back at once.
@@ -378,11 +414,12 @@ impl Slots {
         let Some(guest) = self.lending.guests.remove(key) else { return };
         let (attempt, worker) = key;
         let is_ok = ended.as_ref().is_some_and(|ended| ended.ending == Ending::Ok);
-        self.book.end(Side::Lender, &guest.borrower, worker, is_ok, now);
+        self.book.end(Side::Lender, &guest.borrower, worker, guest.slots, is_ok, now);
         let borrower = self.lending.borrowers.get_mut(&guest.borrower).expect("a borrower with guests is kept");
         let share = borrower.shares.get_mut(worker).expect("a guest has its share");
         share.running -= 1;
         borrower.running -= 1;
+        borrower.further_slots -= guest.slots - 1;
         match ended {
             Some(ended) => borrower.results.push_back((ended, share.worker_name.clone())),
             None => borrower.unread.forget(attempt),

@@ -9,10 +9,11 @@ use mutirao_machine::LinkId;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::slots::{Hello, MAX_OFFERED_AGAIN, Method, Offered, SlotMessage, Want};
 use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{ServerId, ServiceOffer};
+use mutirao_wire::{Needs, ServerId, ServiceOffer};
 
 use super::{Borrower, MAX_UNCONFIRMED};
 use crate::Lend;
+use crate::room::Room;
 use crate::slots::links::Links;
 use crate::slots::{Notice, Rule, Slots};
 
@@ -21,6 +22,12 @@ pub(super) const OFFERED_FOR: Duration = Duration::from_millis(750);
 
 /// The most names of workers and methods in one OFFER. Even the longest ones fit into a line.
 const NAMES_PER_OFFER: usize = 128;
+
+/// `NEEDS` take as much of a line as this many names.
+const NAMES_PER_NEEDS: usize = 5;
+
+/// Maximum number of holds for all borrowers together.
+const MAX_HOLDS: usize = 16;
 
 /// A borrower with this many slots wins a tie for the slot on which its job has just ended, because that offer needs no
 /// message of its own. With fewer, one slot matters too much, so they take turns.
@@ -31,9 +38,25 @@ const KEEPS_FROM: u32 = 8;
 pub struct Spare<'a> {
     pub worker: &'a ServerId,
     pub name: &'a str,
-    /// Slots that are neither busy nor reserved, at least 1.
-    pub free: u32,
+    /// What is neither busy nor reserved.
+    pub room: Room<'a>,
+    /// All of it, as if it ran nothing.
+    pub whole: Room<'a>,
     pub services: &'a [ServiceOffer],
+}
+
+/// Room on a worker that no other guest gets, until a large job of this borrower fits. Jobs of the owner ignore it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Hold {
+    borrower: ServerId,
+    needs: Needs,
+    worker: ServerId,
+}
+
+impl Hold {
+    fn is_for(&self, borrower: &ServerId, needs: &Needs) -> bool {
+        self.borrower == *borrower && self.needs == *needs
+    }
 }
 
 impl Borrower {
@@ -44,16 +67,28 @@ impl Borrower {
         !would_expose && self.partner.grant.as_ref().is_none_or(|grant| grant.may_run(method))
     }
 
-    /// What it wants that a worker may run.
-    fn wants_of<'a>(&'a self, spare: &'a Spare<'a>, own: &'a Hello) -> impl Iterator<Item = &'a Want> {
-        self.wants.iter().filter(move |Want { method, except, .. }| {
+    /// What it wants with these needs that a worker may run.
+    fn wants_of<'a>(
+        &'a self,
+        spare: &'a Spare<'a>,
+        needs: &'a Needs,
+        own: &'a Hello,
+    ) -> impl Iterator<Item = &'a Want> {
+        self.wants.iter().filter(move |want| want.needs == *needs).filter(move |Want { method, except, .. }| {
             let is_offered = spare.services.iter().any(|it| it.name == method.service && it.has(&method.method));
             is_offered && !except.contains(spare.worker) && self.may_run(method, own)
         })
     }
 
     fn slots(&self) -> u32 {
-        self.offered + self.running
+        self.offered + self.running + self.further_slots
+    }
+
+    /// Whether more of its jobs with these needs could run on a worker than it has offers for.
+    fn wants_more(&self, spare: &Spare<'_>, needs: &Needs, own: &Hello) -> bool {
+        let wanted = self.wants_of(spare, needs, own).fold(0, |sum, want| want.count.saturating_add(sum));
+        let offered = || self.shares.values().map(|share| u64::from(share.offers(needs))).sum::<u64>();
+        wanted > 0 && spare.whole.fits(needs) && (u64::from(self.offered) < wanted || offered() < wanted)
     }
 
     /// Whether it has many slots, and the offer of this worker could go with a result.
@@ -65,8 +100,12 @@ impl Borrower {
     fn flush(&mut self, link: LinkId, mut offers: Vec<Offered>, links: &mut Links, now: Time) {
         for (ended, _) in self.results.iter().skip(self.sent) {
             let mut ended = ended.clone();
-            let fits =
-                |it: &&mut Offered| it.worker == ended.worker && it.count > 0 && it.methods.len() <= MAX_OFFERED_AGAIN;
+            let fits = |it: &&mut Offered| {
+                it.worker == ended.worker
+                    && it.count > 0
+                    && it.needs.is_plain()
+                    && it.methods.len() <= MAX_OFFERED_AGAIN
+            };
             if let Some(offer) = offers.iter_mut().find(fits) {
                 offer.count -= 1;
                 ended.methods.clone_from(&offer.methods);
@@ -78,7 +117,7 @@ impl Borrower {
         while !offers.is_empty() {
             let mut names = 0;
             let fitting = offers.iter().take_while(|offer| {
-                names += 1 + offer.methods.len();
+                names += 1 + offer.methods.len() + if offer.needs.is_plain() { 0 } else { NAMES_PER_NEEDS };
                 names <= NAMES_PER_OFFER
             });
             let count = fitting.count().max(1);
@@ -133,6 +172,19 @@ impl Slots {
         self.lending.borrowers.values().any(|borrower| borrower.shares.contains_key(worker))
     }
 
+    /// Checks the wants with needs against the own workers. Call it before [`Slots::lend`]. `could_take`: whether this
+    /// worker, or else any, would start such a job if it ran nothing else.
+    pub fn review_wants(&mut self, could_take: &dyn Fn(Option<&ServerId>, &Want) -> bool) {
+        for borrower in self.lending.borrowers.values_mut() {
+            let unmet = borrower.wants.iter().find(|want| !want.needs.is_plain() && !could_take(None, want));
+            borrower.unmet = unmet.map(|want| want.needs.clone());
+        }
+        self.lending.holds.retain(|Hold { borrower, needs, worker }| {
+            let mut wants = self.lending.borrowers.get(borrower).into_iter().flat_map(|borrower| &borrower.wants);
+            wants.any(|want| want.needs == *needs && !want.except.contains(worker) && could_take(Some(worker), want))
+        });
+    }
+
     /// Offers free slots. `healthy`: the number of own workers that take jobs; only needed if some are kept.
     /// `has_whole`: there are workers that can only be lent whole. `is_member`: whether a master is in this group.
     pub fn lend(
@@ -164,6 +216,7 @@ impl Slots {
             self.lending.borrowers.entry(id.clone()).and_modify(|borrower| borrower.told = state);
             news.insert(id);
         }
+        self.lending.holds.retain(|hold| eligible.contains(&hold.borrower));
         let mut offers = self.deal(spares, &eligible, healthy, now);
         for (id, borrower) in &mut self.lending.borrowers {
             let Some(link) = borrower.link else { continue };
@@ -203,8 +256,16 @@ impl Slots {
     fn forbidden(&self, borrower: &Borrower) -> Option<String> {
         let Some(Want { method, .. }) = borrower.wants.iter().find(|it| !borrower.may_run(&it.method, &self.links.own))
         else {
+            match &borrower.unmet {
+                Some(needs) if needs.is_large() => return Some(format!("has no worker for a job that needs {needs}")),
+                Some(_) => return Some("has no worker that is new enough for the options of a job".to_owned()),
+                None => {}
+            }
             let most = borrower.partner.grant.as_ref()?.slots?;
-            let wanted = borrower.wants.iter().fold(0, |sum: u64, want| sum.saturating_add(want.count));
+            let wanted = borrower
+                .wants
+                .iter()
+                .fold(0, |sum: u64, want| sum.saturating_add(want.count.saturating_mul(want.needs.slots().into())));
             let is_limited = wanted > u64::from(most.saturating_sub(borrower.running));
             return is_limited.then(|| format!("limits this neighbour (slots={most})"));
         };
@@ -223,43 +284,71 @@ impl Slots {
         now: Time,
     ) -> SortedMap<ServerId, Vec<Offered>> {
         let mut offers: SortedMap<ServerId, Vec<Offered>> = SortedMap::new();
-        for spare in spares.iter().filter(|_| !eligible.is_empty()) {
+        for (at, spare) in spares.iter().enumerate().filter(|_| !eligible.is_empty()) {
             if self.is_kept(spare.worker, healthy) || self.lending.released.contains_key(spare.worker) {
                 continue;
             }
-            let mut dealt = 0;
-            while dealt < spare.free
-                && let Some(id) = self.next_in_line(spare, eligible, now)
+            let mut room = spare.room;
+            while room.slots() > 0
+                && let Some((id, needs)) = self.next_in_line(spare, room, &spares[at + 1..], eligible, now)
             {
-                dealt += 1;
-                self.lending.turns += 1;
-                let borrower = self.lending.borrowers.get_mut(id).expect("it is eligible");
-                let its = offers.entry(id.clone()).or_default();
-                match its.last_mut().filter(|offer| offer.worker == *spare.worker) {
-                    Some(offer) => offer.count += 1,
-                    None => its.push(Offered {
-                        worker: spare.worker.clone(),
-                        name: spare.name.to_owned(),
-                        count: 1,
-                        methods: borrower.wants_of(spare, &self.links.own).map(|want| want.method.clone()).collect(),
-                    }),
+                if !self.fits_beside_holds(spare.worker, room, id, &needs) {
+                    self.lending.holds.push(Hold { borrower: id.clone(), needs, worker: spare.worker.clone() });
+                    continue;
                 }
-                let share = borrower.shares.entry(spare.worker.clone()).or_default();
-                spare.name.clone_into(&mut share.worker_name);
-                share.offered += 1;
-                if borrower.offered == 0 {
-                    borrower.offers_end = now + OFFERED_FOR;
-                }
-                borrower.offered += 1;
-                borrower.served = self.lending.turns;
+                room.take(&needs);
+                self.offer(spare, id, needs, offers.entry(id.clone()).or_default(), now);
             }
-            if dealt > 0 {
-                let slots = self.lending.reserved.entry(spare.worker.clone()).or_default();
-                *slots += dealt;
-                self.links.out.notice(Notice::Reserve { worker: spare.worker.clone(), slots: *slots });
+            if room.slots() < spare.room.slots() {
+                self.tell_reserved(spare.worker);
             }
         }
         offers
+    }
+
+    /// Adds room for one job to the offers of a borrower.
+    fn offer(&mut self, spare: &Spare<'_>, id: &ServerId, needs: Needs, its: &mut Vec<Offered>, now: Time) {
+        self.lending.turns += 1;
+        self.lending.holds.retain(|hold| !hold.is_for(id, &needs));
+        *self.lending.reserved.entry(spare.worker.clone()).or_default() += 1;
+        let borrower = self.lending.borrowers.get_mut(id).expect("it is eligible");
+        let mut on_this_worker = its.iter_mut().rev().take_while(|offer| offer.worker == *spare.worker);
+        match on_this_worker.find(|offer| offer.needs == needs) {
+            Some(offer) => offer.count += 1,
+            None => its.push(Offered {
+                worker: spare.worker.clone(),
+                name: spare.name.to_owned(),
+                count: 1,
+                methods: borrower.wants_of(spare, &needs, &self.links.own).map(|want| want.method.clone()).collect(),
+                needs: needs.clone(),
+            }),
+        }
+        if borrower.offered == 0 {
+            borrower.offers_end = now + OFFERED_FOR;
+        }
+        borrower.offered += 1;
+        borrower.further_slots += needs.slots() - 1;
+        borrower.served = self.lending.turns;
+        *borrower.dealt.entry(needs.clone()).or_default() += u64::from(needs.slots());
+        let share = borrower.shares.entry(spare.worker.clone()).or_default();
+        spare.name.clone_into(&mut share.worker_name);
+        share.offered += 1;
+        share.offered_for.extend(Some(needs).filter(|needs| !needs.is_plain()));
+    }
+
+    /// Whether a job of a borrower fits into what earlier holds leave of the room on a worker.
+    fn fits_beside_holds(&self, worker: &ServerId, mut room: Room<'_>, id: &ServerId, needs: &Needs) -> bool {
+        let earlier = self.lending.holds.iter().take_while(|hold| !hold.is_for(id, needs));
+        earlier.filter(|hold| hold.worker == *worker).for_each(|hold| room.hold(&hold.needs));
+        room.fits(needs)
+    }
+
+    /// Tells the node what is offered of a worker now.
+    fn tell_reserved(&mut self, worker: &ServerId) {
+        let jobs = self.lending.reserved.get(worker).copied().unwrap_or(0);
+        let shares = self.lending.borrowers.values().filter_map(|borrower| borrower.shares.get(worker));
+        let needs = shares.flat_map(|share| &share.offered_for).cloned().collect();
+        self.links.out.notice(Notice::Reserve { worker: worker.clone(), jobs, needs });
     }
 
     /// Whether lending slots of this worker would leave fewer workers without guests than `keep`.
@@ -273,36 +362,58 @@ impl Slots {
         healthy.saturating_sub(shared.len()) < self.policy.keep as usize
     }
 
-    /// The borrower that gets the next slot of a worker.
-    fn next_in_line<'a>(&self, spare: &Spare<'_>, eligible: &'a [ServerId], now: Time) -> Option<&'a ServerId> {
-        let can_use = |(_, borrower): &(&ServerId, &Borrower)| {
-            let wanted = borrower.wants_of(spare, &self.links.own).fold(0, |sum, want| want.count.saturating_add(sum));
-            let workers = borrower.shares.len() + usize::from(!borrower.shares.contains_key(spare.worker));
-            let is_within_cap = self.policy.cap.is_none_or(|cap| workers <= cap as usize);
-            u64::from(borrower.offered) < wanted && is_within_cap && self.is_within_grant(borrower)
+    /// The borrower whose turn it is on a worker, and the needs of its job. That job fits into `room`, or is to get a
+    /// hold because it fits on none of the `later` workers either.
+    fn next_in_line<'a>(
+        &self,
+        spare: &Spare<'_>,
+        room: Room<'_>,
+        later: &[Spare<'_>],
+        eligible: &'a [ServerId],
+        now: Time,
+    ) -> Option<(&'a ServerId, Needs)> {
+        let own = &self.links.own;
+        let holds = &self.lending.holds;
+        let next_needs = |id: &ServerId, borrower: &Borrower| {
+            let fits_later = |needs| later.iter().any(|it| it.room.fits(needs) && borrower.wants_more(it, needs, own));
+            let has_hold = |needs| holds.iter().any(|hold| hold.is_for(id, needs));
+            let usable = borrower.dealt.iter().filter(|(needs, _)| {
+                let may_hold = || needs.is_large() && holds.len() < MAX_HOLDS && !has_hold(needs) && !fits_later(needs);
+                borrower.wants_more(spare, needs, own)
+                    && self.is_within_grant(borrower, needs.slots())
+                    && (self.fits_beside_holds(spare.worker, room, id, needs) || may_hold())
+            });
+            usable.min_by_key(|(_, dealt)| **dealt).map(|(needs, _)| needs.clone())
         };
-        let rank = |(id, borrower): &(&ServerId, &Borrower)| {
+        let is_within_cap = |(_, borrower): &(&ServerId, &Borrower)| {
+            let workers = borrower.shares.len() + usize::from(!borrower.shares.contains_key(spare.worker));
+            self.policy.cap.is_none_or(|cap| workers <= cap as usize)
+        };
+        let rank = |(id, borrower, _): &(&ServerId, &Borrower, Needs)| {
             let favours = self.book.account.borrowed_from(id, now);
             (borrower.slots(), Reverse(favours), !borrower.keeps(spare.worker), borrower.served)
         };
         let borrowers = eligible.iter().map(|id| (id, &self.lending.borrowers[id]));
-        borrowers.filter(can_use).min_by_key(rank).map(|(id, _)| id)
+        let able = borrowers.filter(is_within_cap).filter_map(|(id, it)| Some((id, it, next_needs(id, it)?)));
+        able.min_by_key(rank).map(|(id, _, needs)| (id, needs))
     }
 
-    /// Whether the grant of a neighbour allows another slot.
-    fn is_within_grant(&self, borrower: &Borrower) -> bool {
+    /// Whether the grant of a neighbour allows this many more slots.
+    fn is_within_grant(&self, borrower: &Borrower, slots: u32) -> bool {
         let Some((grant, most)) = borrower.partner.grant.as_ref().and_then(|it| Some((it, it.slots?))) else {
             return true;
         };
         let has_it = |other: &&Borrower| other.partner.grant.as_ref().is_some_and(|it| it.name == grant.name);
-        self.lending.borrowers.values().filter(has_it).map(Borrower::slots).sum::<u32>() < most
+        self.lending.borrowers.values().filter(has_it).map(Borrower::slots).sum::<u32>() + slots <= most
     }
 
-    /// Takes back slots of a worker that are offered to a borrower, at most `count`.
-    pub(super) fn unreserve(&mut self, id: &ServerId, worker: &ServerId, count: u32) {
+    /// Takes back at most `count` of the offers that a borrower has on a worker for these needs.
+    pub(super) fn unreserve(&mut self, id: &ServerId, worker: &ServerId, count: u32, needs: &Needs) {
         let Some(borrower) = self.lending.borrowers.get_mut(id) else { return };
         let Some(share) = borrower.shares.get_mut(worker).filter(|share| share.offered > 0) else { return };
-        let count = count.min(share.offered);
+        let count = count.min(share.offers(needs));
+        share.offered_for.extract_if(.., |it| it == needs).take(count as usize).for_each(drop);
+        borrower.further_slots -= count * (needs.slots() - 1);
         share.offered -= count;
         borrower.offered -= count;
         if share.running + share.offered == 0 {
@@ -312,12 +423,14 @@ impl Slots {
         if slots > 0 {
             self.lending.reserved.insert(worker.clone(), slots);
         }
-        self.links.out.notice(Notice::Reserve { worker: worker.clone(), slots });
+        self.tell_reserved(worker);
     }
 
     pub(super) fn withdraw_offers(&mut self, id: &ServerId) {
-        let workers: Vec<ServerId> = self.lending.borrowers[id].shares.keys().cloned().collect();
-        workers.iter().for_each(|worker| self.unreserve(id, worker, u32::MAX));
+        for (worker, share) in self.lending.borrowers[id].shares.clone() {
+            share.offered_for.iter().for_each(|needs| self.unreserve(id, &worker, 1, needs));
+            self.unreserve(id, &worker, u32::MAX, &Needs::default());
+        }
     }
 
     pub(in crate::slots) fn settle_lending(&mut self, now: Time) {

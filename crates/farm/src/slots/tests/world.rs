@@ -12,6 +12,7 @@ use mutirao_wire::{
 };
 
 use crate::LoanConfig;
+use crate::room::Room;
 use crate::slots::{Acquaintance, Candidate, Lane, Neighbour, Notice, Policy, SlotConfig, Slots, Spare, Waiting};
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(6);
@@ -26,7 +27,7 @@ pub(super) fn address(master: usize) -> Address {
 
 pub(super) fn lane(service: &str, queue: Option<&str>) -> Lane {
     let method = Method { service: ServiceName::new(service).unwrap(), method: ServiceName::run() };
-    Lane { method, queue: queue.and_then(ServiceName::new), is_local: false }
+    Lane { method, queue: queue.and_then(ServiceName::new), is_local: false, needs: mutirao_wire::Needs::default() }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -126,6 +127,7 @@ pub(super) fn hello(master: usize) -> Hello {
         timeout: TIMEOUT,
         open: false,
         takes_progress: true,
+        takes_needs: true,
     }
 }
 
@@ -394,8 +396,9 @@ impl Master {
         }
         if self.slots.wants_waiting(now) {
             self.slots.waiting(self.waiting(), now);
-            let could_run =
-                |id: &ServerId, method: &Method| self.workers.iter().any(|it| it.id == *id && it.offers(method));
+            let could_run = |id: &ServerId, _: &Attempt, lane: &Lane| {
+                self.workers.iter().any(|it| it.id == *id && it.offers(&lane.method))
+            };
             self.slots.make_room(&could_run, now);
         }
         if self.slots.wants_candidates(now) {
@@ -403,8 +406,13 @@ impl Master {
         }
         if self.slots.wants_spares() {
             let free = self.workers.iter().filter(|worker| worker.free() > 0);
-            let spares =
-                free.map(|it| Spare { worker: &it.id, name: it.id.as_str(), free: it.free(), services: &it.services });
+            let spares = free.map(|it| Spare {
+                worker: &it.id,
+                name: it.id.as_str(),
+                room: Room::new(it.free(), None),
+                whole: Room::new(it.slots, None),
+                services: &it.services,
+            });
             self.slots.lend(&spares.collect::<Vec<_>>(), (self.workers.len(), false), &|_| false, now);
         }
         self.slots.settle(&|_| true, now);
@@ -424,7 +432,7 @@ impl Master {
     /// Returns false if a worker gets more than it has slots.
     fn notice(&mut self, notice: Notice, now: Time) -> bool {
         match notice {
-            Notice::Reserve { worker, slots } => self.worker(&worker).reserved = slots,
+            Notice::Reserve { worker, jobs, .. } => self.worker(&worker).reserved = jobs,
             Notice::Start { worker, order, .. } => {
                 let worker = self.worker(&worker);
                 worker.running.push(order.attempt);

@@ -1,0 +1,258 @@
+//! Finds a worker for a job with needs, books what the job takes, and keeps room for large jobs that wait.
+//!
+//! A large job that has its turn but fits nowhere gets a *hold* on one worker. Other jobs start there only on what the
+//! hold leaves (see [`Room::hold`]), so the job starts when those that run there now have ended. The job itself respects
+//! only earlier holds, so two holds never wait for each other. It may still start on any other worker.
+
+use std::sync::Arc;
+
+use mutirao_machine::attempts::Loss;
+use mutirao_machine::{JobNumber, LinkId};
+use mutirao_wire::needs::{JobNeeds, Stock};
+use mutirao_wire::{Attempt, Body, JobOrder, Message, Needs, ServerId, ServiceName};
+
+use super::machine::Farm;
+use super::worker::Worker;
+use super::{Notice, WorkerKey};
+use crate::room::Room;
+
+/// In `WORKERS`, this stands between the reason for the state of a worker and what the worker has.
+pub const HAS: &str = "; it has ";
+
+/// Maximum number of holds. Further large jobs get theirs when these have started.
+const MAX_HOLDS: usize = 16;
+
+/// What the jobs of one lane ask of a worker.
+#[derive(Clone, Copy, Debug)]
+pub struct Demand<'a> {
+    pub service: &'a ServiceName,
+    pub method: &'a ServiceName,
+    pub needs: &'a Needs,
+    /// Only workers that belong to this master will do.
+    pub is_local: bool,
+}
+
+/// The room that is kept for a job.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Hold {
+    job: JobNumber,
+    worker: WorkerKey,
+    needs: Needs,
+}
+
+/// Counts the workers that offer a service, to explain why a job with needs waits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Outlook {
+    /// Those that are new enough.
+    pub new_enough: u64,
+    /// Those on which the job would fit if they ran nothing else.
+    pub large_enough: u64,
+    /// Those of them that take jobs now.
+    pub able: u64,
+}
+
+impl Worker {
+    pub(super) fn stock(&self) -> Option<&Stock> {
+        self.native()?.stock.as_deref()
+    }
+
+    /// Its large attempts, each with its needs.
+    #[inline]
+    pub(super) fn booked(&self) -> impl Iterator<Item = &(Attempt, Needs)> {
+        let booked = self.native().map_or(&[][..], |native| &native.booked);
+        booked.iter().filter(|(attempt, _)| self.running.get(attempt).is_some())
+    }
+
+    /// All of it, as if it ran nothing.
+    pub(super) fn whole(&self) -> Room<'_> {
+        Room::new(self.native().map_or(1, |native| native.slots), self.stock())
+    }
+
+    /// What is neither busy nor offered.
+    pub(super) fn room(&self) -> Room<'_> {
+        let mut room = self.whole();
+        let offered = self.native().into_iter().flat_map(|native| &native.offered_for);
+        offered.chain(self.booked().map(|(_, needs)| needs)).for_each(|needs| room.take(needs));
+        if self.native().is_some() {
+            room.take_slots(room.slots().saturating_sub(self.free_slots()));
+        }
+        room
+    }
+
+    /// What would be free if the attempts of other masters were stopped.
+    fn room_without_guests(&self) -> Room<'_> {
+        let mut room = self.whole();
+        let own = self.running.iter().filter(|(_, running)| !running.is_guest);
+        own.for_each(|(attempt, _)| room.take(&self.needs_of(attempt)));
+        room
+    }
+
+    fn needs_of(&self, attempt: &Attempt) -> Needs {
+        self.booked().find(|(it, _)| it == attempt).map(|(_, needs)| needs.clone()).unwrap_or_default()
+    }
+
+    /// Whether it would start such a job if it ran nothing else.
+    fn could_take(&self, demand: &Demand<'_>) -> bool {
+        self.takes_jobs()
+            && self.link.is_some()
+            && !(demand.is_local && self.owner.is_some())
+            && self.whole().fits(demand.needs)
+            && self.services.iter().any(|offer| offer.name == *demand.service && offer.has(demand.method))
+    }
+}
+
+impl Farm {
+    /// The best worker on which a job fits now. `overtakes`: whether it may use the room that is kept for that job. Call
+    /// [`Farm::settle_loose`] first.
+    #[inline]
+    pub fn pick_for(
+        &self,
+        job: JobNumber,
+        demand: &Demand<'_>,
+        overtakes: impl Fn(JobNumber) -> bool,
+    ) -> Option<WorkerKey> {
+        let best = self.pick(demand.service, demand.method)?;
+        if demand.needs.is_plain() && !demand.is_local && self.holds.is_empty() {
+            return Some(best);
+        }
+        let fits = |key: &WorkerKey| {
+            let Some(worker) = self.workers.get(key) else { return false };
+            let mut room = worker.room();
+            let earlier = self.holds.iter().take_while(|hold| hold.job != job);
+            earlier.filter(|hold| hold.worker == *key && !overtakes(hold.job)).for_each(|hold| room.hold(&hold.needs));
+            room.fits(demand.needs) && !(demand.is_local && worker.owner.is_some())
+        };
+        Some(best).filter(fits).or_else(|| self.index.idle(demand.service, demand.method).find(fits))
+    }
+
+    /// What neither runs, nor is offered, nor is kept for a job of this master.
+    pub(super) fn spare_room<'a>(&self, worker: &'a Worker) -> Room<'a> {
+        self.less_holds(worker.key, worker.room())
+    }
+
+    fn less_holds<'a>(&self, worker: WorkerKey, mut room: Room<'a>) -> Room<'a> {
+        self.holds.iter().filter(|hold| hold.worker == worker).for_each(|hold| room.hold(&hold.needs));
+        room
+    }
+
+    /// Notes what an attempt takes that a worker has just got or claimed.
+    pub fn book(&mut self, key: WorkerKey, attempt: &Attempt, needs: &Needs) {
+        let Some(worker) = self.workers.get_mut(&key) else { return };
+        let mut booked: Vec<_> = worker.booked().filter(|(it, _)| it != attempt).cloned().collect();
+        booked.extend(needs.is_large().then(|| (attempt.clone(), needs.clone())));
+        if let Some(native) = worker.native_mut() {
+            native.booked = booked;
+        }
+        self.settle_later(key);
+    }
+
+    /// Sends an order to a native worker, and before it what the job takes.
+    pub(super) fn send_job(&mut self, key: WorkerKey, link: LinkId, order: Arc<JobOrder>) {
+        let needs = self.workers.get(&key).map(|worker| worker.needs_of(&order.attempt));
+        if let Some(needs) = needs.filter(Needs::is_large) {
+            let needs = JobNeeds { attempt: order.attempt.clone(), needs };
+            self.out.send(link, Message::plain(Body::JobNeeds(Box::new(needs))));
+        }
+        self.out.send(link, Message::plain(Body::Job(order)));
+    }
+
+    /// A worker has other things than before, or is an older version now. Orders that were not sent yet may not fit.
+    pub(super) fn restocked(&mut self, key: WorkerKey) {
+        self.changed = true;
+        let Some(worker) = self.workers.get_mut(&key) else { return };
+        let unsent = worker.running.iter().filter(|(_, running)| running.gate.is_some());
+        for attempt in unsent.map(|(attempt, _)| attempt.clone()).collect::<Vec<_>>() {
+            worker.running.remove(&attempt);
+            let reason = format!("worker {} has changed before it got the job", worker.id);
+            self.out.notice(Notice::Lost { attempt, worker: worker.id.clone(), reason, loss: Loss::TakenAway });
+        }
+    }
+
+    /// Whether room is kept for any job.
+    #[inline]
+    pub fn has_holds(&self) -> bool {
+        !self.holds.is_empty()
+    }
+
+    /// The name of the worker on which room is kept for this job.
+    pub fn held_for(&self, job: JobNumber) -> Option<&str> {
+        let hold = self.holds.iter().find(|hold| hold.job == job)?;
+        Some(&self.workers.get(&hold.worker)?.name)
+    }
+
+    /// Keeps room for a job on the least busy worker that has a free slot and could take it. Returns false if there is
+    /// none, or if the job has its hold already.
+    pub fn hold(&mut self, job: JobNumber, demand: &Demand<'_>) -> bool {
+        if self.holds.len() >= MAX_HOLDS || self.held_for(job).is_some() {
+            return false;
+        }
+        let idle = self.index.idle(demand.service, demand.method).filter_map(|key| self.workers.get(&key));
+        let holds_on = |key| self.holds.iter().filter(|hold| hold.worker == key).count();
+        let best = idle.filter(|it| it.could_take(demand)).min_by_key(|it| (holds_on(it.key), it.running.len()));
+        let Some(worker) = best.map(|worker| worker.key) else { return false };
+        self.holds.push(Hold { job, worker, needs: demand.needs.clone() });
+        true
+    }
+
+    /// Moves the hold of a job to the worker on which guests are stopped for it, before all other holds.
+    pub fn hold_on(&mut self, job: JobNumber, needs: &Needs, worker: &ServerId) {
+        let Some(worker) = self.key_of(worker) else { return };
+        self.holds.retain(|hold| hold.job != job);
+        self.holds.truncate(MAX_HOLDS - 1);
+        self.holds.insert(0, Hold { job, worker, needs: needs.clone() });
+    }
+
+    /// Ends the holds of jobs that do not wait any more, and those on workers that would not take their job.
+    #[inline]
+    pub fn review_holds<'a>(&mut self, waiting: impl Fn(JobNumber) -> Option<Demand<'a>>) {
+        let before = self.holds.len();
+        self.holds.retain(|hold| {
+            let both = self.workers.get(&hold.worker).zip(waiting(hold.job));
+            both.is_some_and(|(worker, demand)| worker.could_take(&demand))
+        });
+        self.changed |= self.holds.len() < before;
+    }
+
+    /// Whether this worker, or else any, would start such a job if it ran nothing else.
+    pub fn could_take(&self, worker: Option<&ServerId>, demand: &Demand<'_>) -> bool {
+        match worker {
+            Some(id) => self.get(id).is_some_and(|worker| worker.could_take(demand)),
+            None => self.workers.values().any(|worker| worker.could_take(demand)),
+        }
+    }
+
+    /// Whether borrowing whole workers may help such jobs. Those that are borrowed show it, or else the own ones.
+    pub fn is_helped_by_loans(&self, demand: &Demand<'_>) -> bool {
+        let mut guests = self.guests.iter().filter_map(|key| self.workers.get(key));
+        if self.guests.is_empty() { self.could_take(None, demand) } else { guests.any(|it| it.could_take(demand)) }
+    }
+
+    /// Whether stopping this attempt of another master brings a waiting job of this master closer to its start.
+    pub fn is_in_the_way(&self, worker: &ServerId, guest: &Attempt, demand: &Demand<'_>) -> bool {
+        let Some(worker) = self.get(worker).filter(|worker| worker.could_take(demand)) else { return false };
+        let needs = demand.needs;
+        if !needs.is_large() {
+            return !self.has_holds() || self.less_holds(worker.key, worker.room_without_guests()).fits(needs);
+        }
+        // Only one worker is cleared for a large job, or guests would be stopped here and there without an end.
+        let can_be_cleared = |worker: &Worker| worker.room_without_guests().fits(needs);
+        let mut held = self.holds.iter().filter(|hold| hold.needs == *needs && hold.worker != worker.key);
+        !held.any(|hold| self.workers.get(&hold.worker).is_some_and(can_be_cleared))
+            && worker.room().is_helped_by(needs, &worker.needs_of(guest))
+            && can_be_cleared(worker)
+    }
+
+    /// Counts the workers for a job with needs.
+    pub fn outlook(&self, demand: &Demand<'_>) -> Outlook {
+        let mut outlook = Outlook::default();
+        let offers = |worker: &&Worker| worker.services.iter().any(|offer| offer.name == *demand.service);
+        for worker in self.workers.values().filter(offers).filter(|it| !(demand.is_local && it.owner.is_some())) {
+            // A draining worker reports no slots, so it may have enough.
+            let slots = worker.native().map(|native| native.slots).filter(|slots| *slots > 0).unwrap_or(u32::MAX);
+            outlook.new_enough += u64::from(worker.stock().is_some());
+            outlook.large_enough += u64::from(Room::new(slots, worker.stock()).fits(demand.needs));
+            outlook.able += u64::from(worker.could_take(demand));
+        }
+        outlook
+    }
+}

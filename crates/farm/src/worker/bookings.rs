@@ -1,0 +1,132 @@
+//! The worker's own account of what its runs take, so that it is not overbooked whatever its master believes.
+//!
+//! A stopped run keeps what it has until the executor reports its end. The master frees it at once, so the next job may
+//! arrive earlier, and then waits here. Only a job without needs does not wait for another such job.
+
+use std::sync::Arc;
+
+use mutirao_machine::{Run, RunId};
+use mutirao_sorted::SortedMap;
+use mutirao_wire::needs::{Allotment, JobNeeds, Stock};
+use mutirao_wire::{Attempt, Needs};
+
+use crate::room::Room;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Booking {
+    /// It waits until stopped runs have ended.
+    Waiting(Needs, Box<Run>),
+    Started(Arc<Allotment>),
+    /// It was told to stop. `None`: it had no needs.
+    Stopped(Option<Arc<Allotment>>),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Bookings {
+    /// `None`: this worker does not tell what it has, and so gets no jobs with needs.
+    pub(super) stock: Option<Stock>,
+    /// What the next order takes.
+    pub(super) announced: Option<Box<JobNeeds>>,
+    /// The runs of attempts, except those without needs that simply run.
+    runs: SortedMap<RunId, Booking>,
+}
+
+impl Bookings {
+    /// The needs of an order that has just arrived.
+    #[inline]
+    pub(super) fn needs_of(&mut self, attempt: &Attempt) -> Needs {
+        self.announced.take().filter(|it| it.attempt == *attempt).map(|it| it.needs).unwrap_or_default()
+    }
+
+    /// What is left of `slots` by the `held` runs that are not stopped and have no booking.
+    fn room(&self, slots: u32, held: usize) -> Room<'_> {
+        let booked = self.runs.values().filter(|booking| !matches!(booking, Booking::Stopped(_))).count();
+        let mut room = Room::new(slots, self.stock.as_ref());
+        room.take_slots(u32::try_from(held.saturating_sub(booked)).unwrap_or(u32::MAX));
+        room
+    }
+
+    /// Whether a job fits beside the `held` runs that are not stopped.
+    #[inline]
+    pub(super) fn admits(&self, needs: &Needs, slots: u32, held: usize) -> bool {
+        if needs.is_plain() && self.runs.is_empty() {
+            return true;
+        }
+        let mut room = self.room(slots, held);
+        for booking in self.runs.values() {
+            match booking {
+                Booking::Waiting(needs, _) => room.take(needs),
+                Booking::Started(allotment) => room.take(&allotment.needs),
+                Booking::Stopped(_) => {}
+            }
+        }
+        room.fits(needs)
+    }
+
+    /// Books an admitted run. Returns it if it needs no booking; any other comes from [`Bookings::next_start`].
+    #[inline]
+    pub(super) fn add(&mut self, needs: Needs, run: Box<Run>) -> Option<Box<Run>> {
+        if needs.is_plain() && !self.runs.values().any(|booking| matches!(booking, Booking::Stopped(Some(_)))) {
+            return Some(run);
+        }
+        self.runs.insert(run.run, Booking::Waiting(needs, run));
+        None
+    }
+
+    fn allotments(&self) -> impl Iterator<Item = &Allotment> {
+        self.runs.values().filter_map(|booking| match booking {
+            Booking::Started(allotment) | Booking::Stopped(Some(allotment)) => Some(&**allotment),
+            _ => None,
+        })
+    }
+
+    /// A waiting run that can start now. `held` counts the runs that are not stopped, also those that wait.
+    #[inline]
+    pub(super) fn next_start(&mut self, slots: u32, held: usize) -> Option<Box<Run>> {
+        if self.runs.is_empty() {
+            return None;
+        }
+        let mut room = self.room(slots, held);
+        self.allotments().for_each(|allotment| room.take(&allotment.needs));
+        self.runs.values().filter(|booking| **booking == Booking::Stopped(None)).for_each(|_| room.take_slots(1));
+        let fits = |booking: &Booking| matches!(booking, Booking::Waiting(needs, _) if room.fits(needs));
+        let id = *self.runs.iter().find(|(_, booking)| fits(booking))?.0;
+        let Some(Booking::Waiting(needs, run)) = self.runs.remove(&id) else { return None };
+        if needs.is_large() {
+            self.runs.insert(id, Booking::Started(Arc::new(self.allot(needs))));
+        }
+        Some(run)
+    }
+
+    /// Chooses the lowest free numbers of each counted name.
+    fn allot(&self, needs: Needs) -> Allotment {
+        let counts =
+            Room::new(0, self.stock.as_ref()).demands(&needs).map(|demand| demand.map_or(0, |(_, count)| count));
+        let units = needs.named().iter().zip(counts).filter(|(_, count)| *count > 0).map(|((name, _), count)| {
+            let others = self.allotments().flat_map(|allotment| &allotment.units).filter(|(it, _)| it == name);
+            let taken: Vec<u32> = others.flat_map(|(_, units)| units).copied().collect();
+            (name.clone(), (0..).filter(|unit| !taken.contains(unit)).take(count as usize).collect())
+        });
+        Allotment { units: units.collect(), needs }
+    }
+
+    /// What a run has got, if it has needs.
+    pub(super) fn allotment(&self, run: RunId) -> Option<&Arc<Allotment>> {
+        if let Booking::Started(allotment) = self.runs.get(&run)? { Some(allotment) } else { None }
+    }
+
+    /// The run of an attempt is told to stop.
+    pub(super) fn stop(&mut self, run: RunId) {
+        match self.runs.remove(&run) {
+            Some(Booking::Started(allotment)) => _ = self.runs.insert(run, Booking::Stopped(Some(allotment))),
+            None if self.stock.is_some() => _ = self.runs.insert(run, Booking::Stopped(None)),
+            _ => {}
+        }
+    }
+
+    /// The executor has reported the end of a run.
+    #[inline]
+    pub(super) fn end(&mut self, run: RunId) {
+        self.runs.remove(&run);
+    }
+}

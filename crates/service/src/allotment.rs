@@ -1,0 +1,96 @@
+//! What this machine has for jobs, and how a job is told what it has got of that.
+
+use std::path::Path;
+use std::{env, fs};
+
+use mutirao_wire::ServiceName;
+use mutirao_wire::needs::{Allotment, Stock};
+use serde_json::{Map, Value};
+
+/// The name that stands for the devices in [`DEVICES`].
+const GPU: &str = "gpu";
+const DEVICES: &str = "CUDA_VISIBLE_DEVICES";
+
+/// The bytes of memory that this process may use: those of the machine, or the lowest limit of its control groups.
+pub fn usable_memory() -> u64 {
+    let mut system = sysinfo::System::new();
+    system.refresh_memory_specifics(sysinfo::MemoryRefreshKind::nothing().with_ram());
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    group_limits(&groups, Path::new("/sys/fs/cgroup")).fold(system.total_memory(), u64::min)
+}
+
+/// The limits of these control groups and of those above them, in either version of their files.
+fn group_limits(groups: &str, root: &Path) -> impl Iterator<Item = u64> {
+    let places = groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
+        ("", group) => Some((root.to_owned(), group, "memory.max")),
+        ("memory", group) => Some((root.join("memory"), group, "memory.limit_in_bytes")),
+        _ => None,
+    });
+    let files = places.flat_map(|(root, group, file)| {
+        Path::new(group.trim_start_matches('/')).ancestors().map(move |group| root.join(group).join(file))
+    });
+    files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
+}
+
+/// The devices to which this process is limited. `None` if it may use all. Like CUDA, it stops at a negative number.
+fn visible_devices() -> Option<Vec<String>> {
+    let list = env::var(DEVICES).ok()?;
+    let devices = list.split(',').map(str::trim).take_while(|device| !device.is_empty() && !device.starts_with('-'));
+    Some(devices.map(str::to_owned).collect())
+}
+
+/// Checks that a worker does not claim more GPUs than it may use.
+///
+/// # Errors
+/// One sentence, if `CUDA_VISIBLE_DEVICES` names fewer.
+pub fn check_devices(stock: &Stock) -> Result<(), String> {
+    let claimed = stock.named.all().iter().find(|(name, _)| name.as_str() == GPU).map(|(_, count)| count.unwrap_or(1));
+    match claimed.zip(visible_devices().map(|devices| devices.len())) {
+        Some((claimed, visible)) if claimed as usize > visible => {
+            Err(format!("{claimed} of `{GPU}` are more than the {visible} devices that {DEVICES} names"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Which ones a run has got of each counted name. GPUs are called as in the environment of this process.
+fn units(allotment: &Allotment) -> impl Iterator<Item = (&ServiceName, Vec<String>)> {
+    allotment.units.iter().map(|(name, units)| {
+        let devices = if name.as_str() == GPU { visible_devices().unwrap_or_default() } else { Vec::new() };
+        let called = |unit: &u32| devices.get(*unit as usize).cloned().unwrap_or_else(|| unit.to_string());
+        (name, units.iter().map(called).collect())
+    })
+}
+
+/// The environment variables for the command of a job.
+pub(super) fn variables(allotment: Option<&Allotment>) -> Vec<(String, String)> {
+    let mut variables = vec![("JOB_SLOTS".to_owned(), allotment.map_or(1, |it| it.needs.slots()).to_string())];
+    let Some(allotment) = allotment else { return variables };
+    variables.extend(allotment.needs.memory().map(|bytes| ("JOB_MEMORY".to_owned(), bytes.to_string())));
+    for (name, units) in units(allotment) {
+        variables.push((format!("NEEDS_{}", name.as_str().to_ascii_uppercase().replace('-', "_")), units.join(",")));
+        variables.extend((name.as_str() == GPU).then(|| (DEVICES.to_owned(), units.join(","))));
+    }
+    variables
+}
+
+/// The fields for the request to a program, each after a comma.
+pub(super) fn fields(allotment: &Allotment) -> String {
+    let memory = allotment.needs.memory().map(|bytes| format!(",\"MEMORY\":{bytes}")).unwrap_or_default();
+    let named: Map<String, Value> = units(allotment).map(|(name, units)| (name.to_string(), units.into())).collect();
+    format!(",\"SLOTS\":{}{memory},\"NEEDS\":{}", allotment.needs.slots(), Value::Object(named))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_of_a_group_above_this_one_counts() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("a/b")).unwrap();
+        fs::write(root.path().join("a/b/memory.max"), "max\n").unwrap();
+        fs::write(root.path().join("a/memory.max"), "4096\n").unwrap();
+        assert_eq!(group_limits("3:cpu:/x\n0::/a/b\n", root.path()).collect::<Vec<_>>(), [4096]);
+    }
+}

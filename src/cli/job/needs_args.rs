@@ -1,0 +1,50 @@
+//! The options that say what a job needs of its worker. They are checked together while the command line is parsed.
+
+use clap::error::ErrorKind;
+use clap::{ArgMatches, Args, Command, Error, FromArgMatches};
+use mutirao_bulk::fields::parse_memory;
+use mutirao_wire::{MAX_SLOTS, Needs};
+
+#[derive(Args, Debug)]
+struct NeedsArgs {
+    /// Take this many slots of one worker; the job finds the number in JOB_SLOTS [default: 1]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SLOTS)))]
+    slots: Option<u32>,
+
+    /// Set this much memory aside for the job, such as 512M or 8G; a command that uses more is stopped
+    #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
+    memory: Option<u64>,
+
+    /// Run only on a worker that was started with --has NAME, and take one or COUNT if it counts them; repeat it for
+    /// more names
+    #[arg(long, value_name = "NAME[=COUNT]", value_delimiter = ',')]
+    needs: Vec<String>,
+}
+
+/// What `--slots`, `--memory` and `--needs` say together.
+#[derive(Debug)]
+pub(super) struct JobNeeds(pub(super) Needs);
+
+impl FromArgMatches for JobNeeds {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<JobNeeds, Error> {
+        let NeedsArgs { slots, memory, needs } = NeedsArgs::from_arg_matches(matches)?;
+        let needs = Needs::default().with_named(needs);
+        let needs = needs.map_err(|why| Error::raw(ErrorKind::ValueValidation, format!("--needs: {why}\n")))?;
+        let needs = slots.into_iter().fold(needs, Needs::with_slots);
+        Ok(JobNeeds(memory.into_iter().fold(needs, Needs::with_memory)))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
+        JobNeeds::from_arg_matches(matches).map(|needs| *self = needs)
+    }
+}
+
+impl Args for JobNeeds {
+    fn augment_args(command: Command) -> Command {
+        NeedsArgs::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        NeedsArgs::augment_args_for_update(command)
+    }
+}

@@ -1,0 +1,93 @@
+//! Jobs that need slots, memory and GPUs, on real workers at home and next door.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::support::farm::{Master, worker_command};
+use crate::support::process::{Process, command, exits};
+use crate::support::slots::{Pair, wait_why};
+
+/// Submits a job with these fields that notes its start, runs until [`Pair::open`], and prints its GPUs and slots.
+fn gated(pair: &Pair, master: &Master, name: &str, mut job: Value) -> String {
+    let place = pair.place.path().display();
+    let wait = format!("while [ -d {place} ] && [ ! -e {place}/{name}.open ]; do sleep 0.05; done");
+    job["TASK"] = "SUBMIT".into();
+    job["SERVICE"] = "shell".into();
+    job["PARAMS"] =
+        json!({"line": format!("echo {name} >> {place}/starts; {wait}; echo $CUDA_VISIBLE_DEVICES $JOB_SLOTS")});
+    master.ask(&job)["JOB_ID"].as_str().unwrap().to_owned()
+}
+
+fn gpu_worker(master: &Master) -> Process {
+    let options = ["--allow-exec", "--slots", "4", "--has", "gpu=2,memory=1G"];
+    let process = Process::spawn(worker_command(&master.address(), "g", &options).env("CUDA_VISIBLE_DEVICES", "5,7"));
+    master.wait_worker("g", "IDLE");
+    process
+}
+
+#[test]
+fn each_gpu_has_one_job_also_across_a_restart_of_the_master() {
+    let mut pair = Pair::start(1, &[]);
+    let _worker = gpu_worker(&pair.beta);
+    let jobs = ["one", "two", "three"].map(|name| gated(&pair, &pair.beta, name, json!({"NEEDS": ["gpu"]})));
+    pair.wait_starts("one", 1);
+    pair.wait_starts("two", 1);
+    pair.beta.crash();
+    wait_why(&pair.beta, &jobs[2], "it needs gpu, and room is kept for it on worker g");
+    for (name, job, printed) in [("two", 1, "7 1\n"), ("three", 2, "7 1\n"), ("one", 0, "5 1\n")] {
+        pair.open(name);
+        assert_eq!(pair.beta.result(&jobs[job])["RESULT"]["STDOUT"], printed, "job {name}");
+        assert_eq!(pair.starts(name), 1);
+    }
+}
+
+#[test]
+fn a_job_borrows_from_the_worker_that_has_what_it_needs_and_one_that_fits_nowhere_says_so() {
+    let pair = Pair::start(1, &[]);
+    let _worker = gpu_worker(&pair.beta);
+    let run = |master: &Master, line: &str| exits(0, command(line.split(' ')).env("NODE_TO", master.address()));
+    assert!(run(&pair.beta, "workers").0.contains("memory=1G gpu=2"));
+    let (_, note) = run(&pair.beta, "submit --memory 2G --needs gpu sleep");
+    assert!(note.contains("note: no worker") && note.contains("what it needs: 2G of memory, gpu"), "{note}");
+    let huge = gated(&pair, &pair.alpha, "huge", json!({"NEEDS": ["gpu=3"]}));
+    wait_why(&pair.alpha, &huge, "beta has no worker for a job that needs gpu=3");
+    let (printed, _) = run(&pair.alpha, "submit --wait --slots 3 --memory 512M --needs gpu=2 shell.run -- env");
+    for variable in ["CUDA_VISIBLE_DEVICES=5,7", "NEEDS_GPU=5,7", "JOB_SLOTS=3", "JOB_MEMORY=536870912"] {
+        assert!(printed.lines().any(|line| line == variable), "{variable} is not in {printed}");
+    }
+}
+
+#[test]
+fn a_large_guest_is_not_overtaken_by_small_ones_and_yields_to_the_owner() {
+    let pair = Pair::start(2, &["--grace", "0.3"]);
+    pair.gated(&pair.alpha, "first");
+    pair.wait_starts("first", 1);
+    let large = gated(&pair, &pair.alpha, "large", json!({"SLOTS": 2}));
+    wait_why(&pair.alpha, &large, "beta is asked");
+    let small = pair.gated(&pair.alpha, "small");
+    wait_why(&pair.alpha, &small, "beta is asked");
+    pair.open("first");
+    pair.wait_starts("large", 1);
+    assert_eq!(pair.starts("small"), 0);
+    assert_eq!(pair.beta.ask(&json!({"TASK": "LOANS"}))["LOANS"][0]["REASON"], "2 slots of b1 lent to alpha");
+    gated(&pair, &pair.beta, "own", json!({"SLOTS": 2}));
+    pair.wait_starts("own", 1);
+    ["own", "small", "large"].into_iter().for_each(|name| pair.open(name));
+    assert_eq!(pair.alpha.result(&large)["STATUS"], "OK");
+    assert_eq!(pair.alpha.result(&small)["STATUS"], "OK");
+}
+
+#[test]
+fn the_next_job_waits_until_a_cancelled_one_has_really_ended() {
+    let pair = Pair::start(2, &[]);
+    let notes = pair.place.path().join("starts");
+    let line = "trap 'sleep 0.3; echo ended >> starts; exit' TERM; echo slow >> starts; while [ -e starts ]; do sleep 0.05; done";
+    let slow = pair.beta.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": {"line": line}, "SLOTS": 2}));
+    pair.wait_starts("slow", 1);
+    let next = pair.beta.submit("shell", json!({"line": "echo next >> starts; sleep 1"}));
+    pair.beta.ask(&json!({"TASK": "CANCEL", "JOB_ID": slow["JOB_ID"]}));
+    pair.beta.result(&next);
+    // On a very busy machine the first job is killed before it has said so.
+    assert!(fs::read_to_string(notes).unwrap().ends_with("next\n"));
+}
