@@ -28,5 +28,15 @@ pub fn list<T>(
 
 /// Reads the text file that an option names. The error names both.
 pub fn read_text(option: &str, path: &Path) -> Result<String, OptionError> {
-    tls::read(path).and_then(text::decode).map_err(|what| OptionError(format!("{option} {}: {what}", path.display())))
+    tls::read(path).and_then(text::decode).map_err(|what| fault(option, path, &what))
+}
+
+/// Reads the password in the file that an option names. Only line breaks at its end are not part of it.
+pub fn read_password(option: &str, path: &Path) -> Result<String, OptionError> {
+    let text = tls::read(path).and_then(text::decode_exactly).map_err(|what| fault(option, path, &what))?;
+    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+fn fault(option: &str, path: &Path, what: &str) -> OptionError {
+    OptionError(format!("{option} {}: {what}", path.display()))
 }

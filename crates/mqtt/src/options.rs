@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_auth::{Rights, TokenRequest, TokenRole};
-use mutirao_command::options::{OptionError, check, list, read_text};
+use mutirao_command::options::{OptionError, check, list, read_password, read_text};
 use mutirao_net::tls::{add_authorities, client_builder};
 use mutirao_wire::{Address, literal};
 use percent_encoding::percent_decode_str;
@@ -116,7 +116,7 @@ fn broker(url: &str, given: &Given) -> Result<Broker, OptionError> {
     let address = address.filter(|it| it.port != 0 && !it.is_wildcard());
     let address = address.ok_or_else(|| OptionError(format!("--mqtt: the host or the port is invalid; {URL}")))?;
     let password = match &given.password_file {
-        Some(path) => Some(read_text("--mqtt-password-file", path)?.trim_end_matches(['\r', '\n']).to_owned()),
+        Some(path) => Some(read_password("--mqtt-password-file", path)?),
         None => env::var(PASSWORD).ok().filter(|text| !text.is_empty()),
     };
     check(password.is_none() || user.is_some(), || "--mqtt: a password needs a user, as in mqtt://USER@HOST".into())?;

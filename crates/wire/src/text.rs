@@ -14,9 +14,19 @@ pub fn to_utf8(bytes: Vec<u8>) -> Vec<u8> {
     if Decoder::new(bytes.as_slice()).read_to_end(&mut decoded).is_ok() { decoded } else { bytes }
 }
 
-/// Decodes a text file. The error names the first undecodable line and how to fix the file.
+/// Decodes a text file. CR ends the lines of one that has no LF, and a Ctrl-Z at its end is left out. The error names the
+/// cause and how to fix the file.
 pub fn decode(bytes: Vec<u8>) -> Result<String, String> {
-    String::from_utf8(to_utf8(bytes)).map_err(|error| {
+    let mut text = decode_exactly(bytes)?;
+    text.truncate(text.trim_end_matches('\x1a').len());
+    Ok(if text.contains('\n') { text } else { text.replace('\r', "\n") })
+}
+
+/// Like [`decode`], but keeps every character, as a password needs it.
+pub fn decode_exactly(bytes: Vec<u8>) -> Result<String, String> {
+    let mut decoded = Vec::with_capacity(bytes.len());
+    Decoder::new(bytes.as_slice()).read_to_end(&mut decoded).map_err(|error| error.to_string())?;
+    String::from_utf8(decoded).map_err(|error| {
         let (good, what) = (error.utf8_error().valid_up_to(), not_utf8(error.utf8_error()));
         let line = 1 + error.as_bytes()[..good].iter().filter(|byte| **byte == b'\n').count();
         format!("line {line}: {what}")
@@ -79,6 +89,13 @@ mod tests {
             assert_eq!(decode(saved.clone()).as_deref(), Ok(text), "{saved:?}");
         }
         assert_eq!(decode(Vec::new()).as_deref(), Ok(""));
+    }
+
+    #[test]
+    fn the_line_breaks_and_the_end_mark_of_old_systems_are_understood_except_in_a_password() {
+        assert_eq!(decode(b"a\rb\r\x1a".to_vec()).unwrap(), "a\nb\n");
+        assert_eq!(decode_exactly(b"a\rb\x1a".to_vec()).unwrap(), "a\rb\x1a");
+        assert!(decode(b"PK\x03\x04".to_vec()).unwrap_err().contains(".xlsx"));
     }
 
     #[test]

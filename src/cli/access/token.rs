@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use mutirao_auth::{AnyClaims, Secret, TokenRequest, TokenRole};
 use mutirao_command::values::{Span, parse_count};
+use mutirao_wire::text::Decoder;
 use mutirao_wire::time::parse_duration;
 use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MAX_LINE_BYTES, Token, literal};
 
@@ -143,7 +144,8 @@ fn issue(args: TokenArgs) -> Outcome {
 fn revoke(Revoke::Revoke { file, id, request }: Revoke) -> Outcome {
     let claims = match file {
         Some(path) if path == Path::new("-") => {
-            Some(AnyClaims::inspect(&Token::new(io::read_to_string(io::stdin().take(MAX_LINE_BYTES as u64))?))?)
+            let text = io::read_to_string(Decoder::new(io::stdin()).take(MAX_LINE_BYTES as u64))?;
+            Some(AnyClaims::inspect(&Token::new(text))?)
         }
         Some(path) => Some(read_any_token("FILE", &path)?.1),
         None => None,

@@ -1,13 +1,13 @@
 //! `node send`: sends lines to a node and prints the answers.
 
-use std::io::{self, BufRead, Write};
+use std::io::{self, BufRead, BufReader, Write};
 
 use clap::Args;
 use mutirao_api::connection::{Connection, ConnectionError};
 use mutirao_command::credentials;
 use mutirao_command::values::Span;
 use mutirao_wire::Address;
-use mutirao_wire::text::printable;
+use mutirao_wire::text::{Decoder, printable};
 use serde_json::Value;
 
 use crate::cli::exit;
@@ -66,7 +66,7 @@ pub(crate) fn run(args: &SendArgs) -> u8 {
     let client = Connection::new(args.address.clone(), args.wait.0).showing(credentials::current());
     let mut session = Session { client, style, out: &mut out };
     let outcome = if args.lines.is_empty() {
-        session.lines(io::stdin().lock().lines(), args.follow)
+        session.lines(BufReader::new(Decoder::new(io::stdin())).lines(), args.follow)
     } else {
         session.lines(args.lines.iter().map(|line| Ok(line.clone())), args.follow)
     };

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use ipnet::IpNet;
 use mutirao_auth::TokenRole;
-use mutirao_command::options::{OptionError, check, list, read_text};
+use mutirao_command::options::{OptionError, check, list, read_password};
 use mutirao_net::Security;
 use mutirao_service::Redis;
 use mutirao_wire::{Address, Host, literal};
@@ -171,8 +171,7 @@ impl SharedArgs {
         check(!has_password || !option_source::is_typed("redis-url", &option_source::typed()), || {
             "--redis-url contains a password, and other users can see command lines; use --redis-password-file".into()
         })?;
-        let password = file.map(|path| read_text("--redis-password-file", path)).transpose()?;
-        let password = password.map(|text| text.trim_end_matches(['\r', '\n']).to_owned());
+        let password = file.map(|path| read_password("--redis-password-file", path)).transpose()?;
         Redis::new(url, password).map(Some).map_err(|error| OptionError(format!("--redis-url: {error}")))
     }
 }

@@ -55,7 +55,7 @@ impl Inputs {
         Ok(Inputs { values: Box::new(values), names, template, count: 0, total: None })
     }
 
-    /// An input for each line that is not empty.
+    /// An input for each line that is not blank.
     pub fn lines(command: &str, source: impl Read + Send + 'static) -> Result<Inputs, String> {
         let mut has_warned = false;
         let lines = Lines::new(Decoder::of_names(source), MAX_JSON_BYTES).map(move |line| {
@@ -71,7 +71,7 @@ impl Inputs {
                 }
                 _ => {}
             }
-            Ok(line.bytes)
+            Ok(if line.bytes.trim_ascii().is_empty() { Vec::new() } else { line.bytes })
         });
         Inputs::of_single_values(command, lines)
     }
@@ -132,6 +132,11 @@ impl Inputs {
         };
         let rows = Rows::new(source).map_err(&fault)?;
         let names = rows.names.clone();
+        // A column without a name has its own number.
+        let is_value = |(name, number): (&String, u32)| name.parse().is_ok_and(|it: f64| it != f64::from(number));
+        if names.iter().zip(1..).any(is_value) {
+            warn(&fault("the first row has numbers, but names the columns, so no job is run for it".to_owned()));
+        }
         Ok(Inputs { total, ..Inputs::new(command, Origin::Table, names, rows.map(move |row| row.map_err(&fault)))? })
     }
 
@@ -212,7 +217,7 @@ mod tests {
 
     #[test]
     fn empty_lines_have_no_number() {
-        let text = "\u{feff}a\r\n\r\nb\r\n".as_bytes();
+        let text = "\u{feff}a\r\n\r\n \t\r\nb\r\n".as_bytes();
         assert_eq!(lines(Inputs::lines("echo {#} {}", text)), ["echo 1 a", "echo 2 b"]);
         assert_eq!(lines(Inputs::names("echo {#} {}", &b"\xef\xbb\xbfa\0\0b"[..])), ["echo 1 a", "echo 2 b"]);
     }

@@ -17,7 +17,7 @@ const SEPARATORS: [u8; 4] = *b"|,;\t";
 #[derive(Debug)]
 pub(super) struct Rows<R> {
     lines: Lines<R>,
-    /// `None` for a single column, in which programs do not always quote a comma.
+    /// `None` for a single column, in which a decimal comma may stand without quotes.
     separator: Option<u8>,
     /// Whether the first row has blanks around its separators, as in a table that was typed by hand.
     is_padded: bool,
@@ -122,6 +122,15 @@ impl<R: Read> Rows<R> {
 
     fn read(&mut self) -> Result<Option<Values>, String> {
         while let Some(line) = self.lines.next().transpose().map_err(|error| error.to_string())? {
+            let is_split = self.separator.is_none() && separator(&line.bytes).is_some_and(|found| found != b'|');
+            if is_split && !is_decimal_comma(&line.bytes) {
+                return Err(format!(
+                    "line {} has several fields, but the first row has only `{}`; remove any lines above the names of \
+                     the columns, or put this value in quotes",
+                    line.number,
+                    quote(&self.names.concat(), 40)
+                ));
+            }
             let mut fields = self.split(line.bytes, line.number)?;
             let used = fields.iter().rposition(|field| !field.trim_ascii().is_empty());
             let Some(last) = used else { continue };
@@ -192,6 +201,7 @@ mod tests {
             (b"a,b\n1\n", "line 2 has 1 fields"),
             (b"a,b\n\"1,2\n3,4\n", "line 2: a quote is not closed"),
             (b"a,b\n\"1\"2,3\n", "line 2: text follows"),
+            (b"Report\na;b\n", "remove any lines above"),
             (b"a,a\n", "two columns"),
             (b"a;b\r\nS\xe3o;1\r\n", "Windows-1252"),
             (b"\n", "empty"),

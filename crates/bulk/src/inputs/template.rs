@@ -171,7 +171,9 @@ fn placeholder(text: &str, origin: Origin, names: &[String]) -> Option<Placehold
     };
     PARTS.iter().enumerate().filter(|_| origin != Origin::Lines).find_map(|(part, suffix)| {
         let name = text.strip_suffix(suffix)?;
-        let index = names.iter().position(|known| known == name).or_else(|| by_position(name))?;
+        let exact = names.iter().position(|known| known == name);
+        let by_name = exact.or_else(|| names.iter().position(|known| known.eq_ignore_ascii_case(name)));
+        let index = by_name.or_else(|| by_position(name))?;
         (index < names.len()).then_some(Placeholder::Part(part, Some(index)))
     })
 }
@@ -281,7 +283,7 @@ mod tests {
 
     #[test]
     fn values_are_chosen_by_name_or_position() {
-        assert_eq!(row("{1} {1.} {file/.} {1//} {a rate} {-1} {print}"), "a/b.c a/b b a 0.5 0.5 p");
+        assert_eq!(row("{1} {1.} {FILE/.} {1//} {a rate} {-1} {print}"), "a/b.c a/b b a 0.5 0.5 p");
         assert_eq!(row("echo"), "echo a/b.c p 0.5");
         assert_eq!(row("echo {/}"), "echo b.c p 0.5");
     }

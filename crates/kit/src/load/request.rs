@@ -8,6 +8,7 @@ use std::{fmt, io};
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
+use mutirao_wire::text::to_utf8;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::value::{RawValue, to_raw_value};
 
@@ -180,7 +181,10 @@ impl Request {
 pub fn tls_config(file: Option<&Path>) -> Result<Arc<rustls::ClientConfig>, String> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(match file {
-        Some(file) => CertificateDer::pem_file_iter(file).and_then(Iterator::collect).map_err(|it| it.to_string())?,
+        Some(file) => {
+            let pem = to_utf8(std::fs::read(file).map_err(|it| it.to_string())?);
+            CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>().map_err(|it| it.to_string())?
+        }
         None => rustls_native_certs::load_native_certs().certs,
     });
     if file.is_some() && roots.is_empty() {

@@ -5,6 +5,7 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
+use mutirao_wire::text::to_utf8;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::ring::default_provider;
@@ -156,12 +157,12 @@ pub fn client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
     builder.with_safe_default_protocol_versions().expect(HAS_VERSIONS)
 }
 
-/// Reads a file of certificates, keys or other credentials.
+/// Reads a file of certificates, keys or other credentials, as UTF-8 if it was saved as UTF-16 or with a byte order mark.
 pub fn read(path: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes));
     let count = read.map_err(|error| format!("cannot read the file: {error}"))?;
-    if count > MAX_FILE_BYTES { Err("the file is larger than 4 MiB".into()) } else { Ok(bytes) }
+    if count > MAX_FILE_BYTES { Err("the file is larger than 4 MiB".into()) } else { Ok(to_utf8(bytes)) }
 }
 
 /// Adds the certificates in a text to the trusted ones. There must be at least one.
