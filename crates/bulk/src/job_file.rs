@@ -25,6 +25,10 @@ use crate::submitter::Job;
 /// The most bytes of one job in a file, with its blanks. A line may be longer only if it has an array.
 const LONGEST: usize = 1 << 20;
 
+/// What may stand between objects: the commas of an array from which they were copied, and the Ctrl-Z and the byte order
+/// mark of files from Windows that were joined.
+const BETWEEN: &[u8] = ",\x1a\u{feff}".as_bytes();
+
 /// Position of a job in its file: the line where it begins, and its number among the jobs that begin there, both from
 /// 1. Shown as `12`, or `12.2` for the second job of a line. Also used as the `ID` of the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
@@ -151,8 +155,7 @@ impl<R: Read> Reader<R> {
         }
         while !self.is_lost {
             let Some((begin, has_item)) = self.array else {
-                // Commas may remain between objects that were copied from an array.
-                match self.pass(|byte| byte.is_ascii_whitespace() || byte == b',')? {
+                match self.pass(|byte| byte.is_ascii_whitespace() || BETWEEN.contains(&byte))? {
                     None => break,
                     Some(b'[') => self.array = Some((self.line, false)),
                     Some(_) => return Ok(Some(self.object())),
@@ -306,7 +309,7 @@ fn describe(fault: &serde_json::Error, text: &[u8]) -> String {
 /// Whether another object may begin here.
 fn is_separator(rest: &[u8]) -> bool {
     let blank = rest.iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\r')).count();
-    matches!(rest.get(blank), None | Some(b'\n' | b',' | b'{' | b'['))
+    matches!(rest.get(blank), None | Some(b'\n' | b',' | b'{' | b'[' | 0x1a))
 }
 
 /// Whether the next line continues the current object: it is indented or starts with a closing bracket.
@@ -315,7 +318,7 @@ fn is_continued(rest: &[u8]) -> bool {
 }
 
 /// The fields of a line in their order, with unparsed values.
-struct Entries(Vec<(String, Box<RawValue>)>);
+pub(crate) struct Entries(pub(crate) Vec<(String, Box<RawValue>)>);
 
 impl<'de> Deserialize<'de> for Entries {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Entries, D::Error> {
@@ -549,6 +552,12 @@ mod tests {
         assert_eq!(bad.iter().map(|(number, _)| *number).collect::<Vec<_>>(), [3, 4, 5]);
         assert!(bad[1].1.contains("`nonsense` is not a JSON object; expected an object such as"), "{bad:?}");
         assert!(bad[2].1.contains("not UTF-8"), "{bad:?}");
+    }
+
+    #[test]
+    fn files_from_other_systems_may_be_joined() {
+        let text = "{\"SERVICE\":\"a\"}\r{\"SERVICE\":\"b\"}\r\n\x1a\u{feff}{\"SERVICE\":\"c\"}\x1a";
+        assert_eq!(found(text.as_bytes()), (vec!["1 a".to_owned(), "1.2 b".to_owned(), "2 c".to_owned()], vec![]));
     }
 
     #[test]

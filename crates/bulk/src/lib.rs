@@ -7,7 +7,7 @@
 //!   job_file   reads and checks a file of jobs          fields     checks of single fields
 //!   exchange   many requests over one connection        pipeline   decides what is sent, and when
 //!   record     which jobs were accepted, on disk        results    asks for results as the jobs end
-//!   inputs     the lines, lists and tables of `each`
+//!   inputs     the lines, lists and tables of `each`  table      the results of a batch as CSV
 //!   submitter  sends a stream of jobs, each once        shelf      keeps many values in little memory
 //! ```
 
@@ -20,3 +20,4 @@ pub mod record;
 pub mod results;
 pub mod shelf;
 pub mod submitter;
+pub mod table;

@@ -14,6 +14,7 @@ use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, BatchView, Body, JobCounts, JobId, JobRecord, JobStatus, ServiceName};
 
 use super::batch_jobs::{self, Gathered};
+use super::batch_table;
 use super::change::change_many;
 use super::collect::{Collector, Work};
 use super::jobs::work_text;
@@ -65,6 +66,9 @@ enum Action {
         /// Write the files stdout, stderr, exit, status and command of each job to DIR/JOB_ID
         #[arg(long, value_parser = crate::cli::path::parser())]
         dir: Option<PathBuf>,
+        /// Print CSV with a row for each job: its inputs, exit code, duration, worker, and its output or the fields of that
+        #[arg(long, conflicts_with = "dir")]
+        table: bool,
         #[command(flatten)]
         wait: Wait,
     },
@@ -112,7 +116,10 @@ pub(crate) fn run(args: BatchArgs) -> Outcome<u8> {
             let open = batch.jobs(|status| !status.is_ended())?.into_iter().rev();
             Ok(change_many(&batch.to, ids(open), Body::Cancel, "cancelled").print())
         }
-        (Some(Action::Results { batch, dir, wait }), _) => {
+        (Some(Action::Results { batch, table: true, wait, .. }), _) => {
+            batch_table::print(&batch.to, || batch.jobs(|_| true), wait.until())
+        }
+        (Some(Action::Results { batch, dir, wait, .. }), _) => {
             let (add, jobs) = crossbeam_channel::unbounded();
             batch
                 .jobs(|_| true)?

@@ -99,10 +99,13 @@ Examples:
   node each --results out --workdir . 'ping -c 1 {}' < hosts.txt
   find . -name '*.log' -print0 | node each -0 gzip
   node each --input model.py 'python3 model.py {1} {2}' ::: 0.1 0.5 ::: 1..100
+  node each --csv runs.csv --batch runs 'fit --rate {rate} > out-{#}'
   node each -k -j 4 --halt now,fail=1 --env LANG 'make test-{}' ::: a b c
 
-For the input a/b.jpg, {} is a/b.jpg, {.} is a/b, {/} is b.jpg and {/.} is b.
-Without any of them, the input is the last argument. They need no quotes.
+For the input a/b.jpg, {} is a/b.jpg, {.} is a/b, {/} is b.jpg, {/.} is b and
+{//} is a. {#} is the number of the input, {2} a value of the second list and
+{NAME} one of that column. Without any of them, the input is the last argument.
+They need no quotes; \\{} keeps the braces.
 
 Workers need --allow-exec. Without --input they must see the same files. The
 output of a job is printed in one piece when it ends. The exit code is 1 if any
@@ -367,7 +370,7 @@ impl Flow<'_> {
         let Input { number, line, row } = input;
         let params = submit.params.as_str();
         let mut options = self.options.clone();
-        options.row = Some(row).filter(|row| row.as_str().len() + params.len() <= MAX_JSON_BYTES);
+        options.row = Some(row);
         // The digest keeps another input in the same place from getting the job of an interrupted run.
         let digest = Uuid::new_v5(&Uuid::NAMESPACE_URL, params.as_bytes()).as_u64_pair().1;
         Job::new(&self.submitter.record.run, format!("{number}-{digest:x}"), submit, options, (number, line))

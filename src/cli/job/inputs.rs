@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use mutirao_net::files::Remote;
 use mutirao_net::files::tree::{Item, Parcel, at, inside, walk};
 use mutirao_store::{create_dir, default_base};
 use mutirao_wire::files::{FOR_ONE_JOB, MAX_TREE_ENTRIES, PARAMS_FILE, STDIN_FILE};
+use mutirao_wire::text::{Decoder, to_utf8};
 use mutirao_wire::{JobOptions, ServiceName};
 use uuid::Uuid;
 
@@ -82,7 +83,7 @@ impl Inputs {
     /// Adds the file of `--params-file`.
     pub(crate) fn add_params(&mut self, path: &Path) -> io::Result<()> {
         self.gives_params = true;
-        self.add(open(PARAMS_FILE.into(), path).map_err(at(path))?).map(drop)
+        self.add(open(PARAMS_FILE.into(), path).and_then(in_utf8).map_err(at(path))?).map(drop)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -216,6 +217,21 @@ impl Inputs {
         }
         Ok(())
     }
+}
+
+/// Puts a decoded copy in the place of a text that is UTF-16 or has a byte order mark.
+fn in_utf8(item: Item) -> io::Result<Item> {
+    let mut file = item.copy.as_ref().map_or_else(|| File::open(&item.source), File::try_clone)?;
+    let mut start = Vec::new();
+    file.rewind()?;
+    (&file).take(4).read_to_end(&mut start)?;
+    if to_utf8(start.clone()) == start {
+        return Ok(item);
+    }
+    let mut copy = tempfile::tempfile()?;
+    file.rewind()?;
+    io::copy(&mut Decoder::new(file), &mut copy)?;
+    Ok(Item { metadata: copy.metadata()?, copy: Some(copy), ..item })
 }
 
 /// Picks one of several masters.

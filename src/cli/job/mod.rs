@@ -2,6 +2,7 @@
 
 pub(super) mod batch;
 mod batch_jobs;
+mod batch_table;
 pub(super) mod call;
 pub(super) mod change;
 pub(super) mod collect;

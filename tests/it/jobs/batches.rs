@@ -91,6 +91,26 @@ fn any_file_name_arrives_unchanged_within_any_quotes() {
 }
 
 #[test]
+fn a_sweep_becomes_a_table_in_the_order_of_its_inputs() {
+    let desk = Desk::new(&[]);
+    let command =
+        r#"test {#} = 3 && { head -c 2000000 /dev/zero | tr '\0' =; exit 3; }; echo '{"sum": '$(({1} + {2}))}"#;
+    let output = desk.run(&["each", command, ":::", "-5", "7", ":::", "1..2", "--batch", "b", "--detach"], b"");
+    assert!(output.status.success(), "{output:?}");
+    let waiting = desk.exits(6, "batch results b --table", "").0;
+    assert!(waiting.starts_with("1,2,status,exit,duration,worker,output\n-5,1,QUEUED,,,,\n"), "{waiting}");
+
+    let _worker = desk.worker("4");
+    let (table, said) = desk.exits(1, "batch results b --table --wait", "");
+    has(&said, "1 cells are cut");
+    let rows: Vec<Vec<&str>> = table.lines().map(|row| row.split(',').collect()).collect();
+    let shown: Vec<String> =
+        rows.iter().map(|row| format!("{} {} {:.4}", row[..4].join(" "), row[6], row[7])).collect();
+    assert_eq!(shown, ["1 2 status exit sum outp", "-5 1 OK 0 -4 ", "-5 2 OK 0 -3 ", "7 1 NOK 3  '===", "7 2 OK 0 9 "]);
+    assert!(rows[1..].iter().all(|row| row[4].parse::<f64>().is_ok() && row[5] == "w"), "{:?}", rows[1]);
+}
+
+#[test]
 fn failed_jobs_are_named_retried_and_collected() {
     let desk = Desk::new(&["--keep-results", "1"]);
     let _worker = desk.worker("2");

@@ -124,6 +124,9 @@ fn services_get_paths_and_long_parameters_and_give_long_results() {
     assert_eq!(site.ok(&format!("{submit} upper.run --input output --output loud")), "7\n");
     assert!(read(&site, "loud") == text.to_uppercase().as_bytes());
     assert!(site.ok(&format!("{submit} --wait system.echo --params-file output")) == text);
+    let saved: Vec<u8> = "\u{feff}[\"é\"]\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    fs::write(site.path("utf16"), saved).unwrap();
+    assert!(site.ok(&format!("{submit} --wait system.echo --params-file utf16")).contains("\"é\""));
     site.fails(&format!("{submit} --wait system.echo --params-file services/upper.sh"), 1, "is not JSON");
 }
 

@@ -115,3 +115,11 @@ fn a_file_that_cannot_be_used_is_named_with_the_reason() {
         assert!(error.contains(expected), "{error}");
     }
 }
+
+#[test]
+fn a_pem_file_that_powershell_has_saved_is_read_as_utf8() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let saved: Vec<u8> = "\u{feff}-----BEGIN\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    fs::write(&file, saved).unwrap();
+    assert_eq!(super::read(file.path()).unwrap(), b"-----BEGIN\r\n");
+}

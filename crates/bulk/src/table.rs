@@ -1,0 +1,284 @@
+//! The results of a batch as CSV: a row for each job, with its inputs, how it ran, and its output.
+//!
+//! The columns are known only when all outputs are, so these wait on a shelf. No cell is a formula for a spreadsheet.
+
+use std::cmp::Reverse;
+use std::io::{self, Write};
+use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_wire::text::{printable, to_utf8};
+use mutirao_wire::{Address, JobRecord, Json};
+use uuid::Uuid;
+use uuid::fmt::Hyphenated;
+
+use crate::inputs::readable;
+use crate::job_file::Entries;
+use crate::shelf::Shelf;
+
+/// The longest text of a cell, in bytes. Excel allows 32,767 characters.
+const MAX_CELL: usize = 32_000;
+
+/// The most columns for the fields of outputs. An output that would need more is given as text.
+const MAX_FIELDS: usize = 1000;
+
+/// The columns that say how a job ran.
+const FACTS: [&str; 4] = ["status", "exit", "duration", "worker"];
+
+/// The column for an output that is no JSON object.
+const OUTPUT: &str = "output";
+
+/// Cells, each with the name of its column.
+type Cells = Vec<(String, String)>;
+
+/// The run of a command that has submitted a job, and the job's place among its inputs, as far as these are known.
+fn origin(job: &JobRecord) -> (Option<Uuid>, Option<usize>) {
+    // Without ROW, the key that `each` and `submit --file` have made tells the place.
+    let key = job.key.as_deref().and_then(|key| key.split_at_checked(Hyphenated::LENGTH));
+    let key = key.and_then(|(run, mark)| Some((Uuid::try_parse(run).ok()?, mark.strip_prefix('-')?)));
+    let stated = job.options.row.as_ref().and_then(|row| row.member("N")?.as_str().parse().ok());
+    (key.map(|(run, _)| run), stated.or_else(|| key?.1.split(['.', '-']).next()?.parse().ok()))
+}
+
+/// Sorts the jobs that masters have listed, each in the order of acceptance. The jobs of one command stay together.
+pub fn in_input_order(jobs: Vec<(Address, JobRecord)>) -> Vec<JobRecord> {
+    // Later pages of a listing were asked for later, which makes their jobs seem older.
+    let mut youngest = SortedMap::<Address, Duration>::new();
+    let mut aged = Vec::new();
+    for (master, job) in jobs {
+        let age = youngest.entry(master).or_insert(Duration::MAX);
+        *age = job.view.age.unwrap_or_default().min(*age);
+        aged.push((*age, job));
+    }
+    aged.sort_by_key(|(age, _)| Reverse(*age));
+    let mut first_of_run = SortedMap::new();
+    let mut placed = Vec::new();
+    for (nth, (_, job)) in aged.into_iter().enumerate() {
+        let (run, place) = origin(&job);
+        let first = if place.is_some() { *first_of_run.entry(run).or_insert(nth) } else { nth };
+        placed.push(((first, place), job));
+    }
+    placed.sort_by_key(|(order, _)| *order);
+    placed.into_iter().map(|(_, job)| job).collect()
+}
+
+/// How many numbers of `ROW` are left out between these jobs, which are in the order of their inputs.
+pub fn missing_rows(jobs: &[JobRecord]) -> usize {
+    let mut last = (None, 0);
+    let mut missing = 0_usize;
+    for job in jobs.iter().filter(|job| job.options.row.is_some()) {
+        let (run @ Some(_), Some(place)) = origin(job) else { continue };
+        let before = if last.0 == run { last.1 } else { 0 };
+        missing = missing.saturating_add(place.saturating_sub(before).saturating_sub(1));
+        last = (run, place);
+    }
+    missing
+}
+
+/// The names of columns, each with the row and the position in which it first occurs.
+#[derive(Debug, Default)]
+struct Columns(SortedMap<String, (usize, usize)>);
+
+impl Columns {
+    fn add(&mut self, row: usize, cells: &Cells) {
+        for (position, (name, _)) in cells.iter().enumerate() {
+            let first = self.0.entry(name.clone()).or_insert((row, position));
+            *first = (row, position).min(*first);
+        }
+    }
+
+    fn names(&self) -> Vec<&str> {
+        let mut names: Vec<_> = self.0.iter().map(|(name, first)| (first, name.as_str())).collect();
+        names.sort_unstable();
+        names.into_iter().map(|(_, name)| name).collect()
+    }
+}
+
+/// Collects the outputs of jobs in any order, and then writes the table.
+#[derive(Debug, Default)]
+pub struct Table {
+    /// By row: the exit code, the fields of the output, and else its text.
+    outputs: Shelf<(Option<u8>, Cells, String)>,
+    fields: Columns,
+    has_text: bool,
+    /// How many cells were too long, and have only their beginning.
+    pub shortened: usize,
+}
+
+impl Table {
+    /// Adds the exit code and the output of the job in this row, counted from 0.
+    pub fn add(&mut self, row: usize, exit: Option<u8>, output: Vec<u8>) {
+        let output = readable(&if output.contains(&0) { output } else { to_utf8(output) });
+        let has_room = |cells: &Cells| {
+            self.fields.0.len() + cells.iter().filter(|(name, _)| !self.fields.0.contains_key(name)).count()
+                <= MAX_FIELDS
+        };
+        let (fields, text) = match members(&output).filter(has_room) {
+            Some(fields) => (fields, String::new()),
+            None => (Cells::new(), output.trim_end_matches(['\n', '\r']).to_owned()),
+        };
+        self.fields.add(row, &fields);
+        self.has_text |= !text.is_empty();
+        self.outputs.put(row as u64, &(exit, fields, text));
+    }
+
+    /// Writes a row for each job. `work` describes a job whose inputs are not known.
+    pub fn write(&mut self, jobs: &[JobRecord], work: fn(&JobRecord) -> String, out: &mut dyn Write) -> io::Result<()> {
+        let inputs_of = |job: &JobRecord| {
+            let inputs = job.options.row.as_ref().and_then(|row| members(row.member("INPUTS")?.as_str()));
+            inputs.unwrap_or_else(|| vec![("command".to_owned(), work(job))])
+        };
+        let mut inputs = Columns::default();
+        jobs.iter().enumerate().for_each(|(row, job)| inputs.add(row, &inputs_of(job)));
+        let inputs = inputs.names();
+        let fields = std::mem::take(&mut self.fields);
+        let fields = fields.names();
+        let has_text = self.has_text || fields.is_empty();
+        self.write_row(titles(&inputs, &fields, has_text), out)?;
+        for (row, job) in jobs.iter().enumerate() {
+            let (exit, values, text) = self.outputs.take(row as u64)?.unwrap_or_default();
+            let worker = job.worker_name.as_deref().or(job.view.worker.as_ref().map(|id| id.as_str()));
+            let duration = job.duration.filter(|_| job.view.status.is_ended());
+            let mut cells = arranged(inputs_of(job), &inputs);
+            cells.push(job.view.status.as_str().to_owned());
+            cells.push(exit.map(|code| code.to_string()).unwrap_or_default());
+            cells.push(duration.map(|time| format!("{:.3}", time.as_secs_f64())).unwrap_or_default());
+            cells.push(worker.unwrap_or_default().to_owned());
+            cells.extend(arranged(values, &fields));
+            cells.extend(has_text.then_some(text));
+            self.write_row(cells, out)?;
+        }
+        out.flush()
+    }
+
+    fn write_row(&mut self, cells: Vec<String>, out: &mut dyn Write) -> io::Result<()> {
+        let cells: Vec<String> = cells.iter().map(|text| self.cell(text)).collect();
+        writeln!(out, "{}", cells.join(","))
+    }
+
+    /// A field of CSV that a spreadsheet shows as this text or number.
+    fn cell(&mut self, text: &str) -> String {
+        let mut text = text.replace("\r\n", "\n").split('\t').map(printable).collect::<Vec<_>>().join("\t");
+        if text.len() > MAX_CELL {
+            let end = (0..=MAX_CELL).rfind(|at| text.is_char_boundary(*at)).unwrap_or_default();
+            text.replace_range(end.., " [cut]");
+            self.shortened += 1;
+        }
+        let is_number = text.ends_with(|last: char| last.is_ascii_digit()) && text.trim_start().parse::<f64>().is_ok();
+        if text.trim_start().starts_with(['=', '+', '-', '@']) && !is_number {
+            text.insert(0, '\'');
+        }
+        // Some spreadsheets also split at semicolons and tabs.
+        if text.contains([',', '"', '\n', ';', '\t']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
+    }
+}
+
+/// The members of a JSON object in their order. Other values than strings stay JSON, so that numbers keep all digits.
+fn members(json: &str) -> Option<Cells> {
+    let Entries(entries) = serde_json::from_str(json).ok()?;
+    let text = |json: &str| match serde_json::from_str::<Option<String>>(json) {
+        Ok(text) => text.unwrap_or_default(),
+        Err(_) => Json::compact(json).as_str().to_owned(),
+    };
+    Some(entries.into_iter().map(|(name, value)| (name, text(value.get()))).collect())
+}
+
+/// The cell of each of these columns, which is empty if there is none.
+fn arranged(cells: Cells, columns: &[&str]) -> Vec<String> {
+    let mut cells: SortedMap<String, String> = cells.into_iter().collect();
+    columns.iter().map(|name| cells.remove(*name).unwrap_or_default()).collect()
+}
+
+/// The first row. An input or a field whose name is taken gets `input.` or `output.` before it.
+fn titles(inputs: &[&str], fields: &[&str], has_text: bool) -> Vec<String> {
+    let mut titles = Vec::new();
+    let add = |titles: &mut Vec<String>, name: &str, prefix: &str| {
+        let mut title = name.to_owned();
+        while FACTS.contains(&title.as_str()) || (has_text && title == OUTPUT) || titles.contains(&title) {
+            title.insert_str(0, prefix);
+        }
+        titles.push(title);
+    };
+    inputs.iter().for_each(|name| add(&mut titles, name, "input."));
+    titles.extend(FACTS.map(str::to_owned));
+    fields.iter().for_each(|name| add(&mut titles, name, "output."));
+    titles.extend(has_text.then(|| OUTPUT.to_owned()));
+    titles
+}
+
+#[cfg(test)]
+mod tests {
+    use mutirao_wire::{Body, decode};
+
+    use super::*;
+
+    const RUN: &str = "9b2f0c1e-0000-4000-8000-00000000000";
+
+    fn job(id: &str, more: &str) -> JobRecord {
+        let job = format!(r#"{{"JOB_ID":"{id}","STATUS":"OK","PRIORITY":4,{more}}}"#);
+        let line = format!(r#"{{"TASK":"RECORDS","RESPONSE":"OK","JOBS":[{job}],"MORE":false}}"#);
+        let Body::RecordsAnswer(mut page) = decode(line.as_bytes()).unwrap().body else { panic!("{line}") };
+        page.jobs.remove(0)
+    }
+
+    fn written(mut table: Table, jobs: &[JobRecord]) -> String {
+        let mut out = Vec::new();
+        table.write(jobs, |_| "work".to_owned(), &mut out).unwrap();
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn the_jobs_of_each_command_are_in_the_order_of_its_inputs_at_whichever_master() {
+        let listed = [
+            ("a:1", "first-4", format!(r#""AGE_MS":90,"KEY":"{RUN}1-x","ROW":{{"N":4}}"#)),
+            ("a:1", "single", r#""AGE_MS":50,"KEY":"k""#.to_owned()),
+            ("a:1", "old-10", format!(r#""AGE_MS":40,"KEY":"{RUN}2-10""#)),
+            ("a:1", "old-9", format!(r#""AGE_MS":60,"KEY":"{RUN}2-9""#)),
+            ("b:1", "first-2", format!(r#""AGE_MS":10,"KEY":"{RUN}1-y","ROW":{{"N":2}}"#)),
+        ];
+        let jobs = in_input_order(listed.map(|(master, id, more)| (master.parse().unwrap(), job(id, &more))).into());
+        let ids: Vec<&str> = jobs.iter().map(|job| job.view.job_id.as_str()).collect();
+        assert_eq!(ids, ["first-2", "first-4", "single", "old-9", "old-10"]);
+        assert_eq!(missing_rows(&jobs), 2);
+    }
+
+    #[test]
+    fn the_columns_are_the_union_of_all_inputs_and_fields_under_names_that_differ() {
+        let row = r#""ROW":{"N":1,"INPUTS":{"rate":"-0.5","exit":"north"}},"DURATION_MS":1500,"WORKER_NAME":"w""#;
+        let mut table = Table::default();
+        table.add(2, Some(3), b"S\xe3o\x1b\r\nb\n".to_vec());
+        table.add(1, Some(0), br#"{"new":null, "z":[1, 2]}"#.to_vec());
+        table.add(0, Some(0), br#"{"z":12345678901234567890123,"rate":"a \"b\"","=1":true}"#.to_vec());
+        let jobs = [job("a", row), job("b", row), job("c", row), job("d", r#""KEY":"k""#)];
+        let expected = r#"rate,input.exit,command,status,exit,duration,worker,z,output.rate,'=1,new,output
+-0.5,north,,OK,0,1.500,w,12345678901234567890123,"a ""b""",true,,
+-0.5,north,,OK,0,1.500,w,"[1,2]",,,,
+-0.5,north,,OK,3,1.500,w,,,,,"S\xe3o\u001b
+b"
+,,work,OK,,,,,,,,
+"#;
+        assert_eq!(written(table, &jobs), expected);
+    }
+
+    #[test]
+    fn no_cell_is_a_formula_and_numbers_stay_numbers() {
+        let mut table = Table::default();
+        for text in ["=1+1", "-1+1", "+a", "@SUM(1)", " =1", "-inf", "--flag"] {
+            assert_eq!(table.cell(text), format!("'{text}"));
+        }
+        for text in ["-0.5", "+3", "-1e-9", "a=1", ""] {
+            assert_eq!(table.cell(text), text);
+        }
+        assert!(table.cell(&"€".repeat(MAX_CELL)).ends_with("€ [cut]"));
+        assert_eq!(table.shortened, 1);
+    }
+
+    #[test]
+    fn an_object_with_too_many_fields_stays_text() {
+        let fields: Vec<String> = (0..=MAX_FIELDS).map(|number| format!("\"{number}\":1")).collect();
+        let mut table = Table::default();
+        table.add(0, Some(0), format!("{{{}}}", fields.join(",")).into());
+        let text = written(table, &[job("a", r#""KEY":"k""#)]);
+        assert!(text.starts_with("command,status,exit,duration,worker,output\nwork,OK,0,,,\"{"), "{text}");
+    }
+}
