@@ -125,6 +125,8 @@ fn files_and_the_longest_parameters_and_results_are_copied() {
     echoes.iter().for_each(|(job, _)| assert_eq!(first.result(job)["STATUS"], "OK"));
     fs::write(site.path("in"), "abc\n".repeat(100_000)).unwrap();
     site.ok(&format!("submit --to {to} --key done shell.run --input in --output seen -- cp in out"));
+    fs::create_dir_all(site.path("tree/empty")).unwrap();
+    site.ok(&format!("submit --to {to} --key tree shell.run --input tree --wait -- cp -R tree copy"));
     first_worker.kill();
     site.ok(&format!("submit --to {to} --key waiting shell.run --input in -- cp in out"));
     destroy(first);
@@ -134,6 +136,8 @@ fn files_and_the_longest_parameters_and_results_are_copied() {
         succeeds(&mut site.command(&format!("result --to {to} --key {key} --wait --save {key}")));
         assert!(fs::read(site.path(key)).unwrap() == fs::read(site.path("in")).unwrap(), "{key}");
     }
+    site.ok(&format!("result --to {to} --key tree --wait --save-dir saved"));
+    assert!(site.path("saved/copy/empty").is_dir());
     echoes.iter().for_each(|(job, params)| assert!(second.result(job)["RESULT"] == *params));
 }
 

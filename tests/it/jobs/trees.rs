@@ -180,3 +180,35 @@ fn an_archive_made_by_tar_is_unpacked_unless_it_has_a_link() {
     let refused = run("bad");
     assert!(refused["STATUS"] == "NOK" && refused["REASON"].to_string().contains("link"), "{refused}");
 }
+
+#[test]
+fn each_and_a_file_of_jobs_share_their_inputs_and_the_results_have_the_files_of_each_job() {
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &["--allow-exec", "--slots", "2"]);
+    let to = master.address();
+    write_script(&site, "bin/step", "mkdir out; cat params.json > out/$1; echo $1 > result.json; rm params.json");
+    // Both this name and that of the output above mean something else for a single job.
+    write(&site, "params.json", "no JSON");
+    write(&site, "list", "a\nb\nc\nd\n");
+    let options = "--batch one --input bin/step --input params.json --results first";
+    succeeds(
+        site.command(&format!("each --to {to} {options} bin/step")).stdin(fs::File::open(site.path("list")).unwrap()),
+    );
+    let job = |name| json!({"SERVICE": "shell", "PARAMS": {"command": ["bin/step", name]}}).to_string() + "\n";
+    write(&site, "jobs", ["a", "b", "c", "d"].map(job).concat());
+    site.ok(&format!("submit --to {to} --batch two --file jobs --input bin --input params.json"));
+    site.ok(&format!("batch results two --to {to} --wait --dir second"));
+    for dir in ["first", "second"] {
+        let mut names = Vec::new();
+        for job in fs::read_dir(site.path(dir)).unwrap() {
+            let saved = job.unwrap().path().join("files");
+            let name = fs::read_to_string(saved.join("result.json")).unwrap().trim().to_owned();
+            assert_eq!(files(&saved).len(), 2);
+            assert_eq!(fs::read_to_string(saved.join("out").join(&name)).unwrap(), "no JSON");
+            names.push(name);
+        }
+        names.sort();
+        assert_eq!(names, ["a", "b", "c", "d"], "{dir}");
+    }
+}
