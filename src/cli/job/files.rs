@@ -29,7 +29,6 @@ pub(super) const LARGE: u64 = 8 << 20;
 
 /// The options of `node submit` for files.
 #[derive(Args, Debug, Default)]
-#[group(id = "with_files", args = ["params_file", "output", "output_dir"], conflicts_with_all = ["file", "follow"])]
 pub(crate) struct FileArgs {
     /// Send this file or directory with the job, - for standard input; can be repeated. A command finds it in its working
     /// directory under the last part of the path, and a program gets its path
@@ -37,15 +36,15 @@ pub(crate) struct FileArgs {
     pub(crate) input: Vec<PathBuf>,
 
     /// Take PARAMS from this file, which may be longer than 60 KiB
-    #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["params", "command"])]
+    #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["params", "command", "file", "follow"])]
     params_file: Option<PathBuf>,
 
     /// Wait, and save the job's file of this name, or else its only output; - for standard output; can be repeated
-    #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser())]
+    #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["file", "follow"])]
     output: Vec<PathBuf>,
 
     /// Wait, and save all files and directories that the job has written in this directory
-    #[arg(long, value_name = "DIR", help_heading = "Files", value_parser = path::parser())]
+    #[arg(long, value_name = "DIR", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["file", "follow"])]
     output_dir: Option<PathBuf>,
 }
 
