@@ -91,8 +91,8 @@ pub struct Settings<'a> {
     pub env: &'a [(String, String)],
 }
 
-/// A job of a file with its service, or else what is wrong with it and on which line.
-pub type Checked = Result<(Job<Awaited>, ServiceName), (usize, String)>;
+/// A job of a file with its service and needs, or else what is wrong with it and on which line.
+pub type Checked = Result<(Job<Awaited>, (ServiceName, mutirao_wire::Needs)), (usize, String)>;
 
 /// The fields of a job or an error, with the position.
 type Next = (Place, Result<Entries, String>);
@@ -142,9 +142,9 @@ impl<R: Read> Reader<R> {
             let mut submit = job(&fields, settings.defaults)?;
             add_env(&mut submit, settings.env)?;
             let options = job_options(&fields, settings.options)?;
-            let service = submit.service.clone();
+            let kind = (submit.service.clone(), options.needs.clone());
             let about = Awaited { place, key: submit.key.clone() };
-            Ok((Job::new(settings.run, place.to_string(), submit, options, about)?, service))
+            Ok((Job::new(settings.run, place.to_string(), submit, options, about)?, kind))
         });
         Ok(Some(checked.map_err(|what| (place.line, what))))
     }
@@ -492,7 +492,7 @@ mod tests {
         let mut bad = Vec::new();
         while let Some(checked) = reader.next_job(&settings).unwrap() {
             assert!(reader.text.len() <= 2 * LONGEST);
-            let Ok((job, service)) = checked.map_err(|fault| bad.push(fault)) else { continue };
+            let Ok((job, (service, _))) = checked.map_err(|fault| bad.push(fault)) else { continue };
             let line: serde_json::Value = serde_json::from_slice(&job.line).unwrap();
             let Awaited { place, key } = job.about;
             assert_eq!(line["ID"], place.to_string());

@@ -47,21 +47,21 @@ struct Survey {
     total: usize,
     bad: Problems,
     newer_option: Option<&'static str>,
-    /// The first job of each service.
+    /// The first job of each service, and of each set of needs within it.
     firsts: Vec<Place>,
 }
 
 /// Checks every line. Without `skip_bad` it stops at a line that is too long, which may have no end.
 fn check(text: impl Read, settings: &Settings<'_>, skip_bad: bool) -> io::Result<Survey> {
     let mut survey = Survey::default();
-    let mut services = BTreeSet::new();
+    let mut kinds = BTreeSet::new();
     let mut reader = Reader::new(text);
     while (skip_bad || !reader.is_in_long_line)
         && let Some(checked) = reader.next_job(settings)?
     {
         match checked {
-            Ok((job, service)) => {
-                if services.len() < MAX_SERVICES && services.insert(service) {
+            Ok((job, kind)) => {
+                if kinds.len() < MAX_SERVICES && kinds.insert(kind) {
                     survey.firsts.push(job.about.place);
                 }
                 survey.newer_option = survey.newer_option.or(job.newer_option);

@@ -50,6 +50,11 @@ fn a_job_borrows_from_the_worker_that_has_what_it_needs_and_one_that_fits_nowher
     assert!(run(&pair.beta, "workers").0.contains("memory=1G gpu=2"));
     let (_, note) = run(&pair.beta, "submit --memory 2G --needs gpu sleep");
     assert!(note.contains("note: no worker") && note.contains("what it needs: 2G of memory, gpu"), "{note}");
+    let file = pair.place.path().join("jobs");
+    fs::write(&file, "{\"SERVICE\":\"sleep\"}\n{\"SERVICE\":\"sleep\",\"MEMORY\":\"2G\",\"NEEDS\":[\"gpu\"]}\n")
+        .unwrap();
+    let (_, note) = run(&pair.beta, &format!("submit --slots 2 --file {}", file.display()));
+    assert!(note.contains("line 2: no worker") && note.contains("2 slots, 2G of memory, gpu"), "{note}");
     let huge = gated(&pair, &pair.alpha, "huge", json!({"NEEDS": ["gpu=3"]}));
     wait_why(&pair.alpha, &huge, "beta has no worker for a job that needs gpu=3");
     let (printed, _) = run(&pair.alpha, "submit --wait --slots 3 --memory 512M --needs gpu=2 shell.run -- env");
