@@ -2,6 +2,7 @@
 //! lost.
 
 use std::io::{self, Write};
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_api::ask::{AskError, decode, refusal};
@@ -18,12 +19,24 @@ use crate::pipeline::{Pipeline, WINDOW};
 const LOOK: Duration = Duration::from_millis(50);
 const SHORTEST_LOOK: Duration = Duration::from_millis(1);
 
+/// With this many requests in flight, answers that trickle in are left to gather for a moment. Waking up for each of them
+/// would take the time from a worker on the same machine.
+const MANY: usize = 256;
+const GATHER: Duration = Duration::from_millis(10);
+
+/// Answers trickle in if a turn finds fewer bytes than this, which is half of what one read takes.
+const TRICKLE: usize = 8 << 10;
+
 /// Requests about jobs, each identified by its index.
 pub struct Exchange {
     /// Decides which requests are sent, and when.
     pub jobs: Pipeline,
     /// The connection to the current master.
     pub client: Connection,
+    /// Whether answers may be read a moment late while many are outstanding.
+    pub may_gather: bool,
+    /// Whether the last turn has found only a few answers.
+    is_trickling: bool,
     /// When the master last said something, or was seen to be alive.
     heard: Instant,
     /// Whether the last requests have failed because the master is away.
@@ -44,6 +57,8 @@ impl Exchange {
         Exchange {
             jobs: Pipeline::new(jobs),
             client: master.another(),
+            may_gather: false,
+            is_trickling: false,
             heard: Instant::now(),
             is_away: false,
             patience: Some(master.patience),
@@ -137,9 +152,14 @@ impl Exchange {
                 self.heard = Instant::now();
             }
         }
-        let deadline =
-            Instant::now() + self.patience.unwrap_or_else(|| self.heard.elapsed().clamp(SHORTEST_LOOK, LOOK));
+        let are_many = self.jobs.in_flight() >= MANY;
+        if self.may_gather && are_many && self.is_trickling {
+            sleep(GATHER);
+        }
+        let look = if are_many { LOOK } else { self.heard.elapsed().clamp(SHORTEST_LOOK, LOOK) };
+        let deadline = Instant::now() + self.patience.unwrap_or(look);
         let mut answers = Vec::new();
+        let mut bytes = 0;
         let mut more = self.jobs.is_waiting();
         while more {
             let line = match self.client.next_line(Some(deadline)) {
@@ -150,6 +170,7 @@ impl Exchange {
                 line => line?.ok_or_else(|| ConnectionError::Closed(self.address().clone()))?,
             };
             self.heard = Instant::now();
+            bytes += line.len();
             if self.show {
                 // A closed pipe is not an error; the jobs are still submitted.
                 let _: io::Result<()> = writeln!(io::stdout(), "{line}");
@@ -171,6 +192,7 @@ impl Exchange {
             }
             more = self.client.has_line();
         }
+        self.is_trickling = !answers.is_empty() && bytes < TRICKLE;
         Ok(answers)
     }
 

@@ -94,6 +94,11 @@ impl Pipeline {
         !self.in_flight.is_empty()
     }
 
+    /// How many answers are outstanding.
+    pub fn in_flight(&self) -> usize {
+        self.in_flight.len()
+    }
+
     /// Takes the jobs to send next, and marks them as in flight. Repeated jobs come first.
     pub fn take(&mut self) -> Vec<usize> {
         if self.paused {

@@ -71,7 +71,8 @@ impl Outputs<'_> {
     /// Returns the exit code, and whether the same command should begin anew instead of continuing.
     pub(super) fn run(mut self, jobs: &Backlog<Numbered>) -> (u8, bool) {
         let mut course = Course::default();
-        let exchange = Exchange::patient(&self.to.open());
+        let mut exchange = Exchange::patient(&self.to.open());
+        exchange.may_gather = !self.tells;
         let outcome = results(jobs, exchange, None, &mut |ended, _| {
             self.collector.bar.set_length(jobs.count().max(self.total as u64));
             ended.iter().try_for_each(|job| self.take(job, &mut course))

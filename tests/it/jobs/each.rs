@@ -140,3 +140,33 @@ fn a_relative_directory_that_exists_here_is_meant_from_here() {
     assert_eq!(desk.read("sub/made"), "a\n");
     has(&desk.exits(1, "each --workdir missing echo", "a").1, "--input");
 }
+
+#[test]
+fn jobs_with_inputs_run_in_their_own_directories_and_continue_until_an_input_changes() {
+    let desk = Desk::new(&[]);
+    let _worker = desk.worker("1");
+    let here = desk.directory.path();
+    fs::create_dir(here.join("data")).unwrap();
+    fs::write(here.join("data/a"), "one\n").unwrap();
+    let line = "each --batch b --input data --results data/out 'cat data/a > {}'";
+    let interrupt = || {
+        let before = desk.master.count("OK");
+        let (mut each, _input) = start(&desk, line, "x\n");
+        let is_saved =
+            |job: &serde_json::Value| here.join(format!("data/out/{}/exit", job["JOB_ID"].as_str().unwrap())).exists();
+        wait_until("the job to be saved", || desk.master.count("OK") > before && desk.jobs("").iter().all(is_saved));
+        each.kill();
+    };
+    interrupt();
+    desk.exits(0, line, "x\ny\n");
+    let jobs = desk.jobs("");
+    assert_eq!(jobs.len(), 2);
+    assert_eq!(desk.read(&format!("data/out/{}/files/y", jobs[1]["JOB_ID"].as_str().unwrap())), "one\n");
+    assert!(!here.join("y").exists());
+    interrupt();
+    fs::write(here.join("data/a"), "another\n").unwrap();
+    desk.exits(0, line, "x\n");
+    assert_eq!(desk.jobs("").len(), 4);
+    let job = r#"{"SERVICE":"shell","PARAMS":{"line":"cat data/a"}}"#;
+    has(&desk.exits(0, "submit --file - --wait --input data", job).0, "another");
+}
