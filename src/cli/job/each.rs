@@ -71,7 +71,7 @@ pub(crate) struct EachArgs {
     keep_order: bool,
 
     /// Run at most this many jobs at a time; 0 is as many as the workers take [default: 0]
-    #[arg(short, long, value_name = "COUNT")]
+    #[arg(short, long, value_name = "COUNT", value_parser = parse_jobs)]
     jobs: Option<usize>,
 
     /// Stop early: now or soon, then fail, success or done with a number or a percentage, as in now,fail=1; or never
@@ -273,6 +273,12 @@ impl EachArgs {
     }
 }
 
+/// GNU parallel also has `+2` and `50%`, which count from the cores of one machine.
+fn parse_jobs(text: &str) -> Result<usize, &'static str> {
+    let number = text.parse().ok().filter(|_| !text.starts_with('+'));
+    number.ok_or("expected a plain number; without -j, the jobs use all slots of the workers")
+}
+
 /// Prints each command on a line, and returns the exit code.
 fn print_commands(inputs: Inputs) -> u8 {
     for input in inputs {
@@ -430,12 +436,14 @@ impl Flow<'_> {
         while self.hear(true) {}
     }
 
-    /// After a halt, takes back the accepted jobs. BURY changes only those that have not started.
+    /// After a halt, takes back the accepted jobs. BURY leaves those alone that run.
     fn withdraw(&mut self) {
         let Some(when) = self.halted else { return };
-        let jobs: Vec<_> = self.open.values_mut().filter_map(Option::take).collect();
-        // The newest first: otherwise each freed slot would start a job that is about to be cancelled.
-        let jobs = jobs.into_iter().rev().collect();
+        let mut jobs: Vec<_> = self.open.values_mut().filter_map(Option::take).collect();
+        if when == When::Now {
+            // The newest first: otherwise each freed slot would start a job that is about to be cancelled.
+            jobs.reverse();
+        }
         let change = if when == When::Now { Body::Cancel } else { Body::Bury };
         eprint!("{}", change_many(&self.args.to, jobs, change, "withdrawn").err);
     }
