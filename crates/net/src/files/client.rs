@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError, never};
 use mutirao_http::framing::Length;
 use mutirao_wire::Address;
-use mutirao_wire::files::{Listing, is_file_name};
+use mutirao_wire::files::{EXECUTABLES, Listing, is_file_name};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -117,7 +117,9 @@ impl Remote {
         let mut link = self.request("GET", "", "")?;
         let length = self.response(&mut link, 200)?;
         let listing = serde_json::from_slice::<Listing>(&body(&mut link, length)?).ok();
-        listing.filter(|it| it.files.keys().all(|name| is_file_name(name))).ok_or_else(strange)
+        let mut listing = listing.filter(|it| it.files.keys().all(|name| is_file_name(name))).ok_or_else(strange)?;
+        listing.files.extend(listing.executables.take().map(|bytes| (EXECUTABLES.to_owned(), bytes)));
+        Ok(listing)
     }
 
     /// Uploads a file, and returns when it is durable. `resumes`: what the master has under this name is from this file.

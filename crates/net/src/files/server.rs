@@ -71,7 +71,8 @@ fn serve(
             Some(refusal) => Ok(refusal),
             None => return close(stream),
         },
-        Operation::List => store.list(set, folder).map(|listing| {
+        Operation::List => store.list(set, folder).map(|mut listing| {
+            listing.executables = listing.files.remove(mutirao_wire::files::EXECUTABLES);
             let mut listing = json!(listing);
             if let Ok(owner) =
                 store.read(set, OWNER, OWNER).and_then(|file| io::read_to_string(file.take(MAX_NAME_BYTES as u64)))
