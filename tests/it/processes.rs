@@ -155,3 +155,42 @@ fn outputs_that_cannot_be_delivered_are_named_and_keep_no_others_back() {
     assert_eq!(farm.line_of("out/build/a"), "a");
     assert!(farm.site.path("out/empty").is_dir());
 }
+
+/// A line for the shell whose one process holds this many megabytes for this many seconds.
+fn holds(megabytes: u32, seconds: u32) -> String {
+    format!("sh -c 'held=$(head -c {megabytes}MB /dev/zero | tr \"\\\\0\" x); sleep {seconds}; true'")
+}
+
+fn usage_of(farm: &Farm, job: &str) -> (u64, u64) {
+    farm.master.result(job);
+    let page = farm.master.ask(&json!({"TASK": "RECORDS"}));
+    let record = page["JOBS"].as_array().unwrap().iter().find(|it| it["JOB_ID"] == job).unwrap();
+    assert_eq!(record["RESULT"], json!({"EXIT": 0, "STDOUT": "", "STDERR": ""}));
+    (record["CPU_MS"].as_u64().unwrap(), record["PEAK_MEMORY"].as_u64().unwrap())
+}
+
+#[test]
+fn each_record_has_the_cpu_time_and_peak_memory_of_its_own_command_across_a_restart() {
+    let mut farm = Farm::start();
+    let large = farm.submit(&holds(60, 0));
+    let small = farm.submit("sleep 0.3");
+    let (large_cpu, large_memory) = usage_of(&farm, &large);
+    let (small_cpu, small_memory) = usage_of(&farm, &small);
+    assert!(large_memory > 60_000_000 && small_memory < 40_000_000, "{large_memory} and {small_memory} bytes");
+    assert!(small_cpu < large_cpu && small_cpu < 300, "{large_cpu} and {small_cpu} ms");
+    farm.master.crash();
+    assert_eq!(usage_of(&farm, &large), (large_cpu, large_memory));
+    let list = farm.master.node.ok("jobs --list");
+    assert!(list.contains("CPU     MEMORY") && list.contains(" MiB"), "{list}");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn processes_that_together_exceed_the_memory_of_their_job_are_killed() {
+    let farm = Farm::start();
+    succeeds(&mut farm.command("submit --wait --memory 100M shell.run", &holds(20, 1)));
+    let many = format!("echo begun; for n in 1 2 3 4 5 6 7 8; do {} & done; wait", holds(20, 600));
+    let (printed, said) = exits(1, &mut farm.command("submit --wait --memory 100M shell.run", &many));
+    assert_eq!(printed, "begun\n");
+    assert!(said.contains("of memory, because it has asked for only 100.0 MiB"), "{said}");
+}

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use mutirao_wire::text::bytes_text;
 use mutirao_wire::{MAX_JSON_BYTES, ServiceOffer, Stream};
 use serde_json::{Map, Value, json};
 
@@ -145,9 +146,15 @@ fn run(command: &Command, input: Option<&str>, context: &Context) -> Result<Valu
     let end = execute(command, file, input, &mut outputs);
     let end = end.map_err(|error| cannot_start(&command.get_program().to_string_lossy(), &error))?;
     outputs.finish(&end.left_behind);
-    let status = end.status.filter(|_| !end.stopped);
-    let result = outputs.result(status, &end.left_behind);
+    let status = end.status.filter(|_| !end.stopped && end.excess.is_none());
+    let result = outputs.result(status, &end);
     let lost = outputs.keep_what_is_left_out(&result).filter(|_| context.files().is_some());
+    if let Some((used, limit)) = end.excess.zip(context.memory_limit()) {
+        let used = bytes_text(used);
+        let limit = bytes_text(limit);
+        let detail = format!("killed at {used} of memory, because it has asked for only {limit}; raise --memory");
+        return Err(Failure::refused(detail).with(result));
+    }
     let failure = match (status, lost) {
         (None, _) => {
             // The master may have given up the attempt, and then takes no outcome.
@@ -158,7 +165,7 @@ fn run(command: &Command, input: Option<&str>, context: &Context) -> Result<Valu
         (Some(status), Some(error)) => {
             let failure = Failure::refused(format!("cannot keep what the command printed: {error}"));
             // Clients end with the exit code of the command, which must not be 0 now.
-            return Err(failure.with(outputs.result(Some(status).filter(|it| !it.success()), &end.left_behind)));
+            return Err(failure.with(outputs.result(Some(status).filter(|it| !it.success()), &end)));
         }
         (Some(status), None) if status.success() => return Ok(result),
         (Some(status), None) => Failure::refused(said(status)),
@@ -176,8 +183,10 @@ fn execute(command: &Command, file: Option<File>, input: Option<&str>, outputs: 
     };
     let (stdout, stdout_writer) = io::pipe()?;
     let (stderr, stderr_writer) = io::pipe()?;
+    let memory = outputs.context.memory_limit();
     // When a worker dies, the next attempt may begin at once, and must not find this one still at work.
-    let rules = Rules { grace_without_owner: Duration::ZERO, ..Rules::with_grace(STOP_GRACE) };
+    let rules =
+        Rules { grace_without_owner: Duration::ZERO, is_measured: true, memory, ..Rules::with_grace(STOP_GRACE) };
     let (tree, ending) = Tree::spawn(command, [stdin, Some(stdout_writer.into()), Some(stderr_writer.into())], rules)?;
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);
@@ -216,7 +225,7 @@ impl<'a> Outputs<'a> {
         }
         let now = Instant::now();
         if self.has_news && now >= self.tell_at {
-            self.context.0.progress(&self.result(None, &[]));
+            self.context.0.progress(&self.result(None, &End::default()));
             let bytes: u32 = self.streams.iter().map(|(printed, _)| printed.in_memory()).sum();
             let next = now + PROGRESS_PAUSE + PROGRESS_PAUSE_PER_BYTE * bytes;
             // The master waits only a moment beyond the time limit, so it must be up to date by then.
@@ -245,12 +254,15 @@ impl<'a> Outputs<'a> {
         }
     }
 
-    fn result(&self, status: Option<ExitStatus>, left_behind: &[String]) -> Value {
+    fn result(&self, status: Option<ExitStatus>, end: &End) -> Value {
         let [(out, _), (err, _)] = &self.streams;
         fitting(self.kept, |most| {
             let mut result = result_of(status, out.tail.end(most), err.tail.end(most));
-            if !left_behind.is_empty() {
-                result["PROCESSES_STOPPED"] = left_behind.into();
+            if !end.left_behind.is_empty() {
+                result["PROCESSES_STOPPED"] = end.left_behind.as_slice().into();
+            }
+            if let Some(usage) = end.usage.filter(|_| self.context.attempt().is_some()) {
+                usage.add_to(&mut result);
             }
             result
         })

@@ -75,6 +75,7 @@ pub use jobs::needs::Needs;
 pub use jobs::records::*;
 pub use jobs::stats::*;
 pub use jobs::target::*;
+pub use jobs::usage;
 pub use json::Json;
 pub use limits::*;
 pub use message::*;

@@ -11,6 +11,7 @@ use mutirao_api::Client;
 use mutirao_api::ask::AskError;
 use mutirao_bulk::fields::parse_key;
 use mutirao_wire::shared::{Change, Entry, MAX_TTL, MAX_VALUE_BYTES};
+use mutirao_wire::text::bytes_text;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, Message, encode};
@@ -18,7 +19,7 @@ use mutirao_wire::{Body, Message, encode};
 use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{CommandOutput, Form, print, unwritten};
-use crate::cli::output::table::{Columns, bytes_text, grid};
+use crate::cli::output::table::{Columns, grid};
 
 const KEYS: Columns = Columns {
     titles: &["KEY", "SIZE", "EXPIRES IN", "WRITTEN BY"],

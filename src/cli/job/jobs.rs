@@ -9,6 +9,7 @@ use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::question::{each_page, each_page_of_jobs, question};
 use mutirao_bulk::fields::{parse_key, parse_name};
 use mutirao_bulk::inputs::quoted;
+use mutirao_wire::text::bytes_text;
 use mutirao_wire::text::{one_line, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
@@ -24,7 +25,7 @@ use crate::cli::access::token::parse_ttl;
 use crate::cli::exit;
 use crate::cli::node_args::NodeArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{bytes_text, fit};
+use crate::cli::output::table::fit;
 
 /// Options of `node jobs`.
 #[derive(Args, Debug)]
@@ -106,13 +107,14 @@ fn show(args: &JobsArgs, talk: &mut dyn Conversation, form: Form, out: &mut dyn 
     let counts =
         args.json.then(|| question::<JobsAnswer>(talk, Body::Jobs(Box::default()), Duration::ZERO)).transpose()?;
     let (width, mut titles) = (form.room().width, Some(TITLES.map(str::to_owned)));
-    let mut has_owners = None;
+    let mut hidden: Option<Vec<usize>> = None;
     let mut print = |line: String, jobs: &mut dyn Iterator<Item = Cells>| {
         let jobs: Vec<Cells> = jobs.collect();
-        let has_owners = *has_owners.get_or_insert_with(|| jobs.iter().any(|cells| !cells[OWNER].is_empty()));
+        let is_empty = |column: &usize| jobs.iter().all(|cells| cells[*column].is_empty());
+        let hidden = hidden.get_or_insert_with(|| OPTIONAL.into_iter().filter(is_empty).collect());
         let text: String = match args.json {
             true => form.value(&line) + "\n",
-            false => titles.take().into_iter().chain(jobs).map(|cells| row(&cells, width, has_owners) + "\n").collect(),
+            false => titles.take().into_iter().chain(jobs).map(|cells| row(&cells, width, hidden) + "\n").collect(),
         };
         Ok(out.write_all(text.as_bytes())?)
     };
@@ -207,9 +209,9 @@ fn summary(answer: &JobsAnswer) -> String {
     lines.join("\n")
 }
 
-type Cells = [String; 12];
+type Cells = [String; 14];
 
-const TITLES: [&str; 12] = [
+const TITLES: [&str; 14] = [
     "JOB_ID",
     "STATUS",
     "SERVICE.METHOD",
@@ -220,19 +222,21 @@ const TITLES: [&str; 12] = [
     "DURATION",
     "EXIT",
     "OWNER",
+    "CPU",
+    "MEMORY",
     "COMMAND",
     "REASON",
 ];
 
 /// Widths of all columns but the last. They are fixed because each page is printed as it arrives. A longer cell shifts
 /// the rest of its line.
-const WIDTHS: [usize; 11] = [16, 9, 14, 7, 6, 8, 10, 8, 4, 8, 24];
+const WIDTHS: [usize; 13] = [16, 9, 14, 7, 6, 8, 10, 8, 4, 8, 6, 9, 24];
 
-/// This column is shown only if a job of the first page has an owner.
-const OWNER: usize = 9;
+/// The columns that are shown only if a job of the first page has a value for them.
+const OPTIONAL: [usize; 3] = [9, 10, 11];
 
 /// The columns that a narrow terminal omits, in this order, to leave room for the command.
-const DISPENSABLE: [usize; 4] = [4, 3, 2, 6];
+const DISPENSABLE: [usize; 6] = [4, 3, 2, 6, 10, 11];
 
 /// The row of a job. An older master has no records.
 fn cells(job: &JobView, record: Option<&JobRecord>) -> Cells {
@@ -255,14 +259,16 @@ fn cells(job: &JobView, record: Option<&JobRecord>) -> Cells {
         record.and_then(|it| it.duration).map(age_text).unwrap_or_default(),
         record.and_then(|it| it.exit).map(|code| code.to_string()).unwrap_or_default(),
         record.and_then(|it| it.options.owner.clone()).unwrap_or_default(),
+        record.and_then(|it| it.cpu).map(age_text).unwrap_or_default(),
+        record.and_then(|it| it.peak_memory).map(bytes_text).unwrap_or_default(),
         record.map(|it| quote(&work_text(it), 200)).unwrap_or_default(),
         job.reason.clone().unwrap_or_default(),
     ]
 }
 
-fn row(cells: &Cells, width: u16, has_owners: bool) -> String {
+fn row(cells: &Cells, width: u16, hidden: &[usize]) -> String {
     let mut shown: Vec<(usize, usize)> = WIDTHS.into_iter().enumerate().collect();
-    shown.retain(|(at, _)| has_owners || *at != OWNER);
+    shown.retain(|(at, _)| !hidden.contains(at));
     for column in DISPENSABLE {
         if shown.iter().map(|(_, width)| width + 2).sum::<usize>() > width.into() {
             shown.retain(|(at, _)| *at != column);

@@ -97,19 +97,6 @@ pub(crate) fn role_text(role: &str, leads: bool) -> String {
     if leads { format!("{role}, leads") } else { role.to_owned() }
 }
 
-/// `640 B`, `12.5 KiB`, `1.0 GiB`.
-pub(crate) fn bytes_text(bytes: u64) -> String {
-    let mut amount = bytes as f64;
-    let mut unit = "B";
-    for next in ["KiB", "MiB", "GiB", "TiB"] {
-        if amount < 1024.0 {
-            break;
-        }
-        (amount, unit) = (amount / 1024.0, next);
-    }
-    if unit == "B" { format!("{bytes} B") } else { format!("{amount:.1} {unit}") }
-}
-
 /// `0.42 ms`, `120 ms`.
 pub(crate) fn rtt_text(rtt: Duration) -> String {
     let millis = millis(rtt);
@@ -425,7 +412,7 @@ mod tests {
 
     #[test]
     fn bytes_have_the_unit_that_suits_them() {
-        let texts = [0, 1023, 1024, 12_800, 1 << 30, u64::MAX].map(bytes_text);
+        let texts = [0, 1023, 1024, 12_800, 1 << 30, u64::MAX].map(mutirao_wire::text::bytes_text);
         assert_eq!(texts, ["0 B", "1023 B", "1.0 KiB", "12.5 KiB", "1.0 GiB", "16777216.0 TiB"]);
     }
 }

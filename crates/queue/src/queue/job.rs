@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mutirao_machine::{JobEnd, StoredState};
 use mutirao_wire::time::{Backoff, Seconds, Time, micros};
+use mutirao_wire::usage::Usage;
 use mutirao_wire::{
     JobId, JobOptions, JobStatus, JobView, Json, MAX_QUOTE, ServerId, ServiceName, StoredOptions, quote,
 };
@@ -283,6 +284,12 @@ impl Job {
         Some((self.since.before(took), took))
     }
 
+    /// What the command has used in the attempt in which the job ended.
+    pub(super) fn usage(&self) -> Option<Usage> {
+        let State::Ended(end) = &self.state else { return None };
+        Usage::of(end.result.as_ref()?)
+    }
+
     /// Why the attempt before that one failed.
     pub(super) fn earlier_failure(&self) -> Option<&str> {
         if self.running().is_some() { self.why.as_deref() } else { self.rare.as_ref()?.earlier.as_deref() }
@@ -485,7 +492,10 @@ impl Job {
         let status = self.status()?;
         let (worker, result, reason) = match &self.state {
             State::Running(run) => (Some(run.worker.clone()), None, Some(self.reason(now))),
-            State::Ended(end) => (end.worker.clone(), end.result.clone(), self.why.as_deref().map(str::to_owned)),
+            State::Ended(end) => {
+                let result = end.result.as_ref().map(Usage::removed_from);
+                (end.worker.clone(), result, self.why.as_deref().map(str::to_owned))
+            }
             _ => (None, None, Some(self.reason(now))),
         };
         Some(JobView {

@@ -55,6 +55,7 @@ impl Queue {
         };
         let (jobs, more) = self.page(&JobsQuery { list: true, status, service, after }, fits, |number, job| {
             let (view, run) = (self.listed(number, job, now)?, job.last_run(Moment::at(now)));
+            let usage = job.usage().filter(|_| view.status.is_ended());
             let mut record = literal!(JobRecord {
                 result_omitted: false,
                 params: job.params.clone(),
@@ -66,6 +67,8 @@ impl Queue {
                 started: run.map(|(begun, _)| Moment::at(now).since(begun)),
                 duration: run.map(|(_, took)| took),
                 exit: view.result.as_ref().and_then(|result| result.member("EXIT")?.as_str().parse().ok()),
+                cpu: usage.map(|usage| usage.cpu),
+                peak_memory: usage.map(|usage| usage.peak_memory),
                 past: self.past(number, now),
                 view,
             });

@@ -61,7 +61,7 @@ impl Process {
         let (stdout, output) = io::pipe()?;
         let (stderr, errors) = io::pipe()?;
         let streams = [Some(input.into()), Some(output.into()), Some(errors.into())];
-        let rules = Rules { memory: manifest.memory, ..Rules::with_grace(STOP_GRACE) };
+        let rules = Rules { address_space: manifest.memory, ..Rules::with_grace(STOP_GRACE) };
         let (tree, mut ending) = Tree::spawn(&manifest.command(), streams, rules)?;
         let Some(id) = ending.started() else {
             return Err(ending.wait().err().unwrap_or_else(|| io::Error::other("its guard process was killed")));

@@ -16,6 +16,7 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait, waitpid};
 use super::deadlines::{Deadlines, Step};
 use super::link::{Link, Order, Report, Start};
 use super::members::{self, Members};
+use super::meter::Meter;
 use super::this_process::{TIED, myself, now};
 use super::{Rules, children};
 
@@ -65,6 +66,9 @@ struct Kept {
     passed_term_at: Option<Time>,
     killed_at: Option<Time>,
     left_behind: Vec<String>,
+    meter: Option<Meter>,
+    /// The first process, while the owner has not been told of it.
+    unreported: Option<Pid>,
 }
 
 impl Guard {
@@ -90,6 +94,8 @@ impl Guard {
             if tree.reap() {
                 break;
             }
+            self.report_start(&mut tree);
+            tree.measure_if_due(now());
             if had_first && tree.members.first.is_none() {
                 self.report(&Report::FirstEnded);
                 tree.stop_the_rest(now());
@@ -104,8 +110,24 @@ impl Guard {
                 break;
             }
         }
-        let Kept { status, stopped, left_behind, killed_at, .. } = tree;
-        self.report(&Report::Ended { status, stopped, killed: killed_at.is_some(), left_behind, survivors });
+        let Kept { status, stopped, left_behind, killed_at, meter, .. } = tree;
+        let usage = meter.as_ref().and_then(Meter::usage);
+        let excess = meter.as_ref().and_then(Meter::excess);
+        self.report(&Report::Ended {
+            status,
+            stopped,
+            killed: killed_at.is_some(),
+            left_behind,
+            survivors,
+            usage,
+            excess,
+        });
+    }
+
+    fn report_start(&self, tree: &mut Kept) {
+        if let Some(first) = tree.unreported.take() {
+            self.report(&Report::Started(first.as_raw_nonzero().get()));
+        }
     }
 
     fn start(&mut self, start: Start) -> io::Result<Kept> {
@@ -120,10 +142,11 @@ impl Guard {
         let is_process = self.children.is_some();
         let mut command = command_of(&start, is_process);
         command.stdin(input).stdout(output).stderr(errors);
+        let meter = rules.is_measured.then(|| Meter::new(rules.memory, is_process));
         let first = Pid::from_child(&children::start(&mut command)?);
         #[cfg(target_os = "linux")]
-        if rules.memory.is_some() {
-            let limit = rustix::process::Rlimit { current: rules.memory, maximum: rules.memory };
+        if rules.address_space.is_some() {
+            let limit = rustix::process::Rlimit { current: rules.address_space, maximum: rules.address_space };
             // This fails if the process has ended or has changed its user, or if its limit is lower already.
             let _ = rustix::process::prlimit(Some(first), rustix::process::Resource::As, limit);
         }
@@ -134,10 +157,9 @@ impl Guard {
         };
         #[cfg(not(target_os = "linux"))]
         let first_ends = None;
-        self.report(&Report::Started(first.as_raw_nonzero().get()));
         let guard = (is_process && cfg!(target_os = "linux")).then(|| std::process::id().cast_signed());
         let group = rules.group.is_none().then_some(first);
-        Ok(Kept {
+        let mut tree = Kept {
             rules,
             members: Members { guard, first: Some(first), group, mark: start.mark },
             deadlines: Deadlines::new(rules.lease),
@@ -148,7 +170,13 @@ impl Guard {
             passed_term_at: None,
             killed_at: None,
             left_behind: Vec::new(),
-        })
+            meter,
+            unreported: Some(first),
+        };
+        if !rules.is_measured {
+            self.report_start(&mut tree);
+        }
+        Ok(tree)
     }
 
     /// Carries out the orders that have arrived.
@@ -167,7 +195,8 @@ impl Guard {
     fn sleep(&mut self, tree: &mut Kept) {
         let hears_first = self.children.is_some() || tree.first_ends.is_some();
         let hears_end = if tree.members.first.is_some() { hears_first } else { tree.members.guard.is_some() };
-        let mut until = tree.deadlines.next();
+        let next_look = tree.meter.as_ref().map_or(Time::FAR, |meter| meter.next_look);
+        let mut until = tree.deadlines.next().min(next_look);
         if !hears_end || tree.killed_at.is_some() {
             until = until.min(now() + LOOK_AGAIN);
         }
@@ -198,7 +227,7 @@ fn command_of(start: &Start, is_process: bool) -> Command {
             tied.arg(std::process::id().to_string());
             tied
         }
-        None => Command::new(words.next().cloned().unwrap_or_default()),
+        None => Command::new(words.next().map(AsRef::as_ref).unwrap_or_default()),
     };
     command.args(words).process_group(start.rules.group.unwrap_or(0));
     for (name, value) in &start.variables {
@@ -208,7 +237,7 @@ fn command_of(start: &Start, is_process: bool) -> Command {
         };
     }
     if let Some(dir) = &start.dir {
-        command.current_dir(dir);
+        command.current_dir(dir.as_ref());
     }
     members::mark(&mut command, &start.mark);
     command
@@ -223,6 +252,15 @@ impl Kept {
         let last = lines.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
         if let Some(lease) = last.and_then(|line| serde_json::from_slice(line).ok()) {
             self.deadlines.extend(lease);
+        }
+    }
+
+    /// Looks at the memory, and kills a tree that has too much. With a grace time, it could take still more.
+    fn measure_if_due(&mut self, now: Time) {
+        let Some(meter) = self.meter.as_mut().filter(|meter| now >= meter.next_look) else { return };
+        meter.look(&self.members);
+        if meter.excess().is_some() {
+            self.deadlines.stop(now, now);
         }
     }
 

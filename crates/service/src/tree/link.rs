@@ -13,6 +13,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use mutirao_wire::time::Time;
+use mutirao_wire::usage::Usage;
 use rustix::io::retry_on_intr;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
@@ -40,24 +41,45 @@ pub(super) enum Order {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Start {
     /// The program and its arguments.
-    pub(super) words: Vec<OsString>,
+    pub(super) words: Vec<Word>,
     /// A variable without a value is removed.
-    pub(super) variables: Vec<(OsString, Option<OsString>)>,
-    pub(super) dir: Option<OsString>,
+    pub(super) variables: Vec<(Word, Option<Word>)>,
+    pub(super) dir: Option<Word>,
     pub(super) mark: String,
     pub(super) rules: Rules,
+}
+
+/// A text of the system. Most are UTF-8, which is much shorter in JSON than a list of bytes.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Word {
+    Text(String),
+    Bytes(OsString),
+}
+
+impl Word {
+    fn of(word: &OsStr) -> Word {
+        word.to_str().map_or_else(|| Word::Bytes(word.to_owned()), |text| Word::Text(text.to_owned()))
+    }
+}
+
+impl AsRef<OsStr> for Word {
+    fn as_ref(&self) -> &OsStr {
+        match self {
+            Word::Text(text) => text.as_ref(),
+            Word::Bytes(bytes) => bytes,
+        }
+    }
 }
 
 impl Start {
     /// Fails if the command contains a null byte.
     pub(super) fn of(command: &Command, rules: Rules) -> io::Result<Start> {
-        let words: Vec<OsString> =
-            [command.get_program()].into_iter().chain(command.get_args()).map(Into::into).collect();
-        if words.iter().any(|word| word == NULL_BYTE) {
+        let words: Vec<Word> = [command.get_program()].into_iter().chain(command.get_args()).map(Word::of).collect();
+        if words.iter().any(|word| word.as_ref() == NULL_BYTE) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the command contains a null byte"));
         }
-        let variables = command.get_envs().map(|(name, value)| (name.into(), value.map(OsStr::to_owned))).collect();
-        let dir = command.get_current_dir().map(Into::into);
+        let variables = command.get_envs().map(|(name, value)| (Word::of(name), value.map(Word::of))).collect();
+        let dir = command.get_current_dir().map(|dir| Word::of(dir.as_os_str()));
         Ok(Start { words, variables, dir, mark: uuid::Uuid::new_v4().simple().to_string(), rules })
     }
 }
@@ -65,14 +87,22 @@ impl Start {
 /// A message from the guard to the owner.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Report {
-    /// The first process has this id.
+    /// The first process has this id. A measured tree that ends at once omits this report, which would wake the owner.
     Started(i32),
     /// Nothing was started. `code` is the system's number of the error. This report is final.
     Failed { code: Option<i32>, text: String },
     /// The first process has ended, but others still run.
     FirstEnded,
     /// This report is final. `survivors` are processes that KILL has not ended; the guard exits if there are any.
-    Ended { status: Option<i32>, stopped: bool, killed: bool, left_behind: Vec<String>, survivors: Vec<String> },
+    Ended {
+        status: Option<i32>,
+        stopped: bool,
+        killed: bool,
+        left_behind: Vec<String>,
+        survivors: Vec<String>,
+        usage: Option<Usage>,
+        excess: Option<u64>,
+    },
 }
 
 /// One end of the socket, with what has arrived on it.

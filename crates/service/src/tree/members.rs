@@ -28,6 +28,8 @@ struct Entry {
     started: u64,
     /// Whether the process has ended but has not been reaped.
     is_zombie: bool,
+    /// The pages that it has in memory, including those of files and those that it shares.
+    resident: u64,
 }
 
 /// What identifies the processes of a tree.
@@ -71,6 +73,20 @@ impl Members {
     /// Like [`Members::running`], for those that cannot be signalled because they have changed their user.
     pub(super) fn unstoppable(&self) -> Vec<String> {
         self.named(|answer| answer == Err(Errno::PERM))
+    }
+
+    /// The memory of all processes together, in bytes. Pages that they share count once, and those of files not at all.
+    /// That is slow to find out, so the result is only an upper bound if that is at most `known`.
+    pub(super) fn memory_if_above(&self, known: u64) -> u64 {
+        let found = self.find();
+        let resident = |entry: &Entry| entry.resident.saturating_mul(rustix::param::page_size() as u64);
+        let bound = found.values().map(resident).sum();
+        if bound <= known {
+            return bound;
+        }
+        let exact = |id: i32| own_share(&fs::read_to_string(format!("/proc/{id}/smaps_rollup")).ok()?);
+        // A process that has changed its user hides the exact figure.
+        found.keys().map(|id| exact(*id).or_else(|| Some(resident(&read(*id)?))).unwrap_or(0)).sum()
     }
 
     /// `counts` gets the system's answer to the question whether a signal could be sent.
@@ -181,7 +197,17 @@ fn parse(stat: &[u8]) -> Option<Entry> {
         parent: fields.get(1)?.parse().ok()?,
         group: fields.get(2)?.parse().ok()?,
         started: fields.get(19)?.parse().ok()?,
+        resident: fields.get(21)?.parse().ok()?,
     })
+}
+
+/// Reads the share of a process in memory that belongs to no file from `/proc/ID/smaps_rollup`, in bytes.
+fn own_share(rollup: &str) -> Option<u64> {
+    let kib = |name: &str| {
+        let text = rollup.lines().find_map(|line| line.strip_prefix(name))?;
+        text.trim_end_matches("kB").trim().parse::<u64>().ok()
+    };
+    Some((kib("Pss_Anon:")? + kib("Pss_Shmem:")? + kib("SwapPss:").unwrap_or(0)) * 1024)
 }
 
 /// Whether the initial environment of a process contains the mark.
@@ -199,7 +225,14 @@ mod tests {
     #[test]
     fn a_process_is_read_whatever_its_name_is() {
         let tail = "S 7 8 9 0 -1 4194304 1 2 3 4 5 6 7 8 20 0 1 0 12345 1000 20";
-        let expected = |name: &str| Entry { name: name.into(), parent: 7, group: 8, started: 12345, is_zombie: false };
+        let expected = |name: &str| Entry {
+            name: name.into(),
+            parent: 7,
+            group: 8,
+            started: 12345,
+            is_zombie: false,
+            resident: 20,
+        };
         for name in ["sh", "a) Z 1 1", "((", "x y"] {
             assert_eq!(parse(format!("42 ({name}) {tail}").as_bytes()), Some(expected(name)));
         }

@@ -32,6 +32,8 @@ mod link;
 #[cfg(unix)]
 mod members;
 #[cfg(unix)]
+mod meter;
+#[cfg(unix)]
 mod this_process;
 #[cfg(unix)]
 mod unix;
@@ -52,6 +54,7 @@ pub use children::adopt_orphans;
 #[cfg(unix)]
 pub use children::raise_descriptor_limit;
 use mutirao_wire::time::Time;
+use mutirao_wire::usage::Usage;
 use serde::{Deserialize, Serialize};
 #[cfg(unix)]
 pub use this_process::{is_ignored, now};
@@ -84,13 +87,25 @@ pub struct Rules {
     /// The process group that the first process joins. `None`: it leads its own. Needs Linux.
     pub group: Option<i32>,
     /// The limit for the address space of each process, in bytes. Needs Linux.
+    pub address_space: Option<u64>,
+    /// Whether [`End::usage`] is wanted. Needs Unix.
+    pub is_measured: bool,
+    /// A measured tree is killed when its processes have more memory than this together, in bytes. Needs Linux.
     pub memory: Option<u64>,
 }
 
 impl Rules {
     /// The rules for a tree without a lease and without limits. It outlives its owner by a second at most.
     pub fn with_grace(grace: Duration) -> Rules {
-        Rules { grace, grace_without_owner: Duration::from_secs(1), lease: None, group: None, memory: None }
+        Rules {
+            grace,
+            grace_without_owner: Duration::from_secs(1),
+            lease: None,
+            group: None,
+            address_space: None,
+            is_measured: false,
+            memory: None,
+        }
     }
 }
 
@@ -115,6 +130,10 @@ pub struct End {
     pub killed: bool,
     /// The id and name of some processes that had to be stopped after the first one had ended by itself.
     pub left_behind: Vec<String>,
+    /// What a measured tree has used. `None` if its guard was a thread.
+    pub usage: Option<Usage>,
+    /// The memory for which the tree was killed, in bytes.
+    pub excess: Option<u64>,
 }
 
 mod micros {

@@ -21,7 +21,7 @@ use rustix::process::{Pid, Signal};
 use super::link::{Link, Order, Report, Start, line};
 use super::members::Members;
 use super::this_process::{GUARD, myself, now};
-use super::{End, Lease, Rules, Streams, children, guard};
+use super::{End, Lease, Rules, Streams, children, guard, meter};
 
 /// How long a dropped tree is waited for.
 const DROP_TAKES: Duration = Duration::from_secs(1);
@@ -112,10 +112,10 @@ impl Tree {
             streams.push(reader.into());
             extensions = Some(writer);
         }
-        let streams: Vec<BorrowedFd<'_>> = streams.iter().map(AsFd::as_fd).collect();
-        let guard = match SPARE.take().filter(|spare| spare.link.send(&order, &streams).is_ok()) {
+        let sent: Vec<BorrowedFd<'_>> = streams.iter().map(AsFd::as_fd).collect();
+        let guard = match SPARE.take().filter(|spare| spare.link.send(&order, &sent).is_ok()) {
             Some(spare) => spare,
-            None => Guard::start().and_then(|guard| guard.link.send(&order, &streams).map(|()| guard))?,
+            None => Guard::start().and_then(|guard| guard.link.send(&order, &sent).map(|()| guard))?,
         };
         let id = guard.process.as_ref().map(|process| process.id().cast_signed());
         let members = Members { guard: id, first: None, group: None, mark };
@@ -129,6 +129,7 @@ impl Tree {
             id: None,
             has_first: true,
             end: None,
+            _outputs: if rules.is_measured { streams.split_off(1) } else { Vec::new() },
         };
         Ok((Tree { shared, extensions }, ending))
     }
@@ -203,6 +204,8 @@ pub struct Ending {
     /// Whether the first process has not ended.
     has_first: bool,
     end: Option<io::Result<End>>,
+    /// The outputs of a measured tree stay open here. Its end then wakes the owner once, and not for each of them too.
+    _outputs: Vec<OwnedFd>,
 }
 
 impl Ending {
@@ -276,7 +279,8 @@ impl Ending {
             }
             input = input.filter(|_| self.end.is_none()).and_then(write_some);
         }
-        SPARE.set(self.guard.take());
+        let usage = self.end.as_ref().and_then(|end| end.as_ref().ok()?.usage);
+        SPARE.set(self.guard.take().filter(|_| usage.is_none_or(meter::leaves_guard_usable)));
         self.wait()
     }
 
@@ -294,11 +298,12 @@ impl Ending {
                 Report::FirstEnded => self.has_first = false,
                 Report::Failed { code: Some(code), .. } => self.conclude(Err(io::Error::from_raw_os_error(code))),
                 Report::Failed { text, .. } => self.conclude(Err(io::Error::new(io::ErrorKind::InvalidInput, text))),
-                Report::Ended { status, stopped, killed, left_behind, survivors } => {
+                Report::Ended { status, stopped, killed, left_behind, survivors, usage, excess } => {
                     if !survivors.is_empty() {
                         log::warn!("these processes cannot be stopped and go on: {}", survivors.join(", "));
                     }
-                    self.conclude(Ok(End { status: status.map(ExitStatus::from_raw), stopped, killed, left_behind }));
+                    let status = status.map(ExitStatus::from_raw);
+                    self.conclude(Ok(End { status, stopped, killed, left_behind, usage, excess }));
                 }
             }
         }

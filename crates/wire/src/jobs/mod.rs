@@ -10,3 +10,4 @@ mod newer;
 pub(crate) mod records;
 pub(crate) mod stats;
 pub(crate) mod target;
+pub mod usage;

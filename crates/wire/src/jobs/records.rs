@@ -59,6 +59,10 @@ declare! {
         pub duration: Option<Duration> = "DURATION_MS",
         /// `EXIT`: the exit code of a command.
         pub exit: Option<u32> = "EXIT",
+        /// `CPU_MS`: the CPU time of a command's processes in the attempt that has ended the job.
+        pub cpu: Option<Duration> = "CPU_MS",
+        /// `PEAK_MEMORY`: the most memory that they had at one time, in bytes.
+        pub peak_memory: Option<u64> = "PEAK_MEMORY",
         /// `PAST`: how long and why the job waited, and why an earlier attempt failed.
         pub past: Option<String> = "PAST" as Sentence<600>,
     }

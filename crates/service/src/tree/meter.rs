@@ -1,0 +1,92 @@
+//! Measures the CPU time and the memory of a tree, and tells when it has more memory than it may.
+//!
+//! The system counts the CPU time of all processes that the guard has collected, and the peak memory of the largest one.
+//! The memory of several processes together is known only from looks at `/proc`, so only Linux enforces a limit. A control
+//! group would need rights that ordinary users lack.
+
+use std::time::Duration;
+
+use mutirao_wire::time::Time;
+use mutirao_wire::usage::Usage;
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike;
+
+use super::members::Members;
+use super::this_process::now;
+
+/// The time until the first look, and the shortest between two. A command that ends earlier costs no look.
+const SOON: Duration = Duration::from_millis(20);
+
+/// The longest time between two looks.
+const SELDOM: Duration = Duration::from_secs(5);
+
+/// How fast a process can fill memory, in bytes a second. The next look comes before the limit can be passed at this rate.
+const FILL_RATE: u64 = 2 << 30;
+
+/// Looks take at most this part of the time. Those at many processes, or at much memory, are slow.
+const COST_DIVISOR: u32 = 20;
+
+/// The system's peak is that of the largest process that a guard has ever started, and each begins as large as the guard.
+/// Up to this many bytes it is therefore only an upper bound. After a larger peak, the guard is replaced.
+const NEGLIGIBLE: u64 = 32 << 20;
+
+/// The measurements of one tree.
+pub(super) struct Meter {
+    /// What the guard's earlier trees have used. `None` if the guard is a thread, whose process has other children too.
+    before: Option<Usage>,
+    limit: Option<u64>,
+    begun: Time,
+    /// The most memory that a look has found, in bytes.
+    peak: u64,
+    pub(super) next_look: Time,
+}
+
+impl Meter {
+    /// Begins to measure a tree that may have `limit` bytes of memory.
+    pub(super) fn new(limit: Option<u64>, is_process: bool) -> Meter {
+        let begun = now();
+        Meter { before: of_children().filter(|_| is_process), limit, begun, peak: 0, next_look: begun + SOON }
+    }
+
+    /// Looks at the memory of the tree, and plans the next look.
+    pub(super) fn look(&mut self, members: &Members) {
+        let looked_at = now();
+        let memory = members.memory_if_above(self.peak);
+        self.peak = self.peak.max(memory);
+        let mut pause = (looked_at.since(self.begun) / 2).min(SELDOM);
+        if let Some(limit) = self.limit {
+            let room = limit.saturating_sub(memory);
+            pause = pause.min(Duration::from_millis(room / (FILL_RATE / 1000)));
+        }
+        let cost = now().since(looked_at);
+        self.next_look = looked_at + pause.max(SOON).max((cost * COST_DIVISOR).min(SELDOM));
+    }
+
+    /// The memory that the tree was found with, in bytes, if that is more than its limit.
+    pub(super) fn excess(&self) -> Option<u64> {
+        self.limit.filter(|limit| self.peak > *limit).map(|_| self.peak)
+    }
+
+    /// What the tree has used, once all its processes are collected.
+    pub(super) fn usage(&self) -> Option<Usage> {
+        let before = self.before?;
+        let after = of_children()?;
+        let is_look_better = after.peak_memory <= NEGLIGIBLE && self.peak > 0;
+        let peak_memory = if is_look_better { self.peak } else { after.peak_memory.max(self.peak) };
+        Some(Usage { cpu: after.cpu.saturating_sub(before.cpu), peak_memory })
+    }
+}
+
+/// Whether a guard whose tree has used this much can measure another tree.
+pub(super) fn leaves_guard_usable(usage: Usage) -> bool {
+    usage.peak_memory <= NEGLIGIBLE
+}
+
+/// What all collected children of this process have used.
+fn of_children() -> Option<Usage> {
+    let counted = getrusage(UsageWho::RUSAGE_CHILDREN).ok()?;
+    let micros = u64::try_from((counted.user_time() + counted.system_time()).num_microseconds()).ok()?;
+    let unit = if cfg!(target_vendor = "apple") { 1 } else { 1024 };
+    let peak_memory = u64::try_from(counted.max_rss()).ok()?.saturating_mul(unit);
+    Some(Usage { cpu: Duration::from_micros(micros), peak_memory })
+}
