@@ -2,8 +2,13 @@
 
 use std::time::Duration;
 
+use super::timers::TimerOwner;
 use mutirao_core::{CoreInput, CoreOutput};
-use mutirao_machine::{GroupWrite, Input, JobWrite, LinkId, LogLevel, LogTicket, Outcome, Output, Run, Ticket};
+use mutirao_machine::{
+    GroupWrite, Input, JobWrite, LinkId, LogLevel, LogTicket, Outcome, Output, Run, StoredState, Ticket,
+};
+use mutirao_wire::time::Time;
+use mutirao_wire::usage::Usage;
 use mutirao_wire::{Address, Body, Message, Session};
 
 use super::inside::INSIDE_LINK;
@@ -12,6 +17,15 @@ use crate::browsers::questions::OWN_LINK;
 use crate::limits::OUTPUTS_PER_INPUT;
 use crate::sockets::connection::Phase;
 use crate::sockets::dialer::{Context, Dialled};
+
+/// While jobs wait for a slot, the ends of commands are gathered for this long and stored together. The next job does not
+/// wait for that, and a sync for each end would cost a sixth of what a short command costs.
+const GATHER_ENDS: Duration = Duration::from_millis(10);
+
+fn is_end_of_command(write: &JobWrite) -> bool {
+    let JobWrite::State { state: StoredState::Ended(end), .. } = write else { return false };
+    end.result.as_ref().and_then(Usage::of).is_some()
+}
 
 impl Reactor {
     /// Passes one input to the node and carries out the resulting outputs.
@@ -256,10 +270,16 @@ impl Reactor {
     }
 
     fn write(&mut self, ticket: Ticket, write: Box<JobWrite>) {
+        let may_wait = is_end_of_command(&write) && self.node.view().waiting_lanes().next().is_some();
         match &mut self.jobs {
             Some(jobs) => {
                 jobs.push(ticket, write);
-                self.pushed = true;
+                if !may_wait {
+                    self.pushed = true;
+                } else if self.flush_at == Time::FAR {
+                    self.flush_at = self.now + GATHER_ENDS;
+                    self.timers.arm(self.flush_at, TimerOwner::Flush);
+                }
             }
             None => {
                 let reason = "this node was started without a job store".to_owned();
@@ -301,6 +321,7 @@ impl Reactor {
         if !std::mem::take(&mut self.pushed) {
             return;
         }
+        self.timers.cancel(std::mem::replace(&mut self.flush_at, Time::FAR), TimerOwner::Flush);
         // The group first, because other masters wait for its votes and entries.
         if let Some(group) = &mut self.group {
             group.flush();

@@ -127,6 +127,8 @@ pub(crate) struct Reactor {
     pub(crate) group: Option<Box<dyn GroupLog>>,
     /// Writes for the job store or the group store were queued in this turn.
     pub(crate) pushed: bool,
+    /// When the queued writes that may wait are made durable. [`Time::FAR`] if there are none.
+    pub(crate) flush_at: Time,
     pub(crate) services: Option<Box<dyn Services>>,
     pub(crate) processes: crate::work::instances::Processes,
     pub(crate) launcher: Option<crate::work::instances::Launcher>,
@@ -302,6 +304,7 @@ impl Reactor {
             jobs,
             group,
             pushed: false,
+            flush_at: Time::FAR,
             services,
             processes: Default::default(),
             launcher,
@@ -562,6 +565,7 @@ impl Reactor {
                 TimerOwner::Dial(key) => self.dial(|dialer, context| dialer.expired(key as usize, context)),
                 TimerOwner::Acceptor => self.accept(),
                 TimerOwner::Polls => self.start_polls(),
+                TimerOwner::Flush => self.pushed = true,
                 // The end of the turn checks the time.
                 TimerOwner::Stop | TimerOwner::History | TimerOwner::Registry => {}
             }

@@ -18,6 +18,8 @@ pub(crate) enum TimerOwner {
     Polls,
     /// The next write of the history.
     History,
+    /// The writes of jobs that were gathered.
+    Flush,
     /// The deadline for stopping.
     Stop,
 }
