@@ -18,6 +18,9 @@
 //! | `files large` | 1 GiB to a worker and back: the memory of the master, and the latency of durable small jobs meanwhile | |
 //! | `files photo` | 1 MiB to a worker and back, from the start of the command to its end | gearman |
 //! | `everyday` | retries, lists, results, TERM, a lock and a timetable, from the command line; about five minutes | GNU parallel, pueue, rq, flock, crond of BusyBox |
+//! | `batches commands` | 10,000 times `true` through `node each`, with a master and a worker of four slots | `xargs -P 4` |
+//! | `batches sweep` | how often the 100 MB input of 500 jobs crosses the network, with three workers | |
+//! | `batches client` | the peak memory of `node each` for 100,000 and for 1,000,000 inputs | |
 //! | `memory` | resident memory a job of 1,000,000 queued ones of 64 bytes | |
 //!
 //! Workers of gearmand and beanstalkd run one job at a time, so many in flight are compared with many workers. The node keeps
@@ -124,8 +127,11 @@ fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
     let memory = if options.wants("memory") { Some(memory(options, node)?) } else { None };
     let files = support::files::measure(options, node, targets)?;
     let everyday = support::everyday::run(options, node, targets)?;
+    let batches = support::batches::measure(options, node, targets)?;
     let measurements: Vec<_> = measured.iter().map(Measurement::json).collect();
-    Ok(json!({"measurements": measurements, "memory": memory, "everyday": everyday, "files": files}))
+    Ok(
+        json!({"measurements": measurements, "memory": memory, "everyday": everyday, "files": files, "batches": batches}),
+    )
 }
 
 /// Runs interleaved rounds of several servers, on one core where little is in flight or that is what is measured.

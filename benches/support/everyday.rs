@@ -150,8 +150,7 @@ pub(crate) fn run(options: &Options, node: &Path, targets: &mut Targets) -> Resu
         let mut times = vec![Vec::new(); ways.len()];
         for _ in 0..if options.smoke || task.name == TIMETABLE { 1 } else { 3 } {
             for ((tool, prepare, timed), times) in ways.iter().zip(&mut times) {
-                let script = format!("{prepare}\nbegan=$EPOCHREALTIME\n{timed}\necho $began $EPOCHREALTIME >&3");
-                let time = round(node, jobs, &format!("{PRELUDE}{script}\n{}", task.check));
+                let time = timed_round(node, jobs, prepare, timed, task.check);
                 times.push(time.map_err(|why| format!("{name}, with {tool}: {why}"))?);
             }
         }
@@ -183,11 +182,17 @@ fn is_usable(tool: &str) -> bool {
     usable
 }
 
-/// Runs a script, and returns the seconds between the two times that it prints.
-fn round(node: &Path, jobs: usize, script: &str) -> Result<f64, Failure> {
+/// Runs the three parts of a script, and returns the seconds that the second one takes.
+pub(super) fn timed_round(node: &Path, jobs: usize, prepare: &str, timed: &str, check: &str) -> Result<f64, Failure> {
+    round(node, jobs, &format!("{prepare}\nbegan=$EPOCHREALTIME\n{timed}\necho $began $EPOCHREALTIME >&3\n{check}"))
+}
+
+/// Runs a script after the prelude. It prints two numbers to descriptor 3, and their difference is returned.
+pub(super) fn round(node: &Path, jobs: usize, script: &str) -> Result<f64, Failure> {
+    let script = format!("{PRELUDE}{script}");
     let directory = tempfile::tempdir()?;
     let mut bash = Command::new("timeout");
-    bash.args(["-k", "5", "120", "bash", "-c", script]).current_dir(directory.path()).stdin(Stdio::null());
+    bash.args(["-k", "5", "120", "bash", "-c", &script]).current_dir(directory.path()).stdin(Stdio::null());
     // Variables of the user could lead a tool to its real daemon.
     bash.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default()).env("NODE", node.canonicalize()?);
     let output = bash.env("PORT", free_port().to_string()).env("N", jobs.to_string()).output()?;

@@ -21,6 +21,7 @@
 #![allow(dead_code, reason = "each bench uses its part of this")]
 
 pub(crate) mod backends;
+pub(crate) mod batches;
 pub(crate) mod broker;
 pub(crate) mod cluster;
 pub(crate) mod commits;
