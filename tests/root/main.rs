@@ -7,6 +7,7 @@ mod full_disk;
 mod histories;
 #[path = "../support/history/mod.rs"]
 mod history;
+mod labs;
 mod loan_cuts;
 #[path = "../support/mod.rs"]
 mod support;
