@@ -65,7 +65,7 @@ pub mod time;
 pub mod wire;
 
 #[doc(inline)]
-pub use mutirao_api::{Changes, Client, Error, Events, Lock, Master, Member, Setup, StartError, Worker};
+pub use mutirao_api::{Changes, Client, Error, Events, Lock, Master, Member, Setup, StartError, Upload, Worker};
 #[doc(inline)]
 pub use mutirao_auth::{Claims, Secret, TokenRequest, TokenRole, inspect};
 #[doc(inline)]
@@ -78,8 +78,8 @@ pub use mutirao_store::SealKey;
 pub use mutirao_wire::shared::{Change, Entry, Version};
 #[doc(inline)]
 pub use mutirao_wire::{
-    Address, Event, EventKind, JobId, JobOutput, JobStatus, JobView, JobsQuery, Json, NodeEntry, ServerId, ServiceName,
-    ServiceOffer, Stream, Submit, Token,
+    Address, Event, EventKind, JobId, JobOptions, JobOutput, JobStatus, JobView, JobsQuery, Json, NodeEntry, ServerId,
+    ServiceName, ServiceOffer, Stream, Submit, Token,
 };
 #[doc(no_inline)]
 pub use serde_json::{Value, json};

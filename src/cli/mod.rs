@@ -307,6 +307,7 @@ fn without_foreign_variables(command: clap::Command) -> clap::Command {
 }
 
 fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
+    job::files::show_transfers();
     let args = job::each_inputs::shield_negative_values(node_args::address_first(args.into_iter().collect()));
     let typed: Vec<String> = args.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     // The definitions are most of the time of a short command, so they are not cloned. Errors make them again.

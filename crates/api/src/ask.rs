@@ -64,6 +64,9 @@ pub enum AskError {
     /// The master went away before it had answered a submission with this key. It may have accepted the job.
     #[error("{0}; the job may have been accepted: ask for it with the key `{1}` when that master is back")]
     Unsure(Box<AskError>, String),
+    /// A file of a job cannot be read, transferred or saved.
+    #[error(transparent)]
+    Files(std::io::Error),
     /// The address of the node is not `host:port`.
     #[error(transparent)]
     Address(#[from] AddressError),

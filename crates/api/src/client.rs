@@ -1,10 +1,13 @@
 //! The client: jobs, calls, events and locks of a node, for programs.
 
 use std::fmt::Display;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_net::Certificates;
+use mutirao_wire::files::{RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{
     Address, Body, Call, CallAnswer, DEFAULT_CALL, Event, JobAnswer, JobId, JobOptions, JobOutput, JobRef, JobStatus,
     JobView, JobsQuery, Json, Submit, Target, Token, Watch,
@@ -17,6 +20,8 @@ use super::connection::Connection;
 use super::credentials::{Credentials, Login};
 use super::event_stream::{EventStream, StreamEvent};
 use super::failover::{ask_about, go_to_key};
+use super::files::inputs::{Hold, Inputs, Naming};
+use super::files::{results, save_all};
 use super::lock::Lock;
 use super::masters::{Masters, parse_addresses};
 use super::question::each_page_of_jobs;
@@ -45,6 +50,14 @@ const PATIENCE: Duration = Duration::from_secs(10);
 pub struct Client {
     pub(super) node: Connection,
     timeout: Duration,
+    /// The master that has got the last upload.
+    uploaded_to: Option<Address>,
+}
+
+/// Keeps uploaded inputs on their master while no job uses them. Drop it when the last of their jobs is submitted.
+#[must_use = "the inputs may be deleted between two jobs once this is dropped"]
+pub struct Upload {
+    _hold: Option<Hold>,
 }
 
 impl Client {
@@ -61,7 +74,7 @@ impl Client {
 
     #[doc(hidden)]
     pub fn over(node: Connection) -> Client {
-        Client { node, timeout: DEFAULT_CALL }
+        Client { node, timeout: DEFAULT_CALL, uploaded_to: None }
     }
 
     /// How long to wait for a connection, and for each answer that is due at once. Default 10 s.
@@ -107,7 +120,44 @@ impl Client {
     ///
     /// [`ConnectionError::OlderMaster`]: crate::connection::ConnectionError::OlderMaster
     pub fn submit_with(&mut self, job: Submit, options: &JobOptions) -> Result<JobView, Error> {
+        match self.uploaded_to.as_ref().filter(|_| options.files.is_some()) {
+            Some(master) => self.node.move_to(master),
+            None => _ = self.node.roam(),
+        }
         self.requiring(options.newer_option(&job), |client| client.send_job(job, options))
+    }
+
+    /// Uploads files and directories once, and names them in `options`, for any number of jobs. Set the other options
+    /// first, so that nothing is sent to a master that is too old for them.
+    ///
+    /// A job finds a relative path as it is given here, and any other under its last part. Without any path, the jobs get
+    /// an empty directory for their outputs. Jobs with files go to the master that has got the last upload.
+    pub fn upload(&mut self, paths: &[&Path], options: &mut JobOptions) -> Result<Upload, Error> {
+        let paths: Vec<PathBuf> = paths.iter().map(PathBuf::from).collect();
+        let inputs = Inputs::find(&paths, Naming::AsTyped).map_err(Error::Files)?;
+        self.node.roam();
+        let hold = self.requiring(options.newer_option(&Submit::to("any", &Value::Null)?), |client| {
+            client.node.connect()?;
+            let hold = match inputs.is_empty() {
+                true => inputs.send(&mut client.node, options).map(|()| None),
+                false => inputs.share(&Uuid::new_v4().to_string(), &mut client.node, options),
+            };
+            hold.map_err(Error::Files)
+        })?;
+        self.uploaded_to = Some(self.node.address().clone());
+        Ok(Upload { _hold: hold })
+    }
+
+    /// Waits until a job with files has ended, in whatever way, and saves all that it has written in `dir`. The directory
+    /// is created if necessary, and files with the same names are replaced.
+    pub fn download(&mut self, job: &JobId, dir: impl AsRef<Path>) -> Result<JobView, Error> {
+        let job = self.result(job, None, Watch::No, &mut |_| ())?;
+        let remote = results(&self.node, &job.job_id);
+        let source = format!("{} {}", job.job_id, job.attempt);
+        std::fs::create_dir_all(&dir).map_err(Error::Files)?;
+        let listing = remote.list().map_err(Error::Files)?;
+        save_all(&remote, &listing, (dir.as_ref(), Path::new("")), Some(&source), &[]).map_err(Error::Files)?;
+        Ok(job)
     }
 
     /// Makes requests that only masters may get which know this option. Later requests may go to any master again.
@@ -116,16 +166,18 @@ impl Client {
         newer_option: Option<&'static str>,
         requests: impl FnOnce(&mut Client) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let outcome = self.node.roam().require(newer_option).map_err(Error::from).and_then(|()| requests(self));
+        let outcome = self.node.require(newer_option).map_err(Error::from).and_then(|()| requests(self));
         self.node.newer_option = None;
         outcome
     }
 
     fn send_job(&mut self, mut job: Submit, options: &JobOptions) -> Result<JobView, Error> {
-        if self.node.roam().connect().is_ok() {
+        if self.node.connect().is_ok() {
             self.node.look_around();
         }
-        if let Some(master) = job.key.as_ref().and_then(|key| go_to_key(&mut self.node, key)) {
+        if let Some(master) =
+            job.key.as_ref().filter(|_| options.files.is_none()).and_then(|key| go_to_key(&mut self.node, key))
+        {
             log::warn!("{master} does not answer, so it is not known whether it has a job with the same key");
         }
         job.key.get_or_insert_with(|| Uuid::new_v4().to_string());
@@ -208,6 +260,7 @@ impl Client {
         self.node.hang_up();
         let request = request.to_string();
         let newer_option = mutirao_wire::decode(request.as_bytes()).ok().and_then(|it| it.body.newer_option());
+        self.node.roam();
         let line = self.requiring(newer_option, |client| Ok(client.node.ask(&request)?))?;
         let reply = ask::accept(self.node.address(), ask::decode(self.node.address(), line)?)?;
         Ok(Json::new(reply.line.as_str()).unwrap_or_else(Json::null).value())
@@ -243,6 +296,11 @@ impl Client {
     /// The result of a job that has ended.
     fn value(&self, job: JobView) -> Result<Value, Error> {
         match &job.result {
+            Some(result) if job.status == JobStatus::Ok && result.as_str() == RESULT_IN_FILE => {
+                let mut json = Vec::new();
+                results(&self.node, &job.job_id).download(RESULT_FILE, 0, &mut json).map_err(Error::Files)?;
+                serde_json::from_slice(&json).map_err(|error| Error::Files(io::Error::other(error)))
+            }
             Some(result) if job.status == JobStatus::Ok => Ok(result.value()),
             None if job.status == JobStatus::Ok => Ok(Value::Null),
             _ => Err(Error::Job(Box::new(job))),

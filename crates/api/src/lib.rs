@@ -4,6 +4,7 @@
 //!   node           the builders Master and Worker;  member: Member, a light node for gossip
 //!   setup          all settings of a node; opens its state and its stores
 //!   client         Client: jobs, calls, events;  values: its shared values
+//!   files          uploads the inputs of jobs, and saves their outputs
 //!   lock           a lease as a lock
 //!   question       requests with one kind of answer, and lists in pages
 //!   ask            typed requests, errors, redirects;  waiting: for the end of a job;  event_stream: reconnects
@@ -17,6 +18,7 @@ pub mod connection;
 pub mod credentials;
 pub mod event_stream;
 pub mod failover;
+pub mod files;
 mod lock;
 pub mod masters;
 mod member;
@@ -28,7 +30,7 @@ mod values;
 pub mod waiting;
 
 pub use ask::AskError as Error;
-pub use client::{Client, Events};
+pub use client::{Client, Events, Upload};
 pub use lock::Lock;
 pub use member::Member;
 pub use node::{Master, Worker, worker_defaults};

@@ -33,12 +33,12 @@ use super::collect::Collector;
 use super::each_inputs::InputArgs;
 use super::each_outputs::{News, Numbered, Outputs};
 use super::halt::{Halt, When};
-use super::inputs::{self as files, Naming};
 use super::job_args::JobSettings;
 use super::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_bar};
 use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output;
+use mutirao_api::files::inputs::{self as files, Naming};
 
 /// How many inputs are read ahead.
 const READ_AHEAD: usize = 256;

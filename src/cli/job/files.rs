@@ -1,8 +1,8 @@
 //! The options of `node submit` for files, and the saving of outputs. A command that is killed during a download
 //! continues it when it is run again.
 
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Seek, Write};
+use std::fs;
+use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -10,22 +10,29 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use mutirao_api::ask::{AskError, Reply};
 use mutirao_api::connection::Connection;
-use mutirao_api::failover::Search;
-use mutirao_command::credentials;
+use mutirao_api::files::{WATCHER, Watcher, is_dash, save_all, store};
+pub(crate) use mutirao_api::files::{replace, results};
 use mutirao_net::files::Remote;
-use mutirao_net::files::tree::{self, Arrival, Content, at, inside, make_place, plain_name};
-use mutirao_wire::files::{
-    LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, Listing, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE, is_reserved,
-};
-use mutirao_wire::{Body, JobId, JobOptions, JobRef, JobStatus, JobView, Json, Stream};
-use uuid::Uuid;
+use mutirao_net::files::tree::{self, Arrival, Content, at, inside, plain_name};
+use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE, is_reserved};
+use mutirao_wire::{Body, JobOptions, JobStatus, JobView, Json, Stream};
 
-use super::inputs::{Inputs, Naming};
 use crate::cli::output::command_output::{self, CommandOutput};
 use crate::cli::path;
+use mutirao_api::files::inputs::{Inputs, Naming};
 
-/// From this size a transfer shows its progress, and an upload is worth a record for resuming it.
-pub(super) const LARGE: u64 = 8 << 20;
+/// Lets transfers show their notes, and a progress bar for each large file if there is a terminal.
+pub(crate) fn show_transfers() {
+    WATCHER.get_or_init(|| Watcher {
+        progress: |name, bytes| {
+            let style = ProgressStyle::with_template("{msg} {wide_bar} {bytes}/{total_bytes}, {eta} left");
+            let bar = ProgressBar::new(bytes).with_style(style.expect("the template is valid"));
+            let bar = bar.with_message(name.to_owned()).with_finish(ProgressFinish::AndClear);
+            Arc::new(move |at| bar.set_position(at))
+        },
+        note: |text| eprintln!("note: {text}"),
+    });
+}
 
 /// The options of `node submit` for files.
 #[derive(Args, Debug, Default)]
@@ -219,45 +226,6 @@ pub(crate) fn save_own(remote: &Remote, result: &Json, place: (&Path, &Path)) ->
     may_have_left.then(|| left_behind(remote, result)).flatten().map_or(Ok(()), |text| Err(io::Error::other(text)))
 }
 
-/// Saves all outputs except those in `skipped`. They go into the subdirectory `within` of `dir`, which is created if
-/// there are any. One that finds its place taken keeps no others back. `source` is as in [`store`].
-fn save_all(
-    remote: &Remote,
-    listing: &Listing,
-    (dir, within): (&Path, &Path),
-    source: Option<&str>,
-    skipped: &[&str],
-) -> io::Result<()> {
-    let mut refusal = None;
-    tree::receive(remote, listing, &mut |arrival| {
-        if matches!(arrival.content, Content::Plain(_, name, _) if skipped.contains(&name)) {
-            return Ok(());
-        }
-        match make_place(dir, &within.join(arrival.name), arrival.content.is_dir()) {
-            Ok(_) if arrival.content.is_dir() => {}
-            Ok(path) => store(arrival, &path, source)?,
-            Err(error) => _ = refusal.get_or_insert(error),
-        }
-        Ok(())
-    })?;
-    refusal.map_or(Ok(()), |error| Err(io::Error::other(format!("an output is not saved: {error}"))))
-}
-
-/// Saves one file. `source` names the attempt that has written it, if a later command may continue the download.
-fn store(arrival: Arrival<'_>, path: &Path, source: Option<&str>) -> io::Result<()> {
-    match (arrival.content, source) {
-        (Content::Plain(remote, name, bytes), Some(source)) => {
-            let download = |from, out: &mut dyn Write| showing(remote, name, bytes).download(name, from, out);
-            replace(path, &format!("{source} {name}"), bytes, download)?;
-        }
-        (content, _) => replace(path, &arrival.name.to_string_lossy(), 0, |_, out| content.copy_to(out))?,
-    }
-    if arrival.is_executable && !is_dash(path) && !path.starts_with("/dev") && path.is_file() {
-        File::open(path).and_then(|file| tree::make_executable(&file)).map_err(at(path))?;
-    }
-    Ok(())
-}
-
 /// Says what a job has created that its worker cannot deliver, if there is anything.
 fn left_behind(remote: &Remote, result: &Json) -> Option<String> {
     let mut names = Vec::new();
@@ -277,43 +245,6 @@ fn left_behind(remote: &Remote, result: &Json) -> Option<String> {
 /// Whether a command has printed nothing on standard output, or another service has no result.
 fn is_empty(result: &Json) -> bool {
     command_output::stream(result, Stream::Out).map_or(result.as_str() == "null", |(end, _)| end.is_empty())
-}
-
-/// Lets `write` fill a hidden file, which then gets the name `path`. If an earlier command has left fewer than `bytes` of
-/// the same `source` there, `write` is told to begin behind them.
-pub(crate) fn replace(
-    path: &Path,
-    source: &str,
-    bytes: u64,
-    write: impl FnOnce(u64, &mut dyn Write) -> io::Result<()>,
-) -> io::Result<()> {
-    if is_dash(path) {
-        return write(0, &mut io::stdout());
-    }
-    // The file behind a link is replaced like any other. Links such as /dev/stdout stand for an open file instead.
-    let target = fs::canonicalize(path)
-        .ok()
-        .filter(|it| it.is_file() && !path.starts_with("/dev") && !path.starts_with("/proc"));
-    let path = target.as_deref().filter(|_| path.is_symlink()).unwrap_or(path);
-    if path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
-        return write(0, &mut File::create(path).map_err(at(path))?);
-    }
-    let part = path.with_file_name(format!(".{}.part", Uuid::new_v5(&Uuid::NAMESPACE_URL, source.as_bytes())));
-    let mut file = File::options().create(true).write(true).truncate(false).open(&part).map_err(at(path))?;
-    if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
-        return Err(at(path)(io::Error::other("another command is saving the same output in this directory")));
-    }
-    if file.metadata()?.len() >= bytes.max(1) {
-        file.set_len(0)?;
-    }
-    if let Err(error) = write(file.seek(io::SeekFrom::End(0))?, &mut file) {
-        if bytes == 0 {
-            // Without a known size, no later command continues it.
-            let _: io::Result<()> = fs::remove_file(part);
-        }
-        return Err(error);
-    }
-    fs::rename(part, path).map_err(at(path))
 }
 
 /// Writes all that a command has printed on a stream. If the master does not have all, it writes the end and fails
@@ -340,48 +271,6 @@ pub(crate) fn copy_result(remote: &Remote, result: &Json, out: &mut dyn Write) -
         None if result.as_str() == RESULT_IN_FILE => remote.download(RESULT_FILE, 0, out),
         None => writeln!(out, "{result}"),
     }
-}
-
-pub(crate) fn remote(master: &Connection, path: String) -> Remote {
-    let own = credentials::current();
-    let field =
-        move || own.login.iter().map(|it| format!("Authorization: Bearer {}\r\n", it.token().expose())).collect();
-    let mut remote = Remote::new(master.address().clone(), own.certificates, path, field);
-    remote.patience = master.patience;
-    remote
-}
-
-/// The outputs of a job, about which this master has just answered. If it is lost, one with a copy takes its place.
-pub(crate) fn results(master: &Connection, job: &JobId) -> Remote {
-    let mut remote = remote(master, format!("/results/{job}"));
-    let master = master.another();
-    let job = JobRef::Id(job.clone());
-    remote.relocate = Some(Arc::new(move || {
-        let mut talk = master.another();
-        let is_there = match talk.masters().are_several() {
-            true => matches!(talk.find(&job), Search::Found(view) if view.status.is_ended()),
-            false => talk.connect().is_ok(),
-        };
-        is_there.then(|| talk.address().clone())
-    }));
-    remote.is_known.set(true);
-    remote
-}
-
-/// Adds a progress bar for a large file. It is shown only on a terminal.
-pub(super) fn showing(remote: &Remote, name: &str, bytes: u64) -> Remote {
-    let mut remote = remote.clone();
-    if bytes >= LARGE {
-        let style = ProgressStyle::with_template("{msg} {wide_bar} {bytes}/{total_bytes}, {eta} left");
-        let bar = ProgressBar::new(bytes).with_style(style.expect("the template is valid"));
-        let bar = bar.with_message(name.to_owned()).with_finish(ProgressFinish::AndClear);
-        remote.progress = Arc::new(move |at| bar.set_position(at));
-    }
-    remote
-}
-
-pub(super) fn is_dash(path: &Path) -> bool {
-    path.as_os_str() == "-"
 }
 
 fn name_of(path: &Path) -> &str {

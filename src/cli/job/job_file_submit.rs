@@ -25,12 +25,12 @@ use mutirao_wire::text::{Decoder, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Json, MAX_SERVICES};
 
-use super::inputs::{Inputs, Naming};
 use super::submit::SubmitArgs;
 use super::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_bar};
 use super::work::WaitLimit;
 use crate::cli::exit;
 use crate::cli::output::command_output::left_out;
+use mutirao_api::files::inputs::{Inputs, Naming};
 
 /// How to continue after an interruption.
 const REST: &str = "submit the same file again within 20 h to send only the others";

@@ -11,7 +11,6 @@ pub(super) mod each_inputs;
 mod each_outputs;
 pub(super) mod files;
 mod halt;
-pub(super) mod inputs;
 pub(super) mod job_args;
 pub(super) mod job_file_submit;
 pub(super) mod job_output;

@@ -14,9 +14,9 @@ use super::option_source::read_file;
 use super::options::RunArgs;
 use super::run::Failure;
 use crate::cli::access::credentials::read_seal_key;
-use crate::cli::job::files::remote;
 use crate::cli::node_args::ToArgs;
 use crate::cli::{exit, path};
+use mutirao_api::files::remote;
 
 #[derive(Args, Debug)]
 #[command(after_long_help = "Examples:\n  node backup ana.tar\n  node backup rui.tar --to 192.168.0.12:9101")]

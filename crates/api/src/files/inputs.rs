@@ -1,4 +1,4 @@
-//! The files and directories of `--input`: finds them, and uploads them to a master as one set.
+//! The files and directories that jobs get: finds them, and uploads them to a master as one set.
 //!
 //! Links are followed, because what they point to is not on the worker. Whatever cannot be sent is an error before the
 //! first byte is. A command that is killed during an upload continues it when it is run again.
@@ -12,7 +12,6 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
-use mutirao_api::connection::Connection;
 use mutirao_auth::nonce;
 use mutirao_net::files::Remote;
 use mutirao_net::files::tree::{Item, Parcel, at, inside, walk};
@@ -22,14 +21,15 @@ use mutirao_wire::text::{Decoder, to_utf8};
 use mutirao_wire::{JobOptions, ServiceName};
 use uuid::Uuid;
 
-use super::files::{LARGE, is_dash, remote, showing};
+use super::{LARGE, is_dash, note, remote, showing};
+use crate::connection::Connection;
 
 /// How often a command tells the master that it still submits jobs with a set. The master waits for 24 hours.
 const RENEW_HOLD: Duration = Duration::from_secs(3600);
 
 /// Where the job finds an input whose path is relative and has several parts, such as `data/a.csv`.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Naming {
+pub enum Naming {
     /// As `a.csv`. This is the rule of `node submit`.
     LastPart,
     /// As `data/a.csv`. This is the rule of `node each`, whose commands are written for the current directory.
@@ -38,7 +38,7 @@ pub(crate) enum Naming {
 
 /// The inputs of a command, by the paths under which its jobs find them.
 #[derive(Default)]
-pub(crate) struct Inputs {
+pub struct Inputs {
     items: BTreeMap<PathBuf, Item>,
     /// Whether a file `params.json` takes the place of `PARAMS`.
     gives_params: bool,
@@ -47,7 +47,7 @@ pub(crate) struct Inputs {
 /// Keeps a set on its master even while no job uses it, until this is dropped. If the command is killed, the master
 /// keeps the set for 24 hours.
 #[must_use = "the set may be deleted between two jobs once this is dropped"]
-pub(crate) struct Hold {
+pub struct Hold {
     remote: Remote,
     _renewing: Sender<()>,
 }
@@ -62,7 +62,7 @@ impl Drop for Hold {
 
 impl Inputs {
     /// Finds everything that these paths name. `-` is standard input, which is read to its end. Nothing is sent.
-    pub(crate) fn find(paths: &[PathBuf], naming: Naming) -> io::Result<Inputs> {
+    pub fn find(paths: &[PathBuf], naming: Naming) -> io::Result<Inputs> {
         let mut inputs = Inputs::default();
         for path in paths {
             if is_dash(path) || !path.is_dir() {
@@ -81,12 +81,12 @@ impl Inputs {
     }
 
     /// Adds the file of `--params-file`.
-    pub(crate) fn add_params(&mut self, path: &Path) -> io::Result<()> {
+    pub fn add_params(&mut self, path: &Path) -> io::Result<()> {
         self.gives_params = true;
         self.add(open(PARAMS_FILE.into(), path).and_then(in_utf8).map_err(at(path))?).map(drop)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.items.is_empty()
     }
 
@@ -112,7 +112,7 @@ impl Inputs {
     }
 
     /// Like [`Inputs::find`], for the many jobs of `each` and `--file`, which may come from standard input themselves.
-    pub(crate) fn for_many(paths: &[PathBuf], naming: Naming) -> Result<Inputs, String> {
+    pub fn for_many(paths: &[PathBuf], naming: Naming) -> Result<Inputs, String> {
         if paths.iter().any(|path| is_dash(path)) {
             return Err("--input - is only for a single job; expected a file or a directory".to_owned());
         }
@@ -120,7 +120,7 @@ impl Inputs {
     }
 
     /// A text that changes when any input does, except below the directory `ignored`. `None` if one is a pipe.
-    pub(crate) fn identity(&self, ignored: Option<&Path>) -> Option<String> {
+    pub fn identity(&self, ignored: Option<&Path>) -> Option<String> {
         let ignored = ignored.and_then(|dir| std::path::absolute(dir).ok());
         let mut identity = Uuid::NAMESPACE_URL;
         for Item { name, source, metadata, copy } in self.items.values() {
@@ -146,7 +146,7 @@ impl Inputs {
     }
 
     /// Uploads the inputs of one job, and names them in its options. `master` stays with the one that has them.
-    pub(crate) fn send(self, master: &mut Connection, options: &mut JobOptions) -> io::Result<()> {
+    pub fn send(self, master: &mut Connection, options: &mut JobOptions) -> io::Result<()> {
         choose(master)?;
         let is_large = self.items.values().map(|item| item.metadata.len()).sum::<u64>() >= LARGE;
         let identity = self.identity(None).filter(|_| is_large);
@@ -160,12 +160,7 @@ impl Inputs {
     ///
     /// `master` stays with the one that has them, and the jobs must go there. With the same `run` and unchanged inputs the
     /// set is the same, and only what the master lacks is sent. Keep the result until the last job is accepted.
-    pub(crate) fn share(
-        mut self,
-        run: &str,
-        master: &mut Connection,
-        options: &mut JobOptions,
-    ) -> io::Result<Option<Hold>> {
+    pub fn share(mut self, run: &str, master: &mut Connection, options: &mut JobOptions) -> io::Result<Option<Hold>> {
         if self.is_empty() {
             return Ok(None);
         }
@@ -208,7 +203,7 @@ impl Inputs {
             return Err(io::Error::other(format!("{detail}; nothing was sent")));
         }
         if has.max_bytes.is_none() && parcel.has_executables() {
-            eprintln!("note: the master is of an older version, so no input is executable on the worker");
+            note("the master is of an older version, so no input is executable on the worker");
         }
         options.tree = has.max_bytes.is_some() && (parcel.has_tree() || parcel.has_executables());
         for mut part in parcel.into_parts(has.max_bytes, &[PARAMS_FILE, STDIN_FILE])? {
