@@ -92,6 +92,11 @@ impl Executor {
         self.runs.get(&run)?.attempt.as_ref()
     }
 
+    /// Whether a run was told to stop. `None` if it has ended.
+    pub(super) fn is_stopped(&self, run: RunId) -> Option<bool> {
+        self.runs.get(&run).filter(|running| running.outcome.is_some()).map(|running| running.stopped)
+    }
+
     /// The attempts that run and were not told to stop. `None` for tasks of masters of other authors.
     pub(super) fn unstopped(&self) -> impl Iterator<Item = Option<&Attempt>> {
         let unstopped = |running: &&Running| running.outcome.is_some() && !running.stopped;

@@ -23,6 +23,7 @@
 //!
 //! Gossip, shared values and drains have no kind of their own. They run beside the other subjects, with the laws of
 //! `membership`, `values` and `drains`. So do lent `slots`, which also have some worlds of loans to themselves.
+//! Half of those add `needs`.
 //! Only `gossip` runs that one machine without a node, to measure large clusters. `scale` measures lending with whole nodes.
 //!
 //! The same seed gives the same run: [`Report::trace`] is a hash of everything that every node did.
@@ -46,6 +47,7 @@ mod jobs;
 mod loans;
 mod machine;
 mod membership;
+mod needs;
 mod network;
 mod oracle;
 mod plan;

@@ -163,6 +163,9 @@ impl Machine {
                 Box::new(Caller::new(host, super::fleet::Operator::default(), context.now))
             }
             Program::GroupClient => Box::new(Caller::new(host, GroupClient::new(host), context.now)),
+            Program::Stream { home } => {
+                Box::new(Caller::new(host, super::needs::Stream::new(home, context), context.now))
+            }
             Program::ValueClient => Box::new(Caller::new(host, ValueClient::new(host), context.now)),
             Program::Drainer => Box::new(Caller::new(host, Drainer::default(), context.now)),
             Program::Submitter(jobs) => Box::new(scale::Submitter::new(host, jobs)),
@@ -220,6 +223,9 @@ impl Machine {
             let boot = if plan.planted == Planted::OldBoots { 1 } else { boot };
             let grace = if plan.slots.ignores_grace { Duration::from_secs(3600) } else { loans.config.grace };
             startup.loans(LoanConfig { grace, ..loans.config.clone() }, boot, seed);
+        }
+        if let Some(amount) = plan.stocks.get(&host) {
+            startup.stock(amount.stock());
         }
         if let Some(slots) = plan.slots.config(host) {
             startup.slots(slots);

@@ -116,7 +116,11 @@ impl Oracles {
         // These laws assume that each job has one master.
         if !plan.slots.rules.is_empty() && plan.kind != Kind::Copies {
             others.push(Box::new(Guests::default()));
-            others.push(Box::new(Waits::default()));
+            // Beside needs, a free slot may be too small for a job, or be kept for a larger one.
+            match plan.stocks.is_empty() {
+                true => others.push(Box::new(Waits::default())),
+                false => others.push(Box::new(super::needs::Bookings::default())),
+            }
         }
         if plan.is_course {
             others.push(Box::new(course::Course::default()));

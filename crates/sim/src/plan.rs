@@ -3,12 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_sorted::SortedMap;
+
 use super::agreement::{self, AgreementPlan};
 use super::dice::Dice;
 use super::disk::Log;
 use super::foreign::Behaviour;
 use super::jobs::{self, JobPlan};
 use super::loans::{self, LoanPlan};
+use super::needs::Amount;
 use super::network::Host;
 use super::slots::{self, SlotPlan};
 use super::{Kind, Planted, registry, scale};
@@ -27,6 +30,8 @@ pub(super) enum Program {
     ForeignWorker { home: Host },
     /// A client that submits jobs to this master.
     JobClient { home: Host },
+    /// A client that keeps small jobs waiting at this master.
+    Stream { home: Host },
     /// A client that changes settings and holds leases at any master.
     GroupClient,
     /// A client that writes, reads and watches shared values at any master.
@@ -97,6 +102,8 @@ pub struct Plan {
     pub(super) loans: Option<LoanPlan>,
     /// Who also lends slots.
     pub(super) slots: SlotPlan,
+    /// What the workers have that know needs. If there are none, no job has needs.
+    pub(super) stocks: SortedMap<Host, Amount>,
     /// Whether this world only measures. It is too large for the laws of jobs and loans.
     pub(super) is_measured: bool,
     /// Whether the nodes speak generation 2026/2.
@@ -150,6 +157,7 @@ impl Plan {
             agreement: None,
             loans: None,
             slots: SlotPlan::default(),
+            stocks: SortedMap::new(),
             is_measured: false,
             is_course: false,
             has_gossip: true,
@@ -206,8 +214,11 @@ impl Plan {
 
     /// Whether this machine runs a client.
     pub(super) fn is_client(&self, host: Host) -> bool {
-        use Program::{Drainer, GroupClient, JobClient, Submitter, ValueClient};
-        matches!(self.programs[host], JobClient { .. } | GroupClient | ValueClient | Drainer | Submitter(_))
+        use Program::{Drainer, GroupClient, JobClient, Stream, Submitter, ValueClient};
+        matches!(
+            self.programs[host],
+            JobClient { .. } | Stream { .. } | GroupClient | ValueClient | Drainer | Submitter(_)
+        )
     }
 
     /// The native masters that gossip must connect with this one, in their order and including itself. Those of

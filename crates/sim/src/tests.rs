@@ -221,3 +221,36 @@ fn a_slot_that_is_offered_while_it_works_is_noticed() {
         plan
     });
 }
+
+/// The world of `labs` with needs. The workers are as large as any job.
+fn labs_with_needs(seed: u64) -> Plan {
+    let mut plan = labs(seed);
+    for program in &mut plan.programs {
+        if let Program::Worker { relief, .. } = program {
+            *relief = true;
+        }
+    }
+    super::needs::add_to(&mut plan, &mut super::dice::Dice::new(seed));
+    plan
+}
+
+#[test]
+fn large_jobs_end_beside_a_stream_of_small_ones() {
+    for seed in 0..2 {
+        World::new(labs_with_needs(seed)).run().unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.what));
+    }
+}
+
+#[test]
+fn a_worker_that_is_overbooked_is_noticed() {
+    let hide_slots =
+        |line: &str| if line.contains("SUBMIT") { line.replace("\"SLOTS\"", "\"X\"") } else { line.to_owned() };
+    assert_noticed("is overbooked", |seed| Plan { tamper: Some(hide_slots), ..labs_with_needs(seed) });
+}
+
+#[test]
+fn a_job_that_never_gets_its_turn_is_noticed() {
+    let enlarge = |line: &str| line.replace("licence=1\"],\"PARAMS", "licence=2\"],\"PARAMS");
+    let recovery = Duration::from_secs(60);
+    assert_noticed("has what it needs", |seed| Plan { tamper: Some(enlarge), recovery, ..labs_with_needs(seed) });
+}

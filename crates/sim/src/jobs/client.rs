@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::loans::course::range_of;
 use crate::network::Host;
 use crate::plan::Program;
-use crate::slots::RARE;
+use crate::slots::{RARE, lends_all};
 
 /// How long to wait for an answer, in addition to the wait that the request itself asks for.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -81,6 +81,10 @@ impl JobClient {
                 let may_borrow = !is_local && plan.slots.is_used_by(home);
                 let drawn = Some(dice.one_of(&plan.jobs.services)).filter(|service| *service != RARE || may_borrow);
                 submit["SERVICE"] = json!(drawn.unwrap_or("work"));
+            }
+            if !plan.stocks.is_empty() {
+                let is_lent = plan.loans.as_ref().is_some_and(|loans| lends_all(&loans.config));
+                crate::needs::draw(&mut submit, is_lent && !is_local && plan.slots.is_used_by(home), dice);
             }
             let burst = lag.map(|lag| Time::ZERO + dice.one_of(&plan.jobs.bursts) + lag);
             Job { key, submit, burst, ..Job::default() }

@@ -95,8 +95,14 @@ impl Jobs {
     }
 
     /// Records that a job is submitted for the first time.
-    pub(super) fn submitted(&mut self, key: &str, attempts: u64) {
+    pub(crate) fn submitted(&mut self, key: &str, attempts: u64) {
         self.keys.insert(key.to_owned(), Keyed { attempts, id: None });
+    }
+
+    /// Whether clients were told the ends of all jobs, apart from those with this key.
+    pub(crate) fn have_ended_except(&self, key: &str) -> bool {
+        let has_ended = |id: &String| self.jobs.get(id).is_some_and(|record| record.end.is_some());
+        self.keys.iter().all(|(other, keyed)| other == key || keyed.id.as_ref().is_some_and(has_ended))
     }
 
     /// Records a request that may change a job.

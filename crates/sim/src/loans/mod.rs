@@ -68,7 +68,11 @@ pub(super) fn plan(seed: u64, planted: Planted) -> Plan {
         return course::convert(faulty(seed, planted, &mut dice));
     }
     if planted == Planted::Nothing && seed % 4 == 1 {
-        return super::slots::plan(seed, &mut dice);
+        let mut plan = super::slots::plan(seed, &mut dice);
+        if seed % 8 == 5 {
+            super::needs::add_to(&mut plan, &mut dice);
+        }
+        return plan;
     }
     let fairness = match planted {
         Planted::Nothing => dice.chance(FAIRNESS_PERCENT),

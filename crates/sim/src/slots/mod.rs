@@ -111,7 +111,7 @@ fn grant(master: Host) -> Grant {
 }
 
 /// Whether an owner lends every free slot under these settings.
-fn lends_all(config: &LoanConfig) -> bool {
+pub(super) fn lends_all(config: &LoanConfig) -> bool {
     let Policy { keep, cap, cooldown, .. } = SlotConfig::default().policy(config);
     keep == 0 && cap.is_none() && cooldown.is_zero()
 }
