@@ -146,8 +146,7 @@ pub(crate) fn run(args: &EachArgs) -> Result<u8, Box<dyn Error>> {
     let batch = options.batch.get_or_insert(unnamed).clone();
     let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total.unwrap_or_default()) };
     let collector = Collector::new(&args.to, &batch, args.results.as_deref(), bar.clone())?;
-    let mut master = choose_master(&args.to, &record)?;
-    master.require(options.newer_option(&first))?;
+    let mut master = choose_master(&args.to, &record, options.newer_option(&first))?;
     let hold = files.share(&record.run, &mut master, &mut options)?;
     master.require(options.newer_option(&first))?;
     if record.count > 0 {

@@ -125,8 +125,7 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
     let mut master = args.to.open();
     let mut hold = None;
     if before < total {
-        master = choose_master(&args.to, &record)?;
-        master.require(newer_option)?;
+        master = choose_master(&args.to, &record, newer_option)?;
         hold = files.share(&record.run, &mut master, &mut options)?;
         // Directories among the inputs are a newer option, too.
         master.require(newer_option.or(options.newer_option(&defaults(&"shell".parse()?))))?;

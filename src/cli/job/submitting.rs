@@ -63,10 +63,14 @@ pub(super) fn record(to: &ToArgs, work: &[u8], again: bool) -> Record {
     })
 }
 
-/// A conversation with a master that is there. Fails if a master is away that may have unrecorded jobs of an interrupted
-/// run, since they would be doubled.
-pub(super) fn choose_master(to: &ToArgs, record: &Record) -> Result<Connection, String> {
-    let mut talk = to.join().map_err(|error| error.to_string())?;
+/// A conversation with a master that is there and knows the `newer_option` of the jobs. Fails if a master is away that may
+/// have unrecorded jobs of an interrupted run, since they would be doubled.
+pub(super) fn choose_master(
+    to: &ToArgs,
+    record: &Record,
+    newer_option: Option<&'static str>,
+) -> Result<Connection, String> {
+    let mut talk = to.join_for(newer_option).map_err(|error| error.to_string())?;
     for master in &record.masters {
         talk.move_to(master);
         let advice =

@@ -7,7 +7,7 @@ use mutirao_machine::{LinkId, Run};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::slots::{Ending, SlotMessage};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, Body, Json, ServerId};
+use mutirao_wire::{Attempt, Body, EventKind, Json, ServerId};
 
 use crate::context::Check;
 use crate::host::{Observation, host_at};
@@ -22,6 +22,9 @@ pub(crate) struct Guests {
     borrowed: SortedMap<(Host, Attempt), (LinkId, u32)>,
     /// The attempts that a lender has handed back, each with its worker. A restarted master may use an attempt again.
     returned: SortedSet<(Attempt, ServerId)>,
+    /// The masters that only wait for their disks before they end. They take no reports, and spare these attempts at their
+    /// next start.
+    stopped: SortedSet<Host>,
 }
 
 /// Clients repeat `LOCAL` in the PARAMS, so that it can be seen wherever the job goes.
@@ -58,11 +61,13 @@ impl Guests {
         if let Some((_, SlotMessage::Ended(ended))) = observation.slots_received()
             && let Some((_, before)) = self.borrowed.remove(&(host, ended.attempt.clone()))
             && self.returned.remove(&(ended.attempt.clone(), ended.worker.clone()))
+            && !self.stopped.contains(&host)
             && spared(host, &ended.attempt, see) <= before
         {
             return Err(format!("{:?} was handed back, but master {host} counts it", ended.attempt));
         }
         match observation {
+            Observation::Event(event) if event.kind == EventKind::Stopping => _ = self.stopped.insert(host),
             // Without its link, a borrower may give up an attempt and tell nobody.
             Observation::Gone { link } => self.borrowed.retain(|(at, _), (on, _)| (*at, &*on) != (host, link)),
             Observation::Sent { to, body: Body::Job(order), .. }
@@ -79,6 +84,7 @@ impl Guests {
 impl Oracle for Guests {
     fn ended(&mut self, host: Host, _: Time) {
         self.borrowed.retain(|(borrower, _), _| *borrower != host);
+        self.stopped.remove(&host);
     }
 
     fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
