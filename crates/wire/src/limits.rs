@@ -86,8 +86,8 @@ pub const MAX_WAIT: Duration = Duration::from_secs(24 * 3600);
 /// Longest time limit of one attempt at a job.
 pub const MAX_JOB_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The word among the `DIALECTS` of a node that obeys the options of a job which version 0.1 ignores.
-pub const NEWER_JOBS: &str = "jobs-2";
+/// The field of HELLO in which a node says that it obeys the options of a job which version 0.1 ignores.
+pub const NEWER_JOBS: &str = "NEWER_JOBS";
 
 /// Longest `TIMEOUT_MS` of a call.
 pub const MAX_CALL: Duration = Duration::from_secs(3600);

@@ -39,7 +39,7 @@ pub(crate) fn show_transfers() {
 pub(crate) struct FileArgs {
     /// Send this file or directory with the job, - for standard input; can be repeated. A command finds it in its working
     /// directory under the last part of the path, and a program gets its path
-    #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = path::parser(), conflicts_with = "follow")]
+    #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with = "follow")]
     pub(crate) input: Vec<PathBuf>,
 
     /// Take PARAMS from this file, which may be longer than 60 KiB

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::declaration::codecs::{AfterEntry, Offers};
+use crate::declaration::codecs::{AfterEntry, Offers, Understood};
 use crate::declaration::declare::{Flat, More, Name, OrDefault, Page, Sparse, declare, words};
 use crate::declaration::values::Micros;
 use crate::{Address, GroupId, GroupPresence, ServerId, ServiceName, ServiceOffer};
@@ -143,8 +143,8 @@ declare! {
         pub presence: Presence = "" as Flat,
         /// `VERSION` of the program, such as `0.1.0`.
         pub version: String = "VERSION",
-        /// `DIALECTS` that the node understands.
-        pub dialects: Vec<String> = "DIALECTS",
+        /// `DIALECTS` that the node understands, and the word `NEWER_JOBS` if that field is true.
+        pub dialects: Vec<String> = "DIALECTS" | "NEWER_JOBS" as Understood,
         /// `LINE_BYTES`: longest line that the node reads, in bytes without the newline.
         pub line_bytes: u64 = "LINE_BYTES",
         /// `SECRET`: whether the node asks for a secret.

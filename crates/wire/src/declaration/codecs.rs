@@ -411,6 +411,23 @@ codec! {
         write(wait, key, object) { object.maybe_millis(key, *wait) }
     }
 
+    /// `DIALECTS` and `NEWER_JOBS`. The published answer has no field for the second, so it is a word of that list.
+    Understood for Vec<String> {
+        schema(Schema::Flat(&[
+            field("DIALECTS", <Vec<String>>::SCHEMA, "The dialects that the node understands."),
+            field(crate::NEWER_JOBS, Schema::MARK, "The node obeys the options of a job that version 0.1 ignores."),
+        ]))
+        read(parts, key) {
+            let mut words: Vec<String> = Plain::read(parts, key)?;
+            words.extend(parts.mark(crate::NEWER_JOBS)?.then(|| crate::NEWER_JOBS.to_owned()));
+            Ok(words)
+        }
+        write(words, key, object) {
+            let dialects: Vec<String> = words.iter().filter(|word| *word != crate::NEWER_JOBS).cloned().collect();
+            Plain::write(&dialects, key, object).mark(crate::NEWER_JOBS, dialects.len() < words.len())
+        }
+    }
+
     /// `OUTPUT` and `BASE64`.
     Watching for Watch {
         schema(Schema::Flat(&[
