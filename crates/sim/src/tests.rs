@@ -236,8 +236,11 @@ fn labs_with_needs(seed: u64) -> Plan {
 
 #[test]
 fn large_jobs_end_beside_a_stream_of_small_ones() {
-    for seed in 0..2 {
-        World::new(labs_with_needs(seed)).run().unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.what));
+    // Local jobs cannot get around the stream by a borrowed slot.
+    for (seed, local) in [(0, 0), (1, 100), (2, 100)] {
+        let mut plan = labs_with_needs(seed);
+        plan.jobs.local = local;
+        World::new(plan).run().unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.what));
     }
 }
 
