@@ -207,8 +207,11 @@ fn run_command() -> u8 {
     match cli.command {
         None => run::run(cli.run),
         Some(Command::Worker(args)) => worker::run(*args),
-        Some(Command::Submit(args)) => submit::run(&args),
-        Some(Command::Each(args)) => each::run(&args).unwrap_or_else(failed),
+        Some(Command::Submit(mut args)) => match args.job.go_to_predecessors(&mut args.to) {
+            Ok(()) => submit::run(&args),
+            Err(error) => failed(error.into()),
+        },
+        Some(Command::Each(args)) => each::run(args).unwrap_or_else(failed),
         Some(Command::Batch(args)) => batch::run(args).unwrap_or_else(failed),
         Some(Command::Queue(args)) => queue::run(&args).unwrap_or_else(failed),
         Some(Command::Result(args)) => result::run(&args),

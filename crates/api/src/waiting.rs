@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use mutirao_wire::text::printable;
 use mutirao_wire::{
     Address, Body, ErrorCode, JobAnswer, JobId, JobOutput, JobRef, JobStatus, JobTask, JobView, MAX_WAIT, Message,
-    RequestId, ResultQuery, Watch,
+    RequestId, ResultQuery, WAITS_FOR_OTHERS, WAITS_FOR_RETRY, Watch,
 };
 
 use super::ask::{AskError, Conversation, PAUSES, Reply, accept, ask, unexpected};
@@ -195,6 +195,7 @@ impl Waiting<'_> {
         }
         let deadline = Instant::now() + wait.unwrap_or_default() + talk.patience();
         let mut told_reason = false;
+        let mut last_reason = None;
         loop {
             let reply = match &job {
                 Some(job) => talk.attend(job, deadline)?,
@@ -210,7 +211,16 @@ impl Waiting<'_> {
                     && !answer.job.status.is_ended()
                     && let Some(reason) = &answer.job.reason
                 {
-                    (self.tell)(&format!("job {} {}", answer.job.job_id, printable(reason)));
+                    // Of a job that waits for others, the first reason is told, and then each failure among them.
+                    let is_failure = reason.starts_with(WAITS_FOR_RETRY);
+                    let before = last_reason.replace(reason.clone());
+                    if before.is_none_or(|before| is_failure && before != *reason) {
+                        (self.tell)(&format!("job {} {}", answer.job.job_id, printable(reason)));
+                    }
+                    if is_failure || reason.starts_with(WAITS_FOR_OTHERS) {
+                        let body = status_query(JobRef::Id(answer.job.job_id.clone()), Some(TOLD_AFTER));
+                        talk.send(&Message { id: RequestId::new(REASON), body }).map_err(|it| lost(it, talk))?;
+                    }
                     if is_standby(&answer.job) {
                         // Only the master that runs the job has its output.
                         let asked = talk.address().clone();

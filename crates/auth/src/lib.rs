@@ -35,7 +35,7 @@ pub use challenge::{is_marked, marked_nonce, unsigned};
 use mutirao_wire::{ErrorAnswer, ErrorCode};
 pub use neighbour::{AnyClaims, NeighbourClaims};
 pub use revocations::Revocations;
-pub use rights::Rights;
+pub use rights::{Rights, patterns_allow};
 pub use rotation::read_keys;
 pub use seal::SEAL_BYTES;
 pub use secret::{Key, Secret, SecretError};

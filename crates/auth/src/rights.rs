@@ -89,6 +89,14 @@ impl Rights {
         *self == Rights::All || self.claims().is_some_and(|it| it.role == TokenRole::Admin && it.methods.is_empty())
     }
 
+    /// The methods that the caller may use, in a form that can be stored: see [`patterns_allow`]. `None` for all.
+    pub fn method_patterns(&self) -> Option<Vec<String>> {
+        let named = self.client_claims().map(|claims| claims.methods.clone()).filter(|named| !named.is_empty());
+        let mut patterns = named.unwrap_or_else(|| vec!["*".to_owned()]);
+        patterns.extend(self.require_method("shell", "run").is_ok().then(|| "shell.run".to_owned()));
+        (!self.has_all_methods()).then_some(patterns)
+    }
+
     /// Checks that the caller may use this method, in a job or in a call.
     pub fn require_method(&self, service: &str, method: &str) -> Result<(), ErrorAnswer> {
         if (service, method) == ("system", "invalidate") {
@@ -111,13 +119,22 @@ impl Rights {
 
 /// Whether a token allows this method, or all that this pattern allows.
 pub(super) fn covers(claims: &Claims, name: &str) -> bool {
+    any_covers(&claims.methods, claims.role, name)
+}
+
+/// Whether the result of [`Rights::method_patterns`] allows `SERVICE.METHOD`.
+pub fn patterns_allow(patterns: &[String], name: &str) -> bool {
+    any_covers(patterns, TokenRole::Client, name)
+}
+
+fn any_covers(patterns: &[String], role: TokenRole, name: &str) -> bool {
     // A command can read the secret of its worker, so a client needs a pattern that names `shell`.
-    let must_be_named = claims.role != TokenRole::Admin && name.starts_with("shell.");
+    let must_be_named = role != TokenRole::Admin && name.starts_with("shell.");
     let matches = |pattern: &String| {
         let fits = pattern.strip_suffix('*').map_or(pattern == name, |beginning| name.starts_with(beginning));
         fits && (!must_be_named || pattern.starts_with("shell."))
     };
-    if claims.methods.is_empty() { !must_be_named } else { claims.methods.iter().any(matches) }
+    if patterns.is_empty() { !must_be_named } else { patterns.iter().any(matches) }
 }
 
 #[cfg(test)]

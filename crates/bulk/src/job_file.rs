@@ -1,6 +1,7 @@
 //! Reads and checks a file of jobs, one job at a time and in a limited amount of memory. The usual form is one JSON object
 //! on each line. Arrays and objects over several lines are also accepted if they are unambiguous.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, Read, Seek, Write};
 use std::time::Duration;
@@ -10,7 +11,8 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::Target;
 use mutirao_wire::text::not_utf8;
 use mutirao_wire::{
-    JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, ServiceName, Submit, quote,
+    After, JobOptions, Json, MAX_AFTER, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, ServiceName, Submit,
+    quote,
 };
 use ring::digest::{Context, SHA256};
 use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
@@ -113,6 +115,8 @@ pub struct Reader<R> {
     pub is_in_long_line: bool,
     /// Whether an error leaves no way to tell where the next job begins.
     is_lost: bool,
+    /// The batches of the jobs so far, but only the first [`MAX_AFTER`].
+    pub batches: BTreeSet<ServiceName>,
 }
 
 impl<R: Read> Reader<R> {
@@ -128,6 +132,7 @@ impl<R: Read> Reader<R> {
             array: None,
             is_in_long_line: false,
             is_lost: false,
+            batches: BTreeSet::new(),
         }
     }
 
@@ -142,6 +147,9 @@ impl<R: Read> Reader<R> {
             let mut submit = job(&fields, settings.defaults)?;
             add_env(&mut submit, settings.env)?;
             let options = job_options(&fields, settings.options)?;
+            if self.batches.len() < MAX_AFTER {
+                self.batches.extend(options.batch.clone());
+            }
             let kind = (submit.service.clone(), options.needs.clone());
             let about = Awaited { place, key: submit.key.clone() };
             Ok((Job::new(settings.run, place.to_string(), submit, options, about)?, kind))
@@ -398,11 +406,15 @@ fn job_options(fields: &Fields, defaults: &JobOptions) -> Result<JobOptions, Str
     if let Some(named) = fields.read::<Vec<String>>("NEEDS", "a list such as [\"gpu=1\"]")? {
         options.needs = options.needs.with_named(named).map_err(|why| format!("`NEEDS`: {why}"))?;
     }
+    if let Some(value) = fields.0.get("AFTER") {
+        let wrong = || format!("`AFTER` is {}; expected {}", quote(value.get(), 40), After::FORM);
+        options.after = After::of(After::read_names(value.get()).ok_or_else(wrong)?);
+    }
     Ok(options)
 }
 
 /// The fields that a job may have. Unknown ones are refused, because a misspelt `PARAMS` would start the wrong work.
-const FIELDS: [&str; 17] = [
+const FIELDS: [&str; 18] = [
     "SERVICE",
     "METHOD",
     "PARAMS",
@@ -418,6 +430,7 @@ const FIELDS: [&str; 17] = [
     "SLOTS",
     "MEMORY",
     "NEEDS",
+    "AFTER",
     "KEY",
     "TASK",
 ];

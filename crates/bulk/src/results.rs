@@ -9,10 +9,14 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_api::ask::{AskError, line, refusal};
+use mutirao_api::question::question;
 use mutirao_api::waiting::status_query;
 use mutirao_command::exit;
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{Address, Body, ErrorCode, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
+use mutirao_wire::text::printable;
+use mutirao_wire::{
+    Address, Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId, WAITS_FOR_RETRY,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::exchange::Exchange;
@@ -22,6 +26,9 @@ use crate::shelf::Source;
 
 /// How long jobs that the current master does not know wait behind those that it has.
 const STAY: Duration = Duration::from_secs(3);
+
+/// If no job ends for this long, the master is asked whether a failed predecessor is the reason.
+const EXPLAINED_AFTER: Duration = Duration::from_secs(2);
 
 /// The pause before the next master is asked for jobs that are still missing.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -127,6 +134,7 @@ pub fn results<T>(
     let mut arrived = Instant::now();
     let mut late_failures = 0;
     let mut told_away = Vec::new();
+    let mut silence = Silence { since: Instant::now(), free: None, told: None };
     loop {
         let room = (WINDOW + held.len().min(MOST_HELD)).saturating_sub(asked.len());
         for _ in 0..if room < REFILL { 0 } else { room } {
@@ -144,6 +152,10 @@ pub fn results<T>(
             line(&Message { id: RequestId::new(job.to_string()), body })
         };
         let answers = exchange.turn(&request, &|id| id.as_str().parse().ok().filter(|job| asked.contains_key(job)))?;
+        match asked.values().next().filter(|_| answers.is_empty() && !exchange.is_away) {
+            Some((oldest, _)) => silence.explain(&exchange, oldest),
+            None => silence.since = Instant::now(),
+        }
         let is_over = until.is_some_and(|until| until <= Instant::now());
         let mut outcomes = Vec::new();
         let mut settled = Vec::new();
@@ -225,6 +237,36 @@ pub fn results<T>(
         exchange.jobs.release(held.drain(..));
         exchange.move_to(others.first().unwrap_or(&master));
         arrived = Instant::now();
+    }
+}
+
+/// Tells the user when no job ends because a predecessor has failed.
+struct Silence {
+    /// When a job last ended, or the master was asked why none does.
+    since: Instant,
+    /// A job that was found to wait for no other one, and need not be asked about again.
+    free: Option<JobId>,
+    told: Option<String>,
+}
+
+impl Silence {
+    fn explain(&mut self, exchange: &Exchange, job: &JobId) {
+        if self.since.elapsed() < EXPLAINED_AFTER || self.free.as_ref() == Some(job) {
+            return;
+        }
+        let query = status_query(JobRef::Id(job.clone()), None);
+        let answer = question::<JobAnswer>(&mut exchange.client.another(), query, Duration::ZERO);
+        self.since = Instant::now();
+        let Ok((_, answer)) = answer else { return };
+        let reason = answer.job.reason.unwrap_or_default();
+        if reason.starts_with(WAITS_FOR_RETRY) {
+            if self.told.as_ref() != Some(&reason) {
+                eprintln!("job {job} {}", printable(&reason));
+            }
+        } else if answer.job.status != JobStatus::Delayed {
+            self.free = Some(job.clone());
+        }
+        self.told = Some(reason);
     }
 }
 

@@ -32,4 +32,5 @@ mod report;
 #[cfg(test)]
 mod tests;
 
+pub use mutirao_queue::queue::Predecessor;
 pub use node::{Core, CoreInput, CoreOutput, CoreView, FilePush, Forbidden, Node, Startup, Statistics};

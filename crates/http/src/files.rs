@@ -3,12 +3,15 @@
 
 use std::time::Duration;
 
-use mutirao_auth::{Rights, forbidden};
-use mutirao_wire::files::{FILE_NAME, INPUTS, folder_of, is_file_name, is_optional};
+use mutirao_auth::{Rights, forbidden, patterns_allow};
+use mutirao_core::Predecessor;
+use mutirao_wire::files::{
+    AFTER_FILE, AFTER_VERSION_FILE, FILE_NAME, INPUTS, folder_of, is_file_name, is_optional, job_of,
+};
 use mutirao_wire::{ErrorCode, JobId, JobRef, Role, ServiceName};
 
 use super::answers::Form;
-use super::context::{Action, Context, Handled, invalid};
+use super::context::{Action, Context, Handled, invalid, respond};
 use super::framing::{Head, Length};
 use super::response::DateField;
 use super::{Caller, Delivery, Need, Response, View};
@@ -38,6 +41,11 @@ pub enum Operation {
     Get {
         range: (Option<u64>, Option<u64>),
         head_only: bool,
+    },
+    /// Like `Get`, for the outputs of these jobs as one file.
+    GetOutputs {
+        range: (Option<u64>, Option<u64>),
+        predecessors: Vec<Predecessor>,
     },
     /// The body belongs at byte `from` of a file with `total` bytes.
     Put {
@@ -84,6 +92,11 @@ pub(super) fn of_set(context: &mut Context<'_>) -> Handled {
     if folder(head).is_some() && !caller.rights.has_all_methods() && !has_ticket(head, set, caller, view) {
         return Err(forbidden("File-Folder is for nodes; the outputs of a job are under /results").into());
     }
+    if let Some(folder) = folder(head).filter(|_| head.method == "GET")
+        && matches!(&*context.argument(1), AFTER_FILE | AFTER_VERSION_FILE)
+    {
+        return of_predecessors(context, &id, folder);
+    }
     if head.method == "DELETE" || (head.method == "PUT" && folder(head).is_none()) {
         if is_optional(set) {
             return Err(invalid("set", set, "a name that does not begin with _"));
@@ -94,6 +107,31 @@ pub(super) fn of_set(context: &mut Context<'_>) -> Handled {
         }
     }
     transfer(context, id.as_str(), folder(head).unwrap_or(INPUTS))
+}
+
+/// Gives the worker of an attempt, which has shown that it may use this folder, what the predecessors of its job have left.
+fn of_predecessors(context: &Context<'_>, set: &ServiceName, folder: &str) -> Handled {
+    let View { node, now, .. } = context.view;
+    let unknown = || Response::error(ErrorCode::NotFound, "this folder is not that of an open job with AFTER");
+    let job = job_of(folder).filter(|job| node.files_of(job, now).is_some_and(|(own, _)| own == set));
+    let job = job.ok_or_else(unknown)?;
+    let (after, tag) = node.after_of(&job).zip(node.predecessors_tag(&job)).ok_or_else(unknown)?;
+    if context.argument(1) == AFTER_VERSION_FILE {
+        // A worker must not reuse what it has got for a submitter with other rights.
+        let version = format!("{tag} {}", after.methods.as_ref().map_or_else(String::new, |all| all.join(" ")));
+        return respond(Response::new("text/plain", version.into_bytes()));
+    }
+    let predecessors = node.predecessors(&job, now);
+    let method = |it: &Predecessor| Some(format!("{}.{}", it.job.service.as_ref()?, it.job.method.as_ref()?));
+    if let Some(patterns) = &after.methods
+        && let Some(method) = predecessors.iter().filter_map(method).find(|method| !patterns_allow(patterns, method))
+    {
+        return Err(forbidden(format!("the submitter of this job may not read the outputs of `{method}`")).into());
+    }
+    let operation = Operation::GetOutputs { range: range(context.head).unwrap_or_default(), predecessors };
+    let [set, folder, name] = [set.as_str(), folder, AFTER_FILE].map(str::to_owned);
+    let transfer = Transfer { set, folder, name, operation, owner: None, delivery: Delivery::default() };
+    Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
 }
 
 pub(super) fn of_job(context: &mut Context<'_>) -> Handled {

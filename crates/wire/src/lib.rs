@@ -65,6 +65,7 @@ pub use framing::datagram::{Undecodable, decode_datagram, encode_datagram};
 pub use framing::documents::Documents;
 pub use framing::mistake::json_mistake;
 pub use framing::session::{MAX_WAITING, Session, Turn};
+pub use jobs::after::*;
 pub use jobs::copies::*;
 pub use jobs::files;
 pub use jobs::history::*;

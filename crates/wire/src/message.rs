@@ -456,7 +456,7 @@ tasks! {
         ask Leave { server_id: "SERVER_ID" } needs Work;
     }
     "SUBMIT" Typed {
-        ask SubmitWith(submit if "BATCH" | "QUEUE" | "RETRY_ON_EXIT" | "COPIES" | "FILES" | "ROW" | "LOCAL" | "SLOTS" | "MEMORY" | "NEEDS" | "OWNER") needs Submit;
+        ask SubmitWith(submit if "BATCH" | "QUEUE" | "RETRY_ON_EXIT" | "COPIES" | "FILES" | "ROW" | "LOCAL" | "SLOTS" | "MEMORY" | "NEEDS" | "AFTER" | "OWNER") needs Submit;
         ask Submit(submit) needs Submit;
     }
     "RESULT" Typed {

@@ -10,8 +10,9 @@ use indicatif::ProgressBar;
 use mutirao_api::masters::AWAY;
 use mutirao_api::question::Told;
 use mutirao_bulk::fields::parse_name;
+use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Address, BatchView, Body, JobCounts, JobId, JobRecord, JobStatus, ServiceName};
+use mutirao_wire::{Address, BatchView, Body, JobCounts, JobId, JobRecord, JobStatus, ServiceName, WAITS_FOR_RETRY};
 
 use super::batch_jobs::{self, Gathered};
 use super::batch_table;
@@ -170,6 +171,7 @@ impl Batch {
         let bar = ProgressBar::new_spinner();
         // The most jobs that the batch has had. Those that are missing are at a master that is away, or forgotten.
         let mut most = 0;
+        let mut told_failure = None;
         let (lines, batch): Told<BatchView> = loop {
             let asked = Instant::now();
             let is_over = until.is_some_and(|until| until <= asked);
@@ -186,6 +188,11 @@ impl Batch {
                         break (lines, batch.ok_or_else(|| self.unknown())?);
                     }
                     bar.set_message(batch.as_ref().map(progress).unwrap_or_default());
+                    let failure = batch.and_then(|batch| batch.held).filter(|why| why.starts_with(WAITS_FOR_RETRY));
+                    if let Some(why) = failure.as_ref().filter(|_| failure != told_failure) {
+                        bar.suspend(|| eprintln!("batch {} {}", self.name, printable(why)));
+                    }
+                    told_failure = failure;
                 }
                 Err(error) if !is_over && error.retry() => bar.set_message(error.to_string()),
                 Err(error) => return Err(error.into()),
@@ -200,7 +207,9 @@ impl Batch {
             counts if open(counts) > 0 => exit::UNFINISHED,
             _ => exit::FAILURE,
         };
-        let shown = CommandOutput::answer(Ok((lines, &batch)), Form::here(json), progress);
+        let shown = CommandOutput::answer(Ok((lines, &batch)), Form::here(json), |batch| {
+            progress(batch) + &batch.held.as_ref().map(|why| format!("\nit {}", printable(why))).unwrap_or_default()
+        });
         let missing = most - total(&batch.counts);
         let fault =
             (missing > 0).then(|| format!("{missing} jobs of the batch are forgotten, or at a master that is away"));
@@ -218,7 +227,7 @@ fn open(counts: &JobCounts) -> u64 {
     grouped(counts)[0].saturating_add(counts.running)
 }
 
-fn total(counts: &JobCounts) -> u64 {
+pub(super) fn total(counts: &JobCounts) -> u64 {
     grouped(counts).into_iter().fold(0, u64::saturating_add)
 }
 

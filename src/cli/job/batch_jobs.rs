@@ -99,6 +99,7 @@ pub(super) fn views(talk: &Connection, name: Option<&ServiceName>) -> Result<Gat
             };
             known.age = known.age.max(batch.age);
             known.remaining = known.remaining.max(batch.remaining);
+            known.held = known.held.take().or(batch.held);
             if !shared.contains(&batch.name) {
                 shared.push(batch.name);
             }

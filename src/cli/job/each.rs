@@ -28,6 +28,7 @@ use mutirao_wire::{Address, Body, JobId, JobOptions, Json, MAX_JSON_BYTES, Servi
 use serde_json::json;
 use uuid::Uuid;
 
+use super::after::OpenBatches;
 use super::change::change_many;
 use super::collect::Collector;
 use super::each_inputs::InputArgs;
@@ -118,7 +119,11 @@ submits the others and prints all outputs. node batch cancel ends the jobs.";
 type Inputs = Box<dyn Iterator<Item = Result<Input, String>> + Send>;
 
 /// Submits the jobs and collects their outputs. Returns the exit code.
-pub(crate) fn run(args: &EachArgs) -> Result<u8, Box<dyn Error>> {
+pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
+    if !args.dry_run {
+        args.job.go_to_predecessors(&mut args.to)?;
+    }
+    let args = &args;
     let unsent = |what: String| Ok(exit::error(exit::USAGE, format!("{what}; nothing was sent")));
     let dir = args.directory()?;
     let (inputs, total) = match args.open() {
@@ -147,6 +152,7 @@ pub(crate) fn run(args: &EachArgs) -> Result<u8, Box<dyn Error>> {
     let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total.unwrap_or_default()) };
     let collector = Collector::new(&args.to, &batch, args.results.as_deref(), bar.clone())?;
     let mut master = choose_master(&args.to, &record, options.newer_option(&first))?;
+    let open = OpenBatches::begin(&args.to, &args.job.options().batch);
     let hold = files.share(&record.run, &mut master, &mut options)?;
     master.require(options.newer_option(&first))?;
     if record.count > 0 {
@@ -193,11 +199,14 @@ pub(crate) fn run(args: &EachArgs) -> Result<u8, Box<dyn Error>> {
         is_heard: true,
         code: exit::OK,
     };
-    flow.submitter.is_pinned = hold.is_some();
+    flow.submitter.is_pinned = hold.is_some() || flow.options.after.is_some();
     let accepted = Backlog::default();
     let (sent, (code, is_over)) = thread::scope(|scope| {
         let collecting = scope.spawn(|| outputs.run(&accepted));
         let sent = flow.submit(&accepted, &watch);
+        if sent.is_ok() && flow.fault.is_none() && flow.refused.count == 0 && flow.halted.is_none() && flow.is_heard {
+            open.close();
+        }
         watch.rest();
         accepted.close();
         drop(hold);
@@ -246,7 +255,7 @@ impl EachArgs {
     /// the worker's own.
     fn directory(&self) -> Result<Option<String>, &'static str> {
         let here = match self.workdir.as_deref() {
-            None if !self.input.is_empty() => return Ok(None),
+            None if !self.input.is_empty() || self.job.options().after.is_some() => return Ok(None),
             None => env::current_dir(),
             Some(dir) if dir != "." && Path::new(dir).is_dir() => std::path::absolute(dir),
             Some(dir) => return Ok(Some(dir.to_owned())),

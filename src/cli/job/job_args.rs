@@ -6,11 +6,12 @@ use clap::Args;
 use mutirao_bulk::fields::{parse_batch, parse_env, parse_name};
 use mutirao_command::values::Span;
 use mutirao_wire::{
-    DEFAULT_PRIORITY, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY, ServiceName, Submit,
-    literal,
+    After, DEFAULT_PRIORITY, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY, ServiceName,
+    Submit, literal,
 };
 
 use super::work::Target;
+use crate::cli::node_args::ToArgs;
 
 /// How jobs are scheduled, grouped and stored.
 #[derive(Args, Debug)]
@@ -55,11 +56,23 @@ pub(crate) struct JobSettings {
     #[arg(long)]
     local: bool,
 
+    /// Hold the jobs until this job, or all jobs of this batch, have ended OK, and give them their outputs; can be repeated
+    #[arg(long, value_name = "JOB|BATCH", value_parser = parse_name)]
+    after: Vec<ServiceName>,
+
     #[command(flatten)]
     needs: super::needs_args::JobNeeds,
 }
 
 impl JobSettings {
+    /// Lets a command with `--after` begin at the master that has the predecessors.
+    pub(crate) fn go_to_predecessors(&self, to: &mut ToArgs) -> Result<(), String> {
+        if !self.after.is_empty() {
+            to.to = super::after::home_of(to, &self.after)?;
+        }
+        Ok(())
+    }
+
     /// The job settings that the options give, for any target.
     pub(crate) fn defaults(&self, target: &Target) -> Submit {
         Submit {
@@ -80,6 +93,7 @@ impl JobSettings {
             retry_on_exit: self.retry_on_exit,
             copies: self.copies,
             local: self.local,
+            after: After::of(self.after.iter().cloned()),
             needs: self.needs.0.clone(),
             ..JobOptions::default()
         })

@@ -23,8 +23,9 @@ use mutirao_bulk::submitter::{Submitter, Verdict};
 use mutirao_wire::files::RESULT_IN_FILE;
 use mutirao_wire::text::{Decoder, printable};
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Json, MAX_SERVICES};
+use mutirao_wire::{Json, MAX_SERVICES, ServiceName};
 
+use super::after::OpenBatches;
 use super::submit::SubmitArgs;
 use super::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_bar};
 use super::work::WaitLimit;
@@ -49,6 +50,7 @@ struct Survey {
     newer_option: Option<&'static str>,
     /// The first job of each service, and of each set of needs within it.
     firsts: Vec<Place>,
+    batches: BTreeSet<ServiceName>,
 }
 
 /// Checks every line. Without `skip_bad` it stops at a line that is too long, which may have no end.
@@ -70,7 +72,7 @@ fn check(text: impl Read, settings: &Settings<'_>, skip_bad: bool) -> io::Result
             Err((line, what)) => survey.bad.add(line, what),
         }
     }
-    Ok(survey)
+    Ok(Survey { batches: reader.batches, ..survey })
 }
 
 /// Submits the jobs of a file and returns the exit code.
@@ -84,7 +86,7 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
     let mut options = args.job.options();
     let mut text = Copying::new(Decoder::new(source));
     let settings = Settings { run: &new_key(), defaults: &defaults, options: &options, env };
-    let Survey { total, bad, newer_option, firsts } = match check(&mut text, &settings, args.skip_bad) {
+    let Survey { total, bad, newer_option, firsts, batches } = match check(&mut text, &settings, args.skip_bad) {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             return Ok(exit::error(exit::USAGE, format!("{}; nothing was sent", unread(error))));
         }
@@ -131,6 +133,7 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
         master.require(newer_option.or(options.newer_option(&defaults(&"shell".parse()?))))?;
     }
 
+    let open = OpenBatches::begin(&args.to, &batches);
     let bar = &progress_bar(total);
     let rest = if args.wait.is_some() { REST_AND_WAIT } else { REST };
     let watch = Watch::start(Some(total), rest.to_owned(), &record, bar)?;
@@ -139,12 +142,12 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
     // With `--wait`, standard output is reserved for the results.
     let exchange = Exchange::new(0, &master, args.json && args.wait.is_none());
     let mut submitter = Submitter::new(exchange, record, GIVE_UP);
-    submitter.is_pinned = hold.is_some();
+    submitter.is_pinned = hold.is_some() || options.after.is_some();
     let mut reader = Reader::new(text);
     let accepted = Backlog::default();
     let mut refused = Problems::default();
     let mut unsure = 0;
-    let mut send = || -> Result<(), Box<dyn Error>> {
+    let send = || -> Result<(), Box<dyn Error>> {
         loop {
             while submitter.has_room()
                 && let Some(checked) = reader.next_job(&settings).map_err(unread)?
@@ -155,6 +158,9 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
             if submitter.is_idle() {
                 let missing = total - submitter.added;
                 return if missing == 0 {
+                    if refused.count == 0 {
+                        open.close();
+                    }
                     Ok(())
                 } else {
                     Err(format!("{missing} jobs are too long with --input").into())

@@ -1,5 +1,6 @@
 //! Commands that submit jobs or call services, and that list, change and collect jobs.
 
+mod after;
 pub(super) mod batch;
 mod batch_jobs;
 mod batch_table;

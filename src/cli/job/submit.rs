@@ -42,7 +42,7 @@ pub(crate) struct SubmitArgs {
 
     /// Submit one job for each line of this file, - for standard input: {"SERVICE":..,"METHOD":..,"PARAMS":..}, and
     /// PRIORITY, DELAY_MS, TIMEOUT_MS, ATTEMPTS, KEY, BATCH, QUEUE, RETRY_ON_EXIT, COPIES, LOCAL, SLOTS,
-    /// MEMORY and NEEDS to override the options.
+    /// MEMORY, NEEDS and AFTER to override the options.
     /// All lines are checked before the first job is sent
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), conflicts_with_all = ["target", "key", "follow"])]
     pub(crate) file: Option<PathBuf>,

@@ -1,6 +1,7 @@
 //! Jobs, from their submission to their result, with real masters and workers.
 
 #[cfg(unix)]
+mod after;
 mod attempts;
 #[cfg(unix)]
 mod backup;

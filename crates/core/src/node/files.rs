@@ -11,12 +11,14 @@ pub(super) struct FileWork {
     pushes: Vec<(ServiceName, Address)>,
 }
 
+/// Whether only native workers run this service.
+pub(super) fn takes_files(service: &ServiceName) -> bool {
+    !matches!(service.as_str(), "query" | SUM_RANGE)
+}
+
 /// Refuses files for the services of foreign workers, which would run the job without them.
 pub(super) fn refusal(submit: &Submit, options: &JobOptions) -> Option<ErrorAnswer> {
-    options
-        .files
-        .as_ref()
-        .filter(|set| !is_optional(set.as_str()) && matches!(submit.service.as_str(), "query" | SUM_RANGE))?;
+    options.files.as_ref().filter(|set| !is_optional(set.as_str()) && !takes_files(&submit.service))?;
     Some(ErrorAnswer::new("SUBMIT", ErrorCode::BadField, format!("the service `{}` takes no FILES", submit.service)))
 }
 

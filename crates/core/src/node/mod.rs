@@ -484,6 +484,7 @@ impl Node {
         self.carry_out_effects(now);
         for _ in 0..machines::ROUNDS {
             self.copier().step_copies(now);
+            self.assignments.may_assign |= self.queue.open_gates(now);
             self.jobs().dispatch(now);
             self.jobs().share_slots(now);
             self.sharing().trade_slots(now);

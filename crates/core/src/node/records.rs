@@ -1,4 +1,4 @@
-//! Answers JOBS, RECORDS, BATCHES and QUEUES, and passes the shares of queues from the shared values to the queue.
+//! Answers JOBS, RECORDS, BATCHES and QUEUES, and passes the shares of queues and the open batches from the shared values to the queue.
 
 use std::ops::Bound;
 
@@ -6,8 +6,8 @@ use mutirao_machine::QueueConfig;
 use mutirao_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Body, ErrorAnswer, ErrorCode, JobId, JobsAnswer, JobsQuery, RecordsAnswer, RecordsQuery, SHARE_PREFIX, ServerId,
-    ServiceName, Share, quote,
+    Body, ErrorAnswer, ErrorCode, JobId, JobsAnswer, JobsQuery, OPEN_PREFIX, RecordsAnswer, RecordsQuery, SHARE_PREFIX,
+    ServerId, ServiceName, Share, quote,
 };
 
 use super::subjects::{Jobs, Waits};
@@ -63,6 +63,9 @@ impl Jobs<'_> {
             .take(MAX_SHARES)
             .filter_map(|(name, record)| Some((ServiceName::new(name)?, Share::parse(record.value.as_ref()?)?)));
         self.queue.set_shares(shares);
+        let keys = values.table().live().range::<str, _>((Bound::Included(OPEN_PREFIX), Bound::Unbounded));
+        let open = keys.map_while(|(key, _)| key.strip_prefix(OPEN_PREFIX));
+        self.queue.set_open_batches(open.filter_map(ServiceName::new));
         self.assignments.may_assign = true;
     }
 }

@@ -15,7 +15,7 @@ use mutirao_wire::gossip::{State, WebServer};
 use mutirao_wire::slots::Side;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Address, Body, Heartbeat, JobId, JobRef, JobView, LoadAnswer, LoanView, NodeEntry, ServerId, ServiceName,
+    Address, After, Body, Heartbeat, JobId, JobRef, JobView, LoadAnswer, LoanView, NodeEntry, ServerId, ServiceName,
     ServiceOffer, WorkerView,
 };
 
@@ -286,6 +286,25 @@ impl<'a> CoreView<'a> {
     pub fn jobs_to_push(self, set: &ServiceName, to: &Address, now: Time) -> Vec<JobView> {
         let numbers = self.node().copies.iter().flat_map(|copies| copies.jobs_to_push(set, to));
         numbers.filter_map(|number| self.node().queue.view(number, now, false)).collect()
+    }
+
+    /// What a job waits for, if it has `AFTER` and a service that takes files.
+    pub fn after_of(self, job: &JobId) -> Option<&'a After> {
+        let queue = &self.node().queue;
+        let number = queue.number(job)?;
+        let (_, service, _) = queue.pair_of(number)?;
+        queue.options_of(number)?.after.as_deref().filter(|_| super::files::takes_files(service))
+    }
+
+    /// A text that is the same for two jobs only if their predecessors are. `None` if the job can no longer run.
+    pub fn predecessors_tag(self, job: &JobId) -> Option<String> {
+        self.node().queue.predecessors_tag(self.node().queue.number(job)?)
+    }
+
+    /// The jobs whose outputs this one gets. It visits all jobs that are OK.
+    pub fn predecessors(self, job: &JobId, now: Time) -> Vec<crate::Predecessor> {
+        let queue = &self.node().queue;
+        queue.number(job).map(|number| queue.predecessors(number, now)).unwrap_or_default()
     }
 
     /// The sets of files that must be kept. A set may appear several times.

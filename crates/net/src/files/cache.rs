@@ -125,15 +125,17 @@ impl Cache {
     }
 
     /// Creates `dir` with the inputs of a set. `key` names the master, the set and its version; without it nothing is kept.
+    /// `after`: the folder of a run that also gets the outputs of its predecessors.
     pub(super) fn provide(
         &self,
         remote: &Remote,
         listing: &Listing,
+        after: Option<&Remote>,
         key: Option<String>,
         dir: &Path,
     ) -> io::Result<Inputs> {
         let bytes = listing.files.values().copied().fold(0, u64::saturating_add);
-        let download = |dir: &Path| self.make_room(dir, bytes).and_then(|()| download(remote, listing, dir));
+        let download = |dir: &Path| self.make_room(dir, bytes).and_then(|()| download(remote, listing, after, dir));
         match key.filter(|_| self.max_bytes > 0) {
             Some(key) => self.provide_kept(key, bytes, dir, &download, &|| remote.pause(PAUSE)),
             None => download(dir).map(|stamps| Inputs { stamps, kept: None }),
@@ -165,6 +167,9 @@ impl Cache {
         let mut damaged = None;
         loop {
             let tree = self.load(&original, damaged.as_ref(), download, pause)?;
+            // The outputs of predecessors are not in the listing.
+            let bytes = tree.stamps.values().filter_map(|stamp| Some(stamp.content?.0)).sum();
+            self.sets().entry(key.clone()).and_modify(|kept| kept.bytes = bytes);
             match self.complete(dir, &mut stamps, &tree) {
                 // Somebody has changed the original, for example a program that cleans the temporary directory.
                 Err(error) if error.kind() == ErrorKind::NotFound && damaged.is_none() => damaged = Some(tree),
@@ -284,7 +289,7 @@ impl Cache {
 }
 
 /// Fills a directory with the files of a folder.
-fn download(remote: &Remote, listing: &Listing, dir: &Path) -> io::Result<Stamps> {
+fn download(remote: &Remote, listing: &Listing, after: Option<&Remote>, dir: &Path) -> io::Result<Stamps> {
     // Times are coarse. With an earlier one, any change by the service shows.
     let modified = Some(SystemTime::now() - Duration::from_secs(5));
     receive(remote, listing, &mut |arrival| {
@@ -294,6 +299,7 @@ fn download(remote: &Remote, listing: &Listing, dir: &Path) -> io::Result<Stamps
             content => write_input(&path, arrival.is_executable, modified, |file| content.copy_to(file)),
         }
     })?;
+    after.map_or(Ok(()), |folder| super::after::download(folder, dir))?;
     stamps_of(dir)
 }
 
@@ -306,7 +312,7 @@ fn stamps_of(dir: &Path) -> io::Result<Stamps> {
     Ok(stamps)
 }
 
-fn write_input(
+pub(super) fn write_input(
     path: &Path,
     is_executable: bool,
     modified: Option<SystemTime>,

@@ -5,10 +5,12 @@
 //!   server   serves one request for a file
 //!   client   uploads and downloads, and resumes them; also for the command line
 //!   worker   fetches the inputs before a run, and delivers the outputs after it
+//!   after    gives a job the outputs of the jobs that it has waited for
 //!   cache    keeps the inputs of a batch on its worker
 //!   tree     packs and unpacks directories; also for the command line
 //! ```
 
+mod after;
 mod cache;
 mod client;
 mod server;
@@ -136,7 +138,8 @@ impl Reactor {
         let folder = folder_of(&job);
         let ticket = self.ticket(set, &folder, order.timeout);
         let (service, max_bytes) = (order.service.to_string(), self.files.store.max_bytes);
-        Some(FileOrder { set: set.to_string(), folder, service, max_bytes, ticket, master: None })
+        let after = self.node.view().after_of(&job.job_id).is_some();
+        Some(FileOrder { set: set.to_string(), folder, service, max_bytes, ticket, master: None, after })
     }
 
     fn ticket(&self, set: &ServiceName, folder: &str, time: Duration) -> Option<String> {

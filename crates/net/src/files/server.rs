@@ -13,6 +13,7 @@ use mutirao_wire::{ErrorCode, MAX_NAME_BYTES, ServiceName};
 use serde_json::json;
 use socket2::SockRef;
 
+use super::after::Bundle;
 use super::client::{BUFFER, STALLED, pass_on};
 use crate::disk::backup::Source;
 use crate::event_loop::clock::wall_clock;
@@ -66,6 +67,7 @@ fn serve(
 ) -> io::Result<()> {
     let Transfer { set, folder, name, .. } = transfer;
     let mut content = None;
+    let mut bundle = None;
     let response = match transfer.operation {
         Operation::Backup => match backup.send(&mut &mut *stream)? {
             Some(refusal) => Ok(refusal),
@@ -89,6 +91,11 @@ fn serve(
             content = (!head_only).then(|| file.take(bytes));
             Ok(response)
         }),
+        Operation::GetOutputs { range, ref predecessors } => Bundle::new(store, predecessors).map(|all| {
+            let (response, from, bytes) = select((range.0, None), all.bytes);
+            bundle = (bytes > 0).then_some((all, from));
+            response
+        }),
         Operation::Put { body, from, total, expects_continue } => {
             store.write(set, folder, name, from, total).and_then(|upload| {
                 transfer.owner.as_ref().map_or(Ok(()), |owner| record_owner(store, set, owner))?;
@@ -102,6 +109,9 @@ fn serve(
     stream.write_all(&transfer.render(response.unwrap_or_else(|error| refusal(name, &error)), wall_clock()))?;
     if let Some(content) = content {
         pass_on(content, |piece| stream.write_all(piece))??;
+    }
+    if let Some((bundle, from)) = bundle {
+        bundle.send(store, from, &mut *stream)?;
     }
     close(stream)
 }

@@ -6,7 +6,7 @@
 
 use std::cell::Cell;
 use std::fs::{self, File, Metadata};
-use std::io::{self, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::{Component, Path, PathBuf};
 use std::thread;
 
@@ -297,25 +297,34 @@ pub fn executables(remote: &Remote, listing: &Listing) -> io::Result<SortedSet<S
 pub fn receive_packed(remote: &Remote, listing: &Listing, take: &mut Receiver<'_>) -> io::Result<()> {
     let mut count = 0;
     for name in listing.files.keys().filter(|name| is_archive(name)) {
-        let (reader, mut writer) = io::pipe()?;
-        thread::scope(|scope| {
-            let unpacking = || unpack(BufReader::with_capacity(BUFFER, reader), &mut count, take);
-            let unpacking = thread::Builder::new().spawn_scoped(scope, unpacking)?;
-            let downloaded = remote.download(name, 0, &mut writer);
-            drop(writer);
-            let unpacked = unpacking.join().expect("unpacking does not panic");
-            // When one side fails, the other one does too. The cause is reported.
-            match downloaded {
-                Err(error) if error.kind() == ErrorKind::BrokenPipe && unpacked.is_err() => unpacked,
-                downloaded => downloaded.and(unpacked),
-            }
-        })?;
+        read_download(remote, name, &mut |from| unpack(from, &mut count, take))?;
     }
     Ok(())
 }
 
+/// Lets `read` read a file to its end while it is downloaded.
+pub(super) fn read_download(
+    remote: &Remote,
+    name: &str,
+    read: &mut (dyn FnMut(&mut dyn BufRead) -> io::Result<()> + Send),
+) -> io::Result<()> {
+    let (reader, mut writer) = io::pipe()?;
+    thread::scope(|scope| {
+        let reading = || read(&mut BufReader::with_capacity(BUFFER, reader));
+        let reading = thread::Builder::new().spawn_scoped(scope, reading)?;
+        let downloaded = remote.download(name, 0, &mut writer);
+        drop(writer);
+        let read = reading.join().expect("unpacking does not panic");
+        // When one side fails, the other one does too. The cause is reported.
+        match downloaded {
+            Err(error) if error.kind() == ErrorKind::BrokenPipe && read.is_err() => read,
+            downloaded => downloaded.and(read),
+        }
+    })
+}
+
 /// Reads an archive to its end. `count` is the number of entries so far, in all archives of the folder.
-fn unpack(from: impl Read, count: &mut usize, take: &mut Receiver<'_>) -> io::Result<()> {
+pub(super) fn unpack(from: impl Read, count: &mut usize, take: &mut Receiver<'_>) -> io::Result<()> {
     let allowed = Cell::new(MAX_HEADER_BYTES);
     let mut archive = tar::Archive::new(Limited { from, allowed: &allowed });
     for entry in archive.entries()? {

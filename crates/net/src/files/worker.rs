@@ -12,8 +12,8 @@ use mutirao_auth::nonce;
 use mutirao_machine::{Input, Outcome, Run, RunId};
 use mutirao_service::{Failure, Workspace};
 use mutirao_wire::files::{
-    FILE_NAME, FOR_ONE_JOB, FileOrder, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, MAX_FILES, MAX_TREE_ENTRIES, OUTPUT_FILE,
-    PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, is_optional,
+    EXECUTABLES, FILE_NAME, FOR_ONE_JOB, FileOrder, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, Listing, MAX_FILES,
+    MAX_TREE_ENTRIES, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, is_optional,
 };
 use mutirao_wire::slots::FILES_OUT_OF_REACH;
 use mutirao_wire::{Address, Json, MAX_JSON_BYTES, ServiceName, Stream};
@@ -69,13 +69,15 @@ impl Reactor {
         let is_guest = borrower.is_some();
         let source = borrower.unwrap_or_else(|| master.clone());
         // The name of a set includes that of its user.
-        let cached_as = (!order.set.ends_with(FOR_ONE_JOB)).then(|| format!("{source} {}", order.set));
+        let set = if is_optional { "_" } else { &order.set };
+        let cached_as = (!set.ends_with(FOR_ONE_JOB)).then(|| format!("{source} {set}"));
         let mut remote = Remote::of_node(source, tls, &order.set, order.ticket);
         let (wanted, stop) = bounded(0);
         // A borrower that this worker has never reached may be out of its reach, and is not waited for.
         (remote.stop, remote.is_known) = (stop, (!is_guest).into());
         let workspace = Arc::new(Workspace::new(self.files.scratch.join(nonce()), order.max_bytes));
         let outputs = remote.in_folder(&order.folder);
+        let after = order.after.then(|| outputs.clone());
         let entry = FileRun {
             workspace: Arc::clone(&workspace),
             outputs,
@@ -85,13 +87,18 @@ impl Reactor {
         };
         self.files.runs.insert(id, entry);
         let (run, begun) = (Run { service, params, ..run }, self.now);
-        if is_optional {
+        if is_optional && after.is_none() {
             self.run_with_files(run, Fetched::default());
             return None;
         }
         let cache = Arc::clone(&self.files.cache);
         self.in_background(
-            move || fetch(&remote, &cache, cached_as, &workspace),
+            move || {
+                let none =
+                    Listing { max_bytes: Some(order.max_bytes), version: Some(String::new()), ..Listing::default() };
+                let listing = if is_optional { none } else { list_inputs(&remote)? };
+                fetch(&remote, &listing, after.as_ref(), &cache, cached_as, &workspace)
+            },
             move |reactor, fetched| match fetched {
                 Ok((fetched, params)) => {
                     let timeout = run.timeout.saturating_sub(reactor.now.since(begun));
@@ -211,25 +218,32 @@ fn failure_of(error: &io::Error, is_guest: bool) -> Outcome {
     }
 }
 
-/// Puts the inputs into the workspace. Also returns the parameters, if they are among them. `cached_as` names the master and
-/// the set, if other runs may want the same inputs.
-fn fetch(
-    remote: &Remote,
-    cache: &Cache,
-    cached_as: Option<String>,
-    workspace: &Workspace,
-) -> io::Result<(Fetched, Option<Json>)> {
-    // Each run asks, so the master decides anew whether it may read the set.
+/// The inputs of a set, if they are complete. Each run asks, so the master decides anew whether it may read the set.
+fn list_inputs(remote: &Remote) -> io::Result<Listing> {
     let listing = remote.list()?;
-    let dir = workspace.dir();
     if let Some(name) = listing.partial.keys().next() {
         return Err(refused(format!("the upload of `{name}` was not complete when the job began")));
     }
     if listing.files.is_empty() {
         return Err(refused("the master has no files in the set that FILES names; upload them before the job"));
     }
-    let key = cached_as.zip(listing.version.as_ref()).map(|(set, version)| format!("{set} {version}"));
-    let inputs = cache.provide(remote, &listing, key, &dir)?;
+    Ok(listing)
+}
+
+/// Puts the inputs into the workspace. Also returns the parameters, if they are among them. `cached_as` names the master and
+/// the set, if other runs may want the same inputs. `after`: the folder of a run that has predecessors.
+fn fetch(
+    remote: &Remote,
+    listing: &Listing,
+    after: Option<&Remote>,
+    cache: &Cache,
+    cached_as: Option<String>,
+    workspace: &Workspace,
+) -> io::Result<(Fetched, Option<Json>)> {
+    let dir = workspace.dir();
+    let outputs = after.map(super::after::version).transpose()?.unwrap_or_default();
+    let key = cached_as.zip(listing.version.as_ref()).map(|(set, version)| format!("{set} {version} {outputs}"));
+    let inputs = cache.provide(remote, listing, after, key, &dir)?;
     let mut params = None;
     if listing.files.get(PARAMS_FILE).is_some_and(|bytes| *bytes <= MAX_READ_PARAMS) {
         let text = fs::read(dir.join(PARAMS_FILE))?;
@@ -237,8 +251,12 @@ fn fetch(
         params =
             Some(Json::compact(json.map_err(|error| refused(format!("{PARAMS_FILE} is not JSON: {error}")))?.get()));
     }
-    let at_top = inputs.stamps.keys().filter(|name| name.iter().count() == 1);
-    workspace.set_inputs(at_top.map(|name| name.as_path()));
+    if after.is_some() {
+        // No output of a predecessor becomes the standard input.
+        workspace.set_inputs(listing.files.keys().filter(|name| *name != EXECUTABLES).map(Path::new));
+    } else {
+        workspace.set_inputs(inputs.stamps.keys().filter(|name| name.iter().count() == 1).map(|name| name.as_path()));
+    }
     Ok((Fetched { inputs, archive_bytes: listing.max_bytes }, params))
 }
 

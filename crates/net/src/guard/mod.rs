@@ -23,7 +23,8 @@ use mutirao_wire::course::{Payload, SUM_RANGE};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::{
-    Auth, AuthAnswer, Body, ErrorAnswer, JobRef, JobView, Message, Permission, RequestId, Role, ServiceName, Turn,
+    Auth, AuthAnswer, Body, ErrorAnswer, JobId, JobRef, JobView, Message, Permission, RequestId, Role, ServiceName,
+    Turn,
 };
 
 pub use self::neighbours::NeighbourLogin;
@@ -265,6 +266,10 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         }
         Body::Submit(_) | Body::SubmitWith(_) => body.as_submit().map_or(Ok(()), |submit| {
             method(&submit.service, &submit.method)?;
+            // The jobs of an awaited batch may change, so they are checked when their outputs are sent.
+            let after = if let Body::SubmitWith(with) = body { with.options.after.as_ref() } else { None };
+            let ids = after.iter().flat_map(|after| &after.names).filter_map(|name| JobId::new(name.as_str()));
+            ids.map(JobRef::Id).try_for_each(|id| job(&id))?;
             // A key that is in use gives the result of its job.
             submit.key.clone().map_or(Ok(()), |key| job(&JobRef::Key(key)))
         }),

@@ -10,12 +10,18 @@ use mutirao_wire::shared::{Publish, SCHEDULE_PREFIX, lease_of};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     ABOUT_OWNER, Body, ErrorAnswer, ErrorCode, Event, EventKind, JobId, JobOptions, JobRef, LeaseAction, MAX_QUOTE,
-    Permission, Role, ServiceName, Submit, WhyQuery, literal, quote,
+    OPEN_PREFIX, Permission, Role, ServiceName, Submit, WhyQuery, literal, quote,
 };
 use serde_json::{Map, Value};
 
 /// Sets the owner of a new job or schedule to the subject of the caller's token, whatever the request says.
+/// A job with `AFTER` also records whose results its submitter may read.
 pub(super) fn sign(rights: &Rights, body: &mut Body) {
+    if let Body::SubmitWith(with) = body
+        && let Some(after) = &mut with.options.after
+    {
+        after.methods = rights.method_patterns();
+    }
     if !matches!(rights, Rights::Token(_) | Rights::User(_)) {
         return;
     }
@@ -91,7 +97,12 @@ pub(super) fn confine(
             query.about = Some(format!("{ABOUT_OWNER}{}{within}", user.name()));
         }
 
+        Body::Publish(publish) if publish.key.starts_with(OPEN_PREFIX) => {
+            publish.key = stored_mark(user, &publish.key)?;
+            check_room(user, publish, node)?;
+        }
         Body::Publish(publish) => check_write(user, publish, node)?,
+        Body::Read(read) if read.key.starts_with(OPEN_PREFIX) => read.key = stored_mark(user, &read.key)?,
         Body::Read(read) if !user.has_value(&read.key) => return Err(user.outside(&read.key)),
         Body::Read(_) => {}
         Body::Keys(query) if user.has_value(&query.prefix) => {}
@@ -135,6 +146,12 @@ fn confine_job(
     submit.key = submit.key.as_deref().map(|key| user.stored_key(key));
     options.batch = options.batch.as_ref().map(|batch| user.stored_name(batch.as_str())).transpose()?;
     options.files = options.files.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
+    for name in options.after.iter_mut().flat_map(|after| &mut after.names) {
+        // The job of somebody else is taken for a batch, which does not exist.
+        if JobId::new(name.as_str()).is_none_or(|id| node.owner_of(&JobRef::Id(id)) != Some(user.name())) {
+            *name = user.stored_name(name.as_str())?;
+        }
+    }
     let is_repeated = || submit.key.clone().is_some_and(|key| node.method_of(&JobRef::Key(key)).is_some());
     if node.has_enough_jobs(user.name(), submit, options) && !is_repeated() {
         return Err(has_enough(ErrorCode::QueueFull, "jobs"));
@@ -158,6 +175,11 @@ fn find_own(user: &UserClaims, job: &mut JobRef, node: CoreView<'_>) -> Result<(
     Err(ErrorAnswer { retry: false, ..ErrorAnswer::new("", ErrorCode::NotFound, detail) })
 }
 
+/// The key that marks a batch of the user as open, as the master stores it.
+fn stored_mark(user: &UserClaims, key: &str) -> Result<String, ErrorAnswer> {
+    user.stored_name(key.strip_prefix(OPEN_PREFIX).unwrap_or(key)).map(|batch| format!("{OPEN_PREFIX}{batch}"))
+}
+
 fn check_write(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
     let key = &publish.key;
     if !user.has_value(key) {
@@ -166,8 +188,14 @@ fn check_write(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Resu
     if lease_of(key).is_some() && !is_whole(publish) {
         return Err(forbidden("the record of a schedule must come in one piece, so that it can get its owner"));
     }
+    check_room(user, publish, node)
+}
+
+fn check_room(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
+    let open_batch = |key: &str| user.shown_name(&ServiceName::new(key.strip_prefix(OPEN_PREFIX)?)?);
+    let is_own = |key: &str| user.has_value(key) || open_batch(key).is_some();
     let size = publish.value.as_ref().map(|piece| piece.len().saturating_add(publish.offset as usize));
-    if size.is_some_and(|size| node.has_enough_values(key, size, |key| user.has_value(key))) {
+    if size.is_some_and(|size| node.has_enough_values(&publish.key, size, is_own)) {
         return Err(has_enough(ErrorCode::QueueFull, "values"));
     }
     Ok(())
@@ -184,8 +212,9 @@ pub(super) fn show(answer: &mut Body, user: Option<&UserClaims>) {
         (Body::RecordsAnswer(page), _) => {
             for job in &mut page.jobs {
                 job.key = job.key.as_deref().map(|key| shown_key(key).to_owned());
-                if let (Some(user), Some(batch)) = (user, &mut job.options.batch) {
-                    *batch = user.shown_name(batch).unwrap_or_else(|| batch.clone());
+                let awaited = job.options.after.iter_mut().flat_map(|after| &mut after.names);
+                for batch in job.options.batch.iter_mut().chain(awaited) {
+                    *batch = user.and_then(|user| user.shown_name(batch)).unwrap_or_else(|| batch.clone());
                 }
             }
         }

@@ -10,6 +10,8 @@
 //! numbers. The first master uses an even one only after its backup has stored that, and never once the job is
 //! *contested*, which means that the two have been out of touch.
 
+use std::time::Duration;
+
 use mutirao_machine::{JobEnd, JobNumber, Lineage, StoredState};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
@@ -256,7 +258,7 @@ impl Queue {
                 timeout: job.timeout(),
                 attempts: job.attempts,
                 age: now.since(job.accepted),
-                delay: since.since(now),
+                delay: if self.is_held_at_gate(number) { Duration::ZERO } else { since.since(now) },
                 key: job.key.as_deref().map(str::to_owned),
                 options: job.options().cloned().unwrap_or_default(),
             })

@@ -23,7 +23,7 @@ impl Queue {
         }
         let delivered = |status| matches!(status, JobStatus::Ok | JobStatus::Nok | JobStatus::Cancelled);
         let job = self.table.get(number).filter(|job| job.key.is_none());
-        if job.and_then(|job| job.status()).is_some_and(delivered) {
+        if job.and_then(|job| job.status()).is_some_and(delivered) && !self.keep_if_awaited(number) {
             self.withdraw(number);
             if let Some(job) = self.drop_job(number) {
                 self.names.give_back(job.pair);
@@ -33,8 +33,13 @@ impl Queue {
 
     /// Removes ended jobs that are too old or too many.
     pub(super) fn forget_old(&mut self, now: Time) {
-        for _ in 0..TICK_BATCH {
+        let mut removed = 0;
+        while removed < TICK_BATCH {
             let Some((number, why)) = self.retention.due(&self.config, self.kept_bytes(), now) else { return };
+            if self.keep_if_awaited(number) {
+                continue;
+            }
+            removed += 1;
             if self.disk.failure().is_some() || !self.is_settled(number) {
                 // Its end must be reported before it is removed.
                 return self.retention.rest(now + REST);

@@ -38,7 +38,7 @@ impl Row {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Groups {
-    batches: SortedMap<ServiceName, Row>,
+    pub(super) batches: SortedMap<ServiceName, Row>,
     pub(super) queues: SortedMap<ServiceName, Row>,
     /// Only owners with a name that a user can have.
     owners: SortedMap<ServiceName, Row>,
@@ -172,7 +172,8 @@ impl Queue {
             let remaining =
                 work.saturating_mul(halves).checked_div(2 * timed * counts.running).map(Duration::from_millis);
             let (age, work) = (Moment::at(now).since(row.first), Duration::from_millis(work));
-            literal!(BatchView { name: name.clone(), counts, age, work, remaining })
+            let held = query.name.as_ref().and_then(|name| self.why_batch_is_held(name));
+            literal!(BatchView { name: name.clone(), counts, age, work, remaining, held })
         });
         BatchesAnswer { batches: batches.collect(), more: rows.next().is_some() }
     }

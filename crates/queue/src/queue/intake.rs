@@ -69,6 +69,9 @@ impl Queue {
             self.open_lane(pair);
         }
         self.table.insert(number, job);
+        self.after.is_restoring = true;
+        self.join_gate(number);
+        self.tell_gates(number, false);
         self.admit(number);
         self.note_change(number);
     }
@@ -99,13 +102,18 @@ impl Queue {
     pub(super) fn enter_job(
         &mut self,
         submit: Submit,
-        rare: Option<Box<Rare>>,
+        mut rare: Option<Box<Rare>>,
         now: Time,
     ) -> Result<Submitted, ErrorAnswer> {
         if let Some(number) = submit.key.as_deref().and_then(|key| self.keys.get(key)) {
             return Ok(Submitted::Known(*number));
         }
+        // A copy may arrive before those of its predecessors.
+        if let Some(rare) = rare.as_mut().filter(|rare| rare.stored.original.is_none()) {
+            self.prepare_after(&submit, &mut rare.stored.options)?;
+        }
         let options = rare.as_ref().map(|rare| &rare.stored.options);
+        let has_after = options.is_some_and(|options| options.after.is_some());
         let needs = Needs::of_job(&submit, options);
         self.check_room(&submit, options, &needs)?;
         let number = self.next;
@@ -142,12 +150,16 @@ impl Queue {
         let making = Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state };
         let mut job = Job::new(making);
         (job.writes, job.rare) = (u32::from(durable), rare);
-        if !durable {
+        if !durable && !has_after {
             enter(&mut self.lanes, &mut self.agenda, &mut self.retention, number, &job);
         }
         self.table.insert(number, job);
         self.next = JobNumber(number.0 + 1);
-        if durable && delay.is_zero() {
+        if has_after {
+            self.join_gate(number);
+            // A job that is still being written enters no index.
+            self.admit(number);
+        } else if durable && delay.is_zero() {
             self.reserve_new(number, pair, now);
         }
         Ok(Submitted::New(number))

@@ -7,7 +7,7 @@ use mutirao_machine::{JobEnd, StoredState};
 use mutirao_wire::time::{Backoff, Seconds, Time, micros};
 use mutirao_wire::usage::Usage;
 use mutirao_wire::{
-    JobId, JobOptions, JobStatus, JobView, Json, MAX_QUOTE, ServerId, ServiceName, StoredOptions, quote,
+    After, JobId, JobOptions, JobStatus, JobView, Json, MAX_QUOTE, ServerId, ServiceName, StoredOptions, quote,
 };
 
 use super::copies::Numbers;
@@ -240,7 +240,8 @@ impl Job {
         let row = self.options().and_then(|options| options.row.as_ref()).map_or(0, |row| row.as_str().len());
         let key = self.key.as_ref().map_or(0, |key| key.len());
         let params = self.params.as_ref().map_or("null", Json::as_str).len();
-        cost_of(self.names, params, key) + (text(&self.why) + state + rare + row) as u64
+        let after = self.after().map_or(0, After::size);
+        cost_of(self.names, params, key) + (text(&self.why) + state + rare + row + after) as u64
     }
 
     pub(super) fn params(&self) -> Json {

@@ -62,6 +62,7 @@ pub struct Queue {
     pub(super) retention: Retention,
     pub(super) disk: Disk,
     pub(super) holds: Holds,
+    pub(super) after: super::after::Gates,
     pub(super) starts: Starts,
     pub(super) copied: super::copies::Copied,
     pub(super) shares: super::shares::Shares,
@@ -89,6 +90,7 @@ impl Queue {
             retention: Retention::default(),
             disk: Disk::default(),
             holds: Holds::default(),
+            after: Default::default(),
             starts: Starts::default(),
             copied: Default::default(),
             shares: Default::default(),
@@ -135,7 +137,7 @@ impl Queue {
         let mut view = job.view(self.id(number), now, names)?;
         if view.status == JobStatus::Delayed {
             self.explain_hold(number, &mut view, now);
-            view.reason = self.why_parked(number).or(view.reason);
+            view.reason = self.why_parked(number).or_else(|| self.why_held(number)).or(view.reason);
         }
         Some(view)
     }
@@ -340,6 +342,9 @@ impl Queue {
 
     /// Adds a job to the index for its state.
     pub(super) fn admit(&mut self, number: JobNumber) {
+        if self.after.is_in_use() {
+            self.hold_at_gate(number);
+        }
         if let Some(job) = self.table.get(number) {
             enter(&mut self.lanes, &mut self.agenda, &mut self.retention, number, job);
         }
@@ -353,6 +358,7 @@ impl Queue {
             State::Delayed => {
                 self.agenda.remove(&(job.since, number));
                 self.holds.remove(number);
+                self.take_from_gate(number);
                 if let Some((since, _)) = self.copied.parked.remove(&number) {
                     self.table.change_writes(number, |job| job.since = since);
                 }
@@ -476,6 +482,7 @@ impl Queue {
     /// Removes a job from the table and the keys. It must be in no other index. The caller gives back its names.
     #[inline]
     pub(super) fn drop_job(&mut self, number: JobNumber) -> Option<Box<Job>> {
+        self.tell_gates(number, true);
         let job = self.table.remove(number)?;
         match job.status() {
             Some(JobStatus::Ok) => self.forgotten.0 += 1,

@@ -19,6 +19,7 @@
 //!
 //! The start of an attempt is stored before its order is sent, and usually ahead of time: see `starts`.
 
+mod after;
 mod copies;
 mod counts;
 mod disk;
@@ -48,6 +49,7 @@ mod tests;
 mod views;
 mod writes;
 
+pub use after::Predecessor;
 pub(super) use copies::{Merged, Numbers};
 pub use counts::ServiceCounts;
 pub use lanes::Urgency;

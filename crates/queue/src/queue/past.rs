@@ -30,10 +30,11 @@ pub enum Cause {
     Limit = 4,
     Delay = 5,
     Elsewhere = 6,
+    After = 7,
 }
 
 impl Cause {
-    pub(super) const ALL: [Cause; 7] = [
+    pub(super) const ALL: [Cause; 8] = [
         Cause::Unknown,
         Cause::Busy,
         Cause::NoWorker,
@@ -41,6 +42,7 @@ impl Cause {
         Cause::Limit,
         Cause::Delay,
         Cause::Elsewhere,
+        Cause::After,
     ];
 }
 
@@ -98,6 +100,7 @@ impl Queue {
             ),
             Cause::Elsewhere => format!(", as only workers at other masters offered `{service}`"),
             Cause::Limit => ", as its queue was at its limit".to_owned(),
+            Cause::After => ", as it waited for other jobs".to_owned(),
             Cause::Delay => ", as its DELAY_MS said".to_owned(),
         };
         let ran = if job.running().is_none() { format!(", and ran for {} s", Seconds(took)) } else { String::new() };

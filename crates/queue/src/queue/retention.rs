@@ -4,11 +4,13 @@
 //! - Buried jobs, which somebody may want to kick: as many as may wait or run, or `keep_results` if that is more, for
 //!   ten times `keep_for`.
 //! - Ended jobs of batches: likewise, so that a batch is still complete when its last job ends.
+//! - The predecessors of a job that may still run are *pinned* when their time has come, and stay until that job is done.
 //! - All together: at most half of `max_bytes`, so that old results never block new jobs.
 //!
 //! The oldest go first. Each job is kept for at least [`GRACE`] after its end, so that clients that wait for it get the
 //! result.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mutirao_machine::timeline::Timeline;
@@ -46,6 +48,7 @@ pub(super) enum Shelf {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Retention {
     shelves: [Timeline<(Moment, JobNumber)>; 3],
+    pinned: BTreeSet<JobNumber>,
     /// No job is removed before this time, because the disk must recover first.
     rests: Time,
 }
@@ -59,16 +62,27 @@ impl Retention {
     /// Removes a job that was kicked or is forgotten.
     pub(super) fn remove(&mut self, shelf: Shelf, since: Moment, number: JobNumber) {
         self.shelves[shelf as usize].remove(&(since, number));
+        self.pinned.remove(&number);
+    }
+
+    /// Keeps a job that is on no shelf, without a limit.
+    pub(super) fn pin(&mut self, number: JobNumber) {
+        self.pinned.insert(number);
+    }
+
+    /// Returns whether the job was pinned. The caller then puts it on its shelf again.
+    pub(super) fn unpin(&mut self, number: JobNumber) -> bool {
+        self.pinned.remove(&number)
     }
 
     /// The number of kept jobs.
     pub(super) fn len(&self) -> u64 {
-        self.shelves.iter().map(|shelf| shelf.len() as u64).sum()
+        self.shelves.iter().map(|shelf| shelf.len() as u64).sum::<u64>() + self.pinned.len() as u64
     }
 
     /// Whether this job is kept.
     pub(super) fn contains(&self, shelf: Shelf, since: Moment, number: JobNumber) -> bool {
-        self.shelves[shelf as usize].contains(&(since, number))
+        self.shelves[shelf as usize].contains(&(since, number)) || self.pinned.contains(&number)
     }
 
     /// Stops removals until `until`.

@@ -15,6 +15,7 @@ use mutirao_wire::{
 
 use super::{Finish, Notice, Queue, Submitted};
 
+mod after;
 mod starts;
 
 const SECOND: Duration = Duration::from_secs(1);

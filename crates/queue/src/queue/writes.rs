@@ -133,6 +133,7 @@ impl Queue {
             })
         });
         let Some(tells) = told.flatten() else { return };
+        self.tell_gates(number, false);
         if let Some(job) = self.table.get(number).filter(|_| tells) {
             let (kind, detail) = self.describe_end(number, job);
             let worker = match &job.state {

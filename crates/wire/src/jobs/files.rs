@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::{Address, JobOrder, JobView, Json, MAX_JSON_BYTES, ServiceName};
+use crate::{Address, JobId, JobOrder, JobView, Json, MAX_JSON_BYTES, ServiceName};
 
 /// The folder that clients upload to.
 pub const INPUTS: &str = "in";
@@ -20,6 +20,10 @@ pub const HOLD: &str = "hold";
 pub const EXECUTABLES: &str = ".mutirao-executables";
 /// Ends the name of a set that only one job uses, so that its worker need not keep a copy.
 pub const FOR_ONE_JOB: &str = "-once";
+/// In the folder of an attempt, a worker reads the outputs of the job's predecessors under this name.
+pub const AFTER_FILE: &str = ".mutirao-after";
+/// Under this name it reads a text that is the same for two jobs only if they get the same outputs.
+pub const AFTER_VERSION_FILE: &str = ".mutirao-after-version";
 /// The input that a command reads as its standard input.
 pub const STDIN_FILE: &str = "stdin";
 /// The input that takes the place of `PARAMS`.
@@ -78,6 +82,11 @@ pub fn folder_of(job: &JobView) -> String {
     format!("{}_{}_{worker:08x}", job.job_id, job.attempt)
 }
 
+/// The job of a folder from [`folder_of`].
+pub fn job_of(folder: &str) -> Option<JobId> {
+    JobId::new(folder.rsplitn(3, '_').nth(2)?)
+}
+
 /// The content of a folder: names, and sizes in bytes.
 #[derive(Debug, Default, Deserialize, Serialize)]
 pub struct Listing {
@@ -110,6 +119,9 @@ pub struct FileOrder {
     /// The address of the master that has the set, if that is not the master of the worker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master: Option<String>,
+    /// Whether the job gets the outputs of predecessors. It then has a directory even if its set is optional.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub after: bool,
 }
 
 impl FileOrder {
@@ -118,7 +130,7 @@ impl FileOrder {
     pub fn wrap(&self, order: &mut JobOrder) {
         let own = WRAPPED.to_owned() + &serde_json::to_string(self).expect("it has only texts and numbers");
         let fitting = |text: String| Json::new(&*text).filter(|_| text.len() <= MAX_JSON_BYTES);
-        if !is_optional(&self.set) {
+        if !is_optional(&self.set) || self.after {
             order.service = ServiceName::new(WRAPPER).expect("it is a valid name");
             let params = fitting(format!("{own},\"PARAMS\":{}}}", order.params));
             order.params = params.unwrap_or_else(|| Json::trusted(own + "}"));

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use super::after::{After, Predecessors};
 use crate::declaration::codecs::{Id, Passed, Within};
 use crate::declaration::declare::{Flat, Sparse, Value, codec, declare};
 use crate::declaration::schema::Schema;
@@ -36,6 +37,8 @@ declare! {
         /// `ROW`: the job's place among the inputs of its batch and its named input values, for the table of results, as
         /// in `{"N":1,"INPUTS":{"rate":"0.5"}}`. Only `N` is kept if it has more than 60 KiB together with `PARAMS`.
         pub row: Option<Json> = "ROW" as Passed,
+        /// `AFTER`: the jobs and batches that must end OK first, and whose outputs the job gets.
+        pub after: Option<Box<After>> = "AFTER" | "AFTER_JOBS" | "AFTER_METHODS" as Predecessors,
         /// `OWNER`: who has submitted the job. For a caller with a token, the master sets it to the token's subject.
         pub owner: Option<String> = "OWNER" as Id,
     }

@@ -1,5 +1,6 @@
 //! Messages about jobs: how they are submitted, listed, copied and searched, and their files.
 
+pub(crate) mod after;
 pub(crate) mod copies;
 pub mod files;
 pub(crate) mod history;

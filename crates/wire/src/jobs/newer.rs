@@ -17,6 +17,9 @@ impl JobOptions {
         if self.tree {
             return Some("a directory or an executable file as input");
         }
+        if self.after.is_some() {
+            return Some("--after");
+        }
         None
     }
 }

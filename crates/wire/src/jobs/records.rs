@@ -99,6 +99,8 @@ declare! {
         pub work: Duration = "WORK_MS",
         /// `REMAINING_MS`: an estimate from these durations and the number of running jobs.
         pub remaining: Option<Duration> = "REMAINING_MS",
+        /// `HELD`: why jobs of it wait for their predecessors. Only in the answer for one `NAME`.
+        pub held: Option<String> = "HELD" as Sentence<600>,
     }
 
     /// The answer to `BATCHES`.
@@ -164,6 +166,7 @@ impl JobRecord {
         let size = |it: &JobRecord| {
             length(&it.params)
                 + length(&it.options.row)
+                + it.options.after.as_ref().map_or(0, |after| after.size())
                 + length(&it.view.result)
                 + it.view.reason.as_ref().map_or(0, |text| 6 * text.len())
         };

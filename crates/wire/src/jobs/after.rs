@@ -1,0 +1,107 @@
+//! `AFTER`: the jobs and batches that must have ended OK before a job starts, its *predecessors*.
+
+use crate::ServiceName;
+use crate::declaration::declare::{Value, codec, maybe};
+use crate::declaration::schema::{Schema, field};
+
+/// The most names in `AFTER`. More jobs are named by their batch.
+#[doc(hidden)]
+pub const MAX_AFTER: usize = 32;
+
+/// While the shared value `mutirao.open:NAME` exists, the batch is still being submitted, and so is not complete.
+#[doc(hidden)]
+pub const OPEN_PREFIX: &str = "mutirao.open:";
+
+/// The beginning of the reason of a job whose predecessors have not all ended yet.
+#[doc(hidden)]
+pub const WAITS_FOR_OTHERS: &str = "waits for other jobs: ";
+
+/// The beginning of the reason of a job that stays held until somebody runs a failed predecessor again.
+#[doc(hidden)]
+pub const WAITS_FOR_RETRY: &str = "waits for a retry: ";
+
+/// What a job waits for.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct After {
+    /// `AFTER`: 1 to 32 ids of jobs and names of batches.
+    pub names: Vec<ServiceName>,
+    /// `AFTER_JOBS`: how many jobs the names stood for when the master accepted the job. A master with a copy of the job
+    /// sees by this whether it has all of them. The value of a client is ignored.
+    #[doc(hidden)]
+    pub jobs: u64,
+    /// `AFTER_METHODS`: the patterns of the methods whose results the submitter may read; `None` for all. A protected
+    /// master takes them from the token.
+    #[doc(hidden)]
+    pub methods: Option<Vec<String>>,
+}
+
+impl After {
+    /// The value of [`JobOptions::after`](crate::JobOptions::after) for these jobs and batches. `None` if there are none.
+    pub fn of(names: impl IntoIterator<Item = ServiceName>) -> Option<Box<After>> {
+        let mut names = Vec::from_iter(names);
+        names.sort();
+        names.dedup();
+        (!names.is_empty()).then(|| Box::new(After { names, jobs: 0, methods: None }))
+    }
+
+    /// Reads the JSON of `AFTER`: one name, or a list of names. `None` if it is not [`After::FORM`].
+    #[doc(hidden)]
+    pub fn read_names(json: &str) -> Option<Vec<ServiceName>> {
+        let names = ServiceName::read_json(json).map(|name| vec![name]).or_else(|| Vec::read_json(json));
+        names.filter(|names| names.len() <= MAX_AFTER)
+    }
+
+    /// What `AFTER` must be, for error messages.
+    #[doc(hidden)]
+    pub const FORM: &str = "the id of a job or the name of a batch, or a list of at most 32 of them";
+
+    /// An upper estimate of the bytes that it takes in a line.
+    #[doc(hidden)]
+    pub fn size(&self) -> usize {
+        let texts = self.names.iter().map(ServiceName::as_str).chain(self.methods.iter().flatten().map(String::as_str));
+        texts.map(|text| text.len() + 3).sum::<usize>() + 64
+    }
+}
+
+codec! {
+    /// `AFTER`, and the fields that the master adds to it.
+    Predecessors for Option<Box<After>> {
+        schema(Schema::Flat(&[field(
+            "AFTER",
+            Schema::Optional(&Schema::Either(&[ServiceName::SCHEMA, Vec::<ServiceName>::SCHEMA])),
+            "At most 32 ids of jobs and names of batches. The job is held until they have ended OK, and gets their outputs.",
+        )]))
+        read(parts, key) {
+            let Some(mut after) = parts.read_value(key, After::FORM, After::read_names)?.and_then(After::of) else {
+                return Ok(None);
+            };
+            after.jobs = maybe(parts, "AFTER_JOBS")?.unwrap_or_default();
+            after.methods = maybe(parts, "AFTER_METHODS")?;
+            Ok(Some(after))
+        }
+        write(after, key, object) {
+            use crate::declaration::declare::{Codec, Plain, Sparse};
+            let Some(after) = after else { return object };
+            let object = object.texts(key, after.names.iter().map(ServiceName::as_str));
+            let object = Sparse::write(&after.jobs, "AFTER_JOBS", object);
+            <Plain as Codec<Option<Vec<String>>>>::write(&after.methods, "AFTER_METHODS", object)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Body, decode};
+
+    #[test]
+    fn after_is_read_also_as_the_only_option_and_a_wrong_one_is_refused() {
+        let names = |after: &str| {
+            let line = format!(r#"{{"TASK":"SUBMIT","SERVICE":"s","AFTER":{after}}}"#);
+            let Body::SubmitWith(with) = decode(line.as_bytes()).ok()?.body else { return Some(0) };
+            Some(with.options.after?.names.len())
+        };
+        assert_eq!([r#""a""#, r#"["b","a","b"]"#, "[]"].map(names), [Some(1), Some(2), Some(0)]);
+        assert_eq!(["7", r#"["../a"]"#, &format!("{:?}", ["a"; 33])].map(names), [None; 3]);
+    }
+}

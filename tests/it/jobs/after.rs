@@ -1,0 +1,204 @@
+//! Jobs that wait for other jobs and get their outputs, from the command line, with real masters and workers.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::support::farm::Master;
+use crate::support::keys::Keys;
+use crate::support::process::{Process, command, succeeds};
+use crate::support::shell::words;
+use crate::support::slots::{Pair, wait_why, why, worker_in};
+use crate::support::{wait_for, wait_until};
+
+/// The directory in which a user types commands.
+struct Desk {
+    directory: TempDir,
+    to: String,
+    token_file: Option<String>,
+}
+
+impl Desk {
+    fn at(master: &Master) -> Desk {
+        Desk { directory: tempfile::tempdir().unwrap(), to: master.address(), token_file: None }
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut node = command(words(line));
+        node.env("NODE_TO", &self.to).env("XDG_STATE_HOME", self.directory.path()).current_dir(&self.directory);
+        node.envs(self.token_file.iter().map(|file| ("NODE_TOKEN_FILE", file)));
+        node
+    }
+
+    fn node(&self, line: &str) -> String {
+        succeeds(&mut self.command(line))
+    }
+
+    /// Returns the id of the job.
+    fn submit(&self, line: &str) -> String {
+        self.node(&format!("submit {line}")).split(' ').next().unwrap().to_owned()
+    }
+
+    fn fails(&self, line: &str, why: &str) {
+        let output = self.command(line).output().unwrap();
+        assert!(
+            !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(why),
+            "{line}: {output:?}"
+        );
+    }
+
+    fn path(&self, name: &str) -> std::path::PathBuf {
+        self.directory.path().join(name)
+    }
+}
+
+fn printed(master: &Master, job: &str) -> String {
+    let answer = master.result(job);
+    assert_eq!(answer["STATUS"], "OK", "{answer}");
+    answer["RESULT"]["STDOUT"].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn a_pipeline_runs_on_lent_slots_after_a_restart_and_without_its_client() {
+    let mut pair = Pair::start(2, &[]);
+    pair.worker.kill();
+    let desk = Desk::at(&pair.alpha);
+    fs::write(desk.path("numbers"), "1\n2\n3\n4\n5\n6\n").unwrap();
+    let tool = "mkdir bin; echo tac > bin/turn; chmod +x bin/turn";
+    desk.submit(&format!("--batch split --input numbers shell.run -- sh -c 'split -l 2 numbers part-; {tool}'"));
+    desk.node("each --batch process --after split --detach 'bin/turn < {} > out; rm part-*; echo {}' ::: part-aa part-ab part-ac");
+    let merge = desk.submit("--after process shell.run -- sh -c 'cat after/process/*/out after/process.stdout; ls'");
+    pair.alpha.crash();
+    wait_why(&pair.alpha, &merge, "0 of the 3 jobs of batch `process` are OK");
+    pair.restart_worker();
+    assert_eq!(printed(&pair.alpha, &merge), "2\n1\n4\n3\n6\n5\npart-aa\npart-ab\npart-ac\nafter\n");
+}
+
+#[test]
+fn a_job_gets_long_and_binary_output_and_results_and_its_own_inputs_come_first() {
+    let master = Master::start(&[]);
+    let desk = Desk::at(&master);
+    let _worker = worker_in(&desk.directory, &master, "w", "2");
+    fs::write(desk.path("note"), "own\n").unwrap();
+    desk.node(r#"each --batch b --detach 'seq {}; printf "\377"' ::: 20000 1"#);
+    let writer = desk.submit("--input note shell.run -- sh -c 'echo other > note'");
+    let nap = desk.submit(r#"sleep '{"ms":1}'"#);
+    let script = format!("wc -c < after/b.stdout; cat note after/{writer}/1/note; cat after/{nap}.jsonl");
+    let job =
+        desk.submit(&format!("--after b --after {writer} --after {nap} --input note shell.run -- sh -c '{script}'"));
+    let text = printed(&master, &job);
+    let lines = Vec::from_iter(text.lines().map(str::trim));
+    assert_eq!(lines[..3], ["108898", "own", "other"]);
+    let record: Value = serde_json::from_str(lines[3]).unwrap();
+    assert_eq!(
+        [&record["JOB_ID"], &record["PARAMS"], &record["FOLDER"]],
+        [&json!(nap), &json!({"ms": 1}), &Value::Null]
+    );
+}
+
+#[test]
+fn waiting_clients_name_a_failed_predecessor_and_end_after_its_retry() {
+    let master = Master::start(&[]);
+    let desk = Desk::at(&master);
+    let _worker = worker_in(&desk.directory, &master, "w", "2");
+    let failing = desk.submit("--batch first shell.run -- test -e repaired");
+    let lines = ["submit --after first --wait shell.run -- true", "each --batch second --after first true ::: 1"];
+    let clients = [0, 1].map(|nth| {
+        let log = desk.path(&format!("log{nth}"));
+        (desk.command(lines[nth]).stderr(File::create(&log).unwrap()).spawn().unwrap(), log)
+    });
+    let advice = format!("job {failing} of batch `first` has failed; to go on: node batch retry first --failed");
+    for (_, log) in &clients {
+        wait_until("the advice", || fs::read_to_string(log).unwrap().contains(&advice));
+    }
+    assert!(desk.node("batch second").contains(&advice));
+    fs::write(desk.path("repaired"), "").unwrap();
+    desk.node("batch retry first --failed");
+    for (mut client, _) in clients {
+        assert!(wait_for("the end of a client", || client.try_wait().unwrap()).success());
+    }
+}
+
+#[test]
+fn a_batch_is_awaited_until_its_input_has_ended_also_across_a_restart() {
+    let mut master = Master::start(&[]);
+    let desk = Desk::at(&master);
+    let _worker = worker_in(&desk.directory, &master, "w", "2");
+    let mut each = desk.command("each --batch slow --detach echo").stdin(Stdio::piped()).spawn().unwrap();
+    let mut input = each.stdin.take().unwrap();
+    input.write_all(b"one\n").unwrap();
+    wait_until("the end of the first job", || master.count("OK") == 1);
+    let job = desk.submit("--after slow shell.run -- cat after/slow.stdout");
+    master.crash();
+    assert!(why(&master, &job).contains("batch `slow` is still being submitted"), "{}", why(&master, &job));
+    input.write_all(b"two\n").unwrap();
+    drop(input);
+    assert!(each.wait().unwrap().success());
+    assert_eq!(printed(&master, &job), "one\ntwo\n");
+}
+
+#[test]
+fn a_client_submits_where_the_predecessors_are_and_refuses_what_no_master_has() {
+    let pair = Pair::start(1, &[]);
+    let [at_alpha, at_beta] = [&pair.alpha, &pair.beta].map(Desk::at);
+    at_beta.submit("--batch far shell.run -- echo far");
+    at_alpha.submit("--batch near shell.run -- echo near");
+    let line = "submit --after far --wait shell.run -- cat after/far.stdout";
+    wait_until("the masters to know each other", || at_alpha.command(line).output().unwrap().stdout == b"far\n");
+    at_alpha.fails("submit --after far --after near sleep", "at several masters");
+    at_alpha.fails("each --after nothing true ::: 1", "--after nothing: there is no such job or batch");
+    let answer = pair.alpha.ask(&json!({"TASK": "SUBMIT", "SERVICE": "sleep", "AFTER": "far"}));
+    assert_eq!(answer["ERROR"], "NOT_FOUND", "{answer}");
+}
+
+#[test]
+fn a_pipeline_with_copies_goes_on_with_its_files_after_the_loss_of_its_master() {
+    let quick = ["--interval", "0.2", "--timeout", "2", "--lend", "nobody"];
+    let mut first = Master::start(&quick);
+    let second = Master::start(&[&quick[..], &["--name", "beta", "--peer", &first.address()]].concat());
+    let desk = Desk::at(&first);
+    let mut worker = worker_in(&desk.directory, &first, "w1", "1");
+    let job = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": 1}, "BATCH": "start", "COPIES": 2});
+    wait_until("a second master", || first.ask(&job)["RESPONSE"] == "OK");
+    let writer = desk.submit("--copies 2 --after start shell.run -- sh -c 'echo kept > file'");
+    printed(&first, &writer);
+    worker.kill();
+    desk.submit("--copies 2 --batch late shell.run -- echo late");
+    let last =
+        desk.submit(&format!("--copies 2 --after {writer} --after late shell.run -- cat file after/late.stdout"));
+    first.node.process.kill();
+    wait_why(&second, &last, "0 of the 1 jobs of batch `late` are OK");
+    let _worker = worker_in(&desk.directory, &second, "w2", "1");
+    assert_eq!(printed(&second, &last), "kept\nlate\n");
+}
+
+#[test]
+fn nobody_gets_outputs_that_its_token_does_not_let_it_read() {
+    let keys = Keys::new();
+    let master = keys.master(&["--retry-pause", "0.01"]);
+    let to = format!("127.0.0.1:{}", master.port);
+    let worker = format!("worker --master {to} --port 0 --ephemeral --allow-exec --secret-file {}", keys.path);
+    let _worker = Process::spawn(&mut command(words(&worker)));
+    let desk = |name: &str, rights: &str| {
+        let line = format!("token --secret-file {} --subject {name} {rights}", keys.path);
+        let token_file = Some(keys.file(name, succeeds(&mut command(words(&line))).trim()));
+        Desk { directory: tempfile::tempdir().unwrap(), to: to.clone(), token_file }
+    };
+    let [ana, bob] = ["ana", "bob"].map(|name| desk(name, "--role user --method shell.run"));
+    let of_ana = ana.submit("--batch b shell.run -- echo ana");
+    for name in ["b", "ana__b", &of_ana] {
+        bob.fails(&format!("submit --after {name} shell.run -- true"), "there is no such job or batch");
+        fs::write(bob.path("jobs"), json!({"SERVICE": "shell", "AFTER": name}).to_string()).unwrap();
+        bob.fails("submit --file jobs", &format!("`AFTER` names `{name}`, which is no job or batch here"));
+    }
+    bob.node("each --batch b --detach echo ::: bob");
+    assert_eq!(bob.node("submit --after b --wait shell.run -- cat after/b.stdout"), "bob\n");
+
+    let without_commands = desk("eve", "--role client");
+    without_commands.fails(&format!("submit --after {of_ana} sleep"), "does not allow `shell.run`");
+    without_commands
+        .fails(r#"submit --after ana__b --wait sleep '{"ms":1}'"#, "may not read the outputs of `shell.run`");
+}
