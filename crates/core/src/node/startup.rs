@@ -20,7 +20,7 @@ use mutirao_wire::needs::Stock;
 use mutirao_wire::shared::Entry;
 use mutirao_wire::slots::{Hello, Side};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, MAX_NAME_BYTES, Role};
+use mutirao_wire::{Address, MAX_NAME_BYTES, OPEN_PREFIX, Role, ServiceName};
 
 use super::Node;
 
@@ -179,6 +179,9 @@ impl Startup {
             .map_err(|error| error.to_string())?;
         node.queue.set_lineage(self.lineage);
         node.registry.restore_occupants(self.occupants);
+        // Held jobs are examined before the shared values have started, which then say which of these marks still count.
+        let marks = self.values.iter().flatten().filter_map(|(_, entry)| entry.key.strip_prefix(OPEN_PREFIX));
+        node.queue.set_open_batches(marks.filter_map(ServiceName::new));
         node.maintenance.grace = self.stop_grace;
         // Other programs read numbers exactly only up to 2^53.
         node.permits.instance_session = self.instance_session.map(|session| session >> 16);
