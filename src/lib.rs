@@ -78,8 +78,8 @@ pub use mutirao_store::SealKey;
 pub use mutirao_wire::shared::{Change, Entry, Version};
 #[doc(inline)]
 pub use mutirao_wire::{
-    Address, Event, EventKind, JobId, JobOptions, JobOutput, JobStatus, JobView, JobsQuery, Json, Needs, NodeEntry,
-    ServerId, ServiceName, ServiceOffer, Stream, Submit, Token,
+    Address, After, Event, EventKind, JobId, JobOptions, JobOutput, JobStatus, JobView, JobsQuery, Json, Needs,
+    NodeEntry, ServerId, ServiceName, ServiceOffer, Stream, Submit, Token,
 };
 #[doc(no_inline)]
 pub use serde_json::{Value, json};
