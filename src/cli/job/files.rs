@@ -68,9 +68,11 @@ impl FileArgs {
 
     /// Uploads the inputs of one job and names them in its options, if it has files. `master` then stays with the one that
     /// has them.
-    pub(crate) fn upload(&self, master: &mut Connection, options: &mut JobOptions) -> io::Result<()> {
+    pub(crate) fn upload(&self, master: &mut Connection, params: &Json, options: &mut JobOptions) -> io::Result<()> {
         self.saving().check()?;
         let mut inputs = Inputs::find(&self.input, Naming::LastPart)?;
+        // On some disks every file is executable, and `sh job.sh` has always worked on older workers.
+        inputs.is_mode_optional = !params.as_str().contains("./");
         self.params_file.as_deref().map_or(Ok(()), |path| inputs.add_params(path))?;
         if inputs.is_empty() && !self.saving().is_wanted() { Ok(()) } else { inputs.send(master, options) }
     }

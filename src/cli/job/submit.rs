@@ -133,7 +133,7 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
         eprintln!("note: {away} does not answer, so it is not known whether it has a job with this key");
     }
     let mut options = args.job.options();
-    let options = match args.files.upload(&mut master, &mut options) {
+    let options = match args.files.upload(&mut master, &submit.params, &mut options) {
         Ok(()) => keeping_output(&submit, options),
         Err(error) => return exit::error(exit::FAILURE, error),
     };

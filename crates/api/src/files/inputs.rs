@@ -42,6 +42,8 @@ pub struct Inputs {
     items: BTreeMap<PathBuf, Item>,
     /// Whether a file `params.json` takes the place of `PARAMS`.
     gives_params: bool,
+    /// Whether the job may go to a worker of version 0.1, which drops the executable bit.
+    pub is_mode_optional: bool,
 }
 
 /// Keeps a set on its master even while no job uses it, until this is dropped. If the command is killed, the master
@@ -205,7 +207,8 @@ impl Inputs {
         if has.max_bytes.is_none() && parcel.has_executables() {
             note("the master is of an older version, so no input is executable on the worker");
         }
-        options.tree = has.max_bytes.is_some() && (parcel.has_tree() || parcel.has_executables());
+        let needs_modes = parcel.has_executables() && !self.is_mode_optional;
+        options.tree = has.max_bytes.is_some() && (parcel.has_tree() || needs_modes);
         for mut part in parcel.into_parts(has.max_bytes, &[PARAMS_FILE, STDIN_FILE])? {
             let name = part.name.clone();
             showing(remote, &name, part.bytes).upload_missing(&has, &name, part.bytes, &mut part)?;
