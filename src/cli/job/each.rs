@@ -100,7 +100,7 @@ Examples:
   node each --results out --workdir . 'ping -c 1 {}' < hosts.txt
   find . -name '*.log' -print0 | node each -0 gzip
   node each --input model.py 'python3 model.py {1} {2}' ::: 0.1 0.5 ::: 1..100
-  node each --csv runs.csv --batch runs 'fit --rate {rate} > out-{#}'
+  node each --csv runs.csv --batch runs 'fit {rate} {seed} > out-{#}'
   node each -k -j 4 --halt now,fail=1 --env LANG 'make test-{}' ::: a b c
 
 For the input a/b.jpg, {} is a/b.jpg, {.} is a/b, {/} is b.jpg, {/.} is b and

@@ -220,23 +220,23 @@ const TITLES: [&str; 14] = [
     "WORKER",
     "STARTED",
     "DURATION",
-    "EXIT",
-    "OWNER",
     "CPU",
     "MEMORY",
+    "EXIT",
+    "OWNER",
     "COMMAND",
     "REASON",
 ];
 
 /// Widths of all columns but the last. They are fixed because each page is printed as it arrives. A longer cell shifts
 /// the rest of its line.
-const WIDTHS: [usize; 13] = [16, 9, 14, 7, 6, 8, 10, 8, 4, 8, 6, 9, 24];
+const WIDTHS: [usize; 13] = [16, 9, 14, 7, 6, 8, 10, 8, 6, 9, 4, 8, 24];
 
 /// The columns that are shown only if a job of the first page has a value for them.
-const OPTIONAL: [usize; 3] = [9, 10, 11];
+const OPTIONAL: [usize; 3] = [8, 9, 11];
 
 /// The columns that a narrow terminal omits, in this order, to leave room for the command.
-const DISPENSABLE: [usize; 6] = [4, 3, 2, 6, 10, 11];
+const DISPENSABLE: [usize; 6] = [4, 3, 2, 6, 8, 9];
 
 /// The row of a job. An older master has no records.
 fn cells(job: &JobView, record: Option<&JobRecord>) -> Cells {
@@ -257,10 +257,10 @@ fn cells(job: &JobView, record: Option<&JobRecord>) -> Cells {
             .unwrap_or_default(),
         record.and_then(|it| it.started).map(|ago| age_text(ago) + " ago").unwrap_or_default(),
         record.and_then(|it| it.duration).map(age_text).unwrap_or_default(),
-        record.and_then(|it| it.exit).map(|code| code.to_string()).unwrap_or_default(),
-        record.and_then(|it| it.options.owner.clone()).unwrap_or_default(),
         record.and_then(|it| it.cpu).map(age_text).unwrap_or_default(),
         record.and_then(|it| it.peak_memory).map(bytes_text).unwrap_or_default(),
+        record.and_then(|it| it.exit).map(|code| code.to_string()).unwrap_or_default(),
+        record.and_then(|it| it.options.owner.clone()).unwrap_or_default(),
         record.map(|it| quote(&work_text(it), 200)).unwrap_or_default(),
         job.reason.clone().unwrap_or_default(),
     ]

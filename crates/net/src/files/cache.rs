@@ -169,7 +169,7 @@ impl Cache {
             let tree = self.load(&original, damaged.as_ref(), download, pause)?;
             // The outputs of predecessors are not in the listing.
             let bytes = tree.stamps.values().filter_map(|stamp| Some(stamp.content?.0)).sum();
-            self.sets().entry(key.clone()).and_modify(|kept| kept.bytes = bytes);
+            self.sets().entry(key.clone()).and_modify(|kept| kept.bytes = kept.bytes.max(bytes));
             match self.complete(dir, &mut stamps, &tree) {
                 // Somebody has changed the original, for example a program that cleans the temporary directory.
                 Err(error) if error.kind() == ErrorKind::NotFound && damaged.is_none() => damaged = Some(tree),
