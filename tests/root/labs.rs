@@ -132,8 +132,8 @@ fn the_first_example_of_the_manual_runs_in_three_labs() {
     let table = labs.read("sweep.csv");
     let rows: Vec<&str> = table.lines().skip(1).collect();
     assert_eq!(rows.len(), 300, "{table}");
-    assert!(rows[0].starts_with("0.1,1,0,") && rows[0].ends_with(",1000.1"), "{table}");
-    assert!(rows[299].starts_with("0.5,100,0,") && rows[299].ends_with(",1050.0"), "{table}");
+    assert!(rows[0].starts_with("0.1,1,OK,0,") && rows[0].ends_with(",1000.1"), "{table}");
+    assert!(rows[299].starts_with("0.5,100,OK,0,") && rows[299].ends_with(",1050.0"), "{table}");
     assert_eq!(labs.workers_of("sweep"), ["w0", "w1", "w2"]);
     assert_eq!(labs.read("report.pdf"), "300 results, the worst 1050.0, in lab 2");
 }

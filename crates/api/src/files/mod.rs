@@ -22,10 +22,13 @@ const LARGE: u64 = 8 << 20;
 /// How a program tells its user about transfers. Like a logger, it is set once. Without it, notes are logged.
 pub static WATCHER: OnceLock<Watcher> = OnceLock::new();
 
+/// Gets the position in a file that is being transferred, in bytes.
+pub type Progress = Arc<dyn Fn(u64) + Send + Sync>;
+
 /// See [`WATCHER`].
 pub struct Watcher {
     /// Gets the name and the bytes of a large file, and returns what gets the position in it.
-    pub progress: fn(&str, u64) -> Arc<dyn Fn(u64) + Send + Sync>,
+    pub progress: fn(&str, u64) -> Progress,
     /// Gets a sentence for the user.
     pub note: fn(&str),
 }
