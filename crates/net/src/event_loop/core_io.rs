@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::timers::TimerOwner;
 use mutirao_core::{CoreInput, CoreOutput};
 use mutirao_machine::{
     GroupWrite, Input, JobWrite, LinkId, LogLevel, LogTicket, Outcome, Output, Run, StoredState, Ticket,
@@ -13,13 +12,14 @@ use mutirao_wire::{Address, Body, Message, Session};
 
 use super::inside::INSIDE_LINK;
 use super::reactor::Reactor;
+use super::timers::TimerOwner;
 use crate::browsers::questions::OWN_LINK;
 use crate::limits::OUTPUTS_PER_INPUT;
 use crate::sockets::connection::Phase;
 use crate::sockets::dialer::{Context, Dialled};
 
 /// While jobs wait for a slot, the ends of commands are gathered for this long and stored together. The next job does not
-/// wait for that, and a sync for each end would cost a sixth of what a short command costs.
+/// wait for that, and a sync for each end would be a large part of what a short command costs the master.
 const GATHER_ENDS: Duration = Duration::from_millis(10);
 
 fn is_end_of_command(write: &JobWrite) -> bool {
