@@ -2,7 +2,7 @@
 
 use mutirao_farm::course::{BEAT, Purpose, Record};
 use mutirao_sorted::SortedSet;
-use mutirao_wire::course::{Master, Party, Payload};
+use mutirao_wire::course::{LoanState, Master, Party, Payload};
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{EventKind, ServerId, Status};
 use serde_json::{Value, json};
@@ -45,7 +45,9 @@ impl Classroom<'_> {
         let registered = book.workers.iter().filter(|seat| !seat.is_native).map(|seat| seat.party.server_id());
         let (lost, lent) =
             (registered.filter(|it| is_absent(it) && !lent.contains(it)).count() as u64, lent.len() as u64);
-        let loans = book.lent.iter().chain(&book.borrowed).filter(is_open).take(MAX_LISTED).map(|Record { loan, state, .. }| {
+        // A collector may refuse a report in which the borrower lists an offer. The owner lists it.
+        let borrowed = book.borrowed.iter().filter(|it| it.state != LoanState::Offered);
+        let loans = book.lent.iter().chain(borrowed).filter(is_open).take(MAX_LISTED).map(|Record { loan, state, .. }| {
             json!({"loan_id": loan.loan_id, "loan_label": loan.loan_label, "worker": loan.worker, "home_master": loan.home_master,
                 "target_master": loan.target_master, "loan_state": state})
         });
