@@ -24,6 +24,8 @@ RULES = [
     ("/tasks/why", "stands beside another"),
     ("POST /tasks/settings", "`VALUE`"),
     ("/auth/token", "a worker token takes no method patterns"),
+    ("POST", "`NEEDS`: .* (repeats a name|is one name too many|has a reserved name)"),
+    ("POST", "a list of at most 32 of them|would wait for its own batch"),
     # Addresses, durations and tokens have more structure than their patterns.
     ("/tasks/(nodes|members)", "expected a string host:port"),
     ("PUT /values", "from 1ms to 8760h"),

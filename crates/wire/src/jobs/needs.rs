@@ -67,8 +67,10 @@ impl<const MOST: usize> Amounts<MOST> {
 struct Listed;
 
 impl<const MOST: usize> Codec<Amounts<MOST>> for Listed {
-    const SCHEMA: Schema =
-        Schema::Optional(&Schema::List(&Schema::Text("^[A-Za-z0-9_-]{1,64}(=[0-9]{1,4})?$", "gpu=1")));
+    const SCHEMA: Schema = Schema::Optional(&Schema::List(&Schema::Text(
+        "^[A-Za-z0-9_-]{1,64}(=0*([1-9][0-9]{0,2}|10[01][0-9]|102[0-4]))?$",
+        "gpu=1",
+    )));
 
     fn read(parts: &Parts<'_>, key: &str) -> Result<Amounts<MOST>, Fault> {
         let texts = parts.read_value(key, "a list such as [\"gpu=1\",\"linux\"]", Vec::<String>::read_json)?;
