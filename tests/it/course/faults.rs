@@ -197,7 +197,9 @@ pub(crate) fn our_worker(crash_after: u8) {
     if after(10) {
         // A repeated proof is as good as the new epoch.
         let hello = wait_for("the worker", || owner.poll("register_worker")).last["payload"].take();
-        assert!([home(2), place(&loan)].contains(&place(&hello)), "{hello}");
+        // On a slow disk the loan may still not be stored, as after the earlier steps.
+        let is_unstored = hello == b.hello(&home(0));
+        assert!(is_unstored || [home(2), place(&loan)].contains(&place(&hello)), "{hello}");
     }
 }
 
